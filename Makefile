@@ -14,11 +14,13 @@ install: $(VENV)/installed
 # Also what tests and benchmarks need, a gigabyte more.
 develop: $(VENV)/developed
 
-# torch first and by its pin, so that nothing else can pull in another build of it.
+# torch first and by its pin, so that nothing else can pull in another build of it. Bytecode last, which pip leaves out
+# of an editable install: where Python may not write it, as in many containers, every command would compile it anew.
 $(VENV)/installed: pyproject.toml constraints.txt
 	@$(STEP) 1/3 10 'an environment in $(VENV)' $(PYTHON) -m venv $(VENV)
 	@$(STEP) 2/3 120 'torch, hundreds of MB' $(PIP) torch
 	@$(STEP) 3/3 120 'spikemesh: what it needs, and compiled kernels' $(PIP) --editable '.[all]'
+	@$(BIN)/python -m compileall -q src
 	@touch $@
 
 $(VENV)/developed: $(VENV)/installed
