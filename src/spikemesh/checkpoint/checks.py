@@ -101,8 +101,6 @@ def _require_no_factors(plan: Plan) -> None:
 
 def _require_equal_scales(plan: Plan) -> None:
     """The codes of an 8-bit float mean nothing without their scale: under different ones they have no mean."""
-    if not any(tensor.element.name.startswith("F8") for tensor in plan.tensors):
-        return
     differing = [
         f"{tensor.name[:200]!r} by {name[:200]!r}"
         for tensor in plan.tensors
@@ -118,16 +116,22 @@ def _require_equal_scales(plan: Plan) -> None:
 
 
 def _differing_scales(tensor: MergedTensor, plan: Plan) -> Iterator[str]:
-    if not tensor.element.name.startswith("F8") or tensor.copied:
+    if tensor.copied:
         return
     tables = [plan.inputs[number] for number, _ in tensor.sources]
     if tensor.base is not None and plan.base is not None:
         tables.append(plan.base)
-    module = tensor.name.rpartition(".")[0]
-    names = {name for table in tables for name in table.tensors if _is_scale_of(name, tensor.name, module)}
-    for name in sorted(names):
+    for name in sorted({name for table in tables for name in scales_of(tensor.name, table.tensors)}):
         if len({_bytes(table.tensors.get(name)) for table in tables}) > 1:
             yield name
+
+
+def scales_of(name: str, tensors: Mapping[str, Tensor]) -> list[str]:
+    """Those of the `tensors` that one of them is scaled by, if it holds 8-bit floats."""
+    if not tensors[name].element.name.startswith("F8"):
+        return []
+    module = name.rpartition(".")[0]
+    return [other for other in tensors if _is_scale_of(other, name, module)]
 
 
 def _is_scale_of(name: str, tensor: str, module: str) -> bool:

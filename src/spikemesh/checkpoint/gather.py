@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from fractions import Fraction
+from functools import partial
 from pathlib import Path
 
 from spikemesh.checkpoint.adapters.adapter import is_adapter
@@ -14,7 +15,7 @@ from spikemesh.checkpoint.checks import check
 from spikemesh.checkpoint.content import CHECKSUM, CONTENT, Kind, sample_hash, tree_hash
 from spikemesh.checkpoint.engine import Ingredients
 from spikemesh.checkpoint.known import KnownFiles
-from spikemesh.checkpoint.leaves import Gathered, OpenLeaf, require_parts, require_same_weight
+from spikemesh.checkpoint.leaves import Gathered, OpenLeaf, require_parts, require_same_weight, uncancelled
 from spikemesh.checkpoint.opening import open_checkpoint
 from spikemesh.checkpoint.options import Options
 from spikemesh.checkpoint.plan import Settings, plan
@@ -25,14 +26,16 @@ from spikemesh.checkpoint.settings import (
     by_place,
     matching_of,
     of_contents,
-    of_leaves,
+    require_own_leaves,
     said_of,
     settings_of,
+    taken_from,
     wanted_of,
     weighed,
 )
+from spikemesh.checkpoint.shares import Shares
 from spikemesh.checkpoint.source import Checkpoint
-from spikemesh.checkpoint.weights import fitted
+from spikemesh.checkpoint.weights import Special, fitted_with
 from spikemesh.errors import CheckpointError
 from spikemesh.progress import Progress
 
@@ -93,25 +96,38 @@ class Gathering:
             raise ValueError(f"expected one weight per checkpoint, got {len(weights)} for {len(given)}")
         opened = [self.open(one) for one in given]
         recipes = [None if options.as_is else read_recipe(c.metadata, path=c.path) for c in opened]
-        made = next((recipe for recipe in recipes if recipe is not None), None)
+        made = [recipe for recipe in recipes if recipe is not None]
         extras = {
-            "base": self._extra("base", base, None if made is None else made.base),
-            "mask": self._extra("mask", mask, None if made is None else made.mask),
+            "base": self._extra("base", base, made[0].base if made else None),
+            "mask": self._extra("mask", mask, made[0].mask if made else None),
         }
         wanted = wanted_of(options, made)
         signed = wanted.rule == "sum"
         if weights is not None and not signed and any(weight < 0 for weight in weights):
             raise ValueError("negative weights need the rule sum: the others are means")
         selection = select(options, [c.path for c in opened], has_base=extras["base"] is not None, signed=signed)
-        if made is None:
-            early = settings_of(wanted, [Fraction(1)] * len(opened), by_place(selection, len(opened)))
+        if not made:
+            early = settings_of(wanted, [Fraction(1)] * len(opened), by_place(selection))
             if wanted.vocab is None:
                 check(plan(opened, early, **extras), disjoint=wanted.disjoint)  # before anything is read
             leaves = self._without_copies(opened, weights)
         else:
             leaves = self._regroup(opened, recipes, weights, extras, wanted, options)
-        gathered = self._assembled(leaves, extras, wanted, selection, is_new=made is None)
-        require_parts(gathered, opened)
+        has_patterns = any((wanted.take, selection.take, selection.weight_of, *(one.weight_of for one in made)))
+        shares = Shares(
+            leaves=leaves,
+            recipes=recipes,
+            weights=weights,
+            said=selection.weight_of,
+            divided=not signed and not options.by_leaves,
+        )
+        left = uncancelled(leaves, has_patterns=has_patterns)
+        assemble = partial(self._assembled, left, extras, wanted, selection, is_new=not made)
+        gathered = assemble(by_patterns := shares.of_leaves())
+        # Which patterns meet in one tensor is known only now that there are names.
+        if (by_names := shares.of_leaves(tensor.name for tensor in gathered.plan.tensors)) != by_patterns:
+            gathered = assemble(by_names)
+        require_parts(gathered, opened, cancelled=[leaf for leaf in leaves if not leaf.weight])
         return gathered
 
     def _assembled(
@@ -120,6 +136,7 @@ class Gathering:
         extras: Mapping[str, Checkpoint | None],
         wanted: MergeRecipe,
         selection: Selection,
+        special: Sequence[Special],
         *,
         is_new: bool,
     ) -> Gathered:
@@ -127,16 +144,11 @@ class Gathering:
         if wanted.rule == "max-magnitude" and len({leaf.weight for leaf in leaves}) > 1:
             raise ValueError("max-magnitude takes one value as it is: leave out the weights")
         exact = [leaf.weight for leaf in leaves]
-        weights, rounded = fitted(exact, absolute=wanted.rule == "sum")
-        scale = weights[0] / exact[0]
+        weights, special, rounded = fitted_with(exact, special, absolute=wanted.rule == "sum")
         leaves = [replace(leaf, weight=weight) for leaf, weight in zip(leaves, weights, strict=True)]
-        selected = of_leaves(selection, leaves, scale, divided=wanted.rule != "sum")
         if wanted.integers == "first":
             leaves = [replace(leaf, content=leaf.content or self.content(leaf.checkpoint)) for leaf in leaves]
-        if not selection.take and not selection.weight_of:
-            numbers = {leaf.content: i for i, leaf in enumerate(leaves) if leaf.content is not None}
-            selected = of_contents(wanted, numbers)
-        settings = settings_of(wanted, weights, selected, leaves)
+        settings = settings_of(wanted, weights, (taken_from(leaves, wanted, selection), special), leaves)
         return _checked(leaves, extras, settings, matching_of(wanted, leaves, extras["base"]), rounded, is_new=is_new)
 
     def from_recipe(
@@ -231,6 +243,7 @@ class Gathering:
                 recipe = replace(joined, leaves=frozenset({Leaf(content)}))
             else:
                 self._require_unchanged(checkpoint, recipe)
+                require_own_leaves(recipe, [leaf.content for leaf in recipe.leaves])
                 for leaf in recipe.leaves:
                     merges.setdefault(leaf.content, []).append((place, checkpoint))
             recipe = replace(recipe, **said)

@@ -102,10 +102,22 @@ def require_same_weight(one: OpenLeaf, other: OpenLeaf) -> None:
         )
 
 
-def require_parts(gathered: Gathered, given: Sequence[Checkpoint]) -> None:
-    """`CheckpointError` if the options leave nothing of one of the inputs, as they were given."""
+def uncancelled(leaves: Sequence[OpenLeaf], *, has_patterns: bool) -> list[OpenLeaf]:
+    """Without those that a sum takes out again. `CheckpointError` if that is all, or may not hold in all tensors."""
+    left = [leaf for leaf in leaves if leaf.weight]
+    if not left or (has_patterns and len(left) < len(leaves)):
+        gone = next(leaf.checkpoint.path for leaf in leaves if not leaf.weight)
+        raise CheckpointError(f"the weights of {gone} add up to 0. Merge the files that are to stay, without it.")
+    return left
+
+
+def require_parts(gathered: Gathered, given: Sequence[Checkpoint], *, cancelled: Sequence[OpenLeaf]) -> None:
+    """`CheckpointError` if the options leave nothing of one of the inputs, as they were given. To take a leaf out is a
+    part, too.
+    """
     used = {number for tensor in gathered.plan.tensors for number, _ in tensor.sources}
     having = {place for number in used if number != BASE_NUMBER for place in gathered.leaves[number].places}
+    having.update(place for leaf in cancelled for place in leaf.places)
     idle = [one.path for place, one in enumerate(given) if one.tensors and place not in having]
     if idle:
         raise CheckpointError(

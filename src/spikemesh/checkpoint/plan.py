@@ -22,7 +22,7 @@ from spikemesh.checkpoint.names import (
 from spikemesh.checkpoint.recipe import DTYPES, FORMATS, PASSTHROUGH, RULES, SLERP
 from spikemesh.checkpoint.rows import Holders, MatchedRows, Matching, holders_of
 from spikemesh.checkpoint.source import Checkpoint, Tensor, TensorInfo
-from spikemesh.checkpoint.weights import integer_weights
+from spikemesh.checkpoint.weights import Special, integer_weights
 from spikemesh.errors import CheckpointError
 from spikemesh.kernels import ELEMENTS, Element, Rule
 
@@ -45,8 +45,7 @@ class Settings:
     skip: Sequence[str] = ()
     take: Sequence[tuple[str, frozenset[int]]] = ()
     """(pattern, the inputs that tensors of such names come from); of those that match the last one counts."""
-    weight_of: Sequence[tuple[str, int, Fraction]] = ()
-    """(pattern, input, weight)."""
+    weight_of: Sequence[Special] = ()
     integers: str = "counters"
     ranks: Sequence[int] = ()
     """Of the inputs by their content hashes, where `integers` asks for the first."""

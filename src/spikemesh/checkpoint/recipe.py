@@ -142,7 +142,11 @@ class MergeRecipe:
 
     def scaled(self, factor: Fraction) -> MergeRecipe:
         """The same with every leaf's weight times `factor`."""
-        return replace(self, leaves=frozenset(Leaf(leaf.content, leaf.weight * factor) for leaf in self.leaves))
+        return replace(
+            self,
+            leaves=frozenset(Leaf(leaf.content, leaf.weight * factor) for leaf in self.leaves),
+            weight_of=tuple(replace(one, weight=one.weight * factor) for one in self.weight_of),
+        )
 
     def to_metadata(self) -> str:
         """Canonical JSON. Its length depends on the weights and the number of leaves, not on the hashes."""

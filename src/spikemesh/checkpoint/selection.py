@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from fractions import Fraction
 from pathlib import Path
 
 from spikemesh.checkpoint.options import Options
 from spikemesh.checkpoint.recipe import BASE
-from spikemesh.checkpoint.weights import given_weight
-from spikemesh.files.hub import by_name, is_name, located
+from spikemesh.checkpoint.weights import Special, given_weight
+from spikemesh.files.hub import by_name, located
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -19,8 +18,7 @@ class Selection:
 
     take: Sequence[tuple[str, int | None]]
     """(pattern, input); None is the base."""
-    weight_of: Sequence[tuple[str, int, Fraction]]
-    """(pattern, input, weight)."""
+    weight_of: Sequence[Special]
 
 
 def select(options: Options, paths: Sequence[Path], *, has_base: bool, signed: bool) -> Selection:
@@ -41,7 +39,7 @@ def _taken(text: str, paths: Sequence[Path], has_base: bool) -> tuple[str, int |
     return pattern, number
 
 
-def _weighed(text: str, paths: Sequence[Path], signed: bool) -> tuple[str, int, Fraction]:
+def _weighed(text: str, paths: Sequence[Path], signed: bool) -> Special:
     rest, equals, weight = text.rpartition("=")
     colons = [at for at, char in enumerate(rest) if char == ":"]
     found = ((_number(rest[:at], paths), rest[at + 1 :]) for at in colons)
@@ -56,7 +54,7 @@ def _weighed(text: str, paths: Sequence[Path], signed: bool) -> tuple[str, int, 
 
 def _number(name: str, paths: Sequence[Path]) -> int | None:
     """By the path as it was given; by the name of the file or folder, if one alone has it; by the place from 1 on."""
-    name = str(located(Path(name))) if is_name(Path(name)) else name
+    name = str(located(Path(name))) if name else name
     for spelled in ([str(path) for path in paths], [path.name for path in paths], [path.stem for path in paths]):
         if spelled.count(name) == 1:
             return spelled.index(name)

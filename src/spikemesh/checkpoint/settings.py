@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from fractions import Fraction
 from typing import Any
@@ -15,18 +15,26 @@ from spikemesh.checkpoint.rows import Matching
 from spikemesh.checkpoint.selection import Selection
 from spikemesh.checkpoint.source import Checkpoint
 from spikemesh.checkpoint.vocabulary import vocabulary_of
+from spikemesh.checkpoint.weights import Special
 from spikemesh.errors import CheckpointError
 
 
-def wanted_of(options: Options, made: MergeRecipe | None) -> MergeRecipe:
-    """What was asked for, or as the merged inputs were made, or the default. Without what names inputs by content."""
-    like = made or PLAIN
+def wanted_of(options: Options, made: Sequence[MergeRecipe]) -> MergeRecipe:
+    """What was asked for, or as the merged inputs were `made`, or the default. Without weights.
+
+    What they all skip or take goes on beside what is said now; where they differ in it, that takes its place.
+    """
+    like = made[0] if made else PLAIN
+    skip = like.skip if not options.skip or all(one.skip == like.skip for one in made) else ()
+    take = like.take if not options.take or all(one.take == like.take for one in made) else ()
     return replace(
         like,
         leaves=frozenset(),
         rule=options.rule or like.rule,
         dtype=options.dtype or like.dtype,
-        skip=tuple(options.skip) or like.skip,
+        skip=tuple(dict.fromkeys((*skip, *options.skip))),
+        take=take,
+        weight_of=(),
         integers=options.integers or like.integers,
         allow_non_finite=options.allow_non_finite or like.allow_non_finite,
         disjoint=options.disjoint or like.disjoint,
@@ -37,10 +45,9 @@ def wanted_of(options: Options, made: MergeRecipe | None) -> MergeRecipe:
 
 
 def said_of(wanted: MergeRecipe, options: Options) -> dict[str, Any]:
-    """What a user says of exceptions counts for all leaves, however they were merged before."""
-    names = [name for name in ("skip", "integers", "vocab") if getattr(options, name)]
-    names += ["take", "weight_of"] if options.take or options.weight_of else []
-    return {name: getattr(wanted, name) for name in names}
+    """What merged inputs need not agree on: what a user says anew, and weights, which each has of its own leaves."""
+    names = [name for name in ("skip", "take", "integers", "vocab") if getattr(options, name)]
+    return {name: getattr(wanted, name) for name in (*names, "weight_of")}
 
 
 def weighed(recipe: MergeRecipe, weight: Fraction | None, by_leaves: bool) -> MergeRecipe:
@@ -50,41 +57,41 @@ def weighed(recipe: MergeRecipe, weight: Fraction | None, by_leaves: bool) -> Me
     return recipe.counted().scaled(weight) if by_leaves else recipe.shared(weight)
 
 
-Selected = tuple[Sequence[tuple[str, frozenset[int]]], Sequence[tuple[str, int, Fraction]]]
+Taken = Sequence[tuple[str, frozenset[int]]]
+Selected = tuple[Taken, Sequence[Special]]
 """`Settings.take` and `Settings.weight_of`."""
 
 
-def by_place(selection: Selection, num_inputs: int) -> Selected:
-    """As if every input were a leaf."""
+def by_place(selection: Selection) -> Selected:
+    """As if every input were a leaf; of weights only whether it has a part."""
     take = [(pattern, frozenset({BASE_NUMBER if i is None else i})) for pattern, i in selection.take]
-    return take, selection.weight_of
+    return take, [(pattern, place, Fraction(weight != 0)) for pattern, place, weight in selection.weight_of]
 
 
-def of_leaves(selection: Selection, leaves: Sequence[OpenLeaf], scale: Fraction, *, divided: bool) -> Selected:
-    """An input is the leaves that it stands for; its weight is divided over them as their weights are."""
+def taken_from(leaves: Sequence[OpenLeaf], wanted: MergeRecipe, selection: Selection) -> Taken:
+    """What was recorded, then what is said now: an input is the leaves that it stands for."""
 
     def of(place: int | None) -> list[int]:
         return [BASE_NUMBER] if place is None else [i for i, leaf in enumerate(leaves) if place in leaf.places]
 
-    weight_of = []
-    for pattern, place, weight in selection.weight_of:
-        numbers = of(place)
-        total = sum((leaves[i].weight for i in numbers), Fraction())
-        for i in numbers:
-            share = leaves[i].weight / total if divided else Fraction(1)
-            weight_of.append((pattern, i, weight * scale * share))
-    return [(pattern, frozenset(of(place))) for pattern, place in selection.take], weight_of
+    recorded, _ = of_contents(wanted, {str(leaf.content): i for i, leaf in enumerate(leaves)})
+    said = [(pattern, frozenset(of(place))) for pattern, place in selection.take]
+    return [*(take for take in recorded if take[0] not in dict(said)), *said]
 
 
 def of_contents(recipe: MergeRecipe, numbers: Mapping[str, int]) -> Selected:
     """As a recipe says it. `CheckpointError` for what is none of the leaves."""
-    named = [content for take in recipe.take for content in take.contents] + [w.content for w in recipe.weight_of]
+    require_own_leaves(recipe, numbers)
     numbers = {**numbers, BASE: BASE_NUMBER}
-    strangers = [content for content in named if content not in numbers]
-    if strangers:
-        raise CheckpointError(f"the recipe takes tensors from content {strangers[0]}, which is none of its inputs.")
     take = [(take.pattern, frozenset(numbers[content] for content in take.contents)) for take in recipe.take]
     return take, [(weight.pattern, numbers[weight.content], weight.weight) for weight in recipe.weight_of]
+
+
+def require_own_leaves(recipe: MergeRecipe, contents: Collection[str]) -> None:
+    """`CheckpointError` if a recipe says something of other `contents` than these."""
+    taken = [content for take in recipe.take for content in take.contents if content != BASE]
+    if strangers := [one for one in (*taken, *(w.content for w in recipe.weight_of)) if one not in contents]:
+        raise CheckpointError(f"the recipe takes tensors from content {strangers[0]}, which is none of its inputs.")
 
 
 def settings_of(

@@ -11,6 +11,8 @@ from spikemesh.errors import CheckpointError
 from spikemesh.kernels import MAX_INPUTS, MAX_WEIGHT
 
 Weight = str | float | Fraction
+Special = tuple[str, int, Fraction]
+"""In tensors whose names match the pattern, the input or leaf of this number has this weight; 0 is no part."""
 
 MAX_SIMPLE = 10_000
 """Fractions with denominators up to here are recognised in the floats that are nearest to them."""
@@ -91,3 +93,17 @@ def fitted(weights: Sequence[Fraction], *, absolute: bool) -> tuple[list[Fractio
     if 0 in rounded:
         raise ValueError("one weight is too small beside the others to count. Leave that checkpoint out.")
     return (rounded if absolute else relative(rounded)), True
+
+
+def fitted_with(
+    weights: Sequence[Fraction], special: Sequence[Special], *, absolute: bool
+) -> tuple[list[Fraction], list[Special], bool]:
+    """As `fitted`, and the `special` weights in the same proportion to those."""
+    usual, rounded = fitted(weights, absolute=absolute)
+    distinct = [weight for _, weight in sorted({(number, weight) for _, number, weight in special if weight})]
+    others = [weight * usual[0] / weights[0] for weight in distinct]
+    if rounded or not _fits(*_integers([*usual, *others])):
+        together, rounded = fitted([*weights, *distinct], absolute=absolute)
+        usual, others = together[: len(weights)], together[len(weights) :]
+    became = dict(zip(distinct, others, strict=True))
+    return usual, [(pattern, number, became.get(weight, weight)) for pattern, number, weight in special], rounded
