@@ -17,7 +17,7 @@ import os
 import re
 import stat
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from functools import cached_property
 from itertools import islice
@@ -69,6 +69,7 @@ TOO_MUCH = f"more than {MAX_FILES} files or {MAX_BYTES >> 20} MB"
 DEEP = f"deeper than {MAX_DEPTH} folders"
 CLOSED = "cannot be read"
 REST = f"not looked at: more than {MAX_ENTRIES} names"
+NO_SOURCE = "the base has no configuration to go with it"
 ONE_FILE = "the result is one file"
 
 
@@ -132,6 +133,10 @@ class Companions:
     def size_bytes(self) -> int:
         return sum(file.size_bytes for file in self.files.values())
 
+    def without(self, name: str) -> Companions:
+        """As if one file were not there."""
+        return replace(self, files={other: file for other, file in self.files.items() if other != name})
+
 
 @dataclass(frozen=True, kw_only=True)
 class Carried:
@@ -171,7 +176,12 @@ def choose(
     if not one_file:
         source = first if first is not None and first.files else min(having, key=lambda c: c[:3])[3] if having else None
     beside = {one.folder: one for one in (first, base) if one is not None}
-    everything = [*beside.values(), *(seen for _, seen in candidates)]
+    inputs = tuple(seen for _, seen in candidates)
+    return replace(carry(source, [*beside.values(), *inputs], one_file=one_file), inputs=inputs)
+
+
+def carry(source: Companions | None, everything: Sequence[Companions], *, one_file: bool) -> Carried:
+    """The files of `source`, and what of `everything` is not among them, or is another."""
     files = {} if source is None else source.files
     differing = {
         name for other in everything for name, file in other.files.items() if name in files and file != files[name]
@@ -179,7 +189,6 @@ def choose(
     left = {other.folder: _left(other, source, one_file) for other in everything}
     return Carried(
         source=source,
-        inputs=tuple(seen for _, seen in candidates),
         differing=tuple(sorted(differing)),
         left={folder: names for folder, names in left.items() if names},
     )
@@ -187,7 +196,7 @@ def choose(
 
 def _left(other: Companions, source: Companions | None, one_file: bool) -> dict[str, str]:
     files = {} if source is None else source.files
-    why = ONE_FILE if one_file or source is None else f"not in {source.folder}"
+    why = ONE_FILE if one_file else NO_SOURCE if source is None else f"not in {source.folder}"
     return dict(sorted({**other.left, **{name: why for name in other.files if name not in files}}.items()))
 
 

@@ -17,7 +17,9 @@ from spikemesh.files.rim import os_errors
 OLD_SUFFIXES = frozenset((".safetensors", ".bin", ".pt", ".pth"))
 """Of the files of weights that a merge may replace."""
 OLD_TEXTS = re.compile(
-    r".*\.(json|model|jinja)|(.*[._-])?(vocab|merges|dict|tokens|labels|requirements)\.txt", re.DOTALL | re.IGNORECASE
+    r".*\.(model|jinja)|(.*[._-])?(vocab|merges|dict|tokens|labels|requirements)\.txt"
+    r"|(.*(config|token|vocab|template|processor).*|params|modules|tekken|normalizer|model_index)\.json",
+    re.DOTALL | re.IGNORECASE,
 )
 """The files beside them that it may replace although it brings none of that name. Other texts are somebody's notes."""
 OF_ONE_MODEL = re.compile(
@@ -69,9 +71,20 @@ def check_replaced(out: Path, brings: Collection[str] | None) -> None:
     strange = [name for name in names if not _may_go(name, brings)]
     if strange or len(names) == MAX_ENTRIES or (names and not any(Path(name).suffix in OLD_SUFFIXES for name in names)):
         raise CheckpointError(
-            f"{out} holds other things than a checkpoint, such as {(strange or names)[0]}, which --force would remove. "
-            "Choose another name, or remove the folder yourself."
+            f"{out} holds other things than a checkpoint, such as {(strange or names)[0]}, which "
+            "--force would remove. Choose another name, or remove the folder yourself."
         )
+    if brings is not None:
+        _require_same_kind(out, names, brings)
+
+
+def _require_same_kind(out: Path, names: Collection[str], brings: Collection[str]) -> None:
+    """An adapter is no replacement for a model, nor a model for an adapter."""
+    is_adapter = any(map(_is_of_adapter, brings))
+    for name in names:
+        if Path(name).suffix in OLD_SUFFIXES and _is_of_adapter(name) != is_adapter:
+            kind = "an adapter, as no --base was given" if is_adapter else "a whole model"
+            raise CheckpointError(f"--force would remove {out / name} for {kind}. Choose another name.")
 
 
 def _names(folder: Path, prefix: str = "") -> Iterator[str]:
@@ -102,6 +115,10 @@ def _may_go(name: str, brings: Collection[str] | None) -> bool:
     if brings is None:
         return bool(last) and (is_companion(last) or _is_old(name))
     return name in brings or _is_old(name)
+
+
+def _is_of_adapter(name: str) -> bool:
+    return stem_of(name) == "adapter_model"
 
 
 def _is_old(name: str) -> bool:

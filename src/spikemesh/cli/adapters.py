@@ -10,9 +10,10 @@ import msgspec
 import typer
 from rich.filesize import decimal
 
-from spikemesh.cli.companions import carried_facts, folder_facts, print_carried, print_folder
+from spikemesh.cli.companions import carried_facts, print_carried
 from spikemesh.cli.names import counted, encoded, shown
 from spikemesh.errors import CheckpointError
+from spikemesh.files.hub import located
 from spikemesh.memory import return_freed_memory
 from spikemesh.report.progress import shown_progress
 
@@ -26,6 +27,7 @@ NAMES = ("adapter_config.json", "adapter_model.safetensors", "adapter_model.bin"
 
 def are_adapters(inputs: list[Path]) -> bool:
     """Whether the inputs are LoRA adapters. `CheckpointError` if some are and some are not."""
+    inputs = [*map(located, inputs)]
     found = [(path.parent if path.name in NAMES[1:] else path).joinpath(NAMES[0]).is_file() for path in inputs]
     if any(found) and not all(found):
         other = inputs[found.index(False)]
@@ -144,7 +146,7 @@ def say(report: AdapterReport, *, as_json: bool) -> None:
                 for leaf in leaves
             ],
             "copies": report.copies,
-            "companions": folder_facts(report.companions),
+            **carried_facts(report.companions),
             "remainder": report.remainder,
             "remainder_bytes": report.remainder_bytes,
             "num_tensors": report.num_tensors,
@@ -166,7 +168,7 @@ def say(report: AdapterReport, *, as_json: bool) -> None:
         print(f"  weight {leaf.weight}  content {leaf.content[:16]}  {shown(report.adapters[leaf.content])}")
     for path, first in report.copies.items():
         print(f"{shown(path)} is a copy of {shown(first)}, and counts once, or adds its weight if weights are given.")
-    print_folder(report.companions)
+    print_carried(report.companions, of_adapters=True)
     if report.remainder_bytes:
         print(f"What rounding lost is in {shown(report.remainder or '')}: {decimal(report.remainder_bytes)}.")
 
@@ -175,7 +177,7 @@ def print_stacked_companions(carried: Carried) -> None:
     """What stands beside an adapter made of several."""
     if carried.source is not None:
         print(f"Its {NAMES[0]} is that of {shown(carried.source.folder)}, with the ranks, scales and modules of all.")
-    print_carried(carried)
+    print_carried(carried, of_adapters=True)
 
 
 def say_stacked(report: StackReport, *, as_json: bool) -> None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from spikemesh.cli.names import shown, some
 
 if TYPE_CHECKING:
-    from spikemesh.checkpoint.companions import Carried, Companions
+    from spikemesh.checkpoint.companions import Carried
     from spikemesh.checkpoint.model_config import Change
 
 
@@ -27,7 +27,7 @@ def carried_facts(carried: Carried | None, changes: Sequence[Change] = ()) -> di
     }
 
 
-def print_carried(carried: Carried | None, changes: Sequence[Change] = ()) -> None:
+def print_carried(carried: Carried | None, changes: Sequence[Change] = (), *, of_adapters: bool = False) -> None:
     """For people."""
     assert carried is not None, "a file or a folder was written"
     if carried.source is not None and carried.files:
@@ -35,25 +35,9 @@ def print_carried(carried: Carried | None, changes: Sequence[Change] = ()) -> No
     for change in changes:
         print(f"In its config.json, {change.key} was {change.before} and is {change.after}, as the tensors are.")
     if carried.differing:
-        print(f"Another input has these differently: {some(carried.differing)}. --companions-from takes them from it.")
+        way = "Copy an adapter's if it was trained with them" if of_adapters else "--companions-from takes them from it"
+        print(f"Another input has these differently: {some(carried.differing)}. {way}.")
     for (why, names), folders in _alike(carried.left).items():
-        print(f"Left behind in {some(folders)}: {some(names)} ({shown(why)}).")
-
-
-def folder_facts(source: Companions | None) -> dict[str, object] | None:
-    """For programs, of a result that can only have the files of one folder."""
-    if source is None:
-        return None
-    return {"from": source.folder, "files": sorted(source.files), "left": source.left}
-
-
-def print_folder(source: Companions | None) -> None:
-    """The same for people."""
-    if source is None:
-        return
-    if source.files:
-        print(f"Configuration and tokenizer are of {shown(source.folder)}: {some(sorted(source.files))}.")
-    for (why, names), folders in _alike({source.folder: source.left}).items():
         print(f"Left behind in {some(folders)}: {some(names)} ({shown(why)}).")
 
 

@@ -14,7 +14,7 @@ import typer
 from rich.filesize import decimal
 
 from spikemesh.cli.adapters import print_stacked_companions
-from spikemesh.cli.companions import carried_facts, folder_facts, print_carried, print_folder
+from spikemesh.cli.companions import carried_facts, print_carried
 from spikemesh.cli.names import counted, encoded, respelled, shown, some
 from spikemesh.cli.rows import mixed_said, rows_said
 
@@ -80,18 +80,10 @@ def foresee_adapters(
     except ValueError as error:
         raise typer.BadParameter(str(error)) from error
     if as_json:
-        facts = {field.name: getattr(found, field.name) for field in fields(found)} | _companion_facts(found)
+        facts = {field.name: getattr(found, field.name) for field in fields(found)} | carried_facts(found.companions)
         print(msgspec.json.encode(facts, enc_hook=encoded).decode())
     else:
         _print_adapters(found)
-
-
-def _companion_facts(found: AdapterPreview | StackPreview) -> dict[str, object]:
-    from spikemesh.checkpoint.adapters import StackPreview
-
-    if isinstance(found, StackPreview):
-        return carried_facts(found.companions)
-    return {"companions": folder_facts(found.companions)}
 
 
 def _print_adapters(found: AdapterPreview | StackPreview) -> None:
@@ -111,7 +103,7 @@ def _print_adapters(found: AdapterPreview | StackPreview) -> None:
     )
     _print_inputs(found.adapters, found.copies)
     _print_tensors(found.tensors)
-    print_folder(found.companions)
+    print_carried(found.companions, of_adapters=True)
 
 
 def _print_inputs(weights: Mapping[str, Fraction], copies: Mapping[str, str]) -> None:

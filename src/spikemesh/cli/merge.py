@@ -155,6 +155,9 @@ def merge(
         return
     if from_folder is not None:
         raise typer.BadParameter("--from-folder is for --recipe and --again; else name the inputs themselves")
+    from spikemesh.checkpoint import check_free
+
+    check_free(out, force=force or dry_run)
     if are_adapters(inputs):
         refuse(
             {**choices, **beside, "companions_from": companions_from, "rule": None, "dtype": None, "dry_run": None},
@@ -189,10 +192,8 @@ def merge(
     if dry_run:
         foresee(inputs, out, base, mask_from, weight, companions_from, choices, as_json=as_json)
         return
-    from spikemesh.checkpoint import check_free
     from spikemesh.checkpoint import merge as run
 
-    check_free(out, force=force)
     if calibrate is not None:
         check_calibration(inputs, out, calibrate)
     # What is still to be calibrated does not stand at OUT yet.

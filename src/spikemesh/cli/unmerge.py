@@ -27,7 +27,7 @@ def unmerge(
 ) -> None:
     """Take adapters out of a model again, bit for bit.
 
-    What is left is the merge of the others, or the base.
+    What is left is the merge of the others with the weights that they had, or the base.
     Needs the remainder of the merge, or else its sources: the base and the adapters that stay, found by content.
     """
     end_as_interrupted()

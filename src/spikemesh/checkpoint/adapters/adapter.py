@@ -14,6 +14,7 @@ import numpy as np
 from blake3 import blake3
 
 from spikemesh.checkpoint.adapters.config import CONFIG_NAME, AdapterConfig, read_config
+from spikemesh.checkpoint.companions import Companions, survey
 from spikemesh.checkpoint.opening import open_checkpoint
 from spikemesh.checkpoint.source import Checkpoint, Tensor
 from spikemesh.errors import CheckpointError, InvalidData
@@ -27,6 +28,8 @@ FACTOR = re.compile(r"(?P<module>.+)\.lora_(?P<kind>embedding_)?(?P<side>[AB])(\
 SAVED = re.compile(r"(?P<module>.+?)(\.modules_to_save)?(\.default)?\.(?P<leaf>[^.]+)")
 OWN = re.compile(r"(?P<module>.+)\.base_layer(\.weight)?")
 """PEFT saves an embedding as it was, too, where factors change it."""
+WRAPPED = re.compile(r"\.(base_layer|original_module|modules_to_save|lora_\w+)\b")
+"""Parts of names that are PEFT's, and no model's."""
 SHOWN = 5
 
 
@@ -80,6 +83,11 @@ class Adapter:
         yield from self.pairs
         yield from self.saved
 
+    @property
+    def companions(self) -> Companions:
+        """What stands beside its weights."""
+        return survey(self.path, [file.path.name for file in self.checkpoint.files])
+
     def close(self) -> None:
         self.checkpoint.close()
 
@@ -125,7 +133,7 @@ def sort_out(path: Path, checkpoint: Checkpoint, config: AdapterConfig, text: by
             key = (factor["module"], "embedding" if factor["kind"] else "linear")
             if halves.setdefault(key, {}).setdefault(factor["side"], tensor) is not tensor:
                 raise InvalidData(f"{path} has two factors {factor['side']} for {factor['module'][:200]!r}.")
-        elif (found := SAVED.fullmatch(plain)) is not None and _is_saved(found["module"], config):
+        elif (found := SAVED.fullmatch(plain)) is not None and is_saved(found["module"], config):
             saved[f"{found['module']}.{found['leaf']}"] = tensor
         elif (own := OWN.fullmatch(plain)) is not None:
             untrained[f"{own['module']}.weight"] = tensor
@@ -151,8 +159,9 @@ def sort_out(path: Path, checkpoint: Checkpoint, config: AdapterConfig, text: by
     )
 
 
-def _is_saved(module: str, config: AdapterConfig) -> bool:
-    return any(module == name or module.endswith(f".{name}") for name in config.saved)
+def is_saved(module: str, config: AdapterConfig) -> bool:
+    """As PEFT has it: a module whose name ends so, `pre_classifier` for `classifier` too, and all that is in it."""
+    return any(f"{name}." in f"{module}." for name in config.saved) and not WRAPPED.search(module)
 
 
 def _pair(path: Path, module: str, kind: str, sides: Mapping[str, Tensor], config: AdapterConfig) -> Pair:

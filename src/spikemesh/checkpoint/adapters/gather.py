@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
-from fractions import Fraction
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from spikemesh.checkpoint.adapters.adapter import Adapter, is_adapter, open_adapter
 from spikemesh.checkpoint.adapters.factors import Weighted
-from spikemesh.checkpoint.adapters.recipe import AdapterLeaf, AdapterRecipe, over_one_divisor
+from spikemesh.checkpoint.adapters.recipe import AdapterLeaf, AdapterRecipe, over_one_divisor, weights_of
 from spikemesh.checkpoint.content import CONTENT, sample_hash, tree_hash
 from spikemesh.checkpoint.known import KnownFiles
 from spikemesh.checkpoint.opening import open_checkpoint
 from spikemesh.checkpoint.source import Checkpoint
+from spikemesh.checkpoint.weights import Weight
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.progress import Progress
 
@@ -74,15 +74,15 @@ class Library:
         adapter = open_adapter(path, self.stack)
         return adapter, AdapterLeaf(self.content(adapter.checkpoint), adapter.meaning)
 
-    def gather(self, paths: Sequence[Path], weights: Sequence[Fraction], *, add_up: bool) -> Gathered:
-        """All adapters, each once. A copy counts once, or, with `add_up`, its weight is added."""
+    def gather(self, paths: Sequence[str | Path], weights: Sequence[Weight] | None, rule: str) -> Gathered:
+        """All adapters, each once: given `weights` of copies add up. The `rule` mean then divides by their sum."""
         leaves: dict[tuple[str, str], AdapterLeaf] = {}
         adapters: dict[tuple[str, str], Adapter] = {}
         copies: dict[str, str] = {}
-        for path, weight in zip(paths, weights, strict=True):
+        for path, weight in zip(map(Path, paths), weights_of(weights, len(paths)), strict=True):
             adapter, leaf = self.adapter(path)
             found = leaves.get(leaf.identity)
-            total = weight + found.weight if found is not None and add_up else weight
+            total = weight + found.weight if found is not None and weights is not None else weight
             leaves[leaf.identity] = AdapterLeaf(leaf.content, leaf.meaning, total)
             if found is not None:
                 copies[str(path)] = str(adapters[leaf.identity].path)
@@ -90,6 +90,10 @@ class Library:
         kept = sorted(leaf for leaf in leaves.values() if leaf.weight != 0)
         if not kept:
             raise ValueError("the weights of copies add up to nothing")
+        if rule == "mean":
+            if (whole := sum(leaf.weight for leaf in kept)) == 0:
+                raise ValueError("expected weights with a sum that is not 0 for mean")
+            kept = [replace(leaf, weight=leaf.weight / whole) for leaf in kept]
         return Gathered(leaves=kept, adapters=[adapters[leaf.identity] for leaf in kept], copies=copies)
 
     def find_base(self, recipe: AdapterRecipe, given: Path | None) -> Checkpoint:

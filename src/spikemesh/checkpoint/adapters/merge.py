@@ -9,30 +9,31 @@ from dataclasses import dataclass, field
 from fractions import Fraction
 from pathlib import Path
 
-import numpy as np
-
 from spikemesh.checkpoint import model_config
 from spikemesh.checkpoint.adapters.adapter import Adapter
-from spikemesh.checkpoint.adapters.engine import AdapterEngine, Base, Opened, as_element
+from spikemesh.checkpoint.adapters.checks import check
+from spikemesh.checkpoint.adapters.config import CONFIG_NAME
+from spikemesh.checkpoint.adapters.engine import AdapterEngine, Base, Opened
 from spikemesh.checkpoint.adapters.factors import Weighted
 from spikemesh.checkpoint.adapters.gather import Gathered, Library
-from spikemesh.checkpoint.adapters.plan import ChangedTensor, named_as, plan
-from spikemesh.checkpoint.adapters.recipe import AdapterRecipe, require_known, result_metadata, weights_of
-from spikemesh.checkpoint.adapters.remainder import COPY_BYTES, RemainderWriter, remainder_path
-from spikemesh.checkpoint.checks import is_tied
-from spikemesh.checkpoint.companions import Companions, beside
+from spikemesh.checkpoint.adapters.plan import ChangedTensor, plan
+from spikemesh.checkpoint.adapters.recipe import AdapterRecipe, require_known, result_metadata
+from spikemesh.checkpoint.adapters.remainder import (
+    RemainderWriter,
+    check_remainder_free,
+    remainder_path,
+    require_way_back,
+)
+from spikemesh.checkpoint.companions import Carried, beside, carry
 from spikemesh.checkpoint.content import CHECKSUM, UNKNOWN
 from spikemesh.checkpoint.known import KnownFiles
 from spikemesh.checkpoint.leaves import require_content
-from spikemesh.checkpoint.names import EMBEDDINGS, HEADS
+from spikemesh.checkpoint.naming import common_stem
 from spikemesh.checkpoint.opening import open_checkpoint
 from spikemesh.checkpoint.options import Place
 from spikemesh.checkpoint.output import Output
-from spikemesh.checkpoint.place import check_free, check_space
-from spikemesh.checkpoint.source import Checkpoint, Tensor
-from spikemesh.checkpoint.stretches import Bytes
-from spikemesh.errors import CheckpointError
-from spikemesh.kernels import Element, widen
+from spikemesh.checkpoint.place import check_free, check_space, is_file_name
+from spikemesh.checkpoint.source import Checkpoint
 from spikemesh.progress import SILENT, Progress
 
 PathLike = str | Path
@@ -50,7 +51,7 @@ class AdapterReport:
     """The adapters that are in it, by content."""
     copies: Mapping[str, str] = field(default_factory=dict)
     """By path: adapters that were given twice, and the path of the one that counts."""
-    companions: Companions | None = None
+    companions: Carried
     """What stands beside the base: a result that is a folder has its files, and what is left of it is named."""
     remainder: Path | None = None
     remainder_bytes: int = 0
@@ -90,16 +91,18 @@ def merge_adapters(
     began = time.monotonic()
     place = Place(out=Path(out), shard_bytes=shard_bytes, force=force)
     require_known(rule, dtype)
-    factors = weights_of(weights, len(inputs), rule)
     check_free(place.out, force=force, shard_bytes=shard_bytes)
     if keep_remainder:
-        check_free(remainder_path(place.out), force=force)
+        check_remainder_free(place.out, force=force)
     with ExitStack() as stack:
         library = Library(stack=stack, known=KnownFiles(), progress=progress)
+        opened, gathered = library.open(Path(base)), library.gather(inputs, weights, rule)
+        check(gathered, opened, has_weights=weights is not None)
+        require_way_back(opened, place.out, library.known)
         merging = AdapterMerging(
             library=library,
-            base=library.open(Path(base)),
-            gathered=library.gather([Path(path) for path in inputs], factors, add_up=weights is not None),
+            base=opened,
+            gathered=gathered,
             dtype=dtype,
             place=place,
             keep_remainder=keep_remainder,
@@ -126,8 +129,6 @@ class AdapterMerging:
 
     def merge(self) -> AdapterReport:
         """Whole, or not at all; what this machine learns of files is remembered."""
-        if self.base_content is None:  # else it was merged before, and is repeated
-            require_own_base(self.base, self.gathered.adapters)
         writing, remainder = self._writing, self._remainder()
         output, engine = writing.work(self._recipe(UNKNOWN), remainder, self.library.progress, self.num_threads)
         try:
@@ -146,7 +147,8 @@ class AdapterMerging:
         return Writing(
             base=Opened(self.base),
             base_metadata=self.base.metadata,
-            companions=beside(self.base),
+            like=self.base,
+            companions=carried_from(self.base, self.gathered.adapters, self.place.out),
             weighted=self.gathered.weighted,
             tensors=plan(list(self.base.tensors.values()), self.gathered.adapters, self.dtype),
             place=self.place,
@@ -183,48 +185,12 @@ class AdapterMerging:
         )
 
 
-def require_own_base(base: Checkpoint, adapters: Sequence[Adapter]) -> None:
-    """`CheckpointError` unless what adapters hold of their base is the same in this one, and for an embedding that the
-    head is tied to: merged, the head would change with it, which it does not where the adapter is used.
-    """
-    for adapter in adapters:
-        named = named_as(base.tensors.keys(), adapter)
-        for name, copy in named.untrained.items():
-            if name not in base.tensors or not _is_same(base.tensors[name], copy):
-                raise CheckpointError(
-                    f"{adapter.path} brings a {name[:200]!r} that is not the base's. Give the base that it was trained "
-                    "on, with the embeddings that it had then."
-                )
-        changed = next((name for name in named.targets if EMBEDDINGS.fullmatch(name)), None)
-        has_head = any(map(HEADS.fullmatch, (*base.tensors, *named.saved)))
-        if changed is not None and not has_head and not adapter.config.stays_tied and is_tied(base):
-            raise CheckpointError(
-                f"{adapter.path} changes {changed[:200]!r}, which the head of {base.path} is tied to. In use the "
-                "adapter leaves the head as it was; merged, it would change, too. Save the base with a head of its own "
-                "(tie_word_embeddings false, and lm_head.weight a copy of the embedding)."
-            )
-
-
-def _is_same(one: Tensor, other: Tensor) -> bool:
-    """Whether two tensors hold the same numbers, as far as the shorter type can."""
-    if one.shape != other.shape or not one.element.kind == other.element.kind == "float":
-        return False
-    for start in range(0, one.num_elements, COPY_BYTES):
-        parts = []
-        for tensor in (one, other):
-            size = tensor.element.size_bytes
-            raw = np.empty(min(COPY_BYTES, one.num_elements - start) * size, np.uint8)
-            tensor.read(start * size, raw.data)
-            parts.append(raw)
-        (ours, theirs), (is_of, was_of) = parts, (one.element, other.element)
-        if not (_is_rounded(ours, is_of, theirs, was_of) or _is_rounded(theirs, was_of, ours, is_of)):
-            return False
-    return True
-
-
-def _is_rounded(values: Bytes, of: Element, others: Bytes, to: Element) -> bool:
-    """Whether these numbers in the type of the `others` are those."""
-    return np.array_equal(widen(as_element(values, of, to), to), widen(others, to))
+def carried_from(model: Checkpoint, adapters: Sequence[Adapter], out: Path) -> Carried:
+    """What stands beside the `model` comes along. What adapters have beside them is named, such as their tokenizer."""
+    own = beside(model)
+    source = own if own is not None and own.files and not is_file_name(out) else None
+    others = [adapter.companions.without(CONFIG_NAME) for adapter in adapters if adapter.path.is_dir()]
+    return carry(source, [*([] if own is None else [own]), *others], one_file=is_file_name(out))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -233,8 +199,9 @@ class Writing:
 
     base: Base
     base_metadata: Mapping[str, str]
-    companions: Companions | None
-    """What stands beside the base; a folder as a result takes it along."""
+    like: Checkpoint
+    """What its files are named after."""
+    companions: Carried
     weighted: Weighted
     tensors: Sequence[ChangedTensor]
     place: Place
@@ -266,7 +233,8 @@ class Writing:
             results,
             result_metadata(self.base_metadata, recipe, "0" * 32),
             shard_bytes=self.place.shard_bytes,
-            companions=None if self.companions is None else self.companions.files,
+            stem=common_stem([(self.like.files[0].path.name, self.like.path.is_dir())]),
+            companions=self.companions.files,
             force=self.place.force,
         )
         try:
@@ -280,7 +248,7 @@ class Writing:
 
     def config(self, engine: AdapterEngine) -> dict[str, bytes]:
         """The base's configuration, if it has to say something else of these tensors."""
-        text = None if self.companions is None else model_config.read_config(self.companions.files)
+        text = model_config.read_config(self.companions.files)
         if text is None:
             return {}
         results = [tensor.result for tensor in self.tensors]
@@ -309,7 +277,7 @@ def report(
         checksum=checksum,
         adapters={leaf.content: a.path for leaf, a in zip(gathered.leaves, gathered.adapters, strict=True)},
         copies=gathered.copies,
-        companions=writing.companions if writing.place.out.is_dir() else None,
+        companions=writing.companions,
         remainder=remainder,
         remainder_bytes=remainder_bytes,
         num_tensors=len(writing.tensors),

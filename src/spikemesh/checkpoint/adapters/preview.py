@@ -8,13 +8,14 @@ from dataclasses import dataclass
 from fractions import Fraction
 from pathlib import Path
 
+from spikemesh.checkpoint.adapters.checks import check
 from spikemesh.checkpoint.adapters.engine import require_whole
 from spikemesh.checkpoint.adapters.gather import Gathered, Library
-from spikemesh.checkpoint.adapters.merge import PathLike, require_own_base
+from spikemesh.checkpoint.adapters.merge import PathLike, carried_from
 from spikemesh.checkpoint.adapters.plan import ChangedTensor, plan
-from spikemesh.checkpoint.adapters.recipe import require_known, weights_of
+from spikemesh.checkpoint.adapters.recipe import require_known
 from spikemesh.checkpoint.adapters.stack import companions_of, parts_of, require_folder
-from spikemesh.checkpoint.companions import Carried, Companions, beside
+from spikemesh.checkpoint.companions import Carried
 from spikemesh.checkpoint.known import KnownFiles
 from spikemesh.checkpoint.preview import PlannedTensor
 from spikemesh.progress import SILENT
@@ -30,8 +31,7 @@ class AdapterPreview:
     """By path: the weights."""
     copies: Mapping[str, str]
     tensors: Sequence[PlannedTensor]
-    companions: Companions | None
-    """What stands beside the base, if the result would be a folder and take it along."""
+    companions: Carried
     result_bytes: int
 
 
@@ -62,8 +62,8 @@ def preview_adapters(
     with ExitStack() as stack:
         library = _library(stack)
         opened = library.open(Path(base))
-        gathered = _gathered(library, inputs, weights, rule)
-        require_own_base(opened, gathered.adapters)
+        gathered = library.gather(inputs, weights, rule)
+        check(gathered, opened, has_weights=weights is not None)
         tensors = plan(list(opened.tensors.values()), gathered.adapters, dtype)
         require_whole(tensors, gathered.weighted)
         paths = [str(adapter.path) for adapter in gathered.adapters]
@@ -73,7 +73,7 @@ def preview_adapters(
             adapters=_weights(gathered),
             copies=gathered.copies,
             tensors=[_planned(tensor, str(opened.path), paths) for tensor in tensors],
-            companions=None if Path(out).suffix == ".safetensors" else beside(opened),
+            companions=carried_from(opened, gathered.adapters, Path(out)),
             result_bytes=sum(tensor.result.size_bytes for tensor in tensors),
         )
 
@@ -89,7 +89,8 @@ def preview_stack(
     require_known(rule)
     require_folder(Path(out))
     with ExitStack() as stack:
-        gathered = _gathered(_library(stack), inputs, weights, rule)
+        gathered = _library(stack).gather(inputs, weights, rule)
+        check(gathered, None, has_weights=weights is not None)
         parts = parts_of(gathered)
         return StackPreview(
             adapters=_weights(gathered),
@@ -102,13 +103,6 @@ def preview_stack(
 
 def _library(stack: ExitStack) -> Library:
     return Library(stack=stack, known=KnownFiles(), progress=SILENT, quick=True)
-
-
-def _gathered(
-    library: Library, inputs: Sequence[PathLike], weights: Sequence[str | float | Fraction] | None, rule: str
-) -> Gathered:
-    factors = weights_of(weights, len(inputs), rule)
-    return library.gather([Path(path) for path in inputs], factors, add_up=weights is not None)
 
 
 def _weights(gathered: Gathered) -> dict[str, Fraction]:

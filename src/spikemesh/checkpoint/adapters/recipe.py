@@ -12,6 +12,7 @@ from typing import ClassVar
 import msgspec
 
 from spikemesh.checkpoint.recipe import ADAPTERS_KEY, CHECKSUM_KEY, DTYPES, METADATA_KEY, STACK_KEY, parse_weight
+from spikemesh.checkpoint.weights import Weight
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.kernels import MAX_INTEGER
 
@@ -155,16 +156,11 @@ def require_known(rule: str, dtype: str = "keep") -> None:
         )
 
 
-def weights_of(given: Sequence[str | float | Fraction] | None, count: int, rule: str) -> list[Fraction]:
-    """One weight per adapter: as they are for `sum`, relative to each other for `mean`."""
+def weights_of(given: Sequence[Weight] | None, count: int) -> list[Fraction]:
+    """One weight per adapter, 1 where none are given."""
     if given is not None and len(given) != count:
         raise ValueError(f"expected one weight per adapter, got {len(given)} for {count}")
-    weights = [Fraction(1)] * count if given is None else list(map(signed_weight, given))
-    if rule == "sum":
-        return weights
-    if (total := sum(weights)) == 0:
-        raise ValueError("expected weights with a sum that is not 0 for mean")
-    return [weight / total for weight in weights]
+    return [Fraction(1)] * count if given is None else list(map(signed_weight, given))
 
 
 def over_one_divisor(weights: Sequence[Fraction]) -> tuple[list[int], int]:

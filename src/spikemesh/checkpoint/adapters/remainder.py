@@ -27,8 +27,13 @@ from spikemesh.checkpoint.adapters.corrections import apply_corrections, encode_
 from spikemesh.checkpoint.adapters.engine import STRETCH, as_element
 from spikemesh.checkpoint.adapters.factors import Stack, Weighted
 from spikemesh.checkpoint.adapters.plan import ChangedTensor
+from spikemesh.checkpoint.adapters.recipe import read_adapter_recipe
+from spikemesh.checkpoint.known import KnownFiles
+from spikemesh.checkpoint.naming import SUFFIX
 from spikemesh.checkpoint.opening import open_checkpoint
 from spikemesh.checkpoint.output import Output
+from spikemesh.checkpoint.place import check_free, is_file_name
+from spikemesh.checkpoint.recipe import CHECKSUM_KEY
 from spikemesh.checkpoint.source import Checkpoint, Tensor, TensorInfo
 from spikemesh.checkpoint.stretches import Buffers, Bytes, Stretch
 from spikemesh.errors import CheckpointError, InvalidData
@@ -182,6 +187,35 @@ def open_remainder(path: Path, stack: ExitStack) -> Remainder:
         new=said.new,
         adapters=adapters,
     )
+
+
+def remainder_beside(merged: Checkpoint, stack: ExitStack) -> Remainder | None:
+    """That of `merged`, and none that an earlier merge to its place has left there."""
+    path = remainder_path(merged.path if merged.path.name not in ("", "..") else merged.path.resolve())
+    found = open_remainder(path, stack) if path.is_file() else None
+    return found if found is not None and found.checksum == merged.metadata.get(CHECKSUM_KEY) else None
+
+
+def require_way_back(merged: Checkpoint, out: Path, known: KnownFiles) -> None:
+    """`CheckpointError` where `out` replaces `merged`, if that and its remainder are all that is left of a base."""
+    recipe = read_adapter_recipe(merged.metadata, path=merged.path)
+    if recipe is None or out.resolve() != merged.path.resolve() or known.find(recipe.base) is not None:
+        return
+    with ExitStack() as stack:
+        if (found := remainder_beside(merged, stack)) is not None:
+            raise CheckpointError(
+                f"{found.checkpoint.path} leads back to the base only from {out} as it is now. Choose another name "
+                "for the result, or remove that file if the way back is not needed."
+            )
+
+
+def check_remainder_free(out: Path, *, force: bool) -> None:
+    """As `check_free`. The folder `m` and the file `m.safetensors` have one name for their remainders."""
+    path = remainder_path(out)
+    check_free(path, force=force)
+    namesake = out.with_suffix("") if is_file_name(out) else out.with_name(out.name + SUFFIX)
+    if path.exists() and namesake.exists():
+        raise CheckpointError(f"{path} may be the remainder of {namesake}. Choose another name than {out}.")
 
 
 def _adapter(checkpoint: Checkpoint, number: int, text: bytes) -> Adapter:

@@ -18,10 +18,11 @@ import msgspec
 import numpy as np
 
 from spikemesh.checkpoint.adapters.adapter import PREFIX, WEIGHT_NAMES, Adapter, Pair, read_matrix
+from spikemesh.checkpoint.adapters.checks import check
 from spikemesh.checkpoint.adapters.config import CONFIG_NAME
 from spikemesh.checkpoint.adapters.gather import Gathered, Library
-from spikemesh.checkpoint.adapters.recipe import StackRecipe, require_known, weights_of
-from spikemesh.checkpoint.companions import Carried, choose, survey
+from spikemesh.checkpoint.adapters.recipe import StackRecipe, require_known
+from spikemesh.checkpoint.companions import Carried, choose
 from spikemesh.checkpoint.content import CHECKSUM, TreeHash
 from spikemesh.checkpoint.known import KnownFiles
 from spikemesh.checkpoint.options import Place
@@ -33,6 +34,11 @@ from spikemesh.checkpoint.stretches import Bytes
 from spikemesh.errors import CheckpointError
 from spikemesh.kernels import ELEMENTS, Reals
 from spikemesh.progress import SILENT, Progress
+
+COPY = ".base_layer.weight"
+"""How PEFT's name ends for an embedding as it was in the base that was trained on."""
+NARROWING = ("exclude_modules", "layers_to_transform", "layers_pattern")
+"""What keeps one adapter off modules that another may have factors for."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,11 +98,11 @@ def stack_adapters(
     target = Path(out)
     require_known(rule)
     require_folder(target)
-    factors = weights_of(weights, len(inputs), rule)
     check_free(target, force=force)
     with ExitStack() as stack:
         library = Library(stack=stack, known=KnownFiles(), progress=progress)
-        gathered = library.gather([Path(path) for path in inputs], factors, add_up=weights is not None)
+        gathered = library.gather(inputs, weights, rule)
+        check(gathered, None, has_weights=weights is not None)
         return stack_gathered(library, gathered, Place(out=target, force=force))
 
 
@@ -153,7 +159,7 @@ def _stacked(target: str, parts: Sequence[Part]) -> Stacked:
     a = [read_matrix(part.pair.a, part.adapter.path) for part in parts]
     b = [read_matrix(part.pair.b, part.adapter.path) for part in parts]
     rank = sum(part.pair.rank for part in parts)
-    scale, alpha = _common_scale([part.coefficient for part in parts], rank)
+    scale, alpha = _common_scale([part.coefficient for part in parts if part.coefficient] or [Fraction(1)], rank)
     folded = [_times(matrix, part.coefficient / Fraction(scale)) for matrix, part in zip(b, parts, strict=True)]
     whole = [matrix for matrix in folded if matrix is not None]
     if len(whole) < len(folded):
@@ -161,7 +167,7 @@ def _stacked(target: str, parts: Sequence[Part]) -> Stacked:
         raise CheckpointError(
             f"the factors of {target[:200]!r} count {counts} times (weight times alpha / rank), and one adapter cannot "
             "hold that exactly. Merge into the base with --base, which is exact with any weights, or choose weights "
-            "such as 1, 0.5 or 0.75."
+            "that make these counts equal, or a power of two times each other."
         )
     return Stacked(
         a=np.concatenate(a), b=np.concatenate(whole, axis=1), scale=scale, alpha=alpha, kind=parts[0].pair.kind
@@ -280,7 +286,8 @@ def tensors_of(
             full = f"{name}.lora_embedding_{side}" if module.kind == "embedding" else f"{name}.lora_{side}.weight"
             element = ELEMENTS["F64" if matrix.dtype == np.float64 else "F32"]
             yield full, (TensorInfo(name=full, element=element, shape=matrix.shape), partial(_bytes, matrix))
-    for name, tensor in saved_of(gathered).items():
+    copies = {name.removesuffix(".weight") + COPY: t for a in gathered.adapters for name, t in a.untrained.items()}
+    for name, tensor in (saved_of(gathered) | copies).items():
         full = prefix + name
         yield full, (TensorInfo(name=full, element=tensor.element, shape=tensor.shape), partial(_read, tensor))
 
@@ -301,11 +308,10 @@ def companions_of(gathered: Gathered) -> Carried:
     Without adapter_config.json, which is computed anew from that adapter's.
     """
     weighed = zip(gathered.leaves, gathered.adapters, strict=True)
-    seen = choose([(leaf.weight, survey(a.path, [f.path.name for f in a.checkpoint.files])) for leaf, a in weighed])
-    files = {name: file for name, file in seen.files.items() if name != CONFIG_NAME}
+    seen = choose([(leaf.weight, a.companions) for leaf, a in weighed])
     return replace(
         seen,
-        source=None if seen.source is None else replace(seen.source, files=files),
+        source=None if seen.source is None else seen.source.without(CONFIG_NAME),
         differing=tuple(name for name in seen.differing if name != CONFIG_NAME),
     )
 
@@ -319,6 +325,7 @@ def _config(modules: Mapping[str, Stacked], gathered: Gathered, companions: Carr
     alphas = {target.removesuffix(".weight"): _plain(module.alpha) for target, module in modules.items()}
     rank, alpha = max(ranks.values(), default=1), max(alphas.values(), default=1)
     saved = sorted({name for adapter in gathered.adapters for name in adapter.config.saved})
+    said |= {name: None for name in NARROWING if name in said}
     said |= {
         "peft_type": "LORA",
         "r": rank,

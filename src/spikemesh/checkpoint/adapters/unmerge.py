@@ -13,11 +13,16 @@ from pathlib import Path
 from spikemesh.checkpoint.adapters.adapter import Adapter
 from spikemesh.checkpoint.adapters.engine import Base, Opened
 from spikemesh.checkpoint.adapters.gather import Gathered, Library
-from spikemesh.checkpoint.adapters.merge import AdapterReport, PathLike, Writing, report
+from spikemesh.checkpoint.adapters.merge import AdapterReport, PathLike, Writing, carried_from, report
 from spikemesh.checkpoint.adapters.plan import plan
 from spikemesh.checkpoint.adapters.recipe import AdapterLeaf, AdapterRecipe, read_adapter_recipe, result_metadata
-from spikemesh.checkpoint.adapters.remainder import Remainder, Restored, open_remainder, remainder_path
-from spikemesh.checkpoint.companions import beside
+from spikemesh.checkpoint.adapters.remainder import (
+    Remainder,
+    Restored,
+    open_remainder,
+    remainder_beside,
+    require_way_back,
+)
 from spikemesh.checkpoint.known import KnownFiles
 from spikemesh.checkpoint.options import Place
 from spikemesh.checkpoint.place import check_free
@@ -42,6 +47,8 @@ def unmerge(
 ) -> AdapterReport:
     """`merged` without the adapters `removed`, bit for bit what a merge of the others gives; without any, the base.
 
+    The others keep the weights that they have in `merged`, also those that the rule mean gave them.
+
     With `remainder`, or where one lies beside `merged` and no `base` is given, nothing else is needed. Else base and
     other adapters are looked for where this machine saw them last. `CheckpointError` if `merged` has no such
     adapters or the sources are gone, `InvalidData` if something has changed since the merge; `out` is then as it was.
@@ -59,6 +66,8 @@ def unmerge(
                 f"{merged} does not say that adapters were merged into it. Only such a file has a way back."
             )
         left = recipe.without(_identities(library, recipe, [Path(path) for path in removed]))
+        if left.leaves:
+            require_way_back(opened, place.out, library.known)
         source = _remainder_of(opened, remainder, base, stack)
         found = None if source is None else source.checkpoint.path
         if source is not None:
@@ -100,14 +109,10 @@ def _identities(library: Library, recipe: AdapterRecipe, paths: Sequence[Path]) 
 def _remainder_of(
     merged: Checkpoint, given: PathLike | None, base: PathLike | None, stack: ExitStack
 ) -> Remainder | None:
-    """What was given, or lies beside `merged`, unless an earlier merge to that place left it there."""
+    """What was given, or without a base what lies beside `merged`."""
     if given is not None:
         return open_remainder(Path(given), stack)
-    path = remainder_path(merged.path)
-    if base is not None or not path.is_file():
-        return None
-    found = open_remainder(path, stack)
-    return found if found.checksum == merged.metadata.get(CHECKSUM_KEY) else None
+    return remainder_beside(merged, stack) if base is None else None
 
 
 def _from_sources(
@@ -118,7 +123,8 @@ def _from_sources(
     writing = Writing(
         base=Opened(opened),
         base_metadata=opened.metadata,
-        companions=beside(opened),
+        like=opened,
+        companions=carried_from(opened, (), place.out),
         weighted=gathered.weighted,
         tensors=plan(list(opened.tensors.values()), gathered.adapters, left.dtype if left.leaves else "keep"),
         place=place,
@@ -146,7 +152,8 @@ def _from_remainder(
     writing = Writing(
         base=restored,
         base_metadata=source.base_metadata,
-        companions=beside(merged),
+        like=merged,
+        companions=carried_from(merged, (), place.out),
         weighted=gathered.weighted,
         tensors=tensors,
         place=place,

@@ -12,7 +12,7 @@ from spikemesh.checkpoint.adapters.engine import AdapterEngine, Opened
 from spikemesh.checkpoint.adapters.gather import Library
 from spikemesh.checkpoint.adapters.plan import plan
 from spikemesh.checkpoint.adapters.recipe import read_adapter_recipe, read_stack_recipe, result_metadata
-from spikemesh.checkpoint.adapters.stack import Stacked, modules_of, stack_metadata, tensors_of
+from spikemesh.checkpoint.adapters.stack import COPY, Stacked, modules_of, stack_metadata, tensors_of
 from spikemesh.checkpoint.compare import Comparison, Difference, VerifyReport, metadata_differences, table_differences
 from spikemesh.checkpoint.content import CHECKSUM, TreeHash
 from spikemesh.checkpoint.known import KnownFiles
@@ -70,6 +70,8 @@ def verify_stack(merged: Path, inputs: Sequence[str | Path], *, progress: Progre
         gathered = library.find(list(recipe.leaves), [Path(path) for path in inputs])
         modules = modules_of(gathered)
         tensors = dict(tensors_of(modules, gathered))
+        if not adapter.untrained:  # earlier versions left them behind; the checksum tells if somebody else did
+            tensors = {name: tensor for name, tensor in tensors.items() if not name.endswith(COPY)}
         differences = table_differences(opened, [info for info, _ in tensors.values()])
         if not differences:
             comparison = Comparison(opened)
