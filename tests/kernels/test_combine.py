@@ -116,31 +116,53 @@ def test_long_windows_are_many_short_ones(implementation: str, window: Window, t
     )
 
 
-@by_implementation
+USUAL = {F32: torch.float32, BF16: torch.bfloat16, F16: torch.float16}
+
+
+@by_rule
+@pytest.mark.parametrize("element", USUAL, ids=lambda element: element.name)
+@pytest.mark.parametrize("out_element", USUAL, ids=lambda element: element.name)
+@pytest.mark.parametrize("implementation", COMPILED)
+def test_usual_numbers_come_out_as_any(implementation: str, rule: Rule, element: Element, out_element: Element) -> None:
+    """The compiled code has a way of its own for whole registers of them, unless there is a mask, even an empty one."""
+    rng = np.random.default_rng(0)
+    for weights in ((1,), (5, 5), (7, 3), (1, 1, 2), (3, 1, 2) * 4, (1 << 24, (1 << 24) + 1), (1 << 20, 1, 1 << 20)):
+        base, *inputs = related(rng, element, 1 + len(weights))
+        for divisor, maybe in ((1, None), (10, base), (1 << 27, None)):
+            window = window_of(rule, element, inputs=tuple(inputs), weights=weights, out_element=out_element)
+            window = replace(window, base=maybe, divisor=divisor if rule == Rule.SUM else 1)
+            masked = replace(window, mask=bytes(window.num_coordinates))
+            is_same = combine(implementation, window) == combine(implementation, masked)
+            assert is_same, (weights, divisor)
+
+
+@pytest.mark.parametrize("element", [BF16, F16], ids=lambda element: element.name)
+def test_what_a_float_or_a_double_would_lose_decides_a_tie(element: Element) -> None:
+    step = torch.finfo(USUAL[element]).eps
+    for hair in (2.0**-30, 2.0**-60):
+        window = window_of(Rule.SUM, F32, [1.0], [step / 2], [hair], out_element=element)
+        assert check(repeated(window, 16)).elements[0] == to_bytes([1 + step], element)
+
+
+def related(rng: np.random.Generator, element: Element, count: int) -> list[bytes]:
+    """Values of several checkpoints: of every size in turn, equal, near, opposite or zero; seldom far off or none."""
+    size = 10_001
+    common = rng.uniform(1, 2, size) * 2 ** np.linspace(*((-26, 16) if element == F16 else (-150, 128)), size)
+    values = common * rng.choice([0, 1, 1, -1, 1.001, 1.01, -0.99, 3.3], (count, size))
+    values *= np.where(rng.random(values.shape) < 0.004, 2 ** rng.uniform(-60, 0, values.shape), 1)
+    values.flat[rng.choice(values.size, 12)] = [np.nan, np.inf, -np.inf, -0.0]
+    return [torch.tensor(row).to(USUAL[element]).view(torch.uint8).numpy().tobytes() for row in values]
+
+
 @settings(max_examples=60)
-@given(window=windows(Rule.ACTIVE_MEAN, F32, max_inputs=2), weight=st.integers(1, 1000))
-def test_the_mean_of_a_pair(implementation: str, window: Window, weight: int) -> None:
-    """The compiled code has a way of its own for two inputs with one weight, in stretches of 512."""
-    pair = replace(
-        window,
-        out_element=F32,
-        inputs=(window.inputs[0], window.inputs[-1]),
-        weights=(weight, weight),
-        divisor=1,
-        base=None,
-        mask=None,
-    )
-    times = 600 // max(1, pair.num_coordinates) + 1
-    expected = reference.combine(pair)
-    result, counts = combine(implementation, repeated(pair, times))
-    assert (counts.held, counts.nonzero, counts.vanished) == (
-        expected.counts.held * times,
-        expected.counts.nonzero * times,
-        expected.counts.vanished * times,
-    )
-    assert (counts.first_overflow, counts.first_bad) == (expected.counts.first_overflow, expected.counts.first_bad)
-    for got, want in zip(elements(result, F32), expected.elements * times, strict=True):
-        assert want is None or got == want
+@given(window=windows(max_inputs=3), rule=st.sampled_from(Rule), alike=st.booleans())
+def test_each_hard_number_in_a_register_of_its_own(window: Window, rule: Rule, alike: bool) -> None:
+    """So that no neighbour keeps it from the way for usual numbers."""
+    weights = (1,) * len(window.inputs) if alike else window.weights
+    window, size = replace(window, rule=rule, weights=weights, divisor=1, mask=None), window.element.size_bytes
+    for at in range(0, min(window.num_coordinates, 4) * size, size):
+        inputs = tuple(data[at : at + size] for data in window.inputs)
+        check(repeated(replace(window, inputs=inputs, base=window.base and window.base[at : at + size]), 16), COMPILED)
 
 
 def repeated(window: Window, times: int) -> Window:

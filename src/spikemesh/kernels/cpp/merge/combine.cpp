@@ -2,7 +2,7 @@
 //
 // A register full of coordinates is worked on at a time, in three tiers. (1) The sum in one double, while that is exact.
 // (2) The sum as an exact pair of doubles, the quotient rounded to odd. (3) Wide integers, one coordinate at a time. Almost
-// everything ends in (1).
+// everything ends in (1), and most means and sums never come here: usual.hpp.
 //
 // (1) rounds twice, to double and to the element type. That could only go wrong where a quotient N / D beside a number h
 // half-way between two of the type is rounded to h. But h has at most 25 bits and D 28, so h * D is a double, N is another,
@@ -17,6 +17,7 @@
 #include "elements.hpp"
 #include "exact.hpp"
 #include "lanes.hpp"
+#include "usual.hpp"
 
 #include "../isa.hpp"
 
@@ -257,12 +258,12 @@ static void find(const Stretch& stretch, const Place& place, int64_t at, int64_t
 
 constexpr int64_t kTile = 512;  // coordinates between two looks at the tally
 
-// `count` coordinates, whole vectors, from `place` on. `fixed` inputs, or as many as there are.
-template <int element, int fixed>
+// `count` coordinates, whole vectors, from `place` on.
+template <int element>
 static void combine_tile(const Stretch& stretch, const Place& place, int64_t at, int64_t count, const double* weights,
                             Counts& counts) {
     const Format format = format_of(stretch.out_element);
-    const int num_inputs = fixed ? fixed : stretch.num_inputs;
+    const int num_inputs = stretch.num_inputs;
     Lanes lanes;
     Tally tally;
     if (stretch.out_element == F32)
@@ -277,49 +278,10 @@ static void combine_tile(const Stretch& stretch, const Place& place, int64_t at,
     if (any(tally.bad | tally.beyond)) find<element>(stretch, place, at, count, counts);
 }
 
-// ---- what is asked for most: the active mean of two float files with equal weights -----------------------------------
-
-constexpr int kWideFloats = kRegisterBytes / 4;
-typedef float WideFloats __attribute__((vector_size(kRegisterBytes)));
-typedef int32_t WideInts __attribute__((vector_size(kRegisterBytes)));
-
-// Half of a + b where both hold the coordinate, the one value where one does. Halving is exact and so commutes with the
-// rounding of the sum, unless the sum is too large or the half too small. False, with nothing counted, if some lane is
-// that or not finite: then the general path does the tile.
-static bool mean_of_pair(const Place& place, int64_t count, Counts& counts) {
-    WideInts held{}, nonzero{}, doubtful{};
-    for (int64_t offset = 0; offset < count; offset += kWideFloats) {
-        const WideFloats a = load<WideFloats>(place.inputs[0] + 4 * offset);
-        const WideFloats b = load<WideFloats>(place.inputs[1] + 4 * offset);
-        const WideInts in_a = a != 0.0f, in_b = b != 0.0f;
-        const WideFloats sum = a + b;
-        const WideFloats size = (WideFloats)((WideInts)sum & 0x7fffffff);
-        const WideFloats mean = (in_a & in_b ? sum * 0.5f : sum) + 0.0f;  // a zero has one sign
-        doubtful |= ~(size <= 0x1.fffffep127f) | (in_a & in_b & (size < 0x1p-124f) & (sum != 0.0f));
-        std::memcpy(place.out + 4 * offset, &mean, sizeof mean);
-        held -= in_a | in_b;
-        nonzero -= mean != 0.0f;
-    }
-    int64_t num_held = 0, num_nonzero = 0, num_doubtful = 0;
-    for (int l = 0; l < kWideFloats; ++l) num_held += held[l], num_nonzero += nonzero[l], num_doubtful |= doubtful[l];
-    if (num_doubtful) return false;
-    counts.held += num_held;
-    counts.nonzero += num_nonzero;
-    return true;
-}
-
-static bool is_mean_of_pair(const Stretch& stretch) {
-    return stretch.rule == ACTIVE_MEAN && stretch.num_inputs == 2 && stretch.weights[0] == stretch.weights[1] &&
-           stretch.element == F32 && stretch.out_element == F32 && !stretch.base && !stretch.mask;
-}
-
 template <int element>
 static void combine_as(const Stretch& stretch, Counts& counts) {
     constexpr int size = size_of(element);
     const int out_size = size_of(stretch.out_element);
-    auto tile = combine_tile<element, 0>;
-    if constexpr (element == F32 || element == BF16)  // what people merge, two at a time: the inputs stay in registers
-        if (stretch.num_inputs == 2) tile = combine_tile<element, 2>;
     double weights[kMaxInputs];
     Place place;
     for (int i = 0; i < stretch.num_inputs; ++i) weights[i] = static_cast<double>(stretch.weights[i]);
@@ -331,13 +293,15 @@ static void combine_as(const Stretch& stretch, Counts& counts) {
         place.out = stretch.out + at * out_size;
     };
     const int64_t whole = stretch.size / kWide * kWide;
-    const bool pair = is_mean_of_pair(stretch);
-    for (; at < whole; at += kTile) {
+    while (at < whole) {
+        const int64_t from = at;
+        at = combine_usual<element>(stretch, at, counts);
+        // After many usual coordinates one register is the exception; after few, the next ones are unusual too.
+        const int64_t count = smaller<int64_t>(whole - at, at - from > 2 * kWideFloats ? kWideFloats : kTile);
         locate();
-        if (pair && whole - at >= kTile && mean_of_pair(place, kTile, counts)) continue;
-        tile(stretch, place, at, whole - at < kTile ? whole - at : kTile, weights, counts);
+        combine_tile<element>(stretch, place, at, count, weights, counts);
+        at += count;
     }
-    at = whole;
     const size_t rest = static_cast<size_t>(stretch.size - whole);
     if (rest == 0) return;
     // The last few, beside zeros that nobody holds.
@@ -352,7 +316,7 @@ static void combine_as(const Stretch& stretch, Counts& counts) {
     place.base = pad(place.base, kMaxInputs, rest * size);
     place.mask = pad(place.mask, kMaxInputs + 1, rest);
     place.out = out;
-    tile(stretch, place, at, kWide, weights, counts);
+    combine_tile<element>(stretch, place, at, kWide, weights, counts);
     std::memcpy(stretch.out + at * out_size, out, rest * out_size);
 }
 

@@ -73,6 +73,14 @@ struct Eighths {
 };
 constexpr Eighths eighths;
 
+// From the bits of float16: one multiplication moves the exponent and normalises subnormals.
+template <class Numbers, class Bits>
+INLINE Numbers from_halves(Bits bits) {
+    const Bits special = (Bits)((bits & 0x7c00) == 0x7c00) & 0x7f800000;
+    const Bits size = (Bits)((Numbers)((bits & 0x7fff) << 13) * 0x1p112f);
+    return (Numbers)(size | special | (bits & 0x8000) << 16);
+}
+
 template <int element>
 INLINE Doubles decode(const uint8_t* data) {
     if constexpr (element == F64) return load<Doubles>(data);
@@ -81,12 +89,8 @@ INLINE Doubles decode(const uint8_t* data) {
         const Ints bits = __builtin_convertvector(load<Shorts>(data), Ints) << 16;
         return __builtin_convertvector((Floats)bits, Doubles);
     }
-    if constexpr (element == F16) {  // one multiplication moves the exponent and normalises subnormals
-        const Ints bits = __builtin_convertvector(load<Shorts>(data), Ints);
-        const Ints special = (Ints)((bits & 0x7c00) == 0x7c00) & 0x7f800000;
-        const Ints size = (Ints)((Floats)((bits & 0x7fff) << 13) * 0x1p112f);
-        return __builtin_convertvector((Floats)(size | special | (bits & 0x8000) << 16), Doubles);
-    }
+    if constexpr (element == F16)
+        return __builtin_convertvector(from_halves<Floats>(__builtin_convertvector(load<Shorts>(data), Ints)), Doubles);
     const double* values = element == F8_E4M3 ? eighths.e4m3 : eighths.e5m2;
     Doubles x;
     for (int l = 0; l < kWide; ++l) x[l] = values[data[l]];
