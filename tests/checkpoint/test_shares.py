@@ -86,6 +86,29 @@ def test_recorded_options_go_on_beside_new_ones(folder: Path) -> None:
     assert numbers(merged(ab, c, take=["k*=c"])) == {"q.weight": 1, "k[0].weight": 8, "k[0].bias": 8}
 
 
+def test_what_is_said_anew_counts(folder: Path) -> None:
+    a, b, c = three(folder)
+    assert numbers(merged(merged(a, b, take=["q.*=a"]), c, weight_of=["c:q.*=2"]))["q.bias"] == 5
+    differing = [merged(a, b, weight_of=[f"a:q.*={weight}"]) for weight in (2, 5)]
+    assert numbers(merged(*differing, a, weight_of=["a:q.*=3"]))["q.bias"] == 1.5
+    skipping = merged(a, b, skip=NAMES[:2]), merged(b, c, skip=NAMES[1::-1])
+    assert numbers(merged(*skipping, skip=["k*.bias"])) == {"k[0].weight": 4}
+
+
+def test_what_is_taken_from_a_merged_file_is_as_it_is_there_or_refused(folder: Path) -> None:
+    a, b, c = three(folder)
+    ab = merged(a, b, take=["q.bias=a"])
+    assert numbers(merged(ab, c, weights=[1, 3], take=["q.weight=1"]))["q.weight"] == 2
+    for other, pattern in ((c, "q.*"), (a, "q.weight")):
+        with pytest.raises(CheckpointError, match="--as-is"):
+            merged(ab, other, weights=[1, 1], take=[f"{pattern}=1"])
+
+
+def test_weights_that_never_meet_need_not_fit_together(folder: Path) -> None:
+    report = merge(three(folder), out=None, weight_of=["a:q.*=0.00001", "a:k*=10000"])
+    assert not report.weights_rounded
+
+
 def test_an_input_is_named_as_it_was_typed(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(folder)
     a, b, _ = (Path(path.name) for path in three(folder))

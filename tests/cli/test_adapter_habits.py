@@ -69,6 +69,8 @@ def test_the_last_way_back_to_a_base_stays(do: Do) -> None:
     do("unmerge base b -o base --force", refused="leads back to the base")
     do("merge c --base base -o base --force --keep-remainder", refused="leads back to the base")
     do("merge c --base base -o base.safetensors --force --keep-remainder", refused="may be the remainder of base")
+    do("merge c --base base/model.safetensors -o base --force", refused="leads back to the base")
+    do("merge c --base base -o base/model.safetensors --force", refused="leads back to the base")
     do("unmerge base a b -o base --force")
     np.testing.assert_equal(load_file("base/model.safetensors"), before)
 

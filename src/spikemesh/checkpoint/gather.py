@@ -33,9 +33,9 @@ from spikemesh.checkpoint.settings import (
     wanted_of,
     weighed,
 )
-from spikemesh.checkpoint.shares import Shares
+from spikemesh.checkpoint.shares import Shares, patterns_of
 from spikemesh.checkpoint.source import Checkpoint
-from spikemesh.checkpoint.weights import Special, fitted_with
+from spikemesh.checkpoint.weights import Special, fitted_with, parts_only
 from spikemesh.errors import CheckpointError
 from spikemesh.progress import Progress
 
@@ -113,7 +113,6 @@ class Gathering:
             leaves = self._without_copies(opened, weights)
         else:
             leaves = self._regroup(opened, recipes, weights, extras, wanted, options)
-        has_patterns = any((wanted.take, selection.take, selection.weight_of, *(one.weight_of for one in made)))
         shares = Shares(
             leaves=leaves,
             recipes=recipes,
@@ -121,30 +120,42 @@ class Gathering:
             said=selection.weight_of,
             divided=not signed and not options.by_leaves,
         )
-        left = uncancelled(leaves, has_patterns=has_patterns)
-        assemble = partial(self._assembled, left, extras, wanted, selection, is_new=not made)
-        gathered = assemble(by_patterns := shares.of_leaves())
-        # Which patterns meet in one tensor is known only now that there are names.
-        if (by_names := shares.of_leaves(tensor.name for tensor in gathered.plan.tensors)) != by_patterns:
-            gathered = assemble(by_names)
+        gathered = self._shared_out(shares, extras, wanted, selection)
         require_parts(gathered, opened, cancelled=[leaf for leaf in leaves if not leaf.weight])
         return gathered
+
+    def _shared_out(
+        self, shares: Shares, extras: Mapping[str, Checkpoint | None], wanted: MergeRecipe, selection: Selection
+    ) -> Gathered:
+        """Where weights go by patterns it is planned twice: which of them meet in one tensor needs the names."""
+        special = shares.of_leaves()
+        leaves = uncancelled(shares.leaves, has_patterns=bool(special or wanted.take or selection.take))
+        is_new = not any(shares.recipes)
+        assemble = partial(self._assembled, extras=extras, wanted=wanted, selection=selection, is_new=is_new)
+        alike = [replace(leaf, weight=Fraction(1)) for leaf in leaves]
+        first = assemble(alike if special else leaves, parts_only(special), ())
+        names = [tensor.name for tensor in first.plan.tensors]
+        for pattern, place in selection.take:
+            if place is not None:
+                shares.require_as_it_is(pattern, place, names)
+        return assemble(leaves, shares.of_leaves(names), names) if special else first
 
     def _assembled(
         self,
         leaves: Sequence[OpenLeaf],
+        special: Sequence[Special],
+        names: Sequence[str],
+        *,
         extras: Mapping[str, Checkpoint | None],
         wanted: MergeRecipe,
         selection: Selection,
-        special: Sequence[Special],
-        *,
         is_new: bool,
     ) -> Gathered:
         """The leaves with weights that the kernels take, everything that was said of inputs said of leaves."""
         if wanted.rule == "max-magnitude" and len({leaf.weight for leaf in leaves}) > 1:
             raise ValueError("max-magnitude takes one value as it is: leave out the weights")
-        exact = [leaf.weight for leaf in leaves]
-        weights, special, rounded = fitted_with(exact, special, absolute=wanted.rule == "sum")
+        exact, meeting = [leaf.weight for leaf in leaves], set(patterns_of(names, special).values())
+        weights, special, rounded = fitted_with(exact, special, meeting, absolute=wanted.rule == "sum")
         leaves = [replace(leaf, weight=weight) for leaf, weight in zip(leaves, weights, strict=True)]
         if wanted.integers == "first":
             leaves = [replace(leaf, content=leaf.content or self.content(leaf.checkpoint)) for leaf in leaves]

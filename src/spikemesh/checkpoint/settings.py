@@ -15,7 +15,7 @@ from spikemesh.checkpoint.rows import Matching
 from spikemesh.checkpoint.selection import Selection
 from spikemesh.checkpoint.source import Checkpoint
 from spikemesh.checkpoint.vocabulary import vocabulary_of
-from spikemesh.checkpoint.weights import Special
+from spikemesh.checkpoint.weights import Special, parts_only
 from spikemesh.errors import CheckpointError
 
 
@@ -25,7 +25,9 @@ def wanted_of(options: Options, made: Sequence[MergeRecipe]) -> MergeRecipe:
     What they all skip or take goes on beside what is said now; where they differ in it, that takes its place.
     """
     like = made[0] if made else PLAIN
-    skip = like.skip if not options.skip or all(one.skip == like.skip for one in made) else ()
+    skip = like.skip
+    if options.skip and made:
+        skip = tuple(pattern for pattern in min(one.skip for one in made) if all(pattern in one.skip for one in made))
     take = like.take if not options.take or all(one.take == like.take for one in made) else ()
     return replace(
         like,
@@ -65,18 +67,19 @@ Selected = tuple[Taken, Sequence[Special]]
 def by_place(selection: Selection) -> Selected:
     """As if every input were a leaf; of weights only whether it has a part."""
     take = [(pattern, frozenset({BASE_NUMBER if i is None else i})) for pattern, i in selection.take]
-    return take, [(pattern, place, Fraction(weight != 0)) for pattern, place, weight in selection.weight_of]
+    return take, parts_only(selection.weight_of)
 
 
 def taken_from(leaves: Sequence[OpenLeaf], wanted: MergeRecipe, selection: Selection) -> Taken:
-    """What was recorded, then what is said now: an input is the leaves that it stands for."""
+    """What was recorded of other patterns, then what is said now: an input is the leaves that it stands for."""
 
     def of(place: int | None) -> list[int]:
         return [BASE_NUMBER] if place is None else [i for i, leaf in enumerate(leaves) if place in leaf.places]
 
     recorded, _ = of_contents(wanted, {str(leaf.content): i for i, leaf in enumerate(leaves)})
     said = [(pattern, frozenset(of(place))) for pattern, place in selection.take]
-    return [*(take for take in recorded if take[0] not in dict(said)), *said]
+    anew = {pattern for pattern, *_ in (*selection.take, *selection.weight_of)}
+    return [*(take for take in recorded if take[0] not in anew), *said]
 
 
 def of_contents(recipe: MergeRecipe, numbers: Mapping[str, int]) -> Selected:

@@ -15,7 +15,7 @@ from functools import cache
 from spikemesh.checkpoint.leaves import OpenLeaf
 from spikemesh.checkpoint.names import matcher
 from spikemesh.checkpoint.recipe import MergeRecipe
-from spikemesh.checkpoint.weights import Special
+from spikemesh.checkpoint.weights import Special, matching
 from spikemesh.errors import CheckpointError
 
 
@@ -40,14 +40,26 @@ class Shares:
         """
         weights_in = cache(self._weights)
         special = [(pattern, number, weights_in(frozenset({pattern}))[number]) for pattern, number in self._touched()]
-        matchers = {pattern: matcher([pattern]) for pattern, _, _ in special}
         usual, by_name = weights_in(frozenset()), list[Special]()
-        for name in names if len(matchers) > 1 else ():
-            patterns = frozenset(pattern for pattern, found in matchers.items() if found.match(name))
-            so_far = usual | _matching(special, patterns)
+        for name, patterns in patterns_of(names, special).items():
+            so_far = usual | matching(special, patterns)
             by_name += [(glob.escape(name), i, due) for i, due in weights_in(patterns).items() if due != so_far[i]]
         last = {entry[:2]: at for at, entry in enumerate(special + by_name)}
         return [entry for at, entry in enumerate(special + by_name) if last[entry[:2]] == at]
+
+    def require_as_it_is(self, pattern: str, place: int, names: Iterable[str]) -> None:
+        """`CheckpointError` if tensors that are to be taken from a merged input would not come back from its leaves."""
+        if (recipe := self.recipes[place]) is None:
+            return
+        own = [leaf for leaf in self.leaves if place in leaf.places]
+        is_shared = any(len(leaf.places) > 1 for leaf in own)
+        is_weighed = self.weights and (is_shared or (recipe.rule == "sum" and self.weights[place] != 1))
+        wanted, taken = matcher([pattern]), matcher(take.pattern for take in recipe.take)
+        if is_weighed or any(wanted.match(name) and taken.match(name) for name in names):
+            raise CheckpointError(
+                f"input {place + 1} stands for the files that it was merged from, which would not give "
+                f"{pattern[:200]!r} as it is there. Take it from one of those, or use --as-is."
+            )
 
     def _touched(self) -> Iterator[tuple[str, int]]:
         """Patterns, each with a leaf whose weight it bears on, in an order that is not that of the inputs."""
@@ -72,32 +84,32 @@ class Shares:
         """Of all leaves, in a tensor that these patterns match and no others."""
         if self.weights is None:
             return self._counted_once(patterns)
-        given = dict(enumerate(self.weights)) | _matching(self.said, patterns)
+        given = dict(enumerate(self.weights)) | matching(self.said, patterns)
         shares = [self._share(place, weight, patterns) for place, weight in given.items()]
         return {i: sum((share[i] for share in shares if i in share), Fraction()) for i in range(len(self.leaves))}
 
     def _counted_once(self, patterns: Set[str]) -> dict[int, Fraction]:
-        recorded: dict[int, Fraction] = {}
+        said, recorded = dict[int, Fraction](), dict[int, Fraction]()
+        for pattern, place, weight in self.said:
+            said |= self._share(place, weight, patterns) if pattern in patterns else {}
         for place in range(len(self.recipes)):
-            for number, weight in _matching(self._inside(place)[1], patterns).items():
-                if recorded.setdefault(number, weight) != weight:
+            for number, weight in matching(self._inside(place)[1], patterns).items():
+                if recorded.setdefault(number, weight) != weight and number not in said:
                     raise CheckpointError(
                         f"{self.leaves[number].checkpoint.path} was merged with the weights {recorded[number]} and "
                         f"{weight} in {min(patterns)[:200]!r}, and counts once. Give every input a weight, so that "
                         "they add up; or take merged files as they are with --as-is."
                     )
-        weights = {number: leaf.weight for number, leaf in enumerate(self.leaves)} | recorded
-        for pattern, place, weight in self.said:
-            if pattern in patterns:
-                weights |= self._share(place, weight, patterns)
-        return weights
+        return {number: leaf.weight for number, leaf in enumerate(self.leaves)} | recorded | said
 
     def _share(self, place: int, weight: Fraction, patterns: Set[str]) -> Mapping[int, Fraction]:
         usual, recorded = self._inside(place)
-        inside = usual | _matching(recorded, patterns)
+        inside = usual | matching(recorded, patterns)
         total = sum(inside.values()) if self.divided else 1
         return {number: weight * own / total if own else own for number, own in inside.items()}
 
 
-def _matching(special: Iterable[Special], patterns: Set[str]) -> dict[int, Fraction]:
-    return {number: weight for pattern, number, weight in special if pattern in patterns}
+def patterns_of(names: Iterable[str], special: Iterable[Special]) -> dict[str, frozenset[str]]:
+    """By name, the patterns that match it."""
+    matchers = {pattern: matcher([pattern]) for pattern in {pattern for pattern, _, _ in special}}
+    return {name: frozenset(pattern for pattern, found in matchers.items() if found.match(name)) for name in names}

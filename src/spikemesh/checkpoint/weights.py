@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Sequence, Set
 from fractions import Fraction
 
 from spikemesh.checkpoint.recipe import WEIGHT, parse_weight
@@ -96,14 +96,26 @@ def fitted(weights: Sequence[Fraction], *, absolute: bool) -> tuple[list[Fractio
 
 
 def fitted_with(
-    weights: Sequence[Fraction], special: Sequence[Special], *, absolute: bool
+    weights: Sequence[Fraction], special: Sequence[Special], meeting: Iterable[Set[str]], *, absolute: bool
 ) -> tuple[list[Fraction], list[Special], bool]:
-    """As `fitted`, and the `special` weights in the same proportion to those."""
+    """As `fitted`, and the `special` weights in the same proportion; `meeting` are the patterns of each tensor."""
     usual, rounded = fitted(weights, absolute=absolute)
+    scaled = [(pattern, number, weight * usual[0] / weights[0]) for pattern, number, weight in special]
+    in_tensors = (dict(enumerate(usual)) | matching(scaled, patterns) for patterns in meeting)
+    is_short = all(_fits(*_integers([weight])) for _, _, weight in scaled)
+    if not rounded and is_short and all(_fits(*_integers([*one.values()])) for one in in_tensors):
+        return usual, scaled, False
     distinct = [weight for _, weight in sorted({(number, weight) for _, number, weight in special if weight})]
-    others = [weight * usual[0] / weights[0] for weight in distinct]
-    if rounded or not _fits(*_integers([*usual, *others])):
-        together, rounded = fitted([*weights, *distinct], absolute=absolute)
-        usual, others = together[: len(weights)], together[len(weights) :]
-    became = dict(zip(distinct, others, strict=True))
-    return usual, [(pattern, number, became.get(weight, weight)) for pattern, number, weight in special], rounded
+    together, rounded = fitted([*weights, *distinct], absolute=absolute)
+    became = dict(zip(distinct, together[len(weights) :], strict=True))
+    return together[: len(weights)], [(p, number, became.get(w, w)) for p, number, w in special], rounded
+
+
+def matching(special: Iterable[Special], patterns: Set[str]) -> dict[int, Fraction]:
+    """By number, the weights in a tensor that these patterns match: the last one counts."""
+    return {number: weight for pattern, number, weight in special if pattern in patterns}
+
+
+def parts_only(special: Iterable[Special]) -> list[Special]:
+    """Only who has a part: enough to find out which tensors there are, and whether they fit together."""
+    return [(pattern, number, Fraction(weight != 0)) for pattern, number, weight in special]

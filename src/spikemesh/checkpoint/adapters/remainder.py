@@ -199,10 +199,11 @@ def remainder_beside(merged: Checkpoint, stack: ExitStack) -> Remainder | None:
 def require_way_back(merged: Checkpoint, out: Path, known: KnownFiles) -> None:
     """`CheckpointError` where `out` replaces `merged`, if that and its remainder are all that is left of a base."""
     recipe = read_adapter_recipe(merged.metadata, path=merged.path)
-    if recipe is None or out.resolve() != merged.path.resolve() or known.find(recipe.base) is not None:
+    is_replaced = any(file.path.resolve().is_relative_to(out.resolve()) for file in merged.files)
+    if recipe is None or not is_replaced or known.find(recipe.base) is not None:
         return
     with ExitStack() as stack:
-        if (found := remainder_beside(merged, stack)) is not None:
+        if (found := remainder_beside(merged, stack) or remainder_beside(replace(merged, path=out), stack)) is not None:
             raise CheckpointError(
                 f"{found.checkpoint.path} leads back to the base only from {out} as it is now. Choose another name "
                 "for the result, or remove that file if the way back is not needed."
