@@ -30,6 +30,8 @@ Arrays = dict[str, npt.NDArray[Any]]
 class Driver:
     folder: Path
     emulator: tuple[str, ...] = ()
+    installed: Path | None = None
+    """The build that its objects are from, if not its own."""
 
     def run(self, instruction_set: str, kernel: str, rate: float = 0.15) -> tuple[int, Arrays]:
         """How much work the kernel's call is, and what it wrote, by name."""
@@ -62,7 +64,8 @@ class Driver:
             at = words.index("-o")
             if any(word.startswith("-DISA=") for word in words):
                 directory = Path(entry["directory"])
-                commands.append((directory / words[at + 1], words[:at] + words[at + 2 :], directory))
+                obj = (self.installed or self.folder) / (directory / words[at + 1]).relative_to(self.folder)
+                commands.append((obj, words[:at] + words[at + 2 :], directory))
         return commands
 
 
@@ -84,7 +87,15 @@ def require_commands(*names: str) -> None:
 @functools.cache
 def native_driver() -> Driver:
     require_commands("cmake", "g++")
-    return Driver(folder=_build("native", []))
+    installed = _installed()
+    return Driver(folder=_build("native", [f"-DINSTALLED={installed or ''}"]), installed=installed)
+
+
+def _installed() -> Path | None:
+    """Where `make install` has compiled the kernels as they are now, which takes minutes."""
+    changed = max(path.stat().st_mtime_ns for path in (ROOT / "src" / "spikemesh" / "kernels" / "cpp").rglob("*.*"))
+    modules = sorted(BUILD.parent.glob("*/_native*.so"))
+    return next((module.parent for module in modules if module.stat().st_mtime_ns > changed), None)
 
 
 @functools.cache

@@ -19,6 +19,8 @@ WEAK = "VWu"
 GLOBAL = "ABCDGRST"
 PERSONALITY = "DW.ref.__gxx_personality_v0"
 """A pointer that unwinding needs, the same in all objects, and no instructions."""
+OBJECTS = ["shipped", pytest.param("inlining_nothing", marks=pytest.mark.long)]
+"""For the second all kernels are compiled anew."""
 
 
 def _defined(obj: Path, kinds: str) -> list[str]:
@@ -62,7 +64,7 @@ def test_nothing_weak_is_defined(shipped: dict[Path, str]) -> None:
     assert {obj: weak for obj in shipped if (weak := _defined(obj, WEAK))} == {}
 
 
-@pytest.mark.parametrize("objects", ["shipped", "inlining_nothing"])
+@pytest.mark.parametrize("objects", OBJECTS)
 def test_every_name_tells_its_set(objects: str, request: pytest.FixtureRequest) -> None:
     for obj, instruction_set in request.getfixturevalue(objects).items():
         names = _defined(obj, GLOBAL + WEAK)
@@ -71,7 +73,7 @@ def test_every_name_tells_its_set(objects: str, request: pytest.FixtureRequest) 
         assert others == [], f"{obj} defines what other sets may use, or have too"
 
 
-@pytest.mark.parametrize("objects", ["shipped", "inlining_nothing"])
+@pytest.mark.parametrize("objects", OBJECTS)
 def test_nothing_runs_when_the_module_is_loaded(objects: str, request: pytest.FixtureRequest) -> None:
     for obj in request.getfixturevalue(objects):
         sections = _sections(obj)
