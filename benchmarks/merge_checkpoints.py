@@ -4,6 +4,7 @@ Parts, all by default:
   shape    two checkpoints of 12.2 GiB, against cat and cp (40 GB of disk)
   flat     peak memory with 2 and with 8 inputs
   side     whole processes on 400 MB and 3 GB pairs: we, crdt-merge 0.11.0, mergekit 0.1.5
+  dense    the same on a pair of 3 GB in bfloat16, also with weights: we and mergekit
   imports  inside a process, after imports: we and mergekit's in-memory API
   rules    sign-elect and trimmed-mean against the active mean
   laws     the correctness table
@@ -11,7 +12,7 @@ Parts, all by default:
 
 The peers live in a virtual environment under --work-dir, made on first use. A part's files go when it is done. With
 --resume, parts that an earlier run under the same --work-dir has done are reported again and not measured again.
-Runs on Linux (it reads /proc); give it an idle machine.
+Runs on Linux (it reads /proc); give it an idle machine. Results are kept by the processor's best instruction set.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from pathlib import Path
 from environments import ROOT
 from harness import Report
 from merging.bench import Bench, KeptReport
+from merging.dense import measure_dense
 from merging.flat import measure_flat
 from merging.imports import measure_imports
 from merging.laws import measure_laws
@@ -31,6 +33,7 @@ from merging.peers import Peers
 from merging.rules import measure_rules
 from merging.shape import measure_shape
 from merging.side_by_side import measure_side_by_side
+from spikemesh.kernels.dispatch import instruction_set
 
 
 def measure_real(report: KeptReport, bench: Bench) -> None:
@@ -45,6 +48,7 @@ PARTS = {
     "shape": measure_shape,
     "flat": measure_flat,
     "side": measure_side_by_side,
+    "dense": measure_dense,
     "imports": measure_imports,
     "rules": measure_rules,
     "laws": measure_laws,
@@ -58,7 +62,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=5, help="how often each thing is timed (default 5)")
     parser.add_argument("--resume", action="store_true", help="do not measure again what was measured")
     parser.add_argument("--work-dir", type=Path, default=ROOT / "build" / "merging", help="default build/merging")
-    report = Report(__file__, parser=parser)
+    report = Report(__file__, parser=parser, instruction_set=instruction_set)
     # So that what is running is ended too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     arguments = report.arguments

@@ -83,7 +83,7 @@ MERGE_ROWS = (
 
 
 def test_its_numbers_of_merging_are_those_of_the_committed_benchmark() -> None:
-    merging = _results("merge_checkpoints")
+    merging = _results("merge_checkpoints.avx512")
     for row, name, form in MERGE_ROWS:
         values = [merging[f"side.{size}.{name}"] / (1e6 if name == "ours.peak" else 1) for size in ("400MB", "3GB")]
         shown = row.format(*map(form.format, values))

@@ -21,7 +21,7 @@ import numpy.typing as npt
 ZEROS = 0.93
 POOL = 1 << 24
 TABLE = Path(__file__).parent / "spiking_lm_1b.json"
-BYTES = {"F32": 4, "I64": 8}
+BYTES = {"BF16": 2, "F32": 4, "I64": 8}
 BUFFER = "buffer"
 
 Array = npt.NDArray[Any]
@@ -58,11 +58,11 @@ def real_shape() -> list[Entry]:
     return entries
 
 
-def layers(num_bytes: int, num_layers: int = 60) -> list[Entry]:
-    """`num_layers` square fp32 matrices that together take about `num_bytes`."""
-    side = math.isqrt(num_bytes // 4 // num_layers)
+def layers(num_bytes: int, num_layers: int = 60, *, dtype: str = "F32") -> list[Entry]:
+    """`num_layers` square matrices that together take about `num_bytes`."""
+    side = math.isqrt(num_bytes // BYTES[dtype] // num_layers)
     names = [f"layer.{n}.weight" for n in range(num_layers)]
-    return [Entry(name, "F32", "weight", (side, side), name) for name in names]
+    return [Entry(name, dtype, "weight", (side, side), name) for name in names]
 
 
 def write(path: Path, entries: Sequence[Entry], *, values: int, mask: int | None, zeros: float = ZEROS) -> Path:
@@ -150,7 +150,7 @@ def _stretches(entry: Entry, pools: dict[str, Array], mask: int) -> Iterator[Arr
     while left:
         start = int(rng.integers(len(pool)))
         stretch = pool[start : start + left]
-        yield stretch
+        yield stretch.view("<u2")[1::2] if entry.dtype == "BF16" else stretch
         left -= len(stretch)
 
 

@@ -18,11 +18,12 @@ def merge(
     out: Path,
     *,
     rule: str = "active-mean",
+    weights: Sequence[str] = (),
     remember: bool = False,
     limit_s: float = 600,
 ) -> Run:
     """`spikemesh merge`, as a whole process."""
-    command = [*SPIKEMESH, "merge", *inputs, "-o", out, "--rule", rule, "--json"]
+    command = [*SPIKEMESH, "merge", *inputs, "-o", out, "--rule", rule, "--json", *(f"--weight={w}" for w in weights)]
     return measure(command, limit_s=limit_s, environment=_environment(out, remember))
 
 

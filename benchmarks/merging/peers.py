@@ -38,10 +38,18 @@ class Peers:
         script = [self._bin / "python", SCRIPTS / "peer_crdt_merge.py", method, out, *inputs]
         return measure(script, limit_s=limit_s, environment=OFFLINE)
 
-    def mergekit(self, inputs: Sequence[Path], out: Path, *, base: Path | None = None, limit_s: float = 600) -> Run:
+    def mergekit(
+        self,
+        inputs: Sequence[Path],
+        out: Path,
+        *,
+        base: Path | None = None,
+        dtype: str = "float32",
+        limit_s: float = 600,
+    ) -> Run:
         """Its linear merge; with a base `ties`, density 1. `out` becomes a folder with model.safetensors in it."""
         config = out.with_suffix(".yaml")
-        config.write_text(_recipe(inputs, base))
+        config.write_text(_recipe(inputs, base, dtype))
         command = [self._bin / "mergekit-pytorch", config, out, "--quiet"]
         return measure(command, limit_s=limit_s, environment=OFFLINE)
 
@@ -51,9 +59,9 @@ class Peers:
         return measure(script, environment=OFFLINE)
 
 
-def _recipe(inputs: Sequence[Path], base: Path | None) -> str:
+def _recipe(inputs: Sequence[Path], base: Path | None, dtype: str) -> str:
     """YAML, written by hand: this environment has no need of a library for it."""
-    lines = ["merge_method: " + ("ties" if base else "linear"), "dtype: float32"]
+    lines = ["merge_method: " + ("ties" if base else "linear"), f"dtype: {dtype}"]
     if base:
         lines.append(f"base_model: {base}")
     lines.append("models:")

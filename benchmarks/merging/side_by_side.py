@@ -1,11 +1,12 @@
 """Side by side with the peers, as whole processes: pairs of 400 MB and 3 GB, 60 tensors, different masks.
 
 mergekit's `ties` with an all-zero base and density 1 is its sparse union, nearest to what we do. Files are in the page
-cache before each run. `cp` of one of them is what writing a result takes at least.
+cache before each run. `cp` of one of them is what writing a result takes at least, `floor` with hashing too.
 """
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 from merging import checkpoints, ours
@@ -39,6 +40,7 @@ def _measure(report: KeptReport, bench: Bench, size: str, pair: list[Path], zero
     work = {
         "ours": lambda: ours.merge(pair, out),
         "cp": lambda: measure(["cp", pair[0], out]),
+        "floor": lambda: measure([sys.executable, Path(__file__).with_name("floor.py"), out, *pair]),
         "crdt_merge": lambda: peers.crdt_merge(pair, out, limit_s=LIMIT_S),
         "crdt_merge_crdt": lambda: peers.crdt_merge(pair, out, crdt=True, limit_s=LIMIT_S),
         "mergekit_linear": lambda: peers.mergekit(pair, out, limit_s=LIMIT_S),
@@ -49,7 +51,8 @@ def _measure(report: KeptReport, bench: Bench, size: str, pair: list[Path], zero
     against = f"whole process; median of {bench.rounds}, in turn; files in the page cache"
     for name, run in costs.items():
         report.costs(f"side.{size}.{name}", run, against)
-    our, copy = costs.pop("ours"), costs.pop("cp")
+    our, copy, floor = costs.pop("ours"), costs.pop("cp"), costs.pop("floor")
+    report.fact(f"side.{size}.times_floor", our.wall_s / floor.wall_s, "times", against="reading, hashing and writing")
     report.fact(f"side.{size}.times_cp", our.wall_s / copy.wall_s, "times", against="`cp` of one input")
     for name, run in costs.items():
         if not run.error:
