@@ -48,6 +48,8 @@ RATES = (2e-3, 4e-3, 6e-3, 8e-3, 12e-3)
 """Learning rates that the transformer is tried with, unless told otherwise; the best counts."""
 OTHER_SHAPES = {"80x3": Shape(width=80, hidden=169, num_layers=3), "48x7": Shape(width=48, hidden=149, num_layers=7)}
 """Of as many weights as the transformer of width 64 with 4 layers, wider and deeper: `--shapes`."""
+BEST_RATES = (4e-3, 6e-3)
+"""The best two of `RATES`: for other shapes, longer runs and the dictionary."""
 BARS = {"prose.1500": 1.015, "prose.4000": 1.04, "code.1500": 0.93, "code.4000": 1.0}
 BARS |= {"small.prose.1500": 1.015, "small.code.1500": 1.0}
 """Our loss over the transformer's, where something is asked for."""
@@ -58,7 +60,7 @@ TWINS = {
     "base": [Dense(shape=Shape(width=320, hidden=853, num_layers=8, num_heads=10), learning_rate=2e-3)],
 }
 """What larger presets are held against; the largest with a learning rate carried over, lower for its width."""
-AS_LONG = {"nano": 2100, "small": 1800}
+AS_LONG = {"nano": 2100, "small": 1500}
 """Steps of ours that take no longer than the transformer's 1,500."""
 AS_MUCH_WORK = Shape(width=24, hidden=64, num_layers=3)
 """A transformer that multiplies no less often for each byte than `nano`, which has seven times as many weights."""
@@ -108,22 +110,24 @@ def best(name: str, runs: Mapping[str, Run], *, num_seeds: int = 1, again: Again
 def compare(text: str, num_steps: int, report: Report) -> dict[str, dict[str, Any]]:
     """Ours and the dense ones on one text, for as many steps: the runs that count, by the name of the model."""
     key, given = f"{text}.{num_steps}", report.arguments
+    is_searched = num_steps == SHORT and text in MAIN
+    rates = given.rates if is_searched else BEST_RATES
     models: dict[str, dict[str, Described]] = {
-        "transformer": {f"{rate:g}": Dense(learning_rate=rate) for rate in given.rates},
+        "transformer": {f"{rate:g}": Dense(learning_rate=rate) for rate in rates},
         "nano": {f"{Spiking().learning_rate:g}": Spiking()},
     }
     if num_steps == SHORT:
         models["lstm"] = {f"{rate:g}": Recurrent(learning_rate=rate) for rate in LSTM_RATES}
-        if given.shapes:
+        if given.shapes and is_searched:
             models["transformer"] |= {
                 f"{name}.{rate:g}": Dense(shape=shape, learning_rate=rate)
                 for name, shape in OTHER_SHAPES.items()
-                for rate in given.rates
+                for rate in BEST_RATES
             }
     found = {}
     for name, tried in models.items():
         runs = {each: Run(model=model, text=text, num_steps=num_steps) for each, model in tried.items()}
-        found[name] = best(name, runs, num_seeds=given.seeds if num_steps == SHORT else 1, again=given.again)
+        found[name] = best(name, runs, num_seeds=given.seeds if is_searched else 1, again=given.again)
         losses = " and ".join(f"{loss:g}" for loss in found[name]["losses"])
         note = f"{losses}; learning rate {found[name]['tried']}, the best of {', '.join(runs)}"
         report.fact(f"{key}.{name}", found[name]["loss"], NATS, against=f"{found[name]['num_weights']} weights, {note}")
