@@ -11,7 +11,7 @@ from __future__ import annotations
 import argparse
 import statistics
 import sys
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -20,6 +20,7 @@ import numpy.typing as npt
 import torch
 
 from harness import Report, add_again, kept
+from predicting.runs import when_alone
 from spikemesh.run.presets import find_preset
 from spikemesh.train import Corpus, batch
 from starting.apart import APART, grow_apart
@@ -64,7 +65,7 @@ def main() -> int:
     report = Report(__file__, parser=parser)
     given = report.arguments
     config, recipe = _nano()
-    setting = {"model": config.to_dict(), "recipe": asdict(recipe)}
+    setting = {"model": config.to_dict(), "recipe": when_alone(recipe)}
     for kind in given.start:
         runs = [
             kept(

@@ -1,6 +1,6 @@
 """Rows of the swarm tables in docs/lab-notes.md: four learners in one process, without a network.
 
-    python benchmarks/swarm_emulation.py --mode joint async --latency 6 --preset nano --set recipe.momentum=0.3
+    python benchmarks/swarm_emulation.py --mode joint async --latency 6 --preset nano --set recipe.trend_gain=0
 
 sync: all fold all deltas after each round. async: speeds 0.93 to 1.06, starts five steps apart, a delta arrives
 `--latency` steps after it was published. lone: one learner on its quarter, nothing merged. joint: one on all text, four

@@ -56,9 +56,14 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1])
     parser.add_argument("--preset", default=DEFAULT_PRESET)
     report = Report(__file__, parser=parser)
+    losses = []
     with tempfile.TemporaryDirectory() as place:
         for seed in report.arguments.seeds:
-            tell(report, f"seed{seed}", *demo(Path(place) / f"seed-{seed}", report.arguments.preset, seed))
+            run, wall_s = demo(Path(place) / f"seed-{seed}", report.arguments.preset, seed)
+            tell(report, f"seed{seed}", run, wall_s)
+            losses.append(run["loss"])
+    merged, joint = (sum(loss[name] for loss in losses) for name in ("merged", "joint"))
+    report.at_most("behind", merged / joint, "times", bar=1.03, against="the loss of the joint run, mean of the seeds")
     return report.finish()
 
 

@@ -304,7 +304,13 @@ def counts(**num_visible: int) -> dict[bytes, int]:
 def test_how_many_authors_share_a_round_and_how_late_it_is(
     starts: list[dict[bytes, int]], now: dict[bytes, int], alive: int, expected: tuple[int, float]
 ) -> None:
-    assert crowd(starts, now, b"me".ljust(32), alive) == expected
+    assert crowd(starts, now, b"me".ljust(32), alive)[:2] == expected
+
+
+def test_peers_that_only_answer_are_no_company() -> None:
+    before = {b"me": 1, b"you": 5}
+    assert crowd([before, before], before | {b"me": 2}, b"me", 3) == (4, 0.0, True)
+    assert crowd([before, before], before | {b"you": 6}, b"me", 3) == (2, 0.0, False)
 
 
 def test_a_record_whose_delta_rotted_comes_back_and_its_number_is_not_used_again(tmp_path: Path) -> None:

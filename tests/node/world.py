@@ -162,7 +162,7 @@ class NumpyLearner:
             self.round_steps += 1
             on_step(Step(loss=1.0 / self.step))
 
-    def extract(self, num_authors: int, staleness: float) -> Round:
+    def extract(self, num_authors: int, staleness: float, is_alone: bool) -> Round:
         self.extracted.append((num_authors, staleness))
         progress = self.live - self.base
         indices = select_top_k(progress, 0.25)

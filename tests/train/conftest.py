@@ -50,4 +50,4 @@ def start(config: ClassicConfig, text: Bytes) -> Tensors:
 
 @pytest.fixture
 def make_learner(config: ClassicConfig, recipe: Recipe, start: Tensors, text: Bytes) -> Callable[..., Learner]:
-    return lambda seed=7, **options: Learner(config, recipe, start, text, seed=seed, **options)
+    return lambda seed=7, recipe=recipe, **options: Learner(config, recipe, start, text, seed=seed, **options)

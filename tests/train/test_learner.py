@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -74,6 +75,27 @@ def test_extract_publishes_the_progress_and_rewinds(make_learner: Make, recipe: 
     assert error < 0.1
     with pytest.raises(ValueError, match="call train first"):
         learner.extract(num_authors=4)
+
+
+@pytest.mark.parametrize("setting", ["shared_beta1", "trend_gain"])
+@pytest.mark.parametrize(("num_authors", "is_alone"), [(1, False), (4, True), (4, False)])
+def test_settings_for_company_count_there_only_and_outlast_a_stop(
+    make_learner: Make, recipe: Recipe, setting: str, num_authors: int, is_alone: bool
+) -> None:
+    def second_delta(*, stops: bool = False, **settings: float) -> bytes:
+        learner = make_learner(recipe=replace(recipe, momentum=0.0, **settings))
+        for progress in (0.5, 0.6):
+            for _ in range(2):
+                learner.train(1, progress)
+                if stops:
+                    state, learner = saved(learner), make_learner(recipe=learner.recipe)
+                    learner.load_state(state)
+            update = learner.extract(num_authors, is_alone=is_alone)
+        return update.delta
+
+    with_it = second_delta(**{setting: 0.7})
+    assert (with_it == second_delta()) == (num_authors == 1 or is_alone)
+    assert with_it == second_delta(stops=True, **{setting: 0.7})
 
 
 @pytest.mark.parametrize("sparse", [True, False])

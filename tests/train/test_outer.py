@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from spikemesh.errors import InvalidData
 from spikemesh.train import OuterState, Recipe, contribution_weight
+from spikemesh.train.outer import Trend
 
 GRID = -26
 
@@ -31,6 +32,22 @@ def test_sent_and_error_add_up_to_what_was_carried() -> None:
         sent[delta.indices] = delta.values(GRID)
         np.testing.assert_allclose(sent + state.error, 0.95 * error + state.momentum, atol=1e-6)
         assert len(delta.indices) == 250 and delta.codebook.name == "topk"
+
+
+@pytest.mark.parametrize(("num_authors", "gain"), [(1, 1.0), (2, 1.5), (4, 2.5), (100, 2.5)])
+def test_a_trend_lengthens_what_lasts_and_not_what_swings(num_authors: int, gain: float) -> None:
+    recipe, state = Recipe(momentum=0.0, trend_gain=6.0, sent_density=1.0, error_decay=0.0), OuterState.zero(2)
+    for number in range(101):
+        progress = np.array([1, (-1) ** number], np.float32) / 100
+        delta = state.step(progress, recipe, GRID, trend=Trend.at(recipe, 0.5, num_authors))
+    lasting, swinging = 100 * (delta.values(GRID) + state.error)
+    assert lasting == pytest.approx(gain, rel=1e-3) and swinging == pytest.approx(1, abs=0.08)
+
+
+def test_a_trend_ends_with_the_learning_rate_and_excludes_momentum() -> None:
+    assert Trend.at(Recipe(momentum=0.0, trend_gain=6.0, final_rate_scale=0.0), 1.0, 4) == Trend(0, 0)
+    with pytest.raises(ValueError, match="momentum or trend_gain"):
+        Recipe(trend_gain=6.0)
 
 
 def test_with_all_sent_and_no_momentum_the_sum_follows_the_progress() -> None:

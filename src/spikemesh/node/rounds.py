@@ -59,8 +59,8 @@ class Author(Protocol):
         """Take newer merged weights: what others added is added to the live weights and to the base."""
         ...
 
-    def extract(self, num_authors: int, staleness: float) -> Update:
-        """End the round: what to publish. The live weights go back to the base."""
+    def extract(self, num_authors: int, staleness: float, is_alone: bool) -> Update:
+        """End the round: what to publish in this `crowd`. The live weights go back to the base."""
         ...
 
     def state(self) -> Tensors:
@@ -206,8 +206,8 @@ class Rounds:
     async def _publish(self) -> bool:
         if not await self._may_sign():
             return False
-        num_authors, staleness = crowd(self._starts, self._counts, self._node.id, self._node.peers.num_alive())
-        update = await self._node.offload(self._author.extract, num_authors, staleness)
+        company = crowd(self._starts, self._counts, self._node.id, self._node.peers.num_alive())
+        update = await self._node.offload(self._author.extract, *company)
         records = self._node.ledger.replica.records
         contribution = Contribution(
             run_id=self._node.ledger.run_id,
@@ -272,14 +272,14 @@ def run_round(records: RecordSet, present: Collection[bytes]) -> int:
     return median_low([rounds[a] for a in rounds.keys() & present] or [*rounds.values()] or [0])
 
 
-def crowd(starts: Sequence[Counts], now: Counts, me: bytes, num_alive: int) -> tuple[int, float]:
-    """(N, staleness) at the end of a round, from what counted at the start of the last round and of this one.
+def crowd(starts: Sequence[Counts], now: Counts, me: bytes, num_alive: int) -> tuple[int, float, bool]:
+    """(N, staleness, alone) at the end of a round, from what counted at the start of the last round and of this one.
 
     N counts me and everybody who published since the start of the last round, or, when nobody has yet, whoever
-    answers. Staleness is how many whole rounds the others made during mine, beyond one: those who keep pace see
-    one and a bit as often as one and a bit less, and are not late.
+    answers; then I am alone for all I know. Staleness is how many whole rounds the others made during mine, beyond
+    one: those who keep pace see one and a bit as often as one and a bit less, and are not late.
     """
     recent = [author for author in now if author != me and now[author] > starts[0].get(author, 0)]
     moved = [now[author] - starts[1].get(author, 0) for author in recent]
     whole_rounds = sum(moved) // len(moved) if moved else 0
-    return 1 + (len(recent) or num_alive), max(0.0, whole_rounds - 1.0)
+    return 1 + (len(recent) or num_alive), max(0.0, whole_rounds - 1.0), not recent

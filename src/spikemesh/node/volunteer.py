@@ -135,6 +135,7 @@ class Volunteer:
     def _train(self, progress: float) -> None:
         start_s, before = self._clock.monotonic_s(), self._num_tokens
         num_steps = self._plan.steps_per_round - self._learner.round_steps
+        progress += self._learner.round_steps / (self._plan.steps_per_round * self._rounds.num_rounds)  # after a pause
         self._learner.train(num_steps, progress, self._rounds.poll, self._on_step)
         self._pace.ended(self._num_tokens - before, self._clock.monotonic_s() - start_s)
 

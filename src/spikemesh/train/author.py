@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from spikemesh.codec import Pieces, encode_delta
 from spikemesh.errors import InvalidData
 from spikemesh.models import Layout
-from spikemesh.train.outer import OuterState, contribution_weight
+from spikemesh.train.outer import NO_TREND, OuterState, Trend, contribution_weight
 from spikemesh.train.recipe import Recipe
 
 Floats = npt.NDArray[np.float32]
@@ -79,15 +79,20 @@ class Author:
         self.layout.update_(self.model, lambda part, live: theta[part] + (live - base[part]))
         np.copyto(base, theta)
 
-    def extract(self, num_authors: int, staleness: float = 0.0) -> Update:
+    def extract(
+        self, num_authors: int, staleness: float = 0.0, is_alone: bool = False, *, middle: float | None = None
+    ) -> Update:
         """Turn the progress since the last call into a contribution, and rewind live to base.
 
-        `num_authors` share a round; `staleness` counts the rounds of others that this one did not see.
+        `num_authors` share a round; `staleness` counts the rounds of others that this one did not see. It `is_alone`
+        if none of them has published of late. Who trains by the recipe's schedule says where in [0, 1] of the run the
+        `middle` of the round lay; without that there is no trend.
         """
         weight = contribution_weight(self.recipe, num_authors, staleness)
+        trend = NO_TREND if middle is None else Trend.at(self.recipe, middle, 1 if is_alone else num_authors)
         progress = self.layout.gather(self.model)
         progress -= self._base
-        delta = self._outer.step(progress, self.recipe, self._grid_exponent, self._rates)
+        delta = self._outer.step(progress, self.recipe, self._grid_exponent, self._rates, trend)
         self.layout.scatter_(self.model, self._base)
         num_tokens, self.num_tokens = self.num_tokens, 0
         return Update(delta=encode_delta(delta), weight=weight, num_tokens=num_tokens, num_sent=len(delta.indices))

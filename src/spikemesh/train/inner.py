@@ -46,6 +46,8 @@ class AdamW:
         self.second = {name: torch.zeros_like(values) for name, values in self._parameters.items()}
         """Moments of the gradient, by parameter."""
         self.num_steps = 0
+        self.is_shared = False
+        """Others move the weights too (decision 033)."""
 
     @property
     def rate_scales(self) -> dict[str, float]:
@@ -65,7 +67,7 @@ class AdamW:
                 [torch.tensor(float(self.num_steps), device=values.device) for values in held.values()],
                 fused=True,
                 amsgrad=False,
-                beta1=self._recipe.beta1,
+                beta1=(self.is_shared and self._recipe.shared_beta1) or self._recipe.beta1,
                 beta2=self._recipe.beta2,
                 lr=rate * group.rate_scale,
                 weight_decay=group.weight_decay,

@@ -70,6 +70,7 @@ class Learner:
         self.author = Author(self.model, recipe, grid_exponent=grid_exponent, rates=self._optimiser.rate_scales)
         self._reader, self._held_out = Reader(text, recipe, seed=seed), held_out
         self._step = self._round_steps = 0
+        self._progress = 0.0
 
     @property
     def step(self) -> int:
@@ -120,6 +121,7 @@ class Learner:
         rate = recipe.rate_at(progress, self._step / recipe.num_steps)
         with SpikeMeter(self.model) as meter:
             result = self._reader.train_step(self.model, self._optimiser, self._step, rate)
+        self._progress = progress
         self._step += 1
         self._round_steps += 1
         self.author.num_tokens += result.num_tokens
@@ -131,12 +133,13 @@ class Learner:
             num_tokens=result.num_tokens,
         )
 
-    def extract(self, num_authors: int, staleness: float = 0.0) -> Update:
+    def extract(self, num_authors: int, staleness: float = 0.0, is_alone: bool = False) -> Update:
         """`Author.extract`, after at least one step."""
         if self._round_steps == 0:
             raise ValueError("nothing to publish: call train first")
-        self._round_steps = 0
-        return self.author.extract(num_authors, staleness)
+        middle = self._progress - (self._round_steps - 1) / 2 / self.recipe.num_steps
+        self._round_steps, self._optimiser.is_shared = 0, num_authors > 1 and not is_alone
+        return self.author.extract(num_authors, staleness, is_alone, middle=min(middle, 1.0))
 
     def state(self) -> dict[str, npt.NDArray[Any] | Pieces]:
         """As `Author.state`, with the optimiser's."""
@@ -145,6 +148,7 @@ class Learner:
             "adam.first": self.author.in_pieces(self._optimiser.first),
             "adam.second": self.author.in_pieces(self._optimiser.second),
             "steps": np.array([self._step, self._round_steps], np.int64),
+            "round": np.array([self._progress, self._optimiser.is_shared], np.float64),
         }
 
     def load_state(self, state: State) -> None:
@@ -160,6 +164,9 @@ class Learner:
         check_state(state, own)
         self._step, self._round_steps = (int(n) for n in state["steps"])
         optimiser = self._optimiser
+        if "round" in state:  # not in that of earlier versions
+            check_state(state, {"round": ((2,), np.float64)})
+            self._progress, optimiser.is_shared = float(state["round"][0]), bool(state["round"][1])
         optimiser.num_steps = self._step
         optimiser.first = self.author.layout.spread_values(self.model, state["adam.first"])
         optimiser.second = self.author.layout.spread_values(self.model, state["adam.second"])

@@ -10,6 +10,11 @@ everybody adds. Momentum is linear, so each author may keep its own (the sum of 
 
 with r the learning rate of each coordinate, so that tensors which learn in small steps are sent as often as others.
 
+A recipe may have a trend in the place of momentum (decision 033). At t of the run, with f left of the learning rate:
+
+    trend      m = 0.9 * m + 0.1 * t^2 * progress / f
+    carried    c = decay * error + progress + gain * f * m
+
 Error feedback with top-k: Stich, Cordonnier & Jaggi 2018; SparseLoCo 2025; outer momentum: DiLoCo 2023.
 """
 
@@ -31,6 +36,29 @@ LARGEST_SENT = 110.0 * (1 << 20)
 """In steps of the grid: below the largest number that a code and a scale can say, (127 * 15) << 16."""
 
 
+TREND_DECAY = 0.9
+TREND_AUTHORS = 4
+"""With so many the trend has its whole gain, and alone none."""
+
+
+@dataclass(frozen=True)
+class Trend:
+    """How much of a round's progress enters the trend, and how much of the trend is published with it."""
+
+    enters: float = 0.0
+    published: float = 0.0
+
+    @classmethod
+    def at(cls, recipe: Recipe, middle: float, num_authors: int) -> Trend:
+        """For a round that `num_authors` share, whose `middle` lies there in [0, 1] of the run."""
+        left = recipe.fall_at(middle)
+        company = min(1.0, (num_authors - 1) / (TREND_AUTHORS - 1))
+        return cls((1 - TREND_DECAY) * middle**2 / left if left else 0.0, recipe.trend_gain * company * left)
+
+
+NO_TREND = Trend()
+
+
 @dataclass(eq=False)
 class OuterState:
     """What an author carries from round to round, both [A]."""
@@ -43,18 +71,29 @@ class OuterState:
         return cls(np.zeros(num_coordinates, np.float32), np.zeros(num_coordinates, np.float32))
 
     def step(
-        self, progress: Floats, recipe: Recipe, grid_exponent: int, rates: Iterable[tuple[int, float]] = ()
+        self,
+        progress: Floats,
+        recipe: Recipe,
+        grid_exponent: int,
+        rates: Iterable[tuple[int, float]] = (),
+        trend: Trend = NO_TREND,
     ) -> QuantisedDelta:
         """What to publish at weight 1 of the local progress [A], which is live weights minus base.
 
         `rates` are learning rates relative to each other, each with how many coordinates in a row have it; none: all
         are alike. All arrays change in place, `progress` too: others would be as large as the model.
         """
-        self.momentum *= np.float32(recipe.momentum)
-        self.momentum += progress
         carried = self.error
         carried *= np.float32(recipe.error_decay)
-        carried += self.momentum
+        if recipe.trend_gain:
+            carried += progress
+            self.momentum *= np.float32(TREND_DECAY)
+            self.momentum += np.multiply(progress, np.float32(trend.enters), out=progress)
+            carried += np.multiply(self.momentum, np.float32(trend.published), out=progress)
+        else:
+            self.momentum *= np.float32(recipe.momentum)
+            self.momentum += progress
+            carried += self.momentum
         codebook = DENSE if recipe.sent_density == 1 else TOP_K
         moved, start = progress, 0
         np.copyto(moved, carried)

@@ -13,7 +13,9 @@ from spikemesh.models.settings import Settings
 class Recipe(Settings):
     """How a volunteer trains and what it publishes. The defaults are measured: see docs/lab-notes.md."""
 
-    later: ClassVar[frozenset[str]] = frozenset({"head_rate_scale", "learning_rate_fan_in", "passage_windows"})
+    later: ClassVar[frozenset[str]] = frozenset(
+        {"head_rate_scale", "learning_rate_fan_in", "passage_windows", "shared_beta1", "trend_gain"}
+    )
 
     num_rounds: Annotated[int, "Contributions that one volunteer makes to the run."] = 48
     steps_per_round: Annotated[int, "Steps between two contributions."] = 20
@@ -32,11 +34,13 @@ class Recipe(Settings):
     warmup: Annotated[float, "Share of the run in which the rate rises linearly."] = 0.05
     final_rate_scale: Annotated[float, "The rate at the end of the cosine, relative to its peak."] = 0.02
     beta1: float = 0.9
+    shared_beta1: Annotated[float, "In the place of beta1 while others publish too; 0: the same."] = 0.0
     beta2: float = 0.99
     weight_decay: Annotated[float, "Of synapses, relative to their learning rate."] = 0.0
     grad_clip: float = 1.0
 
     momentum: Annotated[float, "Of the outer step, kept by each author for itself."] = 0.3
+    trend_gain: Annotated[float, "Of what an author's last rounds have in common, instead of momentum."] = 0.0
     error_decay: Annotated[float, "Share of the unsent error that is kept from round to round."] = 0.95
     sent_density: Annotated[float, "Share of the coordinates that a delta sends."] = 0.25
     weight_power: Annotated[
@@ -57,14 +61,18 @@ class Recipe(Settings):
             ("warmup", 0.0, 1.0),
             ("final_rate_scale", 0.0, 1.0),
             ("beta1", 0.0, 0.9999),
+            ("shared_beta1", 0.0, 0.9999),
             ("beta2", 0.0, 0.999999),
             ("weight_decay", 0.0, 10.0),
             ("grad_clip", 1e-6, 1e6),
             ("momentum", 0.0, 0.99),
+            ("trend_gain", 0.0, 20.0),
             ("error_decay", 0.0, 1.0),
             ("sent_density", 1e-5, 1.0),
             ("weight_power", 0.0, 2.0),
         )
+        if self.momentum and self.trend_gain:
+            raise ValueError("the outer step has momentum or follows a trend; set momentum or trend_gain to 0")
         if self.batch_size * self.num_tokens > MAX_BATCH_TOKENS:
             raise ValueError(f"a batch has at most {MAX_BATCH_TOKENS} tokens; make batch_size or num_tokens smaller")
 
@@ -80,8 +88,12 @@ class Recipe(Settings):
         too: Adam's first steps, without moments to go by, move every weight by the full rate.
         """
         rise = min(1.0, min(progress, own_progress) / self.warmup) if self.warmup > 0 else 1.0
-        fall = 0.5 * (1 + math.cos(math.pi * min(max(progress, 0.0), 1.0)))
-        return self.learning_rate * rise * (self.final_rate_scale + (1 - self.final_rate_scale) * fall)
+        return self.learning_rate * rise * self.fall_at(progress)
+
+    def fall_at(self, progress: float) -> float:
+        """What the cosine leaves of the learning rate at `progress` in [0, 1] of the run."""
+        cosine = 0.5 * (1 + math.cos(math.pi * min(max(progress, 0.0), 1.0)))
+        return self.final_rate_scale + (1 - self.final_rate_scale) * cosine
 
 
 MAX_BATCH_TOKENS = 1 << 22
