@@ -246,7 +246,8 @@ template <int element>
 static int64_t combine_usual(const Stretch& stretch, int64_t at, Counts& counts) {
     if constexpr (element == F32 || element == BF16 || element == F16) {
         const bool is_mean = stretch.rule == ACTIVE_MEAN || stretch.rule == MEAN;
-        if (stretch.mask || stretch.rule == MAX_MAGNITUDE) return at;
+        const bool adds = is_mean || stretch.rule == SUM || stretch.rule == SIGN_ELECT || stretch.rule == TRIMMED_MEAN;
+        if (stretch.mask || !adds) return at;
         if (is_mean && stretch.num_inputs == 2 && stretch.weights[0] == stretch.weights[1] && stretch.out_element == element)
             return combine_by<element, element, MeanOfPair<element>>(stretch, at, counts);
         switch (stretch.out_element) {
