@@ -59,6 +59,7 @@ def test_a_shown_preset_makes_the_same_run(tmp_path: Path, text: Path, run: Run)
 def test_every_setting_can_be_changed(tmp_path: Path, text: Path, run: Run) -> None:  # noqa: F811
     tables = [settings.to_dict() for settings in find_preset("tiny")]
     changed = [{name: _another(value) for name, value in table.items()} for table in tables]
+    changed[1]["momentum"] = 0.0  # a trend takes its place
     changes = [
         f"--set={table}.{name}={value}"
         for table, values in zip(("model", "recipe"), changed, strict=True)
