@@ -70,12 +70,19 @@ struct Widened {
     Doubles low, high;
 };
 
-template <class Vector>
-INLINE Widened widened(Vector x) {
+INLINE Widened widened(WideFloats x) {
     const WideDoubles wide = __builtin_convertvector(x, WideDoubles);
     Widened both;
     std::memcpy(&both, &wide, sizeof both);
     return both;
+}
+
+// Half by half: GCC 12 crashes on sixteen integers at once when it does not optimise.
+INLINE Widened widened(WideInts x) {
+    typedef int32_t Half __attribute__((vector_size(kRegisterBytes / 2)));
+    Half halves[2];
+    std::memcpy(halves, &x, sizeof x);
+    return {__builtin_convertvector(halves[0], Doubles), __builtin_convertvector(halves[1], Doubles)};
 }
 
 INLINE WideFloats narrowed(Doubles low, Doubles high) {
