@@ -78,6 +78,7 @@ def test_the_last_way_back_to_a_base_stays(do: Do) -> None:
 def test_force_takes_no_model_for_an_adapter_and_no_data_for_a_configuration(do: Do) -> None:
     do("merge a -o base --force", refused="model.safetensors")
     do("merge a --base base -o b --force", refused="adapter_model.safetensors")
+    do("merge a --base base -o b/adapter_model.safetensors --force", refused="an adapter's factors")
     do("merge a --base base -o out")
     Path("out/train_data.json").write_text("[]")
     do("merge b --base base -o out --force", refused="train_data.json")
@@ -104,6 +105,17 @@ def test_heads_of_roberta_and_distilbert_come_along(do: Do, name: str) -> None:
     write_adapter(Path("c"), seed=3, tensors={f"base_model.model.{name}": ONES}, modules_to_save=["classifier"])
     do("merge c --base base -o out")
     np.testing.assert_equal(load_file("out/model.safetensors")[name], ONES)
+
+
+@pytest.mark.parametrize("name", ["classifier", "classifier.out_proj", "score"])
+def test_the_number_of_labels_comes_and_goes_with_a_head(do: Do, name: str) -> None:
+    Path("base/config.json").write_text('{\n  "model_type": "bert"\n}')
+    head = {f"base_model.model.{name}.weight": ONES}
+    write_adapter(Path("c"), seed=3, tensors=head, modules_to_save=["classifier", "score"])
+    assert "num_labels was 2 and is 12" in do("merge c --base base -o out --keep-remainder")
+    assert json.loads(Path("out/config.json").read_text()) == {"model_type": "bert", "num_labels": 12}
+    do("unmerge out c -o back")
+    assert Path("back/config.json").read_text() == Path("base/config.json").read_text()
 
 
 def test_what_one_adapter_leaves_out_does_not_hide_the_other(do: Do) -> None:

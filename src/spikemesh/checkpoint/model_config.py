@@ -24,6 +24,10 @@ TIED = re.compile(rb'("tie_word_embeddings"\s*:\s*)(true|false)\b')
 START = re.compile(rb'\A(\s*\{\s*)(?=")')
 VOCAB_SIZE = re.compile(rb'("vocab_size"\s*:\s*)([0-9]+)\b')
 HEAD = re.compile(r"(.*\.)?lm_head\.weight", re.DOTALL)
+CLASSIFIER = re.compile(r"(classifier(\.out_proj)?|score)\.weight")
+NUM_LABELS = re.compile(rb'"num_labels"\s*:\s*([0-9]+)\s*,\s*')
+USUAL_LABELS = 2
+"""What transformers takes where a configuration says nothing."""
 EMBEDDING = re.compile(r"(.*\.)?(embed_tokens|wte|embed_in|word_embeddings|shared)\.weight", re.DOTALL)
 
 
@@ -66,7 +70,7 @@ def agree(
     A type that no tensor has becomes the one of most bytes. Whether head and embedding are tied is what all `others`,
     the inputs' configurations, say alike; no if the result has both and `are_same` says that they differ. `moved` are
     tensors that were left out or added: without its head a model is tied, as a loader would draw one by chance.
-    `num_rows` is the length of a vocabulary that was matched.
+    With a classifier the number of its labels comes and goes. `num_rows` is the length of a matched vocabulary.
     """
     changes: dict[Change, None] = {}
 
@@ -90,7 +94,24 @@ def agree(
         text = TIED.sub(lambda m: change("tie_word_embeddings", m, tied), text)
     if num_rows is not None and len({match[2] for match in VOCAB_SIZE.finditer(text)}) == 1:
         text = VOCAB_SIZE.sub(lambda m: change("vocab_size", m, str(num_rows).encode()), text)
+    if any(map(CLASSIFIER.fullmatch, moved)):
+        before, text = _num_labels(text), _labelled(text, tensors)
+        if _num_labels(text) != before:
+            changes[Change("num_labels", before, _num_labels(text))] = None
     return text, tuple(changes)
+
+
+def _num_labels(text: bytes) -> str:
+    said = json.loads(text)
+    labels = said.get("id2label")
+    return str(said.get("num_labels", len(labels) if isinstance(labels, dict) else USUAL_LABELS))
+
+
+def _labelled(text: bytes, tensors: Sequence[TensorInfo]) -> bytes:
+    """With as many labels as the classifier has rows, or as before there was one."""
+    text = NUM_LABELS.sub(b"", text, count=1)
+    rows = next((t.shape[0] for t in tensors if CLASSIFIER.fullmatch(t.name) and t.shape), None)
+    return text if rows is None or str(rows) == _num_labels(text) else START.sub(rb'\1"num_labels": %d, ' % rows, text)
 
 
 def _tied(

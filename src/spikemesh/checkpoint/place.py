@@ -131,6 +131,8 @@ def _is_old(name: str) -> bool:
 def _require_alone(out: Path) -> None:
     """Beside one file of weights, an index or shards of the same name would be taken for the model, or for its rest."""
     stem = stem_of(out.name)
+    if _is_of_adapter(out.name) and is_there(out.with_name("adapter_config.json")):
+        raise CheckpointError(f"{out} is the place of an adapter's factors. Choose another name, or name a folder.")
     index = out.with_name(index_name(stem))
     beside = [index.name] if is_there(index) else []
     with os.scandir(out.parent) as entries:

@@ -146,7 +146,7 @@ def say(report: AdapterReport, *, as_json: bool) -> None:
                 for leaf in leaves
             ],
             "copies": report.copies,
-            **carried_facts(report.companions),
+            **carried_facts(report.companions, report.config_changes),
             "remainder": report.remainder,
             "remainder_bytes": report.remainder_bytes,
             "num_tensors": report.num_tensors,
@@ -168,7 +168,7 @@ def say(report: AdapterReport, *, as_json: bool) -> None:
         print(f"  weight {leaf.weight}  content {leaf.content[:16]}  {shown(report.adapters[leaf.content])}")
     for path, first in report.copies.items():
         print(f"{shown(path)} is a copy of {shown(first)}, and counts once, or adds its weight if weights are given.")
-    print_carried(report.companions, of_adapters=True)
+    print_carried(report.companions, report.config_changes, of_adapters=True)
     if report.remainder_bytes:
         print(f"What rounding lost is in {shown(report.remainder or '')}: {decimal(report.remainder_bytes)}.")
 

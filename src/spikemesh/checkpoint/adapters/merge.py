@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from pathlib import Path
 
@@ -53,6 +53,8 @@ class AdapterReport:
     """By path: adapters that were given twice, and the path of the one that counts."""
     companions: Carried
     """What stands beside the base: a result that is a folder has its files, and what is left of it is named."""
+    config_changes: tuple[model_config.Change, ...] = ()
+    """What the configuration said of the tensors and no longer was so."""
     remainder: Path | None = None
     remainder_bytes: int = 0
     num_tensors: int
@@ -135,12 +137,14 @@ class AdapterMerging:
             recipe = self._merged(engine)
             checksum = engine.checksum.hexdigest()
             kept = 0 if remainder is None else self._keep(remainder, recipe, checksum, writing.new)
-            output.finish(result_metadata(self.base.metadata, recipe, checksum), writing.config(engine))
+            config, changes = writing.config(engine)
+            output.finish(result_metadata(self.base.metadata, recipe, checksum), config)
         finally:
             output.discard()
         self.library.known.remember(self.base, recipe.base)
         path = None if remainder is None else remainder_path(self.place.out)
-        return report(writing, engine, recipe, self.gathered, self.began, remainder=path, remainder_bytes=kept)
+        made = report(writing, engine, recipe, self.gathered, self.began)
+        return replace(made, config_changes=changes, remainder=path, remainder_bytes=kept)
 
     @property
     def _writing(self) -> Writing:
@@ -246,25 +250,18 @@ class Writing:
             raise
         return output, engine
 
-    def config(self, engine: AdapterEngine) -> dict[str, bytes]:
-        """The base's configuration, if it has to say something else of these tensors."""
+    def config(self, engine: AdapterEngine) -> tuple[dict[str, bytes], tuple[model_config.Change, ...]]:
+        """The base's configuration, if it has to say something else of these tensors, and what."""
         text = model_config.read_config(self.companions.files)
         if text is None:
-            return {}
+            return {}, ()
         results = [tensor.result for tensor in self.tensors]
         text, changes = model_config.agree(text, results, engine.checksum.is_same, moved=[*self.new, *self.gone])
-        return {model_config.NAME: text} if changes else {}
+        return ({model_config.NAME: text} if changes else {}), changes
 
 
 def report(
-    writing: Writing,
-    engine: AdapterEngine,
-    recipe: AdapterRecipe | None,
-    gathered: Gathered,
-    began: float,
-    *,
-    remainder: Path | None = None,
-    remainder_bytes: int = 0,
+    writing: Writing, engine: AdapterEngine, recipe: AdapterRecipe | None, gathered: Gathered, began: float
 ) -> AdapterReport:
     """What was made; the result is remembered by its checksum."""
     checksum = engine.checksum.hexdigest()
@@ -278,8 +275,6 @@ def report(
         adapters={leaf.content: a.path for leaf, a in zip(gathered.leaves, gathered.adapters, strict=True)},
         copies=gathered.copies,
         companions=writing.companions,
-        remainder=remainder,
-        remainder_bytes=remainder_bytes,
         num_tensors=len(writing.tensors),
         num_changed=sum(1 for tensor in writing.tensors if tensor.products or tensor.saved),
         num_elements=engine.tally.num_elements,

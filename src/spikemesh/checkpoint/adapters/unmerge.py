@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 from spikemesh.checkpoint.adapters.adapter import Adapter
@@ -84,10 +85,11 @@ def unmerge(
                     f"{merged} or {found or writing.base.path} has changed since the merge."
                 )
             metadata = result_metadata(writing.base_metadata, remaining, engine.checksum.hexdigest())
-            output.finish(metadata, writing.config(engine))
+            config, changes = writing.config(engine)
+            output.finish(metadata, config)
         finally:
             output.discard()
-        return report(writing, engine, remaining, gathered, began, remainder=found)
+        return replace(report(writing, engine, remaining, gathered, began), config_changes=changes, remainder=found)
 
 
 def _identities(library: Library, recipe: AdapterRecipe, paths: Sequence[Path]) -> set[tuple[str, str]]:
