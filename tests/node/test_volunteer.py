@@ -229,6 +229,7 @@ def test_paused_it_stops_between_two_steps_and_goes_on_there(tmp_path: Path, lea
         await task
         told = worker.statistics()
         assert (learner.step, len(learner.extracted), told.state, told.paused) == (6, 2, "done", "")
+        assert learner.begun_at[-2:] == pytest.approx([2 / 6, 3 / 6])  # the schedule goes on there, too
 
     in_world(tmp_path, story)
 

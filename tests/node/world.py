@@ -143,6 +143,7 @@ class NumpyLearner:
         self.round_steps = 0
         self.absorbed: list[npt.NDArray[np.float32]] = []
         self.extracted: list[tuple[int, float]] = []
+        self.begun_at: list[float] = []
         self.loss: float | None = None
 
     def judge(self) -> float | None:
@@ -153,6 +154,7 @@ class NumpyLearner:
         self.absorbed.append(theta)
 
     def train(self, num_steps: int, progress: float, poll: Any, on_step: Any) -> None:
+        self.begun_at.append(progress)
         for _ in range(num_steps):
             if (theta := poll()) is not None:
                 self.absorb(theta)
