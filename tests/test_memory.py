@@ -40,14 +40,13 @@ torch.set_num_threads(1)
 torch.manual_seed(0)
 ROWS = 272 * 1024  # of 64 float32: 68 MiB, above what an arena of a thread can hold
 model = torch.nn.Sequential(torch.nn.Linear(8, 64), torch.nn.ReLU(), torch.nn.Linear(64, 1))
-optimiser, x, faults = torch.optim.AdamW(model.parameters()), torch.randn(ROWS, 8), []
+x, faults = torch.randn(ROWS, 8), []
 
 def train():
     for _ in range(7):
         before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
-        optimiser.zero_grad()
+        model.zero_grad()
         model(x).square().mean().backward()
-        optimiser.step()
         faults.append(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 
 if "thread" in sys.argv:

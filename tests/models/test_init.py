@@ -106,11 +106,12 @@ import hashlib, numpy as np
 from spikemesh.codec import write_tensors
 from spikemesh.models import ClassicConfig, drawn, init
 from spikemesh.models.burst import BurstConfig
-config = CONFIG
 text = np.arange(900) ** 2 % 251
-kept = drawn.KeptStart(config.graph)
-init.write_start(config, text.reshape(18, 50), seed=11, sink=kept, num_threads=THREADS)
-print(hashlib.sha256(write_tensors(kept.tensors)).hexdigest())
+for num_threads in (1, 3):
+    for config in (CONFIGS):
+        kept = drawn.KeptStart(config.graph)
+        init.write_start(config, text.reshape(18, 50), seed=11, sink=kept, num_threads=num_threads)
+        print(hashlib.sha256(write_tensors(kept.tensors)).hexdigest())
 """
 START_DIGESTS = {
     "ClassicConfig(width=24, hidden=40, num_blocks=2, density=0.25, mask_seed=5)": (
@@ -123,14 +124,12 @@ START_DIGESTS = {
 
 
 @pytest.mark.parametrize("name", ALL)
-@pytest.mark.parametrize("num_threads", [1, 3])
-@pytest.mark.parametrize("config", START_DIGESTS, ids=["classic", "burst"])
-def test_the_start_is_the_one_it_was_whatever_runs_the_kernels(name: str, num_threads: int, config: str) -> None:
+def test_the_start_is_the_one_it_was_whatever_runs_the_kernels(name: str) -> None:
     """In a process of its own, as people run it: the choice is made when the package is loaded."""
-    code = START.replace("THREADS", str(num_threads)).replace("CONFIG", config)
+    code = START.replace("CONFIGS", ", ".join(START_DIGESTS))
     environment = os.environ | {"SPIKEMESH_KERNELS": name}
     result = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=False)
-    assert result.stdout.strip() == START_DIGESTS[config], result.stderr
+    assert result.stdout.split() == 2 * [*START_DIGESTS.values()], result.stderr
 
 
 def test_the_layout_is_known_before_the_model_is_there(model: SpikingLM) -> None:

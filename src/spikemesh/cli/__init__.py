@@ -8,7 +8,9 @@ options    options that several verbs take      exits    exit codes
 
 from __future__ import annotations
 
+import atexit
 import contextlib
+import gc
 import os
 import sys
 from importlib import import_module
@@ -84,6 +86,7 @@ def _whole(
 def main() -> None:
     """Run one command; every expected failure ends in one sentence on stderr and an exit code of the table."""
     prepare_streams()
+    atexit.register(gc.freeze)  # a last search for garbage takes half a second where torch is loaded
     verb = sys.argv[1] if len(sys.argv) > 1 else None
     if verb in PLAIN_VERBS:
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
