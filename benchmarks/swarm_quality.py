@@ -36,7 +36,8 @@ def tell(report: Report, name: str, run: dict[str, Any], wall_s: float) -> None:
     report.at_most(
         f"{name}.different_digests", len(digests), "digests", bar=1, against=f"{len(run['nodes'])} volunteers"
     )
-    report.at_most(f"{name}.loss.merged", loss["merged"], nats, bar=2.0, against=f"bigram: {loss['bigram']:.3f}")
+    bar = 1.35 if report.arguments.preset == DEFAULT_PRESET else 2.0
+    report.at_most(f"{name}.loss.merged", loss["merged"], nats, bar=bar, against=f"bigram: {loss['bigram']:.3f}")
     report.fact(f"{name}.loss.lone", loss["lone"], nats, against="one volunteer alone, same steps")
     report.fact(f"{name}.loss.joint", loss["joint"], nats, against="one run, four times the batch")
     report.at_least(f"{name}.gain", loss["lone"] - loss["merged"], nats, bar=0.08, against="the lone volunteer")

@@ -41,7 +41,7 @@ def test_it_is_short_enough_to_read() -> None:
 
 
 ROWS = (
-    ("| held-out loss of the merged model, nats per byte | {} | {} | below 2.0 |", "loss.merged", "{:.3f}"),
+    ("| held-out loss of the merged model, nats per byte | {} | {} | below 1.35 |", "loss.merged", "{:.3f}"),
     ("| the same of one volunteer alone, for the same steps | {} | {} | |", "loss.lone", "{:.3f}"),
     ("| the same of one joint run with four times the batch | {} | {} | |", "loss.joint", "{:.3f}"),
     ("| share of the gap from lone to joint closed | {} | {} | at least 60 % |", "gap_closed", "{:.0%}"),
