@@ -169,7 +169,7 @@ def test_a_file_from_before_old_names_were_known_is_verified(folder: Path, monke
         patch.setattr("spikemesh.checkpoint.plan.met", lambda tables, **_: tables)
         merge([a, b], out=folder / "old.safetensors")
     data = (folder / "old.safetensors").read_bytes()
-    (folder / "old.safetensors").write_bytes(data.replace(rb"\"format\":4", rb"\"format\":2"))
+    (folder / "old.safetensors").write_bytes(data.replace(rb"\"format\":7", rb"\"format\":2"))
     assert verify(folder / "old.safetensors", []).differences == ()
     (folder / "old.safetensors").write_bytes(data)
     assert verify(folder / "old.safetensors", []).differences

@@ -382,8 +382,8 @@ def test_tied_weights_stay_tied(folder: Path) -> None:
 
 
 def test_a_head_that_one_side_alone_stores_is_not_merged_by_itself(folder: Path) -> None:
-    """`torch.save` writes the copy of a tied head, `save_pretrained` does not."""
-    with_head = [lm(folder / name, True, head=2) for name in ("base+head", "ft1+head", "ft2+head")]
+    """Unless it is a copy of the embedding: see test_trainers.py."""
+    with_head = [lm(folder / name, True, head=3) for name in ("base+head", "ft1+head", "ft2+head")]
     without = [lm(folder / name, True) for name in ("base", "ft1", "ft2")]
     for (base, *_), (_, *tuned) in ((with_head, without), (without, with_head)):
         with pytest.raises(CheckpointError, match=r"lm_head\.weight.*tied.*--skip.*--take"):
@@ -394,7 +394,7 @@ def test_a_head_that_one_side_alone_stores_is_not_merged_by_itself(folder: Path)
 
 
 def test_what_an_earlier_version_merged_can_still_be_checked(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    tuned = [lm(folder / name, True, head=2) for name in ("ft1", "ft2")]
+    tuned = [lm(folder / name, True, head=3) for name in ("ft1", "ft2")]
     base = lm(folder / "base", True)
     with monkeypatch.context() as earlier:
         earlier.setattr("spikemesh.checkpoint.gather.check", lambda *_, **__: None)

@@ -219,6 +219,28 @@ def test_a_union_has_the_rows_and_tokens_of_all(folder: Path) -> None:
     assert {path.name: path.read_bytes() for path in (folder / "again").iterdir()} == dict(next(iter(results)))
 
 
+def test_a_tokenizer_that_has_all_tokens_is_that_of_the_union(folder: Path) -> None:
+    base = model(folder / "base", ["a"], {"a": 1})
+    chats = [model(folder / f"chat{n}", ["a", "z", "end"], {"a": n, "z": n + 1, "end": n + 2}) for n in (2, 4)]
+    for chat in chats:
+        (chat / "chat_template.jinja").write_text("end")
+    merge(chats, base=base, out=folder / "out", vocab="union")
+    assert rows_of(folder / "out") == [3, 4, 5] and (folder / "out" / "chat_template.jinja").exists()
+
+
+def test_whatever_has_a_number_for_each_token_is_matched(folder: Path) -> None:
+    def others(n: int) -> dict[str, Raw]:
+        names = ("decoder.bias", "layers.0.bias", "position.bias")
+        return dict.fromkeys(names, f32(1, n)) | {"final_logits_bias": f32(1, n, shape=(1, 2))}
+
+    inputs = [model(folder / t, ["a", t], {"a": 1, t: n}, **others(n)) for t, n in (("x", 2), ("y", 4))]
+    merge(inputs, out=folder / "out", vocab="union")
+    found = read_safetensors(folder / "out" / "model.safetensors")
+    assert values(found["decoder.bias"]) == values(found["final_logits_bias"]) == rows_of(folder / "out")
+    assert values(found["layers.0.bias"]) == values(found["position.bias"]) == [1, 3]
+    assert found["final_logits_bias"].shape == (1, 3)
+
+
 def test_a_union_is_free_of_order_and_grouping(folder: Path) -> None:
     """Without a base, and through merged folders."""
     a, b, c = (
@@ -236,21 +258,23 @@ def test_a_union_is_free_of_order_and_grouping(folder: Path) -> None:
 
 
 def test_a_union_keeps_padding_behind_its_tokens_and_needs_a_folder(folder: Path) -> None:
-    base = model(folder / "base", ["a"], {"a": 1}, padding=3)
+    base = model(folder / "base", ["a", "b"], {"a": 1, "b": 2}, padding=3)
     x = model(folder / "x", ["a", "x"], {"a": 1, "x": 7})
     merge([x], base=base, out=folder / "out", vocab="union")
-    assert rows_of(folder / "out") == [1, 7, -1, -1]
+    assert rows_of(folder / "out") == [1, 2, 7, -1, -1]
     with pytest.raises(CheckpointError, match="Name a folder"):
         merge([x], base=base, out=folder / "out.safetensors", vocab="union")
     with pytest.raises(ValueError, match="needs the base's rows"):
         merge([x], base=base, out=folder / "no", vocab="union", rule="sum")
     write_safetensors(x / "model.safetensors", {EMBEDDING: f32(1, 1, 1, 7, 7, 7, shape=(2, 3))})
+    own = {EMBEDDING: f32(*range(6), shape=(2, 3)), HEAD: f32(*range(1, 7), shape=(2, 3))}
+    write_safetensors(base / "model.safetensors", own)
     with pytest.raises(CheckpointError, match="no row for 'x'"):
         merge([x], base=base, out=folder / "no", vocab="union")
 
 
 def test_a_union_publishes_nothing_that_a_link_leads_to(folder: Path) -> None:
-    base = model(folder / "base", ["a"], {"a": 1})
+    base = model(folder / "base", ["a", "b"], {"a": 1, "b": 2})
     x = model(folder / "x", ["a", "x"], {"a": 1, "x": 7})
     (folder / "private.json").write_text('{"added_tokens_decoder": {}, "password": 1}')
     (base / "tokenizer_config.json").symlink_to(folder / "private.json")

@@ -53,6 +53,10 @@ def test_a_model_goes_through_all_verbs(
     assert str(exported) in done("inspect", merged)
     calibrated = tmp_path / "calibrated.safetensors"
     done("merge", exported, models[1], "-o", calibrated, "--calibrate", text)
+    never = tmp_path / "never.safetensors"
+    for options in ("--dtype bf16", "--rule sum --weight 2 --weight -1"):
+        assert run("merge", exported, models[1], "-o", never, "--calibrate", text, *options.split())[0] == 2
+    assert "was calibrated" in run("merge", "--again", calibrated, "-o", never)[2] and not [*tmp_path.glob("never*")]
     texts = {done("generate", model, "--length", "40", "--temperature", "0") for model in (merged, calibrated)}
     assert all(len(written) > 20 for written in texts)
 

@@ -71,7 +71,7 @@ def _of_reference(gathered: Gathered, matching: Matching, named: Path | None) ->
         return survey(named)
     ingredients, pairs = gathered.ingredients, zip(gathered.leaves, matching.inputs, strict=True)
     own = [(leaf.weight, v.path.parent) for leaf, v in pairs if v.digest == matching.reference.digest]
-    folders = own if matching.base is None else [(Fraction(1), matching.base.path.parent)]
+    folders = [(Fraction(1), matching.reference.path.parent)] if matching.reference is matching.base else own
     files = [file.path for c in (*ingredients.inputs, *ingredients.beside) for file in c.files]
     merged = {folder: [path.name for path in files if path.parent == folder] for _, folder in folders}
     found = choose([(weight, survey(folder, merged[folder])) for weight, folder in folders]).source

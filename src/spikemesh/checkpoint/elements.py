@@ -150,3 +150,11 @@ def largest(values: Sequence[Bytes], element: Element) -> tuple[Bytes, int]:
     result = np.maximum.reduce(views)
     differing = np.logical_or.reduce([view != views[0] for view in views[1:]] or [np.zeros(views[0].shape, np.bool_)])
     return np.ascontiguousarray(result).view(np.uint8), int(np.count_nonzero(differing))
+
+
+def nonzero(data: Bytes, element: Element) -> Bytes:
+    """One byte per element, 0 where that is zero; a float's zero may have a sign."""
+    bits = data.view(f"<u{element.size_bytes}")
+    if element.kind == "float":
+        bits = bits << 1
+    return bits if element.size_bytes == 1 else (bits != 0).view(np.uint8)

@@ -15,11 +15,11 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.checkpoint.content import CHECKSUM, PIECE_BYTES, TreeHash
-from spikemesh.checkpoint.elements import Terms, is_not_finite, largest, positive, settle, widened
+from spikemesh.checkpoint.elements import Terms, is_not_finite, largest, nonzero, positive, settle, widened
 from spikemesh.checkpoint.plan import BASE_NUMBER, MergedTensor
-from spikemesh.checkpoint.rows import MatchedTensor, SharedRows
+from spikemesh.checkpoint.rows import SharedRows
 from spikemesh.checkpoint.slerp import Angles, find_angles
-from spikemesh.checkpoint.source import Checkpoint, Tensor
+from spikemesh.checkpoint.source import Checkpoint, Tensor, View
 from spikemesh.checkpoint.stretches import Buffers, Bytes, Stretch, for_each, stretches
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.kernels import Counts, Element, Rule, combine, scan
@@ -119,7 +119,7 @@ class Engine:
     def _read(self, tensor: Tensor, start: int, size: int, collected: TreeHash, buffer: Bytes) -> Bytes:
         """Bytes start..start+size of a tensor, hashed on the way."""
         tensor.read(start, buffer.data)
-        if not isinstance(tensor, MatchedTensor):  # that is read a second time, as it lies in the file
+        if not isinstance(tensor, View):  # that is read a second time, as it lies in the file
             collected.add(tensor.name, start, buffer)
             self._progress.advance(size)
         return buffer
@@ -175,7 +175,7 @@ class Engine:
             base = widened(base, tensor.base.element, tensor.element)
         if tensor.mask is not None and self.mask_hash is not None:
             mask = self._values(tensor.mask, stretch, self.mask_hash, buffers, -3)
-            mask = _nonzero(mask, tensor.mask.element)
+            mask = nonzero(mask, tensor.mask.element)
         values = [
             widened(data, source.element, tensor.element)
             for data, (_, source) in zip(values, tensor.sources, strict=True)
@@ -328,11 +328,3 @@ def _all_sources(tensor: MergedTensor) -> Sequence[Tensor]:
 
 def _hash_of(checkpoint: Checkpoint | None) -> TreeHash | None:
     return None if checkpoint is None else TreeHash(checkpoint.tensors)
-
-
-def _nonzero(data: Bytes, element: Element) -> Bytes:
-    """One byte per element, 0 where that is zero; a float's zero may have a sign."""
-    bits = data.view(f"<u{element.size_bytes}")
-    if element.kind == "float":
-        bits = bits << 1
-    return bits if element.size_bytes == 1 else (bits != 0).view(np.uint8)

@@ -61,6 +61,10 @@ class MergeReport:
     """Tensors that not all inputs have, and the paths of those that have them."""
     from_base: tuple[str, ...] = ()
     """Tensors that are as in the base, because no input has them or that was asked for."""
+    without_base: tuple[str, ...] = ()
+    """Tensors that the base does not have: their values were merged, not their changes."""
+    pruned: tuple[str, ...] = ()
+    """Weights that came as values and a mask, of which only what the mask keeps was merged."""
     skipped: tuple[str, ...] = ()
     """Tensors that were left out because that was asked for."""
     left_out: Mapping[str, tuple[str, ...]]
@@ -259,6 +263,8 @@ class Merging:
             respelled=gathered.plan.respelled,
             partly_held=gathered.plan.partly_held,
             from_base=gathered.plan.from_base,
+            without_base=gathered.plan.without_base,
+            pruned=gathered.plan.pruned,
             skipped=gathered.plan.skipped,
             left_out={str(checkpoint.path): checkpoint.left_out for checkpoint in inputs if checkpoint.left_out},
             vanished=dict(sorted(tally.vanished.items())),

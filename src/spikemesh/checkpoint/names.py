@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fnmatch import translate
 from functools import reduce
@@ -22,7 +22,7 @@ SOFT = ("model.", "net.", "network.")
 """May be a trainer's, or the model's own."""
 INSIDE = "_orig_mod."
 """A compiled part of a model has it in the middle of its names."""
-MAX_WRAPPERS = 4
+MAX_WRAPPERS, MAX_PARTS = 4, 16
 RENAMED = (
     (".LayerNorm.gamma", ".LayerNorm.weight"),
     (".LayerNorm.beta", ".LayerNorm.bias"),
@@ -36,6 +36,11 @@ HEADS = re.compile(
 )
 EMBEDDINGS = re.compile(r"(.*\.)?(embed_tokens|wte|tok_embeddings|word_embeddings|embed_in|shared|embedding)\.weight")
 """Tensors with a row for every token: what comes out, and what goes in."""
+
+
+def weight_of(name: str) -> str:
+    """Of a bias the name of its weight; any other as it is."""
+    return name.removesuffix(".bias") + ".weight" if name.endswith(".bias") else name
 
 
 def matcher(patterns: Iterable[str]) -> re.Pattern[str]:
@@ -94,6 +99,43 @@ def following(checkpoint: Checkpoint, known: Collection[str], endings: Sequence[
         return table
     tensors = {spelled[name]: tensor for name, tensor in table.tensors.items()}
     return Table(checkpoint, tensors, Respelling(old, new) if old != new else Respelling(INSIDE, ""))
+
+
+def unwrapped(tables: Sequence[Table], like: Sequence[Table]) -> list[Table]:
+    """The tables, where wrappers still keep a part of them apart, with the shortest names for it of those in `like`.
+
+    A trainer's file has several parts, each with wrappers of its own: `model.module.w`, `ema.w`, `optimizer.…`.
+    """
+    if all(table.tensors.keys() == like[0].tensors.keys() for table in (*tables, *like)):
+        return [*tables]
+    names = sorted({name for table in like for name in table.tensors}, key=lambda name: (-len(name), name))
+    twice = {bare for table in (*tables, *like) for bare, num in Counter(map(_bare, table.tensors)).items() if num > 1}
+    shortest = {bare: name for name in names if (bare := _bare(name)) not in twice}
+    return [_unwrapped(table, shortest) for table in tables]
+
+
+def _unwrapped(table: Table, shortest: Mapping[str, str]) -> Table:
+    spelled = {name: shortest.get(_bare(name), name) for name in table.tensors}
+    changes = Counter(_starts(name, other) for name, other in spelled.items() if name != other).most_common(MAX_PARTS)
+    for (old, new), _ in changes:  # what only this one has goes with its part
+        alone = [name for name, other in spelled.items() if name == other and old and name.startswith(old)]
+        spelled |= {name: new + name.removeprefix(old) for name in alone}
+    if not changes or len(set(spelled.values())) < len(spelled):
+        return table
+    tensors = {spelled[name]: tensor for name, tensor in table.tensors.items()}
+    return Table(table.checkpoint, tensors, table.respelling or Respelling(*changes[0][0]))
+
+
+def _bare(name: str) -> str:
+    return _core(name).replace(".module.", ".")
+
+
+def _starts(one: str, other: str) -> tuple[str, str]:
+    """Two names without the steps that both end in."""
+    mine, theirs = one.split("."), other.split(".")
+    while mine and theirs and mine[-1] == theirs[-1]:
+        del mine[-1], theirs[-1]
+    return ".".join([*mine, ""]), ".".join([*theirs, ""])
 
 
 def met(tables: Sequence[Table], *, disjoint: bool = False) -> list[Table]:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from functools import cached_property
 
+from spikemesh.checkpoint.forms import MASK, pruned_in, with_tied, with_zeros
 from spikemesh.checkpoint.names import (
     EMBEDDINGS,
     HEADS,
@@ -18,6 +19,7 @@ from spikemesh.checkpoint.names import (
     following,
     matcher,
     met,
+    unwrapped,
 )
 from spikemesh.checkpoint.recipe import DTYPES, FORMATS, PASSTHROUGH, RULES, SLERP
 from spikemesh.checkpoint.rows import Holders, MatchedRows, Matching, holders_of
@@ -145,6 +147,14 @@ class Plan:
     """By path."""
     matched: MatchedRows | None = None
     """Rows that were matched by their tokens, if that was asked for."""
+    pruned: tuple[str, ...] = ()
+    """Weights that came as values and a mask."""
+
+    @property
+    def without_base(self) -> tuple[str, ...]:
+        """Tensors that are merged although the base, if there is one, does not have them."""
+        merged = (t for t in self.tensors if t.element.kind == "float" and not t.copied)
+        return () if self.base is None else tuple(t.name for t in merged if t.name not in self.base.tensors)
 
     @property
     def partly_held(self) -> Mapping[str, tuple[str, ...]]:
@@ -161,23 +171,19 @@ def plan(
     inputs: Sequence[Checkpoint], settings: Settings, *, base: Checkpoint | None = None, mask: Checkpoint | None = None
 ) -> Plan:
     """Every tensor of the result. `CheckpointError` names the tensors that clash."""
-    if settings.version == 1:
-        tables, known = [as_they_are(checkpoint) for checkpoint in inputs], None
-    else:
-        tables = aligned(inputs)
-        known = {name for table in tables for name in table.tensors}
-    base_table = None if base is None else as_they_are(base) if known is None else following(base, known)
-    if settings.version > 2:
-        everything = [*tables, *([] if base_table is None else [base_table])]
-        everything = met(everything, disjoint=settings.disjoint)
-        tables, base_table = everything[: len(inputs)], everything[-1] if base is not None else None
-        known = {name for table in tables for name in table.tensors}
+    named, pruned = _named(inputs, base, settings), set[str]()
+    if settings.version > 4:
+        pruned = {name for table in named for name in pruned_in(table)}
+        named = with_tied(with_zeros(named))
+    tables, base_table = named[: len(inputs)], None if base is None else named[-1]
+    known = None if settings.version == 1 else {name for table in tables for name in table.tensors}
     mask_table = None if mask is None else _mask_table(mask, known)
     matched = None
     if settings.matching is not None:
         tables, base_table, matched = settings.matching.matched(tables, base_table, settings.skips)
     planning = _Planning(tables, base_table, mask_table, settings)
-    merged = planning.tensors()
+    masks = {name + MASK for name in pruned}
+    merged = [_united(tensor) if tensor.name in masks else tensor for tensor in planning.tensors()]
     everything = [table for table in (*tables, base_table, mask_table) if table is not None]
     return Plan(
         tensors=merged,
@@ -189,7 +195,27 @@ def plan(
         taken=frozenset(t.name for t in merged if settings.taken(t.name) is not None),
         respelled={str(table.checkpoint.path): table.respelling for table in everything if table.respelling},
         matched=matched,
+        pruned=tuple(sorted(pruned)),
     )
+
+
+def _named(inputs: Sequence[Checkpoint], base: Checkpoint | None, settings: Settings) -> list[Table]:
+    """The inputs and then the base, if there is one, with names under which they meet."""
+    beside = [] if base is None else [base]
+    if settings.version == 1:
+        return [*map(as_they_are, (*inputs, *beside))]
+    tables = aligned(inputs)
+    known = {name for table in tables for name in table.tensors}
+    named = [*tables, *(following(one, known) for one in beside)]
+    if settings.version > 4 and not settings.disjoint:
+        named = unwrapped(named, like=tables)
+    return met(named, disjoint=settings.disjoint) if settings.version > 2 else named
+
+
+def _united(mask: MergedTensor) -> MergedTensor:
+    """The mask of a pruned weight keeps what any input keeps, whatever the rule for its values."""
+    ones = [1] * len(mask.sources)
+    return replace(mask, rule=Rule.MAX_MAGNITUDE, weights=ones, divisor=1, base=None, slerp=False, integers="max")
 
 
 def _mask_table(mask: Checkpoint, known: set[str] | None) -> Table:

@@ -25,8 +25,9 @@ ADAPTERS_KEY = "spikemesh.adapters"
 """In the place of a recipe, in what adapters were merged into."""
 STACK_KEY = "spikemesh.stack"
 """The same in an adapter that was made of adapters."""
-FORMATS = (1, 2, 4)
-"""Any two differ in two bits, so that one that was flipped gives none of them."""
+FORMATS = (1, 2, 4, 7)
+"""Any two differ in two bits, so that one that was flipped gives none of them. Each brings more tensors together than
+the one before (see `plan`); a recorded merge is repeated by its own."""
 
 Dtype = Literal["keep", "bf16", "f16", "f32"]
 DTYPES: Mapping[str, str] = {"bf16": "BF16", "f16": "F16", "f32": "F32"}

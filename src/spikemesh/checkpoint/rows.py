@@ -8,6 +8,7 @@ place, the others leave theirs out.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
@@ -18,8 +19,9 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.checkpoint.companions import Companion
-from spikemesh.checkpoint.names import EMBEDDINGS, HEADS, Table
-from spikemesh.checkpoint.source import Tensor
+from spikemesh.checkpoint.names import EMBEDDINGS, HEADS, Table, weight_of
+from spikemesh.checkpoint.recipe import FORMATS
+from spikemesh.checkpoint.source import Tensor, View
 from spikemesh.checkpoint.stretches import Stretch
 from spikemesh.checkpoint.vocabulary import Vocabulary, extended
 from spikemesh.errors import CheckpointError
@@ -27,11 +29,13 @@ from spikemesh.errors import CheckpointError
 Rows = npt.NDArray[np.int64]
 """By row of the result: the row of a checkpoint, `NONE` if it has none."""
 NONE = -1
+INNER = re.compile(r"(^|\.)\d+\.|pos|wpe")
+"""In names of numbered layers and of positions, whose length may be that of a vocabulary by chance."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class MatchedTensor(Tensor):
-    """A tensor's rows in the result's order, zeros where it has none. What is hashed is the tensor in the file."""
+class MatchedTensor(View):
+    """A tensor's rows in the result's order, zeros where it has none."""
 
     held: npt.NDArray[np.bool_] = field(compare=False, repr=False)
     """By row."""
@@ -71,6 +75,7 @@ class Matching:
     """One of `recipe.VOCABS`."""
     inputs: Sequence[Vocabulary]
     base: Vocabulary | None = None
+    version: int = FORMATS[-1]
 
     @cached_property
     def tokens(self) -> Mapping[str, int]:
@@ -81,11 +86,17 @@ class Matching:
 
     @cached_property
     def reference(self) -> Vocabulary:
-        return self.base or min(self.inputs, key=lambda vocabulary: (vocabulary.digest, str(vocabulary.path)))
+        """Of a union one that has all tokens, if there is one: its ids, template and end of text then stay."""
+        inputs = sorted(self.inputs, key=lambda vocabulary: (vocabulary.digest, str(vocabulary.path)))
+        ranked = inputs if self.base is None else [self.base, *inputs]
+        if self.whose != "union" or self.version <= 4:
+            return ranked[0]
+        num_tokens = len({token for vocabulary in ranked for token in vocabulary.tokens})
+        return next((vocabulary for vocabulary in ranked if len(vocabulary.tokens) == num_tokens), ranked[0])
 
     def require_alike(self) -> None:
         """`CheckpointError` if the strings of one mean bytes and those of another do not."""
-        everything = [*self.inputs, self.reference]
+        everything = [*self.inputs, self.base or self.reference]
         if self.whose == "union" and (self.reference.splitting is None or len({v.splitting for v in everything}) > 1):
             self._refuse_union(everything)
         known = {v.is_byte_level: v for v in everything if v.is_byte_level is not None}
@@ -122,6 +133,10 @@ class Matching:
         if base is not None and self.base is not None:
             pairs.append((base, self.base))
         names = {name for table, vocabulary in pairs for name in _of_vocabulary(table, vocabulary, skips)}
+        if self.version > 4:
+            as_long = [(table, _as_long(table, vocabulary, names)) for table, vocabulary in pairs]
+            others = {name for table, some in as_long for name in table.tensors.keys() - some}
+            names |= {name for _, some in as_long for name in some if name not in others and not skips(name)}
         if not names:
             raise CheckpointError("none of the tensors is an embedding or a head, so --vocab has nothing to match.")
         num_rows = self._num_rows(pairs, names)
@@ -147,10 +162,11 @@ class Matching:
     def _num_rows(self, pairs: Sequence[tuple[Table, Vocabulary]], names: set[str]) -> int:
         """As many as the reference has, with its padding."""
         sizes = [
-            table.tensors[name].shape[0]
+            _height(table.tensors[name])
             for table, vocabulary in pairs
             for name in names & table.tensors.keys()
-            if vocabulary is self.base or (self.base is None and vocabulary.digest == self.reference.digest)
+            if vocabulary.digest == self.reference.digest
+            and (self.reference is not self.base or vocabulary is self.base)
         ]
         return max(*sizes, *(number + 1 for number in self.tokens.values()))
 
@@ -158,7 +174,7 @@ class Matching:
         tensors = dict(table.tensors)
         for name in names & table.tensors.keys():
             _require_rows(table, vocabulary, tensors[name])
-            tensors[name] = _in_order(tensors[name], self._rows(vocabulary, tensors[name].shape[0], num_rows))
+            tensors[name] = _in_order(tensors[name], self._rows(vocabulary, _height(tensors[name]), num_rows))
         return replace(table, tensors=tensors)
 
     def _rows(self, vocabulary: Vocabulary, height: int, num_rows: int) -> Rows:
@@ -175,17 +191,34 @@ class Matching:
 def _of_vocabulary(table: Table, vocabulary: Vocabulary, skips: Callable[[str], bool]) -> Iterator[str]:
     """Names of the tensors with a row for each token. An `output.weight` may be anything, an embedding may not."""
     for name, tensor in table.tensors.items():
-        weight = name.removesuffix(".bias") + ".weight" if name.endswith(".bias") else name
         if tensor.element.kind != "float" or not tensor.shape or skips(name):
             continue
-        is_large = tensor.shape[0] >= vocabulary.num_ids
-        if EMBEDDINGS.fullmatch(name) or (is_large and HEADS.fullmatch(weight)):
+        is_large = _height(tensor) >= vocabulary.num_ids
+        if EMBEDDINGS.fullmatch(name) or (is_large and HEADS.fullmatch(weight_of(name))):
             _require_rows(table, vocabulary, tensor)
             yield name
 
 
+def _as_long(table: Table, vocabulary: Vocabulary, known: set[str]) -> list[str]:
+    """Names of what is as long as an embedding or a head: their biases, and others of them by any name."""
+    floats = {name: t for name, t in table.tensors.items() if t.element.kind == "float" and t.shape}
+    matrices = [t for name, t in floats.items() if name in known or name.endswith(".embeddings.weight")]
+    heights = {t.shape[0] for t in matrices if t.shape[0] >= vocabulary.num_ids}
+    heights -= {width for t in matrices for width in t.shape[1:]}
+    return [name for name, tensor in floats.items() if _height(tensor) in heights and not INNER.search(name)]
+
+
+def _lies_flat(tensor: Tensor) -> bool:
+    """BART's `final_logits_bias` is [1, tokens]."""
+    return tensor.name.endswith("_bias") and tensor.shape[:-1] == (1,)
+
+
+def _height(tensor: Tensor) -> int:
+    return tensor.shape[-1 if _lies_flat(tensor) else 0]
+
+
 def _require_rows(table: Table, vocabulary: Vocabulary, tensor: Tensor) -> None:
-    if tensor.element.kind != "float" or not tensor.shape or tensor.shape[0] < vocabulary.num_ids:
+    if tensor.element.kind != "float" or not tensor.shape or _height(tensor) < vocabulary.num_ids:
         raise CheckpointError(
             f"{tensor.name[:200]!r} in {table.checkpoint.path} is {tensor.describe()}, and {vocabulary.path} has ids "
             f"up to {vocabulary.num_ids - 1}: it is not that model's tokenizer."
@@ -193,13 +226,13 @@ def _require_rows(table: Table, vocabulary: Vocabulary, tensor: Tensor) -> None:
 
 
 def _in_order(tensor: Tensor, rows: Rows) -> Tensor:
-    if len(rows) == tensor.shape[0] and np.array_equal(rows, np.arange(len(rows))):
+    if len(rows) == _height(tensor) and np.array_equal(rows, np.arange(len(rows))):
         return tensor
-    width = tensor.size_bytes // tensor.shape[0] if tensor.shape[0] else 0
+    width = tensor.size_bytes // _height(tensor) if _height(tensor) else 0
     return MatchedTensor(
         name=tensor.name,
         element=tensor.element,
-        shape=(len(rows), *tensor.shape[1:]),
+        shape=(1, len(rows)) if _lies_flat(tensor) else (len(rows), *tensor.shape[1:]),
         read=partial(_read, tensor, rows, width),
         held=rows != NONE,
     )
@@ -262,9 +295,9 @@ def holders_of(sources: Sequence[Tensor], base: Tensor | None) -> Holders | None
     return Holders(
         [_held(tensor) for tensor in sources],
         None if base is None else _held(base),
-        first.num_elements // first.shape[0],
+        first.num_elements // _height(first),
     )
 
 
 def _held(tensor: Tensor) -> npt.NDArray[np.bool_]:
-    return tensor.held if isinstance(tensor, MatchedTensor) else np.ones(tensor.shape[0], np.bool_)
+    return tensor.held if isinstance(tensor, MatchedTensor) else np.ones(_height(tensor), np.bool_)

@@ -122,6 +122,7 @@ def matching_of(wanted: MergeRecipe, leaves: Sequence[OpenLeaf], base: Checkpoin
         return None
     found = Matching(
         whose=wanted.vocab,
+        version=wanted.version,
         inputs=[vocabulary_of([leaf.checkpoint, *leaf.copies]) for leaf in leaves],
         base=None if base is None else vocabulary_of([base]),
     )

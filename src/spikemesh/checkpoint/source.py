@@ -47,6 +47,11 @@ class Tensor(TensorInfo):
     read: Reader = field(compare=False, repr=False)
 
 
+@dataclass(frozen=True, kw_only=True)
+class View(Tensor):
+    """A tensor as the merge sees it, where that is not as it lies. What is hashed is the tensor in the file."""
+
+
 @dataclass(frozen=True)
 class SeenFile:
     """A file as it was at one moment: what tells, without reading it, that nothing has been written there since."""

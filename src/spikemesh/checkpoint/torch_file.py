@@ -161,7 +161,7 @@ def tensor_of(path: Path, name: str, tensor: TorchTensor, max_bytes: int) -> Ten
     if dtype not in TYPES or tensor.layout != torch.strided or tensor.device.type != "cpu":
         raise InvalidData(
             f"{path}: expected a dense tensor of {', '.join(TYPES)} in {name[:200]!r}, got {dtype}, {tensor.layout}, "
-            f"{tensor.device}."
+            f"{tensor.device}. Save it without that tensor, or with it as a real and dense one."
         )
     if name == RESERVED_NAME or not _is_text(name):
         raise InvalidData(f"{path}: {name[:200]!r} cannot be a tensor's name in a safetensors file. Rename it.")

@@ -190,7 +190,7 @@ def merge(
     from spikemesh.checkpoint import merge as run
 
     if calibrate is not None:
-        check_calibration(inputs, out, calibrate)
+        check_calibration(inputs, out, calibrate, dtype)
     # What is still to be calibrated does not stand at OUT yet.
     place = out if calibrate is None else out.with_name(f"{out.stem}.{os.getpid()}.uncalibrated.safetensors")
     with shown_progress(hidden=as_json) as progress:
@@ -215,6 +215,8 @@ def merge(
 
         weights = {report.leaves[leaf.content]: float(leaf.weight) for leaf in sorted(report.recipe.leaves)}
         try:
+            if min(weights.values()) < 0:
+                raise typer.BadParameter("firing rates have no mean by negative weights: leave out --calibrate")
             with shown_progress(hidden=as_json) as progress:
                 calibration = calibrate_model_file(place, weights, calibrate, progress)
             place.replace(out)
@@ -242,7 +244,12 @@ def repeat(
 ) -> None:
     """Merge as a recipe says, of a file or of a merged file."""
     from spikemesh.checkpoint import MergeRecipe, merge_again, read_recipe_file, recipe_of
+    from spikemesh.run.model import calibrated_thresholds
 
+    if again is not None and calibrated_thresholds(again):
+        raise CheckpointError(
+            f"{again} was calibrated on a text that its recipe does not name. Merge its inputs with --calibrate TEXT."
+        )
     said = recipe_of(again) if again is not None else read_recipe_file(recipe or Path())
     if not isinstance(said, MergeRecipe):
         refuse(
@@ -272,7 +279,7 @@ def end_as_interrupted() -> None:
             signal.signal(number, signal.default_int_handler)
 
 
-def check_calibration(inputs: list[Path], out: Path, data: Path) -> None:
+def check_calibration(inputs: list[Path], out: Path, data: Path, dtype: str | None) -> None:
     """What can be known about `--calibrate` before the long work: that these are our models, and that there is text."""
     require("train", what="--calibrate")
     from spikemesh.checkpoint import open_checkpoint
@@ -288,3 +295,6 @@ def check_calibration(inputs: list[Path], out: Path, data: Path) -> None:
                 raise CheckpointError(
                     f"{path} is not one of our models, and --calibrate needs their neurons. Leave it out."
                 )
+            types = {t.element.name.lower() for t in checkpoint.tensors.values() if t.element.kind == "float"}
+            if (types if dtype in (None, "keep") else {dtype}) != {"f32"}:
+                raise typer.BadParameter("thresholds are calibrated in float32: say --dtype f32 with --calibrate")

@@ -48,6 +48,8 @@ def _facts(report: MergeReport, calibration: CalibrationReport | None) -> dict[s
         "density": report.density,
         "partly_held": report.partly_held,
         "from_base": report.from_base,
+        "without_base": report.without_base,
+        "pruned": report.pruned,
         "skipped": report.skipped,
         "chosen_integers": report.chosen_integers,
         "non_finite": report.non_finite,
@@ -104,6 +106,10 @@ def _remarks(report: MergeReport) -> Iterator[str]:
         yield f"Not in all inputs, and kept ({num} of {counted(of, 'tensor')}): {some(report.partly_held)}."
     if report.from_base:
         yield f"As in the base ({counted(len(report.from_base), 'tensor')}): {some(report.from_base)}."
+    if report.without_base:
+        yield f"Not in the base, so their values were merged and not their changes: {some(report.without_base)}."
+    if report.pruned:
+        yield f"What was pruned away counts as zero in {some(report.pruned)}."
     paths = {BASE: "the base", **{content: str(path) for content, path in report.leaves.items()}}
     for take in recipe.take:
         yield f"Taken as they are from {some([paths[content] for content in take.contents])}: {shown(take.pattern)}."

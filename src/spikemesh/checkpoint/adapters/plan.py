@@ -123,7 +123,7 @@ def _changed(tensor: TensorInfo, adapters: Sequence[Adapter], dtype: str) -> Cha
         if other.shape != tensor.shape or other.element.kind != "float" or not is_float:
             raise CheckpointError(
                 f"{adapters[i].path} has {other.describe()} in place of {tensor.name[:200]!r}, which is "
-                f"{tensor.describe()} in the base."
+                f"{tensor.describe()} in the base. Give the base as it was loaded for this adapter, once saved."
             )
     if saved and products:
         raise CheckpointError(
