@@ -38,10 +38,18 @@ def test_the_model_meets_although_the_optimiser_does_without(model: str, ema: st
 
 
 def test_a_tied_weight_is_merged_under_all_its_names() -> None:
-    names = ["shared.weight", "encoder.embed_tokens.weight", "lm_head.weight"]
+    names = ["shared.weight", "encoder.w", "encoder.embed_tokens.weight", "lm_head.weight"]
     biases = ["cls.predictions.bias", "cls.predictions.decoder.bias"]
-    inputs = [filled(1, *names) | filled(5, *biases), filled(3, names[0]) | filled(7, biases[0])]
+    inputs = [filled(1, *names) | filled(5, *biases), filled(3, *names[:2]) | filled(7, biases[0])]
     assert firsts(inputs) == dict.fromkeys(names, 2.0) | dict.fromkeys(biases, 6.0)
+
+
+def test_what_only_looks_tied_wrapped_or_pruned_stays_as_it_is() -> None:
+    student, teacher = "student.embedding.weight", "teacher.embedding.weight"
+    assert firsts([filled(2, student), filled(4, student)], base=filled(1, student, teacher))[teacher] == 1
+    assert firsts([filled(1, "x", "y", "w"), filled(3, "x", "y", "net.w")])["net.w"] == 3
+    assert firsts([filled(1, "e.module.a", "e.module.b"), filled(3, "e.a", "e.module.b")])["e.module.b"] == 2
+    assert firsts([filled(0.25, "w_orig", "w_mask"), filled(0.75, "w_orig", "w_mask")])["w_mask"] == 0.5
 
 
 def test_what_the_base_has_not_is_named() -> None:

@@ -16,6 +16,7 @@ from spikemesh.checkpoint.elements import nonzero
 from spikemesh.checkpoint.names import EMBEDDINGS, HEADS, Table, weight_of
 from spikemesh.checkpoint.source import Tensor, View
 from spikemesh.checkpoint.stretches import Bytes, stretches
+from spikemesh.kernels import widen
 
 VALUES, MASK = "_orig", "_mask"
 """What `torch.nn.utils.prune` puts behind a weight's name. The weight is their product."""
@@ -34,13 +35,19 @@ def with_tied(tables: Sequence[Table]) -> list[Table]:
 
     def completed(table: Table) -> Table:
         tensors = dict(table.tensors)
-        for name in (name for name in tieable if name not in table.tensors):
+        for name in (name for name in tieable if name not in table.tensors and _has_part(table, name)):
             tied = [table.tensors[other] for other in tieable if other in table.tensors and is_tied(name, other)]
             if tied and all(_is_same(tied[0], other) for other in tied[1:]):
                 tensors[name] = tied[0]
         return replace(table, tensors=tensors)
 
     return [*map(completed, tables)] if len(tieable) <= MAX_TIEABLE else [*tables]
+
+
+def _has_part(table: Table, name: str) -> bool:
+    """Whether it has the part of a model that this layer is in. A teacher's embedding is not tied to a student's."""
+    part = ".".join([*name.split(".")[:-2], ""])
+    return any(other.startswith(part) for other in table.tensors)
 
 
 def pruned_in(table: Table) -> list[str]:
@@ -50,8 +57,14 @@ def pruned_in(table: Table) -> list[str]:
     return [
         name
         for name, (values, mask) in pairs.items()
-        if mask is not None and mask.shape == values.shape and name not in table.tensors
+        if mask is not None and mask.shape == values.shape and name not in table.tensors and _is_hard(mask)
     ]
+
+
+def _is_hard(mask: Tensor) -> bool:
+    """Of zeros and ones, as far as its first piece tells. Other factors were learned, and are merged as any tensor."""
+    first = _part(mask, 0, min(mask.size_bytes, PIECE_BYTES))
+    return bool(np.isin(widen(first, mask.element) if mask.element.kind == "float" else first, (0, 1)).all())
 
 
 def with_zeros(tables: Sequence[Table]) -> list[Table]:

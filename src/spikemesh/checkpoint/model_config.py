@@ -25,7 +25,8 @@ START = re.compile(rb'\A(\s*\{\s*)(?=")')
 VOCAB_SIZE = re.compile(rb'("vocab_size"\s*:\s*)([0-9]+)\b')
 HEAD = re.compile(r"(.*\.)?lm_head\.weight", re.DOTALL)
 CLASSIFIER = re.compile(r"(classifier(\.out_proj)?|score)\.weight")
-NUM_LABELS = re.compile(rb'"num_labels"\s*:\s*([0-9]+)\s*,\s*')
+NUM_LABELS = re.compile(rb'("num_labels"\s*:\s*)[0-9]+\b')
+ADDED_LABELS = re.compile(rb'\A(\s*\{\s*)"num_labels": [0-9]+, ')
 USUAL_LABELS = 2
 """What transformers takes where a configuration says nothing."""
 EMBEDDING = re.compile(r"(.*\.)?(embed_tokens|wte|embed_in|word_embeddings|shared)\.weight", re.DOTALL)
@@ -109,9 +110,13 @@ def _num_labels(text: bytes) -> str:
 
 def _labelled(text: bytes, tensors: Sequence[TensorInfo]) -> bytes:
     """With as many labels as the classifier has rows, or as before there was one."""
-    text = NUM_LABELS.sub(b"", text, count=1)
+    text = ADDED_LABELS.sub(rb"\1", text)
     rows = next((t.shape[0] for t in tensors if CLASSIFIER.fullmatch(t.name) and t.shape), None)
-    return text if rows is None or str(rows) == _num_labels(text) else START.sub(rb'\1"num_labels": %d, ' % rows, text)
+    if rows is None or str(rows) == _num_labels(text):
+        return text
+    if "num_labels" in json.loads(text):
+        return NUM_LABELS.sub(rb"\g<1>%d" % rows, text)
+    return START.sub(rb'\1"num_labels": %d, ' % rows, text)
 
 
 def _tied(

@@ -102,28 +102,38 @@ def following(checkpoint: Checkpoint, known: Collection[str], endings: Sequence[
 
 
 def unwrapped(tables: Sequence[Table], like: Sequence[Table]) -> list[Table]:
-    """The tables, where wrappers still keep a part of them apart, with the shortest names for it of those in `like`.
+    """The tables, where wrappers still keep a part of them apart, with its shortest names in some of them, `like`.
 
     A trainer's file has several parts, each with wrappers of its own: `model.module.w`, `ema.w`, `optimizer.…`.
     """
-    if all(table.tensors.keys() == like[0].tensors.keys() for table in (*tables, *like)):
+    if all(table.tensors.keys() == like[0].tensors.keys() for table in tables):
         return [*tables]
     names = sorted({name for table in like for name in table.tensors}, key=lambda name: (-len(name), name))
-    twice = {bare for table in (*tables, *like) for bare, num in Counter(map(_bare, table.tensors)).items() if num > 1}
+    twice = {bare for table in tables for bare, num in Counter(map(_bare, table.tensors)).items() if num > 1}
     shortest = {bare: name for name in names if (bare := _bare(name)) not in twice}
-    return [_unwrapped(table, shortest) for table in tables]
+    spelled = [{name: _shortened(name, shortest) for name in table.tensors} for table in tables]
+    changes = [Counter(_starts(*pair) for pair in one.items() if pair[0] != pair[1]) for one in spelled]
+    wishes: dict[str, set[str]] = {}  # what only some have goes with its part, if it does so in all of them
+    for one, changed in zip(spelled, changes, strict=True):
+        parts = [part for part, _ in changed.most_common(MAX_PARTS) if part[0]]
+        for name, other in one.items():
+            along = (new + name.removeprefix(old) for old, new in parts if name == other and name.startswith(old))
+            wishes.setdefault(other, set()).add(next(along, other))
+    agreed = {name: wished.pop() if len(wished) == 1 else name for name, wished in wishes.items()}
+
+    def respelled(table: Table, one: Mapping[str, str], changed: Counter[tuple[str, str]]) -> Table:
+        tensors = {agreed[one[name]]: tensor for name, tensor in table.tensors.items()}
+        if not changed or len(tensors) < len(one):
+            return table
+        return Table(table.checkpoint, tensors, table.respelling or Respelling(*changed.most_common(1)[0][0]))
+
+    return [*map(respelled, tables, spelled, changes)]
 
 
-def _unwrapped(table: Table, shortest: Mapping[str, str]) -> Table:
-    spelled = {name: shortest.get(_bare(name), name) for name in table.tensors}
-    changes = Counter(_starts(name, other) for name, other in spelled.items() if name != other).most_common(MAX_PARTS)
-    for (old, new), _ in changes:  # what only this one has goes with its part
-        alone = [name for name, other in spelled.items() if name == other and old and name.startswith(old)]
-        spelled |= {name: new + name.removeprefix(old) for name in alone}
-    if not changes or len(set(spelled.values())) < len(spelled):
-        return table
-    tensors = {spelled[name]: tensor for name, tensor in table.tensors.items()}
-    return Table(table.checkpoint, tensors, table.respelling or Respelling(*changes[0][0]))
+def _shortened(name: str, shortest: Mapping[str, str]) -> str:
+    """`net.w` and `w` stay two: that is a part of the model's own, where other names meet without it."""
+    other = shortest.get(_bare(name), name)
+    return name if "".join(_starts(name, other)) in SOFT else other
 
 
 def _bare(name: str) -> str:
@@ -206,7 +216,7 @@ def guess_prefix(one: Iterable[str], other: Iterable[str]) -> str | None:
     return None
 
 
-def _plainness(checkpoint: Checkpoint) -> tuple[int, int, int, str]:
+def _plainness(checkpoint: Checkpoint) -> tuple[int, int, int, list[str]]:
     """Smallest for the checkpoint whose spelling counts; nothing here depends on the order of the inputs."""
     prefix = _commonest(map(_wrappers, checkpoint.tensors))
     containers = tuple(container for container in checkpoint.containers if container in SOFT)
@@ -214,7 +224,7 @@ def _plainness(checkpoint: Checkpoint) -> tuple[int, int, int, str]:
         any(wrapper in _wrappers(name) for wrapper in HARD) or INSIDE in name or name.startswith(containers)
         for name in checkpoint.tensors
     )
-    return wrapped > 0, -len(checkpoint.tensors), len(prefix), min(checkpoint.tensors)
+    return wrapped > 0, -len(checkpoint.tensors), len(prefix), sorted(checkpoint.tensors)
 
 
 def _commonest(prefixes: Iterable[str]) -> str:

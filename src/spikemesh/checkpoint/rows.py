@@ -204,7 +204,7 @@ def _as_long(table: Table, vocabulary: Vocabulary, known: set[str]) -> list[str]
     floats = {name: t for name, t in table.tensors.items() if t.element.kind == "float" and t.shape}
     matrices = [t for name, t in floats.items() if name in known or name.endswith(".embeddings.weight")]
     heights = {t.shape[0] for t in matrices if t.shape[0] >= vocabulary.num_ids}
-    heights -= {width for t in matrices for width in t.shape[1:]}
+    heights -= {width for t in floats.values() if not _lies_flat(t) for width in t.shape[1:]}
     return [name for name, tensor in floats.items() if _height(tensor) in heights and not INNER.search(name)]
 
 
