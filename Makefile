@@ -7,7 +7,7 @@ PIP := $(BIN)/pip install --quiet --disable-pip-version-check --constraint const
 # Says what it runs and how long that takes, and goes on saying so.
 STEP := $(PYTHON) .ci/step
 
-.PHONY: install develop demo test test-long test-busy check bench clean
+.PHONY: install develop demo test test-long test-busy test-avx512 check bench clean
 
 install: $(VENV)/installed
 
@@ -30,9 +30,9 @@ $(VENV)/developed: $(VENV)/installed
 demo: install
 	$(BIN)/spikemesh demo
 
-# In two processes; fails if it finds no test. ARGS are pytest's: ARGS=--durations=20.
+# One process more than cores, as many tests wait for a network; fails if it finds no test. ARGS are pytest's: ARGS=--durations=20.
 test: develop
-	$(BIN)/pytest -m 'not long' -n $(WORKERS) --dist worksteal $(ARGS)
+	$(BIN)/pytest -m 'not long' -n $$(($(WORKERS) + 1)) --dist worksteal $(ARGS)
 
 # What is long on purpose: hundreds of kills, a storm over a thousand nodes, a demo from end to end.
 test-long: develop
@@ -41,6 +41,15 @@ test-long: develop
 # What works with real time, sockets and processes, on one core that two busy loops share: no test may need a fast machine.
 test-busy: develop
 	BIN=$(BIN) tests/busy.sh $(ARGS)
+
+# The kernels for AVX-512 on a processor that has only AVX2, by SIMDe (Debian: libsimde-dev). For who has changed them there.
+test-avx512: develop
+	rm -rf build/avx512
+	@CXXFLAGS='-w -include $(CURDIR)/tests/kernels/avx512/stand_in.hpp' $(STEP) 1/1 300 'kernels with a stand-in for AVX-512' \
+		$(BIN)/pip wheel --quiet --no-deps --wheel-dir build/avx512 -C build-dir=build/avx512/objects \
+		-C 'cmake.define.AVX512=-march=x86-64-v3;-DAS_AVX512' .
+	PYTHONPATH=$(CURDIR)/tests/kernels/avx512 SPIKEMESH_KERNELS=avx512 $(BIN)/pytest -m 'not long' -n $(WORKERS) --dist worksteal \
+		tests/kernels tests/codec tests/snn tests/models $(ARGS)
 
 check: develop
 	$(BIN)/ruff check .
