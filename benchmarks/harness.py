@@ -99,12 +99,12 @@ class Report:
         """A number worth knowing that nothing is claimed of."""
         self._add(name, value, unit, None, True, against)
 
-    def finish(self) -> int:
-        """Write the results if asked to. The script's exit code: 0 if all bars hold."""
+    def finish(self, variant: str | None = None) -> int:
+        """Write the results if asked to, each `variant`'s apart. The script's exit code: 0 if all bars hold."""
         self._stack.close()
         if self.arguments.commit:
             RESULTS.mkdir(exist_ok=True)
-            name = self._script if self.instruction_set is None else f"{self._script}.{self.instruction_set}"
+            name = ".".join(filter(None, (self._script, variant, self.instruction_set)))
             (RESULTS / f"{name}.json").write_text(json.dumps(self._document(), indent=1) + "\n")
         return 0 if all(line["holds"] for line in self.lines) else 1
 

@@ -4,8 +4,9 @@
 
 sync: all fold all deltas after each round. async: speeds 0.93 to 1.06, starts five steps apart, a delta arrives
 `--latency` steps after it was published. lone: one learner on its quarter, nothing merged. joint: one on all text, four
-times the batch; if it comes first, the swarms are held against it. The real learner, codec and weights; sums in
-float64, which is close enough for a loss. A run of `nano` takes about a minute (lone) to four on one core.
+times the batch; if it comes first, the swarms are held against it. joint-trend: the same, and it follows its trend as
+volunteers do (decision 033). The real learner, codec and weights; sums in float64, which is close enough for a loss.
+A run of `nano` takes about a minute (lone) to four on one core.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import argparse
 import sys
 import time
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -22,12 +24,12 @@ import torch
 
 from harness import Report
 from spikemesh.codec import decode_delta
-from spikemesh.models import Layout, SpikingLM, to_tensors
+from spikemesh.models import Layout, SpikingLM, spike_rates, to_tensors
 from spikemesh.run.presets import DEFAULT_PRESET, find_preset, parse_settings
-from spikemesh.train import Corpus, Learner, Recipe, StepStatistics, Update, batch, held_out_loss
+from spikemesh.train import Corpus, Learner, Recipe, Update, batch, held_out_loss
 from starting.starts import KINDS, STATIONARY, start
 
-MODES = ("sync", "async", "lone", "joint")
+MODES = ("sync", "async", "lone", "joint", "joint-trend")
 NUM_VOLUNTEERS = 4
 BEHIND = 1.03
 """How far a swarm's loss may be behind the joint run's."""
@@ -60,28 +62,26 @@ def run_sync(learners: list[Learner], recipe: Recipe, theta: Weights) -> Weights
 
 
 class Rates:
-    """Spikes per neuron and byte in the last step before others' work is taken in, and in the first one after it."""
+    """How much merges change the rates of one volunteer's populations, on the same `tokens` [B, L]."""
 
-    def __init__(self) -> None:
-        self.before: list[float] = []
-        self.after: list[float] = []
-        self._last: dict[Learner, float] = {}
+    def __init__(self, tokens: npt.NDArray[np.int64]) -> None:
+        self.shifts: list[float] = []
+        """Of each merge, up or down, in the population where it is largest."""
+        self._tokens = torch.from_numpy(tokens)
+        self._before: dict[str, float] = {}
 
-    def train(self, learner: Learner, progress: float, *, has_merged: bool) -> None:
-        """One step."""
+    def trained(self, model: SpikingLM) -> None:
+        self._before = spike_rates(model, self._tokens)
 
-        def note(statistics: StepStatistics) -> None:
-            if has_merged and learner in self._last:
-                self.before.append(self._last[learner])
-                self.after.append(statistics.spike_rate)
-            self._last[learner] = statistics.spike_rate
+    def merged(self, model: SpikingLM) -> None:
+        after = spike_rates(model, self._tokens)
+        self.shifts.append(max(abs(after[name] / rate - 1) for name, rate in self._before.items()))
 
-        learner.train(1, progress, on_step=note)
-
-    @property
-    def change(self) -> float:
-        """The mean rate after merges over that before them, less one."""
-        return sum(self.after) / sum(self.before) - 1
+    def tell(self, name: str, report: Report) -> None:
+        beyond = [number for number, shift in enumerate(self.shifts, 1) if shift > SHIFT]
+        note = f"before a merge, in the population that shifts most; mean of {len(self.shifts)} merges"
+        report.at_most(name, float(np.mean(self.shifts)), "of the rate", bar=SHIFT, against=note)
+        report.fact(f"{name}.most", max(self.shifts), "of the rate", against=f"merges beyond {SHIFT}: {beyond}")
 
 
 def run_async(learners: list[Learner], recipe: Recipe, theta: Weights, latency_steps: float, rates: Rates) -> Weights:
@@ -98,7 +98,11 @@ def run_async(learners: list[Learner], recipe: Recipe, theta: Weights, latency_s
             add(seen[i], update)
         if here:
             learner.absorb(seen[i].astype(np.float32))
-        rates.train(learner, learner.step / recipe.num_steps, has_merged=bool(here))
+            if i == 0:
+                rates.merged(learner.model)
+        learner.train(1, learner.step / recipe.num_steps)
+        if i == 0:
+            rates.trained(learner.model)
         due[i] += 1 / SPEEDS[i]
         if learner.step % recipe.steps_per_round == 0:
             update = learner.extract(len(learners))
@@ -113,6 +117,15 @@ def run_alone(learner: Learner, recipe: Recipe) -> Weights:
     return learner.author.layout.gather(learner.model).astype(np.float64)
 
 
+def run_with_trend(learner: Learner, recipe: Recipe, theta: Weights) -> Weights:
+    """One who takes the steps of a volunteer among others, and whose deltas count whole."""
+    for number in range(recipe.num_rounds):
+        learner.train(recipe.steps_per_round, number / recipe.num_rounds)
+        add(theta, learner.extract(NUM_VOLUNTEERS), 1.0)
+        learner.absorb(theta.astype(np.float32))
+    return theta
+
+
 def run(
     mode: str, corpus: Corpus, model: SpikingLM, recipe: Recipe, seed: int, latency_steps: float, rates: Rates
 ) -> Weights:
@@ -122,13 +135,15 @@ def run(
     def learner(text: Any, number: int, recipe: Recipe) -> Learner:
         return Learner(model.config, recipe, tensors, text, seed=1000 * seed + number)
 
-    if mode == "joint":
-        wide = replace(recipe, batch_size=recipe.batch_size * NUM_VOLUNTEERS)
-        return run_alone(learner(corpus.train_text, 0, wide), wide)
-    if mode == "lone":
-        return run_alone(learner(corpus.share(0, NUM_VOLUNTEERS), 0, recipe), recipe)
-    learners = [learner(corpus.share(i, NUM_VOLUNTEERS), i, recipe) for i in range(NUM_VOLUNTEERS)]
     theta = tensors["theta0"].astype(np.float64)
+    wide = replace(recipe, batch_size=recipe.batch_size * NUM_VOLUNTEERS, sent_density=1.0)
+    if mode == "joint-trend":
+        return run_with_trend(learner(corpus.train_text, 0, wide), wide, theta)
+    if mode == "joint":
+        return run_alone(learner(corpus.train_text, 0, replace(wide, shared_beta1=0.0)), wide)
+    if mode == "lone":
+        return run_alone(learner(corpus.share(0, NUM_VOLUNTEERS), 0, replace(recipe, shared_beta1=0.0)), recipe)
+    learners = [learner(corpus.share(i, NUM_VOLUNTEERS), i, recipe) for i in range(NUM_VOLUNTEERS)]
     if mode == "sync":
         return run_sync(learners, recipe, theta)
     return run_async(learners, recipe, theta, latency_steps, rates)
@@ -155,7 +170,7 @@ def main() -> int:
     for mode in arguments.mode:
         start_s = time.process_time()
         model = start(arguments.start, config, windows, arguments.seed)
-        rates = Rates()
+        rates = Rates(windows(0)[:4])
         theta = run(mode, corpus, model, recipe, arguments.seed, arguments.latency, rates)
         Layout.of(model).scatter_(model, theta.astype(np.float32))
         losses[mode], name = held_out_loss(model, corpus), f"{arguments.preset}.{mode}.seed{arguments.seed}"
@@ -163,12 +178,14 @@ def main() -> int:
         if mode in {"sync", "async"} and "joint" in losses:
             behind = losses[mode] / losses["joint"]
             report.at_most(f"{name}.behind", behind, "times", bar=BEHIND, against="the loss of the joint run")
-        if rates.before:
-            note = f"from one step to the next over {len(rates.before)} merges"
-            report.at_most(f"{name}.rates", abs(rates.change), "of the rate", bar=SHIFT, against=note)
+        if mode in {"sync", "async"} and "joint-trend" in losses:
+            behind = losses[mode] / losses["joint-trend"]
+            report.fact(f"{name}.behind_trend", behind, "times", against="the loss of the joint run with the trend")
+        if rates.shifts:
+            rates.tell(f"{name}.rates", report)
         report.fact(f"{name}.num_coordinates", len(theta), "alive coordinates", against="")
         report.fact(f"{name}.cpu_seconds", time.process_time() - start_s, "s", against="one core")
-    return report.finish()
+    return report.finish(Path(arguments.preset).stem)
 
 
 if __name__ == "__main__":

@@ -77,13 +77,24 @@ def test_extract_publishes_the_progress_and_rewinds(make_learner: Make, recipe: 
         learner.extract(num_authors=4)
 
 
+def test_in_its_first_round_a_learner_expects_company(make_learner: Make, recipe: Recipe) -> None:
+    learners = [make_learner(recipe=replace(recipe, **{name: 0.5})) for name in ("beta1", "shared_beta1")]
+    for learner in learners:
+        learner.train(3, 0.0)
+    assert learners[0].extract(4).delta == learners[1].extract(4).delta
+
+
 @pytest.mark.parametrize("setting", ["shared_beta1", "trend_gain"])
 @pytest.mark.parametrize(("num_authors", "is_alone"), [(1, False), (4, True), (4, False)])
 def test_settings_for_company_count_there_only_and_outlast_a_stop(
     make_learner: Make, recipe: Recipe, setting: str, num_authors: int, is_alone: bool
 ) -> None:
-    def second_delta(*, stops: bool = False, **settings: float) -> bytes:
-        learner = make_learner(recipe=replace(recipe, momentum=0.0, **settings))
+    def later_delta(*, stops: bool = False, **settings: float) -> bytes:
+        first = make_learner(recipe=replace(recipe, momentum=0.0))
+        first.train(1, 0.4)
+        first.extract(num_authors, is_alone=is_alone)
+        learner = make_learner(recipe=replace(first.recipe, **settings))
+        learner.load_state(saved(first))
         for progress in (0.5, 0.6):
             for _ in range(2):
                 learner.train(1, progress)
@@ -93,9 +104,9 @@ def test_settings_for_company_count_there_only_and_outlast_a_stop(
             update = learner.extract(num_authors, is_alone=is_alone)
         return update.delta
 
-    with_it = second_delta(**{setting: 0.7})
-    assert (with_it == second_delta()) == (num_authors == 1 or is_alone)
-    assert with_it == second_delta(stops=True, **{setting: 0.7})
+    with_it = later_delta(**{setting: 0.7})
+    assert (with_it == later_delta()) == (num_authors == 1 or is_alone)
+    assert with_it == later_delta(stops=True, **{setting: 0.7})
 
 
 @pytest.mark.parametrize("sparse", [True, False])

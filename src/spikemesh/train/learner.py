@@ -71,6 +71,7 @@ class Learner:
         self._reader, self._held_out = Reader(text, recipe, seed=seed), held_out
         self._step = self._round_steps = 0
         self._progress = 0.0
+        self._optimiser.is_shared = True  # until a round has shown otherwise: the first one matters most
 
     @property
     def step(self) -> int:
