@@ -36,6 +36,7 @@ from predicting.runs import (
     Run,
     Spiking,
     described,
+    in_turn,
     recalling,
     rounded,
     train,
@@ -49,7 +50,8 @@ RATES = (2e-3, 4e-3, 6e-3, 8e-3, 12e-3)
 OTHER_SHAPES = {"80x3": Shape(width=80, hidden=169, num_layers=3), "48x7": Shape(width=48, hidden=149, num_layers=7)}
 """Of as many weights as the transformer of width 64 with 4 layers, wider and deeper: `--shapes`."""
 BEST_RATES = (4e-3, 6e-3)
-"""The best two of `RATES`: for other shapes, longer runs and the dictionary."""
+"""The best two of `RATES`: for other shapes and the dictionary."""
+LONG_RATES = (*BEST_RATES, 8e-3)
 BARS = {"prose.1500": 1.015, "prose.4000": 1.04, "code.1500": 0.93, "code.4000": 1.0}
 BARS |= {"small.prose.1500": 1.015, "small.code.1500": 1.0}
 """Our loss over the transformer's, where something is asked for."""
@@ -65,7 +67,9 @@ AS_LONG = {"nano": 2100, "small": 1500}
 AS_MUCH_WORK = Shape(width=24, hidden=64, num_layers=3)
 """A transformer that multiplies no less often for each byte than `nano`, which has seven times as many weights."""
 LESS = 0.02
-"""By how much `base` should be below `small`, in nats per byte."""
+"""What `base` should gain over `small`, and `nano` by a longer context or a longer training, in nats per byte."""
+STREAMING = Spiking(settings=(("recipe.passage_windows", 8),), learning_rate=0.025)
+"""For a long run that is judged on text read in one go: state is carried from window to window."""
 SLIGHT_RATES = (6e-3, 12e-3)
 LSTM_RATES = (4e-3, 8e-3, 16e-3, 32e-3, 64e-3, 128e-3)
 MAIN = ("prose", "code")
@@ -93,25 +97,30 @@ def compute(name: str, run: Run, *, again: Again) -> dict[str, Any]:
 
 
 def best(name: str, runs: Mapping[str, Run], *, num_seeds: int = 1, again: Again) -> dict[str, Any]:
-    """Of these runs, `name` with what they are tried with, the one with the least loss: what it was "tried" with too.
+    """Of these runs, `name` with what they are tried with, the one with the least loss: its "run" and "tried" too.
 
-    With more seeds the loss is their mean, and all else the first one's. A step takes as long at any learning rate: as
-    in the run of this shape that the machine's other work disturbed least.
+    With more seeds the loss is their mean, and all else the first one's.
     """
     found = {tried: compute(f"{name}.{tried}", run, again=again) for tried, run in runs.items()}
     tried, first = min(found.items(), key=lambda one: one[1]["loss"])
     others = [compute(f"{name}.{tried}", replace(runs[tried], seed=seed), again=again) for seed in range(1, num_seeds)]
     losses = [one["loss"] for one in (first, *others)]
-    alike = [one for one in (*found.values(), *others) if one["num_weights"] == first["num_weights"]]
-    seconds = min(one["step_seconds"] for one in alike)
-    return first | {"tried": tried, "loss": statistics.mean(losses), "losses": losses, "step_seconds": seconds}
+    return first | {"tried": tried, "loss": statistics.mean(losses), "losses": losses, "run": runs[tried]}
+
+
+def paired(ours: Mapping[str, Any], theirs: Mapping[str, Any], report: Report) -> dict[str, Any]:
+    """`in_turn` of two runs that were `best`."""
+    runs: list[Run] = [ours["run"], theirs["run"]]
+    key = f"paired.{ours['run'].model.preset}.{runs[0].text}.{runs[0].num_steps}"
+    wanted = {"runs": [run.describe() for run in runs]}
+    return kept(FOLDER, key, wanted, partial(in_turn, *runs), again=report.arguments.again)
 
 
 def compare(text: str, num_steps: int, report: Report) -> dict[str, dict[str, Any]]:
     """Ours and the dense ones on one text, for as many steps: the runs that count, by the name of the model."""
     key, given = f"{text}.{num_steps}", report.arguments
     is_searched = num_steps == SHORT and text in MAIN
-    rates = given.rates if is_searched else BEST_RATES
+    rates = given.rates if is_searched else BEST_RATES if num_steps == SHORT else LONG_RATES
     models: dict[str, dict[str, Described]] = {
         "transformer": {f"{rate:g}": Dense(learning_rate=rate) for rate in rates},
         "nano": {f"{Spiking().learning_rate:g}": Spiking()},
@@ -127,7 +136,7 @@ def compare(text: str, num_steps: int, report: Report) -> dict[str, dict[str, An
     found = {}
     for name, tried in models.items():
         runs = {each: Run(model=model, text=text, num_steps=num_steps) for each, model in tried.items()}
-        found[name] = best(name, runs, num_seeds=given.seeds if is_searched else 1, again=given.again)
+        found[name] = best(name, runs, num_seeds=given.seeds if text in MAIN else 1, again=given.again)
         losses = " and ".join(f"{loss:g}" for loss in found[name]["losses"])
         note = f"{losses}; learning rate {found[name]['tried']}, the best of {', '.join(runs)}"
         report.fact(f"{key}.{name}", found[name]["loss"], NATS, against=f"{found[name]['num_weights']} weights, {note}")
@@ -163,6 +172,8 @@ def tell_loss(key: str, ours: Mapping[str, Any], report: Report) -> None:
     streaming, *windows = (ours["by_context"][context] for context in ("streaming", *map(str, CONTEXTS)))
     rested = " and ".join(f"{loss} in windows of {length}" for loss, length in zip(windows, CONTEXTS, strict=True))
     report.fact(f"{key}.streaming", streaming, NATS, against=f"the same bytes from rest: {rested}")
+    note = f"windows of {CONTEXTS[1]} instead of {CONTEXTS[0]}"
+    report.at_least(f"{key}.context", windows[0] - windows[1], NATS, bar=LESS if "nano" in key else None, against=note)
 
 
 def tell_places(key: str, run: Mapping[str, Any], report: Report) -> None:
@@ -176,9 +187,10 @@ def tell_places(key: str, run: Mapping[str, Any], report: Report) -> None:
 def tell_ratios(key: str, ours: Mapping[str, Any], theirs: Mapping[str, Any], report: Report) -> None:
     loss = ours["loss"] / theirs["loss"]
     report.at_most(f"{key}.loss", loss, "times", bar=BARS.get(key), against="the transformer's")
-    seconds = ours["step_seconds"] / theirs["step_seconds"]
+    pairs = paired(ours, theirs, report)
+    note = f"a training step of the transformer on one core; {pairs['num_pairs']} pairs, quartiles {pairs['quartiles']}"
     bar = None if key.startswith("base") else 1.0  # what is asked of `nano` and `small`
-    report.at_most(f"{key}.time", seconds, "times", bar=bar, against="a training step of the transformer on one core")
+    report.at_most(f"{key}.time", pairs["ratio"], "times", bar=bar, against=note)
 
 
 def tell_work(key: str, rates: Mapping[str, float], report: Report) -> None:
@@ -190,6 +202,8 @@ def tell_work(key: str, rates: Mapping[str, float], report: Report) -> None:
     each = ", ".join(f"{name} {rate:.2f}" for name, rate in rates.items())
     report.at_most(f"{key}.spikes", fired, "spikes per neuron and byte", bar=0.3, against=f"the mean of {each}")
     report.at_least(f"{key}.by_spikes", by_spikes, "of all operations", bar=0.95, against="set off by spikes and bytes")
+    strictly = operations.synaptic_events / all_of_them
+    report.fact(f"{key}.by_synapses", strictly, "of all operations", against="without bytes, fast weights and recall")
     report.at_most(
         f"{key}.operations", all_of_them / twin, "times", bar=0.25, against=f"the transformer's {twin} a byte"
     )
@@ -209,7 +223,7 @@ def as_long(model: Spiking, text: str, ours: Mapping[str, Any], theirs: Mapping[
     """Ours after the time in which the transformer takes its 1,500 steps. A step takes as long, however many follow."""
     key, run = f"{model.preset}.{text}.equal_time", Run(model=model, text=text, num_steps=AS_LONG[model.preset])
     done = best(model.preset, {f"{model.learning_rate:g}": run}, again=report.arguments.again)
-    seconds = run.num_steps * min(ours["step_seconds"], done["step_seconds"]) / (SHORT * theirs["step_seconds"])
+    seconds = run.num_steps / SHORT * paired(ours, theirs, report)["ratio"]
     report.at_most(
         f"{key}.time", seconds, "times", bar=1.0, against=f"{run.num_steps} steps, the transformer's {SHORT}"
     )
@@ -219,13 +233,15 @@ def as_long(model: Spiking, text: str, ours: Mapping[str, Any], theirs: Mapping[
 
 def read_once(text: str, corpus: Corpus, xz: float, report: Report) -> None:
     """Ours after one pass over the text, streaming; alone, and with that text as its datastore, as `xz` has it too."""
-    run = Run(model=Spiking(), text=text, num_steps=len(corpus.train_text) // (BATCH * TOKENS))
+    run = Run(model=STREAMING, text=text, num_steps=len(corpus.train_text) // (BATCH * TOKENS))
     done = kept(
         FOLDER, f"nano.once.{text}", run.describe(), partial(train, run, also=recalling), again=report.arguments.again
     )
     note = f"xz -9e with the training text before it, {xz / math.log(2):.4f}"
-    alone, with_text = (loss / math.log(2) for loss in (done["by_context"]["streaming"], done["recalling"]))
-    report.fact(f"{text}.once.nano.alone", alone, BITS, against=f"{run.num_steps} steps; {note}")
+    alone, with_text = (loss / math.log(2) for loss in (done["alone"], done["recalling"]))
+    report.at_most(
+        f"{text}.once.nano.alone", alone, BITS, bar=xz / math.log(2), against=f"{run.num_steps} steps; {note}"
+    )
     report.at_most(f"{text}.once.nano", with_text, BITS, bar=xz / math.log(2), against=f"recalling from it; {note}")
 
 
@@ -254,7 +270,7 @@ def main() -> int:
     parser.add_argument("--steps", nargs="+", type=int, choices=[SHORT, 4000], default=[SHORT])
     parser.add_argument("--rates", nargs="+", type=float, default=RATES, help="of the transformer")
     parser.add_argument("--shapes", action="store_true", help="the transformer also with other shapes")
-    parser.add_argument("--seeds", type=int, default=1, help="runs of what is best, of 1,500 steps")
+    parser.add_argument("--seeds", type=int, default=1, help="runs of what is best, on prose and code")
     parser.add_argument("--equally", action="store_true", help="also for as long a training, and as much work a byte")
     parser.add_argument("--once", action="store_true", help="also after one pass over the prose, against `xz`")
     parser.add_argument("--rounded", action="store_true", help="also with 8 and 4 bits for each weight")
@@ -276,13 +292,18 @@ def main() -> int:
         is_main = text in MAIN
         for steps in given.steps if is_main else [SHORT]:
             runs = compare(text, steps, report)
-            panels[f"{text}, {steps:,} steps"] = Panel(runs, losses)
+            panels[f"{text}, {steps:,} steps"] = Panel(
+                runs, losses, paired(runs["nano"], runs["transformer"], report)["ratio"]
+            )
             if steps == SHORT and is_main:
                 take_away(text, steps, report)
                 if given.rounded:
                     round_weights(text, report)
                 if given.equally:
                     compare_equally(text, runs["nano"], runs["transformer"], report)
+        if is_main and len(given.steps) > 1:
+            first, last = (panels[f"{text}, {steps:,} steps"].runs["nano"]["loss"] for steps in sorted(given.steps))
+            report.at_least(f"{text}.longer.gained", first - last, NATS, bar=LESS, against=f"{SHORT} steps")
         if given.once and text == "prose":
             read_once(text, corpus, losses["xz -9e"], report)
         presets = [preset for preset in given.larger if is_main and (preset != "base" or text == "prose")]

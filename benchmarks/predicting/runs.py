@@ -51,6 +51,7 @@ BATCH, TOKENS = 8, 256
 HELD_OUT_BYTES = 400_000
 STREAMED_BYTES = 200_000
 CURVE_EVERY = 250
+PAIRED_S, LEAST_PAIRS = 30.0, 9
 CONTEXTS = (256, 1024)
 """Lengths of the windows that a model is measured on from rest, besides streaming."""
 PLACES = (16, 64, 128, 256)
@@ -124,20 +125,12 @@ def train(run: Run, *, also: Callable[[SpikingLM, Corpus], dict[str, float]] | N
 
     `also` is what else is measured of a spiking model.
     """
-    torch.set_num_threads(1)
-    keep_freed_memory()
     corpus = Corpus.load(TEXTS[run.text])
-    text = corpus.train_text
-    sample = batch(text, seed=run.seed, step=0, batch_size=BATCH, num_tokens=TOKENS)[:, :-1]
-    model, logits, take_step = make(run.model, sample, num_steps=run.num_steps, seed=run.seed)
-    loss_at = _losses_of_steps(run, model, text)
+    (model, logits, _), steps = _begin(run, corpus.train_text)
     curve, losses, seconds = [], [], []
-    for number in range(run.num_steps):
-        start_s = time.process_time()
-        loss = loss_at(number)
-        take_step(loss, number / run.num_steps)
-        losses.append(loss.item())
-        seconds.append(time.process_time() - start_s)
+    for number, step in enumerate(steps):
+        losses.append(step.loss)
+        seconds.append(step.seconds)
         if (number + 1) % CURVE_EVERY == 0:
             curve.append([number + 1, round(float(np.mean(losses[-CURVE_EVERY:])), 4)])
     held_out = held_out_windows(corpus.held_out_text, num_bytes=HELD_OUT_BYTES, num_tokens=TOKENS)
@@ -152,6 +145,40 @@ def train(run: Run, *, also: Callable[[SpikingLM, Corpus], dict[str, float]] | N
         "processor_seconds": round(sum(seconds), 1),
         "step_seconds": round(statistics.median(seconds), 4),
     }
+
+
+def in_turn(ours: Run, theirs: Run) -> dict[str, Any]:
+    """Processor time of a step of ours over one of theirs, taken in turn: the median, and the quartiles beside it."""
+    text, ratios, spent_s = Corpus.load(TEXTS[ours.text]).train_text, [], 0.0
+    for one, other in zip(_begin(ours, text)[1], _begin(theirs, text)[1], strict=True):
+        ratios.append(one.seconds / other.seconds)
+        spent_s += one.seconds + other.seconds
+        if spent_s > PAIRED_S and len(ratios) >= LEAST_PAIRS:
+            break
+    low, median, high = (round(ratio, 3) for ratio in statistics.quantiles(ratios))
+    return {"ratio": median, "quartiles": [low, high], "num_pairs": len(ratios)}
+
+
+class Step(NamedTuple):
+    loss: float
+    seconds: float
+
+
+def _begin(run: Run, text: Text) -> tuple[Candidate, Iterator[Step]]:
+    """A new model, and the steps that train it as they are asked for."""
+    torch.set_num_threads(1)
+    keep_freed_memory()
+    sample = batch(text, seed=run.seed, step=0, batch_size=BATCH, num_tokens=TOKENS)[:, :-1]
+    candidate = make(run.model, sample, num_steps=run.num_steps, seed=run.seed)
+    loss_at = _losses_of_steps(run, candidate.model, text)
+
+    def step(number: int) -> Step:
+        start_s = time.process_time()
+        loss = loss_at(number)
+        candidate.descend(loss, number / run.num_steps)
+        return Step(loss.item(), time.process_time() - start_s)
+
+    return candidate, map(step, range(run.num_steps))
 
 
 def _losses_of_steps(run: Run, model: SpikingLM | Transformer | LSTM, text: Text) -> Callable[[int], Tensor]:
@@ -191,11 +218,11 @@ def rounded(model: SpikingLM, corpus: Corpus) -> dict[str, float]:
 
 
 def recalling(model: SpikingLM, corpus: Corpus) -> dict[str, float]:
-    """The streaming loss of `_spiking` with the training text as a datastore."""
+    """The streaming loss on all held-out text, as compressors have it: alone, and with the training text at hand."""
     datastore = Datastore(bytes(np.asarray(corpus.train_text)))
     known, state, losses = [b""] * (2 * BATCH), None, []
     passages = held_out_passages(
-        corpus.held_out_text, num_tokens=CONTEXTS[0], num_bytes=STREAMED_BYTES, num_rows=len(known)
+        corpus.held_out_text, num_tokens=CONTEXTS[0], num_bytes=len(corpus.held_out_text), num_rows=len(known)
     )
     for windows in passages:
         with torch.no_grad():
@@ -207,7 +234,11 @@ def recalling(model: SpikingLM, corpus: Corpus) -> dict[str, float]:
                 known[row] = known[row][-MOST:] + bytes([text[place]])
                 blended = torch.from_numpy(datastore.blended(each, known[row]))
                 losses.append(F.cross_entropy(blended, torch.tensor(int(text[place + 1]))).item())
-    return {"recalling": round(statistics.fmean(losses), 4)}
+    return {
+        "alone": round(streaming_loss(model, passages), 4),
+        "recalling": round(statistics.fmean(losses), 4),
+        "num_bytes": len(losses),
+    }
 
 
 def _losses(logits: Callable[[Tensor], Tensor], windows: npt.NDArray[np.int64]) -> npt.NDArray[np.float64]:
