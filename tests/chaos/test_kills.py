@@ -223,7 +223,6 @@ def swarm_end(swarm: Swarm) -> float:
         swarm.start(member, fated=False)
     took_s = swarm.wait_until(lambda: all_same([m.statistics() for m in swarm.members]))
     for member in swarm.members:
-        member.let_go()
         nursery.signal(member.name, signal.SIGINT)
     until(nursery.is_empty, swarm.told)
     assert set(nursery.ended.values()) == {0}, nursery.ended

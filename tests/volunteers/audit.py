@@ -25,7 +25,8 @@ def audit(members: Sequence[Crewman]) -> Replica:
             replicas.append(Ledger.open(store, genesis, run_id(genesis), start).replica)
             blobs.update({digest: store.blobs.get(digest) for digest in store.blobs.hashes()})
     first = replicas[0]
-    assert len({(r.records.digest, r.sum.digest) for r in replicas}) == 1
+    counts = [{author.hex()[:8]: count for author, count in r.records.num_visible.items()} for r in replicas]
+    assert len({(r.records.digest, r.sum.digest) for r in replicas}) == 1, f"they differ; by author they count {counts}"
     for member in members:
         lost = set(member.acknowledged()) - set(first.records.visible)
         assert not lost, f"{member.name}: {len(lost)} of {len(member.acknowledged())} acknowledged ones are lost"

@@ -52,9 +52,14 @@ class Crewman(VolunteerProcess):
         self._path(GATE).unlink(missing_ok=True)
         self._path(WAITING).unlink(missing_ok=True)
 
-    def ask_to_stop(self) -> None:
-        super().ask_to_stop()
-        self.let_go()  # afterwards, or it may end another round first
+    def wait_until_stopped(self) -> None:
+        super().wait_until_stopped()
+        self.let_go()  # not earlier, or it may end another round before it hears that it is to leave
+
+    def current_statistics(self) -> NodeStatistics | None:
+        """None while its status, which is written now and then, lacks something that it has published."""
+        seen = self.statistics()
+        return seen if seen is not None and seen.num_own >= len(self.acknowledged()) else None
 
     @property
     def is_held(self) -> bool:
@@ -117,7 +122,7 @@ def until_equal(crew: Sequence[Crewman], num_periods: int | None = None, *, num_
     """Seconds until all are equal, with `num_others` contributions of nobody among them. That must be so before
     everybody has begun another gossip period after so many."""
     before = [member.num_periods for member in crew]
-    took_s = until(lambda: all_equal([member.statistics() for member in crew], num_others), crew)
+    took_s = until(lambda: all_equal([member.current_statistics() for member in crew], num_others), crew)
     begun = [member.num_periods - then for member, then in zip(crew, before, strict=True)]
     assert num_periods is None or min(begun) <= num_periods, f"equal after {begun} gossip periods, {took_s:.1f} s"
     return took_s

@@ -41,17 +41,17 @@ NUM_ROUNDS = 1 << 20
 
 
 class Gated:
-    """A learner that waits at the gate before each round. Everything else is the inner learner's."""
+    """A learner that waits at the gate before each round, unless it `is_leaving`. All else is the inner learner's."""
 
-    def __init__(self, inner: Any, folder: Path) -> None:
+    def __init__(self, inner: Any, folder: Path, is_leaving: Callable[[], bool]) -> None:
         self._inner, self._gate, self._waiting = inner, folder / GATE, folder / WAITING
-        self._num_rounds, self._parent = 0, os.getppid()
+        self._num_rounds, self._parent, self._is_leaving = 0, os.getppid(), is_leaving
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)
 
     def train(self, num_steps: int, progress: float, poll: Any, on_step: Any) -> None:
-        while self._is_held():
+        while self._is_held() and not self._is_leaving():
             self._waiting.touch()
             time.sleep(LOOK_S)
         self._waiting.unlink(missing_ok=True)
@@ -117,7 +117,7 @@ Make = Callable[[OpenNode, Training], Volunteer]
 def _watched(make: Make) -> Make:
     def volunteer(opened: OpenNode, training: Training) -> Volunteer:
         made = make(opened, training)
-        made._learner = Gated(made._learner, opened.folder.path)
+        made._learner = Gated(made._learner, opened.folder.path, lambda: made._rounds._stopping)
         publish = opened.node.publish
         log = os.open(opened.folder.path / ACKNOWLEDGED, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         os.ftruncate(log, os.fstat(log).st_size // 32 * 32)  # the last may have been cut by a kill
