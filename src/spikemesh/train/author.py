@@ -19,11 +19,12 @@ import numpy as np
 import numpy.typing as npt
 from torch import Tensor, nn
 
-from spikemesh.codec import Pieces, encode_delta
+from spikemesh.codec import WEIGHT_ONE, Pieces, encode_delta
 from spikemesh.errors import InvalidData
-from spikemesh.models import Layout
-from spikemesh.train.outer import NO_TREND, OuterState, Trend, contribution_weight
+from spikemesh.models import Layout, SpikingLM
+from spikemesh.train.outer import NO_TREND, Enlarged, OuterState, Trend, contribution_weight
 from spikemesh.train.recipe import Recipe
+from spikemesh.train.rows import OwnRows
 
 Floats = npt.NDArray[np.float32]
 State = Mapping[str, npt.NDArray[Any]]
@@ -65,6 +66,8 @@ class Author:
         self._grid_exponent = grid_exponent
         self._base = self.layout.gather(model)
         self._outer = OuterState.zero(self.layout.num_coordinates)
+        tables = model.graph.ngrams if recipe.whole_rows and isinstance(model, SpikingLM) else ()
+        self._rows = OwnRows(self.layout.tensors, {table.name for table in tables})
         self.num_tokens = 0
         """Bytes trained on since the last `extract`: whoever trains counts them here."""
 
@@ -89,10 +92,15 @@ class Author:
         `middle` of the round lay; without that there is no trend.
         """
         weight = contribution_weight(self.recipe, num_authors, staleness)
-        trend = NO_TREND if middle is None else Trend.at(self.recipe, middle, 1 if is_alone else num_authors)
+        num_heard = 1 if is_alone else num_authors
+        trend = NO_TREND if middle is None else Trend.at(self.recipe, middle, num_heard)
+        own = Enlarged.among(self.recipe, num_heard, self._rows.look(self._base))
         progress = self.layout.gather(self.model)
         progress -= self._base
-        delta = self._outer.step(progress, self.recipe, self._grid_exponent, self._rates, trend)
+        delta = self._outer.step(progress, self.recipe, self._grid_exponent, self._rates, trend, own)
+        if self.recipe.whole_rows and num_heard > 1:  # who hears nobody learns nothing of what others leave alone
+            added = delta.values(self._grid_exponent) * np.float32(weight / WEIGHT_ONE)
+            self._rows.published(self._base, delta.indices, added)
         self.layout.scatter_(self.model, self._base)
         num_tokens, self.num_tokens = self.num_tokens, 0
         return Update(delta=encode_delta(delta), weight=weight, num_tokens=num_tokens, num_sent=len(delta.indices))
@@ -102,7 +110,8 @@ class Author:
         copies."""
         live = self.in_pieces(dict(self.model.named_parameters()))
         vectors = (live, self._base, self._outer.momentum, self._outer.error)
-        return {**dict(zip(VECTORS, vectors, strict=True)), "num_tokens": np.array([self.num_tokens], np.int64)}
+        num_tokens = np.array([self.num_tokens], np.int64)
+        return {**dict(zip(VECTORS, vectors, strict=True)), **self._rows.state(), "num_tokens": num_tokens}
 
     def in_pieces(self, values: Mapping[str, Tensor]) -> Pieces:
         """What lies like the weights, by tensor name, as one vector [A] of a file."""
@@ -114,6 +123,10 @@ class Author:
         this run's."""
         vector = ((self.layout.num_coordinates,), np.float32)
         check_state(state, {**dict.fromkeys(VECTORS, vector), "num_tokens": ((1,), np.int64)})
+        rows = self._rows.state()
+        check_state(state, {name: (values.shape, values.dtype.type) for name, values in rows.items()})
+        for name, values in rows.items():
+            np.copyto(values, state[name])
         self.layout.scatter_(self.model, state["live"])
         self._base = state["base"].copy()
         self._outer = OuterState(state["momentum"].copy(), state["error"].copy())

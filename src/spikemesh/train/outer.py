@@ -15,6 +15,11 @@ A recipe may have a trend in the place of momentum (decision 033). At t of the r
     trend      m = 0.9 * m + 0.1 * t^2 * progress / f
     carried    c = decay * error + progress + gain * f * m
 
+Rows that are the author's own (decision 035) have no trend, and are sent larger by a factor g:
+
+    sent       s = quantised g * c
+    error      e = c - s / g
+
 Error feedback with top-k: Stich, Cordonnier & Jaggi 2018; SparseLoCo 2025; outer momentum: DiLoCo 2023.
 """
 
@@ -58,6 +63,25 @@ class Trend:
 
 NO_TREND = Trend()
 
+MOST_ENLARGED = 4.0
+"""Values share their scale with their neighbours, and the least that a code can say is a quarter of the largest."""
+
+
+@dataclass(frozen=True)
+class Enlarged:
+    """Coordinates that are sent so many times as large."""
+
+    coordinates: npt.NDArray[np.int64]
+    factor: float
+
+    @classmethod
+    def among(cls, recipe: Recipe, num_authors: int, coordinates: npt.NDArray[np.int64]) -> Enlarged:
+        """By what it takes from a contribution's weight that `num_authors` share the round."""
+        return cls(coordinates, min(MOST_ENLARGED, WEIGHT_ONE / contribution_weight(recipe, num_authors, 0.0)))
+
+
+NONE_ENLARGED = Enlarged(np.empty(0, np.int64), 1.0)
+
 
 @dataclass(eq=False)
 class OuterState:
@@ -77,6 +101,7 @@ class OuterState:
         grid_exponent: int,
         rates: Iterable[tuple[int, float]] = (),
         trend: Trend = NO_TREND,
+        own: Enlarged = NONE_ENLARGED,
     ) -> QuantisedDelta:
         """What to publish at weight 1 of the local progress [A], which is live weights minus base.
 
@@ -89,6 +114,7 @@ class OuterState:
             carried += progress
             self.momentum *= np.float32(TREND_DECAY)
             self.momentum += np.multiply(progress, np.float32(trend.enters), out=progress)
+            self.momentum[own.coordinates] = 0
             carried += np.multiply(self.momentum, np.float32(trend.published), out=progress)
         else:
             self.momentum *= np.float32(recipe.momentum)
@@ -103,9 +129,11 @@ class OuterState:
             start += num_coordinates
         indices = select_top_k(moved, recipe.sent_density)
         limit = np.float32(np.ldexp(LARGEST_SENT, grid_exponent))
+        carried[own.coordinates] *= np.float32(own.factor)
         values = np.clip(carried[indices], -limit, limit)
         sent = QuantisedDelta.of(values, indices, len(carried), codebook, grid_exponent)
         carried[indices] -= sent.values(grid_exponent)
+        carried[own.coordinates] /= np.float32(own.factor)
         return sent
 
 

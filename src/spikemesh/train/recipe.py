@@ -14,7 +14,7 @@ class Recipe(Settings):
     """How a volunteer trains and what it publishes. The defaults are measured: see docs/lab-notes.md."""
 
     later: ClassVar[frozenset[str]] = frozenset(
-        {"head_rate_scale", "learning_rate_fan_in", "passage_windows", "shared_beta1", "trend_gain"}
+        {"head_rate_scale", "learning_rate_fan_in", "passage_windows", "shared_beta1", "trend_gain", "whole_rows"}
     )
 
     num_rounds: Annotated[int, "Contributions that one volunteer makes to the run."] = 48
@@ -46,6 +46,7 @@ class Recipe(Settings):
     weight_power: Annotated[
         float, "A delta weighs 1 / num_authors ** this: 1 averages, 0.5 is the square-root rule."
     ] = 0.85
+    whole_rows: Annotated[bool, "Whether rows of n-grams that one author alone moves make up for that weight."] = False
 
     def __post_init__(self) -> None:
         self.check_bounds(
