@@ -35,6 +35,8 @@ class Interpreter:
                 return x
             case nir.Linear():
                 return np.asarray(node.weight @ x, np.float32)
+            case nir.Scale():
+                return np.asarray(node.scale * x, np.float32)
             case nir.Affine():
                 return np.asarray(node.weight @ x + node.bias, np.float32)
             case nir.NIRGraph():

@@ -63,6 +63,7 @@ bursting = st.builds(
     ngram_width=st.integers(1, 9),
     ngram_lines=st.booleans(),
     recall_length=st.just(0),
+    leaky_readout=st.booleans(),
     memory_heads=st.sampled_from([0, 1, 3]),
     mask_seed=st.integers(0, 1000),
 )

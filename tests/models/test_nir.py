@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,21 +13,24 @@ import numpy.typing as npt
 import pytest
 import torch
 from hypothesis import given, settings
-from tests.models.test_engine import classic, exact_model, trained
+from tests.models.test_engine import bursting, classic, exact_model, trained
 
 from spikemesh.errors import InvalidData, SpikemeshError
 from spikemesh.models import ClassicConfig, ModelConfig, SpikingLM, dense_tensors
-from spikemesh.models.nir import DEFAULT_DT, nir_core, nir_graph, node_name
+from spikemesh.models.burst import BurstConfig
+from spikemesh.models.nir import DEFAULT_DT, Steps, nir_core, nir_graph, node_name
 
 nir = pytest.importorskip("nir", reason="pip install 'spikemesh[nir]'")
 from tests.models.nir_interpreter import Interpreter  # noqa: E402
 
 assert trained
 classic_only = pytest.mark.parametrize("trained", ["classic"], indirect=True)
-"""NIR has no nodes for the other family."""
+"""NIR has no nodes for the other family's tables and recall."""
 
 Spikes = dict[str, npt.NDArray[np.float32]]
 NUM_TOKENS = 9
+BARE = {"ngram_order": 1, "ngram_words": False, "ngram_lines": False, "memory_heads": 0, "recall_length": 0}
+"""Of the family `burst` nothing but its neurons."""
 
 
 def spikes_of(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> tuple[Spikes, npt.NDArray[np.float32]]:
@@ -56,6 +61,9 @@ def run_graph(graph: Any, config: ModelConfig, tokens: npt.NDArray[np.int64]) ->
         logits.append(interpreter.step(np.eye(256, dtype=np.float32)[token], watched))
         for node, name in names.items():
             spikes[name].append(watched[node])
+        for _ in range(1, Steps.of(config.graph).per_token):
+            interpreter.step(np.zeros(256, np.float32), watched)
+            assert not any(watched[node].any() for node in names)
     return {name: np.stack(rows) for name, rows in spikes.items()}, np.stack(logits)
 
 
@@ -102,6 +110,33 @@ def test_the_graph_is_the_model_to_the_bit(config: ModelConfig) -> None:
     assert np.array_equal(read, logits)
     for name, values in expected.items():
         assert np.array_equal(spikes[name], values), name
+
+
+@settings(max_examples=15, deadline=None)
+@given(bursting.map(lambda config: replace(config, **BARE)))
+def test_bursts_are_micro_steps(tmp_path_factory: pytest.TempPathFactory, config: ModelConfig) -> None:
+    model, tokens = exact_model(config), _tokens(config.mask_seed)
+    with torch.no_grad():
+        for name, values in model.named_parameters():
+            if name.endswith("threshold"):  # no potential lies on a multiple of it, where rounding would decide
+                values.abs_().add_(1).div_(math.pi)
+    expected, logits = spikes_of(model, tokens)
+    graph = through_a_file(nir_graph(config, dense_tensors(model)), tmp_path_factory.mktemp("nir"))
+    spikes, read = run_graph(graph, config, tokens)
+    assert "2 steps" in str(graph.metadata["spikemesh.step"])
+    np.testing.assert_allclose(read, logits, atol=1e-4)
+    for name, values in expected.items():
+        assert np.array_equal(spikes[name], values), name
+
+
+def test_bursts_are_refused_in_a_core_and_where_they_need_no_current() -> None:
+    config = BurstConfig(width=32, hidden=6, **BARE)
+    tensors = dense_tensors(SpikingLM(config))
+    with pytest.raises(SpikemeshError, match="burst"):
+        nir_core(config, tensors)
+    tensors["output.threshold"][3] = 0
+    with pytest.raises(InvalidData, match="thresholds above 0 in output"):
+        nir_graph(config, tensors)
 
 
 @settings(max_examples=15, deadline=None)

@@ -28,8 +28,9 @@ class Format(StrEnum):
 SAYS = {
     Format.SAFETENSORS: "every weight in full, zeros where there is no synapse; the metadata describes the model",
     Format.NIR: (
-        "the whole model; a byte comes in as a spike on one of 256 lines, the logits of the next one go out. What only "
-        "training needs, the shape of the surrogate gradient, has no words in NIR and is left out"
+        "the whole model; a byte comes in as a spike on one of 256 lines, the logits of the next one go out. Where "
+        "neurons burst, a step without input follows each byte. What only training needs, the shape of the surrogate "
+        "gradient, has no words in NIR and is left out"
     ),
     Format.NIR_CORE: (
         "the spiking core, from input currents to spikes. Embedding, delays and readout are left out, as most "

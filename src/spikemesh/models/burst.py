@@ -40,7 +40,7 @@ class BurstConfig(ClassicConfig):
     """The defaults are measured: see docs/lab-notes.md."""
 
     family: ClassVar[str] = "burst"
-    later: ClassVar[frozenset[str]] = frozenset({"ascii", "ngram_lines", "memory_heads"})
+    later: ClassVar[frozenset[str]] = frozenset({"ascii", "ngram_lines", "memory_heads", "leaky_readout"})
 
     num_axon_delays: Annotated[int, "The axons of a stream population deliver 0..num_axon_delays-1 tokens late."] = 1
     embedding_density: Annotated[float, "Share of the channels that a byte reaches."] = 0.4
@@ -52,6 +52,7 @@ class BurstConfig(ClassicConfig):
     ngram_lines: Annotated[bool, "Whether the place in the line has a small table too."] = False
     memory_heads: Annotated[int, "Each is 32 neurons of a block that hear fast weights, by 64 keys."] = 0
     recall_length: Annotated[int, "What followed is recalled where up to so many last bytes agree; 0: nothing."] = 16
+    leaky_readout: Annotated[bool, "Whether the readout keeps a part of its potentials for the next token."] = True
     ascii: Annotated[bool, "The text is mostly ASCII: all other bytes have an eighth of the synapses."] = False
     sharpness: Annotated[float, "Of the arctangent surrogate: larger is narrower."] = 1.0
 
@@ -82,6 +83,7 @@ class BurstConfig(ClassicConfig):
             tables.insert(0, place)
         return replace(
             super().graph,
+            readout_leak=self.initial_leak if self.leaky_readout else 0.0,
             ngrams=tuple(tables),
             recall=Recall(longest=self.recall_length) if self.recall_length else None,
             embedding_fan_out=balanced_fan_in(self.width, self.embedding_density),

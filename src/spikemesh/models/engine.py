@@ -229,7 +229,7 @@ def _network(graph: Graph, tensors: Tensors, kind: Weights) -> EventNetwork:
         matrices,
         embedding=_plain(tensors[graph.embedding]),
         delay_mix=_plain(tensors["delay_mix"]),
-        readout_leak=sigmoid(tensors["readout.leak_logit"]),
+        readout_leak=sigmoid(tensors["readout.leak_logit"]) if graph.readout_leak else np.zeros(VOCAB, np.float32),
         bias=_plain(tensors["readout.bias"]),
         ngrams=[EventNgrams(table.order, table.first, _plain(tensors[table.name])) for table in graph.ngrams],
         recall=None if graph.recall is None else _recall(tensors),

@@ -149,7 +149,7 @@ class Graph:
     num_input_delays: int
     """How many of the last tokens each channel's input current mixes, K."""
     readout_leak: float
-    """At the start."""
+    """At the start. With 0 the readout keeps nothing for good, and there is no tensor `readout.leak_logit`."""
     mask_seed: int
     parts: tuple[Population | Projection, ...]
     ngrams: tuple[Ngrams, ...] = ()
@@ -249,7 +249,7 @@ class Graph:
         shapes: dict[str, tuple[int, ...]] = {
             self.embedding: (VOCAB, self.width),
             "delay_mix": (self.num_input_delays, self.width),
-            "readout.leak_logit": (VOCAB,),
+            **({"readout.leak_logit": (VOCAB,)} if self.readout_leak else {}),
             "readout.bias": (VOCAB,),
         }
         shapes |= {table.name: (table.num_rows, table.width) for table in self.ngrams}

@@ -145,7 +145,8 @@ class _Start:
                 raise ValueError(f"a start settles one projection to a current at a time, not {part.name}")
             else:
                 waiting[part.target] = part, _side_by_side([fired[name] for name in part.sources])
-        self.drawn.put("readout.leak_logit", 0, np.full(VOCAB, _logit(self.graph.readout_leak), np.float32))
+        if self.graph.readout_leak:
+            self.drawn.put("readout.leak_logit", 0, np.full(VOCAB, _logit(self.graph.readout_leak), np.float32))
         self.drawn.put("readout.bias", 0, np.zeros(VOCAB, np.float32))
         if self.graph.recall is not None:
             self._recall(self.graph.recall)

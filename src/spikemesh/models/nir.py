@@ -1,6 +1,6 @@
 """A model as a graph of the Neuromorphic Intermediate Representation (Pedersen et al. 2024), for other tools and chips.
 
-One token is one step of `dt` seconds. NIR's neurons are differential equations; stepped by forward Euler they are ours:
+A token is one step of `dt` seconds. NIR's neurons are differential equations; stepped by forward Euler they are ours:
 
     NIR     tau dv/dt = (v_leak - v) + r * x,   spike if v > v_threshold, then v = v_reset
     step    v' = v + dt/tau * (v_leak - v + r * x)
@@ -13,6 +13,10 @@ threshold: for float32 potentials, "above it" is "at or above ours".
 input delay, a Delay node before it; a sum is several edges into one node; axonal delays are Delay nodes; the readout is
 an LI node and, for the bias, an Affine one.
 
+NIR's neurons fire once a step, so one that bursts is three of them, with one, two and three times its threshold, and a
+token is two *micro-steps*. In the first the byte comes, they fire, and the logits go out. In the second nothing comes,
+and the lowest one's spike drives the other two to their reset. Each micro-step keeps the square root of the leak.
+
 `nir_core` says the spiking core in what every importer takes: Linear nodes, and LIF nodes whose neurons are all alike,
 so neurons that differ are separate nodes inside the subgraph of their population. Delays lie outside: see there.
 """
@@ -22,12 +26,13 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from spikemesh.errors import InvalidData, SpikemeshError, require
+from spikemesh.kernels import MAX_BURST
 from spikemesh.models.config import ModelConfig
 from spikemesh.models.engine import sigmoid
 from spikemesh.models.files import model_metadata
@@ -39,43 +44,67 @@ Nodes = dict[str, Any]
 Edges = list[tuple[str, str]]
 
 DEFAULT_DT = 1e-4
-"""Seconds of one token: what NIR's importers assume unless told otherwise."""
+"""Seconds of one step: what NIR's importers assume unless told otherwise."""
 STEP_KEY = "spikemesh.step"
 OUTPUTS_KEY = "spikemesh.outputs"
 MAX_CORE_NEURONS = 1 << 13
 
 
+class Steps(NamedTuple):
+    """A token is `per_token` steps of `dt` seconds."""
+
+    dt: float
+    per_token: int
+
+    @classmethod
+    def of(cls, graph: Graph, dt: float = DEFAULT_DT) -> Steps:
+        return cls(dt, 2 if any(population.bursts for population in graph.neurons.values()) else 1)
+
+    @property
+    def token_s(self) -> float:
+        return self.dt * self.per_token
+
+    def __str__(self) -> str:
+        if self.per_token == 1:
+            return f"one token is dt = {self.dt} s"
+        return f"one token is {self.per_token} steps of dt = {self.dt} s, with its byte and its logits in the first"
+
+
 def nir_graph(config: ModelConfig, tensors: Tensors, *, dt: float = DEFAULT_DT) -> Any:
     """A `nir.NIRGraph` of the model: spikes [256] in, one line for each byte, logits [256] of the next byte out.
 
-    Raises `InvalidData` for tensors that do not fit `config`, or a leak of 1, which has no tau.
+    Raises `InvalidData` for tensors that do not fit `config`, a leak of 1, which has no tau, or among bursts a
+    threshold that is not above 0; `SpikemeshError` for parts that NIR has no nodes for.
     """
-    nir, graph = _nir(), config.graph
+    nir, graph, steps = _nir(), config.graph, Steps.of(config.graph, dt)
     _check_words(graph)
     graph.check(tensors)
     nodes: Nodes = {"input": nir.Input(input_type={"input": np.array([VOCAB])})}
     edges: Edges = []
-    sources = {STREAM: _input_currents(graph, tensors, dt, nodes, edges)}
+    sources = {STREAM: _input_currents(graph, tensors, steps, nodes, edges)}
     arriving: dict[str, str] = {}
     for part in graph.parts:
         name = node_name(part.name)
         if isinstance(part, Population):
-            _add(nodes, edges, name, _lif(tensors, part.name, dt), *sources[part.current])
+            neurons = _bursting if part.bursts else _lif
+            _add(nodes, edges, name, neurons(tensors, part.name, steps), *sources[part.current])
             arriving[part.name] = name
             if part.num_axon_delays > 1:
                 arriving[part.name] = f"{name}_axons"
-                _add(nodes, edges, f"{name}_axons", nir.Delay(delay=part.delays() * dt), name)
+                _add(nodes, edges, f"{name}_axons", nir.Delay(delay=part.delays() * steps.token_s), name)
         else:
             for source, weight in _by_source(graph, part, tensors):
                 one = name if len(part.sources) == 1 else f"{name}_of_{node_name(source)}"
                 _add(nodes, edges, one, nir.Linear(weight=weight), arriving[source])
                 sources.setdefault(part.target, []).append(one)
-    tau, r = _time_constants(tensors, "readout", dt)
-    _add(nodes, edges, "readout", nir.LI(tau=tau, r=r, v_leak=np.zeros(VOCAB)), *sources[READOUT])
+    if graph.readout_leak:
+        tau, r = _time_constants(tensors, "readout", steps)
+        _add(nodes, edges, "readout", nir.LI(tau=tau, r=r, v_leak=np.zeros(VOCAB)), *sources[READOUT])
+        sources[READOUT] = ["readout"]
     bias = nir.Affine(weight=np.eye(VOCAB, dtype=np.float32), bias=tensors["readout.bias"])
-    _add(nodes, edges, "logits", bias, "readout")
+    _add(nodes, edges, "logits", bias, *sources[READOUT])
     _add(nodes, edges, "output", nir.Output(output_type={"output": np.array([VOCAB])}), "logits")
-    return nir.NIRGraph(nodes=nodes, edges=edges, metadata=_metadata(config, dt))
+    return nir.NIRGraph(nodes=nodes, edges=edges, metadata=_metadata(config, steps))
 
 
 def nir_core(config: ModelConfig, tensors: Tensors, *, dt: float = DEFAULT_DT) -> Any:
@@ -85,11 +114,13 @@ def nir_core(config: ModelConfig, tensors: Tensors, *, dt: float = DEFAULT_DT) -
     earlier tokens (0 for axons without delay, which the graph connects itself).
     Out: the spikes of every population, in the order in which they fire.
 
-    Embedding, delays and readout are left to whoever runs it. Raises as `nir_graph`, also for a leak of 0.
+    Embedding, delays and readout are left to whoever runs it. Raises as `nir_graph`, also for bursts or a leak of 0.
     """
-    nir, graph = _nir(), config.graph
+    nir, graph, steps = _nir(), config.graph, Steps.of(config.graph, dt)
     _check_words(graph)
     graph.check(tensors)
+    if steps.per_token > 1:
+        raise SpikemeshError("this model's neurons burst, which takes nodes that no core has. Take the format nir")
     num_neurons = sum(population.size for population in graph.neurons.values())
     if num_neurons > MAX_CORE_NEURONS:
         raise SpikemeshError(
@@ -109,7 +140,7 @@ def nir_core(config: ModelConfig, tensors: Tensors, *, dt: float = DEFAULT_DT) -
     for part in graph.parts:
         name = node_name(part.name)
         if isinstance(part, Population):
-            _add(nodes, edges, name, _uniform_population(tensors, part.name, dt), *sources[part.current])
+            _add(nodes, edges, name, _uniform_population(tensors, part.name, steps), *sources[part.current])
             arriving[part.name] = [name]
             if part.num_axon_delays > 1:
                 at_once = np.diag(part.delays() == 0).astype(np.float32)
@@ -125,14 +156,13 @@ def nir_core(config: ModelConfig, tensors: Tensors, *, dt: float = DEFAULT_DT) -
                 sources.setdefault(part.target, []).append(one)
     populations = {node_name(name): population.size for name, population in graph.neurons.items()}
     _join(nodes, edges, populations)
-    metadata = _metadata(config, dt) | {OUTPUTS_KEY: json.dumps(populations)}
+    metadata = _metadata(config, steps) | {OUTPUTS_KEY: json.dumps(populations)}
     return nir.NIRGraph(*_numbered(nodes, edges), metadata=metadata)
 
 
 def _check_words(graph: Graph) -> None:
     """`SpikemeshError` for a model with parts that NIR has no nodes for."""
     parts = {
-        "neurons that fire several times a token": any(population.bursts for population in graph.neurons.values()),
         "tables of n-grams": bool(graph.ngrams),
         "fast weights": any(population.fast_weights for population in graph.neurons.values()),
         "recall": graph.recall is not None,
@@ -141,7 +171,7 @@ def _check_words(graph: Graph) -> None:
     if unsaid:
         raise SpikemeshError(
             f"NIR has no nodes for {' and '.join(unsaid)}, which this model has. Export it as safetensors, or "
-            "train one of the family classic for tools and chips that read NIR"
+            "train one without for tools and chips that read NIR: docs/models.md says how"
         )
 
 
@@ -165,8 +195,8 @@ def _nir() -> Any:
     return nir
 
 
-def _metadata(config: ModelConfig, dt: float) -> dict[str, Any]:
-    step = f"one token is dt = {dt} s; forward Euler: v += dt / tau * (v_leak - v + r * x)"
+def _metadata(config: ModelConfig, steps: Steps) -> dict[str, Any]:
+    step = f"{steps}; forward Euler: v += dt / tau * (v_leak - v + r * x)"
     return model_metadata(config) | {STEP_KEY: step}
 
 
@@ -175,13 +205,13 @@ def _add(nodes: Nodes, edges: Edges, name: str, node: Any, *sources: str) -> Non
     edges.extend((source, name) for source in sources)
 
 
-def _input_currents(graph: Graph, tensors: Tensors, dt: float, nodes: Nodes, edges: Edges) -> list[str]:
+def _input_currents(graph: Graph, tensors: Tensors, steps: Steps, nodes: Nodes, edges: Edges) -> list[str]:
     """One Linear node for each input delay; their sum is the currents."""
     nir, names = _nir(), []
     for k in range(graph.num_input_delays):
         last = "input"
         if k:
-            _add(nodes, edges, f"delay_{k}", nir.Delay(delay=np.full(VOCAB, k * dt)), "input")
+            _add(nodes, edges, f"delay_{k}", nir.Delay(delay=np.full(VOCAB, k * steps.token_s)), "input")
             last = f"delay_{k}"
         weight = tensors["delay_mix"][k][:, None] * tensors[graph.embedding].T
         _add(nodes, edges, f"embedding_{k}", nir.Linear(weight=np.ascontiguousarray(weight)), last)
@@ -189,27 +219,52 @@ def _input_currents(graph: Graph, tensors: Tensors, dt: float, nodes: Nodes, edg
     return names
 
 
-def _time_constants(tensors: Tensors, name: str, dt: float) -> tuple[Floats, Floats]:
-    """tau and r, in double precision: 1 - dt / tau is then the leak again, to the bit of its float32."""
+def _time_constants(tensors: Tensors, name: str, steps: Steps) -> tuple[Floats, Floats]:
+    """tau and r, in double precision: 1 - dt / tau is then a step's leak again, to the bit of its float32."""
     leak = sigmoid(tensors[f"{name}.leak_logit"]).astype(np.float64)
     if bool((leak >= 1).any()):
         raise InvalidData(f"expected leaks below 1 in {name}, got 1: a membrane that never leaks has no tau in NIR")
-    return dt / (1 - leak), 1 / (1 - leak)
+    lost = 1 - leak ** (1 / steps.per_token)
+    return steps.dt / lost, 1 / lost
 
 
-def _lif(tensors: Tensors, name: str, dt: float) -> Any:
-    tau, r = _time_constants(tensors, name, dt)
-    threshold = np.nextafter(tensors[f"{name}.threshold"], np.float32(-np.inf)).astype(np.float64)
+def _lif(tensors: Tensors, name: str, steps: Steps, multiple: int = 1) -> Any:
+    """Neurons that fire at this `multiple` of their thresholds."""
+    tau, r = _time_constants(tensors, name, steps)
+    ours = tensors[f"{name}.threshold"]
+    if steps.per_token > 1 and ours.min() <= 0:
+        raise InvalidData(
+            f"expected thresholds above 0 in {name}, got {ours.min():.3g}: in NIR such a neuron would fire between two "
+            "tokens too. Export it as safetensors"
+        )
+    threshold = np.nextafter(np.float32(multiple) * ours, np.float32(-np.inf)).astype(np.float64)
     return _nir().LIF(tau=tau, r=r, v_leak=np.zeros_like(tau), v_threshold=threshold, v_reset=np.zeros_like(tau))
 
 
-def _uniform_population(tensors: Tensors, name: str, dt: float) -> Any:
+def _bursting(tensors: Tensors, name: str, steps: Steps) -> Any:
+    """A subgraph from currents [N] to how often each neuron fires: in a token's first step, and 0 in its second."""
+    nir, threshold = _nir(), tensors[f"{name}.threshold"]
+    size, levels = len(threshold), [f"level_{k}" for k in range(1, MAX_BURST + 1)]
+    nodes: Nodes = {"input": nir.Input(input_type={"input": np.array([size])})}
+    edges: Edges = []
+    _add(nodes, edges, levels[0], _lif(tensors, name, steps), "input")
+    _add(nodes, edges, "has_fired", nir.Delay(delay=np.full(size, steps.dt)), levels[0])
+    _add(nodes, edges, "reset", nir.Scale(scale=(MAX_BURST + 1) * threshold), "has_fired")
+    for k, level in enumerate(levels[1:], 2):
+        _add(nodes, edges, level, _lif(tensors, name, steps, k), "input", "reset")
+    _add(nodes, edges, "without_resets", nir.Scale(scale=np.full(size, 1 - MAX_BURST, np.float32)), "has_fired")
+    _add(nodes, edges, "counts", nir.Scale(scale=np.ones(size, np.float32)), *levels, "without_resets")
+    _add(nodes, edges, "output", nir.Output(output_type={"output": np.array([size])}), "counts")
+    return nir.NIRGraph(nodes=nodes, edges=edges)
+
+
+def _uniform_population(tensors: Tensors, name: str, steps: Steps) -> Any:
     """A LIF node if all neurons are alike, else a subgraph with one node for each kind of neuron.
 
     Kinds gather their currents from the population's, and their spikes are put in place and added up again.
     """
-    nir, whole = _nir(), _lif(tensors, name, dt)
-    if bool((whole.tau <= dt).any()):
+    nir, whole = _nir(), _lif(tensors, name, steps)
+    if bool((whole.tau <= steps.dt).any()):
         raise InvalidData(f"expected leaks above 0 in {name}, got 0: importers want tau above dt")
     kinds, kind_of = np.unique(np.stack([whole.tau, whole.v_threshold], axis=1), axis=0, return_inverse=True)
     if len(kinds) == 1:

@@ -71,12 +71,15 @@ def _logit(leak: float) -> float:
 
 
 class LeakyReadout(nn.Module):
-    """`num_neurons` membranes that integrate and never spike, plus a bias; see `functional.leaky_integral`."""
+    """`num_neurons` membranes that integrate and never spike, plus a bias; see `functional.leaky_integral`.
+
+    With a `leak` of 0 they keep nothing, and do not learn to.
+    """
 
     def __init__(self, num_neurons: int, *, leak: float) -> None:
         super().__init__()
         self.num_neurons = num_neurons
-        self.leak_logit = nn.Parameter(torch.full((num_neurons,), _logit(leak)))
+        self.leak_logit = nn.Parameter(torch.full((num_neurons,), _logit(leak))) if leak else None
         self.bias = nn.Parameter(torch.zeros(num_neurons))
 
     def initial_state(self, batch_size: int) -> Tensor:
@@ -85,7 +88,7 @@ class LeakyReadout(nn.Module):
 
     def forward(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         """Currents x [L, B, N], potential y [B, N] -> (bias + potentials [L, B, N], last potential [B, N])."""
-        potentials = leaky_integral(x, y, torch.sigmoid(self.leak_logit))
+        potentials = x.to(y.dtype) if self.leak_logit is None else leaky_integral(x, y, torch.sigmoid(self.leak_logit))
         return potentials + self.bias, potentials[-1]
 
 
