@@ -1,6 +1,6 @@
 """One generated token: event by event, against the same model and an equally heavy one run dense in torch, on one core.
 
-The model is the 140m preset at its start (143 million weights, 7 % of them synapses), its text the standard library's.
+The model is classic-140m at its start (143 million weights, 7 % of them synapses), its text the standard library's.
 Three dense opponents, all in torch, all with their weights ready as plain matrices:
 
     same       the same model, a dense product for every weight matrix
@@ -359,7 +359,7 @@ def measure(report: Report) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--preset", choices=PRESET_NAMES, default="140m")
+    parser.add_argument("--preset", choices=PRESET_NAMES, default="classic-140m")
     parser.add_argument("--rounds", type=int, default=30, help="timed rounds")
     parser.add_argument("--steps", type=int, default=240, help="training steps of the model whose loss is measured")
     return per_set(__file__, parser, measure)

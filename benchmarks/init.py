@@ -1,4 +1,4 @@
-"""Making the start of a run: `init` of the preset 140m, and of a model of 1.1 billion places, on one core.
+"""Making the start of a run: `init` of both presets of 140m, and of a model of 1.1 billion places, on one core.
 
 Each run is a process of its own, pinned to one core: seconds of processor time and of the clock, the process's peak
 memory, the share of each step, and the hash of the start. Then the preset tiny on every instruction set that this
@@ -22,7 +22,7 @@ from harness import Report
 from spikemesh.kernels import native
 
 WORKER = Path(__file__).parent / "spiking" / "init_worker.py"
-BARS = {"140m": (60.0, 600e6), "1100m": (600.0, 4e9)}
+BARS = {"140m": (60.0, 600e6), "classic-140m": (60.0, 600e6), "1100m": (600.0, 4e9)}
 """Seconds, bytes."""
 
 
@@ -62,7 +62,7 @@ def report_sameness(report: Report) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", choices=list(BARS), help="one size instead of both")
+    parser.add_argument("--only", choices=list(BARS), help="one size instead of all")
     report = Report(__file__, parser=parser)
     for size in BARS:
         if report.arguments.only in (None, size):

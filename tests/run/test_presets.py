@@ -106,8 +106,8 @@ REFUSED = [
     ("--set model.width=64 --set model.width=65", "model.width is given twice"),
     ("--set recipe.num_rounds=5 --rounds 5", "rounds and recipe.num_rounds are the same setting"),
     ("--rounds 0", "num_rounds must lie in"),
-    ("--preset large", "expected 140m, 1b, 618m, base, classic-nano, nano, small, tiny or a TOML file"),
-    ("--preset .", "expected 140m, 1b, 618m, base, classic-nano, nano, small, tiny or a TOML file"),
+    ("--preset large", "expected 140m, 1b, 618m, base, classic-140m, classic-nano, nano, small, tiny or a TOML file"),
+    ("--preset .", "expected 140m, 1b, 618m, base, classic-140m, classic-nano, nano, small, tiny or a TOML file"),
 ]
 
 
