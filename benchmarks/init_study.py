@@ -65,7 +65,7 @@ def main() -> int:
     report = Report(__file__, parser=parser)
     given = report.arguments
     config, recipe = _nano()
-    setting = {"model": config.to_dict(), "recipe": when_alone(recipe)}
+    setting = {"model": config.stored(), "recipe": when_alone(recipe)}
     for kind in given.start:
         runs = [
             kept(

@@ -83,10 +83,17 @@ WITHOUT = {
     "lines": (("model.ngram_lines", False),),
     "memory": (("model.memory_heads", 0), ("model.density", 0.44)),
     "recall": (("model.recall_length", 0),),
+    "leak": (("model.leaky_readout", False),),
     "zeros": FULL,
 }
 """What `nano` owes its quality to, with the settings that take it away. As many numbers are trained without a memory,
 which has more synapses elsewhere then, and without zeros among its weights, where neurons are fewer."""
+WITH = {
+    "delays": (("model.num_axon_delays", 4),),
+    "passages": (("recipe.passage_windows", 8),),
+    "depth": (("model.num_blocks", 2), ("model.hidden", 256), ("model.memory_heads", 1)),
+}
+"""What `nano` does without. Two blocks are each half as large as its one."""
 FOLDER = "quality"
 
 
@@ -255,13 +262,14 @@ def round_weights(text: str, report: Report) -> None:
         report.fact(f"{text}.{SHORT}.nano.{kind}", done[kind] - done["float"], NATS, against=note)
 
 
-def take_away(text: str, num_steps: int, report: Report) -> None:
-    """What each part of ours is worth: the loss without it."""
+def switch_parts(text: str, num_steps: int, report: Report) -> None:
+    """What each part of ours is worth: the loss without it, or with it where `nano` has none."""
     for part in report.arguments.parts:
-        model = Spiking(settings=WITHOUT[part])
+        name = f"nano.no_{part}" if part in WITHOUT else f"nano.with_{part}"
+        model = Spiking(settings=(WITHOUT | WITH)[part])
         run = Run(model=model, text=text, num_steps=num_steps)
-        done = best(f"nano.no_{part}", {f"{model.learning_rate:g}": run}, again=report.arguments.again)
-        report.fact(f"{text}.{num_steps}.nano.no_{part}", done["loss"], NATS, against=f"{done['num_weights']} weights")
+        done = best(name, {f"{model.learning_rate:g}": run}, again=report.arguments.again)
+        report.fact(f"{text}.{num_steps}.{name}", done["loss"], NATS, against=f"{done['num_weights']} weights")
 
 
 def main() -> int:
@@ -274,7 +282,7 @@ def main() -> int:
     parser.add_argument("--equally", action="store_true", help="also for as long a training, and as much work a byte")
     parser.add_argument("--once", action="store_true", help="also after one pass over the prose, against `xz`")
     parser.add_argument("--rounded", action="store_true", help="also with 8 and 4 bits for each weight")
-    parser.add_argument("--parts", nargs="+", choices=[*WITHOUT], default=[], help="also without these")
+    parser.add_argument("--parts", nargs="+", choices=[*WITHOUT, *WITH], default=[], help="also with these switched")
     parser.add_argument("--larger", nargs="+", choices=[*TWINS], default=[], help="also these, `base` on prose only")
     parser.add_argument("--alone", nargs="+", choices=[*TWINS], default=[], help="of these without their transformers")
     add_again(parser)
@@ -296,7 +304,7 @@ def main() -> int:
                 runs, losses, paired(runs["nano"], runs["transformer"], report)["ratio"]
             )
             if steps == SHORT and is_main:
-                take_away(text, steps, report)
+                switch_parts(text, steps, report)
                 if given.rounded:
                     round_weights(text, report)
                 if given.equally:

@@ -6,6 +6,7 @@ sync: all fold all deltas after each round. async: speeds 0.93 to 1.06, starts f
 `--latency` steps after it was published. lone: one learner on its quarter, nothing merged. joint: one on all text, four
 times the batch; if it comes first, the swarms are held against it. joint-trend: the same, and it follows its trend as
 volunteers do (decision 033). The real learner, codec and weights; sums in float64, which is close enough for a loss.
+With `--odd-text` the last volunteer of a swarm reads another text than all others.
 A run of `nano` takes about a minute (lone) to four on one core.
 """
 
@@ -23,6 +24,7 @@ import numpy.typing as npt
 import torch
 
 from harness import Report
+from predicting.runs import TEXTS
 from spikemesh.codec import decode_delta
 from spikemesh.models import Layout, SpikingLM, spike_rates, to_tensors
 from spikemesh.run.presets import DEFAULT_PRESET, find_preset, parse_settings
@@ -67,21 +69,28 @@ class Rates:
     def __init__(self, tokens: npt.NDArray[np.int64]) -> None:
         self.shifts: list[float] = []
         """Of each merge, up or down, in the population where it is largest."""
+        self._stepped: list[float] = []
+        """The same of each step of training."""
         self._tokens = torch.from_numpy(tokens)
-        self._before: dict[str, float] = {}
+        self._rates: dict[str, float] = {}
 
     def trained(self, model: SpikingLM) -> None:
-        self._before = spike_rates(model, self._tokens)
+        self._stepped.append(self._shift(model))
 
     def merged(self, model: SpikingLM) -> None:
-        after = spike_rates(model, self._tokens)
-        self.shifts.append(max(abs(after[name] / rate - 1) for name, rate in self._before.items()))
+        self.shifts.append(self._shift(model))
+
+    def _shift(self, model: SpikingLM) -> float:
+        before, self._rates = self._rates, spike_rates(model, self._tokens)
+        return max((abs(self._rates[name] / rate - 1) for name, rate in before.items()), default=0.0)
 
     def tell(self, name: str, report: Report) -> None:
-        beyond = [number for number, shift in enumerate(self.shifts, 1) if shift > SHIFT]
+        beyond, unit = [number for number, shift in enumerate(self.shifts, 1) if shift > SHIFT], "of the rate"
         note = f"before a merge, in the population that shifts most; mean of {len(self.shifts)} merges"
-        report.at_most(name, float(np.mean(self.shifts)), "of the rate", bar=SHIFT, against=note)
-        report.fact(f"{name}.most", max(self.shifts), "of the rate", against=f"merges beyond {SHIFT}: {beyond}")
+        report.at_most(name, float(np.mean(self.shifts)), unit, bar=SHIFT, against=note)
+        report.at_most(f"{name}.most", max(self.shifts), unit, bar=SHIFT, against=f"merges beyond it: {beyond}")
+        note = f"{sum(shift > SHIFT for shift in self._stepped)} of {len(self._stepped)} steps are beyond {SHIFT}"
+        report.fact(f"{name}.most_by_a_step", max(self._stepped), unit, against=f"without any merge; {note}")
 
 
 def run_async(learners: list[Learner], recipe: Recipe, theta: Weights, latency_steps: float, rates: Rates) -> Weights:
@@ -127,9 +136,10 @@ def run_with_trend(learner: Learner, recipe: Recipe, theta: Weights) -> Weights:
 
 
 def run(
-    mode: str, corpus: Corpus, model: SpikingLM, recipe: Recipe, seed: int, latency_steps: float, rates: Rates
+    mode: str, corpora: list[Corpus], model: SpikingLM, recipe: Recipe, seed: int, latency_steps: float, rates: Rates
 ) -> Weights:
-    """The weights [A] at the end."""
+    """The weights [A] at the end. Each volunteer has a share of its corpus; who trains alone has the first."""
+    corpus = corpora[0]
     tensors: dict[str, Any] = to_tensors(model)
 
     def learner(text: Any, number: int, recipe: Recipe) -> Learner:
@@ -143,7 +153,7 @@ def run(
         return run_alone(learner(corpus.train_text, 0, replace(wide, shared_beta1=0.0)), wide)
     if mode == "lone":
         return run_alone(learner(corpus.share(0, NUM_VOLUNTEERS), 0, replace(recipe, shared_beta1=0.0)), recipe)
-    learners = [learner(corpus.share(i, NUM_VOLUNTEERS), i, recipe) for i in range(NUM_VOLUNTEERS)]
+    learners = [learner(own.share(i, NUM_VOLUNTEERS), i, recipe) for i, own in enumerate(corpora)]
     if mode == "sync":
         return run_sync(learners, recipe, theta)
     return run_async(learners, recipe, theta, latency_steps, rates)
@@ -156,12 +166,15 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--preset", default=DEFAULT_PRESET)
     parser.add_argument("--start", choices=KINDS, default=STATIONARY, help="as in init_study.py")
+    parser.add_argument("--odd-text", choices=TEXTS, help="of the last volunteer, where others have code")
     parser.add_argument("--set", nargs="*", default=[], metavar="NAME=VALUE", help="as those of `spikemesh init`")
     report = Report(__file__, parser=parser)
     arguments = report.arguments
     torch.set_num_threads(1)
     config, recipe = find_preset(arguments.preset, parse_settings(arguments.set))
     corpus, losses = Corpus.load(), dict[str, float]()
+    odd = Corpus.load(TEXTS[arguments.odd_text]) if arguments.odd_text else corpus
+    corpora = [*[corpus] * (NUM_VOLUNTEERS - 1), odd]
 
     def windows(number: int) -> npt.NDArray[np.int64]:
         rows = batch(corpus.train_text, seed=7, step=1_000_000 + number, batch_size=16, num_tokens=recipe.num_tokens)
@@ -171,10 +184,12 @@ def main() -> int:
         start_s = time.process_time()
         model = start(arguments.start, config, windows, arguments.seed)
         rates = Rates(windows(0)[:4])
-        theta = run(mode, corpus, model, recipe, arguments.seed, arguments.latency, rates)
+        theta = run(mode, corpora, model, recipe, arguments.seed, arguments.latency, rates)
         Layout.of(model).scatter_(model, theta.astype(np.float32))
         losses[mode], name = held_out_loss(model, corpus), f"{arguments.preset}.{mode}.seed{arguments.seed}"
         report.fact(f"{name}.loss", losses[mode], "nats per byte", against="held-out files")
+        if arguments.odd_text:
+            report.fact(f"{name}.odd_loss", held_out_loss(model, odd), "nats per byte", against=arguments.odd_text)
         if mode in {"sync", "async"} and "joint" in losses:
             behind = losses[mode] / losses["joint"]
             report.at_most(f"{name}.behind", behind, "times", bar=BEHIND, against="the loss of the joint run")
@@ -185,7 +200,7 @@ def main() -> int:
             rates.tell(f"{name}.rates", report)
         report.fact(f"{name}.num_coordinates", len(theta), "alive coordinates", against="")
         report.fact(f"{name}.cpu_seconds", time.process_time() - start_s, "s", against="one core")
-    return report.finish(Path(arguments.preset).stem)
+    return report.finish(".".join(filter(None, [Path(arguments.preset).stem, arguments.odd_text, *arguments.set])))
 
 
 if __name__ == "__main__":

@@ -288,12 +288,12 @@ def facts_of(model: Described, num_steps: int) -> dict[str, Any]:
     if not isinstance(model, Spiking):
         return facts
     config, recipe = described(model, num_steps)
-    return {**facts, "config": config.to_dict(), "recipe": when_alone(recipe)}
+    return {**facts, "config": config.stored(), "recipe": when_alone(recipe)}
 
 
 def when_alone(recipe: Recipe) -> dict[str, Any]:
     """Its settings, without those that do nothing unless others publish."""
-    return {name: value for name, value in asdict(recipe).items() if name not in {"shared_beta1", "trend_gain"}}
+    return replace(recipe, shared_beta1=0.0, trend_gain=0.0, whole_rows=False).stored()
 
 
 def _dense(model: Transformer | LSTM, peak: float, second_moment: float) -> Candidate:
