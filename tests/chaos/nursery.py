@@ -4,8 +4,8 @@ Each is a process of its own, in a session of its own, that runs `spikemesh join
 sockets, real signals; only the learner is a cheap one. `faults.c` is preloaded, and every life may be armed with a
 fault at its n-th call that changes the disk, and gets its time of day set forward and back.
 
-Reads a `Life` or a `Signal` as JSON per line on standard input; writes `[name, "started", pid]` and `[name, "ended",
-status]`. It sends the signals itself, since only who reaps a process knows that its number is still its own.
+Reads a `Life` or a `Signal` as JSON per line on standard input; writes `[name, status]` of each life that has ended.
+It sends the signals itself, since only who reaps a process knows that its number is still its own.
 """
 
 from __future__ import annotations
@@ -138,17 +138,12 @@ def serve() -> None:
                 match msgspec.json.decode(line, type=Life | Signal):
                     case Life() as life:
                         pids[life.name] = start(life, until_gone)
-                        _say(life.name, "started", pids[life.name])
                     case Signal(name=name, number=number) if name in pids:
                         os.kill(pids[name], number)
         for name, pid in [*pids.items()]:
             if (ended := os.waitpid(pid, os.WNOHANG))[0]:
                 del pids[name]
-                _say(name, "ended", ended[1])
-
-
-def _say(name: str, event: str, number: int) -> None:
-    os.write(1, msgspec.json.encode([name, event, number]) + b"\n")
+                os.write(1, msgspec.json.encode([name, ended[1]]) + b"\n")
 
 
 if __name__ == "__main__":

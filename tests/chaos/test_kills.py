@@ -65,11 +65,12 @@ class Nursery:
         assert self._process.stdout is not None
         os.set_blocking(self._process.stdout.fileno(), False)
         self._unread = b""
-        self.running: dict[str, int] = {}
+        self.running = set[str]()
         self.ended: dict[str, int] = {}
 
     def start(self, life: Life) -> None:
         self.ended.pop(life.name, None)
+        self.running.add(life.name)
         self._tell(life)
 
     def signal(self, name: str, number: signal.Signals) -> None:
@@ -85,12 +86,9 @@ class Nursery:
         """Take in what was said since the last look."""
         assert self._process.stdout is not None and self._process.poll() is None, "the nursery is gone"
         *lines, self._unread = (self._unread + (self._process.stdout.read() or b"")).split(b"\n")
-        for name, event, number in map(msgspec.json.decode, lines):
-            if event == "started":
-                self.running[name] = number
-            else:
-                del self.running[name]
-                self.ended[name] = number
+        for name, status in map(msgspec.json.decode, lines):
+            self.running.remove(name)
+            self.ended[name] = status
 
     def is_empty(self) -> bool:
         self.look()

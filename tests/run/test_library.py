@@ -24,7 +24,7 @@ from spikemesh.codec import decode_ticket
 from spikemesh.node import Identity, Signer
 from spikemesh.sim.run import contribution
 from tests import hang
-from tests.volunteers.crew import Crewman, start_all
+from tests.volunteers.crew import Crewman, start_all, until
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "own_loop.py"
 OPTIONS: dict[str, Any] = {"bind": "127.0.0.1:0", "threads": 1}
@@ -95,6 +95,7 @@ def test_a_training_loop_that_is_not_ours_makes_the_same_model_as_two_ordinary_v
         listens, over = spawn.Event(), spawn.Event()
         work = (start_all(crew), tmp_path / "2", listens, over)
         example = spawn.Process(target=run_the_example, args=work, daemon=True)
+        until(lambda: all(member.is_held for member in crew), crew)  # or they would join a run that is under way
         example.start()
         assert listens.wait(hang.HANG_S)
         # It begins with the first round as long as nobody has trained one.

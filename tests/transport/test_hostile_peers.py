@@ -126,8 +126,10 @@ def test_connections_are_bounded_in_all_and_per_peer(p2p_world, run, eventually)
         b = await world.node(limits=Limits(max_connections=3, max_connections_per_peer=2))
         raws = [await raw_endpoint() for _ in range(3)]
         try:
-            held = [await raw_connection(raws[0], b.address) for _ in range(2)]
-            await eventually(lambda: b.statistics().num_connections == 2)
+            held = []
+            for _ in range(2):  # one by one, so that both ends agree which is older
+                held.append(await raw_connection(raws[0], b.address))
+                await eventually(lambda: b.statistics().num_connections == len(held))
             held.append(await raw_connection(raws[0], b.address))
             await asyncio.wait_for(held[0].closed(), HANG_S)
             assert held[1].close_reason() is None

@@ -109,7 +109,7 @@ def more_rounds(crew: Sequence[Crewman], count: int = 3) -> None:
     def published() -> list[int]:
         return [seen.num_own if (seen := member.statistics()) else 0 for member in crew]
 
-    before = published()
+    before = [len(member.acknowledged()) for member in crew]
     for member in crew:
         member.let_go()
     until(lambda: all(now >= then + count for now, then in zip(published(), before, strict=True)), crew)
