@@ -146,7 +146,7 @@ def run(
         return Learner(model.config, recipe, tensors, text, seed=1000 * seed + number)
 
     theta = tensors["theta0"].astype(np.float64)
-    wide = replace(recipe, batch_size=recipe.batch_size * NUM_VOLUNTEERS, sent_density=1.0)
+    wide = replace(recipe, batch_size=recipe.batch_size * NUM_VOLUNTEERS, sent_density=1.0, whole_rows=False)
     if mode == "joint-trend":
         return run_with_trend(learner(corpus.train_text, 0, wide), wide, theta)
     if mode == "joint":

@@ -235,7 +235,7 @@ def _lif(tensors: Tensors, name: str, steps: Steps, multiple: int = 1) -> Any:
     if steps.per_token > 1 and ours.min() <= 0:
         raise InvalidData(
             f"expected thresholds above 0 in {name}, got {ours.min():.3g}: in NIR such a neuron would fire between two "
-            "tokens too. Export it as safetensors"
+            "tokens too. Runs of a few rounds leave such thresholds: train for longer, or export it as safetensors"
         )
     threshold = np.nextafter(np.float32(multiple) * ours, np.float32(-np.inf)).astype(np.float64)
     return _nir().LIF(tau=tau, r=r, v_leak=np.zeros_like(tau), v_threshold=threshold, v_reset=np.zeros_like(tau))

@@ -43,7 +43,7 @@ class StepStatistics:
 class Learner:
     """One volunteer's model, optimiser and text.
 
-    `tensors` is the run's start (`snn.to_tensors`), `text` the volunteer's share, `seed` its own: batches are a pure
+    `tensors` is the run's start (`models.to_tensors`), `text` the volunteer's share, `seed` its own: batches are a pure
     function of (seed, step), and what the neurons remember of earlier ones is not kept (`Reader`). `judge` needs
     `held_out`, a text that nobody trains on. `sparse` keeps nothing but synapses (`SpikingLM`); None: where that is
     faster. What goes in and out is the same. Raises `InvalidData` when the tensors do not fit the config.
