@@ -61,7 +61,7 @@ def test_every_setting_can_be_changed(tmp_path: Path, text: Path, run: Run) -> N
     changed = [{name: _another(value) for name, value in table.items()} for table in tables]
     changed[1]["momentum"] = 0.0  # a trend takes its place
     changes = [
-        f"--set={table}.{name}={value}"
+        f"--set={table}.{name}={str(value).lower()}"
         for table, values in zip(("model", "recipe"), changed, strict=True)
         for name, value in values.items()
     ]
@@ -72,6 +72,8 @@ def test_every_setting_can_be_changed(tmp_path: Path, text: Path, run: Run) -> N
 
 
 def _another(value: object) -> int | float:
+    if isinstance(value, bool):
+        return not value
     return value + 1 if isinstance(value, int) else float(value) / 2 or 0.5  # type: ignore[arg-type]
 
 
