@@ -38,18 +38,11 @@ from torch import Tensor
 from harness import Report, Spread
 from sets import INSTRUCTION_SETS, bar_in, per_set
 from spikemesh.codec import write_tensors
+from spikemesh.inference import EventEngine, engine_loss
+from spikemesh.inference.engine import WeightFormat
 from spikemesh.kernels import instruction_set
-from spikemesh.models import (
-    ClassicConfig,
-    EventEngine,
-    SpikingLM,
-    dense_tensors,
-    engine_loss,
-    initialise,
-    model_metadata,
-)
-from spikemesh.models.engine import WeightFormat
-from spikemesh.run.presets import PRESET_NAMES, find_preset
+from spikemesh.models import ClassicConfig, SpikingLM, dense_tensors, initialise, model_metadata
+from spikemesh.run.config.presets import PRESET_NAMES, find_preset
 from spikemesh.snn import lif_step
 from spikemesh.train import AdamW, Corpus, batch, held_out_windows, train_step
 

@@ -27,9 +27,10 @@ import torch
 from harness import Report
 from spikemesh.models import ClassicConfig, Layout, SpikingLM, initialise, to_tensors
 from spikemesh.node.rounds import crowd
-from spikemesh.run.presets import find_preset
+from spikemesh.outer import Update
+from spikemesh.run.config.presets import find_preset
 from spikemesh.snn import prefers_sparse
-from spikemesh.train import Corpus, Learner, Recipe, Update, batch, held_out_loss
+from spikemesh.train import Corpus, Trainer, TrainConfig, batch, held_out_loss
 from swarm_emulation import Weights, add
 
 SECONDS_PER_STEP = (0.58, 0.75, 1.51, 3.33, 0.75)
@@ -57,36 +58,36 @@ class Setting:
     corpus: Corpus
     tensors: Mapping[str, npt.NDArray[Any]]
     start: Weights
-    judge: SpikingLM
-    recipe: Recipe
+    evaluate: SpikingLM
+    recipe: TrainConfig
     seed: int
 
     @classmethod
-    def make(cls, config: ClassicConfig, recipe: Recipe, seed: int) -> Setting:
+    def make(cls, config: ClassicConfig, recipe: TrainConfig, seed: int) -> Setting:
         corpus = Corpus.standard_library()
         windows = batch(corpus.train_text, seed=7, step=1_000_000, batch_size=16, num_tokens=recipe.num_tokens)
         model = initialise(config, windows[:, :-1], seed=seed)
         return cls(
             corpus=corpus,
             tensors=to_tensors(model),
-            start=Layout.of(model).gather(model).astype(np.float64),
-            judge=model.to_sparse() if prefers_sparse() else model,
+            start=Layout.of(model).flatten(model).astype(np.float64),
+            evaluate=model.to_sparse() if prefers_sparse() else model,
             recipe=recipe,
             seed=seed,
         )
 
-    def learners(self, count: int) -> list[Learner]:
+    def learners(self, count: int) -> list[Trainer]:
         return [
-            Learner(
-                self.judge.config, self.recipe, self.tensors, self.corpus.share(i, count), seed=1000 * self.seed + i
+            Trainer(
+                self.evaluate.config, self.recipe, self.tensors, self.corpus.share(i, count), seed=1000 * self.seed + i
             )
             for i in range(count)
         ]
 
     def loss(self, theta: Weights) -> float:
         """Nats per held-out byte."""
-        Layout.of(self.judge).scatter_(self.judge, theta.astype(np.float32))
-        return held_out_loss(self.judge, self.corpus)
+        Layout.of(self.evaluate).unflatten_(self.evaluate, theta.astype(np.float32))
+        return held_out_loss(self.evaluate, self.corpus)
 
 
 Moments = Iterator[tuple[float, Weights, int]]
@@ -114,13 +115,13 @@ def ours(setting: Setting, duration_s: float) -> Moments:
             add(seen[i], update)
             made[i][author] += 1
         if here:
-            learner.absorb(seen[i].astype(np.float32))
+            learner.rebase(seen[i].astype(np.float32))
         learner.train(1, made[i][i] / recipe.num_rounds)
         due[i] = now + SECONDS_PER_STEP[i]
         if learner.round_steps < recipe.steps_per_round:
             continue
         counts = dict(zip(names, made[i], strict=True))
-        update = learner.extract(*crowd(window[i], counts, names[i], len(learners) - 1))
+        update = learner.compute_update(*crowd(window[i], counts, names[i], len(learners) - 1))
         window[i] = [window[i][-1], counts]
         published += 1
         for j, inbox in enumerate(arriving):
@@ -145,9 +146,9 @@ def in_rounds(setting: Setting, duration_s: float, patience: float) -> Moments:
             return
         updates = []
         for i in in_time:
-            learners[i].absorb(theta.astype(np.float32))
+            learners[i].rebase(theta.astype(np.float32))
             learners[i].train(recipe.steps_per_round, now / duration_s)
-            updates.append(learners[i].extract(len(in_time)))
+            updates.append(learners[i].compute_update(len(in_time)))
         for update in updates:
             add(theta, update)
         now, number, published = now + end, number + 1, published + len(updates)
@@ -204,11 +205,11 @@ def _folded(setting: Setting, crowd_size: int, weight: float) -> Weights:
         updates = []
         for learner in learners:
             learner.train(recipe.steps_per_round, number / recipe.num_rounds)
-            updates.append(learner.extract(crowd_size))
+            updates.append(learner.compute_update(crowd_size))
         for update in updates:
             add(theta, update, weight)
         for learner in learners:
-            learner.absorb(theta.astype(np.float32))
+            learner.rebase(theta.astype(np.float32))
     return theta
 
 

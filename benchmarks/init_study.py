@@ -21,7 +21,7 @@ import torch
 
 from harness import Report, add_again, kept
 from predicting.runs import when_alone
-from spikemesh.run.presets import find_preset
+from spikemesh.run.config.presets import find_preset
 from spikemesh.train import Corpus, batch
 from starting.apart import APART, grow_apart
 from starting.starts import KINDS, start

@@ -33,7 +33,7 @@ from harness import Report, Spread
 from sets import bar_in, per_set
 from spikemesh.codec import DENSE, TOP_K, Codebook, QuantisedDelta, encode_delta, quantise, read_delta, select_top_k
 from spikemesh.coordinates import CHUNK_COORDINATES
-from spikemesh.crdt import IntegerSum
+from spikemesh.crdt import Accumulator
 from spikemesh.kernels import dispatch, instruction_set
 
 NUM_COORDINATES = 1 << 20
@@ -91,7 +91,7 @@ class Fold:
 
     def __init__(self, data: bytes, num_coordinates: int) -> None:
         self.data = data
-        self.total = IntegerSum.zero(num_coordinates)
+        self.total = Accumulator.zero(num_coordinates)
         delta = read_delta(data, num_coordinates=num_coordinates)
         chunks = [self.total.chunks[number] for number in delta.touched()]
         self.touched_bytes = len(data) + 16 * sum(len(chunk.values) for chunk in chunks)

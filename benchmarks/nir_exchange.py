@@ -27,7 +27,7 @@ from environments import ROOT, environment
 from harness import Report
 from spikemesh.codec import write_tensors
 from spikemesh.models import ClassicConfig, SpikeMeter, SpikingLM, dense_tensors, initialise, model_metadata
-from spikemesh.run.presets import find_preset
+from spikemesh.run.config.presets import find_preset
 from spikemesh.train import AdamW, Corpus, batch, train_step
 
 PLACE = ROOT / "build" / "nir_exchange"

@@ -32,9 +32,9 @@ import spikemesh
 from harness import Report
 from spikemesh.codec import write_tensors
 from spikemesh.models import SpikingLM, dense_tensors, initialise, model_metadata, to_tensors
-from spikemesh.run.model import calibrate_model_file, load_model_file
-from spikemesh.run.presets import find_preset
-from spikemesh.train import CalibrationReport, Corpus, Learner, batch, held_out_windows, loss_on
+from spikemesh.run.config.presets import find_preset
+from spikemesh.run.model_file import calibrate_model_file, load_model_file
+from spikemesh.train import CalibrationReport, Corpus, Trainer, batch, held_out_windows, loss_on
 
 NATS = "nats per byte"
 HELD_OUT_BYTES = 100_000
@@ -86,7 +86,7 @@ def checkpoints(bench: Bench) -> dict[int, Checkpoint]:
     config, recipe = find_preset("classic-nano")
     text = bench.corpus.share(0, 3)
     sample = batch(text, seed=0, step=1_000_000, batch_size=16, num_tokens=recipe.num_tokens)
-    learner = Learner(config, recipe, to_tensors(initialise(config, sample[:, :-1], seed=0)), text, seed=0)
+    learner = Trainer(config, recipe, to_tensors(initialise(config, sample[:, :-1], seed=0)), text, seed=0)
     kept = {}
     for step in sorted({EARLY.fork_step, LATE.fork_step}):
         learner.train(step - learner.step, learner.step / recipe.num_steps)
@@ -101,7 +101,7 @@ def volunteers(bench: Bench, fork: Checkpoint, setting: Setting) -> list[Path]:
     recipe = replace(recipe, learning_rate=setting.learning_rate, num_rounds=num_rounds)
     parents = []
     for share in (1, 2):
-        learner = Learner(config, recipe, fork.start, bench.corpus.share(share, 3), seed=share)
+        learner = Trainer(config, recipe, fork.start, bench.corpus.share(share, 3), seed=share)
         learner.train(setting.num_steps, setting.progress)
         parents.append(bench.save(f"{setting.name}-{share}", learner.model))
     return parents

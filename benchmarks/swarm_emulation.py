@@ -27,8 +27,9 @@ from harness import Report
 from predicting.runs import TEXTS
 from spikemesh.codec import decode_delta
 from spikemesh.models import Layout, SpikingLM, spike_rates, to_tensors
-from spikemesh.run.presets import DEFAULT_PRESET, find_preset, parse_settings
-from spikemesh.train import Corpus, Learner, Recipe, Update, batch, held_out_loss
+from spikemesh.outer import Update
+from spikemesh.run.config.presets import DEFAULT_PRESET, find_preset, parse_settings
+from spikemesh.train import Corpus, Trainer, TrainConfig, batch, held_out_loss
 from starting.starts import KINDS, STATIONARY, start
 
 MODES = ("sync", "async", "lone", "joint", "joint-trend")
@@ -50,16 +51,16 @@ def add(theta: Weights, update: Update, weight: float | None = None) -> None:
     theta[delta.indices] += (update.weight / 4096 if weight is None else weight) * delta.values(GRID_EXPONENT)
 
 
-def run_sync(learners: list[Learner], recipe: Recipe, theta: Weights) -> Weights:
+def run_sync(learners: list[Trainer], recipe: TrainConfig, theta: Weights) -> Weights:
     for number in range(recipe.num_rounds):
         updates = []
         for learner in learners:
             learner.train(recipe.steps_per_round, number / recipe.num_rounds)
-            updates.append(learner.extract(len(learners)))
+            updates.append(learner.compute_update(len(learners)))
         for update in updates:
             add(theta, update)
         for learner in learners:
-            learner.absorb(theta.astype(np.float32))
+            learner.rebase(theta.astype(np.float32))
     return theta
 
 
@@ -93,7 +94,7 @@ class Rates:
         report.fact(f"{name}.most_by_a_step", max(self._stepped), unit, against=f"without any merge; {note}")
 
 
-def run_async(learners: list[Learner], recipe: Recipe, theta: Weights, latency_steps: float, rates: Rates) -> Weights:
+def run_async(learners: list[Trainer], recipe: TrainConfig, theta: Weights, latency_steps: float, rates: Rates) -> Weights:
     """Time counts in steps of a volunteer of speed 1; whoever is due next takes a step."""
     due = [START_STEPS * i for i in range(len(learners))]
     arriving: list[list[tuple[float, Update]]] = [[] for _ in learners]
@@ -106,7 +107,7 @@ def run_async(learners: list[Learner], recipe: Recipe, theta: Weights, latency_s
         for update in here:
             add(seen[i], update)
         if here:
-            learner.absorb(seen[i].astype(np.float32))
+            learner.rebase(seen[i].astype(np.float32))
             if i == 0:
                 rates.merged(learner.model)
         learner.train(1, learner.step / recipe.num_steps)
@@ -114,36 +115,36 @@ def run_async(learners: list[Learner], recipe: Recipe, theta: Weights, latency_s
             rates.trained(learner.model)
         due[i] += 1 / SPEEDS[i]
         if learner.step % recipe.steps_per_round == 0:
-            update = learner.extract(len(learners))
+            update = learner.compute_update(len(learners))
             add(theta, update)
             for j, inbox in enumerate(arriving):
                 inbox.append((now if j == i else now + latency_steps, update))
     return theta
 
 
-def run_alone(learner: Learner, recipe: Recipe) -> Weights:
+def run_alone(learner: Trainer, recipe: TrainConfig) -> Weights:
     learner.train(recipe.num_steps, 0.0)
-    return learner.author.layout.gather(learner.model).astype(np.float64)
+    return learner.author.layout.flatten(learner.model).astype(np.float64)
 
 
-def run_with_trend(learner: Learner, recipe: Recipe, theta: Weights) -> Weights:
+def run_with_trend(learner: Trainer, recipe: TrainConfig, theta: Weights) -> Weights:
     """One who takes the steps of a volunteer among others, and whose deltas count whole."""
     for number in range(recipe.num_rounds):
         learner.train(recipe.steps_per_round, number / recipe.num_rounds)
-        add(theta, learner.extract(NUM_VOLUNTEERS), 1.0)
-        learner.absorb(theta.astype(np.float32))
+        add(theta, learner.compute_update(NUM_VOLUNTEERS), 1.0)
+        learner.rebase(theta.astype(np.float32))
     return theta
 
 
 def run(
-    mode: str, corpora: list[Corpus], model: SpikingLM, recipe: Recipe, seed: int, latency_steps: float, rates: Rates
+    mode: str, corpora: list[Corpus], model: SpikingLM, recipe: TrainConfig, seed: int, latency_steps: float, rates: Rates
 ) -> Weights:
     """The weights [A] at the end. Each volunteer has a share of its corpus; who trains alone has the first."""
     corpus = corpora[0]
     tensors: dict[str, Any] = to_tensors(model)
 
-    def learner(text: Any, number: int, recipe: Recipe) -> Learner:
-        return Learner(model.config, recipe, tensors, text, seed=1000 * seed + number)
+    def learner(text: Any, number: int, recipe: TrainConfig) -> Trainer:
+        return Trainer(model.config, recipe, tensors, text, seed=1000 * seed + number)
 
     theta = tensors["theta0"].astype(np.float64)
     wide = replace(recipe, batch_size=recipe.batch_size * NUM_VOLUNTEERS, sent_density=1.0, whole_rows=False)
@@ -185,7 +186,7 @@ def main() -> int:
         model = start(arguments.start, config, windows, arguments.seed)
         rates = Rates(windows(0)[:4])
         theta = run(mode, corpora, model, recipe, arguments.seed, arguments.latency, rates)
-        Layout.of(model).scatter_(model, theta.astype(np.float32))
+        Layout.of(model).unflatten_(model, theta.astype(np.float32))
         losses[mode], name = held_out_loss(model, corpus), f"{arguments.preset}.{mode}.seed{arguments.seed}"
         report.fact(f"{name}.loss", losses[mode], "nats per byte", against="held-out files")
         if arguments.odd_text:

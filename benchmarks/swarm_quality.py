@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from harness import Report
-from spikemesh.run.presets import DEFAULT_PRESET
+from spikemesh.run.config.presets import DEFAULT_PRESET
 
 
 def demo(folder: Path, preset: str, seed: int) -> tuple[dict[str, Any], float]:

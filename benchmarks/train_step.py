@@ -27,19 +27,19 @@ from safetensors.numpy import save_file
 from harness import Report, Spread
 from sets import bar_in, per_set
 from spikemesh.models import ClassicConfig, Layout, initialise, to_tensors
-from spikemesh.run.presets import find_preset
-from spikemesh.train import Corpus, Recipe, batch
+from spikemesh.run.config.presets import find_preset
+from spikemesh.train import Corpus, TrainConfig, batch
 from spiking.rounds import Worker, in_turn, seconds_of
 
 SCRIPT = Path(__file__).parent / "spiking" / "train_worker.py"
-RECIPE = Recipe(batch_size=8, num_tokens=128, learning_rate=0.01)
+RECIPE = TrainConfig(batch_size=8, num_tokens=128, learning_rate=0.01)
 """At twice the rate the sides part by 0.002 within 20 steps: a last bit becomes a spike, a spike another gradient."""
 SHAPES = ("large", "classic-nano")
 
 Answers = Mapping[str, Sequence[Mapping[str, Any]]]
 
 
-def write_start(place: Path, config: ClassicConfig, recipe: Recipe) -> int:
+def write_start(place: Path, config: ClassicConfig, recipe: TrainConfig) -> int:
     """The start of a run, as its workers read it; returns the number of coordinates."""
     text = Corpus.standard_library().share(0, 8)
     sample = batch(text, seed=0, step=0, batch_size=8, num_tokens=128)[:, :-1]

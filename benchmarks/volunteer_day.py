@@ -29,8 +29,8 @@ from itertools import pairwise
 from pathlib import Path
 
 from harness import Report
-from spikemesh.cli.demo.processes import Processes, VolunteerProcess
-from spikemesh.cli.exits import exit_code
+from spikemesh.cli.exit_codes import exit_code
+from spikemesh.demo.processes import Processes, VolunteerProcess
 from spikemesh.errors import StoreFull
 from spikemesh.node import NodeStatistics
 from spikemesh.run.folder import RunFolder

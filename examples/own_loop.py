@@ -17,7 +17,7 @@ def train(run: spikemesh.Attached) -> None:
     rng = np.random.default_rng(0)
     for progress in run.rounds():
         for _ in range(10):
-            run.absorb()
+            run.rebase()
             starts = rng.integers(0, len(data) - 65, size=(8, 1))
             windows = torch.from_numpy(data[starts + np.arange(65)])
             logits, _ = run.model(windows[:, :-1])

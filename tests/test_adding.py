@@ -20,7 +20,7 @@ from safetensors.numpy import load_file
 
 from spikemesh.kernels import native
 from spikemesh.node import Node
-from spikemesh.sim.run import contribution
+from spikemesh.sim.fixtures import contribution
 from tests.checkpoint.files import f32, write_safetensors
 from tests.hang import HANG_S
 from tests.node.world import World, in_world, publish

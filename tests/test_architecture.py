@@ -122,12 +122,12 @@ ASYNC_ROOMS = frozenset({"node", "transport", "sim", "run", "cli"})
 UNSAFE = frozenset(["pickle", "cPickle", "_pickle", "dill", "cloudpickle", "joblib", "shelve", "marshal"])
 
 FORBIDDEN_CALLS = {
-    "torch.load": "torch.load runs pickle; tensors come from safetensors, or through checkpoint/torch_file.py",
+    "torch.load": "torch.load runs pickle; tensors come from safetensors, or through checkpoint/io/torch_file.py",
     "torch.save": "torch.save writes pickle; tensors go into safetensors",
     "numpy.load": "numpy.load can run pickle; tensors come from safetensors",
 }
 
-GUARDED_CALLS = frozenset({("checkpoint/torch_file.py", "torch.load")})
+GUARDED_CALLS = frozenset({("checkpoint/io/torch_file.py", "torch.load")})
 """People have .pt files. The one reader of them uses `weights_only`, torch's unpickler of tensors and nothing else."""
 
 IMPURE_CALLS = frozenset({"open", "print", "input", "exec", "eval", "__import__", "hash", "id"})
@@ -398,7 +398,7 @@ FINE = [
     ("crdt/x.py", "class A:\n    def __hash__(self):\n        return hash(self.digest)"),
     ("crdt/x.py", "from spikemesh.errors import InvalidData\nfrom spikemesh import errors, coordinates"),
     ("checkpoint/x.py", "def f():\n    import torch"),
-    ("checkpoint/torch_file.py", "def f():\n    import torch\n    torch.load('x', weights_only=True)"),
+    ("checkpoint/io/torch_file.py", "def f():\n    import torch\n    torch.load('x', weights_only=True)"),
     ("node/x.py", "import asyncio\nimport random\nfrom spikemesh import __version__, transport"),
     ("cli/x.py", "import asyncio, torch, rich\nfrom ..train import data\nfrom spikemesh.cli.run import f"),
     ("__main__.py", "from spikemesh.cli import main"),

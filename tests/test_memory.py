@@ -18,12 +18,12 @@ from hypothesis import strategies as st
 
 from spikemesh import memory
 from spikemesh.cli import main
-from spikemesh.cli.leaving import Leaving
+from spikemesh.cli.shutdown import Leaving
 from spikemesh.memory import ask_for_huge_pages
 from spikemesh.run.folder import RunFolder
 from tests.machine import cannot
 
-join_module = import_module("spikemesh.cli.join")
+join_module = import_module("spikemesh.cli.commands.join")
 
 PROGRAM = """
 import json, resource, sys, threading

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from spikemesh.checkpoint.known import CACHE_VARIABLE
+from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from spikemesh.cli import VERBS
 from tests.checkpoint.adapter_folders import write_adapter, write_base
 from tests.checkpoint.files import f32, write_safetensors

@@ -16,9 +16,9 @@ from blake3 import blake3
 from spikemesh.codec import TOP_K, QuantisedDelta, decode_ticket, encode_delta, select_top_k, sign_record
 from spikemesh.crdt import Contribution
 from spikemesh.node.peers import address_of
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.open import OpenNode, enter_run, open_node
-from spikemesh.run.settings import Settings
 
 DENSITY = 0.25
 WEIGHT = 512
@@ -69,7 +69,7 @@ async def serve(folder: Path, seed: int, ticket: str | None) -> None:
         told = decode_ticket(ticket)
         contact = told.run_id, address_of(told.peer)
     async with (
-        open_node(RunFolder(folder), Settings(bind="127.0.0.1:0"), contact=contact) as opened,
+        open_node(RunFolder(folder), NodeConfig(bind="127.0.0.1:0"), contact=contact) as opened,
         asyncio.TaskGroup() as group,
     ):
         running = group.create_task(opened.node.run())
@@ -84,7 +84,7 @@ async def serve(folder: Path, seed: int, ticket: str | None) -> None:
                 say(holdings(opened))
             elif asked["do"] == "resolve":
                 ledger = opened.node.ledger
-                theta = await asyncio.to_thread(ledger.resolve, ledger.replica)
+                theta = await asyncio.to_thread(ledger.materialize, ledger.replica)
                 say({"sample": [float(value) for value in theta[:: max(1, len(theta) // 64)]]})
         running.cancel()
 

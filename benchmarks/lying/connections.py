@@ -20,7 +20,7 @@ from spikemesh.node import Ledger, Node
 from spikemesh.node.clock import SystemClock
 from spikemesh.node.service import Door
 from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.run import GENESIS, RUN_ID, THETA0, contribution, identity
+from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, contribution, identity
 from spikemesh.transport import Limits, PeerAddress
 from spikemesh.transport.base import HEADER, Kind
 from spikemesh.transport.binding import FOREIGN_ERRORS

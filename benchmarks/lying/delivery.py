@@ -12,7 +12,7 @@ from lying.members import never_sent, tell, withholding
 from spikemesh.node import KEPT_BYTES, Ledger, Node
 from spikemesh.sim import Swarm, run_virtually
 from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.run import GENESIS, RUN_ID, THETA0, contribution, make_delta, peer_id
+from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, contribution, make_delta, peer_id
 from spikemesh.sim.swarm import Member
 from spikemesh.transport import PeerAddress
 

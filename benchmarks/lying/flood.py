@@ -34,11 +34,11 @@ from spikemesh.crdt.sync import LogSummary
 from spikemesh.errors import PeerUnreachable
 from spikemesh.node import Ledger, Node
 from spikemesh.node.admission import MAX_REFUSED
+from spikemesh.node.backends.gossip import MAX_TALKS
 from spikemesh.node.clock import inline
-from spikemesh.node.ways.gossip import MAX_TALKS
 from spikemesh.sim import Links, VirtualClock, Weather, run_virtually
+from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, contribution, identity, make_delta, peer_id
 from spikemesh.sim.links import Network, SimulatedTransport
-from spikemesh.sim.run import GENESIS, RUN_ID, THETA0, contribution, identity, make_delta, peer_id
 from spikemesh.store import Store
 from spikemesh.transport import PeerAddress
 

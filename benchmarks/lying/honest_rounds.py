@@ -20,8 +20,8 @@ from spikemesh.node import Ledger, Node
 from spikemesh.node.clock import inline
 from spikemesh.sim import Links, VirtualClock, Weather, run_virtually
 from spikemesh.sim.disk import MemoryStore
+from spikemesh.sim.fixtures import GENESIS, identity
 from spikemesh.sim.links import Network, SimulatedTransport
-from spikemesh.sim.run import GENESIS, identity
 
 NUM_NODES = 4
 NUM_COORDINATES = 200_000
@@ -85,7 +85,7 @@ async def publish(node: Node, number: int, seq: int) -> None:
         **({"round": seq} if "round" in Contribution.__struct_fields__ else {}),
     )
     await node.publish(sign_record(body, identity(number).private_key), {body.delta_hash: delta})
-    ledger.resolve(ledger.replica)
+    ledger.materialize(ledger.replica)
 
 
 if __name__ == "__main__":

@@ -13,12 +13,12 @@ import msgspec
 import numpy as np
 
 from spikemesh.codec import GetBlob, Hello, Message, decode_message, encode_message, sign_record
-from spikemesh.crdt import IntegerSum, Record, Replica, SyncMessage
+from spikemesh.crdt import Accumulator, Record, Replica, SyncMessage
 from spikemesh.crdt.records import PastEntry
 from spikemesh.crdt.sync import LogSummary
 from spikemesh.errors import InvalidData, PeerUnreachable
 from spikemesh.node import Node, ask
-from spikemesh.sim.run import contribution
+from spikemesh.sim.fixtures import contribution
 
 Lie = Callable[[Node], None]
 """``lie(node)`` makes a node a liar, before it opens."""
@@ -69,7 +69,7 @@ def disagreeing(node: Node) -> None:
     """Holds another sum than everybody else for the same records."""
     records, true = node.ledger.replica.records, node.ledger.replica.sum
     values = [np.full(len(chunk.values), 777_777_777, "<i8").tobytes() for chunk in true.chunks]
-    node.ledger.replica = Replica(records, IntegerSum.from_bytes(true.num_coordinates, values))
+    node.ledger.replica = Replica(records, Accumulator.from_bytes(true.num_coordinates, values))
 
 
 def flooding(node: Node) -> None:

@@ -43,8 +43,8 @@ from spikemesh.crdt.sync import LogSummary
 from spikemesh.node import Ledger, Node
 from spikemesh.node.clock import SystemClock
 from spikemesh.sim.disk import MemoryStore
+from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, contribution, identity, peer_id
 from spikemesh.sim.links import Links, Network, SimulatedTransport, Weather
-from spikemesh.sim.run import GENESIS, RUN_ID, THETA0, contribution, identity, peer_id
 
 ME, LIAR = 1, 2
 NUM_AUTHORS, NUM_EACH = 50, 100

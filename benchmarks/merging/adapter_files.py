@@ -11,7 +11,7 @@ from typing import IO
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.files.container import pack_header
+from spikemesh.files.safetensors_header import pack_header
 
 RANK, ALPHA = 16, 32
 POOL = 1 << 22

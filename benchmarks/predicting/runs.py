@@ -18,26 +18,18 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from predicting.twin import LSTM, Shape, Transformer
+from spikemesh.inference import Datastore, EventEngine, engine_loss
+from spikemesh.inference.datastore import MOST
+from spikemesh.inference.engine import WeightFormat
 from spikemesh.memory import keep_freed_memory
-from spikemesh.models import (
-    Datastore,
-    EventEngine,
-    ModelConfig,
-    SpikingLM,
-    dense_tensors,
-    engine_loss,
-    initialise,
-    spike_rates,
-)
-from spikemesh.models.datastore import MOST
-from spikemesh.models.engine import WeightFormat
-from spikemesh.run.presets import find_preset
+from spikemesh.models import ModelConfig, SpikingLM, dense_tensors, initialise, spike_rates
+from spikemesh.run.config.presets import find_preset
 from spikemesh.snn import prefers_sparse
 from spikemesh.train import (
     AdamW,
     Corpus,
     Reader,
-    Recipe,
+    TrainConfig,
     Text,
     batch,
     held_out_passages,
@@ -45,7 +37,7 @@ from spikemesh.train import (
     loss_on,
     streaming_loss,
 )
-from spikemesh.train.inner import descend, read_documents
+from spikemesh.train.step import descend, read_documents
 
 BATCH, TOKENS = 8, 256
 HELD_OUT_BYTES = 400_000
@@ -273,7 +265,7 @@ def make(model: Described, sample: npt.NDArray[np.int64], *, num_steps: int, see
     return Candidate(spiking, lambda tokens: spiking(tokens)[0], step)
 
 
-def described(model: Spiking, num_steps: int) -> tuple[ModelConfig, Recipe]:
+def described(model: Spiking, num_steps: int) -> tuple[ModelConfig, TrainConfig]:
     """The model, and how it is trained in so many steps."""
     settings = dict(model.settings)
     config, recipe = find_preset(model.preset, settings)
@@ -291,7 +283,7 @@ def facts_of(model: Described, num_steps: int) -> dict[str, Any]:
     return {**facts, "config": config.stored(), "recipe": when_alone(recipe)}
 
 
-def when_alone(recipe: Recipe) -> dict[str, Any]:
+def when_alone(recipe: TrainConfig) -> dict[str, Any]:
     """Its settings, without those that do nothing unless others publish."""
     return replace(recipe, shared_beta1=0.0, trend_gain=0.0, whole_rows=False).stored()
 

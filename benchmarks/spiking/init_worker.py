@@ -13,12 +13,12 @@ from typing import Any
 
 PROCESS_START_S = time.monotonic()
 
-from spikemesh.models import ClassicConfig, drawn, init  # noqa: E402
+from spikemesh.models import ClassicConfig, init, random_init
+from spikemesh.run.config.presets import find_preset  # noqa: E402
 from spikemesh.run.create import CALIBRATION_WINDOWS, put_start  # noqa: E402
-from spikemesh.run.presets import find_preset  # noqa: E402
 from spikemesh.store import Store  # noqa: E402
 from spikemesh.store.writer import BlobWriter  # noqa: E402
-from spikemesh.train import Corpus, Recipe, spread_windows  # noqa: E402
+from spikemesh.train import Corpus, TrainConfig, spread_windows  # noqa: E402
 
 LARGE = ClassicConfig(width=4096, hidden=16384, num_blocks=8)
 """1.1 billion places of today's family."""
@@ -50,14 +50,14 @@ def main() -> None:
     os.sched_setaffinity(0, cores)
     clock = Clock()
     clock.seconds["loading"] = time.monotonic() - PROCESS_START_S
-    clock.watch(drawn, "draw_columns", "drawing masks")
-    clock.watch(drawn, "draw_normals", "drawing weights")
-    clock.watch(drawn, "mask_bits", "packing masks")
+    clock.watch(random_init, "draw_columns", "drawing masks")
+    clock.watch(random_init, "draw_normals", "drawing weights")
+    clock.watch(random_init, "mask_bits", "packing masks")
     clock.watch(init, "settle", "settling neurons")
     clock.watch(BlobWriter, "write", "writing")
     clock.watch(BlobWriter, "hashed", "hashing")
     clock.watch(Corpus, "load", "reading text")
-    config, recipe = (LARGE, Recipe()) if size == "1100m" else find_preset(size)
+    config, recipe = (LARGE, TrainConfig()) if size == "1100m" else find_preset(size)
     text = Corpus.load(None).train_text
     sample = spread_windows(text, num_windows=CALIBRATION_WINDOWS, num_tokens=recipe.num_tokens)
     with Store.open(folder) as store:

@@ -13,7 +13,8 @@ import numpy as np
 from answering import answer
 
 from spikemesh.codec import TOP_K, QuantisedDelta, encode_delta, quantise, read_delta, select_top_k
-from spikemesh.crdt import IntegerSum
+from spikemesh.crdt import Accumulator
+from spikemesh.inference import EventEngine
 from spikemesh.kernels import (
     ELEMENTS,
     Pattern,
@@ -25,7 +26,7 @@ from spikemesh.kernels import (
     lif_forward,
     num_bit_bytes,
 )
-from spikemesh.models import ClassicConfig, EventEngine
+from spikemesh.models import ClassicConfig
 from spikemesh.snn import balanced_mask
 
 OUTPUTS, INPUTS, DENSITY, TOKENS, RATE = 1024, 512, 0.07, 1024, 0.15
@@ -98,7 +99,7 @@ def deltas(rng: np.random.Generator) -> Kernels:
     indices = select_top_k(values, SENT)
     sent = values[indices]
     delta = QuantisedDelta.of(sent, indices, COORDINATES, TOP_K, GRID)
-    data, total = encode_delta(delta), IntegerSum.zero(COORDINATES)
+    data, total = encode_delta(delta), Accumulator.zero(COORDINATES)
     return {
         "select": lambda: select_top_k(values, SENT),
         "quantise": lambda: quantise(sent, delta.num_sent, TOP_K, GRID),

@@ -13,16 +13,16 @@ from spikemesh.codec import read_tensor_file, tensor_parts
 from spikemesh.files import write_file_atomic
 from spikemesh.models import ClassicConfig
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.model import save_model
+from spikemesh.run.model_file import save_model
 from spikemesh.store import Store
-from spikemesh.train import Corpus, Learner, Recipe
+from spikemesh.train import Corpus, Trainer, TrainConfig
 
 STEPS = {"recipe.num_rounds": 2, "recipe.steps_per_round": 2, "recipe.batch_size": 1, "recipe.num_tokens": 16}
 
 
 def create(folder: Path, width: int, hidden: int) -> dict[str, int]:
     shape = {"model.width": width, "model.hidden": hidden}
-    spikemesh.create(folder, settings=shape | STEPS)
+    spikemesh.create(folder, overrides=shape | STEPS)
     return {"num_coordinates": RunFolder(folder).genesis().num_coordinates}
 
 
@@ -38,8 +38,8 @@ def write(folder: Path) -> dict[str, int]:
     genesis = run.genesis()
     with Store.open(folder) as store:
         start = read_tensor_file(store.blobs.get(genesis.init_hash))
-    recipe = Recipe.from_dict(genesis.recipe)
-    learner = Learner(ClassicConfig.from_dict(genesis.model), recipe, start, Corpus.load(None).share(0, 1), seed=0)
+    recipe = TrainConfig.from_dict(genesis.recipe)
+    learner = Trainer(ClassicConfig.from_dict(genesis.model), recipe, start, Corpus.load(None).share(0, 1), seed=0)
     learner.train(1, 0.0)
     theta = start["theta0"]
     return {

@@ -18,7 +18,7 @@ from safetensors.numpy import load_file
 from spikemesh.memory import keep_freed_memory
 from spikemesh.models import ClassicConfig, model_from_tensors
 from spikemesh.snn import SparseLinear
-from spikemesh.train import AdamW, Recipe, batch, train_step
+from spikemesh.train import AdamW, TrainConfig, batch, train_step
 
 PEAK_UNIT_BYTES = 1024 if sys.platform == "linux" else 1
 
@@ -28,7 +28,7 @@ def main() -> None:
     torch.set_num_threads(threads)
     keep_freed_memory()
     settings = json.loads((place / "settings.json").read_text())
-    config, recipe = ClassicConfig.from_dict(settings["model"]), Recipe.from_dict(settings["recipe"])
+    config, recipe = ClassicConfig.from_dict(settings["model"]), TrainConfig.from_dict(settings["recipe"])
     tensors = load_file(place / "start.safetensors")
     text = tensors.pop("text")
     model = model_from_tensors(config, tensors, sparse=kind == "sparse")

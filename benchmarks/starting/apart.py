@@ -18,7 +18,7 @@ from torch import Tensor
 from spikemesh.models import Layout, SpikingLM, to_tensors
 from spikemesh.snn import prefers_sparse
 from spikemesh.snn.functional import leaky_integral
-from spikemesh.train import Corpus, Learner, Recipe, held_out_windows, loss_on
+from spikemesh.train import Corpus, Trainer, TrainConfig, held_out_windows, loss_on
 from starting.starts import spike_trains
 
 APART = (1, 4, 16)
@@ -34,19 +34,19 @@ SATURATED = 0.95
 Floats = npt.NDArray[np.float32]
 
 
-def grow_apart(model: SpikingLM, recipe: Recipe, corpus: Corpus, seed: int) -> dict[str, Any]:
+def grow_apart(model: SpikingLM, recipe: TrainConfig, corpus: Corpus, seed: int) -> dict[str, Any]:
     """Both on their own half of the text, each as many bytes; a result for each of `APART`."""
     tensors = to_tensors(model)
     if prefers_sparse():
         model.to_sparse()
     windows = held_out_windows(corpus.held_out_text, num_bytes=HELD_OUT_BYTES, num_tokens=TOKENS)
-    pair = [Learner(model.config, recipe, tensors, corpus.share(half, 2), seed=2 * seed + half) for half in (0, 1)]
+    pair = [Trainer(model.config, recipe, tensors, corpus.share(half, 2), seed=2 * seed + half) for half in (0, 1)]
     found = {"start": {"loss": _rounded(loss_on(model, windows)), **_neurons(_trains(model, windows))}}
     for before, rounds in pairwise((0, *APART)):
         for learner in pair:
             learner.train((rounds - before) * recipe.steps_per_round, learner.step / recipe.num_steps)
         found[f"apart{rounds}"] = _compared(
-            model, [learner.author.layout.gather(learner.model) for learner in pair], windows
+            model, [learner.author.layout.flatten(learner.model) for learner in pair], windows
         )
     return found
 
@@ -56,17 +56,17 @@ def _compared(model: SpikingLM, ends: list[Floats], windows: npt.NDArray[np.int6
     layout = Layout.of(model)
 
     def loss(share: float) -> float:
-        layout.scatter_(model, ((1 - share) * ends[0] + share * ends[1]).astype(np.float32))
+        layout.unflatten_(model, ((1 - share) * ends[0] + share * ends[1]).astype(np.float32))
         return loss_on(model, windows)
 
     first, second = loss(0.0), loss(1.0)
     line = {share: loss(share) for share in BETWEEN}
     barrier = max(value - ((1 - share) * first + share * second) for share, value in line.items())
-    layout.scatter_(model, ((ends[0] + ends[1]) / 2).astype(np.float32))
+    layout.unflatten_(model, ((ends[0] + ends[1]) / 2).astype(np.float32))
     merged = _trains(model, windows)
     parents = []
     for end in ends:
-        layout.scatter_(model, end)
+        layout.unflatten_(model, end)
         parents.append(_trains(model, windows))
     return {
         "loss": _rounded((first + second) / 2),

@@ -25,9 +25,9 @@ from typing import NamedTuple
 
 from spikemesh.crdt import Record
 from spikemesh.node import Identity
+from spikemesh.run.bootstrap import Contact
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.open import OpenNode
-from spikemesh.run.start import Contact
 from tests.store.trace import Folder, calls
 from tests.volunteers.audit import audit
 from tests.volunteers.join import found_cheap_run

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.checkpoint.known import CACHE_VARIABLE
+from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 
 MEMORY = Path("/dev/shm")
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
-from spikemesh.files.container import pack_header
+from spikemesh.files.safetensors_header import pack_header
 from spikemesh.kernels import ELEMENTS
 
 
@@ -91,7 +91,7 @@ def torch_tensors(tensors: Tensors) -> dict[str, object]:
     """As torch has them, dictionaries made of the dotted names."""
     import torch
 
-    from spikemesh.checkpoint.torch_file import TYPES
+    from spikemesh.checkpoint.io.torch_file import TYPES
 
     types = {name: getattr(torch, key.removeprefix("torch.")) for key, name in TYPES.items()}
     nested: dict[str, object] = {}

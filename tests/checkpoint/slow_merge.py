@@ -10,7 +10,7 @@ import time
 from typing import Any
 
 from spikemesh import cli
-from spikemesh.checkpoint import engine
+from spikemesh.checkpoint.full import engine
 
 STRETCH = "another stretch\n"
 

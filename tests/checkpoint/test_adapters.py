@@ -15,7 +15,9 @@ from safetensors.numpy import load_file, save_file
 
 from spikemesh.checkpoint import inspect, open_checkpoint, verify
 from spikemesh.checkpoint import merge as merge_checkpoints
-from spikemesh.checkpoint.adapters import (
+from spikemesh.checkpoint.file_index import CACHE_VARIABLE
+from spikemesh.checkpoint.io.writer import Output
+from spikemesh.checkpoint.lora import (
     AdapterReport,
     merge_adapters,
     preview_adapters,
@@ -23,9 +25,7 @@ from spikemesh.checkpoint.adapters import (
     stack_adapters,
     unmerge,
 )
-from spikemesh.checkpoint.adapters.remainder import remainder_path
-from spikemesh.checkpoint.known import CACHE_VARIABLE
-from spikemesh.checkpoint.output import Output
+from spikemesh.checkpoint.lora.residual import remainder_path
 from spikemesh.errors import CheckpointError, InvalidData, StoreError
 from tests.checkpoint.adapter_folders import SHAPES, Matrix, write_adapter, write_base
 

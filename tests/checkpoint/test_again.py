@@ -21,7 +21,8 @@ from spikemesh.checkpoint import (
     to_toml,
     verify,
 )
-from spikemesh.checkpoint.adapters import (
+from spikemesh.checkpoint.file_index import CACHE_VARIABLE, KnownFiles
+from spikemesh.checkpoint.lora import (
     AdapterLeaf,
     AdapterRecipe,
     StackRecipe,
@@ -30,7 +31,6 @@ from spikemesh.checkpoint.adapters import (
     stack_adapters,
     stack_adapters_again,
 )
-from spikemesh.checkpoint.known import CACHE_VARIABLE, KnownFiles
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY, METADATA_KEY
 from spikemesh.errors import CheckpointError, InvalidData
 from tests.checkpoint.adapter_folders import write_adapter, write_base
@@ -166,7 +166,7 @@ def test_a_file_from_before_old_names_were_known_is_verified(folder: Path, monke
     a = write_safetensors(folder / "a.safetensors", {"w": f32(1), "x.LayerNorm.gamma": f32(2)})
     b = write_safetensors(folder / "b.safetensors", {"w": f32(3), "x.LayerNorm.weight": f32(4)})
     with monkeypatch.context() as patch:
-        patch.setattr("spikemesh.checkpoint.plan.met", lambda tables, **_: tables)
+        patch.setattr("spikemesh.checkpoint.full.plan.met", lambda tables, **_: tables)
         merge([a, b], out=folder / "old.safetensors")
     data = (folder / "old.safetensors").read_bytes()
     (folder / "old.safetensors").write_bytes(data.replace(rb"\"format\":7", rb"\"format\":2"))

@@ -17,8 +17,9 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.checkpoint import inspect, merge, open_checkpoint, torch_file, verify
-from spikemesh.checkpoint.opening import MAX_INDEX_BYTES
+from spikemesh.checkpoint import inspect, merge, open_checkpoint, verify
+from spikemesh.checkpoint.io import torch_file
+from spikemesh.checkpoint.io.loader import MAX_INDEX_BYTES
 from spikemesh.errors import CheckpointError, InvalidData
 from tests.checkpoint.attacks import archives, tables
 from tests.checkpoint.files import f32, i64, write_safetensors, write_shards

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.checkpoint import companions, merge, verify
-from spikemesh.checkpoint.companions import survey
+from spikemesh.checkpoint import merge, verify
+from spikemesh.checkpoint.hf import auxiliary_files
+from spikemesh.checkpoint.hf.auxiliary_files import survey
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.files.hub import by_name
 from tests.checkpoint.files import f32, leftovers, read_safetensors, values, write_safetensors
@@ -117,21 +118,21 @@ def test_everything_that_a_loader_reads_is_carried_along(folder: Path) -> None:
 
 def test_what_is_left_behind_is_named_with_its_reason(folder: Path) -> None:
     left = {
-        "README.md": companions.DESCRIPTION,
-        "training_args.bin": companions.STATE,
-        "trainer_state.json": companions.STATE,
-        "pytorch_model.bin": companions.WEIGHTS,
-        "model.fp16.safetensors.index.json": companions.WEIGHTS,
-        "sample.wav": companions.UNKNOWN,
-        ".env": companions.HIDDEN,
+        "README.md": auxiliary_files.DESCRIPTION,
+        "training_args.bin": auxiliary_files.STATE,
+        "trainer_state.json": auxiliary_files.STATE,
+        "pytorch_model.bin": auxiliary_files.WEIGHTS,
+        "model.fp16.safetensors.index.json": auxiliary_files.WEIGHTS,
+        "sample.wav": auxiliary_files.UNKNOWN,
+        ".env": auxiliary_files.HIDDEN,
     }
     folders = {
-        "onnx/model.onnx": companions.OWN_WEIGHTS,
-        "checkpoint-5/config.json": companions.OWN_WEIGHTS,
-        "checkpoint-5/model.safetensors": companions.OWN_WEIGHTS,
-        "wandb/run.json": companions.STATE,
-        ".git/config": companions.HIDDEN,
-        "media/x.png": companions.NOTHING,
+        "onnx/model.onnx": auxiliary_files.OWN_WEIGHTS,
+        "checkpoint-5/config.json": auxiliary_files.OWN_WEIGHTS,
+        "checkpoint-5/model.safetensors": auxiliary_files.OWN_WEIGHTS,
+        "wandb/run.json": auxiliary_files.STATE,
+        ".git/config": auxiliary_files.HIDDEN,
+        "media/x.png": auxiliary_files.NOTHING,
     }
     a = model(folder / "A", {"config.json": "{}", **dict.fromkeys((*left, *folders), "{}")})
     (a / "empty").mkdir()
@@ -139,21 +140,21 @@ def test_what_is_left_behind_is_named_with_its_reason(folder: Path) -> None:
     report = merge([a], out=folder / "M")
     assert set(contents(report.out)) == {"model.safetensors", "config.json"}
     expected = left | {name.split("/")[0] + "/": why for name, why in folders.items()}
-    expected |= {"empty/": companions.NOTHING, "pipe.json": companions.STRANGE}
+    expected |= {"empty/": auxiliary_files.NOTHING, "pipe.json": auxiliary_files.STRANGE}
     assert report.companions.left == {a: dict(sorted(expected.items()))}
 
 
 def test_a_result_in_one_file_names_what_stays(folder: Path) -> None:
     a = model(folder / "A", of("A", "config.json"))
     report = merge([a], out=folder / "M.safetensors")
-    assert report.companions.left == {a: {"config.json": companions.ONE_FILE}}
+    assert report.companions.left == {a: {"config.json": auxiliary_files.ONE_FILE}}
 
 
 def test_a_folder_of_notes_is_no_model(folder: Path) -> None:
     a = model(folder / "A", {"notes.txt": "mine", "accounts.json": "{}"})
     report = merge([a], out=folder / "M")
     assert set(contents(report.out)) == {"model.safetensors"}
-    assert report.companions.left == {a: dict.fromkeys(("accounts.json", "notes.txt"), companions.NO_MODEL)}
+    assert report.companions.left == {a: dict.fromkeys(("accounts.json", "notes.txt"), auxiliary_files.NO_MODEL)}
 
 
 # ---- prepared folders ------------------------------------------------------------------------------------------------
@@ -164,17 +165,17 @@ def test_links_lead_nowhere_but_inside(folder: Path) -> None:
     (folder / "private" / "key.txt").write_text("secret")
     a = model(folder / "A", {"config.json": "{}", "real.txt": "inside", "sub/x.json": "{}", ".git/config": "token"})
     links = {
-        "absolute.txt": (folder / "private" / "key.txt", companions.LINK_OUT),
-        "relative.txt": (Path("../private/key.txt"), companions.LINK_OUT),
-        "sub/nested.txt": (Path("../../private/key.txt"), companions.LINK_OUT),
-        "passwords.txt": (Path("/etc/passwd"), companions.LINK_OUT),
-        "process.txt": (Path("/proc/self/environ"), companions.LINK_OUT),
-        "folder.txt": (folder / "private", companions.LINK_OUT),
-        "twice.txt": (Path("relative.txt"), companions.LINK_OUT),
-        "token.txt": (Path(".git/config"), companions.HIDDEN),
-        "broken.txt": (Path("gone"), companions.LINK_NOWHERE),
-        "loop.txt": (Path("loop.txt"), companions.LINK_NOWHERE),
-        "here.json": (folder / "A" / "sub", companions.LINK_FOLDER),
+        "absolute.txt": (folder / "private" / "key.txt", auxiliary_files.LINK_OUT),
+        "relative.txt": (Path("../private/key.txt"), auxiliary_files.LINK_OUT),
+        "sub/nested.txt": (Path("../../private/key.txt"), auxiliary_files.LINK_OUT),
+        "passwords.txt": (Path("/etc/passwd"), auxiliary_files.LINK_OUT),
+        "process.txt": (Path("/proc/self/environ"), auxiliary_files.LINK_OUT),
+        "folder.txt": (folder / "private", auxiliary_files.LINK_OUT),
+        "twice.txt": (Path("relative.txt"), auxiliary_files.LINK_OUT),
+        "token.txt": (Path(".git/config"), auxiliary_files.HIDDEN),
+        "broken.txt": (Path("gone"), auxiliary_files.LINK_NOWHERE),
+        "loop.txt": (Path("loop.txt"), auxiliary_files.LINK_NOWHERE),
+        "here.json": (folder / "A" / "sub", auxiliary_files.LINK_FOLDER),
     }
     for name, (target, _) in links.items():
         (a / name).symlink_to(target)
@@ -184,7 +185,7 @@ def test_links_lead_nowhere_but_inside(folder: Path) -> None:
     assert set(contents(report.out)) == {"model.safetensors", "config.json", "real.txt", "fine.txt", "sub/x.json"}
     assert (report.out / "fine.txt").read_text() == "inside" and not (report.out / "fine.txt").is_symlink()
     assert report.companions.left[a] == dict(
-        sorted({".git/": companions.HIDDEN, **{name: why for name, (_, why) in links.items()}}.items())
+        sorted({".git/": auxiliary_files.HIDDEN, **{name: why for name, (_, why) in links.items()}}.items())
     )
 
 
@@ -204,7 +205,7 @@ def test_a_snapshot_in_the_hugging_face_cache(folder: Path) -> None:
     seen = merge([snapshot], out=folder / "M")
     assert set(contents(seen.out)) == {"model.safetensors", "config.json", "tokenizer/a.json"}
 
-    assert seen.companions.left == {snapshot: {"beside.txt": companions.LINK_OUT}}
+    assert seen.companions.left == {snapshot: {"beside.txt": auxiliary_files.LINK_OUT}}
 
     (folder / "private").mkdir()
     (folder / "private" / "2").write_text("secret")
@@ -250,17 +251,17 @@ def test_a_downloaded_model_is_known_by_its_name(folder: Path, monkeypatch: pyte
 def test_a_hostile_folder_fills_no_disk(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     a = model(folder / "A", {"config.json": "{}"} | {f"b/{i:03}.json": "12345" for i in range(30)})
     with (a / "huge.json").open("wb") as file:
-        file.truncate(companions.MAX_FILE_BYTES + 1)
-    assert survey(a).left == {"huge.json": companions.LARGE, "model.safetensors": companions.WEIGHTS}
+        file.truncate(auxiliary_files.MAX_FILE_BYTES + 1)
+    assert survey(a).left == {"huge.json": auxiliary_files.LARGE, "model.safetensors": auxiliary_files.WEIGHTS}
     for bound, value in (("MAX_FILES", 11), ("MAX_BYTES", 52)):
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(companions, bound, value)
+            patch.setattr(auxiliary_files, bound, value)
             seen = survey(a)
         assert set(seen.files) == {"config.json", *(f"b/{i:03}.json" for i in range(10))}
-        assert list(seen.left.values()).count(companions.TOO_MUCH) == 20
-    monkeypatch.setattr(companions, "MAX_ENTRIES", 10)
+        assert list(seen.left.values()).count(auxiliary_files.TOO_MUCH) == 20
+    monkeypatch.setattr(auxiliary_files, "MAX_ENTRIES", 10)
     seen = survey(a)
-    assert len(seen.files) == 7 and companions.REST in seen.left.values()
+    assert len(seen.files) == 7 and auxiliary_files.REST in seen.left.values()
 
 
 def test_folders_in_folders_have_an_end(folder: Path) -> None:
@@ -272,7 +273,7 @@ def test_folders_in_folders_have_an_end(folder: Path) -> None:
         (place / "x.json").write_text("{}")
     seen = survey(a, ["model.safetensors"])
     assert set(seen.files) == {"config.json", "f/x.json", "f/f/x.json", "f/f/f/x.json"}
-    assert seen.left == {"f/f/f/f/": companions.DEEP}
+    assert seen.left == {"f/f/f/f/": auxiliary_files.DEEP}
 
 
 def test_a_file_that_becomes_another_is_not_copied(folder: Path) -> None:
@@ -397,7 +398,7 @@ def test_what_an_earlier_version_merged_can_still_be_checked(folder: Path, monke
     tuned = [lm(folder / name, True, head=3) for name in ("ft1", "ft2")]
     base = lm(folder / "base", True)
     with monkeypatch.context() as earlier:
-        earlier.setattr("spikemesh.checkpoint.gather.check", lambda *_, **__: None)
+        earlier.setattr("spikemesh.checkpoint.full.inputs.check", lambda *_, **__: None)
         out = merge(tuned, base=base, out=folder / "out").out
     assert out is not None and verify(out, tuned, base=base).differences == ()
     assert merge([out, *tuned], base=base, out=folder / "again").num_tensors == 2
@@ -489,21 +490,21 @@ def test_one_file_does_not_come_between_shards(folder: Path) -> None:
 
 @pytest.mark.parametrize("out", ["out", "out.safetensors"])
 def test_what_cannot_be_read_back_replaces_nothing(folder: Path, monkeypatch: pytest.MonkeyPatch, out: str) -> None:
-    from spikemesh.checkpoint import output
+    from spikemesh.checkpoint.io import writer
     from spikemesh.errors import StoreError
 
     a = model(folder / "A", {"config.json": "{}"})
     merge([a], out=folder / out)
     before = contents(folder)
-    real = output.OutputFile.write
+    real = writer.OutputFile.write
 
-    def damaged(file: output.OutputFile, offset: int, data: output.Bytes) -> None:
+    def damaged(file: writer.OutputFile, offset: int, data: writer.Bytes) -> None:
         data = data.copy()
         if offset == 0:
             data[9:20] = 7
         real(file, offset, data)
 
-    monkeypatch.setattr(output.OutputFile, "write", damaged)
+    monkeypatch.setattr(writer.OutputFile, "write", damaged)
     with pytest.raises(StoreError, match="was written and cannot be read back"):
         merge([a], out=folder / out, force=True)
     assert contents(folder).keys() == before.keys()

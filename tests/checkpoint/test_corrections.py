@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.checkpoint.adapters.corrections import apply_corrections, encode_corrections
+from spikemesh.checkpoint.lora.corrections import apply_corrections, encode_corrections
 from spikemesh.errors import InvalidData
 from spikemesh.kernels import ELEMENTS
 

@@ -14,8 +14,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from spikemesh.checkpoint import inspect, merge, output
-from spikemesh.checkpoint.content import PIECE_BYTES
+from spikemesh.checkpoint import inspect, merge
+from spikemesh.checkpoint.io import writer
+from spikemesh.checkpoint.io.hashing import PIECE_BYTES
 from spikemesh.errors import CheckpointError, InvalidData, StoreError, StoreFull
 from tests.checkpoint.files import Raw, Tensors, f32, i64, leftovers, read_safetensors, values, write_safetensors
 from tests.machine import small_disk
@@ -303,7 +304,7 @@ def test_space_is_checked_first(folder: Path, monkeypatch: pytest.MonkeyPatch) -
     (a,) = write(folder, a={"w": long()})
     usage = shutil.disk_usage(folder)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=2 * LONG - 1))
-    monkeypatch.setattr(output.Output, "__init__", lambda *_: pytest.fail("it was opened"))
+    monkeypatch.setattr(writer.Output, "__init__", lambda *_: pytest.fail("it was opened"))
     with pytest.raises(StoreFull, match=r"takes 1\.0 MB, 1\.0 MB are to stay free .* has 2\.1 MB left\. Free some"):
         merge([a], out=folder / "out.safetensors")
 
@@ -354,7 +355,7 @@ class Faults:
         self.failed = ""
         for call in CALLS:
             module, name = call.split(".")
-            home = {"Path": Path, "os": os, "output": output}[module]
+            home = {"Path": Path, "os": os, "output": writer}[module]
             patch.setattr(home, name, self.wrapped(call, getattr(home, name)))
 
     def wrapped(self, call: str, real: Callable[..., Any]) -> Callable[..., Any]:
@@ -379,9 +380,9 @@ def test_an_error_of_any_call_leaves_the_old_or_the_new(
     out: str, exchanges: bool, code: int, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also where the file system cannot exchange two names."""
-    monkeypatch.setattr(output, "CACHED_SHARE", 0.0)
+    monkeypatch.setattr(writer, "CACHED_SHARE", 0.0)
     if not exchanges:
-        monkeypatch.setattr(output, "exchange", lambda one, other: False)
+        monkeypatch.setattr(writer, "exchange", lambda one, other: False)
     for name, value in (("a", 1), ("b", 3)):
         (folder / name).mkdir()
         write_safetensors(folder / name / "model.safetensors", {"w": f32(value), "v": f32(2)})
@@ -417,7 +418,7 @@ def test_a_large_result_passes_by_the_page_cache_and_is_durable(folder: Path, mo
     synced: list[int] = []
     real_fsync = os.fsync
     monkeypatch.setattr(os, "fsync", lambda fd: (synced.append(fd), real_fsync(fd)))
-    monkeypatch.setattr(output, "CACHED_SHARE", 0.0)
+    monkeypatch.setattr(writer, "CACHED_SHARE", 0.0)
     assert merge([a], out=folder / "2.safetensors").out.read_bytes() == cached
     assert len(synced) >= 2, "the file, then its folder"
 
@@ -426,7 +427,7 @@ def test_a_file_system_without_direct_access(folder: Path, monkeypatch: pytest.M
     """It may refuse when the file is opened, or at the first write."""
     (a,) = write(folder, a={"w": long(_5=1.5)})
     plain = merge([a], out=folder / "1.safetensors").out.read_bytes()
-    monkeypatch.setattr(output, "CACHED_SHARE", 0.0)
+    monkeypatch.setattr(writer, "CACHED_SHARE", 0.0)
     direct: set[int] = set()
     real_open, real_pwrite, flag = os.open, os.pwrite, os.O_DIRECT
 
@@ -459,7 +460,7 @@ def test_reads_and_writes_that_are_cut_short_go_on(folder: Path, monkeypatch: py
     monkeypatch.setattr(os, "pwrite", lambda fd, data, at: pwrite(fd, data[:1001], at))
     monkeypatch.setattr(os, "preadv", lambda fd, outs, at: preadv(fd, [outs[0][:999]], at))
     assert merge([a], out=folder / "2.safetensors").out.read_bytes() == whole
-    monkeypatch.setattr(output, "CACHED_SHARE", 0.0)
+    monkeypatch.setattr(writer, "CACHED_SHARE", 0.0)
     monkeypatch.setattr(os, "pwrite", lambda fd, data, at: pwrite(fd, data[:4096], at))
     assert merge([a], out=folder / "3.safetensors").out.read_bytes() == whole
 
@@ -471,13 +472,13 @@ def test_what_is_replaced_was_followed_by_durable_bytes(
     """Else a power cut would leave neither the old one nor the new."""
     (a,) = write(folder, a={"w": f32(1)})
     calls: list[str] = []
-    real_sync = output.OutputFile.sync
-    monkeypatch.setattr(output.OutputFile, "sync", lambda file: (calls.append("sync"), real_sync(file)))
+    real_sync = writer.OutputFile.sync
+    monkeypatch.setattr(writer.OutputFile, "sync", lambda file: (calls.append("sync"), real_sync(file)))
     for name in ("rename", "replace"):
         real = getattr(Path, name)
         monkeypatch.setattr(Path, name, lambda p, q, real=real: (calls.append("rename"), real(p, q)))
-    exchange = output.exchange
-    monkeypatch.setattr(output, "exchange", lambda p, q: (calls.append("rename"), exchange(p, q))[1])
+    exchange = writer.exchange
+    monkeypatch.setattr(writer, "exchange", lambda p, q: (calls.append("rename"), exchange(p, q))[1])
     merge([a], out=folder / out)
     assert "sync" not in calls
     calls.clear()

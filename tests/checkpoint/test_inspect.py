@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spikemesh.checkpoint import InspectReport, TensorReport, inspect, merge
-from spikemesh.checkpoint.content import PIECE_BYTES
-from spikemesh.checkpoint.known import CACHE_VARIABLE
+from spikemesh.checkpoint.file_index import CACHE_VARIABLE
+from spikemesh.checkpoint.io.hashing import PIECE_BYTES
 from spikemesh.kernels import ELEMENTS
 from tests.checkpoint import reference
 from tests.checkpoint.conftest import place

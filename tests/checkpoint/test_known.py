@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from spikemesh.checkpoint import Checkpoint, inspect, merge, open_checkpoint, verify
-from spikemesh.checkpoint.known import CACHE_VARIABLE, KnownFiles, cache_folder
+from spikemesh.checkpoint.file_index import CACHE_VARIABLE, KnownFiles, cache_folder
 from tests.checkpoint.files import f32, write_safetensors, write_shards
 from tests.machine import make_read_only, small_disk
 
@@ -165,7 +165,7 @@ def test_a_read_only_disk(tmp_path: Path, folder: Path, checkpoint: Checkpoint, 
 def test_a_cache_that_is_locked_is_not_waited_for_long(
     known: KnownFiles, checkpoint: Checkpoint, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("spikemesh.checkpoint.known.BUSY_S", 0.05)
+    monkeypatch.setattr("spikemesh.checkpoint.file_index.BUSY_S", 0.05)
     known.remember(checkpoint, CONTENT)
     with closing(sqlite3.connect(folder / "cache" / "checkpoints.sqlite")) as other:
         other.execute("BEGIN EXCLUSIVE")

@@ -219,7 +219,7 @@ MATTERS: dict[str, Callable[[Case], bool]] = {
 def test_a_flawed_merge_is_caught(
     flawed: Callable[..., Any], check: Callable[[Case], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("spikemesh.checkpoint.engine.combine", flawed)
+    monkeypatch.setattr("spikemesh.checkpoint.full.engine.combine", flawed)
 
     # What a flaw forgets has to be there: else it would take luck to meet it, which depends on what ran before.
     matters = MATTERS.get(flawed.__name__, lambda case: True)

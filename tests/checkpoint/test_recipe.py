@@ -13,9 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spikemesh.checkpoint import RULES, Leaf, MergeRecipe, MergeReport, merge, read_recipe
-from spikemesh.checkpoint.known import CACHE_VARIABLE
+from spikemesh.checkpoint.file_index import CACHE_VARIABLE
+from spikemesh.checkpoint.full.weights import fitted, given_weight, integer_weights
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY, DTYPES, METADATA_KEY, parse_weight
-from spikemesh.checkpoint.weights import fitted, given_weight, integer_weights
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.kernels import MAX_INPUTS, MAX_WEIGHT
 from tests.checkpoint.files import f32, read_metadata, read_safetensors, values, write_safetensors

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from spikemesh.checkpoint.stretches import PAGE_BYTES, Buffers, Stretch, for_each, stretches
+from spikemesh.checkpoint.io.tiles import PAGE_BYTES, Buffers, Stretch, for_each, stretches
 from tests.hang import HANG_S
 
 THREADS = [1, 2, 4, None]

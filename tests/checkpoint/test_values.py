@@ -11,7 +11,7 @@ import pytest
 from hypothesis import event, given, settings
 
 from spikemesh.checkpoint import RULES, MergeReport, merge, verify
-from spikemesh.checkpoint.content import PIECE_BYTES
+from spikemesh.checkpoint.io.hashing import PIECE_BYTES
 from spikemesh.checkpoint.recipe import DTYPES
 from spikemesh.errors import CheckpointError
 from spikemesh.kernels import ELEMENTS
@@ -301,7 +301,7 @@ def test_a_disk_gets_the_same_bytes_as_memory(
         }
         inputs.append(write_safetensors(folder / f"{number}.safetensors", tensors))
     expected = merge(inputs, out=folder / "out.safetensors").out.read_bytes()
-    monkeypatch.setattr("spikemesh.checkpoint.output.CACHED_SHARE", share)
+    monkeypatch.setattr("spikemesh.checkpoint.io.writer.CACHED_SHARE", share)
     assert merge(inputs, out=tmp_path / "out.safetensors").out.read_bytes() == expected
     shards = merge(inputs, out=tmp_path / "out", shard_bytes=1_000_000)
     assert verify(shards.out, inputs).differences == ()

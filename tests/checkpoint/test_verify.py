@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given
 
 from spikemesh.checkpoint import IN_METADATA, VerifyReport, inspect, merge, open_checkpoint, verify
-from spikemesh.checkpoint.content import PIECE_BYTES
-from spikemesh.checkpoint.known import CACHE_VARIABLE, KnownFiles
+from spikemesh.checkpoint.file_index import CACHE_VARIABLE, KnownFiles
+from spikemesh.checkpoint.io.hashing import PIECE_BYTES
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY, METADATA_KEY
 from spikemesh.errors import CheckpointError, InvalidData
 from tests.checkpoint.conftest import place

@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 from spikemesh.checkpoint import merge, merge_again, preview, read_recipe_file, recipe_of, to_toml, verify
-from spikemesh.checkpoint.content import PIECE_BYTES
-from spikemesh.checkpoint.known import CACHE_VARIABLE
-from spikemesh.checkpoint.vocabulary import read_vocabulary
+from spikemesh.checkpoint.file_index import CACHE_VARIABLE
+from spikemesh.checkpoint.hf.vocabulary import read_vocabulary
+from spikemesh.checkpoint.io.hashing import PIECE_BYTES
 from spikemesh.errors import CheckpointError, InvalidData
 from tests.checkpoint.files import Raw, f32, read_safetensors, values, write_safetensors
 
@@ -367,7 +367,7 @@ def test_rows_that_were_not_matched_are_named(folder: Path) -> None:
 def test_a_tokenizer_that_nobody_asked_for_may_be_anything(
     folder: Path, monkeypatch: pytest.MonkeyPatch, text: str | None
 ) -> None:
-    monkeypatch.setattr("spikemesh.checkpoint.vocabulary.MAX_BYTES", 1000)
+    monkeypatch.setattr("spikemesh.checkpoint.hf.vocabulary.MAX_BYTES", 1000)
     one, other = (model(folder / name, ["a"], {"a": value}) for name, value in (("one", 1), ("other", 2)))
     (other / "tokenizer.json").unlink()
     if text is None:

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from spikemesh.checkpoint.known import CACHE_VARIABLE
+from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from tests.checkpoint.adapter_folders import write_adapter, write_base
 from tests.checkpoint.files import Raw, f32, write_safetensors
 from tests.cli.conftest import Run

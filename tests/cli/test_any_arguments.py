@@ -28,9 +28,10 @@ import spikemesh.models
 import spikemesh.run.create
 from spikemesh.cli import build_app, main
 from spikemesh.cli.arguments import PATH_TYPES
-from spikemesh.cli.exits import EXIT_CODES
+from spikemesh.cli.exit_codes import EXIT_CODES
 from spikemesh.codec import encode_ticket, write_tensors
-from spikemesh.models import ClassicConfig, dense_tensors, initialise, model_metadata, sample
+from spikemesh.inference import sample
+from spikemesh.models import ClassicConfig, dense_tensors, initialise, model_metadata
 from spikemesh.sim.simulate import Outcome
 from spikemesh.train import Corpus, Document
 from spikemesh.transport import PeerAddress
@@ -222,9 +223,9 @@ def without_networks_and_training(patch: pytest.MonkeyPatch) -> None:
 
     library = Corpus.of([Document("library.py", b"import this\n" * 999)])  # the whole one takes a while
     patch.setattr(Corpus, "standard_library", lambda: library)
-    patch.setattr("spikemesh.cli.join.take_part", nothing)
-    patch.setattr("spikemesh.cli.doctor.network.look", nothing)
-    patch.setattr("spikemesh.cli.demo.verb._run", lambda *_, **__: None)
+    patch.setattr("spikemesh.cli.commands.join.take_part", nothing)
+    patch.setattr("spikemesh.cli.commands.doctor.network.look", nothing)
+    patch.setattr("spikemesh.cli.commands.demo._run", lambda *_, **__: None)
     patch.setattr(sys.modules["spikemesh.sim.simulate"], "run_virtually", told)
     patch.setattr(spikemesh.models, "sample", begun)
     patch.setattr(spikemesh.run.create, "put_start", lambda store, *_, **__: store.blobs.put(b"start"))

@@ -17,9 +17,9 @@ from spikemesh.codec import encode_ticket
 from spikemesh.errors import StoreError
 from spikemesh.files import write_file_atomic
 from spikemesh.files.lock import folder_lock
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare
-from spikemesh.run.settings import Settings
 from spikemesh.transport import PeerAddress
 from tests.cli.conftest import Run
 from tests.hang import HANG_S
@@ -145,7 +145,7 @@ def test_the_ticket_of_a_node_that_runs_and_of_a_run_in_a_bucket(run: Run, tmp_p
     assert (code, out) == (3, "") and "spikemesh join" in err
     with folder_lock(node.path):
         assert run("ticket", node.path)[:2] == (0, "left by a node that was killed\n")
-    node.set_settings(Settings(bucket=("s3://everybody/runs",)))
+    node.set_settings(NodeConfig(bucket=("s3://everybody/runs",)))
     code, out, _ = run("ticket", node.path)
     assert code == 0 and out.startswith("spikemesh3")
 

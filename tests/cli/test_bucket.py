@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.cli.demo.processes import Processes, VolunteerProcess, agree
+from spikemesh.demo.processes import Processes, VolunteerProcess, agree
 from spikemesh.run.folder import RunFolder
 from tests.cli.test_swarm import spikemesh
 from tests.s3_server import make_bucket, s3_server, use_s3

@@ -18,9 +18,9 @@ from typing import Any
 import pytest
 from iroh.iroh_ffi import EndpointBuilder, RelayMode
 
-from spikemesh.cli.demo.processes import Processes
-from spikemesh.cli.doctor import machine, network
+from spikemesh.cli.commands.doctor import machine, network
 from spikemesh.codec import encode_ticket
+from spikemesh.demo.processes import Processes
 from spikemesh.files.lock import folder_lock
 from spikemesh.memory import available_bytes
 from spikemesh.node import Identity

@@ -10,7 +10,7 @@ import pytest
 
 from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
 from spikemesh.models import dense_tensors, model_metadata
-from spikemesh.run.model import load_model_file
+from spikemesh.run.model_file import load_model_file
 from tests.cli.test_model_files import CONFIG, Run, parents, run
 
 assert parents and run

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.cli.demo.processes import Processes, VolunteerProcess, agree
+from spikemesh.demo.processes import Processes, VolunteerProcess, agree
 from spikemesh.models import FAMILIES
 from spikemesh.run.folder import RunFolder
 from tests.cli.conftest import Run

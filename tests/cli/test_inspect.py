@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from spikemesh.checkpoint import inspect, merge
-from spikemesh.checkpoint.known import CACHE_VARIABLE
+from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from tests.checkpoint.files import Raw, f32, i64, torch_tensors, write_safetensors, write_torch
 from tests.cli.conftest import Run
 

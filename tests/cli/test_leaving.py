@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.cli import leaving
+from spikemesh.cli import shutdown
 from spikemesh.codec import encode_ticket
 from spikemesh.node import Identity
 from spikemesh.run.folder import RunFolder
@@ -140,14 +140,14 @@ def test_what_is_passed_on_twice_means_it_once(monkeypatch: pytest.MonkeyPatch) 
     """A terminal that closes tells a program itself and by its shell; `timeout` tells its program and the group."""
     ended: list[int] = []
     now_s = 100.0
-    monkeypatch.setattr(leaving.time, "monotonic", lambda: now_s)
+    monkeypatch.setattr(shutdown.time, "monotonic", lambda: now_s)
     monkeypatch.setattr(os, "_exit", ended.append)
-    told = leaving.Leaving()
+    told = shutdown.Leaving()
     with pytest.raises(SystemExit):
         told.tell(signal.SIGHUP, None)
     told.tell(signal.SIGTERM, None)
     now_s += 1
-    for number in (signal.SIGHUP, leaving.END_OF_INPUT):
+    for number in (signal.SIGHUP, shutdown.END_OF_INPUT):
         told.tell(number, None)
     assert not ended
     told.tell(signal.SIGINT, None)

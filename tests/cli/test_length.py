@@ -8,8 +8,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from spikemesh.cli.demo.baselines import STALLED_S, watch
-from spikemesh.cli.demo.length import FEWEST_ROUNDS, LONGEST_S, Work, expected_s, fit
+from spikemesh.demo.baselines import STALLED_S, watch
+from spikemesh.demo.duration import FEWEST_ROUNDS, LONGEST_S, Work, expected_s, fit
 from spikemesh.errors import SpikemeshError
 from spikemesh.report.report import (
     Length,

@@ -7,7 +7,7 @@ import io
 import pytest
 from rich.console import Console
 
-from spikemesh.cli.demo.live import COMPACT_WIDTH, FULL_WIDTH, LiveDisplay, Pace, Row, plain_line, table
+from spikemesh.demo.live import COMPACT_WIDTH, FULL_WIDTH, LiveDisplay, Pace, Row, plain_line, table
 from spikemesh.node import NodeStatistics, VolunteerStatistics
 from spikemesh.report.report import Event
 

@@ -17,8 +17,8 @@ import typer
 import spikemesh
 from spikemesh.checkpoint import merge as merge_files
 from spikemesh.checkpoint import unmerge
-from spikemesh.checkpoint.known import CACHE_VARIABLE
-from spikemesh.cli.merge import parse_size
+from spikemesh.checkpoint.file_index import CACHE_VARIABLE
+from spikemesh.cli.commands.merge import parse_size
 from tests.checkpoint.adapter_folders import write_adapter
 from tests.checkpoint.files import (
     Raw,

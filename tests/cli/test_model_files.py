@@ -19,9 +19,10 @@ from spikemesh import kernels, merge
 from spikemesh.cli import main
 from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
 from spikemesh.errors import DataError, InvalidData
+from spikemesh.inference import generate
 from spikemesh.kernels import native
-from spikemesh.models import ClassicConfig, Layout, dense_tensors, generate, initialise, model_metadata, spike_rates
-from spikemesh.run.model import calibrate_model_file, load_model_file
+from spikemesh.models import ClassicConfig, Layout, dense_tensors, initialise, model_metadata, spike_rates
+from spikemesh.run.model_file import calibrate_model_file, load_model_file
 from spikemesh.train import calibration_tokens
 from tests.hang import HANG_S
 
@@ -52,10 +53,10 @@ def parents(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     sample = calibration_tokens(np.frombuffer(TEXT.read_bytes(), np.uint8), num_windows=16, num_tokens=64)
     model = initialise(CONFIG, sample.numpy(), seed=1)
     layout, paths = Layout.of(model), []
-    start = layout.gather(model)
+    start = layout.flatten(model)
     for number in range(2):
         noise = np.random.default_rng(number).standard_normal(len(start)).astype(np.float32)
-        layout.scatter_(model, start + np.float32(0.2) * noise)
+        layout.unflatten_(model, start + np.float32(0.2) * noise)
         paths.append(folder / f"parent-{number}.safetensors")
         paths[-1].write_bytes(write_tensors(dense_tensors(model), model_metadata(CONFIG)))
     return paths
@@ -98,7 +99,7 @@ def test_more_text_to_recall_from_than_there_is_memory_is_refused(
     run: Run, parents: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "text").write_bytes(b"So much of it. " * 200_000)
-    monkeypatch.setattr("spikemesh.run.model.available_bytes", lambda: 50 << 20)
+    monkeypatch.setattr("spikemesh.run.model_file.available_bytes", lambda: 50 << 20)
     code, out, err = run("generate", parents[0], "--recall", tmp_path / "text")
     assert (code, out) == (8, "") and "at most 1 MiB of text to recall from" in err
 
@@ -122,8 +123,8 @@ def test_a_terminal_is_sent_whole_characters_and_no_orders(run: Run, monkeypatch
 
     pieces = list[str]()
     monkeypatch.setattr("spikemesh.models.sample", written)
-    monkeypatch.setattr("spikemesh.cli.generate.read_model", lambda _: (None, None))
-    monkeypatch.setattr("spikemesh.cli.generate.make_reader", lambda *_: None)
+    monkeypatch.setattr("spikemesh.cli.commands.generate.read_model", lambda _: (None, None))
+    monkeypatch.setattr("spikemesh.cli.commands.generate.make_reader", lambda *_: None)
     monkeypatch.setattr(sys, "stdout", SimpleNamespace(isatty=lambda: True, write=pieces.append, flush=lambda: None))
     run("generate", ".", "--prompt", ">")
     assert [piece for piece in pieces if piece] == [">", *"é\ufffd[2J€\ufffd.\ufffd", "\n"]
@@ -227,5 +228,5 @@ def test_generate_runs_on_torch_without_kernels(run: Run, parents: list[Path], m
     arguments = ("generate", parents[0], "--length", "40", "--seed", "2")
     expected = run(*arguments)
     monkeypatch.setattr(kernels, "native", None)
-    monkeypatch.setattr("spikemesh.models.engine.EventEngine", None)
+    monkeypatch.setattr("spikemesh.inference.engine.EventEngine", None)
     assert run(*arguments) == expected

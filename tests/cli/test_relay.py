@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.cli.demo.processes import Processes
 from spikemesh.codec import decode_ticket
+from spikemesh.demo.processes import Processes
 from tests.volunteers.crew import Crewman
 from tests.volunteers.join import found_cheap_run
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from spikemesh.cli.status import state
+from spikemesh.cli.commands.status import state
 from spikemesh.files.lock import folder_lock
 from spikemesh.node import BucketStatistics, NodeStatistics, PeerStatistics, Setback, TextStatistics
 from spikemesh.node.statistics import AuthorStatistics, Loss

@@ -15,8 +15,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from spikemesh.cli.demo.processes import Processes, VolunteerProcess, agree
 from spikemesh.codec import read_tensor_file
+from spikemesh.demo.processes import Processes, VolunteerProcess, agree
 from spikemesh.errors import StoreBusy
 from spikemesh.models import FAMILIES
 from spikemesh.node import Identity
@@ -273,7 +273,7 @@ def test_volunteers_leave_when_the_demo_is_killed(tmp_path: Path, text: Path) ->
 
 def test_help_answers_without_torch() -> None:
     """Neither is there in a worker that trains a baseline, until it has said how torch is to wait."""
-    code = "import sys, spikemesh.cli.demo.baselines; sys.exit(bool({'torch', 'matplotlib'} & set(sys.modules)))"
+    code = "import sys, spikemesh.demo.baselines; sys.exit(bool({'torch', 'matplotlib'} & set(sys.modules)))"
     assert subprocess.run([sys.executable, "-c", code], timeout=HANG_S).returncode == 0
     result = spikemesh("--help")
     assert result.returncode == 0 and "Exit codes" in result.stdout

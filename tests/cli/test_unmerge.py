@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from spikemesh.checkpoint.known import CACHE_VARIABLE
+from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from spikemesh.cli import build_app
 from spikemesh.errors import CheckpointError
 from tests.checkpoint.adapter_folders import write_adapter, write_base

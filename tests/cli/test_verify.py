@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from spikemesh.checkpoint import merge
-from spikemesh.checkpoint.known import CACHE_VARIABLE
+from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from tests.checkpoint.files import f32, write_safetensors
 from tests.cli.conftest import Run
 

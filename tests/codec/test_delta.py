@@ -26,7 +26,7 @@ from spikemesh.codec import (
     read_delta,
 )
 from spikemesh.coordinates import chunk_bounds
-from spikemesh.crdt import IntegerSum
+from spikemesh.crdt import Accumulator
 from spikemesh.kernels.delta import positions_twin
 from spikemesh.kernels.delta.codes import num_groups
 
@@ -195,7 +195,7 @@ def test_a_packed_delta_is_folded_as_its_integers_are(
     delta = random_delta(np.random.default_rng(seed), num_coordinates, density, DENSE)
     packed = read_delta(encode_delta(delta), num_coordinates=num_coordinates)
     assert same(packed.unpack(), delta)
-    before = IntegerSum.zero(num_coordinates).fold([(delta.to_delta(), 7)])
+    before = Accumulator.zero(num_coordinates).fold([(delta.to_delta(), 7)])
     digest = [blake3(chunk.values.tobytes()).digest() for chunk in before.chunks]
     expected = before.fold([(delta.to_delta(), weight), (delta.to_delta(), 3)])
     assert before.fold([(packed, weight), (packed, 3)]) == expected
@@ -206,14 +206,14 @@ def test_a_packed_delta_is_folded_as_its_integers_are(
 def test_a_sum_shares_the_chunks_that_a_delta_does_not_touch() -> None:
     delta = delta_at(np.random.default_rng(0), 3 * CHUNK, np.array([5, 2 * CHUNK]))
     packed = read_delta(encode_delta(delta), num_coordinates=3 * CHUNK)
-    before = IntegerSum.zero(3 * CHUNK)
+    before = Accumulator.zero(3 * CHUNK)
     for addend in (packed, delta.to_delta()):
         assert addend.touched() == [0, 2]
         after = before.fold([(addend, 1)])
         assert [new is old for new, old in zip(after.chunks, before.chunks, strict=True)] == [False, True, False]
         assert not any(chunk.values.flags.writeable for chunk in after.chunks)
     nothing = read_delta(encode_delta(delta_at(np.random.default_rng(0), 9, np.array([], np.int64))), num_coordinates=9)
-    zero = IntegerSum.zero(9)
+    zero = Accumulator.zero(9)
     assert nothing.touched() == [] and zero.fold([(nothing, 1)]) is zero
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from spikemesh.crdt import CausalContext, IntegerSum, Record, RecordSet, Replica
+from spikemesh.crdt import CausalContext, Accumulator, Record, RecordSet, Replica
 from tests.crdt import oracle
 from tests.crdt.strategies import Case, Universe
 
@@ -34,7 +34,7 @@ def _plain(state: Any) -> Any:
             return [sorted(state.retractors), logs]
         case Record():
             return [state.id, msgspec.msgpack.encode(state.body), state.wire]
-        case IntegerSum():
+        case Accumulator():
             return [state.num_coordinates, [chunk.values.astype("<i8").tobytes() for chunk in state.chunks]]
         case Replica():
             return [_plain(state.records), _plain(state.sum)]
@@ -47,8 +47,8 @@ def fresh(state: Any) -> Any:
     match state:
         case RecordSet():
             return RecordSet(state.retractors, copy.deepcopy(dict(state.logs)))
-        case IntegerSum():
-            return IntegerSum.from_bytes(state.num_coordinates, [chunk.to_bytes() for chunk in state.chunks])
+        case Accumulator():
+            return Accumulator.from_bytes(state.num_coordinates, [chunk.to_bytes() for chunk in state.chunks])
         case Replica():
             return Replica(fresh(state.records), fresh(state.sum))
         case _:

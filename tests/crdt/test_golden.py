@@ -6,7 +6,7 @@ import numpy as np
 from blake3 import blake3
 
 from spikemesh.coordinates import CHUNK_COORDINATES
-from spikemesh.crdt import WEIGHT_ONE, Delta, IntegerSum
+from spikemesh.crdt import WEIGHT_ONE, Delta, Accumulator
 
 NUM_COORDINATES = CHUNK_COORDINATES + 1000
 
@@ -19,8 +19,8 @@ def term(number: int) -> tuple[Delta, int]:
 
 
 def test_the_digest_and_the_weights_of_a_sum() -> None:
-    total = IntegerSum.zero(NUM_COORDINATES).fold(term(number) for number in range(12))
-    theta = total.resolve(np.linspace(-1, 1, NUM_COORDINATES, dtype=np.float64).astype(np.float32), -26)
+    total = Accumulator.zero(NUM_COORDINATES).fold(term(number) for number in range(12))
+    theta = total.materialize(np.linspace(-1, 1, NUM_COORDINATES, dtype=np.float64).astype(np.float32), -26)
     assert total.digest.hex() == "c96c45adb96ff6f816ec248baf5f6d904e23aa91b2daca8201dba96dbf4a76d0"
     assert (
         blake3(theta.astype("<f4").tobytes()).hexdigest()

@@ -18,7 +18,7 @@ from spikemesh.crdt import (
     STATE_TYPES,
     CausalContext,
     Contribution,
-    IntegerSum,
+    Accumulator,
     RecordSet,
     Replica,
     Retraction,
@@ -170,7 +170,7 @@ def counts_twice(universe: Universe, a: Replica, b: Replica) -> Replica:
 
 def adds_sums(_: Universe, a: Replica, b: Replica) -> Replica:
     chunks = [(x.values + y.values).tobytes() for x, y in zip(a.sum.chunks, b.sum.chunks, strict=True)]
-    return Replica(a.records.join(b.records), IntegerSum.from_bytes(a.sum.num_coordinates, chunks))
+    return Replica(a.records.join(b.records), Accumulator.from_bytes(a.sum.num_coordinates, chunks))
 
 
 def adds_in_float(universe: Universe, a: Replica, b: Replica) -> Replica:
@@ -185,7 +185,7 @@ def adds_in_float(universe: Universe, a: Replica, b: Replica) -> Replica:
             total[delta.indices] += delta.quanta.astype(np.float32) * np.float32(sign * body.weight)
     whole, size = total.astype(np.int64), CHUNK_COORDINATES
     chunks = [whole[start : start + size].tobytes() for start in range(0, len(whole), size)]
-    return Replica(records, IntegerSum.from_bytes(len(whole), chunks))
+    return Replica(records, Accumulator.from_bytes(len(whole), chunks))
 
 
 def changes_its_operand(universe: Universe, a: Replica, b: Replica) -> Replica:

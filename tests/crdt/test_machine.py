@@ -14,7 +14,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from spikemesh.crdt import WEIGHT_ONE, IntegerSum, Record, Replica, SyncMessage
+from spikemesh.crdt import WEIGHT_ONE, Accumulator, Record, Replica, SyncMessage
 from tests.crdt import laws, oracle
 from tests.crdt.exchange import Node
 from tests.crdt.strategies import AUTHORS, MISSING, QUANTA, Universe, author_id, contribution, delta_hash, retraction
@@ -210,7 +210,7 @@ class HostileNetwork(Swarm):
     def restart(self, number: int) -> None:
         """All records are on disk, the sum is the one saved last; what was believed and not yet folded is gone."""
         saved = self.saved[number]
-        total = IntegerSum.from_bytes(self.universe.num_coordinates, [chunk.to_bytes() for chunk in saved.sum.chunks])
+        total = Accumulator.from_bytes(self.universe.num_coordinates, [chunk.to_bytes() for chunk in saved.sum.chunks])
         records, counted = self.universe.record_set(self.given[number]), frozenset(saved.records.visible)
         replica = Replica.restore(records, total, counted, self.universe.delta, known=self.given[number])
         self.nodes[number] = Node(self.universe, replica)

@@ -16,13 +16,13 @@ from spikemesh.crdt import (
     CausalContext,
     Contribution,
     Delta,
-    IntegerSum,
+    Accumulator,
     PastEntry,
     Record,
     RecordSet,
     Replica,
 )
-from spikemesh.crdt.integer_sum import MAX_CONTRIBUTIONS
+from spikemesh.crdt.accumulator import MAX_CONTRIBUTIONS
 from tests.crdt import laws, oracle
 from tests.crdt.strategies import (
     AUTHORS,
@@ -100,7 +100,7 @@ class Node:
 
     def restart(self) -> None:
         chunks = [chunk.to_bytes() for chunk in self.saved.sum.chunks]
-        total = IntegerSum.from_bytes(self.universe.num_coordinates, chunks)
+        total = Accumulator.from_bytes(self.universe.num_coordinates, chunks)
         counted = frozenset(self.saved.records.visible)
         records = self.universe.record_set(self.rows)
         self.replica = Replica.restore(records, total, counted, self.universe.delta, known=self.rows)
@@ -164,7 +164,7 @@ def test_retracting_everything_gives_zero() -> None:
     replica = universe.replica(universe.records)
     replica = replica.insert([retraction(FOUNDER, 900, tuple(replica.records.visible))], universe.delta)
     assert replica.records.visible == {}
-    assert replica.sum == IntegerSum.zero(300)
+    assert replica.sum == Accumulator.zero(300)
 
 
 def test_stranger_cannot_retract() -> None:
@@ -214,7 +214,7 @@ def test_third_proof_changes_nothing_once_two_smaller_are_held() -> None:
         order = random.Random(seed).sample(forged, k=len(forged))
         held = universe.replica(order)
         assert [record.id for record in held.records] == smallest
-        assert held.sum == IntegerSum.zero(97)
+        assert held.sum == Accumulator.zero(97)
         assert len(held.records.equivocations) == 1
 
 
@@ -248,7 +248,7 @@ def test_restart_after_a_counted_record_left_the_set() -> None:
     assert counted not in node.replica.records
     node.restart()
     assert node.replica == universe.replica([first, second])
-    assert node.replica.sum == IntegerSum.zero(97)
+    assert node.replica.sum == Accumulator.zero(97)
 
 
 def test_restore_refuses_a_sum_of_unknown_records() -> None:
@@ -283,7 +283,7 @@ def test_sum_at_the_bound_is_exact(sign: int) -> None:
     """The sum of 2**20 extreme contributions but one is written down, the last one folded: exact, and back again."""
     each = sign * WEIGHT_ONE * MAX_QUANTUM
     almost = (MAX_CONTRIBUTIONS - 1) * each
-    total = IntegerSum.from_bytes(3, [np.array([almost, 0, -almost], np.int64).tobytes()])
+    total = Accumulator.from_bytes(3, [np.array([almost, 0, -almost], np.int64).tobytes()])
     last = make_delta(3, {0: sign * MAX_QUANTUM, 2: -sign * MAX_QUANTUM})
     full = total.fold([(last, WEIGHT_ONE)])
     assert full.chunks[0].values.tolist() == [MAX_CONTRIBUTIONS * each, 0, -MAX_CONTRIBUTIONS * each]
@@ -293,17 +293,17 @@ def test_sum_at_the_bound_is_exact(sign: int) -> None:
 
 def test_many_extreme_folds_are_exact() -> None:
     extreme = make_delta(2, {0: MAX_QUANTUM, 1: -MAX_QUANTUM})
-    total, folds = IntegerSum.zero(2), 2_000
+    total, folds = Accumulator.zero(2), 2_000
     for _ in range(folds):
         total = total.fold([(extreme, WEIGHT_ONE)])
     assert total.chunks[0].values.tolist() == [folds * WEIGHT_ONE * MAX_QUANTUM, -folds * WEIGHT_ONE * MAX_QUANTUM]
-    assert total == IntegerSum.zero(2).fold([(extreme, WEIGHT_ONE)] * folds)
+    assert total == Accumulator.zero(2).fold([(extreme, WEIGHT_ONE)] * folds)
 
 
 @pytest.mark.parametrize("weight", [0, WEIGHT_ONE + 1, -WEIGHT_ONE - 1, 1 << 40])
 def test_weights_outside_are_refused(weight: int) -> None:
     with pytest.raises(ValueError, match="weight"):
-        IntegerSum.zero(2).fold([(make_delta(2, {0: 1}), weight)])
+        Accumulator.zero(2).fold([(make_delta(2, {0: 1}), weight)])
 
 
 @pytest.mark.parametrize("quantum", [MAX_QUANTUM + 1, -MAX_QUANTUM - 1, (1 << 31) - 1, -(1 << 31)])
@@ -331,25 +331,25 @@ def test_malformed_deltas_are_refused(indices: list[int], quanta: list[int], rea
 
 def test_sums_of_other_layouts_are_refused() -> None:
     with pytest.raises(ValueError, match="does not fit"):
-        IntegerSum.zero(3).fold([(make_delta(2, {0: 1}), 1)])
+        Accumulator.zero(3).fold([(make_delta(2, {0: 1}), 1)])
     for num_coordinates, sizes in ((3, [2]), (3, [3, 1]), (3, []), (CHUNK_COORDINATES + 1, [CHUNK_COORDINATES])):
         with pytest.raises(ValueError, match="expected chunks"):
-            IntegerSum.from_bytes(num_coordinates, [bytes(8 * size) for size in sizes])
+            Accumulator.from_bytes(num_coordinates, [bytes(8 * size) for size in sizes])
     with pytest.raises(ValueError):
-        IntegerSum.from_bytes(1, [bytes(7)])
+        Accumulator.from_bytes(1, [bytes(7)])
     for num_coordinates in (0, -1):
         with pytest.raises(ValueError, match="at least one coordinate"):
-            IntegerSum.zero(num_coordinates)
+            Accumulator.zero(num_coordinates)
         with pytest.raises(ValueError, match="at least one coordinate"):
-            IntegerSum.from_bytes(num_coordinates, [])
+            Accumulator.from_bytes(num_coordinates, [])
 
 
 def test_folding_shares_the_untouched_chunks() -> None:
     """Memory of a fold is bounded by the chunks it touches; the sum it started from keeps its bits."""
-    before = IntegerSum.zero(3 * CHUNK_COORDINATES)
+    before = Accumulator.zero(3 * CHUNK_COORDINATES)
     after = before.fold([(make_delta(3 * CHUNK_COORDINATES, {CHUNK_COORDINATES: 1}), 5)])
     assert [a is b for a, b in zip(before.chunks, after.chunks, strict=True)] == [True, False, True]
-    assert before == IntegerSum.zero(3 * CHUNK_COORDINATES)
+    assert before == Accumulator.zero(3 * CHUNK_COORDINATES)
     with pytest.raises(ValueError, match="read-only"):
         after.chunks[1].values[0] = 1
     assert after.fold([]) is after
@@ -357,12 +357,12 @@ def test_folding_shares_the_untouched_chunks() -> None:
 
 def test_resolve_rounds_once() -> None:
     """theta0 + sum * 2**grid / 4096: powers of two times integers, so small cases are exact in float32."""
-    total = IntegerSum.zero(3).fold([(make_delta(3, {0: 1 << 20, 2: -(1 << 20)}), WEIGHT_ONE)])
-    theta = total.resolve(np.array([1.0, 2.0, 0.25], np.float32), -22)
+    total = Accumulator.zero(3).fold([(make_delta(3, {0: 1 << 20, 2: -(1 << 20)}), WEIGHT_ONE)])
+    theta = total.materialize(np.array([1.0, 2.0, 0.25], np.float32), -22)
     assert theta.dtype == np.float32
     assert theta.tolist() == [1.25, 2.0, 0.0]
     with pytest.raises(ValueError, match="3 elements"):
-        total.resolve(np.zeros(2, np.float32), -22)
+        total.materialize(np.zeros(2, np.float32), -22)
 
 
 # Equal values are equal however they were written down.

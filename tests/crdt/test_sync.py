@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from spikemesh.codec import decode_message, encode_message
 from spikemesh.crdt import (
-    IntegerSum,
+    Accumulator,
     LogSummary,
     PastEntry,
     Record,
@@ -468,7 +468,7 @@ def test_authors_with_gaps_make_no_message_that_is_refused() -> None:
     """A million numbers beyond a gap: they are told in part, and the rest is asked for by the digests."""
     shared = build_universe(300).records[0]
     logs = {bytes([author]) * 32: dict.fromkeys(range(3, 1 << 20, 2), (shared,)) for author in range(2)}
-    replica = Replica(RecordSet(frozenset(), logs), IntegerSum.zero(1))
+    replica = Replica(RecordSet(frozenset(), logs), Accumulator.zero(1))
     _, message = next_message(replica, SyncState(their_digest=bytes(32), answering=True))
     assert message is not None and len(message.table) == 2
     told = decode_message(encode_message(message))

@@ -13,7 +13,7 @@ from spikemesh.errors import PeerRefused, PeerUnreachable
 from spikemesh.node import Node, Signer, ask, info_of
 from spikemesh.run.join import prepare
 from spikemesh.run.open import enter_run, open_node
-from spikemesh.sim.run import identity
+from spikemesh.sim.fixtures import identity
 from spikemesh.transport import PeerAddress, Transport
 from spikemesh.transport.base import HEADER, Kind
 from spikemesh.transport.binding import FOREIGN_ERRORS

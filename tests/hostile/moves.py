@@ -24,9 +24,9 @@ from spikemesh.codec import (
     sign_vouch,
 )
 from spikemesh.codec.messages import MAX_PEERS
-from spikemesh.crdt import Contribution, IntegerSum, Record, Replica, SyncMessage
+from spikemesh.crdt import Contribution, Accumulator, Record, Replica, SyncMessage
 from spikemesh.node import Node
-from spikemesh.sim.run import RUN_ID, contribution, identity
+from spikemesh.sim.fixtures import RUN_ID, contribution, identity
 from spikemesh.store import RecordRow
 from tests.node.world import World, publish
 from tests.transport.memory import MemoryTransport
@@ -50,7 +50,7 @@ def naming(
 def plant(replica: Replica, record: Record) -> Replica:
     """Its records and one more, and a sum that follows from none of them."""
     values = [np.full(len(chunk.values), 777_777_777, "<i8").tobytes() for chunk in replica.sum.chunks]
-    return Replica(replica.records.insert([record]), IntegerSum.from_bytes(replica.sum.num_coordinates, values))
+    return Replica(replica.records.insert([record]), Accumulator.from_bytes(replica.sum.num_coordinates, values))
 
 
 def pretend(node: Node, replica: Replica) -> None:

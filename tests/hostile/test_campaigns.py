@@ -28,7 +28,7 @@ from spikemesh.crdt.records import MAX_SEQ
 from spikemesh.node import Node, admission, peers
 from spikemesh.node.events import Diverged, Event, Refused
 from spikemesh.sim.clock import VirtualTimeLoop
-from spikemesh.sim.run import NUM_COORDINATES, contribution, peer_id, retraction
+from spikemesh.sim.fixtures import NUM_COORDINATES, contribution, peer_id, retraction
 from spikemesh.transport import PeerAddress
 from tests.crdt import oracle
 from tests.hostile.moves import (

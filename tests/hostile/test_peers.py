@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from spikemesh.node import peers
-from spikemesh.sim.run import contribution, identity
+from spikemesh.sim.fixtures import contribution, identity
 from spikemesh.transport import PeerAddress
 from tests.hostile.moves import LIAR, misdirect, still_equal, surround
 from tests.node.test_peers import table

@@ -21,13 +21,13 @@ from pathlib import Path
 import pytest
 from blake3 import blake3
 
-from spikemesh.cli.demo.processes import Processes
 from spikemesh.codec import decode_ticket
 from spikemesh.crdt import Replica
 from spikemesh.crdt.records import MAX_SEQ
+from spikemesh.demo.processes import Processes
 from spikemesh.node import address_of, fetch_blob
 from spikemesh.node.events import PERIOD_S
-from spikemesh.sim.run import identity, make_delta
+from spikemesh.sim.fixtures import identity, make_delta
 from spikemesh.store import Store
 from spikemesh.transport import Limits, PeerAddress
 from tests.hang import HANG_S

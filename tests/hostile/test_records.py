@@ -18,8 +18,8 @@ from spikemesh.node import Events, SystemClock
 from spikemesh.node.events import Event, Trouble
 from spikemesh.node.ledger import SAVE_EVERY
 from spikemesh.node.peers import PUT_OFF_S
-from spikemesh.run.start import find_start
-from spikemesh.sim.run import GENESIS, contribution, retraction
+from spikemesh.run.bootstrap import find_start
+from spikemesh.sim.fixtures import GENESIS, contribution, retraction
 from spikemesh.store import Store
 from tests.hostile.moves import LIAR, START, delivering_after, naming, send, still_equal
 from tests.node.world import World, digests, in_world, publish

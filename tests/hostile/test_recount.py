@@ -11,7 +11,7 @@ from blake3 import blake3
 from spikemesh.crdt import Replica
 from spikemesh.node import Event, Node
 from spikemesh.node.events import Recounted, Unaccounted, Uncounted
-from spikemesh.sim.run import contribution
+from spikemesh.sim.fixtures import contribution
 from tests.hostile.moves import LIAR, START, naming, plant, pretend
 from tests.node.world import World, digests, in_world, publish
 

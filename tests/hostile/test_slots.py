@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from spikemesh.node import GossipConfig, Node
-from spikemesh.sim.run import RUN_ID, contribution, identity
+from spikemesh.sim.fixtures import RUN_ID, contribution, identity
 from spikemesh.transport import Slots
 from tests.hostile.liars import Key, beside
 from tests.hostile.moves import LIAR, delivering_after, naming, send

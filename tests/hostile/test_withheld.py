@@ -13,7 +13,7 @@ from spikemesh.errors import PeerUnreachable
 from spikemesh.node import Node
 from spikemesh.node.admission import MAX_FETCHES, MAX_FETCHES_PER_SENDER, Overdue
 from spikemesh.node.transfer import LATE_S
-from spikemesh.sim.run import contribution
+from spikemesh.sim.fixtures import contribution
 from tests.hostile.moves import LIAR, delivering_after, naming
 from tests.node.world import World, in_world, publish
 

@@ -11,7 +11,7 @@ from spikemesh.codec import GenesisReply, GetGenesis, GetSnapshot, Refused, enco
 from spikemesh.errors import PeerRefused
 from spikemesh.node import Node, ask
 from spikemesh.node.events import Behind, Event
-from spikemesh.sim.run import RUN_ID, contribution, identity, retraction
+from spikemesh.sim.fixtures import RUN_ID, contribution, identity, retraction
 from tests.hostile.moves import LIAR, delivering_after, naming, plant, pretend, send, still_equal, vouch_falsely
 from tests.node.test_bucket import faulty, start
 from tests.node.world import World, digests, in_world, publish

@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from spikemesh.kernels import native, recall_backward, recall_forward
-from spikemesh.snn import recall
-from spikemesh.snn.recall import GAIN_UNIT, Recall
+from spikemesh.snn import copy_head
+from spikemesh.snn.copy_head import GAIN_UNIT, Recall
 from tests.kernels.floats import Guarded
 from tests.kernels.implementations import COMPILED, using
 
@@ -41,7 +41,7 @@ def test_recall_is_that_of_the_module(
     tokens = torch.randint(97, 97 + num_letters, (earlier + length, batch), generator=random)
     tokens[: min(earlier, unknown)] = -1
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(recall, "SPAN", span)
+        patch.setattr(copy_head, "SPAN", span)
         expected = twin(tokens, length)
     grad = torch.randn(expected.shape, generator=random)
     expected.backward(grad)

@@ -7,9 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.models import Datastore, EventEngine, dense_tensors, initialise, sample
+from spikemesh.inference import Datastore, EventEngine, sample
+from spikemesh.inference.datastore import LEAST, MOST, MOST_COUNTED
+from spikemesh.models import dense_tensors, initialise
 from spikemesh.models.burst import BurstConfig
-from spikemesh.models.datastore import LEAST, MOST, MOST_COUNTED
 
 LETTERS = st.sampled_from([b"\x00\xff", b"ab\xff", b"a\n"])
 

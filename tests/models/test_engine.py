@@ -17,23 +17,14 @@ from hypothesis import strategies as st
 from tests.hang import HANG_S
 
 from spikemesh.errors import InvalidData
-from spikemesh.models import (
-    FAMILIES,
-    ClassicConfig,
-    EventEngine,
-    SpikingLM,
-    dense_tensors,
-    engine_loss,
-    generate,
-    initialise,
-    spike_rates,
-)
+from spikemesh.inference import EventEngine, engine_loss, generate
+from spikemesh.inference.engine import WeightFormat
+from spikemesh.inference.sampling import choose
+from spikemesh.models import FAMILIES, ClassicConfig, SpikingLM, dense_tensors, initialise, spike_rates
 from spikemesh.models.burst import BurstConfig
 from spikemesh.models.config import ModelConfig
-from spikemesh.models.engine import WeightFormat
-from spikemesh.models.text import choose
 from spikemesh.snn import MaskedLinear
-from spikemesh.train import AdamW, Recipe, loss_on, train_step
+from spikemesh.train import AdamW, TrainConfig, loss_on, train_step
 
 TEXT = np.frombuffer(Path(argparse.__file__).read_bytes(), np.uint8)
 
@@ -131,7 +122,7 @@ def trained(request: pytest.FixtureRequest) -> SpikingLM:
     shape = {"width": 48, "hidden": 64, "num_blocks": 2, "density": 0.25}
     config = FAMILIES[request.param](**shape) if request.param in FAMILIES else BurstConfig(**shape, memory_heads=1)
     model = initialise(config, TEXT[: 16 * 65].reshape(16, 65)[:, :-1].astype(np.int64), seed=0)
-    recipe = Recipe(num_rounds=40, steps_per_round=1, batch_size=8, num_tokens=48)
+    recipe = TrainConfig(num_rounds=40, steps_per_round=1, batch_size=8, num_tokens=48)
     optimiser, rng = AdamW(model, recipe), np.random.default_rng(0)
     for step in range(recipe.num_steps):
         starts = rng.integers(0, len(TEXT) - 50, recipe.batch_size)

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from spikemesh.coordinates import start_shapes
 from spikemesh.kernels import draw_columns
-from spikemesh.models import Layout, ModelConfig, SpikingLM, drawn, init, initialise, to_tensors
+from spikemesh.models import Layout, ModelConfig, SpikingLM, init, initialise, random_init, to_tensors
 from spikemesh.models.burst import BurstConfig
 from spikemesh.snn import LIF, MaskedLinear, StdpWindow, stdp_drift
 
@@ -150,14 +150,14 @@ def test_mask_bits_are_those_of_the_mask(rows: int, columns: int, fan_in: int) -
     chosen = draw_columns(1, "x", range(rows), num_columns=columns, fan_in=fan_in)
     mask = np.zeros((rows, columns), np.bool_)
     np.put_along_axis(mask, chosen.astype(np.int64), True, axis=1)
-    assert drawn.mask_bits([chosen], columns).tobytes() == np.packbits(mask.reshape(-1)).tobytes()
+    assert random_init.mask_bits([chosen], columns).tobytes() == np.packbits(mask.reshape(-1)).tobytes()
 
 
 def test_a_start_in_small_pieces_is_the_same(
     config: ModelConfig, tokens: npt.NDArray[np.int64], model: SpikingLM, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """How many rows settle together is a matter of memory."""
-    monkeypatch.setattr(drawn, "ROWS", 16)
+    monkeypatch.setattr(random_init, "ROWS", 16)
     again = to_tensors(initialise(config, tokens, seed=3, num_threads=2))
     assert {k: v.tobytes() for k, v in again.items()} == {k: v.tobytes() for k, v in to_tensors(model).items()}
 
@@ -172,7 +172,7 @@ def test_progress_comes_to_its_end(config: ModelConfig, tokens: npt.NDArray[np.i
         def advance(self, amount: int) -> None:
             told.append(amount)
 
-    init.write_start(config, tokens, seed=3, sink=drawn.KeptStart(config.graph), progress=Told())
+    init.write_start(config, tokens, seed=3, sink=random_init.KeptStart(config.graph), progress=Told())
     assert len(told) > 4 and sum(told) == 0
 
 

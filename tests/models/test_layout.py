@@ -34,7 +34,7 @@ def test_coordinates_are_in_name_order_row_major_and_skip_the_mask(model: Spikin
             values = values[model.get_buffer(tensor.name.replace("weight", "mask")).numpy()]
         expected.append(values.ravel())
         assert tensor.num_coordinates == values.size
-    theta = layout.gather(model)
+    theta = layout.flatten(model)
     assert theta.dtype == np.float32 and layout.num_coordinates == len(theta)
     assert np.array_equal(theta, np.concatenate(expected))
 
@@ -42,13 +42,13 @@ def test_coordinates_are_in_name_order_row_major_and_skip_the_mask(model: Spikin
 def test_scatter_is_the_inverse_of_gather(model: SpikingLM, config: ModelConfig) -> None:
     layout = Layout.of(model)
     theta = np.random.default_rng(0).standard_normal(layout.num_coordinates).astype(np.float32)
-    layout.scatter_(model, theta)
-    assert np.array_equal(layout.gather(model), theta)
+    layout.unflatten_(model, theta)
+    assert np.array_equal(layout.flatten(model), theta)
     dense = dense_tensors(model)
     for tensor in layout.tensors:
         assert np.count_nonzero(dense[tensor.name]) == tensor.num_coordinates
     with pytest.raises(ValueError):
-        layout.scatter_(model, theta[:-1])
+        layout.unflatten_(model, theta[:-1])
 
 
 def test_the_start_travels_as_tensors(model: SpikingLM, config: ModelConfig) -> None:

@@ -11,7 +11,7 @@ import pytest
 from spikemesh.errors import InvalidData
 from spikemesh.models import initialise, model_from_tensors, to_tensors
 from spikemesh.models.burst import PRINTED, BurstConfig
-from spikemesh.models.files import MODEL_KEY, model_metadata
+from spikemesh.models.metadata import MODEL_KEY, model_metadata
 
 ASCII = BurstConfig(width=48, hidden=64, density=0.25, ascii=True, ngram_rows=64, ngram_width=16)
 

@@ -24,9 +24,9 @@ from spikemesh.models import (
     weight_densities,
 )
 from spikemesh.snn import LIF, MaskedLinear, SparseLinear
-from spikemesh.snn.memory import feature_major, is_feature_major
+from spikemesh.snn.memory_format import feature_major, is_feature_major
 from spikemesh.snn.packed import PackedSpikes
-from spikemesh.train import AdamW, Recipe, batch, next_byte_loss, train_step
+from spikemesh.train import AdamW, TrainConfig, batch, next_byte_loss, train_step
 
 
 def layers(seed: int = 0, rows: int = 40, columns: int = 300) -> tuple[MaskedLinear, SparseLinear]:
@@ -134,21 +134,21 @@ def sparse_twin(model: SpikingLM) -> SpikingLM:
 def test_a_sparse_model_has_the_same_coordinates_and_files(model: SpikingLM, config: ModelConfig) -> None:
     sparse, layout = sparse_twin(model), Layout.of(model)
     assert Layout.of(sparse) == layout
-    assert np.array_equal(layout.gather(sparse), layout.gather(model))
+    assert np.array_equal(layout.flatten(sparse), layout.flatten(model))
     assert sum(values.numel() for values in sparse.parameters()) == layout.num_coordinates
     theta = np.random.default_rng(0).standard_normal(layout.num_coordinates).astype(np.float32)
     for form in (sparse, model):
-        layout.scatter_(form, theta)
-        assert np.array_equal(layout.gather(form), theta)
+        layout.unflatten_(form, theta)
+        assert np.array_equal(layout.flatten(form), theta)
     ours, theirs = to_tensors(sparse), to_tensors(model)
     assert {name: array.tobytes() for name, array in ours.items()} == {n: a.tobytes() for n, a in theirs.items()}
     full = dense_tensors(model)
     assert all(np.array_equal(array, full[name]) for name, array in dense_tensors(sparse).items())
     for again in (model_from_tensors(config, ours, sparse=True), model_from_dense(config, full, sparse=True)):
         assert isinstance(again.head, SparseLinear) and Layout.of(again) == layout
-        assert np.array_equal(layout.gather(again), theta)
+        assert np.array_equal(layout.flatten(again), theta)
     assert weight_densities(sparse) == weight_densities(model)
-    assert np.array_equal(layout.gather(sparse.to_dense()), theta)
+    assert np.array_equal(layout.flatten(sparse.to_dense()), theta)
     assert isinstance(sparse.head, MaskedLinear) and sparse.to_dense() is sparse
 
 
@@ -165,7 +165,7 @@ def test_a_sparse_model_gives_the_same_logits_and_gradients(model: SpikingLM, to
     for form in (sparse, model):
         form.zero_grad()
         next_byte_loss(form, windows).backward()
-        gradients.append(layout.gather_values(form, {name: p.grad for name, p in form.named_parameters()}))  # type: ignore[misc]
+        gradients.append(layout.flatten_values(form, {name: p.grad for name, p in form.named_parameters()}))  # type: ignore[misc]
     scale = np.abs(gradients[1]).max()
     np.testing.assert_allclose(gradients[0] / scale, gradients[1] / scale, atol=1e-4)
 
@@ -191,7 +191,7 @@ def test_nothing_is_transposed_between_layers(model: SpikingLM, tokens: npt.NDAr
 def test_training_loses_nothing(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> None:
     """Twenty steps of both forms: the same losses, and optimiser state for synapses only."""
     text = tokens.astype(np.uint8).reshape(-1)
-    recipe = Recipe(batch_size=8, num_tokens=48, learning_rate=0.01)
+    recipe = TrainConfig(batch_size=8, num_tokens=48, learning_rate=0.01)
     losses = []
     for form in (sparse_twin(model), model):
         optimiser = AdamW(form, recipe)

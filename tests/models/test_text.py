@@ -12,18 +12,10 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.models import (
-    EventEngine,
-    SpikingLM,
-    dense_tensors,
-    generate,
-    initialise,
-    sample,
-    spike_rates,
-    weight_densities,
-)
+from spikemesh.inference import EventEngine, generate, sample
+from spikemesh.inference.sampling import _until, choose
+from spikemesh.models import SpikingLM, dense_tensors, initialise, spike_rates, weight_densities
 from spikemesh.models.burst import BurstConfig
-from spikemesh.models.text import _until, choose
 
 STOPS = [b"\0", b"\0\1", b"\0\1\0\2", b"\1\1\2", b"\2\0\0"]
 

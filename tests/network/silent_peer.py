@@ -11,7 +11,7 @@ import sys
 
 from spikemesh.codec import Hello, PeerInfo, Welcome, decode_ticket, encode_ticket
 from spikemesh.node import address_of
-from spikemesh.node.calls import ask
+from spikemesh.node.rpc import ask
 from spikemesh.transport import Limits
 from spikemesh.transport.p2p import P2PTransport
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.cli.demo.processes import Processes
 from spikemesh.codec import decode_ticket, encode_ticket
+from spikemesh.demo.processes import Processes
 from spikemesh.node import Identity, address_of
 from spikemesh.run.folder import RunFolder
 from spikemesh.transport import PeerAddress

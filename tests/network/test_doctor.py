@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from spikemesh.cli.demo.processes import Processes
+from spikemesh.demo.processes import Processes
 from tests.hang import HANG_S
 from tests.network.lab import PUBLIC_PORT, Host, Lab, both_ways, run
 from tests.volunteers.crew import Crewman

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.cli.demo.processes import Processes
 from spikemesh.codec import decode_ticket
+from spikemesh.demo.processes import Processes
 from tests.network.lab import Host, Lab
 from tests.network.test_cases import crew_on, equal, start
 from tests.network.test_doctor import look

@@ -19,8 +19,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from spikemesh.cli.demo.processes import Processes
-from spikemesh.node.ways.gossip import GossipConfig
+from spikemesh.demo.processes import Processes
+from spikemesh.node.backends.gossip import GossipConfig
 from spikemesh.run.create import create_run
 from spikemesh.run.folder import RunFolder
 from tests.network.lab import PUBLIC_PORT, Host, Lab, both_ways

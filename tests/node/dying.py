@@ -24,9 +24,9 @@ from spikemesh.node.clock import inline
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.identity import open_signer
 from spikemesh.sim import VirtualClock, run_virtually
-from spikemesh.sim.run import GENESIS, RUN_ID, THETA0
+from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0
 from spikemesh.store import Store
-from tests.node.world import NumpyLearner
+from tests.node.world import NumpyTrainer
 from tests.transport.memory import MemoryNetwork, MemoryTransport
 
 NUM_ROUNDS = 3
@@ -71,7 +71,7 @@ async def live(folder: Path, number: int, told: int) -> Node:
         volunteer = Volunteer(
             node=node,
             signer=signer,
-            learner=NumpyLearner(number),  # whatever is signed anew is something else
+            learner=NumpyTrainer(number),  # whatever is signed anew is something else
             plan=Plan(num_rounds=NUM_ROUNDS, steps_per_round=1),
             folder=folder,
             clock=clock,

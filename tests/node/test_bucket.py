@@ -14,11 +14,11 @@ from blake3 import blake3
 
 from spikemesh.codec import encode_message, read_vouch, sign_vouch
 from spikemesh.codec.messages import Snapshot
-from spikemesh.crdt import IntegerSum, Replica
+from spikemesh.crdt import Accumulator, Replica
 from spikemesh.errors import InvalidData, TransportError
 from spikemesh.node import BucketCalls, BucketConfig, BucketGossip, Node
 from spikemesh.node.clock import inline
-from spikemesh.sim.run import GENESIS, RUN_ID, contribution, identity, retraction
+from spikemesh.sim.fixtures import GENESIS, RUN_ID, contribution, identity, retraction
 from spikemesh.transport.bucket import Bucket
 from tests.node.world import World, digests, in_world, publish
 from tests.s3_server import make_bucket, s3_server, use_s3
@@ -251,7 +251,7 @@ def test_a_newcomer_takes_the_newest_vouched_snapshot_and_not_the_history(tmp_pa
         assert late.admission.num_deltas_fetched < 20
         await world.until(lambda: digests(late) == digests(first), timeout_s=60)
         assert (
-            late.ledger.resolve(late.ledger.replica).tobytes() == first.ledger.resolve(first.ledger.replica).tobytes()
+            late.ledger.materialize(late.ledger.replica).tobytes() == first.ledger.materialize(first.ledger.replica).tobytes()
         )
 
     in_world(tmp_path, story)
@@ -266,7 +266,7 @@ def test_a_snapshot_of_which_two_say_two_things_is_not_taken(tmp_path: Path) -> 
         await world.until(lambda: first.buckets[0].num_put == 9, timeout_s=60)
         good = first.ledger.replica
         liar = await world.start(7)
-        liar.ledger.replica = Replica(good.records, IntegerSum.zero(300))
+        liar.ledger.replica = Replica(good.records, Accumulator.zero(300))
         offer = liar.context.snapshots.offer()
         for digest in (offer.records_hash, *offer.chunk_hashes):
             bucket.inner.put(f"blobs/{digest.hex()}", liar.context.snapshots.piece(digest) or b"")
@@ -291,11 +291,11 @@ def test_a_false_snapshot_that_was_taken_is_mended_when_somebody_says_another_su
         good = first.ledger.replica
         await world.stop(1)
         liar = await start(world, 7, faulty(world))
-        liar.ledger.replica = Replica(good.records, IntegerSum.zero(300))
+        liar.ledger.replica = Replica(good.records, Accumulator.zero(300))
         await liar.buckets[0]._write_snapshot(9)
         await world.stop(7)
         late = await start(world, 3, faulty(world))
-        assert digests(late) == (good.records.digest, IntegerSum.zero(300).digest)
+        assert digests(late) == (good.records.digest, Accumulator.zero(300).digest)
         first = await start(world, 1, faulty(world))
         await world.until(lambda: digests(late) == digests(first), timeout_s=3600)
         assert digests(late) == (good.records.digest, good.sum.digest)

@@ -13,9 +13,9 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.codec import Refused, decode_message, encode_message, sign_record
-from spikemesh.crdt import Delta, IntegerSum, Replica, SyncMessage
+from spikemesh.crdt import Delta, Accumulator, Replica, SyncMessage
 from spikemesh.node import Node
-from spikemesh.sim.run import contribution, identity, make_delta, retraction
+from spikemesh.sim.fixtures import contribution, identity, make_delta, retraction
 from tests.hostile.moves import delivering_after
 from tests.node.world import World, digests, in_world, publish
 
@@ -225,7 +225,7 @@ def test_a_wrong_snapshot_is_not_taken(tmp_path: Path) -> None:
             await publish(first, *contribution(1, seq))
         await world.until_equal(first, second)
         liar = second.ledger.replica
-        second.ledger.replica = Replica(liar.records, IntegerSum.zero(300))
+        second.ledger.replica = Replica(liar.records, Accumulator.zero(300))
         third = await world.start(3, second)
         assert not third.newcomer.started_from_snapshot
         await world.until_equal(first, third)  # from the deltas themselves
@@ -309,7 +309,7 @@ def test_a_retraction_of_a_rotten_delta_waits_until_the_delta_is_back(tmp_path: 
         record, delta = contribution(1, 1)
         await publish(first, record, delta)
         await world.until_equal(first, second)
-        empty = IntegerSum.zero(300).digest
+        empty = Accumulator.zero(300).digest
         name = blake3(delta).hexdigest()
         (tmp_path / "node-2" / "blobs" / name[:2] / name).write_bytes(b"rotten")
         await publish(first, retraction(1, 2, record))

@@ -12,9 +12,9 @@ from spikemesh.crdt import PastEntry, SyncMessage
 from spikemesh.crdt.sync import LogSummary
 from spikemesh.node import Node, admission
 from spikemesh.node.admission import MAX_OTHER_SOURCES
+from spikemesh.node.backends.gossip import MAX_ADMISSIONS, MAX_INBOX, MAX_TALKS
 from spikemesh.node.peers import MAX_PEERS
-from spikemesh.node.ways.gossip import MAX_ADMISSIONS, MAX_INBOX, MAX_TALKS
-from spikemesh.sim.run import RUN_ID, contribution, identity
+from spikemesh.sim.fixtures import RUN_ID, contribution, identity
 from tests.hostile.moves import delivering_after
 from tests.node.world import World, in_world
 

@@ -8,10 +8,10 @@ from pathlib import Path
 from spikemesh.codec import Refused, decode_message, encode_message
 from spikemesh.crdt import SyncMessage, SyncState
 from spikemesh.node import Node
+from spikemesh.node.backends.gossip import GossipConfig
 from spikemesh.node.events import Events
 from spikemesh.node.peers import MAX_PEERS, PeerTable
-from spikemesh.node.ways.gossip import GossipConfig
-from spikemesh.sim.run import contribution, identity
+from spikemesh.sim.fixtures import contribution, identity
 from spikemesh.transport import PeerAddress
 from tests.node.world import World, digests, in_world, publish
 

@@ -17,7 +17,7 @@ from spikemesh.crdt import Contribution, Record
 from spikemesh.errors import BlobMissing
 from spikemesh.node import Ledger, Node
 from spikemesh.node.ledger import KEPT_DELTAS
-from spikemesh.sim.run import GENESIS, RUN_ID, THETA0, contribution, retraction
+from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, contribution, retraction
 from spikemesh.store import BlobStore, Store
 from tests.node.world import World, digests, in_world, publish
 

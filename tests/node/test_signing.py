@@ -12,8 +12,8 @@ import pytest
 
 from spikemesh.errors import InvalidData, StoreBusy
 from spikemesh.node import Node, Signer
-from spikemesh.node.signed import Signed
-from spikemesh.sim.run import contribution, identity
+from spikemesh.node.signing_log import Signed
+from spikemesh.sim.fixtures import contribution, identity
 from tests.hang import HANG_S
 from tests.machine import faults_library
 from tests.node.test_bucket import faulty

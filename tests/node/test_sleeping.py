@@ -18,7 +18,7 @@ from spikemesh.run.join import _leave_in_time, _Over
 from spikemesh.run.open import OpenNode
 from spikemesh.sim import run_virtually
 from spikemesh.sim.clock import VirtualTimeLoop
-from spikemesh.sim.run import contribution
+from spikemesh.sim.fixtures import contribution
 from spikemesh.transport.bucket import Bucket
 from tests.node.world import World, in_world, publish
 

@@ -10,9 +10,9 @@ import pytest
 
 from spikemesh.codec import GetSnapshot, Hello, Snapshot, decode_message
 from spikemesh.node import Node
-from spikemesh.node.offers import IN_USE_S, LONGEST_OFFER_S, MAX_HELD
 from spikemesh.node.snapshot import Pieces, ask_for_offer, begun
-from spikemesh.sim.run import contribution
+from spikemesh.node.snapshot_server import IN_USE_S, LONGEST_OFFER_S, MAX_HELD
+from spikemesh.sim.fixtures import contribution
 from spikemesh.transport import PeerAddress
 from tests.node.world import World, digests, in_world, publish
 

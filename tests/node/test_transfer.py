@@ -17,7 +17,7 @@ from spikemesh.node import KeptParts, fetch_blob
 from spikemesh.node.clock import inline
 from spikemesh.node.transfer import LATE_S, Kept, PartsOnDisk
 from spikemesh.sim import run_virtually
-from spikemesh.sim.run import identity
+from spikemesh.sim.fixtures import identity
 from spikemesh.store import BlobStore
 from spikemesh.transport import PeerAddress
 from tests.transport.memory import MemoryNetwork, MemoryTransport

@@ -18,14 +18,14 @@ from spikemesh.crdt import MAX_SEQ, RecordSet
 from spikemesh.node import Node, Plan, Volunteer, giving_way
 from spikemesh.node.clock import NICENESS, in_thread
 from spikemesh.node.rounds import crowd, never, run_round
-from spikemesh.sim.run import THETA0, contribution, identity
-from tests.node.world import NumpyLearner, World, digests, in_world, publish
+from spikemesh.sim.fixtures import THETA0, contribution, identity
+from tests.node.world import NumpyTrainer, World, digests, in_world, publish
 
 
 def volunteer(
     world: World, node: Node, number: int, *, num_rounds: int = 4, why_paused: Callable[[], str] = never
-) -> tuple[Volunteer, NumpyLearner]:
-    learner = NumpyLearner(number)
+) -> tuple[Volunteer, NumpyTrainer]:
+    learner = NumpyTrainer(number)
     folder = world.folder / f"node-{number}"
     plan = Plan(num_rounds=num_rounds, steps_per_round=3)
     return (
@@ -50,7 +50,7 @@ def test_rounds_are_published_and_come_back_through_the_merge(tmp_path: Path) ->
         assert [one.round for one in node.ledger.replica.records.visible.values()] == [1, 2, 3, 4]
         assert worker.statistics().state == "done"
         assert worker.statistics().num_tokens == 4 * 3 * 2
-        theta = node.ledger.resolve(node.ledger.replica)
+        theta = node.ledger.materialize(node.ledger.replica)
         assert not np.array_equal(theta, THETA0)
         np.testing.assert_array_equal(learner.absorbed[0], THETA0)
 
@@ -111,7 +111,7 @@ def test_what_others_send_is_added_between_two_steps_and_own_progress_is_kept(tm
             node.ledger.insert([record], {record.body.delta_hash: delta})  # type: ignore[union-attr]
             assert learner.live is not None
             theta = poll()
-            learner.absorb(theta)
+            learner.rebase(theta)
             seen.append((before - base, learner.live - learner.base))
 
         learner.train = train  # type: ignore[method-assign]

@@ -18,10 +18,10 @@ from spikemesh.codec import TOP_K, QuantisedDelta, encode_delta, select_top_k
 from spikemesh.crdt import Record
 from spikemesh.node import KEPT_BYTES, Ledger, Node, Signer
 from spikemesh.node.clock import inline
-from spikemesh.node.holdings import Holdings
+from spikemesh.node.storage import Holdings
 from spikemesh.sim import VirtualClock, run_virtually
 from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.run import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, identity
+from spikemesh.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, identity
 from spikemesh.store import Store
 from tests.transport.memory import Link, MemoryNetwork, MemoryTransport
 
@@ -132,7 +132,7 @@ class Step:
     spike_rate: float = 0.1
 
 
-class NumpyLearner:
+class NumpyTrainer:
     """Moves its live weights by seeded noise: enough to see what is absorbed, kept, rewound and resumed."""
 
     def __init__(self, seed: int) -> None:
@@ -146,10 +146,10 @@ class NumpyLearner:
         self.begun_at: list[float] = []
         self.loss: float | None = None
 
-    def judge(self) -> float | None:
+    def evaluate(self) -> float | None:
         return self.loss
 
-    def absorb(self, theta: npt.NDArray[np.float32]) -> None:
+    def rebase(self, theta: npt.NDArray[np.float32]) -> None:
         self.live, self.base = theta + (self.live - self.base), theta.copy()
         self.absorbed.append(theta)
 
@@ -157,14 +157,14 @@ class NumpyLearner:
         self.begun_at.append(progress)
         for _ in range(num_steps):
             if (theta := poll()) is not None:
-                self.absorb(theta)
+                self.rebase(theta)
             noise = np.random.default_rng([self.seed, self.step]).standard_normal(NUM_COORDINATES)
             self.live = self.live + noise.astype(np.float32) * np.float32(0.01)
             self.step += 1
             self.round_steps += 1
             on_step(Step(loss=1.0 / self.step))
 
-    def extract(self, num_authors: int, staleness: float, is_alone: bool) -> Round:
+    def compute_update(self, num_authors: int, staleness: float, is_alone: bool) -> Round:
         self.extracted.append((num_authors, staleness))
         progress = self.live - self.base
         indices = select_top_k(progress, 0.25)

@@ -8,9 +8,9 @@ from xml.etree import ElementTree
 import numpy as np
 import pytest
 
-from spikemesh.report.picture import FORMATS, picture
+from spikemesh.inference.watch import Watched
 from spikemesh.report.raster import ASCII, BLOCKS, raster_lines
-from spikemesh.run.watch import Watched
+from spikemesh.report.spike_figure import FORMATS, picture
 
 TEXT = b"a\tb\n<b> & \xc3\xab\x1b[2J ab"
 

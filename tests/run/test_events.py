@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from spikemesh.node.events import Diverged
-from spikemesh.run.events import Alone, Done, EventFile
+from spikemesh.run.monitor.events import Alone, Done, EventFile
 
 
 def test_the_newest_events_are_kept(tmp_path: Path) -> None:

@@ -12,11 +12,11 @@ import pytest
 import spikemesh
 from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
 from spikemesh.errors import InvalidData
+from spikemesh.run.config.presets import find_preset
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.model import save_model
-from spikemesh.run.presets import find_preset
+from spikemesh.run.model_file import save_model
 from spikemesh.store import Store
-from spikemesh.train.recipe import Recipe
+from spikemesh.train.config import TrainConfig
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
 
 
@@ -29,7 +29,7 @@ def start_of(folder: RunFolder) -> dict[str, Any]:
 def trained(tmp_path_factory: pytest.TempPathFactory) -> Any:
     """A run with its merged model, whose weights are far from the start's."""
     folder = RunFolder(tmp_path_factory.mktemp("runs") / "old")
-    spikemesh.create(folder.path, preset="tiny", rounds=7, settings={"recipe.batch_size": 3})
+    spikemesh.create(folder.path, preset="tiny", rounds=7, overrides={"recipe.batch_size": 3})
     genesis, start = folder.genesis(), start_of(folder)
     theta = np.random.default_rng(1).standard_normal(genesis.num_coordinates).astype(np.float32)
     save_model(folder.model_path, genesis, start, theta, bytes(32))
@@ -37,7 +37,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Any:
 
 
 def test_a_run_begins_with_the_weights_and_settings_of_another(trained: Any, tmp_path: Path, run: Run) -> None:  # noqa: F811
-    spikemesh.create(tmp_path / "library", model=spikemesh.open(trained.folder.path), rounds=9)
+    spikemesh.create(tmp_path / "library", init_from=spikemesh.open(trained.folder.path), rounds=9)
     assert run("init", tmp_path / "command", "--from", trained.folder.path, "--rounds", 9)[0] == 0
     for name in ("library", "command"):
         new = RunFolder(tmp_path / name)
@@ -53,15 +53,15 @@ def test_a_model_file_has_no_recipe_so_that_is_a_presets(trained: Any, tmp_path:
     options = ("--preset", "140m", "--set", "model.sharpness=0.75")
     assert run("init", tmp_path / "new", "--from", trained.folder.model_path, *options)[0] == 0
     genesis = RunFolder(tmp_path / "new").genesis()
-    assert Recipe.from_dict(genesis.recipe) == find_preset("140m")[1]
+    assert TrainConfig.from_dict(genesis.recipe) == find_preset("140m")[1]
     assert genesis.model == {**trained.genesis.model, "sharpness": 0.75}
 
 
 def test_a_preset_of_another_family_gives_its_recipe_only(trained: Any, tmp_path: Path) -> None:
-    spikemesh.create(tmp_path / "new", model=trained.folder.path, preset="nano")
+    spikemesh.create(tmp_path / "new", init_from=trained.folder.path, preset="nano")
     genesis = RunFolder(tmp_path / "new").genesis()
     assert genesis.model == trained.genesis.model
-    assert Recipe.from_dict(genesis.recipe) == find_preset("nano")[1]
+    assert TrainConfig.from_dict(genesis.recipe) == find_preset("nano")[1]
 
 
 @pytest.mark.parametrize("setting", ["model.width=64", "model.density=0.5", "model.mask_seed=1", "model.num_blocks=2"])
@@ -91,5 +91,5 @@ def test_a_merge_of_other_masks_is_no_start(trained: Any, tmp_path: Path) -> Non
     tensors = {name: np.ones_like(values) for name, values in read_tensor_file(data).items()}
     (tmp_path / "merged.safetensors").write_bytes(write_tensors(tensors, read_metadata(data)))
     with pytest.raises(InvalidData, match="different masks"):
-        spikemesh.create(tmp_path / "new", model=tmp_path / "merged.safetensors")
+        spikemesh.create(tmp_path / "new", init_from=tmp_path / "merged.safetensors")
     assert not (tmp_path / "new").exists()

@@ -12,7 +12,7 @@ from spikemesh.errors import StoreError
 from spikemesh.node import Event, Events, Identity, Signer, SystemClock
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.identity import open_signer
-from spikemesh.sim.run import GENESIS, contribution, identity
+from spikemesh.sim.fixtures import GENESIS, contribution, identity
 from spikemesh.store import RecordRow, Store
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
 from tests.volunteers.join import found_cheap_run

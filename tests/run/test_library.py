@@ -19,10 +19,10 @@ import pytest
 import torch
 
 import spikemesh
-from spikemesh.cli.demo.processes import Processes
 from spikemesh.codec import decode_ticket
+from spikemesh.demo.processes import Processes
 from spikemesh.node import Identity, Signer
-from spikemesh.sim.run import contribution
+from spikemesh.sim.fixtures import contribution
 from tests import hang
 from tests.volunteers.crew import Crewman, start_all, until
 
@@ -118,12 +118,12 @@ def test_a_loop_of_ones_own_is_left_between_two_steps_and_goes_on(tmp_path: Path
 
     def loop(run: spikemesh.Attached) -> None:
         for _ in run.rounds():
-            found.append(float(np.abs(run.author.layout.gather(run.model) - run.author.base).max()))
+            found.append(float(np.abs(run.author.layout.flatten(run.model) - run.author.base).max()))
             with torch.no_grad():
                 next(run.model.parameters()).add_(0.25)
             trained.set()
             while len(found) == 1:
-                run.absorb()
+                run.rebase()
 
     with spikemesh.join(tmp_path, train=loop, **OPTIONS):
         trained.wait()

@@ -17,7 +17,7 @@ from spikemesh.files import write_file_atomic
 from spikemesh.models import Layout, dense_tensors, model_metadata
 from spikemesh.run import volunteer
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.model import build_model, save_model, saved_digest
+from spikemesh.run.model_file import build_model, save_model, saved_digest
 from spikemesh.store import Store
 
 
@@ -37,14 +37,14 @@ def test_a_model_is_written_as_it_is_made(run: Any, tmp_path: Path, monkeypatch:
     monkeypatch.setattr(table, "STRETCH", 1 << 7)
     save_model(tmp_path / "model", run.genesis, run.start, run.theta, bytes(32))
     model = build_model(run.genesis, run.start)
-    Layout.of(model).scatter_(model, run.theta)
+    Layout.of(model).unflatten_(model, run.theta)
     in_memory = write_tensors(dense_tensors(model), {"digest": bytes(32).hex(), **model_metadata(model.config)})
     assert (tmp_path / "model").read_bytes() == in_memory
 
 
 def test_a_model_that_did_not_change_is_not_written(run: Any, tmp_path: Path) -> None:
     path, sums = tmp_path / "model", [SimpleNamespace(digest=bytes([n]) * 32) for n in range(2)]
-    ledger = SimpleNamespace(genesis=run.genesis, resolve=lambda _: run.theta)
+    ledger = SimpleNamespace(genesis=run.genesis, materialize=lambda _: run.theta)
     opened: Any = SimpleNamespace(
         exporting=nullcontext(),
         node=SimpleNamespace(ledger=ledger),

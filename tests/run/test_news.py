@@ -7,10 +7,10 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from spikemesh.cli.telling import CLEAR, StatusLine
+from spikemesh.cli.render.node import CLEAR, StatusLine
 from spikemesh.node import Events, VolunteerStatistics
-from spikemesh.run.news import LOOKS_PER_LINE, Fading, NearlyFull, News, SignedTwice, Uncounting, Underway
-from spikemesh.run.relay import PERIOD_S, RelayWatch
+from spikemesh.run.monitor.alerts import LOOKS_PER_LINE, Fading, NearlyFull, News, SignedTwice, Uncounting, Underway
+from spikemesh.run.monitor.relay import PERIOD_S, RelayWatch
 from spikemesh.sim import VirtualClock, run_virtually
 
 PLENTY, NOWHERE = 10**12, Path("nowhere")

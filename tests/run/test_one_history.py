@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.cli.demo.processes import Processes
+from spikemesh.demo.processes import Processes
 from spikemesh.node import Identity
 from spikemesh.run.identity import renew_identity
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process

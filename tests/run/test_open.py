@@ -30,10 +30,10 @@ from spikemesh.coordinates import TensorSpec
 from spikemesh.crdt import Genesis
 from spikemesh.errors import PeerUnreachable
 from spikemesh.node import info_of
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.open import Contact, open_node
-from spikemesh.run.settings import Settings
-from spikemesh.sim.run import identity
+from spikemesh.sim.fixtures import identity
 from spikemesh.store import Store
 from spikemesh.transport import PeerAddress
 from spikemesh.transport.p2p import P2PTransport
@@ -80,7 +80,7 @@ class Peer:
 
 async def join(folder: Path, contact: PeerAddress) -> None:
     wanted: Contact = run_id(GENESIS), contact
-    async with open_node(RunFolder(folder), Settings(bind="127.0.0.1:0"), contact=wanted) as opened:
+    async with open_node(RunFolder(folder), NodeConfig(bind="127.0.0.1:0"), contact=wanted) as opened:
         assert opened.start["theta0"].tobytes() == THETA0.tobytes()
 
 

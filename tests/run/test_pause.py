@@ -10,10 +10,10 @@ import pytest
 
 import spikemesh
 from spikemesh.run import idle as idle_room
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.idle import LOOK_S, QUIET_S, Idle, check_idle_is_known, others_work_s
-from spikemesh.run.news import News, Paused, Resumed
+from spikemesh.run.monitor.alerts import News, Paused, Resumed
 from spikemesh.run.pause import Pause, Pauses, read_pause, write_pause
-from spikemesh.run.settings import Settings
 from spikemesh.sim import VirtualClock, run_virtually
 from tests import hang
 from tests.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
@@ -127,7 +127,7 @@ def test_a_loop_of_ones_own_pauses_too(tmp_path: Path, text: Path) -> None:  # n
             steps.append(progress)
             if len(steps) == 1:
                 made.pause()
-            attached.absorb()
+            attached.rebase()
 
     def is_paused() -> bool:
         seen = joined.statistics()
@@ -154,8 +154,8 @@ def test_it_leaves_in_order_when_its_time_is_over(
         code, out, _ = run("join", folder.path, "--no-train", "--bind", "127.0.0.1:0", *said)
         assert code == 0 and "this node sends at most 2 Mbit/s; leaves after 2h" in out
         assert out.index("2h are over") < out.index("left with")
-    run("settings", folder.path, "--drop", "for", "--drop", "max-mbit")
-    assert folder.settings() == Settings(train=False, bind="127.0.0.1:0", hours="22-7")
+    run("config", folder.path, "--drop", "for", "--drop", "max-mbit")
+    assert folder.settings() == NodeConfig(train=False, bind="127.0.0.1:0", hours="22-7")
 
 
 def test_pausing_from_the_command_line(run: Run, tmp_path: Path) -> None:  # noqa: F811

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import spikemesh
+from spikemesh.run.config.presets import PRESET_NAMES, find_preset
 from spikemesh.run.create import create_run
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.presets import PRESET_NAMES, find_preset
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
 
 TINY_RUN_ID = "971e9005dd6e68849e7a633b3c34b100ef9c8c52d7aee6e6601f618b3b256494"
@@ -78,7 +78,7 @@ def _another(value: object) -> int | float:
 
 
 def test_rounds_are_a_setting(tmp_path: Path, text: Path, run: Run) -> None:  # noqa: F811
-    made = [spikemesh.create(tmp_path / "0", data=text, preset="tiny", settings={"recipe.num_rounds": 5}).path]
+    made = [spikemesh.create(tmp_path / "0", data=text, preset="tiny", overrides={"recipe.num_rounds": 5}).path]
     made += [spikemesh.create(tmp_path / "1", data=text, preset="tiny", rounds=5).path, tmp_path / "2"]
     assert run("init", made[2], "--data", text, "--preset", "tiny", "--rounds", 5)[0] == 0
     assert [RunFolder(path).genesis().recipe["num_rounds"] for path in made] == [5, 5, 5]

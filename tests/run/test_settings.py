@@ -13,10 +13,18 @@ from hypothesis import strategies as st
 
 import spikemesh
 from spikemesh.errors import DataError, StoreError
-from spikemesh.run.events import TrainsAlike
+from spikemesh.run.config.node_config import (
+    OLDER,
+    NodeConfig,
+    place_of,
+    place_text,
+    read_settings,
+    to_toml,
+    write_settings,
+)
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare
-from spikemesh.run.settings import OLDER, Settings, place_of, place_text, read_settings, to_toml, write_settings
+from spikemesh.run.monitor.events import TrainsAlike
 from spikemesh.store import Store
 from tests.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
 from tests.volunteers.join import found_cheap_run
@@ -41,7 +49,7 @@ SAID = st.fixed_dictionaries(
 @settings(max_examples=20)  # each is synced to the disk
 @given(said=SAID)
 def test_what_is_said_is_read_again(tmp_path_factory: pytest.TempPathFactory, said: dict[str, Any]) -> None:
-    folder, known = tmp_path_factory.mktemp("node"), Settings().changed(said)
+    folder, known = tmp_path_factory.mktemp("node"), NodeConfig().changed(said)
     write_settings(folder, known)
     assert read_settings(folder) == known
     assert {name: msgspec.to_builtins(known)[name] for name in said} == {
@@ -92,27 +100,27 @@ def test_what_earlier_versions_kept_elsewhere_is_read_once(tmp_path: Path) -> No
         store.set_value("kept_bytes", b"3000000000")
     with spikemesh.join(tmp_path, train=False, bind=BIND):
         pass
-    assert folder.settings() == Settings(
+    assert folder.settings() == NodeConfig(
         bucket=(f"{tmp_path}/shared",), relay="http://127.0.0.1:9/", name="Ada", keep_gb=3.0, train=False, bind=BIND
     )
     assert not [name for name in OLDER if (tmp_path / name).exists()]
-    folder.set_settings(Settings())
+    folder.set_settings(NodeConfig())
     with spikemesh.join(tmp_path, train=False, bind=BIND):
         pass
-    assert folder.settings().keep_gb == Settings().keep_gb
+    assert folder.settings().keep_gb == NodeConfig().keep_gb
 
 
 def test_settings_are_shown_and_taken_back(tmp_path: Path, run: Run) -> None:  # noqa: F811
     folder = found_cheap_run(tmp_path)
-    folder.set_settings(Settings(bucket=("/one", "/two"), relay="http://relay:1", name="Ada"))
-    code, said, _ = run("settings", tmp_path, "--drop", "bucket=/one", "--drop", "relay")
+    folder.set_settings(NodeConfig(bucket=("/one", "/two"), relay="http://relay:1", name="Ada"))
+    code, said, _ = run("config", tmp_path, "--drop", "bucket=/one", "--drop", "relay")
     assert code == 0 and 'bucket = ["/two"]' in said and '# relay = ""' in said
-    assert folder.settings() == Settings(bucket=("/two",), name="Ada")
+    assert folder.settings() == NodeConfig(bucket=("/two",), name="Ada")
     assert (tmp_path / "settings.toml").read_text() == to_toml(folder.settings()) == said
     for wrong in ("relay", "bucket=/one", "buckets", "name=Bob", ""):
-        code, _, err = run("settings", tmp_path, "--drop", wrong)
+        code, _, err = run("config", tmp_path, "--drop", wrong)
         assert code == 2 and "was not" in err
-    assert folder.settings() == Settings(bucket=("/two",), name="Ada")
+    assert folder.settings() == NodeConfig(bucket=("/two",), name="Ada")
 
 
 def test_a_node_that_comes_back_trains_on_the_text_that_it_was_told_once(
@@ -175,4 +183,4 @@ def test_who_only_keeps_and_passes_on_goes_on_so(tmp_path: Path) -> None:
 
 
 def test_settings_of_a_folder_without_a_run(tmp_path: Path, run: Run) -> None:  # noqa: F811
-    assert run("settings", tmp_path)[0] == 3 and not RunFolder(tmp_path).path.joinpath("settings.toml").exists()
+    assert run("config", tmp_path)[0] == 3 and not RunFolder(tmp_path).path.joinpath("settings.toml").exists()

@@ -9,12 +9,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from spikemesh.inference import EventEngine
 from spikemesh.kernels import EventState
-from spikemesh.models import EventEngine, ModelConfig
-from spikemesh.report.readable import bytes_text, count_text
-from spikemesh.run.presets import PRESET_NAMES, find_preset
+from spikemesh.models import ModelConfig
+from spikemesh.report.formatting import bytes_text, count_text
+from spikemesh.run.config.presets import PRESET_NAMES, find_preset
 from spikemesh.run.size import contribution_bytes, size_of
-from spikemesh.snn.wiring import balanced_mask
+from spikemesh.snn.connectivity import balanced_mask
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
 
 ROOT = Path(__file__).parents[2]

@@ -10,8 +10,8 @@ import pytest
 from spikemesh.crdt import RecordSet
 from spikemesh.node import TextStatistics
 from spikemesh.node.statistics import MAX_LOSSES, Loss
-from spikemesh.run.statistics import Totals, own_hidden, statistics_of
-from spikemesh.sim.run import GENESIS, contribution, make_delta, peer_id, retraction
+from spikemesh.run.monitor.statistics import Totals, own_hidden, statistics_of
+from spikemesh.sim.fixtures import GENESIS, contribution, make_delta, peer_id, retraction
 from spikemesh.train import batch
 from tests.node.world import World, in_world, publish
 

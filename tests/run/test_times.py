@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from spikemesh.run.times import DAY_MINUTES, moment_text, next_start, parse_hours, parse_span
+from spikemesh.run.config.times import DAY_MINUTES, moment_text, next_start, parse_hours, parse_span
 
 HOUR_S = 3600.0
 MIDNIGHT_S = 20 * 24 * HOUR_S

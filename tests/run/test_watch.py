@@ -9,11 +9,12 @@ import numpy as np
 import pytest
 import torch
 
-from spikemesh.models import ClassicConfig, EventEngine, ModelConfig, dense_tensors, generate, initialise
+from spikemesh.inference import EventEngine, generate
+from spikemesh.inference.watch import MAX_BYTES, Watched, watch
+from spikemesh.models import ClassicConfig, ModelConfig, dense_tensors, initialise
 from spikemesh.models.burst import BurstConfig
-from spikemesh.run.model import Tensors
-from spikemesh.run.watch import MAX_BYTES, Watched, watch
-from spikemesh.snn.recall import Recall
+from spikemesh.run.model_file import Tensors
+from spikemesh.snn.copy_head import Recall
 
 CONFIGS = [
     ClassicConfig(width=32, hidden=48, density=0.25),

@@ -11,7 +11,7 @@ from spikemesh.errors import PromiseBroken
 from spikemesh.node import Ledger
 from spikemesh.sim import History, Swarm, run_virtually, scenarios, simulate
 from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.run import GENESIS, RUN_ID, THETA0, contribution
+from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, contribution
 from spikemesh.store import RecordRow
 
 

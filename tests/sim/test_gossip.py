@@ -7,7 +7,7 @@ from blake3 import blake3
 
 from spikemesh.node import GossipConfig, peers
 from spikemesh.sim import Swarm, Weather, run_virtually, scenarios
-from spikemesh.sim.run import contribution
+from spikemesh.sim.fixtures import contribution
 
 SELDOM = GossipConfig(period_s=1800.0)
 

@@ -13,8 +13,8 @@ from spikemesh.errors import BlobMissing, PeerUnreachable
 from spikemesh.node import Ledger
 from spikemesh.sim import Links, Weather, run_virtually
 from spikemesh.sim.disk import MemoryStore
+from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, contribution
 from spikemesh.sim.links import Network, SimulatedTransport
-from spikemesh.sim.run import GENESIS, RUN_ID, THETA0, contribution
 from spikemesh.store import Store
 from spikemesh.transport import PeerAddress
 

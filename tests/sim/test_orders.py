@@ -9,7 +9,7 @@ from blake3 import blake3
 from spikemesh.crdt import Record
 from spikemesh.node import Ledger
 from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.run import GENESIS, RUN_ID, THETA0, contribution, make_delta, retraction
+from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, contribution, make_delta, retraction
 
 NUM_NODES = 1000
 

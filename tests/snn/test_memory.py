@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from spikemesh.snn import LIF, AxonDelay, LeakyReadout
-from spikemesh.snn.memory import feature_major, is_feature_major, join, laid_like
+from spikemesh.snn.memory_format import feature_major, is_feature_major, join, laid_like
 
 
 def steps(seed: int = 0, *shape: int) -> Tensor:

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from spikemesh.kernels import native
 from spikemesh.snn import LIF, AxonDelay, SparseLinear, balanced_mask
-from spikemesh.snn.memory import feature_major
+from spikemesh.snn.memory_format import feature_major
 from spikemesh.snn.packed import PackedSpikes
 
 pytestmark = pytest.mark.skipif(native is None, reason="the kernels are not compiled")

@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from spikemesh.snn import recall
-from spikemesh.snn.recall import GAIN_UNIT, NUM_BYTES, Recall
+from spikemesh.snn import copy_head
+from spikemesh.snn.copy_head import GAIN_UNIT, NUM_BYTES, Recall
 
 LONGEST, BATCH = 3, 3
 
@@ -34,7 +34,7 @@ def one_by_one(made: Recall, tokens: Tensor, num_steps: int) -> Tensor:
     for end in range(len(tokens) - num_steps, len(tokens)):
         for text in tokens.T.tolist():
             parts = [torch.zeros(()).double()] * NUM_BYTES
-            for distance in range(1, min(end, recall.SPAN) + 1):
+            for distance in range(1, min(end, copy_head.SPAN) + 1):
                 agreed = 0
                 while agreed < min(LONGEST, end - distance + 1) and text[end - agreed] == text[end - distance - agreed]:
                     agreed += 1
@@ -50,8 +50,8 @@ def one_by_one(made: Recall, tokens: Tensor, num_steps: int) -> Tensor:
 def test_all_tokens_at_once_are_the_equations_and_their_gradients(
     monkeypatch: pytest.MonkeyPatch, stretch: int, span: int
 ) -> None:
-    monkeypatch.setattr(recall, "STRETCH", stretch)
-    monkeypatch.setattr(recall, "SPAN", span)
+    monkeypatch.setattr(copy_head, "STRETCH", stretch)
+    monkeypatch.setattr(copy_head, "SPAN", span)
     results = []
     for run in (lambda made, *given: made(*given), one_by_one):
         made = a_recall()

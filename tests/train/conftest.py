@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from spikemesh.models import ClassicConfig, initialise, to_tensors
-from spikemesh.train import Bytes, Learner, Recipe, batch
+from spikemesh.train import Bytes, Trainer, TrainConfig, batch
 
 Tensors = Mapping[str, npt.NDArray[Any]]
 
@@ -29,8 +29,8 @@ def config() -> ClassicConfig:
 
 
 @pytest.fixture(scope="session")
-def recipe() -> Recipe:
-    return Recipe(
+def recipe() -> TrainConfig:
+    return TrainConfig(
         num_rounds=4,
         steps_per_round=3,
         batch_size=4,
@@ -49,5 +49,5 @@ def start(config: ClassicConfig, text: Bytes) -> Tensors:
 
 
 @pytest.fixture
-def make_learner(config: ClassicConfig, recipe: Recipe, start: Tensors, text: Bytes) -> Callable[..., Learner]:
-    return lambda seed=7, recipe=recipe, **options: Learner(config, recipe, start, text, seed=seed, **options)
+def make_learner(config: ClassicConfig, recipe: TrainConfig, start: Tensors, text: Bytes) -> Callable[..., Trainer]:
+    return lambda seed=7, recipe=recipe, **options: Trainer(config, recipe, start, text, seed=seed, **options)

@@ -56,8 +56,8 @@ def with_factors(model: SpikingLM, *factors: float) -> SpikingLM:
 
 def moved(model: SpikingLM, seed: int) -> SpikingLM:
     changed, layout = copy.deepcopy(model), Layout.of(model)
-    theta = layout.gather(model)
-    layout.scatter_(changed, theta + 0.2 * np.random.default_rng(seed).standard_normal(len(theta)).astype(np.float32))
+    theta = layout.flatten(model)
+    layout.unflatten_(changed, theta + 0.2 * np.random.default_rng(seed).standard_normal(len(theta)).astype(np.float32))
     return changed
 
 
@@ -85,7 +85,7 @@ def test_every_population_reaches_its_target(model: SpikingLM, tokens: Tensor, s
 def test_parents_mean_is_reached_after_a_merge(model: SpikingLM, tokens: Tensor) -> None:
     parents = [moved(model, 1), moved(model, 2)]
     merged, layout = copy.deepcopy(model), Layout.of(model)
-    layout.scatter_(merged, sum(layout.gather(parent) for parent in parents) / np.float32(2))
+    layout.unflatten_(merged, sum(layout.flatten(parent) for parent in parents) / np.float32(2))
     target = mean_rates([spike_rates(parent, tokens) for parent in parents])
     report = calibrate(merged, target, tokens)
     assert report.shift_before > 0.02 and report.shift_after <= TOLERANCE

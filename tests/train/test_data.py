@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 
 from spikemesh.errors import DataError, StoreError
 from spikemesh.train import Corpus, Document, batch, held_out_windows
-from spikemesh.train.data import WHOLE_BYTES
-from spikemesh.train.text import Documents, Extract
+from spikemesh.train.data.corpus import WHOLE_BYTES
+from spikemesh.train.data.documents import Documents, Extract
 
 
 def documents(num: int) -> list[Document]:

@@ -13,7 +13,7 @@ from spikemesh.train import (
     Bytes,
     Corpus,
     Document,
-    Learner,
+    Trainer,
     bigram_loss,
     held_out_loss,
     held_out_windows,
@@ -22,7 +22,7 @@ from spikemesh.train import (
 )
 
 
-def test_loss_is_the_mean_over_all_bytes(make_learner: Callable[..., Learner], text: Bytes) -> None:
+def test_loss_is_the_mean_over_all_bytes(make_learner: Callable[..., Trainer], text: Bytes) -> None:
     model = make_learner().model
     windows = held_out_windows(text, num_bytes=20 * 64, num_tokens=64)
     assert len(windows) == 20, "more than one pass of rows, the last one not full"
@@ -33,7 +33,7 @@ def test_loss_is_the_mean_over_all_bytes(make_learner: Callable[..., Learner], t
     assert abs(loss_on(model, windows) - math.log(256)) < 0.3
 
 
-def test_held_out_loss_is_deterministic(make_learner: Callable[..., Learner], text: Bytes) -> None:
+def test_held_out_loss_is_deterministic(make_learner: Callable[..., Trainer], text: Bytes) -> None:
     corpus = Corpus.of([Document("one.txt", bytes(np.tile(text, 1)[:60_000]))])
     model = make_learner().model
     assert held_out_loss(model, corpus) == held_out_loss(model, corpus)

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from spikemesh.models import ClassicConfig, initialise
-from spikemesh.train import AdamW, Recipe, batch, train_step
+from spikemesh.train import AdamW, TrainConfig, batch, train_step
 
 GOLDEN = (5.55914, 5.56414, 4.73557, 3.76800, 3.01163, 2.74884, 2.75526, 2.37965, 2.30033, 2.21531, 2.12124, 2.00403)
 TOLERANCE = 5e-3
@@ -18,7 +18,7 @@ TOLERANCE = 5e-3
 def test_the_loss_curve_is_the_one_it_was(sparse: bool) -> None:
     torch.manual_seed(0)
     text = np.frombuffer(b"".join(b"def f%d(x):\n    return x + %d\n\n" % (n, n * n) for n in range(400)), np.uint8)
-    recipe = Recipe(num_rounds=2, steps_per_round=10, batch_size=4, num_tokens=32)
+    recipe = TrainConfig(num_rounds=2, steps_per_round=10, batch_size=4, num_tokens=32)
     config = ClassicConfig(width=32, hidden=64, num_blocks=1, density=0.25)
     sample = batch(text, seed=0, step=0, batch_size=8, num_tokens=32)[:, :-1]
     model = initialise(config, sample, seed=0)

@@ -9,15 +9,15 @@ import torch
 from spikemesh.models import initialise
 from spikemesh.models.burst import BurstConfig
 from spikemesh.models.graph import READOUT
-from spikemesh.train import AdamW, Bytes, Recipe, batch
-from spikemesh.train.inner import train_step
+from spikemesh.train import AdamW, Bytes, TrainConfig, batch
+from spikemesh.train.step import train_step
 
 
 @pytest.mark.parametrize("width", [32, 64, 128])
 def test_a_neuron_learns_as_much_from_a_step_at_any_width(text: Bytes, width: int) -> None:
     """The first step of Adam moves each synapse by its learning rate: all of a neuron's together by that of one with
     the fan-in that the recipe names."""
-    recipe = Recipe(learning_rate_fan_in=20.0, head_rate_scale=0.5, grad_clip=1e6)
+    recipe = TrainConfig(learning_rate_fan_in=20.0, head_rate_scale=0.5, grad_clip=1e6)
     windows = batch(text, seed=1, step=0, batch_size=4, num_tokens=64)
     model = initialise(BurstConfig(width=width, hidden=3 * width, density=0.25), windows[:, :-1], seed=2)
     before = {name: values.detach().clone() for name, values in model.named_parameters()}

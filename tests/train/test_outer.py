@@ -11,8 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spikemesh.errors import InvalidData
-from spikemesh.train import OuterState, Recipe, contribution_weight
-from spikemesh.train.outer import Trend
+from spikemesh.outer import OuterState, contribution_weight
+from spikemesh.outer.step import Trend
+from spikemesh.train import TrainConfig
 
 GRID = -26
 
@@ -22,7 +23,7 @@ def random_progress(seed: int, size: int = 1000) -> np.ndarray:
 
 
 def test_sent_and_error_add_up_to_what_was_carried() -> None:
-    recipe, state = Recipe(), OuterState.zero(1000)
+    recipe, state = TrainConfig(), OuterState.zero(1000)
     for seed in range(5):
         progress = random_progress(seed)
         momentum, error = state.momentum.copy(), state.error.copy()
@@ -36,7 +37,7 @@ def test_sent_and_error_add_up_to_what_was_carried() -> None:
 
 @pytest.mark.parametrize(("num_authors", "gain"), [(1, 1.0), (2, 1.5), (4, 2.5), (100, 2.5)])
 def test_a_trend_lengthens_what_lasts_and_not_what_swings(num_authors: int, gain: float) -> None:
-    recipe, state = Recipe(momentum=0.0, trend_gain=6.0, sent_density=1.0, error_decay=0.0), OuterState.zero(2)
+    recipe, state = TrainConfig(momentum=0.0, trend_gain=6.0, sent_density=1.0, error_decay=0.0), OuterState.zero(2)
     for number in range(101):
         progress = np.array([1, (-1) ** number], np.float32) / 100
         delta = state.step(progress, recipe, GRID, trend=Trend.at(recipe, 0.5, num_authors))
@@ -45,13 +46,13 @@ def test_a_trend_lengthens_what_lasts_and_not_what_swings(num_authors: int, gain
 
 
 def test_a_trend_ends_with_the_learning_rate_and_excludes_momentum() -> None:
-    assert Trend.at(Recipe(momentum=0.0, trend_gain=6.0, final_rate_scale=0.0), 1.0, 4) == Trend(0, 0)
+    assert Trend.at(TrainConfig(momentum=0.0, trend_gain=6.0, final_rate_scale=0.0), 1.0, 4) == Trend(0, 0)
     with pytest.raises(ValueError, match="momentum or trend_gain"):
-        Recipe(trend_gain=6.0)
+        TrainConfig(trend_gain=6.0)
 
 
 def test_with_all_sent_and_no_momentum_the_sum_follows_the_progress() -> None:
-    recipe = replace(Recipe(), sent_density=1.0, momentum=0.0, error_decay=1.0)
+    recipe = replace(TrainConfig(), sent_density=1.0, momentum=0.0, error_decay=1.0)
     state, total, wanted = OuterState.zero(300), np.zeros(300), np.zeros(300)
     for seed in range(20):
         progress = random_progress(seed, 300)
@@ -64,7 +65,7 @@ def test_with_all_sent_and_no_momentum_the_sum_follows_the_progress() -> None:
 
 def test_progress_beyond_the_grid_is_sent_in_parts() -> None:
     progress = np.full(64, 5.0, np.float32)
-    recipe = replace(Recipe(), momentum=0.0, error_decay=1.0, sent_density=1.0)
+    recipe = replace(TrainConfig(), momentum=0.0, error_decay=1.0, sent_density=1.0)
     state, total = OuterState.zero(64), np.zeros(64)
     for number in range(8):
         delta = state.step(progress * (number == 0), recipe, GRID)
@@ -74,13 +75,13 @@ def test_progress_beyond_the_grid_is_sent_in_parts() -> None:
 
 @given(st.integers(1, 1000), st.floats(0, 100), st.floats(0, 2))
 def test_weights_are_in_range_and_fall_with_authors_and_staleness(n: int, staleness: float, power: float) -> None:
-    recipe = replace(Recipe(), weight_power=power)
+    recipe = replace(TrainConfig(), weight_power=power)
     weight = contribution_weight(recipe, n, staleness)
     assert 1 <= contribution_weight(recipe, n + 1, staleness + 1) <= weight <= 4096
 
 
 def test_known_weights() -> None:
-    average, root = replace(Recipe(), weight_power=1.0), replace(Recipe(), weight_power=0.5)
+    average, root = replace(TrainConfig(), weight_power=1.0), replace(TrainConfig(), weight_power=0.5)
     assert contribution_weight(average, 4, 0) == 1024
     assert contribution_weight(average, 4, 1) == 512
     assert contribution_weight(root, 4, 0) == 2048
@@ -91,8 +92,8 @@ def test_known_weights() -> None:
 
 
 def test_recipe_round_trip_and_refusals() -> None:
-    recipe = Recipe(learning_rate=0.01, num_rounds=3)
-    assert Recipe.from_dict(recipe.to_dict()) == recipe
+    recipe = TrainConfig(learning_rate=0.01, num_rounds=3)
+    assert TrainConfig.from_dict(recipe.to_dict()) == recipe
     attacks: list[dict[str, object]] = [
         {"learning_rate": float("inf")},
         {"learning_rate": "fast"},
@@ -104,11 +105,11 @@ def test_recipe_round_trip_and_refusals() -> None:
     ]
     for values in attacks:
         with pytest.raises(InvalidData):
-            Recipe.from_dict(values)
+            TrainConfig.from_dict(values)
 
 
 def test_the_rate_rises_then_falls() -> None:
-    recipe = Recipe(learning_rate=0.1, warmup=0.1, final_rate_scale=0.02)
+    recipe = TrainConfig(learning_rate=0.1, warmup=0.1, final_rate_scale=0.02)
     rates = [recipe.rate_at(p / 100) for p in range(101)]
     assert rates[0] == 0 and rates.index(max(rates)) == 10
     assert rates[100] == pytest.approx(0.002) and recipe.rate_at(1.5) == rates[100]
@@ -116,7 +117,7 @@ def test_the_rate_rises_then_falls() -> None:
 
 
 def test_a_latecomer_warms_up_on_its_own() -> None:
-    recipe = Recipe(learning_rate=0.1, warmup=0.1)
+    recipe = TrainConfig(learning_rate=0.1, warmup=0.1)
     late = [recipe.rate_at(0.6 + own, own) for own in (0.0, 0.05, 0.1, 0.2)]
     others = [recipe.rate_at(0.6 + own) for own in (0.0, 0.05, 0.1, 0.2)]
     assert late[0] == 0.0
@@ -129,8 +130,8 @@ def test_tensors_that_learn_in_small_steps_are_sent_as_often() -> None:
     moved = random_progress(3, 1000)
     progress = np.concatenate([moved, moved / 8, np.zeros(100, np.float32)])
     state = OuterState.zero(2100)
-    delta = state.step(progress.copy(), Recipe(), GRID, [(1000, 2.0), (1000, 0.25), (100, 0.0)])
+    delta = state.step(progress.copy(), TrainConfig(), GRID, [(1000, 2.0), (1000, 0.25), (100, 0.0)])
     first, second = (delta.indices[(delta.indices // 1000) == number] % 1000 for number in (0, 1))
     assert abs(len(first) - len(second)) <= 1 and len(set(first) ^ set(second)) <= 1
-    alike = OuterState.zero(2100).step(progress.copy(), Recipe(), GRID)
+    alike = OuterState.zero(2100).step(progress.copy(), TrainConfig(), GRID)
     assert (alike.indices < 1000).mean() > 0.9

@@ -15,9 +15,9 @@ from spikemesh.models.burst import BurstConfig
 from spikemesh.train import (
     AdamW,
     Bytes,
-    Learner,
+    Trainer,
     Reader,
-    Recipe,
+    TrainConfig,
     StepStatistics,
     batch,
     held_out_passages,
@@ -25,9 +25,9 @@ from spikemesh.train import (
     streaming_loss,
     train_step,
 )
-from spikemesh.train.data import INTERLEAVED, Windows, passage_batch
-from spikemesh.train.inner import read_documents
-from spikemesh.train.text import Documents
+from spikemesh.train.data.corpus import INTERLEAVED, Windows, passage_batch
+from spikemesh.train.data.documents import Documents
+from spikemesh.train.step import read_documents
 
 SMALL = {"width": 48, "hidden": 64, "density": 0.25}
 CONFIGS = [ClassicConfig(**SMALL), BurstConfig(**SMALL, ngram_rows=64, ngram_width=16)]
@@ -108,7 +108,7 @@ def test_a_short_text_has_shorter_passages(text: Bytes) -> None:
         assert windows.tokens.shape == (4, 17) and windows.begins[:, 0].sum() == 2
 
 
-def test_without_passages_training_is_what_it_was(make_learner: Callable[..., Learner], text: Bytes) -> None:
+def test_without_passages_training_is_what_it_was(make_learner: Callable[..., Trainer], text: Bytes) -> None:
     learner, plain = make_learner(seed=5), make_learner()
     losses: list[StepStatistics] = []
     learner.train(3, 0.1, None, losses.append)
@@ -121,7 +121,7 @@ def test_without_passages_training_is_what_it_was(make_learner: Callable[..., Le
 
 
 def test_who_comes_back_reads_on_with_neurons_at_rest(
-    make_learner: Callable[..., Learner], text: Bytes, recipe: Recipe
+    make_learner: Callable[..., Trainer], text: Bytes, recipe: TrainConfig
 ) -> None:
     recipe = replace(recipe, passage_windows=8)
 

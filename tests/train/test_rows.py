@@ -11,11 +11,12 @@ import torch
 from spikemesh.codec import WEIGHT_ONE, decode_delta, read_tensor_file, write_tensors
 from spikemesh.models import SpikingLM
 from spikemesh.models.burst import BurstConfig
-from spikemesh.train import Author, Recipe
-from spikemesh.train.rows import OWN_AFTER
+from spikemesh.outer import OuterOptimizer
+from spikemesh.outer.exclusive_rows import OWN_AFTER
+from spikemesh.train import TrainConfig
 
 CONFIG = BurstConfig(width=16, hidden=16, ngram_rows=8, ngram_width=16)
-RECIPE = Recipe(momentum=0.0, sent_density=1.0, weight_power=1.0, whole_rows=True)
+RECIPE = TrainConfig(momentum=0.0, sent_density=1.0, weight_power=1.0, whole_rows=True)
 TABLE, STEP = "ngrams.3", 0.1
 SHARED, RARE = 2, 5
 """Rows."""
@@ -24,8 +25,8 @@ SHARED, RARE = 2, 5
 class Swarm:
     """Everybody moves the shared row by a step in each round."""
 
-    def __init__(self, num_authors: int = 4, recipe: Recipe = RECIPE) -> None:
-        self.authors = [Author(SpikingLM(CONFIG), recipe) for _ in range(num_authors)]
+    def __init__(self, num_authors: int = 4, recipe: TrainConfig = RECIPE) -> None:
+        self.authors = [OuterOptimizer(SpikingLM(CONFIG), recipe) for _ in range(num_authors)]
 
     def round(self, *, num_rare: int = 1, staleness: float = 0.0, is_alone: bool = False) -> object:
         """So many authors move the rare row too. About how many steps the merge moved the shared one, and that."""
@@ -34,11 +35,11 @@ class Swarm:
         for number, author in enumerate(self.authors):
             with torch.no_grad():
                 author.model.get_parameter(TABLE)[[SHARED, RARE] if number < num_rare else [SHARED]] += STEP
-            update = author.extract(len(self.authors), staleness, is_alone, middle=0.5)
+            update = author.compute_update(len(self.authors), staleness, is_alone, middle=0.5)
             delta = decode_delta(update.delta, num_coordinates=len(theta))
             theta[delta.indices] += update.weight / WEIGHT_ONE * delta.values(-26)
         for author in self.authors:
-            author.absorb(theta.astype(np.float32))
+            author.rebase(theta.astype(np.float32))
         return pytest.approx(((table - before).mean(1)[[SHARED, RARE]] / STEP).tolist(), rel=0.1)
 
     def acquainted(self) -> Swarm:

@@ -10,7 +10,6 @@ import random
 from collections.abc import Callable
 
 from spikemesh.errors import PeerUnreachable
-from spikemesh.transport.answering import Desk
 from spikemesh.transport.base import (
     HEADER,
     Handler,
@@ -22,6 +21,7 @@ from spikemesh.transport.base import (
     check_request,
 )
 from spikemesh.transport.inflight import InFlight
+from spikemesh.transport.serving import Desk
 
 Link = Callable[[bytes, bytes, random.Random], float | None]
 """``link(sender_id, receiver_id, rng)``: seconds until this message arrives, or None when it is lost."""

@@ -11,8 +11,8 @@ from spikemesh.node import BucketCalls
 from spikemesh.node.clock import inline
 from spikemesh.sim import run_virtually
 from spikemesh.transport.base import HEADER, Kind
-from spikemesh.transport.link import write_frame
-from spikemesh.transport.pace import BURST_S, LEAST_MBIT, STEP_BYTES, Pace, check_max_mbit
+from spikemesh.transport.connection import write_frame
+from spikemesh.transport.rate_limit import BURST_S, LEAST_MBIT, STEP_BYTES, Pace, check_max_mbit
 
 MBIT_BYTES = 125_000
 LONG = bytes(1 << 20)

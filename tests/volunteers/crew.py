@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from spikemesh.cli.demo.processes import VolunteerProcess
+from spikemesh.demo.processes import VolunteerProcess
 from spikemesh.node import NodeStatistics
 from spikemesh.run.folder import RunFolder
 from tests import hang

@@ -31,9 +31,9 @@ from spikemesh.run import volunteer as training_side
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.open import OpenNode
 from spikemesh.run.volunteer import Training
-from spikemesh.sim.run import NUM_COORDINATES, THETA0
+from spikemesh.sim.fixtures import NUM_COORDINATES, THETA0
 from spikemesh.store import Store
-from tests.node.world import NumpyLearner
+from tests.node.world import NumpyTrainer
 
 GATE, WAITING, ACKNOWLEDGED, PERIODS = "gate", "waiting", "acknowledged", "periods"
 LOOK_S = 0.02
@@ -65,7 +65,7 @@ class Gated:
         return False
 
 
-class Cheap(NumpyLearner):
+class Cheap(NumpyTrainer):
     """Noise, without torch, at the pace of a model that takes `step_s` for a step."""
 
     step_s = 0.005

@@ -15,15 +15,15 @@ from unittest import mock
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from spikemesh.node import Identity, Plan, Volunteer
+from spikemesh.run.bootstrap import Contact
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import Joining, take_part
 from spikemesh.run.open import OpenNode
-from spikemesh.run.settings import Settings
-from spikemesh.run.start import Contact
 from spikemesh.run.volunteer import Training
 from spikemesh.sim.clock import VirtualClock, VirtualTimeLoop
 from spikemesh.transport import PeerAddress
-from tests.node.world import NumpyLearner
+from tests.node.world import NumpyTrainer
 from tests.transport.memory import MemoryNetwork, MemoryTransport
 
 NUM_ROUNDS = 1 << 20
@@ -66,7 +66,7 @@ def in_virtual_time(rng: random.Random, watch: Callable[[OpenNode], None] | None
         return Volunteer(
             node=opened.node,
             signer=opened.signer,
-            learner=NumpyLearner(rng.getrandbits(32)),  # whatever is signed anew is something else
+            learner=NumpyTrainer(rng.getrandbits(32)),  # whatever is signed anew is something else
             plan=Plan(num_rounds=NUM_ROUNDS, steps_per_round=1),
             folder=opened.folder.path,
             clock=VirtualClock(),
@@ -98,6 +98,6 @@ async def join(folder: RunFolder, contact: Contact | None, leaving: asyncio.Even
         if not working.cancelled():
             working.result()
 
-    settings = Settings(bind="127.0.0.1:0")
+    settings = NodeConfig(bind="127.0.0.1:0")
     training = Training(settings=settings) if trains else None
     await take_part(Joining(folder=folder, settings=settings, contact=contact, training=training), until=until_left)

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import numpy as np
 
-from spikemesh.checkpoint.adapters.recipe import AdapterLeaf
-from spikemesh.checkpoint.content import CHECKSUM, PIECE_BYTES, TreeHash
-from spikemesh.checkpoint.elements import num_infinite
-from spikemesh.checkpoint.known import KnownFiles
-from spikemesh.checkpoint.opening import open_checkpoint
+from spikemesh.checkpoint.file_index import KnownFiles
+from spikemesh.checkpoint.full.elements import num_infinite
+from spikemesh.checkpoint.io.hashing import CHECKSUM, PIECE_BYTES, TreeHash
+from spikemesh.checkpoint.io.loader import open_checkpoint
+from spikemesh.checkpoint.io.source import Checkpoint, Tensor
+from spikemesh.checkpoint.io.tiles import Buffers, Stretch, for_each, stretches
+from spikemesh.checkpoint.lora.recipe import AdapterLeaf
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY, Leaf
 from spikemesh.checkpoint.recorded import AnyRecipe, read_any_recipe
-from spikemesh.checkpoint.source import Checkpoint, Tensor
-from spikemesh.checkpoint.stretches import Buffers, Stretch, for_each, stretches
 from spikemesh.kernels import scan
 from spikemesh.progress import SILENT, Progress
 

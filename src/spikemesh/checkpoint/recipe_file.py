@@ -28,12 +28,12 @@ from typing import Any
 
 import msgspec
 
-from spikemesh.checkpoint.adapters.recipe import FORMAT as ADAPTER_FORMAT
-from spikemesh.checkpoint.adapters.recipe import AdapterRecipe, StackRecipe
+from spikemesh.checkpoint.lora.recipe import FORMAT as ADAPTER_FORMAT
+from spikemesh.checkpoint.lora.recipe import AdapterRecipe, StackRecipe
 from spikemesh.checkpoint.recipe import ADAPTERS_KEY, METADATA_KEY, PLAIN, STACK_KEY, MergeRecipe
 from spikemesh.checkpoint.recorded import AnyRecipe, read_any_recipe
 from spikemesh.errors import CheckpointError, InvalidData
-from spikemesh.files.rim import os_errors
+from spikemesh.files.os_errors import os_errors
 
 MAX_BYTES = 16 << 20
 EXTRAS = ("base", "mask")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from spikemesh.checkpoint.adapters.recipe import AdapterRecipe, StackRecipe, read_adapter_recipe, read_stack_recipe
+from spikemesh.checkpoint.lora.recipe import AdapterRecipe, StackRecipe, read_adapter_recipe, read_stack_recipe
 from spikemesh.checkpoint.recipe import MergeRecipe, read_recipe
 
 AnyRecipe = MergeRecipe | AdapterRecipe | StackRecipe

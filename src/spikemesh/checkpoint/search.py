@@ -6,9 +6,9 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 
-from spikemesh.checkpoint.known import KnownFiles
-from spikemesh.checkpoint.naming import KNOWN, is_index, stem_of
-from spikemesh.checkpoint.opening import open_checkpoint
+from spikemesh.checkpoint.file_index import KnownFiles
+from spikemesh.checkpoint.io.filenames import KNOWN, is_index, stem_of
+from spikemesh.checkpoint.io.loader import open_checkpoint
 from spikemesh.errors import CheckpointError, InvalidData, MissingPackage
 
 SHOWN = 3

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from spikemesh.checkpoint.adapters.adapter import is_adapter
-from spikemesh.checkpoint.adapters.verify import verify_adapters, verify_stack
-from spikemesh.checkpoint.compare import Comparison, VerifyReport, metadata_differences, table_differences
-from spikemesh.checkpoint.engine import Engine
-from spikemesh.checkpoint.gather import Gathering
-from spikemesh.checkpoint.known import KnownFiles
-from spikemesh.checkpoint.leaves import check_contents, require_content
-from spikemesh.checkpoint.merge import carried_metadata, result_metadata
+from spikemesh.checkpoint.comparison import Comparison, VerifyReport, metadata_differences, table_differences
+from spikemesh.checkpoint.file_index import KnownFiles
+from spikemesh.checkpoint.full.engine import Engine
+from spikemesh.checkpoint.full.inputs import Gathering
+from spikemesh.checkpoint.full.merge import carried_metadata, result_metadata
+from spikemesh.checkpoint.full.sources import check_contents, require_content
+from spikemesh.checkpoint.lora.adapter import is_adapter
+from spikemesh.checkpoint.lora.verify import verify_adapters, verify_stack
 from spikemesh.checkpoint.recipe import ADAPTERS_KEY, read_recipe
 from spikemesh.errors import CheckpointError, check_is_list
 from spikemesh.progress import SILENT, Progress

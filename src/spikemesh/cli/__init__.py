@@ -20,8 +20,8 @@ import typer
 
 from spikemesh import __version__
 from spikemesh.cli.arguments import Verb
-from spikemesh.cli.exits import EXIT_CODES_HELP, exit_code
-from spikemesh.cli.names import shown
+from spikemesh.cli.exit_codes import EXIT_CODES_HELP, exit_code
+from spikemesh.cli.render.text import shown
 from spikemesh.cli.streams import prepare_streams, system_error
 from spikemesh.errors import first_error
 
@@ -32,7 +32,7 @@ VERBS = (
     "pause",
     "resume",
     "status",
-    "settings",
+    "config",
     "ticket",
     "doctor",
     "identity",
@@ -65,7 +65,7 @@ def build_app(verb: str | None = None) -> typer.Typer:
     )
     app.callback()(_whole)
     for name in (verb,) if verb in VERBS else VERBS:
-        app.command(cls=Verb)(getattr(import_module(f"spikemesh.cli.{name}"), name))
+        app.command(cls=Verb)(getattr(import_module(f"spikemesh.cli.commands.{name}"), name))
     return app
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import typer
 from typer.core import TyperCommand
 
-from spikemesh.cli.names import shown
+from spikemesh.cli.render.text import shown
 
 PATH_TYPES = ("path", "file", "directory")
 """What click calls them."""

@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 import typer
 
 from spikemesh.errors import CheckpointError
-from spikemesh.run import places
-from spikemesh.run.presets import PRESET_NAMES
+from spikemesh.run.config import parsing
+from spikemesh.run.config.presets import PRESET_NAMES
 
 Given = TypeVar("Given")
 Checked = TypeVar("Checked")
@@ -79,4 +79,4 @@ BUCKET_OPTION: Any = typer.Option(
 
 def bucket_urls(given: list[str] | None) -> tuple[str, ...]:
     """The buckets as they are kept: paths made absolute."""
-    return checked(places.bucket_urls, given or (), "--bucket")
+    return checked(parsing.bucket_urls, given or (), "--bucket")

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from spikemesh.errors import SpikemeshError
-from spikemesh.files.rim import from_os_error
+from spikemesh.files.os_errors import from_os_error
 
 
 class Output(io.TextIOWrapper):

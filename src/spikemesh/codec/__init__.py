@@ -1,5 +1,6 @@
 """Values to bytes and back. Every format has one `decode` that checks everything before anything is used."""
 
+from spikemesh.codec.attestation import VOUCH_BYTES, read_vouch, sign_vouch
 from spikemesh.codec.delta import (
     MAX_COORDINATES,
     PackedDelta,
@@ -59,7 +60,6 @@ from spikemesh.codec.tensors import (
     write_tensors,
 )
 from spikemesh.codec.ticket import Ticket, decode_ticket, encode_ticket, portable
-from spikemesh.codec.vouch import VOUCH_BYTES, read_vouch, sign_vouch
 from spikemesh.crdt import WEIGHT_ONE
 
 __all__ = [

@@ -16,7 +16,7 @@ from spikemesh.codec.quantiser import CODEBOOKS, NUM_CODES, Codebook, dequantise
 from spikemesh.coordinates import CHUNK_COORDINATES, chunk_bounds, chunk_sizes, num_chunks
 from spikemesh.crdt import Delta
 from spikemesh.errors import InvalidData
-from spikemesh.files.container import HEADER_LENGTH, pack_header
+from spikemesh.files.safetensors_header import HEADER_LENGTH, pack_header
 from spikemesh.kernels.delta.codes import GROUP_VALUES, MAX_SCALE, num_groups, pack_codes, quanta, unpack_codes
 from spikemesh.kernels.delta.delta import decode_sections, encode_positions, fold
 from spikemesh.kernels.delta.positions_twin import NUM_FORMS

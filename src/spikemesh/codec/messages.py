@@ -21,10 +21,10 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 from msgspec import Meta
 
+from spikemesh.codec.attestation import VOUCH_BYTES
 from spikemesh.codec.canonical import HASH_BYTES, ID_BYTES, Hash, Id, encode, parse
 from spikemesh.codec.delta import MAX_COORDINATES
 from spikemesh.codec.records import MAX_BLOB_BYTES, MAX_GENESIS_BYTES, MAX_RECORD_BYTES, past_flaws
-from spikemesh.codec.vouch import VOUCH_BYTES
 from spikemesh.coordinates import CHUNK_COORDINATES
 from spikemesh.crdt import BRANCH_DIGEST_BYTES, Branch, LogSummary, SyncMessage
 from spikemesh.crdt.sync import MAX_EXTRAS

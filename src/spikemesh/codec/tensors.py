@@ -15,7 +15,7 @@ import numpy.typing as npt
 from safetensors import SafetensorError, deserialize
 
 from spikemesh.errors import InvalidData
-from spikemesh.files.container import HEADER_LENGTH, pack_header
+from spikemesh.files.safetensors_header import HEADER_LENGTH, pack_header
 from spikemesh.kernels import ELEMENTS
 
 Array = npt.NDArray[Any]

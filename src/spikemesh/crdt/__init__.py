@@ -3,8 +3,8 @@
 `STATE_TYPES` lists every type that has a `join`; one property suite checks the laws for each of them.
 """
 
+from spikemesh.crdt.accumulator import MAX_CONTRIBUTIONS, QUANTUM_BITS, Addend, Chunk, Delta, Accumulator
 from spikemesh.crdt.context import CausalContext
-from spikemesh.crdt.integer_sum import MAX_CONTRIBUTIONS, QUANTUM_BITS, Addend, Chunk, Delta, IntegerSum
 from spikemesh.crdt.orset import BRANCH_DIGEST_BYTES, RecordSet
 from spikemesh.crdt.records import (
     FORMAT,
@@ -36,7 +36,7 @@ __all__ = [
     "Contribution",
     "Delta",
     "Genesis",
-    "IntegerSum",
+    "Accumulator",
     "LogSummary",
     "PastEntry",
     "Record",

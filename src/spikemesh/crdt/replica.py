@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain
 
-from spikemesh.crdt.integer_sum import MAX_CONTRIBUTIONS, Addend, IntegerSum
+from spikemesh.crdt.accumulator import MAX_CONTRIBUTIONS, Addend, Accumulator
 from spikemesh.crdt.orset import RecordSet, difference
 from spikemesh.crdt.records import Contribution, Record
 from spikemesh.errors import SumFull
@@ -20,17 +20,17 @@ class Replica:
     """`sum` is always exactly the weighted sum of the visible contributions of `records`."""
 
     records: RecordSet
-    sum: IntegerSum
+    sum: Accumulator
 
     @classmethod
     def empty(cls, num_coordinates: int, retractors: frozenset[bytes] = frozenset()) -> Replica:
-        return cls(RecordSet(retractors), IntegerSum.zero(num_coordinates))
+        return cls(RecordSet(retractors), Accumulator.zero(num_coordinates))
 
     @classmethod
     def restore(
         cls,
         records: RecordSet,
-        saved: IntegerSum,
+        saved: Accumulator,
         counted: frozenset[bytes],
         deltas: Deltas,
         known: Iterable[Record] = (),

@@ -6,7 +6,7 @@ import os
 import re
 from pathlib import Path
 
-from spikemesh.files.rim import os_errors
+from spikemesh.files.os_errors import os_errors
 
 NAME = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)
 COMMIT = re.compile(r"[0-9a-f]{40}")

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from spikemesh.errors import StoreBusy, StoreError
-from spikemesh.files.rim import os_errors
+from spikemesh.files.os_errors import os_errors
 
 WITHOUT_LOCKS = frozenset((errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP))
 

@@ -23,7 +23,7 @@ from spikemesh.kernels.spiking.fast_weights import FAST_CURRENTS, VALUES
 from spikemesh.kernels.spiking.ngrams import LINE, WORD
 from spikemesh.models.classic import ClassicConfig
 from spikemesh.models.graph import MAX_AGREEING, STREAM, VOCAB, Graph, Ngrams, Population, Projection, Recall
-from spikemesh.snn.wiring import balanced_fan_in
+from spikemesh.snn.connectivity import balanced_fan_in
 
 PRINTED = (*b"\t\n\r", *range(ord(" "), ord("~") + 1))
 """What ASCII texts are written with."""

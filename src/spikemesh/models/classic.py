@@ -15,7 +15,7 @@ from typing import Annotated, ClassVar
 
 from spikemesh.models.config import ModelConfig
 from spikemesh.models.graph import READOUT, STREAM, Graph, Population, Projection
-from spikemesh.snn.wiring import balanced_fan_in
+from spikemesh.snn.connectivity import balanced_fan_in
 
 STREAM_GAIN = 0.5
 HEAD_GAIN = 0.1

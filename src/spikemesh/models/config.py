@@ -9,11 +9,11 @@ from typing import ClassVar, Self
 import numpy as np
 import numpy.typing as npt
 
+from spikemesh.models.base_config import BaseConfig
 from spikemesh.models.graph import Graph
-from spikemesh.models.settings import Settings
 
 
-class ModelConfig(Settings):
+class ModelConfig(BaseConfig):
     """What a model is, apart from its weights. Stored in the genesis, so every field is a plain scalar.
 
     It may come from a stranger and decides what is allocated: a family bounds each field when it is made.

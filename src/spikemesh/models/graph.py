@@ -28,7 +28,7 @@ from spikemesh.coordinates import TensorSpec
 from spikemesh.errors import InvalidData
 from spikemesh.kernels.spiking.fast_weights import FAST_CURRENTS, VALUES
 from spikemesh.kernels.spiking.ngrams import LINE, WORD, num_looked_at, table_rows
-from spikemesh.snn.wiring import SPAN, delay_bounds
+from spikemesh.snn.connectivity import SPAN, delay_bounds
 
 VOCAB = 256
 """Bytes are tokens."""
@@ -131,7 +131,7 @@ class Ngrams:
 
 @dataclass(frozen=True, kw_only=True)
 class Recall:
-    """What followed earlier, where the text agreed with its last bytes, as a part of the logits; see `snn/recall.py`.
+    """What followed earlier, where the text agreed with its last bytes, as a part of the logits; see `snn/copy_head.py`.
 
     Tensors: `recall.agreement` [longest], `recall.decay_logit`, `recall.prior` and `recall.gain`, [1].
     """

@@ -48,8 +48,8 @@ from spikemesh.kernels import (
 )
 from spikemesh.kernels.spiking.fast_weights import FAST_CURRENTS, FAST_STATE, step_fast_weights
 from spikemesh.models.config import ModelConfig
-from spikemesh.models.drawn import Bits, Drawn, Floats, KeptStart, StartSink, stretches
 from spikemesh.models.graph import READOUT, STREAM, VOCAB, Population, Projection, Recall
+from spikemesh.models.random_init import Bits, Drawn, Floats, KeptStart, StartSink, stretches
 from spikemesh.progress import SILENT, Progress
 from spikemesh.snn.plasticity import StdpWindow
 

@@ -47,11 +47,11 @@ class Layout:
     def num_coordinates(self) -> int:
         return sum(tensor.num_coordinates for tensor in self.tensors)
 
-    def gather(self, model: nn.Module) -> Floats:
+    def flatten(self, model: nn.Module) -> Floats:
         """The model's weights as one vector [A]."""
-        return self.gather_values(model, dict(model.named_parameters()))
+        return self.flatten_values(model, dict(model.named_parameters()))
 
-    def gather_values(self, model: nn.Module, values: Mapping[str, Tensor]) -> Floats:
+    def flatten_values(self, model: nn.Module, values: Mapping[str, Tensor]) -> Floats:
         """Any values that lie like the model's weights (gradients, moments), by tensor name, as one vector [A]."""
         return np.concatenate([*self.parts(model, values)])
 
@@ -62,7 +62,7 @@ class Layout:
             part = part.flatten() if layer is None else layer.synaptic(part)
             yield part.cpu().numpy().astype(np.float32, copy=False)
 
-    def scatter_(self, model: nn.Module, theta: Floats) -> None:
+    def unflatten_(self, model: nn.Module, theta: Floats) -> None:
         """Set the model's weights to `theta` [A], in place. Masked weights become exactly zero."""
         self._check(theta)
         self.update_(model, lambda part, _: theta[part])
@@ -82,7 +82,7 @@ class Layout:
         if theta.shape != (self.num_coordinates,):
             raise ValueError(f"expected {self.num_coordinates} coordinates, got shape {theta.shape}")
 
-    def spread_values(self, model: nn.Module, theta: Floats) -> dict[str, Tensor]:
+    def unflatten_values(self, model: nn.Module, theta: Floats) -> dict[str, Tensor]:
         """The inverse of `gather_values`: tensors by name that lie like the model's weights."""
         self._check(theta)
         parts = torch.split(torch.from_numpy(np.array(theta, np.float32)), [t.num_coordinates for t in self.tensors])
@@ -95,7 +95,7 @@ class Layout:
 
 def to_tensors(model: SpikingLM) -> dict[str, npt.NDArray[Any]]:
     """What a run ships as its start: "theta0" float32 [A], and "mask.<weight>" as packed bits (uint8) per mask."""
-    tensors: dict[str, npt.NDArray[Any]] = {THETA0: Layout.of(model).gather(model)}
+    tensors: dict[str, npt.NDArray[Any]] = {THETA0: Layout.of(model).flatten(model)}
     for name, _, layer in _tensors(model):
         if layer is not None:
             tensors[MASK_PREFIX + name] = np.packbits(layer.mask.cpu().numpy().reshape(-1))
@@ -123,7 +123,7 @@ def model_from_tensors(
         )
     if not bool(np.isfinite(theta).all()):
         raise InvalidData("expected finite weights in theta0, got an infinity or NaN")
-    layout.scatter_(model, theta)
+    layout.unflatten_(model, theta)
     return model
 
 

@@ -33,9 +33,9 @@ from spikemesh.snn import (
     balanced_mask,
 )
 from spikemesh.snn.compiled import InputCurrents, has_kernels
+from spikemesh.snn.copy_head import Recall
 from spikemesh.snn.fast_weights import fast_weights, initial_state
-from spikemesh.snn.memory import time_major
-from spikemesh.snn.recall import Recall
+from spikemesh.snn.memory_format import time_major
 
 
 @dataclass(frozen=True)

@@ -32,11 +32,11 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.errors import InvalidData, SpikemeshError, require
+from spikemesh.inference.engine import sigmoid
 from spikemesh.kernels import MAX_BURST
 from spikemesh.models.config import ModelConfig
-from spikemesh.models.engine import sigmoid
-from spikemesh.models.files import model_metadata
 from spikemesh.models.graph import READOUT, STREAM, VOCAB, Graph, Population, Projection
+from spikemesh.models.metadata import model_metadata
 
 Tensors = Mapping[str, npt.NDArray[Any]]
 Floats = npt.NDArray[np.floating[Any]]

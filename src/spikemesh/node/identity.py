@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from spikemesh.errors import StoreCorrupt
 from spikemesh.files import write_file_atomic
-from spikemesh.files.rim import os_errors
-from spikemesh.node.signed import Signed
+from spikemesh.files.os_errors import os_errors
+from spikemesh.node.signing_log import Signed
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

@@ -21,10 +21,10 @@ import numpy.typing as npt
 from blake3 import blake3
 
 from spikemesh.codec import PackedDelta, decode_record, max_delta_bytes, read_delta
-from spikemesh.crdt import Contribution, Genesis, IntegerSum, Record, RecordSet, Replica
+from spikemesh.crdt import Contribution, Genesis, Accumulator, Record, RecordSet, Replica
 from spikemesh.crdt.orset import difference
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, SumFull
-from spikemesh.node.holdings import Holdings
+from spikemesh.node.storage import Holdings
 from spikemesh.store import RecordRow
 
 SAVE_EVERY = 16
@@ -92,13 +92,13 @@ class Ledger:
         a crash kept it from the store, it comes in now.
         """
         empty = RecordSet(frozenset((genesis.founder,)))
-        zero = Replica(empty, IntegerSum.zero(genesis.num_coordinates))
+        zero = Replica(empty, Accumulator.zero(genesis.num_coordinates))
         ledger = cls(store, genesis, run_id, theta0, zero, kept_bytes)
         saved = store.load_sum()
         counted = frozenset[bytes]() if saved is None else saved.folded_ids
         total = ledger.replica.sum
         if saved is not None:
-            total = IntegerSum.from_bytes(genesis.num_coordinates, saved.chunks)
+            total = Accumulator.from_bytes(genesis.num_coordinates, saved.chunks)
             ledger._saved_chunks = total.chunks
         stored = list(ledger._stored())
         known = empty.insert(stored)
@@ -146,9 +146,9 @@ class Ledger:
     def num_coordinates(self) -> int:
         return self.genesis.num_coordinates
 
-    def resolve(self, replica: Replica) -> npt.NDArray[np.float32]:
+    def materialize(self, replica: Replica) -> npt.NDArray[np.float32]:
         """The weights that a replica of this run stands for, float32 [A]."""
-        return replica.sum.resolve(self.theta0, self.genesis.grid_exponent)
+        return replica.sum.materialize(self.theta0, self.genesis.grid_exponent)
 
     def delta(self, contribution: Contribution) -> PackedDelta:
         """The delta of a contribution, from its blob. `BlobMissing` if this node does not hold it."""
@@ -217,7 +217,7 @@ class Ledger:
         records = self.replica.records
         if without:
             records = RecordSet(records.retractors).insert(record for record in records if record.id not in without)
-        zero = IntegerSum.zero(self.num_coordinates)
+        zero = Accumulator.zero(self.num_coordinates)
         counted = Replica.restore(records, zero, frozenset(), self.delta)
         was_false = counted.sum != self.replica.sum
         if was_false:

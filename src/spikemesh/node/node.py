@@ -17,19 +17,19 @@ from spikemesh import __version__
 from spikemesh.codec import Hello
 from spikemesh.crdt import Record
 from spikemesh.node.admission import Admission
+from spikemesh.node.backends.base import Context, Way
+from spikemesh.node.backends.bucket import BucketGossip
+from spikemesh.node.backends.gossip import Gossip, GossipConfig
+from spikemesh.node.catch_up import Newcomer
 from spikemesh.node.clock import Clock, Offload, in_thread
 from spikemesh.node.events import Events, Folded, SignedElsewhere, Waiting
 from spikemesh.node.identity import Identity
 from spikemesh.node.ledger import Ledger
-from spikemesh.node.newcomer import Newcomer
-from spikemesh.node.offers import SnapshotDesk
 from spikemesh.node.peers import PeerTable, info_of
-from spikemesh.node.recount import Recount
+from spikemesh.node.recompute import Recount
 from spikemesh.node.service import Service
 from spikemesh.node.signer import Signer
-from spikemesh.node.ways.base import Context, Way
-from spikemesh.node.ways.bucket import BucketGossip
-from spikemesh.node.ways.gossip import Gossip, GossipConfig
+from spikemesh.node.snapshot_server import SnapshotDesk
 from spikemesh.transport import PeerAddress, Transport
 
 MAX_GREETED = 16

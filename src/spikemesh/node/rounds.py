@@ -23,8 +23,8 @@ from spikemesh.codec import Tensors, bounded_past, read_tensor_file, tensor_part
 from spikemesh.crdt import Contribution, RecordSet, Replica
 from spikemesh.errors import SumFull
 from spikemesh.files import write_file_atomic
-from spikemesh.files.rim import os_errors
-from spikemesh.files.whole import make_folder
+from spikemesh.files.atomic import make_folder
+from spikemesh.files.os_errors import os_errors
 from spikemesh.node.clock import Offload, to_its_end
 from spikemesh.node.events import Trouble
 from spikemesh.node.node import Node
@@ -52,14 +52,14 @@ class Update(Protocol):
     def num_tokens(self) -> int: ...
 
 
-class Author(Protocol):
+class OuterOptimizer(Protocol):
     """Whose weights are trained. It knows nothing of records or networks, and is used by one thread at a time."""
 
-    def absorb(self, theta: Theta) -> None:
+    def rebase(self, theta: Theta) -> None:
         """Take newer merged weights: what others added is added to the live weights and to the base."""
         ...
 
-    def extract(self, num_authors: int, staleness: float, is_alone: bool) -> Update:
+    def compute_update(self, num_authors: int, staleness: float, is_alone: bool) -> Update:
         """End the round: what to publish in this `crowd`. The live weights go back to the base."""
         ...
 
@@ -90,7 +90,7 @@ class Rounds:
         *,
         node: Node,
         signer: Signer,
-        author: Author,
+        author: OuterOptimizer,
         num_rounds: int,
         folder: Path,
         why_paused: Callable[[], str] = never,
@@ -138,7 +138,7 @@ class Rounds:
         if path.exists():
             self._author.load_state(read_tensor_file(path.read_bytes()))
         with contextlib.suppress(Stopped):
-            self.absorb()
+            self.rebase()
         present = {peer.address.id for peer in self._node.peers.answering()}
         self._joined_at = run_round(self._node.ledger.replica.records, present)
         self._starts = (self._counts, self._counts)
@@ -173,11 +173,11 @@ class Rounds:
         if replica is self._absorbed():
             return None
         self._absorbed, self.records = ref(replica), replica.records
-        return self._node.ledger.resolve(replica)
+        return self._node.ledger.materialize(replica)
 
-    def absorb(self) -> None:
+    def rebase(self) -> None:
         if (theta := self.newest()) is not None:
-            self._author.absorb(theta)
+            self._author.rebase(theta)
 
     async def train(self, offload: Offload, work: Callable[..., None], *args: Any) -> None:
         """`work` in its thread. Cancelled, it ends at the next `newest`, and the round's steps so far are kept.
@@ -207,7 +207,7 @@ class Rounds:
         if not await self._may_sign():
             return False
         company = crowd(self._starts, self._counts, self._node.id, self._node.peers.num_alive())
-        update = await self._node.offload(self._author.extract, *company)
+        update = await self._node.offload(self._author.compute_update, *company)
         records = self._node.ledger.replica.records
         contribution = Contribution(
             run_id=self._node.ledger.run_id,

@@ -25,10 +25,10 @@ from spikemesh.codec import (
 )
 from spikemesh.crdt import SyncMessage
 from spikemesh.errors import BlobMissing, InvalidData
-from spikemesh.node.calls import MISSING, read_message
+from spikemesh.node.backends.base import Context
+from spikemesh.node.backends.gossip import Gossip
 from spikemesh.node.peers import PeerTable, address_of, info_of
-from spikemesh.node.ways.base import Context
-from spikemesh.node.ways.gossip import Gossip
+from spikemesh.node.rpc import MISSING, read_message
 from spikemesh.transport import Counts, Handler, nobody
 
 NUM_WELCOME_PEERS = 8

@@ -17,9 +17,9 @@ from spikemesh.crdt import Record
 from spikemesh.crdt.records import Body
 from spikemesh.errors import InvalidData, StoreBusy
 from spikemesh.files import write_file_atomic
-from spikemesh.files.rim import os_errors
+from spikemesh.files.os_errors import os_errors
 from spikemesh.node.identity import Identity
-from spikemesh.node.signed import Signed
+from spikemesh.node.signing_log import Signed
 
 
 class Signer:

@@ -17,12 +17,12 @@ from dataclasses import dataclass
 
 from spikemesh.codec import GetSnapshot, Snapshot, Vouch, Vouched, decode_record, read_vouch, unpack_wires
 from spikemesh.coordinates import chunk_sizes
-from spikemesh.crdt import IntegerSum, RecordSet, Replica
+from spikemesh.crdt import Accumulator, RecordSet, Replica
 from spikemesh.errors import InvalidData, PeerUnreachable
-from spikemesh.node.calls import REQUEST_TIMEOUT_S, ask
 from spikemesh.node.clock import Offload
-from spikemesh.node.holdings import Holdings
 from spikemesh.node.ledger import Ledger
+from spikemesh.node.rpc import REQUEST_TIMEOUT_S, ask
+from spikemesh.node.storage import Holdings
 from spikemesh.node.transfer import PartsOnDisk, fetch_blob
 from spikemesh.transport import PeerAddress, Transport
 
@@ -69,7 +69,7 @@ async def fetch_snapshot(fetch: Fetch, ledger: Ledger, offer: Snapshot) -> Repli
     records = RecordSet(ledger.replica.records.retractors).insert(
         decode_record(wire, run_id=ledger.run_id) for wire in unpack_wires(packed)
     )
-    replica = Replica(records, IntegerSum.from_bytes(ledger.num_coordinates, chunks))
+    replica = Replica(records, Accumulator.from_bytes(ledger.num_coordinates, chunks))
     if (replica.records.digest, replica.sum.digest) != (offer.set_digest, offer.sum_digest):
         raise InvalidData("a snapshot does not have the digests it was announced with")
     return replica

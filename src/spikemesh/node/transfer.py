@@ -19,9 +19,9 @@ from blake3 import blake3
 
 from spikemesh.codec import PART_BYTES, BlobPart, GetBlob, GetParts, Parts
 from spikemesh.errors import BlobGone, BlobMissing, InvalidData, PeerUnreachable, SpikemeshError, StoreCorrupt
-from spikemesh.node.calls import REQUEST_TIMEOUT_S, SLOWEST_BYTES_PER_S, ask
 from spikemesh.node.clock import Offload
-from spikemesh.node.holdings import Blobs
+from spikemesh.node.rpc import REQUEST_TIMEOUT_S, SLOWEST_BYTES_PER_S, ask
+from spikemesh.node.storage import Blobs
 from spikemesh.transport import PeerAddress, Transport
 
 Result = TypeVar("Result")

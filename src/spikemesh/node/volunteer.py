@@ -9,13 +9,13 @@ from typing import Protocol
 
 from spikemesh.node.clock import Clock, Offload
 from spikemesh.node.node import Node
-from spikemesh.node.rounds import Author, Rounds, Theta, never
-from spikemesh.node.setbacks import Setbacks
+from spikemesh.node.regressions import Setbacks
+from spikemesh.node.rounds import OuterOptimizer, Rounds, Theta, never
 from spikemesh.node.signer import Signer
 from spikemesh.node.statistics import Loss, Pace, TextStatistics, VolunteerStatistics, spread
 
 
-class Learner(Author, Protocol):
+class Trainer(OuterOptimizer, Protocol):
     """An author with a text and an optimiser. Called from one worker thread at a time."""
 
     @property
@@ -23,7 +23,7 @@ class Learner(Author, Protocol):
         """Steps taken since the last `extract`."""
         ...
 
-    def judge(self) -> float | None:
+    def evaluate(self) -> float | None:
         """Held-out loss of the merged weights, in nats per byte, before a round's first step; None without a text."""
         ...
 
@@ -63,7 +63,7 @@ class Volunteer:
         *,
         node: Node,
         signer: Signer,
-        learner: Learner,
+        learner: Trainer,
         plan: Plan,
         folder: Path,
         clock: Clock,
@@ -95,7 +95,7 @@ class Volunteer:
         rounds.begin()
         while await rounds.go_on():
             self._state = "training"
-            rounds.absorb()
+            rounds.rebase()
             await self._judge()
             await rounds.train(self._training, self._train, rounds.progress)
             if self._learner.round_steps >= self._plan.steps_per_round and not await rounds.publish():
@@ -128,7 +128,7 @@ class Volunteer:
         """See whether what others and this node added did the merged model good."""
         if self._learner.round_steps == 0:
             records = self._rounds.records
-            if (loss := await self._training(self._learner.judge)) is not None:
+            if (loss := await self._training(self._learner.evaluate)) is not None:
                 self._setbacks.judged(loss, records)
                 self._losses = spread((*self._losses, Loss(len(records.visible), loss)))
 

@@ -8,18 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from html import escape as _escape
 
-from spikemesh.report.facts import NodeReport, Report, checks, group_letters
 from spikemesh.report.figures import SERIES
-from spikemesh.report.plots import (
-    MAX_EVENTS,
-    Plot,
-    gap_plot,
-    loss_plot,
-    series_names,
-    spike_plot,
-    traffic_plot,
-)
-from spikemesh.report.readable import (
+from spikemesh.report.formatting import (
     bytes_text,
     count_text,
     decimal_text,
@@ -29,6 +19,16 @@ from spikemesh.report.readable import (
     percent_text,
     printable,
 )
+from spikemesh.report.plots import (
+    MAX_EVENTS,
+    Plot,
+    gap_plot,
+    loss_plot,
+    series_names,
+    spike_plot,
+    traffic_plot,
+)
+from spikemesh.report.schema import NodeReport, Report, checks, group_letters
 from spikemesh.report.style import STYLE
 from spikemesh.report.wording import bar_text, gain_text, ratio_text, shortened_text, value_text
 

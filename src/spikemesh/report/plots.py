@@ -14,9 +14,9 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
-from spikemesh.report.facts import MIN_GAP_CLOSED, Report
 from spikemesh.report.figures import COLOURS, SERIES, figure_style, inline_svg
-from spikemesh.report.readable import bytes_text, decimal_text, duration_text, one_line
+from spikemesh.report.formatting import bytes_text, decimal_text, duration_text, one_line
+from spikemesh.report.schema import MIN_GAP_CLOSED, Report
 
 MAX_POINTS = 240
 MAX_EVENTS = 12

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeAlias
 
 from spikemesh.progress import SILENT, Progress
-from spikemesh.report.readable import bytes_text, clock_text, count_text, duration_text, one_line
+from spikemesh.report.formatting import bytes_text, clock_text, count_text, duration_text, one_line
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from spikemesh.run.watch import Watched
+from spikemesh.inference.watch import Watched
 
 BLOCKS, ASCII = " ░▓█", " .o#"
 """For 0 to 3 spikes."""

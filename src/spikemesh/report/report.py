@@ -12,7 +12,8 @@ from rich.text import Text
 
 from spikemesh.errors import InvalidData, StoreError
 from spikemesh.files import write_file_atomic
-from spikemesh.report.facts import (
+from spikemesh.report.formatting import bytes_text, decimal_text, duration_text, one_line, percent_text, printable
+from spikemesh.report.schema import (
     ENCODED,
     GAIN,
     GAP,
@@ -33,7 +34,6 @@ from spikemesh.report.facts import (
     checks,
     passed,
 )
-from spikemesh.report.readable import bytes_text, decimal_text, duration_text, one_line, percent_text, printable
 from spikemesh.report.wording import beside, check_text, gain_text, ratio_text, shortened_text
 from spikemesh.run.hardware import Hardware
 

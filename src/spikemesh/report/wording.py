@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from spikemesh.report.facts import Check, Length, Report, checks
-from spikemesh.report.readable import bytes_text, duration_text, percent_text
+from spikemesh.report.formatting import bytes_text, duration_text, percent_text
+from spikemesh.report.schema import Check, Length, Report, checks
 
 
 def check_text(check: Check) -> str:

@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 from spikemesh.node import Pace, Rounds, SystemClock, VolunteerStatistics, giving_way
-from spikemesh.run.model import build_model
+from spikemesh.run.model_file import build_model
 from spikemesh.run.open import OpenNode
 from spikemesh.run.pause import Pauses
 
 if TYPE_CHECKING:
     from spikemesh.models import SpikingLM
-    from spikemesh.train import Author
+    from spikemesh.outer import OuterOptimizer
 
 
 class Attached:
@@ -22,7 +22,7 @@ class Attached:
     def __init__(
         self,
         model: SpikingLM,
-        author: Author,
+        author: OuterOptimizer,
         rounds: Rounds,
         publish: Callable[[], bool],
         go_on: Callable[[], bool],
@@ -42,13 +42,13 @@ class Attached:
         """One turn for each round that is left, with how far the run is, 0..1. What happened to the weights in a turn
         is published at its end; they are the merged ones again then."""
         while not self._rounds.are_over:
-            self.absorb()
+            self.rebase()
             yield self._rounds.progress
             self.num_tokens += self.author.num_tokens
             if not self._publish():
                 return
 
-    def absorb(self) -> None:
+    def rebase(self) -> None:
         """Take in what others published meanwhile, on top of which your steps stay. Call it between two steps.
 
         While training pauses (`spikemesh pause`), it waits. When the node leaves, this ends the loop with an exception,
@@ -56,7 +56,7 @@ class Attached:
         """
         if self._rounds.why_paused():
             self._go_on()
-        self._rounds.absorb()
+        self._rounds.rebase()
 
 
 Loop = Callable[[Attached], None]
@@ -69,12 +69,13 @@ class AttachedVolunteer:
     """The loop's own, and nothing is known of it."""
 
     def __init__(self, opened: OpenNode, loop: Loop, *, pauses: Pauses, niceness: int) -> None:
-        from spikemesh.train import Author, Recipe
+        from spikemesh.outer import OuterOptimizer
+        from spikemesh.train import TrainConfig
 
         genesis = opened.node.ledger.genesis
-        recipe = Recipe.from_dict(genesis.recipe)
+        recipe = TrainConfig.from_dict(genesis.recipe)
         model = build_model(genesis, opened.start)
-        author = Author(model, recipe, grid_exponent=genesis.grid_exponent)
+        author = OuterOptimizer(model, recipe, grid_exponent=genesis.grid_exponent)
         self._rounds = Rounds(
             node=opened.node,
             signer=opened.signer,

@@ -19,15 +19,15 @@ from spikemesh.crdt import Genesis
 from spikemesh.models import ModelConfig, write_start, write_start_from
 from spikemesh.node import Identity, Signer
 from spikemesh.progress import SILENT, Progress
+from spikemesh.run.config.node_config import place_of
+from spikemesh.run.config.parsing import check_apart
+from spikemesh.run.config.presets import DEFAULT_PRESET, FAMILY, find_preset, read_settings
 from spikemesh.run.folder import RunFolder, Traces
-from spikemesh.run.model import Tensors, read_model
+from spikemesh.run.model_file import Tensors, read_model
 from spikemesh.run.open import make_ticket, open_bucket
-from spikemesh.run.places import check_apart
-from spikemesh.run.presets import DEFAULT_PRESET, FAMILY, find_preset, read_settings
-from spikemesh.run.settings import place_of
 from spikemesh.store import Store
 from spikemesh.store.writer import BlobWriter
-from spikemesh.train import Corpus, Recipe, spread_windows
+from spikemesh.train import Corpus, TrainConfig, spread_windows
 from spikemesh.transport import PeerAddress
 
 CALIBRATION_WINDOWS = 16
@@ -74,7 +74,7 @@ class Trained:
     """A model to go on from in a new run: what it is, how it is trained from now on, and its weights."""
 
     config: ModelConfig
-    recipe: Recipe
+    recipe: TrainConfig
     tensors: Tensors
 
     @classmethod
@@ -127,7 +127,7 @@ def _found(
     folder: RunFolder,
     name: str,
     config: ModelConfig,
-    recipe: Recipe,
+    recipe: TrainConfig,
     put: Callable[[Store, ModelConfig], bytes],
     said: Mapping[str, object] = {},
 ) -> None:

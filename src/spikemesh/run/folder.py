@@ -31,14 +31,14 @@ from spikemesh.crdt import Genesis
 from spikemesh.errors import InvalidData, OtherFormat, StoreCorrupt, TicketError
 from spikemesh.files import write_file_atomic
 from spikemesh.files.lock import is_locked
-from spikemesh.files.rim import os_errors
+from spikemesh.files.os_errors import os_errors
 from spikemesh.node import NodeStatistics
+from spikemesh.run.config.node_config import NodeConfig, read_settings, write_settings
+from spikemesh.run.config.parsing import near, typed
+from spikemesh.run.dataset import KnownText
+from spikemesh.run.monitor.status import FILE_NAME as STATUS
+from spikemesh.run.monitor.status import read_statistics, write_statistics
 from spikemesh.run.pause import Pause, read_pause, write_pause
-from spikemesh.run.places import near, typed
-from spikemesh.run.settings import Settings, read_settings, write_settings
-from spikemesh.run.status import FILE_NAME as STATUS
-from spikemesh.run.status import read_statistics, write_statistics
-from spikemesh.run.text import KnownText
 from spikemesh.transport import PeerAddress
 
 
@@ -135,11 +135,11 @@ class RunFolder:
         stored = [_StoredPeer(peer.id.hex(), peer.addresses, peer.relay_url) for peer in peers]
         write_file_atomic(self.path / "peers.json", msgspec.json.encode(stored))
 
-    def settings(self) -> Settings:
+    def settings(self) -> NodeConfig:
         """What was said to this node. `StoreError` if somebody wrote what cannot be."""
         return read_settings(self.path)
 
-    def set_settings(self, settings: Settings) -> None:
+    def set_settings(self, settings: NodeConfig) -> None:
         write_settings(self.path, settings)
 
     def pause(self) -> Pause | None:

@@ -13,12 +13,12 @@ from spikemesh.node import Listener, address_of
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run import volunteer as training_side
 from spikemesh.run.attach import Loop
-from spikemesh.run.events import Alone, Done, Left, TimeIsUp
+from spikemesh.run.bootstrap import Contact
+from spikemesh.run.config.node_config import NodeConfig, place_of
+from spikemesh.run.config.parsing import as_folder, check_apart, check_is_ticket, check_relay
 from spikemesh.run.folder import RunFolder, Traces
+from spikemesh.run.monitor.events import Alone, Done, Left, TimeIsUp
 from spikemesh.run.open import OpenNode, enter_run, open_node
-from spikemesh.run.places import as_folder, check_apart, check_is_ticket, check_relay
-from spikemesh.run.settings import Settings, place_of
-from spikemesh.run.start import Contact
 from spikemesh.run.volunteer import Training, with_text
 
 
@@ -27,7 +27,7 @@ class Joining:
     """Where a node lives, how it takes part, and whom it asks first: nobody where it goes on with what it has."""
 
     folder: RunFolder
-    settings: Settings
+    settings: NodeConfig
     contact: Contact | None
     training: Training | None
     not_founder: bool = False

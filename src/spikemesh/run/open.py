@@ -33,16 +33,16 @@ from spikemesh.node import (
     Signer,
     SystemClock,
 )
-from spikemesh.run.events import Asking, AsTold, Back, EventFile, Opened, Unlocked
+from spikemesh.run.bootstrap import Contact, Tensors, find_genesis, find_start
+from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.config.parsing import typed
+from spikemesh.run.config.times import parse_span
 from spikemesh.run.folder import RunFolder, Traces
 from spikemesh.run.identity import open_signer
-from spikemesh.run.news import News
-from spikemesh.run.places import typed
-from spikemesh.run.relay import RelayWatch
-from spikemesh.run.settings import Settings
-from spikemesh.run.start import Contact, Tensors, find_genesis, find_start
-from spikemesh.run.statistics import Totals, Trains, statistics_of
-from spikemesh.run.times import parse_span
+from spikemesh.run.monitor.alerts import News
+from spikemesh.run.monitor.events import Asking, AsTold, Back, EventFile, Opened, Unlocked
+from spikemesh.run.monitor.relay import RelayWatch
+from spikemesh.run.monitor.statistics import Totals, Trains, statistics_of
 from spikemesh.store import Store
 from spikemesh.transport import Metered, Pace, PeerAddress
 
@@ -66,7 +66,7 @@ class OpenNode:
     """A node with what it was opened from. `start` holds the tensors the run began with."""
 
     folder: RunFolder
-    settings: Settings
+    settings: NodeConfig
     signer: Signer
     node: Node
     start: Tensors
@@ -145,7 +145,7 @@ def open_bucket(url: str, wanted_run_id: bytes, pace: Pace | None = None) -> Buc
 @contextlib.asynccontextmanager
 async def open_node(
     folder: RunFolder,
-    settings: Settings,
+    settings: NodeConfig,
     *,
     contact: Contact | None,
     listeners: Sequence[Listener] = (),
@@ -245,10 +245,10 @@ async def open_node(
                 folder.ticket_path.unlink(missing_ok=True)
 
 
-def _with_older(store: Store, settings: Settings) -> Settings:
+def _with_older(store: Store, settings: NodeConfig) -> NodeConfig:
     """An earlier version had one of the settings in the store."""
     older = store.get_value(OLDER_KEPT)
-    if older and settings.keep_gb == Settings().keep_gb:
+    if older and settings.keep_gb == NodeConfig().keep_gb:
         return settings.changed({"keep-gb": int(older) / 1e9})
     return settings
 

@@ -16,8 +16,8 @@ import msgspec
 from msgspec import Meta
 
 from spikemesh.files import write_file_atomic
-from spikemesh.files.rim import os_errors
-from spikemesh.run.times import LONGEST_SPAN_S, moment_text, next_start, parse_hours
+from spikemesh.files.os_errors import os_errors
+from spikemesh.run.config.times import LONGEST_SPAN_S, moment_text, next_start, parse_hours
 
 if TYPE_CHECKING:
     from spikemesh.run.idle import Idle

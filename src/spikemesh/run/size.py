@@ -16,12 +16,12 @@ from spikemesh.codec import TOP_K, QuantisedDelta, encode_delta
 from spikemesh.coordinates import CHUNK_COORDINATES
 from spikemesh.kernels.spiking.fast_weights import FAST_STATE, GROUPS, VALUES
 from spikemesh.models.graph import STREAM, VOCAB
-from spikemesh.snn.wiring import SPAN
+from spikemesh.snn.connectivity import SPAN
 
 if TYPE_CHECKING:
     from spikemesh.models import Graph, ModelConfig
     from spikemesh.models.graph import Projection
-    from spikemesh.train import Recipe
+    from spikemesh.train import TrainConfig
 
 FLOAT_BYTES, SYNAPSE_BYTES = 4, 6
 """A synapse of the engine is a weight and the index of its neuron."""
@@ -62,7 +62,7 @@ class Size(msgspec.Struct, frozen=True, kw_only=True):
     """What a volunteer sends after each round."""
 
 
-def size_of(config: ModelConfig, recipe: Recipe) -> Size:
+def size_of(config: ModelConfig, recipe: TrainConfig) -> Size:
     """Reckoned, not measured: nothing is built."""
 
     graph = config.graph

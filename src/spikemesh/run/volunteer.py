@@ -13,15 +13,15 @@ from spikemesh.errors import DataError, SpikemeshError
 from spikemesh.node import Plan, SystemClock, TextStatistics, Volunteer, giving_way
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.attach import AttachedVolunteer, Loop
-from spikemesh.run.events import TextFound, TrainsAlike, TrainsOn
+from spikemesh.run.config.node_config import NodeConfig, place_of
+from spikemesh.run.config.parsing import parse_share
+from spikemesh.run.dataset import NAMED_BEFORE, KnownText
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.idle import Idle
-from spikemesh.run.model import config_of, save_model, saved_digest
+from spikemesh.run.model_file import config_of, save_model, saved_digest
+from spikemesh.run.monitor.events import TextFound, TrainsAlike, TrainsOn
 from spikemesh.run.open import OpenNode
 from spikemesh.run.pause import Pauses
-from spikemesh.run.places import parse_share
-from spikemesh.run.settings import Settings, place_of
-from spikemesh.run.text import NAMED_BEFORE, KnownText
 
 if TYPE_CHECKING:
     from spikemesh.train import Corpus
@@ -36,7 +36,7 @@ LEAST_TEXT_BYTES = 1000
 class Training:
     """What a volunteer trains on, and with how much of the machine."""
 
-    settings: Settings
+    settings: NodeConfig
     loop: Loop | None = None
     """Trains instead of ours, with what it wants: of the settings only those of the machine are looked at."""
     corpus: Corpus | None = None
@@ -95,7 +95,7 @@ def make_volunteer(opened: OpenNode, training: Training) -> Volunteer | Attached
     """Builds the model from the run's start."""
     import torch
 
-    from spikemesh.train import Learner, Recipe
+    from spikemesh.train import Trainer, TrainConfig
 
     settings = training.settings
     if settings.threads:
@@ -106,14 +106,14 @@ def make_volunteer(opened: OpenNode, training: Training) -> Volunteer | Attached
         return AttachedVolunteer(opened, training.loop, pauses=pauses, niceness=settings.nice)
     genesis, corpus = opened.node.ledger.genesis, training.corpus
     assert corpus is not None, "only a loop of one's own has none"
-    recipe, text = Recipe.from_dict(genesis.recipe), corpus.share(*parse_share(settings.share))
+    recipe, text = TrainConfig.from_dict(genesis.recipe), corpus.share(*parse_share(settings.share))
     opened.node.events.tell(TextFound.of(corpus))
     opened.node.events.tell(TrainsOn.of(training.settings, len(text), corpus, training.known))
     known = KnownText.of(settings.data, corpus)
     opened.folder.set_text(known)
     for folder in _training_alike(opened, known, settings.share):
         opened.node.events.tell(TrainsAlike(folder=str(folder)))
-    learner = Learner(
+    learner = Trainer(
         config_of(genesis),
         recipe,
         opened.start,
@@ -148,7 +148,7 @@ def _training_alike(opened: OpenNode, known: KnownText, share: str) -> Iterator[
             yield other.path
 
 
-def _text_so_far(before: TextStatistics | None, settings: Settings, num_bytes: int) -> TextStatistics:
+def _text_so_far(before: TextStatistics | None, settings: NodeConfig, num_bytes: int) -> TextStatistics:
     """From the node's last start on, if it trained on the same part of the same text."""
     if before is not None and (before.data, before.share) == (settings.data, settings.share):
         return before.grown(num_bytes)
@@ -167,4 +167,4 @@ def export_model(opened: OpenNode) -> None:
     with opened.exporting:
         replica = ledger.replica
         if saved_digest(path) != replica.sum.digest.hex():
-            save_model(path, ledger.genesis, opened.start, ledger.resolve(replica), replica.sum.digest)
+            save_model(path, ledger.genesis, opened.start, ledger.materialize(replica), replica.sum.digest)

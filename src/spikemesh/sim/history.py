@@ -15,7 +15,7 @@ from blake3 import blake3
 from spikemesh.codec import decode_delta
 from spikemesh.crdt import Record, Replica
 from spikemesh.errors import PromiseBroken
-from spikemesh.sim.run import NUM_COORDINATES
+from spikemesh.sim.fixtures import NUM_COORDINATES
 
 
 class History:

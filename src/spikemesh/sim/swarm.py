@@ -18,9 +18,9 @@ from spikemesh.node import GossipConfig, Ledger, Node
 from spikemesh.node.clock import inline
 from spikemesh.sim.clock import VirtualClock
 from spikemesh.sim.disk import MemoryStore
+from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, contribution, identity, peer_id
 from spikemesh.sim.history import History
 from spikemesh.sim.links import Links, Network, SimulatedTransport, Weather
-from spikemesh.sim.run import GENESIS, RUN_ID, THETA0, contribution, identity, peer_id
 from spikemesh.sim.shared import Pool
 from spikemesh.sim.traffic import Traffic
 from spikemesh.transport import PeerAddress

@@ -24,7 +24,7 @@ from spikemesh.kernels import (
     recall_backward,
     recall_forward,
 )
-from spikemesh.snn.memory import (
+from spikemesh.snn.memory_format import (
     empty_feature_major,
     empty_like,
     feature_major,

@@ -34,7 +34,7 @@ from spikemesh.kernels.spiking.fast_weights import (
     fast_weights_forward,
 )
 from spikemesh.snn.compiled import has_kernels
-from spikemesh.snn.memory import feature_major, is_feature_major, time_major
+from spikemesh.snn.memory_format import feature_major, is_feature_major, time_major
 
 STRETCH = 128
 """Tokens whose errors are solved for at once in torch."""

@@ -19,10 +19,10 @@ from torch.autograd.function import once_differentiable
 
 from spikemesh.kernels import MAX_BURST, Pattern
 from spikemesh.snn.compiled import PackingLif, SparseProduct, has_kernels, pack_parts
+from spikemesh.snn.connectivity import delay_bounds
 from spikemesh.snn.functional import leaky_integral, lif
-from spikemesh.snn.memory import Split, join
+from spikemesh.snn.memory_format import Split, join
 from spikemesh.snn.packed import PackedSpikes, side_by_side
-from spikemesh.snn.wiring import delay_bounds
 
 Spikes = Tensor | PackedSpikes
 """Of one population, [L, B, N]: how often each neuron fired, or bits."""

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 
 from spikemesh.kernels import count_spikes, delay_spikes, join_spikes, num_bit_bytes, unpack_spikes
-from spikemesh.snn.memory import empty_feature_major, feature_major
+from spikemesh.snn.memory_format import empty_feature_major, feature_major
 
 
 @dataclass(frozen=True, eq=False)

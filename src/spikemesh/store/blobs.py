@@ -11,8 +11,8 @@ from pathlib import Path
 from blake3 import blake3
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
-from spikemesh.files.rim import os_errors
-from spikemesh.files.whole import discard, make_folder, remove_unfinished, sync, write_unfinished
+from spikemesh.files.atomic import discard, make_folder, remove_unfinished, sync, write_unfinished
+from spikemesh.files.os_errors import os_errors
 from spikemesh.store.writer import BlobWriter, unfinished_blob
 
 HASH_BYTES = 32

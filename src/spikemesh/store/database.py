@@ -11,8 +11,8 @@ from pathlib import Path
 from blake3 import blake3
 
 from spikemesh.errors import StoreError
-from spikemesh.files.rim import corrupt, os_errors, sqlite_errors
-from spikemesh.files.whole import sync
+from spikemesh.files.atomic import sync
+from spikemesh.files.os_errors import corrupt, os_errors, sqlite_errors
 
 FORMAT = 3
 """`user_version` of the file. A reader refuses every other number but the one before."""

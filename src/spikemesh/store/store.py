@@ -11,11 +11,11 @@ from types import TracebackType
 
 from blake3 import blake3
 
-from spikemesh.coordinates.roots import root
+from spikemesh.coordinates.merkle import root
 from spikemesh.errors import StoreError
+from spikemesh.files.atomic import make_folder, remove_unfinished, sync
 from spikemesh.files.lock import folder_lock
-from spikemesh.files.rim import corrupt, os_errors
-from spikemesh.files.whole import make_folder, remove_unfinished, sync
+from spikemesh.files.os_errors import corrupt, os_errors
 from spikemesh.store.blobs import BlobStore
 from spikemesh.store.database import NUMBERS_IN_RECORDS, Database, make_seal
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from spikemesh.files.rim import os_errors
-from spikemesh.files.whole import discard, unfinished_path
+from spikemesh.files.atomic import discard, unfinished_path
+from spikemesh.files.os_errors import os_errors
 
 READ_BYTES = 1 << 20
 

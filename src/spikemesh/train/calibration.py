@@ -32,8 +32,8 @@ from torch import Tensor, nn
 from spikemesh.models import SpikingLM, spike_rates
 from spikemesh.progress import SILENT, Progress
 from spikemesh.snn import LIF, lif_step
-from spikemesh.train.data import held_out_windows
-from spikemesh.train.text import Text
+from spikemesh.train.data.corpus import held_out_windows
+from spikemesh.train.data.documents import Text
 
 MAX_FACTOR = 16.0
 """A population that reaches its target at no factor between 1/16 and 16 is left as it is."""

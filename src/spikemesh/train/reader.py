@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 from spikemesh.models import ModelState, SpikingLM
-from spikemesh.train.data import INTERLEAVED, batch, passage_batch
-from spikemesh.train.inner import AdamW, StepResult, carried_loss, descend, next_byte_loss
-from spikemesh.train.recipe import Recipe
-from spikemesh.train.text import Text
+from spikemesh.train.config import TrainConfig
+from spikemesh.train.data.corpus import INTERLEAVED, batch, passage_batch
+from spikemesh.train.data.documents import Text
+from spikemesh.train.step import AdamW, StepResult, carried_loss, descend, next_byte_loss
 
 
 class Reader:
@@ -22,7 +22,7 @@ class Reader:
     a volunteer that was killed and comes back reads the same bytes, with neurons that are at rest.
     """
 
-    def __init__(self, text: Text, recipe: Recipe, *, seed: int) -> None:
+    def __init__(self, text: Text, recipe: TrainConfig, *, seed: int) -> None:
         self._text, self._recipe, self._seed = text, recipe, seed
         self._carried: dict[int, ModelState] = {}
         """By the step that goes on with it."""

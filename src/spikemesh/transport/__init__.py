@@ -11,7 +11,7 @@ from spikemesh.transport.base import (
     nobody,
 )
 from spikemesh.transport.meter import Metered
-from spikemesh.transport.pace import Pace
+from spikemesh.transport.rate_limit import Pace
 from spikemesh.transport.slots import Slots
 
 __all__ = [

@@ -16,7 +16,6 @@ from typing import Any
 from iroh.iroh_ffi import EndpointBuilder, RelayMode
 
 from spikemesh.errors import PeerUnreachable, TransportError
-from spikemesh.transport.answering import Desk
 from spikemesh.transport.base import (
     Counts,
     Handler,
@@ -27,10 +26,11 @@ from spikemesh.transport.base import (
     nobody,
 )
 from spikemesh.transport.binding import FOREIGN_ERRORS, speed_up_writes
+from spikemesh.transport.connection import MAX_DIALLED_ADDRESSES, Link, handshake
 from spikemesh.transport.inflight import InFlight
-from spikemesh.transport.link import MAX_DIALLED_ADDRESSES, Link, handshake
-from spikemesh.transport.pace import Pace
 from spikemesh.transport.pool import ALPN, Pool
+from spikemesh.transport.rate_limit import Pace
+from spikemesh.transport.serving import Desk
 
 speed_up_writes()
 

@@ -9,9 +9,9 @@ from typing import Any
 from spikemesh.errors import PeerUnreachable
 from spikemesh.transport.base import OTHER_VERSION, Counts, Limits, PeerAddress
 from spikemesh.transport.binding import FOREIGN_ERRORS
+from spikemesh.transport.connection import Link, endpoint_address
 from spikemesh.transport.inflight import look
-from spikemesh.transport.link import Link, endpoint_address
-from spikemesh.transport.pace import Pace
+from spikemesh.transport.rate_limit import Pace
 
 ALPN = b"spikemesh/3"
 NO_COMMON_PROTOCOL = "peer doesn't support any known protocol"

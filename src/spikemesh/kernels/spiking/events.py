@@ -91,7 +91,7 @@ class EventNgrams:
 
 @dataclass(frozen=True, eq=False)
 class EventRecall:
-    """What followed earlier, where the text agreed with its last bytes: the equations are in snn/recall.py."""
+    """What followed earlier, where the text agreed with its last bytes: the equations are in snn/copy_head.py."""
 
     weight: Floats
     """[K + 1], of a place where so many bytes agree."""

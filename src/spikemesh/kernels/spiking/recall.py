@@ -1,6 +1,6 @@
 """`recall_forward` and `recall_backward`: what followed earlier, where a text agreed with its last bytes.
 
-Compiled code only; `snn/recall.py` has the equations, and its twin in torch.
+Compiled code only; `snn/copy_head.py` has the equations, and its twin in torch.
 
 Letters: T tokens that are known, L last ones of them for which something is recalled, B batch, K bytes that are
 compared, D distances. `weight` is [K + 1], of a place where so many bytes agree; `decayed` is [D].

@@ -1,4 +1,4 @@
-// What followed earlier, where the text agreed with its last bytes, as a part of the logits; snn/recall.py has the equations.
+// What followed earlier, where the text agreed with its last bytes, as a part of the logits; snn/copy_head.py has the equations.
 //
 // Earlier places are told apart by their distance. As many bytes agree there as one token ago, and one more if the byte that
 // came is the one so far back; otherwise none. So a token takes one pass over the distances, and nothing moves.
