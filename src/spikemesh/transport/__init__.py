@@ -1,29 +1,33 @@
-"""How bytes reach others: one small seam, iroh, a pace at which to send, and a meter that is a transport itself."""
+"""Network transports, which carry opaque bytes between nodes.
+
+`base` defines the `Transport` protocol and `p2p` implements it over QUIC. `bucket` gives access to shared object
+storage. `MeteredTransport` adds traffic counters to any transport, and `RateLimiter` caps the upload rate.
+"""
 
 from spikemesh.transport.base import (
-    Counts,
+    ContributorCheck,
     Handler,
     Limits,
     PeerAddress,
     PeerStatistics,
     Transport,
     TransportStatistics,
-    nobody,
+    no_contributors,
 )
-from spikemesh.transport.meter import Metered
-from spikemesh.transport.rate_limit import Pace
-from spikemesh.transport.slots import Slots
+from spikemesh.transport.meter import MeteredTransport
+from spikemesh.transport.rate_limit import RateLimiter
+from spikemesh.transport.slots import FairSlots
 
 __all__ = [
-    "Counts",
+    "ContributorCheck",
+    "FairSlots",
     "Handler",
     "Limits",
-    "Metered",
-    "Pace",
+    "MeteredTransport",
     "PeerAddress",
     "PeerStatistics",
-    "Slots",
+    "RateLimiter",
     "Transport",
     "TransportStatistics",
-    "nobody",
+    "no_contributors",
 ]

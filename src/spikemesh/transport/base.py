@@ -1,9 +1,10 @@
-"""The seam: how bytes reach others.
+"""The `Transport` protocol, its limits and statistics, and the frame format.
 
-One request, one reply. A transport carries bytes between nodes that are named by their Ed25519 public key and knows
-nothing of what the bytes mean. Everything that stops a reply from arriving, here, there or between, is one error:
-``PeerUnreachable``. A request may reach the other side more than once (a connection that went stale is replaced and
-the request repeated), so what a handler does must be idempotent, as everything in a CRDT is.
+A transport sends one request and receives one reply. Nodes are identified by their Ed25519 public key, and messages are
+opaque bytes. Any failure to get a reply, whether local, remote or in the network, raises `PeerUnreachable`.
+
+A request may be delivered more than once, because it is retried when a connection goes stale. Handlers must therefore
+be idempotent, as CRDT operations are.
 """
 
 from __future__ import annotations
@@ -20,27 +21,34 @@ from spikemesh.errors import PeerUnreachable
 ID_BYTES = 32
 MAX_FRAME_BYTES = 2**32 - 1
 
-SHORT_BYTES = 64 << 10
-"""A message of no more than that waits for no long one: it is read before it takes a slot, and sent out of turn."""
+SMALL_MESSAGE_BYTES = 64 << 10
+"""Messages up to this size never queue behind large ones: they skip the read slots and the send lock."""
 
-OTHER_VERSION = "speaks another version of spikemesh's protocol"
-"""In the text of `PeerUnreachable`, of a peer that answers and cannot be understood."""
+VERSION_MISMATCH = "uses an incompatible version of the spikemesh protocol"
+"""Part of the `PeerUnreachable` message when a peer responds but shares no protocol version with this node."""
 
 Handler = Callable[[bytes, bytes], Awaitable[bytes]]
-"""``await handler(peer_id, request)`` is the reply. What it raises is logged here and is not told to the peer."""
+"""`await handler(peer_id, request)` returns the reply. Its exceptions are logged locally and not sent to the peer."""
 
 
-Counts = Callable[[bytes], bool]
-"""Whether the work of the peer with this id counts in the run: such peers are not kept waiting by strangers."""
+ContributorCheck = Callable[[bytes], bool]
+"""Return whether a peer ID belongs to a contributor to the run. Contributors get reserved slots and connections."""
 
 
-def nobody(_peer_id: bytes) -> bool:
+def no_contributors(_peer_id: bytes) -> bool:
+    """Treat no peer as a contributor. This is the default `ContributorCheck`."""
     return False
 
 
 @dataclass(frozen=True, kw_only=True)
 class PeerAddress:
-    """Who a peer is and where it was last seen: 32 bytes of public key, ``ip:port`` strings, perhaps a relay."""
+    """A peer's identity and last known network addresses.
+
+    Attributes:
+        id: The 32-byte Ed25519 public key.
+        addresses: Direct addresses as `ip:port` strings.
+        relay_url: The relay that the peer uses, if any.
+    """
 
     id: bytes
     addresses: tuple[str, ...] = ()
@@ -48,7 +56,7 @@ class PeerAddress:
 
     def __post_init__(self) -> None:
         if len(self.id) != ID_BYTES:
-            raise ValueError(f"a peer id is {ID_BYTES} bytes of Ed25519 public key, got {len(self.id)} bytes")
+            raise ValueError(f"a peer ID must be a {ID_BYTES}-byte Ed25519 public key, got {len(self.id)} bytes")
 
     def __str__(self) -> str:
         return f"{self.id.hex()[:10]} at {', '.join(self.addresses) or self.relay_url or 'no known address'}"
@@ -56,10 +64,10 @@ class PeerAddress:
 
 @dataclass(frozen=True, kw_only=True)
 class Limits:
-    """What this node lets others cost it. Each is a bound that holds whatever a peer does.
+    """Upper bounds on the resources that peers can consume on this node, however they behave.
 
-    The worst case in memory is ``max_requests * max_request_bytes`` for long requests, 64 KiB for each short one (eight
-    a connection), and replies of our own making.
+    Worst-case memory use is `max_requests * max_request_bytes` for large requests, plus 64 KiB for each small request
+    (by default eight per connection), plus this node's own replies.
     """
 
     max_request_bytes: int = 16 << 20
@@ -68,23 +76,23 @@ class Limits:
     max_connections: int = 128
     max_connections_per_peer: int = 4
     receive_timeout_s: float = 30.0
-    """A request must be here this long after its stream was opened, and its reply taken this long after it is ready."""
-    answer_timeout_s: float = 60.0
-    """The handler must have answered after this long."""
+    """Time that a peer has to send a request after opening a stream, and to read the reply once it is ready."""
+    handler_timeout_s: float = 60.0
+    """Time that the handler has to produce a reply."""
     idle_timeout_s: float = 60.0
-    """A connection that carried no request in either direction for this long is closed."""
+    """Time without a request in either direction after which a connection is closed."""
 
     def __post_init__(self) -> None:
         for name in self.__dataclass_fields__:
             if getattr(self, name) <= 0:
                 raise ValueError(f"{name} must be positive, got {getattr(self, name)}")
         if self.max_request_bytes > MAX_FRAME_BYTES:
-            raise ValueError(f"max_request_bytes is at most {MAX_FRAME_BYTES}, got {self.max_request_bytes}")
+            raise ValueError(f"max_request_bytes must be at most {MAX_FRAME_BYTES}, got {self.max_request_bytes}")
 
 
 @dataclass(frozen=True, kw_only=True)
 class PeerStatistics:
-    """What was exchanged with one peer, as ``Metered`` counts it. Bytes are messages with their frames."""
+    """Traffic with one peer, as counted by `MeteredTransport`. Byte counts include the frame headers."""
 
     num_requests_sent: int = 0
     num_requests_failed: int = 0
@@ -95,10 +103,11 @@ class PeerStatistics:
 
 @dataclass(frozen=True, kw_only=True)
 class TransportStatistics:
-    """Totals since the start; every field but ``num_connections`` and ``num_requests_open`` only grows.
+    """Counters of a transport. All are cumulative except `num_connections` and `num_requests_open`.
 
-    ``wire_*_bytes`` is everything: for p2p the UDP payload of all connections, handshakes, acknowledgements and
-    repeats included. ``total`` and ``peers`` are filled by ``Metered``.
+    The `wire_*_bytes` fields include protocol overhead. For `P2PTransport` they count the UDP payload of all
+    connections, including handshakes, acknowledgments and retransmissions. Only `MeteredTransport` fills in `total` and
+    `peers`.
     """
 
     num_connections: int = 0
@@ -112,27 +121,35 @@ class TransportStatistics:
 
 
 class Transport(Protocol):
-    """Requests to others and answers for them. One event loop owns it from ``start`` to ``close``."""
+    """Sends requests to peers and serves theirs. Use it from a single event loop between `start` and `close`."""
 
     @property
     def address(self) -> PeerAddress:
-        """How others reach this node. Valid after ``start``."""
+        """The address at which peers can reach this node. It is available after `start`."""
 
     async def start(self, handler: Handler) -> None:
-        """Open for others. Raises ``TransportError`` when this machine gives no socket."""
+        """Start accepting connections and pass each incoming request to `handler`.
+
+        Raises:
+            TransportError: If no socket can be opened.
+        """
 
     async def request(self, peer: PeerAddress, message: bytes, *, timeout_s: float, max_reply_bytes: int) -> bytes:
-        """The peer's reply. Raises ``PeerUnreachable`` after ``timeout_s`` at the latest, saying why there is none."""
+        """Send `message` to `peer` and return its reply.
+
+        Raises:
+            PeerUnreachable: If no valid reply of at most `max_reply_bytes` arrives within `timeout_s`.
+        """
 
     def statistics(self) -> TransportStatistics:
-        """A snapshot of the counters."""
+        """Return a snapshot of the counters."""
 
     async def close(self) -> None:
-        """Stop. Requests in flight end in ``PeerUnreachable``, handlers are cancelled. A second call does nothing."""
+        """Cancel running handlers and fail pending requests with `PeerUnreachable`. Closing twice is harmless."""
 
 
-class Kind(IntEnum):
-    """First byte of a frame."""
+class FrameKind(IntEnum):
+    """The first byte of a frame. In a `TOO_LARGE` frame, the length field holds the receiver's request size limit."""
 
     REQUEST = 0
     REPLY = 1
@@ -141,14 +158,17 @@ class Kind(IntEnum):
 
 
 HEADER = struct.Struct(">BI")
-"""A frame is its kind, the length of its body and the body. The length is there to be judged before it is believed,
-and because a QUIC stream that is dropped half way ends as if it were complete."""
+"""The frame header: the `FrameKind` and the length of the body that follows.
+
+The length lets the receiver reject an oversized body before reading it. It also reveals truncation, because a QUIC
+stream that is dropped halfway looks complete.
+"""
 
 
 def check_request(message: bytes, timeout_s: float, max_reply_bytes: int) -> None:
-    """Raises ``ValueError`` for a request that no transport could carry."""
+    """Raise `ValueError` if the arguments of `Transport.request` are out of range."""
     if len(message) > MAX_FRAME_BYTES:
-        raise ValueError(f"a message has at most {MAX_FRAME_BYTES} bytes, got {len(message)}")
+        raise ValueError(f"a message must be at most {MAX_FRAME_BYTES} bytes, got {len(message)}")
     if timeout_s <= 0:
         raise ValueError(f"timeout_s must be positive, got {timeout_s}")
     if max_reply_bytes < 0:
@@ -156,12 +176,12 @@ def check_request(message: bytes, timeout_s: float, max_reply_bytes: int) -> Non
 
 
 def check_reply(peer: PeerAddress, kind: int, num_bytes: int, max_reply_bytes: int) -> None:
-    """Raises ``PeerUnreachable`` unless this header announces a reply that was asked for."""
-    if kind == Kind.FAILED:
-        raise PeerUnreachable(f"peer {peer} could not answer this request")
-    if kind == Kind.TOO_LARGE:
-        raise PeerUnreachable(f"peer {peer} takes requests of at most {num_bytes} bytes and this one is larger")
-    if kind != Kind.REPLY:
-        raise PeerUnreachable(f"peer {peer} sent a frame of kind {kind} where a reply was expected")
+    """Raise `PeerUnreachable` unless the frame header announces a reply of at most `max_reply_bytes`."""
+    if kind == FrameKind.FAILED:
+        raise PeerUnreachable(f"peer {peer} failed to handle the request")
+    if kind == FrameKind.TOO_LARGE:
+        raise PeerUnreachable(f"request is too large: peer {peer} accepts at most {num_bytes} bytes")
+    if kind != FrameKind.REPLY:
+        raise PeerUnreachable(f"peer {peer} sent a frame of kind {kind} instead of a reply")
     if num_bytes > max_reply_bytes:
-        raise PeerUnreachable(f"peer {peer} wants to send {num_bytes} bytes where at most {max_reply_bytes} are taken")
+        raise PeerUnreachable(f"peer {peer} announced a reply of {num_bytes} bytes, but the limit is {max_reply_bytes}")

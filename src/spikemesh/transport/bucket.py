@@ -1,10 +1,13 @@
-"""A folder that all volunteers of a run can reach: a shared disk, S3, Hugging Face, Drive; whatever fsspec opens.
+"""Access to a bucket: storage that all volunteers of a run can reach.
 
-There are no locks and no conditional writes, because not every store has them. They are not needed: objects are
-immutable and their names follow from their bytes, so two writers of one name write the same. What lies in a bucket was
-written by anybody; sizes are bounded here, and what the bytes mean is for the caller to validate.
+A bucket can be a folder on a shared disk or anything that fsspec opens, such as S3, Hugging Face or Google Drive. Locks
+and conditional writes are not used, because not every store supports them. They are also unnecessary: objects are
+immutable and content-addressed, so two writers of the same name write the same bytes.
 
-Every call blocks. It may take as long as the store's own timeouts let it, so a node makes it in a thread and gives up.
+Bucket contents are untrusted. This module bounds the size of what it reads, and the caller must validate the bytes.
+
+All calls block, for as long as the store's own timeouts allow. A node therefore makes them in a thread and applies its
+own timeout.
 """
 
 from __future__ import annotations
@@ -19,100 +22,112 @@ from typing import Any
 import fsspec
 from fsspec.implementations.local import LocalFileSystem
 
-from spikemesh.errors import InvalidData, TransportError, first_error
-from spikemesh.transport.folder import IS_SUPPORTED, Folder, is_whole
+from spikemesh.errors import InvalidData, TransportError, first_expected_error
+from spikemesh.transport.folder import IS_SUPPORTED, FolderStore, is_object_name
 
 MAX_URL_CHARS = 512
-MAX_PAGE = 1000
-"""Names in one page of a listing; S3 gives no more at once either."""
+MAX_PAGE_SIZE = 1000
+"""The maximum number of names in one page of a listing, which is also the limit of S3."""
 
 
 class Bucket:
-    """Objects below one folder. `url` is a path or what fsspec calls a URL; keys come from where the store's own tools
-    look for them (environment, configuration files), never from the URL."""
+    """An object store rooted at a folder or URL. Its methods raise `TransportError` if the store fails.
+
+    Args:
+        url: A local path or an fsspec URL. It must not contain credentials, which are read from the store's usual
+            environment variables and configuration files.
+        options: Extra keyword arguments for the fsspec file system.
+
+    Raises:
+        ValueError: If the URL contains credentials, chains several file systems or is too long.
+    """
 
     def __init__(self, url: str, options: Mapping[str, Any] | None = None) -> None:
-        """`ValueError` for a URL that holds credentials or chains file systems."""
         self.url = url
         if "::" in url or "@" in url or "?" in url or len(url) > MAX_URL_CHARS:
             raise ValueError(
-                "a bucket is a folder or a plain URL such as s3://name/folder, without @, ? or ::. Keys do not belong "
-                "into it: set them as the store's own tools want them."
+                "a bucket must be a folder or a plain URL such as s3://name/folder, without @, ? or ::. Do not put "
+                "credentials in the URL. Set them in the store's usual environment variables or configuration files."
             )
-        with self._errors("opened"):
+        with self._translate_errors("open"):
             file_system, root = fsspec.core.url_to_fs(
                 url, **{"skip_instance_cache": True, "use_listings_cache": False, **(options or {})}
             )
         is_local = isinstance(file_system, LocalFileSystem) and IS_SUPPORTED
-        self._store = Folder(root) if is_local else _Remote(file_system, root.rstrip("/"))
+        self._store = FolderStore(root) if is_local else _FsspecStore(file_system, root.rstrip("/"))
 
     def __str__(self) -> str:
         return f"bucket {self.url}"
 
-    def page(self, folder: str, *, after: str = "", limit: int = MAX_PAGE) -> list[tuple[str, int]]:
-        """(name, bytes) of what lies in `folder` itself, ascending, names above `after` only; at most `limit`.
+    def list_page(self, folder: str, *, after: str = "", limit: int = MAX_PAGE_SIZE) -> list[tuple[str, int]]:
+        """List the direct children of `folder` as `(name, size in bytes)` pairs, sorted by name.
 
-        A folder counts as 0 bytes. One that is not there is empty. A store may show what was just written late.
+        The page holds at most `limit` names, all greater than `after`. Subfolders have size 0, and a missing folder is
+        empty. On some stores a new object appears only after a delay.
         """
-        with self._errors(f"listed ({folder})"):
+        with self._translate_errors(f"list {folder} in"):
             try:
-                return list(self._store.page(folder, after, min(limit, MAX_PAGE)))
+                return list(self._store.list_page(folder, after, min(limit, MAX_PAGE_SIZE)))
             except FileNotFoundError:
                 return []
 
     def get(self, name: str, *, max_bytes: int) -> bytes | None:
-        """The object, None if there is none. `InvalidData` if it is larger than `max_bytes`; no more is read."""
-        with self._errors(f"read ({name})"):
+        """Return the object's contents, or None if it does not exist.
+
+        Raises:
+            InvalidData: If the object is larger than `max_bytes`. The excess is not downloaded.
+        """
+        with self._translate_errors(f"read {name} from"):
             try:
                 data = self._store.get(name, max_bytes + 1)
             except FileNotFoundError:
                 return None
         if len(data) > max_bytes:
-            raise InvalidData(f"{name} in {self} has more than the {max_bytes} bytes that are taken")
+            raise InvalidData(f"{name} in {self} exceeds the limit of {max_bytes} bytes")
         return data
 
     def put(self, name: str, data: bytes) -> None:
-        """Write an object, whole or, where the store cannot promise that, seen in part by others for a moment."""
-        with self._errors(f"written ({name})"):
+        """Write an object. On stores without atomic writes, readers may briefly see a partial object."""
+        with self._translate_errors(f"write {name} to"):
             self._store.put(name, data)
 
     def delete(self, name: str) -> None:
-        """Remove an object, if it is there."""
-        with self._errors(f"cleared ({name})"), contextlib.suppress(FileNotFoundError):
+        """Delete an object if it exists."""
+        with self._translate_errors(f"delete {name} from"), contextlib.suppress(FileNotFoundError):
             self._store.delete(name)
 
     @contextmanager
-    def _errors(self, doing: str) -> Iterator[None]:
-        """Every file system raises its own: `TransportError` with what was tried."""
+    def _translate_errors(self, action: str) -> Iterator[None]:
+        """Convert the exceptions of any file system into a `TransportError` that names the failed `action`."""
         try:
             yield
         except InvalidData:
             raise
         except ImportError as error:
-            raise TransportError(f"{self}: {first_error(error.__cause__ or error) or error}") from error
+            raise TransportError(f"{self}: {first_expected_error(error.__cause__ or error) or error}") from error
         except Exception as error:
             raise TransportError(
-                f"{self} could not be {doing}: {type(error).__name__} {error!s:.200}. Check the URL, the keys and "
-                "the network; it is tried again."
+                f"could not {action} {self}: {type(error).__name__} {error!s:.200}. Check the URL, the credentials and "
+                "the network. The operation will be retried."
             ) from error
 
 
-class _Remote:
-    """The same calls as `Folder`, by fsspec."""
+class _FsspecStore:
+    """The interface of `FolderStore`, implemented with an fsspec file system."""
 
     def __init__(self, file_system: Any, root: str) -> None:
         self._fs, self._root = file_system, root
 
-    def page(self, folder: str, after: str, limit: int) -> Iterator[tuple[str, int]]:
+    def list_page(self, folder: str, after: str, limit: int) -> Iterator[tuple[str, int]]:
         if hasattr(self._fs, "call_s3"):
-            yield from self._s3_page(folder, after, limit)
+            yield from self._list_s3_page(folder, after, limit)
             return
-        listed = self._fs.ls(f"{self._root}/{folder}", detail=True)
+        listing = self._fs.ls(f"{self._root}/{folder}", detail=True)
         entries = (
             (str(item["name"]).rstrip("/").rpartition("/")[2], int(item["size"] or 0) if item["type"] == "file" else 0)
-            for item in listed
+            for item in listing
         )
-        yield from heapq.nsmallest(limit, (entry for entry in entries if entry[0] > after and is_whole(entry[0])))
+        yield from heapq.nsmallest(limit, (entry for entry in entries if entry[0] > after and is_object_name(entry[0])))
 
     def get(self, name: str, max_bytes: int) -> bytes:
         try:
@@ -120,7 +135,7 @@ class _Remote:
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise
-            return b""  # no range of an empty object can be had from S3
+            return b""  # S3 rejects range requests on an empty object.
         return data
 
     def put(self, name: str, data: bytes) -> None:
@@ -129,11 +144,11 @@ class _Remote:
     def delete(self, name: str) -> None:
         self._fs.rm_file(f"{self._root}/{name}")
 
-    def _s3_page(self, folder: str, after: str, limit: int) -> Iterator[tuple[str, int]]:
-        """S3 can start after a name: a folder of a million records is not read from its start each time."""
+    def _list_s3_page(self, folder: str, after: str, limit: int) -> Iterator[tuple[str, int]]:
+        """List with S3's `StartAfter`, so that a large folder is not read from the beginning for every page."""
         bucket, _, root = self._root.partition("/")
         prefix = "/".join(part for part in (root, folder) if part) + "/"
-        answer = self._fs.call_s3(
+        response = self._fs.call_s3(
             "list_objects_v2",
             Bucket=bucket,
             Prefix=prefix,
@@ -141,8 +156,8 @@ class _Remote:
             StartAfter=prefix + after if after else "",
             MaxKeys=limit,
         )
-        entries = [(str(item["Key"]), int(item["Size"])) for item in answer.get("Contents", ())]
-        entries += [(str(item["Prefix"]).rstrip("/"), 0) for item in answer.get("CommonPrefixes", ())]
+        entries = [(str(item["Key"]), int(item["Size"])) for item in response.get("Contents", ())]
+        entries += [(str(item["Prefix"]).rstrip("/"), 0) for item in response.get("CommonPrefixes", ())]
         for key, num_bytes in sorted(entries):
-            if (name := key.removeprefix(prefix)) > after and is_whole(name):
+            if (name := key.removeprefix(prefix)) > after and is_object_name(name):
                 yield name, num_bytes

@@ -1,7 +1,7 @@
-"""One QUIC connection to one peer: frames on its streams, in both roles.
+"""One QUIC connection to a peer, which carries requests in both directions.
 
-Every request is a stream of its own: a request frame there, a reply frame back. Whoever leaves early resets its side,
-because a stream that is merely dropped ends as if it were complete.
+Each request uses its own bidirectional stream, with one request frame and one reply frame. A side that gives up early
+resets the stream explicitly, because a stream that is merely dropped looks complete to the other side.
 """
 
 from __future__ import annotations
@@ -13,237 +13,247 @@ from typing import Any
 
 from iroh.iroh_ffi import EndpointAddr, EndpointId
 
-from spikemesh.transport.base import HEADER, SHORT_BYTES, Kind, Limits, PeerAddress, check_reply
-from spikemesh.transport.binding import FOREIGN_ERRORS
-from spikemesh.transport.inflight import look
-from spikemesh.transport.rate_limit import STEP_BYTES, Pace
-from spikemesh.transport.serving import Desk
+from spikemesh.transport.base import HEADER, SMALL_MESSAGE_BYTES, FrameKind, Limits, PeerAddress, check_reply
+from spikemesh.transport.binding import IROH_ERRORS
+from spikemesh.transport.inflight import retrieve_exception
+from spikemesh.transport.rate_limit import STEP_BYTES, RateLimiter
+from spikemesh.transport.serving import Dispatcher
 
-PIECE_BYTES = 4 << 20
-"""Most bytes that cross the language border in one call."""
+MAX_IO_BYTES = 4 << 20
+"""The maximum number of bytes passed between Python and iroh in one call."""
 
 RECEIVE_WINDOW_BYTES = 16 << 20
-"""Most bytes of one connection that wait unread in iroh. More than eight streams' own windows of 1.25 MB, so that
-requests waiting for a slot never starve the one that is being read."""
+"""The maximum number of unread bytes that iroh buffers per connection.
 
-MAX_DIALLED_ADDRESSES = 16
-"""Addresses of one peer that are tried. They come from others, and each tried one gets packets from us."""
+It exceeds the combined windows of eight streams (1.25 MB each), so requests that wait for a slot cannot starve the one
+being read.
+"""
 
-LEFT = 1
-"""Error code of a stream whose other end no longer wants it."""
+MAX_DIALED_ADDRESSES = 16
+"""The maximum number of addresses tried per peer. Addresses are untrusted, and this node sends packets to each one."""
+
+STREAM_ABORTED = 1
+"""The QUIC error code with which a stream is aborted."""
 
 
 async def write_frame(
-    stream: Any, kind: Kind, body: bytes, pace: Pace, leaves: Callable[[], None] = lambda: None
+    stream: Any, kind: FrameKind, body: bytes, limiter: RateLimiter, on_send: Callable[[], None] = lambda: None
 ) -> None:
-    """One frame and the end of the stream. ``leaves`` is called before each piece does."""
-    most = STEP_BYTES if pace.is_limited else PIECE_BYTES
-    piece, end = HEADER.pack(kind, len(body)) + body[:most], most
+    """Write one frame at the permitted rate and finish the stream. `on_send` is called before each piece is sent."""
+    piece_bytes = STEP_BYTES if limiter.is_limited else MAX_IO_BYTES
+    piece, end = HEADER.pack(kind, len(body)) + body[:piece_bytes], piece_bytes
     while piece:
-        await pace.step(len(piece))
-        leaves()
+        await limiter.acquire(len(piece))
+        on_send()
         await stream.write_all(piece)
-        piece, end = body[end : end + most], end + most
+        piece, end = body[end : end + piece_bytes], end + piece_bytes
     await stream.finish()
 
 
 async def read_header(stream: Any) -> tuple[int, int]:
-    """Kind and body length that the peer announces; neither is trusted yet."""
+    """Read a frame header and return its kind and body length, both still unvalidated."""
     kind, num_bytes = HEADER.unpack(await stream.read_exact(HEADER.size))
     return kind, num_bytes
 
 
 async def read_body(stream: Any, num_bytes: int) -> bytes:
-    """Exactly the announced bytes. The caller has judged the number; memory grows only as they arrive."""
+    """Read exactly `num_bytes`, which the caller must have validated. Memory grows only as the bytes arrive."""
     pieces = []
     while num_bytes:
-        pieces.append(await stream.read_exact(min(num_bytes, PIECE_BYTES)))
+        pieces.append(await stream.read_exact(min(num_bytes, MAX_IO_BYTES)))
         num_bytes -= len(pieces[-1])
     return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
 
-class Link:
-    """A connection with what is being asked and answered on it."""
+class Connection:
+    """An iroh connection together with its outgoing and incoming requests."""
 
-    def __init__(self, connection: Any, limits: Limits, pace: Pace) -> None:
-        self.connection = connection
-        self.peer_id: bytes = connection.remote_id().to_bytes()
-        self._limits, self._pace = limits, pace
-        self._answering: set[asyncio.Task[None]] = set()
-        self._leaving: set[asyncio.Task[None]] = set()
-        self._asking = asyncio.Semaphore(limits.max_requests_per_peer)
-        self._num_asking = 0
-        self.opened_s = self.last_used_s = self.peer_asked_s = asyncio.get_running_loop().time()
-        self.chosen_s = 0.0  # by the pool, to ask something on it
-        connection.set_max_concurrent_bi_streams(limits.max_requests_per_peer)
-        connection.set_max_concurrent_uni_streams(0)
-        connection.set_receive_window(RECEIVE_WINDOW_BYTES)
+    def __init__(self, quic: Any, limits: Limits, limiter: RateLimiter) -> None:
+        self._quic = quic
+        self.peer_id: bytes = quic.remote_id().to_bytes()
+        self._limits, self._limiter = limits, limiter
+        self._handler_tasks: set[asyncio.Task[None]] = set()
+        self._reset_tasks: set[asyncio.Task[None]] = set()
+        self._request_slots = asyncio.Semaphore(limits.max_requests_per_peer)
+        self._num_outgoing = 0
+        self.opened_s = self.last_used_s = self.last_incoming_s = asyncio.get_running_loop().time()
+        self.last_chosen_s = 0.0  # When the pool last picked this connection for a request.
+        quic.set_max_concurrent_bi_streams(limits.max_requests_per_peer)
+        quic.set_max_concurrent_uni_streams(0)
+        quic.set_receive_window(RECEIVE_WINDOW_BYTES)
 
     @property
     def is_open(self) -> bool:
-        return self.connection.close_reason() is None
+        return self._quic.close_reason() is None
 
     def wire_bytes(self) -> tuple[int, int]:
-        """UDP payload sent and received on this connection, also after it was closed."""
-        stats = self.connection.stats()
+        """Return the UDP payload bytes sent and received. This also works after the connection is closed."""
+        stats = self._quic.stats()
         return stats.udp_tx_bytes, stats.udp_rx_bytes
 
-    def num_heard(self) -> int:
-        """Datagrams received: grows within a round trip of any send while the peer lives, however busy it is."""
-        return int(self.connection.stats().udp_rx_datagrams)
+    def num_datagrams_received(self) -> int:
+        """Return the datagram count. A live peer raises it within one round trip of any send, even when it is busy."""
+        return int(self._quic.stats().udp_rx_datagrams)
 
-    def poke(self) -> None:
-        """Makes a living peer's QUIC acknowledge something. It costs 30 bytes each way and the peer never reads it."""
-        with suppress(*FOREIGN_ERRORS):  # a closed connection shows where it is used
-            self.connection.send_datagram(b"")
+    def ping(self) -> None:
+        """Send an empty datagram, which the peer's QUIC stack acknowledges on its own. It costs 30 bytes each way."""
+        with suppress(*IROH_ERRORS):  # The pending request reports a closed connection.
+            self._quic.send_datagram(b"")
 
     def round_trip_s(self) -> float:
-        return (self.connection.rtt() or 0) / 1000
+        return (self._quic.rtt() or 0) / 1000
 
     def idle_s(self) -> float:
-        """Seconds since the last request in either direction; 0 while one is open."""
-        if self._num_asking or self._answering:
+        """Return the seconds since the last request in either direction, or 0 while a request is in progress."""
+        if self._num_outgoing or self._handler_tasks:
             return 0.0
         return asyncio.get_running_loop().time() - self.last_used_s
 
     def close(self, reason: bytes) -> None:
-        """At once, without waiting for the peer. Requests on it fail on both sides."""
-        for task in self._answering:
+        """Close without waiting for the peer. Pending requests fail on both sides."""
+        for task in self._handler_tasks:
             task.cancel()
-        self.connection.close(0, reason)
+        self._quic.close(0, reason)
 
-    async def ask(
+    async def request(
         self, peer: PeerAddress, message: bytes, max_reply_bytes: int, sent: asyncio.Future[int] | None = None
     ) -> bytes:
-        """The reply. ``PeerUnreachable`` for a reply that is not one; foreign errors pass, the caller may try again.
+        """Send a request and return the reply. Errors from iroh propagate, so that the caller can retry.
 
-        ``sent`` becomes ``num_heard()`` of the moment at which the request leaves, after any wait for a slot or a turn.
+        If `sent` is given, it is set to `num_datagrams_received()` at the moment when the request is actually sent,
+        after any wait for a slot or for the rate limiter.
+
+        Raises:
+            PeerUnreachable: If the peer responds with anything but a valid reply.
         """
 
-        def leaves() -> None:
+        def on_send() -> None:
             if sent is not None and not sent.done():
-                sent.set_result(self.num_heard())
+                sent.set_result(self.num_datagrams_received())
 
-        self._num_asking += 1
+        self._num_outgoing += 1
         try:
-            async with self._asking:
-                return await self._ask(await self.connection.open_bi(), peer, message, max_reply_bytes, leaves)
+            async with self._request_slots:
+                return await self._exchange(await self._quic.open_bi(), peer, message, max_reply_bytes, on_send)
         finally:
-            self._num_asking -= 1
+            self._num_outgoing -= 1
             self.last_used_s = asyncio.get_running_loop().time()
 
-    async def _ask(
-        self, stream: Any, peer: PeerAddress, message: bytes, max_reply_bytes: int, leaves: Callable[[], None]
+    async def _exchange(
+        self, stream: Any, peer: PeerAddress, message: bytes, max_reply_bytes: int, on_send: Callable[[], None]
     ) -> bytes:
         async def write() -> None:
-            async with self._pace.turn(len(message)):
-                await write_frame(stream.send(), Kind.REQUEST, message, self._pace, leaves)
+            async with self._limiter.lock_for(len(message)):
+                await write_frame(stream.send(), FrameKind.REQUEST, message, self._limiter, on_send)
 
-        writing = asyncio.ensure_future(write())
-        writing.add_done_callback(look)
+        write_task = asyncio.ensure_future(write())
+        write_task.add_done_callback(retrieve_exception)
         done = False
         try:
-            receiving = stream.recv()
-            kind, num_bytes = await read_header(receiving)
+            recv_stream = stream.recv()
+            kind, num_bytes = await read_header(recv_stream)
             check_reply(peer, kind, num_bytes, max_reply_bytes)
-            reply = await read_body(receiving, num_bytes)
-            await writing
+            reply = await read_body(recv_stream, num_bytes)
+            await write_task
             done = True
             return reply
         finally:
-            writing.cancel()
+            write_task.cancel()
             if not done:
-                self._leave(stream, writing)
+                self._abort(stream, write_task)
 
-    def _leave(self, stream: Any, writing: asyncio.Future[None] | None = None) -> None:
-        """Reset both sides of a stream behind the back of whoever was cancelled; it takes one turn of the loop."""
-        task = asyncio.ensure_future(_reset(stream, writing))
-        self._leaving.add(task)
-        task.add_done_callback(self._leaving.discard)
+    def _abort(self, stream: Any, write_task: asyncio.Future[None] | None = None) -> None:
+        """Reset both directions of a stream in a background task, because the caller may have been canceled."""
+        task = asyncio.ensure_future(_reset(stream, write_task))
+        self._reset_tasks.add(task)
+        task.add_done_callback(self._reset_tasks.discard)
 
-    async def serve(self, desk: Desk) -> None:
-        """Answers the peer's requests until the connection ends."""
+    async def serve(self, dispatcher: Dispatcher) -> None:
+        """Serve the peer's requests until the connection ends."""
         try:
             while True:
-                stream = await self.connection.accept_bi()
-                self.peer_asked_s = asyncio.get_running_loop().time()
-                task = asyncio.ensure_future(self._answer(stream, desk))
-                self._answering.add(task)
-                task.add_done_callback(self._answering.discard)
-        except FOREIGN_ERRORS:
+                stream = await self._quic.accept_bi()
+                self.last_incoming_s = asyncio.get_running_loop().time()
+                task = asyncio.ensure_future(self._serve_stream(stream, dispatcher))
+                self._handler_tasks.add(task)
+                task.add_done_callback(self._handler_tasks.discard)
+        except IROH_ERRORS:
             pass
         finally:
-            for task in [*self._answering]:
+            for task in [*self._handler_tasks]:
                 task.cancel()
-            await asyncio.gather(*self._answering, *self._leaving, return_exceptions=True)
+            await asyncio.gather(*self._handler_tasks, *self._reset_tasks, return_exceptions=True)
 
-    async def _answer(self, stream: Any, desk: Desk) -> None:
+    async def _serve_stream(self, stream: Any, dispatcher: Dispatcher) -> None:
         done = False
         try:
             async with asyncio.timeout(self._limits.receive_timeout_s):
                 kind, num_bytes = await read_header(stream.recv())
-            if kind != Kind.REQUEST:
+            if kind != FrameKind.REQUEST:
                 return
             if num_bytes > self._limits.max_request_bytes:
-                await stream.send().write_all(HEADER.pack(Kind.TOO_LARGE, self._limits.max_request_bytes))
+                await stream.send().write_all(HEADER.pack(FrameKind.TOO_LARGE, self._limits.max_request_bytes))
                 await stream.send().finish()
-                await stream.recv().stop(LEFT)
+                await stream.recv().stop(STREAM_ABORTED)
                 done = True
             else:
-                async with nullcontext() if num_bytes <= SHORT_BYTES else desk.reading.slot(self.peer_id):
+                async with (
+                    nullcontext() if num_bytes <= SMALL_MESSAGE_BYTES else dispatcher.read_slots.slot(self.peer_id)
+                ):
                     async with asyncio.timeout(self._limits.receive_timeout_s):
                         request = await read_body(stream.recv(), num_bytes)
-                    async with desk.answering.slot(self.peer_id):
-                        done = await self._reply(stream, request, desk)
-        except (TimeoutError, *FOREIGN_ERRORS):
+                    async with dispatcher.handler_slots.slot(self.peer_id):
+                        done = await self._reply(stream, request, dispatcher)
+        except (TimeoutError, *IROH_ERRORS):
             return
         finally:
             self.last_used_s = asyncio.get_running_loop().time()
             if not done:
-                self._leave(stream)
+                self._abort(stream)
 
-    async def _reply(self, stream: Any, request: bytes, desk: Desk) -> bool:
-        """False when the peer left before its answer was ready; the handler is cancelled then."""
-        sending = stream.send()
-        answer = asyncio.ensure_future(desk.answer(self.peer_id, request))
-        left = asyncio.ensure_future(sending.stopped())
-        left.add_done_callback(look)
+    async def _reply(self, stream: Any, request: bytes, dispatcher: Dispatcher) -> bool:
+        """Run the handler and send its reply. If the peer aborts first, cancel the handler and return False."""
+        send_stream = stream.send()
+        handler_task = asyncio.ensure_future(dispatcher.dispatch(self.peer_id, request))
+        peer_aborted = asyncio.ensure_future(send_stream.stopped())
+        peer_aborted.add_done_callback(retrieve_exception)
         try:
-            await asyncio.wait({answer, left}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({handler_task, peer_aborted}, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            left.cancel()
-            if not answer.done():
-                answer.cancel()
-            await asyncio.wait({answer, left})
-        if answer.cancelled():
+            peer_aborted.cancel()
+            if not handler_task.done():
+                handler_task.cancel()
+            await asyncio.wait({handler_task, peer_aborted})
+        if handler_task.cancelled():
             return False
-        kind, reply = answer.result()
-        async with self._pace.turn(len(reply)), asyncio.timeout(self._limits.receive_timeout_s):
-            await write_frame(sending, kind, reply, self._pace)
+        kind, reply = handler_task.result()
+        async with self._limiter.lock_for(len(reply)), asyncio.timeout(self._limits.receive_timeout_s):
+            await write_frame(send_stream, kind, reply, self._limiter)
         return True
 
 
-async def _reset(stream: Any, writing: asyncio.Future[None] | None) -> None:
-    if writing is not None:
-        await asyncio.wait({writing})
-    for leave in (stream.send().reset, stream.recv().stop):
+async def _reset(stream: Any, write_task: asyncio.Future[None] | None) -> None:
+    if write_task is not None:
+        await asyncio.wait({write_task})
+    for abort in (stream.send().reset, stream.recv().stop):
         try:
-            await leave(LEFT)
-        except FOREIGN_ERRORS:
+            await abort(STREAM_ABORTED)
+        except IROH_ERRORS:
             continue
 
 
-async def handshake(incoming: Any, limits: Limits, pace: Pace, timeout_s: float) -> Link:
-    """The link of a connection that a peer opened. Raises ``TimeoutError`` and foreign errors."""
+async def accept_connection(incoming: Any, limits: Limits, limiter: RateLimiter, timeout_s: float) -> Connection:
+    """Complete the handshake of an incoming connection. This may raise `TimeoutError` or one of `IROH_ERRORS`."""
     async with asyncio.timeout(timeout_s):
-        return Link(await (await incoming.accept()).connect(), limits, pace)
+        return Connection(await (await incoming.accept()).connect(), limits, limiter)
 
 
-def endpoint_address(peer: PeerAddress, relay_url: str | None) -> Any:
-    """Iroh's form of an address. Raises foreign errors for an id that is no public key.
+def to_iroh_address(peer: PeerAddress, relay_url: str | None) -> Any:
+    """Convert `peer` to an iroh address. This raises one of `IROH_ERRORS` if the ID is not a valid public key.
 
-    ``relay_url`` is this node's own relay. Another one is left out: iroh would open it, and a peer could name any URL.
+    The peer's relay is included only if it equals `relay_url`, this node's own relay. Otherwise a peer could make iroh
+    connect to an arbitrary URL.
     """
-    addresses = list(peer.addresses[:MAX_DIALLED_ADDRESSES])
-    shared = relay_url if peer.relay_url == relay_url else None
-    return EndpointAddr(EndpointId.from_bytes(peer.id), shared, addresses)
+    addresses = list(peer.addresses[:MAX_DIALED_ADDRESSES])
+    shared_relay = relay_url if peer.relay_url == relay_url else None
+    return EndpointAddr(EndpointId.from_bytes(peer.id), shared_relay, addresses)

@@ -1,7 +1,8 @@
-"""Objects in a folder that others write into too, on a shared disk.
+"""An object store in a shared folder to which untrusted users can also write.
 
-Whoever writes there can put a link in the place of a folder or a file. So everything is opened by name in the handle
-of the folder above it, and no link is followed: nothing outside is read, written or deleted. Needs `dir_fd` (POSIX).
+Another user could replace a file or subfolder with a symbolic link. Every path component is therefore opened relative
+to its parent's file descriptor, without following links, so nothing outside the folder is read, written or deleted.
+This requires POSIX `dir_fd` support.
 """
 
 from __future__ import annotations
@@ -18,81 +19,82 @@ from pathlib import Path
 
 from spikemesh.errors import InvalidData
 
-UNFINISHED = ".unfinished"
-IN_FOLDER = os.O_RDONLY | getattr(os, "O_DIRECTORY", 0) | getattr(os, "O_NOFOLLOW", 0)
+TEMP_SUFFIX = ".unfinished"
+SUBFOLDER_FLAGS = os.O_RDONLY | getattr(os, "O_DIRECTORY", 0) | getattr(os, "O_NOFOLLOW", 0)
 
 IS_SUPPORTED = {os.open, os.mkdir, os.rename, os.unlink, os.stat} <= os.supports_dir_fd and os.scandir in os.supports_fd
 
 
-def is_whole(name: str) -> bool:
-    """Whether it is the name of an object, and not that of one which is being written."""
-    return bool(name) and not name.endswith(UNFINISHED)
+def is_object_name(name: str) -> bool:
+    """Return whether `name` is a finished object, as opposed to a temporary file that is still being written."""
+    return bool(name) and not name.endswith(TEMP_SUFFIX)
 
 
-class Folder:
-    """Objects below the folder `root`, which may itself be reached by a link. Raises `OSError`."""
+class FolderStore:
+    """Objects stored as files under `root`, which may itself be a symbolic link. The methods raise `OSError`."""
 
     def __init__(self, root: str) -> None:
         self._root = root
 
-    def page(self, folder: str, after: str, limit: int) -> Iterator[tuple[str, int]]:
-        """Nothing where something else stands in the place of the folder."""
+    def list_page(self, folder: str, after: str, limit: int) -> Iterator[tuple[str, int]]:
+        """Yield up to `limit` sorted `(name, size)` pairs after `after`, or nothing if `folder` is a file or a link."""
         try:
-            with self._opened(folder) as handle:
-                with os.scandir(handle) as entries:
+            with self._open_folder(folder) as dir_fd:
+                with os.scandir(dir_fd) as entries:
                     names = (entry.name for entry in entries)
-                    chosen = heapq.nsmallest(limit, (name for name in names if name > after and is_whole(name)))
-                for name in chosen:
-                    with contextlib.suppress(FileNotFoundError):  # deleted meanwhile
-                        found = os.stat(name, dir_fd=handle, follow_symlinks=False)
-                        yield name, found.st_size if stat.S_ISREG(found.st_mode) else 0
+                    page = heapq.nsmallest(limit, (name for name in names if name > after and is_object_name(name)))
+                for name in page:
+                    with contextlib.suppress(FileNotFoundError):  # It was deleted after the scan.
+                        info = os.stat(name, dir_fd=dir_fd, follow_symlinks=False)
+                        yield name, info.st_size if stat.S_ISREG(info.st_mode) else 0
         except OSError as error:
             if error.errno not in (errno.ENOTDIR, errno.ELOOP):
                 raise
 
     def get(self, name: str, max_bytes: int) -> bytes:
-        """The first `max_bytes` of an object, `InvalidData` if there is something else."""
+        """Return the first `max_bytes` of an object. Raise `InvalidData` if it is not a regular file."""
         folder, _, file_name = name.rpartition("/")
-        with self._opened(folder) as handle:
-            if not stat.S_ISREG(os.stat(file_name, dir_fd=handle, follow_symlinks=False).st_mode):
-                raise InvalidData(f"{name} in {self._root} is no ordinary file")  # a pipe would never end
+        with self._open_folder(folder) as dir_fd:
+            if not stat.S_ISREG(os.stat(file_name, dir_fd=dir_fd, follow_symlinks=False).st_mode):
+                raise InvalidData(f"{name} in {self._root} is not a regular file")  # Reading a pipe could hang.
             flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
-            with os.fdopen(os.open(file_name, flags, dir_fd=handle), "rb") as file:
+            with os.fdopen(os.open(file_name, flags, dir_fd=dir_fd), "rb") as file:
                 return file.read(max_bytes)
 
     def put(self, name: str, data: bytes) -> None:
+        """Write an object atomically, through a temporary file."""
         folder, _, file_name = name.rpartition("/")
-        with self._opened(folder, make=True) as handle:
-            unfinished = f"{file_name}.{secrets.token_hex(4)}{UNFINISHED}"
+        with self._open_folder(folder, create=True) as dir_fd:
+            temp_name = f"{file_name}.{secrets.token_hex(4)}{TEMP_SUFFIX}"
             try:
                 flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-                with os.fdopen(os.open(unfinished, flags, 0o666, dir_fd=handle), "wb") as file:
+                with os.fdopen(os.open(temp_name, flags, 0o666, dir_fd=dir_fd), "wb") as file:
                     file.write(data)
-                os.rename(unfinished, file_name, src_dir_fd=handle, dst_dir_fd=handle)
+                os.rename(temp_name, file_name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
             except BaseException:
                 with contextlib.suppress(FileNotFoundError):
-                    os.unlink(unfinished, dir_fd=handle)
+                    os.unlink(temp_name, dir_fd=dir_fd)
                 raise
 
     def delete(self, name: str) -> None:
         folder, _, file_name = name.rpartition("/")
-        with self._opened(folder) as handle:
-            os.unlink(file_name, dir_fd=handle)
+        with self._open_folder(folder) as dir_fd:
+            os.unlink(file_name, dir_fd=dir_fd)
 
     @contextmanager
-    def _opened(self, folder: str, *, make: bool = False) -> Iterator[int]:
-        """A handle of a folder below the root; with `make`, it is there afterwards."""
-        if make:
+    def _open_folder(self, folder: str, *, create: bool = False) -> Iterator[int]:
+        """Yield a file descriptor for a folder under the root. With `create`, make missing folders first."""
+        if create:
             Path(self._root).mkdir(parents=True, exist_ok=True)
-        handle = os.open(self._root, os.O_RDONLY | os.O_DIRECTORY)
+        dir_fd = os.open(self._root, os.O_RDONLY | os.O_DIRECTORY)
         try:
             for part in filter(None, folder.split("/")):
-                if make:
+                if create:
                     with contextlib.suppress(FileExistsError):
-                        os.mkdir(part, dir_fd=handle)
-                inner = os.open(part, IN_FOLDER, dir_fd=handle)
-                os.close(handle)
-                handle = inner
-            yield handle
+                        os.mkdir(part, dir_fd=dir_fd)
+                child_fd = os.open(part, SUBFOLDER_FLAGS, dir_fd=dir_fd)
+                os.close(dir_fd)
+                dir_fd = child_fd
+            yield dir_fd
         finally:
-            os.close(handle)
+            os.close(dir_fd)

@@ -1,4 +1,4 @@
-"""Work in flight that ends for one of four reasons: it is done, out of time, no longer wanted, or this side closes."""
+"""Tracking of pending requests, so that each ends on completion, timeout, cancellation or transport shutdown."""
 
 from __future__ import annotations
 
@@ -11,36 +11,42 @@ from spikemesh.errors import PeerUnreachable
 T = TypeVar("T")
 
 
-def look(task: asyncio.Task[Any]) -> None:
-    """Nobody may be left to hear this task's error; asyncio would print that it was never retrieved."""
+def retrieve_exception(task: asyncio.Task[Any]) -> None:
+    """Mark a task's exception as retrieved, so that asyncio does not log a warning when nobody awaits the task."""
     if not task.cancelled():
         task.exception()
 
 
-class InFlight:
-    """Runs coroutines as tasks that ``close`` can end without ending whoever waits for them."""
+class InFlightRequests:
+    """Runs each request as its own task, so that `close` can cancel the requests without canceling their callers."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    async def run(self, work: Coroutine[Any, Any, T], *, timeout_s: float | None, late: str, closed: str) -> T:
-        """The result. ``PeerUnreachable`` with the sentence ``late`` or ``closed``; nothing runs on after that."""
+    async def run(
+        self, work: Coroutine[Any, Any, T], *, timeout_s: float | None, timeout_message: str, closed_message: str
+    ) -> T:
+        """Run `work` and return its result. The work is canceled if this call ends for any other reason.
+
+        Raises:
+            PeerUnreachable: With `timeout_message` after `timeout_s`, or with `closed_message` if `close` is called.
+        """
         task = asyncio.ensure_future(work)
         self._tasks.add(task)
-        task.add_done_callback(look)
+        task.add_done_callback(retrieve_exception)
         try:
             done, _ = await asyncio.wait({task}, timeout=timeout_s)
         finally:
             self._tasks.discard(task)
             task.cancel()
         if not done:
-            raise PeerUnreachable(late)
+            raise PeerUnreachable(timeout_message)
         if task.cancelled():
-            raise PeerUnreachable(closed)
+            raise PeerUnreachable(closed_message)
         return task.result()
 
     async def close(self) -> None:
-        """Cancel everything and wait until it is gone."""
+        """Cancel all pending requests and wait for them to finish."""
         tasks = [*self._tasks]
         for task in tasks:
             task.cancel()

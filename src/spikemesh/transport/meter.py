@@ -1,4 +1,4 @@
-"""A transport that counts what passes through it."""
+"""A transport wrapper that counts requests and bytes."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from spikemesh.errors import PeerUnreachable
 from spikemesh.transport.base import HEADER, Handler, PeerAddress, PeerStatistics, Transport, TransportStatistics
 
 
-class Metered:
-    """Counts requests and message bytes with their frames, in all and per peer.
+class MeteredTransport:
+    """Wraps a transport and counts requests and framed message bytes, in total and per peer.
 
-    A repeat that a wrapper or the engine below makes is one request here; ``wire_*_bytes`` know of it. The counts of
-    the ``max_peers`` peers met last are kept, so that strangers cannot fill the memory; the total misses none.
+    Retries inside the wrapped transport count as one request here, although they do show in `wire_*_bytes`. Per-peer
+    counters are kept only for the `max_peers` most recently active peers, so that unknown peers cannot exhaust memory.
+    The total includes all peers.
     """
 
     def __init__(self, inner: Transport, *, max_peers: int = 1024) -> None:
@@ -27,13 +28,13 @@ class Metered:
         return self._inner.address
 
     async def start(self, handler: Handler) -> None:
-        async def counted(peer: bytes, request: bytes) -> bytes:
+        async def counting_handler(peer: bytes, request: bytes) -> bytes:
             self._count(peer, num_requests_received=1, received_bytes=HEADER.size + len(request))
             reply = await handler(peer, request)
             self._count(peer, sent_bytes=HEADER.size + len(reply))
             return reply
 
-        await self._inner.start(counted)
+        await self._inner.start(counting_handler)
 
     async def request(self, peer: PeerAddress, message: bytes, *, timeout_s: float, max_reply_bytes: int) -> bytes:
         self._count(peer.id, num_requests_sent=1, sent_bytes=HEADER.size + len(message))
@@ -45,9 +46,9 @@ class Metered:
         self._count(peer.id, received_bytes=HEADER.size + len(reply))
         return reply
 
-    def _count(self, peer: bytes, **more: int) -> None:
-        self._total = _plus(self._total, more)
-        self._peers[peer] = _plus(self._peers.pop(peer, PeerStatistics()), more)
+    def _count(self, peer: bytes, **increments: int) -> None:
+        self._total = _add(self._total, increments)
+        self._peers[peer] = _add(self._peers.pop(peer, PeerStatistics()), increments)
         if len(self._peers) > self._max_peers:
             del self._peers[next(iter(self._peers))]
 
@@ -58,5 +59,5 @@ class Metered:
         await self._inner.close()
 
 
-def _plus(counts: PeerStatistics, more: dict[str, int]) -> PeerStatistics:
-    return replace(counts, **{name: getattr(counts, name) + number for name, number in more.items()})
+def _add(counts: PeerStatistics, increments: dict[str, int]) -> PeerStatistics:
+    return replace(counts, **{name: getattr(counts, name) + number for name, number in increments.items()})

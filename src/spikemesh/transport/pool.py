@@ -1,4 +1,4 @@
-"""The connections a node holds, at most a few per peer, and the dials that are under way."""
+"""The pool of a node's open connections and of its connection attempts (dials) in progress."""
 
 from __future__ import annotations
 
@@ -7,25 +7,25 @@ from collections.abc import Callable
 from typing import Any
 
 from spikemesh.errors import PeerUnreachable
-from spikemesh.transport.base import OTHER_VERSION, Counts, Limits, PeerAddress
-from spikemesh.transport.binding import FOREIGN_ERRORS
-from spikemesh.transport.connection import Link, endpoint_address
-from spikemesh.transport.inflight import look
-from spikemesh.transport.rate_limit import Pace
+from spikemesh.transport.base import VERSION_MISMATCH, ContributorCheck, Limits, PeerAddress
+from spikemesh.transport.binding import IROH_ERRORS
+from spikemesh.transport.connection import Connection, to_iroh_address
+from spikemesh.transport.inflight import retrieve_exception
+from spikemesh.transport.rate_limit import RateLimiter
 
 ALPN = b"spikemesh/3"
 NO_COMMON_PROTOCOL = "peer doesn't support any known protocol"
 
 
-class Dial:
-    """A connection attempt that several requests may wait for; it ends with the last of them."""
+class SharedDial:
+    """A connection attempt shared by several requests. It is canceled when the last of them stops waiting."""
 
-    def __init__(self, task: asyncio.Task[Link]) -> None:
+    def __init__(self, task: asyncio.Task[Connection]) -> None:
         self._task = task
         self._num_waiting = 0
-        task.add_done_callback(look)
+        task.add_done_callback(retrieve_exception)
 
-    async def link(self, peer: PeerAddress) -> Link:
+    async def wait(self, peer: PeerAddress) -> Connection:
         self._num_waiting += 1
         try:
             await asyncio.wait({self._task})
@@ -34,119 +34,139 @@ class Dial:
             if not self._num_waiting:
                 self._task.cancel()
         if self._task.cancelled():
-            raise PeerUnreachable(f"peer {peer} was being dialled when this node's transport was closed")
+            raise PeerUnreachable(f"this node's transport was closed while connecting to peer {peer}")
         return self._task.result()
 
     def cancel(self) -> None:
         self._task.cancel()
 
 
-class Pool:
-    """Open links by peer, the newest last: after a peer restarts, its newest connection is the live one."""
+class ConnectionPool:
+    """Open connections per peer, oldest first. After a peer restarts, its newest connection is the live one."""
 
     def __init__(
-        self, limits: Limits, welcome: Callable[[Link], None], *, pace: Pace, relay_url: str | None = None
+        self,
+        limits: Limits,
+        on_connect: Callable[[Connection], None],
+        *,
+        limiter: RateLimiter,
+        relay_url: str | None = None,
     ) -> None:
         self.endpoint: Any = None
         self._relay_url = relay_url
-        self._limits, self._pace = limits, pace
-        self._welcome = welcome
-        self._links: dict[bytes, list[Link]] = {}
-        self._dials: dict[bytes, Dial] = {}
-        self._gone_sent_bytes = 0
-        self._gone_received_bytes = 0
+        self._limits, self._limiter = limits, limiter
+        self._on_connect = on_connect
+        self._connections: dict[bytes, list[Connection]] = {}
+        self._dials: dict[bytes, SharedDial] = {}
+        self._closed_sent_bytes = 0
+        self._closed_received_bytes = 0
         self.num_opened = 0
 
     def __len__(self) -> int:
-        return sum(len(links) for links in self._links.values())
+        return sum(len(connections) for connections in self._connections.values())
 
-    def all(self) -> list[Link]:
-        return [link for links in self._links.values() for link in links]
+    def all(self) -> list[Connection]:
+        return [connection for connections in self._connections.values() for connection in connections]
 
-    def newest(self, peer_id: bytes) -> Link | None:
-        """The last link of this peer that is open, whoever opened it."""
-        return next((link for link in reversed(self._links.get(peer_id, [])) if link.is_open), None)
+    def newest(self, peer_id: bytes) -> Connection | None:
+        """Return the most recent open connection to a peer, regardless of which side opened it."""
+        return next(
+            (connection for connection in reversed(self._connections.get(peer_id, [])) if connection.is_open), None
+        )
 
-    def choose(self, peer_id: bytes) -> Link | None:
-        """The link to ask this peer on: the newest, in turn with any on which the peer has asked since that was opened.
+    def choose(self, peer_id: bytes) -> Connection | None:
+        """Pick the connection for the next request to a peer, or return None if there is none.
 
-        Such links lead to copies of one node, which share a key, and each may have what only it can give.
+        This is normally the newest connection. If an older one has received a request since the newest was opened,
+        several copies of the node are running with the same key. Each copy may hold data that the others lack, so their
+        connections are used in turn.
         """
         if (newest := self.newest(peer_id)) is None:
             return None
-        others = [link for link in self._links[peer_id] if link.is_open and link.peer_asked_s > newest.opened_s]
-        chosen = min([newest, *others], key=lambda link: link.chosen_s)
-        chosen.chosen_s = asyncio.get_running_loop().time()
+        others = [
+            connection
+            for connection in self._connections[peer_id]
+            if connection.is_open and connection.last_incoming_s > newest.opened_s
+        ]
+        chosen = min([newest, *others], key=lambda connection: connection.last_chosen_s)
+        chosen.last_chosen_s = asyncio.get_running_loop().time()
         return chosen
 
-    def add(self, link: Link) -> None:
-        """Takes the link in; a peer that holds too many loses its oldest, which is dead or the peer's own excess."""
-        links = self._links.setdefault(link.peer_id, [])
-        links.append(link)
+    def add(self, connection: Connection) -> None:
+        """Add a connection. If the peer now has too many, close its oldest, which are dead or redundant."""
+        connections = self._connections.setdefault(connection.peer_id, [])
+        connections.append(connection)
         self.num_opened += 1
-        for old in links[: -self._limits.max_connections_per_peer]:
+        for old in connections[: -self._limits.max_connections_per_peer]:
             self.remove(old, b"too many connections")
 
-    def make_room(self, counts: Counts) -> None:
-        """Close the link that has been open for longest: a stranger's, unless strangers have no more than
-        a third. Who comes is not locked out by those who stay, nor he whose work counts by those who come."""
-        while len(self) > self._limits.max_connections:
-            links = sorted(self.all(), key=lambda link: link.opened_s)
-            strangers = [link for link in links if not counts(link.peer_id)]
-            self.remove((strangers if 3 * len(strangers) > len(links) else links)[0], b"too many connections")
+    def evict_excess(self, is_contributor: ContributorCheck) -> None:
+        """Close the oldest connections until the pool is within its limit.
 
-    def remove(self, link: Link, reason: bytes) -> None:
-        """Closes the link and keeps its byte counts. Nothing happens when it is not here."""
-        links = self._links.get(link.peer_id, [])
-        if link not in links:
+        Non-contributors are evicted first, as long as they hold more than a third of the connections. This way,
+        existing peers cannot lock out new ones, and new peers cannot push out contributors.
+        """
+        while len(self) > self._limits.max_connections:
+            connections = sorted(self.all(), key=lambda connection: connection.opened_s)
+            others = [connection for connection in connections if not is_contributor(connection.peer_id)]
+            self.remove((others if 3 * len(others) > len(connections) else connections)[0], b"too many connections")
+
+    def remove(self, connection: Connection, reason: bytes) -> None:
+        """Close a connection and add its byte counts to the totals. Do nothing if it is not in the pool."""
+        connections = self._connections.get(connection.peer_id, [])
+        if connection not in connections:
             return
-        links.remove(link)
-        if not links:
-            del self._links[link.peer_id]
-        link.close(reason)
-        sent, received = link.wire_bytes()
-        self._gone_sent_bytes += sent
-        self._gone_received_bytes += received
+        connections.remove(connection)
+        if not connections:
+            del self._connections[connection.peer_id]
+        connection.close(reason)
+        sent, received = connection.wire_bytes()
+        self._closed_sent_bytes += sent
+        self._closed_received_bytes += received
 
     def remove_peer(self, peer_id: bytes, reason: bytes) -> None:
-        """Closes all links of a peer. iroh dials a new address of a known peer only when no connection of the old
-        one is open: with a dead one still open it tries the dead address for 30 s."""
-        for link in [*self._links.get(peer_id, [])]:
-            self.remove(link, reason)
+        """Close all connections to a peer.
+
+        While a dead connection is open, iroh keeps trying its address for 30 s instead of dialing the peer's new one.
+        """
+        for connection in [*self._connections.get(peer_id, [])]:
+            self.remove(connection, reason)
 
     def wire_bytes(self) -> tuple[int, int]:
-        """UDP payload sent and received on all links that are or were here."""
-        counts = [link.wire_bytes() for link in self.all()]
+        """Return the UDP payload bytes sent and received on all open and closed connections."""
+        counts = [connection.wire_bytes() for connection in self.all()]
         return (
-            self._gone_sent_bytes + sum(sent for sent, _ in counts),
-            self._gone_received_bytes + sum(received for _, received in counts),
+            self._closed_sent_bytes + sum(sent for sent, _ in counts),
+            self._closed_received_bytes + sum(received for _, received in counts),
         )
 
-    async def dial(self, peer: PeerAddress, timeout_s: float) -> Link:
-        """A fresh link that was handed to ``welcome``. Raises ``PeerUnreachable`` after ``timeout_s`` at the latest."""
+    async def dial(self, peer: PeerAddress, timeout_s: float) -> Connection:
+        """Connect to `peer` and pass the connection to `on_connect`. Raise `PeerUnreachable` on failure or timeout."""
         dial = self._dials.get(peer.id)
         if dial is None:
             task = asyncio.ensure_future(self._connect(peer, timeout_s))
-            dial = self._dials[peer.id] = Dial(task)
+            dial = self._dials[peer.id] = SharedDial(task)
             task.add_done_callback(lambda _: self._dials.pop(peer.id, None))
-        return await dial.link(peer)
+        return await dial.wait(peer)
 
-    async def _connect(self, peer: PeerAddress, timeout_s: float) -> Link:
+    async def _connect(self, peer: PeerAddress, timeout_s: float) -> Connection:
         try:
             async with asyncio.timeout(timeout_s):
-                connection = await self.endpoint.connect(endpoint_address(peer, self._relay_url), ALPN)
-                link = Link(connection, self._limits, self._pace)
-            self._welcome(link)
-            return link
+                quic = await self.endpoint.connect(to_iroh_address(peer, self._relay_url), ALPN)
+                connection = Connection(quic, self._limits, self._limiter)
+            self._on_connect(connection)
+            return connection
         except TimeoutError:
-            raise PeerUnreachable(f"peer {peer} did not take a connection within {timeout_s:g} s") from None
-        except FOREIGN_ERRORS as error:
+            raise PeerUnreachable(f"peer {peer} did not accept a connection within {timeout_s:g} s") from None
+        except IROH_ERRORS as error:
             if NO_COMMON_PROTOCOL in repr(error):
-                raise PeerUnreachable(f"peer {peer} {OTHER_VERSION}; install the one that the run uses") from error
-            raise PeerUnreachable(f"peer {peer} cannot be connected to: check its id and address") from error
+                raise PeerUnreachable(
+                    f"peer {peer} {VERSION_MISMATCH}. Install the version that the run uses."
+                ) from error
+            raise PeerUnreachable(f"cannot connect to peer {peer}. Check its ID and address.") from error
 
     def close(self) -> None:
         for dial in [*self._dials.values()]:
             dial.cancel()
-        for link in self.all():
-            self.remove(link, b"closed")
+        for connection in self.all():
+            self.remove(connection, b"closed")

@@ -1,4 +1,4 @@
-"""How fast this node sends: a token bucket in front of the two places where bytes leave, streams and buckets."""
+"""Upload rate limiting with a token bucket, shared by peer connections and bucket uploads."""
 
 from __future__ import annotations
 
@@ -6,56 +6,60 @@ import asyncio
 import math
 from contextlib import AbstractAsyncContextManager, nullcontext
 
-from spikemesh.transport.base import SHORT_BYTES
+from spikemesh.transport.base import SMALL_MESSAGE_BYTES
 
-LEAST_MBIT = 0.5
-"""With less, others give up on a part of a delta (1 MiB) before they have it."""
+MIN_MBIT = 0.5
+"""The lowest allowed limit in Mbit/s. Below it, peers time out while downloading a 1 MiB part of an update."""
 
 STEP_BYTES = 16 << 10
-"""What leaves at once: 0.13 s of a line of 1 Mbit/s, in which nothing else gets through."""
+"""Bytes sent at a time under a rate limit. At 1 Mbit/s, one step occupies the link for 0.13 s."""
 
 BURST_S = 0.25
-"""So much of a silence may be made up for."""
+"""The longest idle time for which unused bandwidth is saved up and may be sent as a burst."""
 
 
 def check_max_mbit(mbit: float) -> float:
-    """`mbit` itself if it is a limit on what is sent in a second; 0 is none."""
-    if mbit and not LEAST_MBIT <= mbit < math.inf:
+    """Return `mbit` if it is a valid upload limit in Mbit/s (0 means unlimited). Otherwise raise `ValueError`."""
+    if mbit and not MIN_MBIT <= mbit < math.inf:
         raise ValueError(
-            f"expected 0 for no limit, or at least {LEAST_MBIT} Mbit/s, got {mbit:g}: what is sent more slowly comes "
-            "too late to be of use to anybody"
+            f"expected 0 (unlimited) or at least {MIN_MBIT} Mbit/s, got {mbit:g}. At a lower rate, peers time out "
+            "before an update arrives."
         )
     return mbit
 
 
-class Pace:
-    """Counts messages. What QUIC says beside them, and says again where it was lost, is a few percent more."""
+class RateLimiter:
+    """Limits the rate of message bytes. QUIC overhead and retransmissions add a few percent on top."""
 
     def __init__(self, bytes_per_s: float = math.inf) -> None:
-        self._bytes_per_s, self._free_s = bytes_per_s, -math.inf
-        self._long = asyncio.Lock()
+        self._bytes_per_s, self._ready_at_s = bytes_per_s, -math.inf
+        self._large_message_lock = asyncio.Lock()
 
     @classmethod
-    def of_mbit(cls, mbit: float) -> Pace:
-        """0 is no limit."""
+    def from_mbit(cls, mbit: float) -> RateLimiter:
+        """Create a limiter from a rate in Mbit/s, where 0 means unlimited."""
         return cls(mbit * 1e6 / 8 if mbit else math.inf)
 
     @property
     def is_limited(self) -> bool:
         return self._bytes_per_s < math.inf
 
-    def turn(self, num_bytes: int) -> AbstractAsyncContextManager[None]:
-        """Hold it while a message of this length is sent. Long ones side by side would all come too late."""
-        return self._long if self.is_limited and num_bytes > SHORT_BYTES else nullcontext()
+    def lock_for(self, num_bytes: int) -> AbstractAsyncContextManager[None]:
+        """Return a context manager to hold while sending a message of `num_bytes`.
 
-    async def step(self, num_bytes: int) -> None:
-        """Returns when so many bytes may leave, in the order in which it is called."""
+        Under a rate limit, large messages are sent one at a time. If they shared the bandwidth, all of them could time
+        out.
+        """
+        return self._large_message_lock if self.is_limited and num_bytes > SMALL_MESSAGE_BYTES else nullcontext()
+
+    async def acquire(self, num_bytes: int) -> None:
+        """Wait until `num_bytes` may be sent. Callers are served in order."""
         if self.is_limited:
             now_s = asyncio.get_running_loop().time()
-            self._free_s = max(self._free_s, now_s - BURST_S) + num_bytes / self._bytes_per_s
-            await asyncio.sleep(self._free_s - now_s)
+            self._ready_at_s = max(self._ready_at_s, now_s - BURST_S) + num_bytes / self._bytes_per_s
+            await asyncio.sleep(self._ready_at_s - now_s)
 
-    async def whole(self, num_bytes: int) -> None:
-        """The same for what leaves in one call, perhaps for minutes: it takes no turn, so others get in between."""
+    async def acquire_in_steps(self, num_bytes: int) -> None:
+        """Wait until a large single-call upload may be sent. Waiting in small steps lets other senders interleave."""
         for start in range(0, num_bytes if self.is_limited else 0, STEP_BYTES):
-            await self.step(min(STEP_BYTES, num_bytes - start))
+            await self.acquire(min(STEP_BYTES, num_bytes - start))

@@ -1,4 +1,4 @@
-"""The bounded slots at which requests of others are answered; what every transport's serving side shares."""
+"""The server side shared by all transports: concurrency limits for incoming requests, and calls to the handler."""
 
 from __future__ import annotations
 
@@ -8,55 +8,58 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from spikemesh.transport.base import Counts, Handler, Kind, Limits, nobody
-from spikemesh.transport.slots import Slots
+from spikemesh.transport.base import ContributorCheck, FrameKind, Handler, Limits, no_contributors
+from spikemesh.transport.slots import FairSlots
 
 log = logging.getLogger("spikemesh.transport")
 
 
-class Room:
-    """So many slots in all and per peer. Who finds none waits for one."""
+class PeerSlots:
+    """Limits concurrent work both in total and per peer. Each unit of work holds one slot."""
 
-    def __init__(self, most: int, most_per_peer: int, counts: Counts) -> None:
-        self._slots, self._most_per_peer, self._counts = Slots(most), most_per_peer, counts
+    def __init__(self, max_total: int, max_per_peer: int, is_contributor: ContributorCheck) -> None:
+        self._slots, self._max_per_peer, self._is_contributor = FairSlots(max_total), max_per_peer, is_contributor
         self._per_peer: dict[bytes, asyncio.Semaphore] = {}
-        self._num_at: Counter[bytes] = Counter()
+        self._num_users: Counter[bytes] = Counter()
         self.num_taken = 0
 
     @asynccontextmanager
     async def slot(self, peer: bytes) -> AsyncIterator[None]:
-        """Holds a slot for this peer. Its own limit comes first, so it queues behind itself."""
-        own = self._per_peer.setdefault(peer, asyncio.Semaphore(self._most_per_peer))
-        self._num_at[peer] += 1
+        """Wait for a slot and hold it. The per-peer limit applies first, so a busy peer queues behind itself."""
+        peer_semaphore = self._per_peer.setdefault(peer, asyncio.Semaphore(self._max_per_peer))
+        self._num_users[peer] += 1
         try:
-            async with own, self._slots.slot(counts=self._counts(peer)):
+            async with peer_semaphore, self._slots.slot(is_contributor=self._is_contributor(peer)):
                 self.num_taken += 1
                 try:
                     yield
                 finally:
                     self.num_taken -= 1
         finally:
-            self._num_at[peer] -= 1
-            if not self._num_at[peer]:
-                del self._num_at[peer], self._per_peer[peer]
+            self._num_users[peer] -= 1
+            if not self._num_users[peer]:
+                del self._num_users[peer], self._per_peer[peer]
 
 
-class Desk:
-    """Answers requests. A slot in `answering` is for whoever has said what he wants; to say something long takes one
-    in `reading` first, so who says it slowly keeps nobody with a short request waiting."""
+class Dispatcher:
+    """Passes incoming requests to the handler and holds the slots that limit their concurrency.
 
-    def __init__(self, handler: Handler, limits: Limits, counts: Counts = nobody) -> None:
+    A request takes one of the `handler_slots` only after it has been read completely. A large request takes one of the
+    `read_slots` before that. A peer that uploads slowly therefore cannot delay small requests.
+    """
+
+    def __init__(self, handler: Handler, limits: Limits, is_contributor: ContributorCheck = no_contributors) -> None:
         self._handler, self._limits = handler, limits
-        self.reading, self.answering = (
-            Room(limits.max_requests, limits.max_requests_per_peer, counts) for _ in range(2)
+        self.read_slots, self.handler_slots = (
+            PeerSlots(limits.max_requests, limits.max_requests_per_peer, is_contributor) for _ in range(2)
         )
 
-    async def answer(self, peer: bytes, request: bytes) -> tuple[Kind, bytes]:
-        """The handler's reply, or ``FAILED`` with nothing: the cause stays in this node's log."""
+    async def dispatch(self, peer: bytes, request: bytes) -> tuple[FrameKind, bytes]:
+        """Return the handler's reply, or an empty `FAILED` frame if it fails. The cause is only logged locally."""
         try:
-            async with asyncio.timeout(self._limits.answer_timeout_s):
+            async with asyncio.timeout(self._limits.handler_timeout_s):
                 reply = await self._handler(peer, request)
-            return Kind.REPLY, bytes(reply)
+            return FrameKind.REPLY, bytes(reply)
         except Exception:
-            log.exception("no answer for peer %s to a request of %d bytes", peer.hex()[:10], len(request))
-            return Kind.FAILED, b""
+            log.exception("failed to handle a request from peer %s (%d bytes)", peer.hex()[:10], len(request))
+            return FrameKind.FAILED, b""

@@ -1,4 +1,4 @@
-"""Slots for work that others cause, shared so that those who take them and deliver nothing shut out nobody else."""
+"""A semaphore that shares its capacity fairly between contributors to a run and all other peers."""
 
 from __future__ import annotations
 
@@ -8,46 +8,52 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 
-class Slots:
-    """So many at a time. A third is kept for those whose work counts in this run (`counts`), for whom it does not yet a
-    third too: keys are free, and every honest volunteer was new once. Whoever comes first takes the rest."""
+class FairSlots:
+    """Limits concurrent work done for peers to `num_slots`, so that neither group of peers can starve the other.
+
+    A third of the slots is reserved for contributors, because an attacker can create any number of new keys. Another
+    third is reserved for non-contributors, because every honest volunteer starts as one. The rest are first come, first
+    served.
+    """
 
     def __init__(self, num_slots: int) -> None:
-        self._num_slots, self._num_kept = num_slots, num_slots // 3
+        self._num_slots, self._num_reserved = num_slots, num_slots // 3
         self._num_taken = {True: 0, False: 0}
         self._waiting: dict[bool, deque[asyncio.Future[None]]] = {True: deque(), False: deque()}
 
-    def has_room(self, *, counts: bool) -> bool:
-        kept_for_others = max(0, self._num_kept - self._num_taken[not counts])
-        return sum(self._num_taken.values()) + kept_for_others < self._num_slots
+    def is_available(self, *, is_contributor: bool) -> bool:
+        """Return whether a peer of this group can take a slot now."""
+        reserved_for_others = max(0, self._num_reserved - self._num_taken[not is_contributor])
+        return sum(self._num_taken.values()) + reserved_for_others < self._num_slots
 
-    def take(self, *, counts: bool) -> None:
-        """One that `has_room` says is there. `give_back` it."""
-        self._num_taken[counts] += 1
+    def acquire_nowait(self, *, is_contributor: bool) -> None:
+        """Take a slot. Check `is_available` first, and call `release` afterward."""
+        self._num_taken[is_contributor] += 1
 
-    def give_back(self, *, counts: bool) -> None:
-        self._num_taken[counts] -= 1
-        for kind, waiting in self._waiting.items():
-            while waiting and self.has_room(counts=kind):
-                if not (next_one := waiting.popleft()).done():
-                    self.take(counts=kind)
-                    next_one.set_result(None)
+    def release(self, *, is_contributor: bool) -> None:
+        """Release a slot and wake the waiters that now fit."""
+        self._num_taken[is_contributor] -= 1
+        for group, waiting in self._waiting.items():
+            while waiting and self.is_available(is_contributor=group):
+                if not (waiter := waiting.popleft()).done():
+                    self.acquire_nowait(is_contributor=group)
+                    waiter.set_result(None)
 
     @asynccontextmanager
-    async def slot(self, *, counts: bool) -> AsyncIterator[None]:
-        """Hold one for the block; wait for it in the order of arrival."""
-        if self.has_room(counts=counts):
-            self.take(counts=counts)
+    async def slot(self, *, is_contributor: bool) -> AsyncIterator[None]:
+        """Wait for a slot, in order of arrival, and hold it for the duration of the block."""
+        if self.is_available(is_contributor=is_contributor):
+            self.acquire_nowait(is_contributor=is_contributor)
         else:
-            given: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._waiting[counts].append(given)
+            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._waiting[is_contributor].append(waiter)
             try:
-                await given
+                await waiter
             except asyncio.CancelledError:
-                if given.done() and not given.cancelled():
-                    self.give_back(counts=counts)
+                if waiter.done() and not waiter.cancelled():
+                    self.release(is_contributor=is_contributor)
                 raise
         try:
             yield
         finally:
-            self.give_back(counts=counts)
+            self.release(is_contributor=is_contributor)
