@@ -11,7 +11,7 @@ from typing import Any
 
 from matplotlib.figure import Figure
 
-COLOURS = {
+COLORS = {
     "ink": "#0a0b01",
     "muted": "#0a0b02",
     "line": "#0a0b03",
@@ -23,8 +23,8 @@ SERIES = tuple(f"#0a0b1{number}" for number in range(8))
 """One for each volunteer, in the order of the report; the page defines --series-0 to --series-7."""
 
 
-def figure_style(key: str) -> Any:  # matplotlib spells out the type of each of its 300 names
-    ink, muted, line = COLOURS["ink"], COLOURS["muted"], COLOURS["line"]
+def make_figure_style(key: str) -> Any:  # matplotlib spells out the type of each of its 300 names
+    ink, muted, line = COLORS["ink"], COLORS["muted"], COLORS["line"]
     return {
         "svg.fonttype": "none",
         "svg.hashsalt": key,
@@ -48,18 +48,18 @@ def figure_style(key: str) -> Any:  # matplotlib spells out the type of each of 
     }
 
 
-def inline_svg(figure: Figure, key: str) -> str:
+def render_inline_svg(figure: Figure, key: str) -> str:
     """The figure as an `<svg>` that can stand in a page beside others: own ids, the page's colours, no metadata."""
     buffer = io.StringIO()
-    nothing = dict.fromkeys(("Date", "Creator", "Format", "Type"))
-    figure.savefig(buffer, format="svg", transparent=True, metadata=nothing)
+    no_metadata = dict.fromkeys(("Date", "Creator", "Format", "Type"))
+    figure.savefig(buffer, format="svg", transparent=True, metadata=no_metadata)
     svg = buffer.getvalue()
     svg = svg[svg.index("<svg") :]
     svg = re.sub(r"<metadata>.*?</metadata>|<style.*?</style>", "", svg, flags=re.DOTALL)
     svg = re.sub(r' (width|height)="[\d.]+pt"', "", svg, count=2)
     svg = re.sub(r'( id="|url\(#|href="#)', rf"\g<1>{key}-", svg)
-    for name, colour in COLOURS.items():
-        svg = svg.replace(colour, f"var(--{name})")
-    for number, colour in enumerate(SERIES):
-        svg = svg.replace(colour, f"var(--series-{number})")
+    for name, color in COLORS.items():
+        svg = svg.replace(color, f"var(--{name})")
+    for number, color in enumerate(SERIES):
+        svg = svg.replace(color, f"var(--series-{number})")
     return svg.replace("<svg ", '<svg aria-hidden="true" focusable="false" ', 1)

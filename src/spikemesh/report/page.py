@@ -10,213 +10,228 @@ from html import escape as _escape
 
 from spikemesh.report.figures import SERIES
 from spikemesh.report.formatting import (
-    bytes_text,
-    count_text,
-    decimal_text,
-    digest_colours,
-    duration_text,
-    one_line,
-    percent_text,
-    printable,
+    assign_digest_colors,
+    format_count,
+    format_decimal,
+    format_percent,
+    sanitize_line,
+    sanitize_text,
 )
 from spikemesh.report.plots import (
     MAX_EVENTS,
     Plot,
-    gap_plot,
-    loss_plot,
-    series_names,
-    spike_plot,
-    traffic_plot,
+    list_series_names,
+    plot_gap,
+    plot_loss,
+    plot_spike_rates,
+    plot_traffic,
 )
-from spikemesh.report.schema import NodeReport, Report, checks, group_letters
+from spikemesh.report.schema import NodeReport, Report, assign_group_letters, run_checks
 from spikemesh.report.style import STYLE
-from spikemesh.report.wording import bar_text, gain_text, ratio_text, shortened_text, value_text
+from spikemesh.report.wording import describe_shortening, format_check_value, format_gain, format_ratio, format_target
+from spikemesh.units import format_bytes, format_duration
 
-POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:"
-WORDS = ("No", "One", "Two", "Three", "Four", "Five", "Six", "Seven", "Eight", "Nine", "Ten")
+CONTENT_SECURITY_POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:"
+NUMBER_WORDS = ("No", "One", "Two", "Three", "Four", "Five", "Six", "Seven", "Eight", "Nine", "Ten")
 
 
-def page(report: Report) -> str:
+def render_page(report: Report) -> str:
     """The whole page."""
     parts = (
-        _opening(report),
-        *([] if report.shortened else [_tiles(report)]),
-        _quality(report),
-        _digests(report),
-        _traffic(report),
-        _spikes(report),
-        _sample(report),
-        _bars(report),
-        _volunteers(report),
-        _footer(report),
+        _render_header(report),
+        *([] if report.shortened else [_render_tiles(report)]),
+        _render_quality(report),
+        _render_digests(report),
+        _render_traffic(report),
+        _render_spikes(report),
+        _render_sample(report),
+        _render_targets(report),
+        _render_volunteers(report),
+        _render_footer(report),
     )
     return (
         '<!doctype html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
-        f'<meta http-equiv="Content-Security-Policy" content="{POLICY}">\n'
+        f'<meta http-equiv="Content-Security-Policy" content="{CONTENT_SECURITY_POLICY}">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
-        f'<title>{_title(report)} · spikemesh</title>\n<link rel="icon" href="data:,">\n'
+        f'<title>{_format_title(report)} · spikemesh</title>\n<link rel="icon" href="data:,">\n'
         f"<style>{STYLE}</style>\n</head>\n<body>\n<main>\n" + "\n".join(parts) + "\n</main>\n</body>\n</html>\n"
     )
 
 
-def _text(value: object, limit: int = 80) -> str:
-    return _escape(one_line(str(value), limit))
+def _escape_line(value: object, limit: int = 80) -> str:
+    return _escape(sanitize_line(str(value), limit))
 
 
-def _title(report: Report) -> str:
+def _format_title(report: Report) -> str:
     models = len({node.digest for node in report.nodes})
-    return f"{_number(len(report.nodes))} volunteers, {_number(models).lower()} model{'' if models == 1 else 's'}"
+    return f"{_spell_number(len(report.nodes))} volunteers, {_spell_number(models).lower()} model{'' if models == 1 else 's'}"
 
 
-def _number(count: int) -> str:
-    return WORDS[count] if count < len(WORDS) else str(count)
+def _spell_number(count: int) -> str:
+    return NUMBER_WORDS[count] if count < len(NUMBER_WORDS) else str(count)
 
 
-def _opening(report: Report) -> str:
-    failed = sum(check.decides and not check.holds for check in checks(report))
-    deciding = sum(check.decides for check in checks(report))
-    verdict = f"{failed} of {deciding} bars not met" if failed else f"All {deciding} bars met"
+def _render_header(report: Report) -> str:
+    failed = sum(check.is_required and not check.holds for check in run_checks(report))
+    required = sum(check.is_required for check in run_checks(report))
+    verdict = f"{failed} of {required} bars not met" if failed else f"All {required} bars met"
     verdict += " (those of any length)" if report.shortened else ""
     return (
-        f"<header><h1>{_title(report)}</h1>\n<p>{_story(report)}</p>\n{_shortened(report)}"
+        f"<header><h1>{_format_title(report)}</h1>\n<p>{_describe_run(report)}</p>\n{_render_shortened_note(report)}"
         f'<p class="verdict {"bad" if failed else "good"}">{"✗" if failed else "✓"} {verdict}</p></header>'
     )
 
 
-def _shortened(report: Report) -> str:
-    return f"<p><b>{_escape(shortened_text(report.length))}</b></p>\n" if report.length and report.shortened else ""
+def _render_shortened_note(report: Report) -> str:
+    return (
+        f"<p><b>{_escape(describe_shortening(report.length))}</b></p>\n" if report.length and report.shortened else ""
+    )
 
 
-def _story(report: Report) -> str:
+def _describe_run(report: Report) -> str:
     killed = sum(node.killed for node in report.nodes)
     late = sum(node.late for node in report.nodes)
     sentences = [
-        f"A spiking language model with {report.num_coordinates:,} alive weights, trained by gossip and without a "
-        f"server: {report.num_rounds} rounds of {report.steps_per_round} steps."
+        f"A spiking language model with {report.num_parameters:,} alive weights, trained by gossip and without a "
+        f"server: {report.num_rounds} rounds of {report.inner_steps} steps."
     ]
     if killed:
-        sentences.append(f"{_number(killed)} {'was' if killed == 1 else 'were'} killed mid-way and started again.")
+        sentences.append(
+            f"{_spell_number(killed)} {'was' if killed == 1 else 'were'} killed mid-way and started again."
+        )
     if late:
         snapshot = " from a peer's snapshot" if any(node.started_from_snapshot for node in report.nodes) else ""
-        sentences.append(f"{_number(late)} joined late{snapshot}.")
-    same = checks(report)[0].holds
+        sentences.append(f"{_spell_number(late)} joined late{snapshot}.")
+    same = run_checks(report)[0].holds
     sentences.append("All ended with the same weights, to the bit." if same else "They ended with different weights.")
     return " ".join(sentences)
 
 
-def _tiles(report: Report) -> str:
+def _render_tiles(report: Report) -> str:
     loss, wire, nodes = report.loss, report.wire, report.nodes
-    letters = list(group_letters({node.name: node.digest for node in nodes}).values())
+    letters = list(assign_group_letters({node.name: node.digest for node in nodes}).values())
     rates = list(report.spike_rate.values())
     tiles = (
         (
             "held-out loss, merged",
-            f"{loss.merged:.3f}",
+            f"{loss.merged_nats:.3f}",
             "nats/byte",
-            f"{gain_text(loss.lone - loss.merged)} a lone volunteer",
+            f"{format_gain(loss.single_worker_nats - loss.merged_nats)} a lone volunteer",
         ),
         (
             "gap to the joint run",
-            percent_text(loss.gap_closed, 0),
+            format_percent(loss.gap_closed, 0),
             "closed",
-            f"lone {loss.lone:.3f}, joint {loss.joint:.3f}",
+            f"lone {loss.single_worker_nats:.3f}, joint {loss.centralized_nats:.3f}",
         ),
         ("same digest", f"{letters.count('A')} of {len(nodes)}", "", "compared to the bit"),
         (
             "smaller than fp32",
-            f"{ratio_text(wire.fp32_bytes_per_coordinate, wire.bytes_per_coordinate).removesuffix(' times')}×",
+            f"{format_ratio(wire.fp32_bytes_per_parameter, wire.bytes_per_parameter).removesuffix(' times')}×",
             "",
-            f"{wire.bytes_per_coordinate:.3f} bytes per coordinate and contribution",
+            f"{wire.bytes_per_parameter:.3f} bytes per coordinate and contribution",
         ),
         (
             "weights alive",
-            percent_text(report.density),
+            format_percent(report.density),
             "",
-            f"{report.num_coordinates:,} alive coordinates",
+            f"{report.num_parameters:,} alive coordinates",
         ),
         (
             "spike rate",
-            decimal_text(sum(rates) / len(rates) if rates else None),
+            format_decimal(sum(rates) / len(rates) if rates else None),
             "",
             f"mean of layers, {min(rates, default=0):.3f} to {max(rates, default=0):.3f}",
         ),
-        ("peak memory of a volunteer", bytes_text(report.peak_rss_bytes), "", "largest resident size"),
+        ("peak memory of a volunteer", format_bytes(report.peak_rss_bytes), "", "largest resident size"),
         (
             "time in all",
-            duration_text(report.wall_seconds),
+            format_duration(report.wall_seconds),
             "",
-            f"training {duration_text(report.train_seconds)}, baselines {duration_text(report.baseline_seconds)}",
+            f"training {format_duration(report.train_seconds)}, baselines {format_duration(report.baseline_seconds)}",
         ),
     )
-    shown = (
+    items = (
         f'<div><dt>{label}</dt><dd class="value">{value}{f" <small>{unit}</small>" if unit else ""}</dd>'
-        f'<dd class="beside">{beside}</dd></div>'
-        for label, value, unit, beside in tiles
+        f'<dd class="beside">{detail}</dd></div>'
+        for label, value, unit, detail in tiles
     )
-    return f'<dl class="tiles">{"".join(shown)}</dl>'
+    return f'<dl class="tiles">{"".join(items)}</dl>'
 
 
-def _figure(plot: Plot, caption: str) -> str:
+def _render_figure(plot: Plot, caption: str) -> str:
     return (
-        f'<figure class="plot" id="plot-{plot.name}"><div role="img" aria-label="{_text(plot.alt, 1000)}">'
+        f'<figure class="plot" id="plot-{plot.name}"><div role="img" aria-label="{_escape_line(plot.alt, 1000)}">'
         f'<div class="wide">{plot.wide}</div><div class="narrow">{plot.narrow}</div></div>'
         f"<figcaption>{caption}</figcaption></figure>"
     )
 
 
-def _quality(report: Report) -> str:
+def _render_quality(report: Report) -> str:
     loss = report.loss
-    scale = [f"{name} {value:.3f}" for name, value in (("unigram", loss.unigram), ("bigram", loss.bigram)) if value]
-    beside = f" For scale, on the same files: {', '.join(scale)}." if scale else ""
-    gap = _figure(
-        gap_plot(report),
+    scale = [
+        f"{name} {value:.3f}" for name, value in (("unigram", loss.unigram_nats), ("bigram", loss.bigram_nats)) if value
+    ]
+    reference = f" For scale, on the same files: {', '.join(scale)}." if scale else ""
+    gap = _render_figure(
+        plot_gap(report),
         "Held-out loss in nats per byte, lower is better. Lone: one volunteer on its share of the text for the same "
-        f"number of steps. Joint: one run with four times the batch.{beside}",
+        f"number of steps. Joint: one run with four times the batch.{reference}",
     )
     if not report.history:
         return f"<section><h2>How good is the merged model?</h2>\n{gap}</section>"
-    curves = _figure(
-        loss_plot(report),
+    curves = _render_figure(
+        plot_loss(report),
         "Curves: each volunteer's running mean on its own text. Horizontal lines: held-out losses at the end.",
     )
     return (
         f"<section><h2>How good is the merged model?</h2>\n{gap}\n"
-        f"<h2>Training</h2>\n{_legend(report)}\n{curves}\n{_events(report)}</section>"
+        f"<h2>Training</h2>\n{_render_legend(report)}\n{curves}\n{_render_events(report)}</section>"
     )
 
 
-def _legend(report: Report) -> str:
+def _render_legend(report: Report) -> str:
     late = {node.name for node in report.nodes if node.late}
     items = []
-    for number, name in enumerate(series_names(report)):
+    for number, name in enumerate(list_series_names(report)):
         dashed, note = (" dashed", " (late)") if name in late else ("", "")
-        colour = f"var(--series-{number % len(SERIES)})"
-        items.append(f'<li><span class="stroke{dashed}" style="color: {colour}"></span>{_text(name, 32)}{note}</li>')
+        color = f"var(--series-{number % len(SERIES)})"
+        items.append(
+            f'<li><span class="stroke{dashed}" style="color: {color}"></span>{_escape_line(name, 32)}{note}</li>'
+        )
     return f'<ul class="legend">{"".join(items)}</ul>'
 
 
-def _events(report: Report) -> str:
+def _render_events(report: Report) -> str:
     """The list that the numbers on top of the plots refer to."""
     items = []
     for number, event in enumerate(report.events, 1):
         mark = number if number <= MAX_EVENTS else "·"
-        items.append(f"<li><b>{mark}</b><time>{event.t_s:.0f} s</time><span>{_text(event.text, 120)}</span></li>")
+        items.append(
+            f"<li><b>{mark}</b><time>{event.t_s:.0f} s</time><span>{_escape_line(event.text, 120)}</span></li>"
+        )
     return f'<ol class="events">{"".join(items)}</ol>' if items else ""
 
 
-def _digests(report: Report) -> str:
-    colours = digest_colours(node.digest for node in report.nodes)
-    letters = group_letters({node.name: node.digest for node in report.nodes})
+def _render_digests(report: Report) -> str:
+    colors = assign_digest_colors(node.digest for node in report.nodes)
+    letters = assign_group_letters({node.name: node.digest for node in report.nodes})
     rows = []
     for node in report.nodes:
-        colour, letter = f"--hue: {30 * colours[node.digest]}", letters[node.name]
-        chip = f'<span class="chip" style="{colour}"><b>{letter}</b>{_text(node.digest, 64)}</span>'
-        rows.append([_row_head(node.name), _cell("", chip, "whole"), _cell("", _fate(node), "whole")])
+        color, letter = f"--hue: {30 * colors[node.digest]}", letters[node.name]
+        chip = f'<span class="chip" style="{color}"><b>{letter}</b>{_escape_line(node.digest, 64)}</span>'
+        rows.append(
+            [
+                _render_row_header(node.name),
+                _render_cell("", chip, "whole"),
+                _render_cell("", _describe_node(node), "whole"),
+            ]
+        )
     caption = "Digest of the merged weights at each volunteer. Equal letter and colour: equal to the bit."
-    return f"<section><h2>Do they agree?</h2>\n{_table(caption, ('volunteer', 'digest', ''), rows)}</section>"
+    return f"<section><h2>Do they agree?</h2>\n{_render_table(caption, ('volunteer', 'digest', ''), rows)}</section>"
 
 
-def _fate(node: NodeReport) -> str:
+def _describe_node(node: NodeReport) -> str:
     notes = []
     if node.killed:
         notes.append("killed, restarted")
@@ -225,32 +240,32 @@ def _fate(node: NodeReport) -> str:
     if node.late:
         notes.append("joined late")
     if node.started_from_snapshot:
-        notes.append(f"snapshot, {node.num_vouchers} vouching")
+        notes.append(f"snapshot, {node.num_attestations} vouching")
     return ", ".join(notes)
 
 
-def _traffic(report: Report) -> str:
+def _render_traffic(report: Report) -> str:
     wire = report.wire
-    fp32 = wire.fp32_bytes_per_coordinate
-    words = (
-        f"<p>A contribution costs <b>{wire.bytes_per_coordinate:.3f} bytes</b> per alive coordinate, delta and signed "
-        f"record together: {ratio_text(fp32, wire.bytes_per_coordinate)} less than fp32 ({fp32:g} bytes). With gossip, "
-        f"repeats and handshakes counted at the transport it is <b>{wire.transport_bytes_per_coordinate:.3f} bytes</b> "
-        f"for each receiver, {ratio_text(fp32, wire.transport_bytes_per_coordinate)} less. "
-        f"{wire.num_contributions} contributions, {bytes_text(wire.total_bytes)} received in all.</p>"
+    fp32 = wire.fp32_bytes_per_parameter
+    paragraph = (
+        f"<p>A contribution costs <b>{wire.bytes_per_parameter:.3f} bytes</b> per alive coordinate, delta and signed "
+        f"record together: {format_ratio(fp32, wire.bytes_per_parameter)} less than fp32 ({fp32:g} bytes). With gossip, "
+        f"repeats and handshakes counted at the transport it is <b>{wire.transport_bytes_per_parameter:.3f} bytes</b> "
+        f"for each receiver, {format_ratio(fp32, wire.transport_bytes_per_parameter)} less. "
+        f"{wire.num_contributions} contributions, {format_bytes(wire.total_bytes)} received in all.</p>"
     )
     if not report.history:
-        return f"<section><h2>What does it cost to talk?</h2>\n{words}</section>"
+        return f"<section><h2>What does it cost to talk?</h2>\n{paragraph}</section>"
     caption = (
         "Bytes received by all volunteers together, everything included, against the same deltas sent as fp32. "
         "Numbers on top are the events listed above."
     )
-    return f"<section><h2>What does it cost to talk?</h2>\n{words}\n{_figure(traffic_plot(report), caption)}</section>"
+    return f"<section><h2>What does it cost to talk?</h2>\n{paragraph}\n{_render_figure(plot_traffic(report), caption)}</section>"
 
 
-def _spikes(report: Report) -> str:
+def _render_spikes(report: Report) -> str:
     tensors = "".join(
-        f'<tr><th scope="row" class="mono">{_text(name)}</th><td class="number">{percent_text(density, 2)}</td></tr>'
+        f'<tr><th scope="row" class="mono">{_escape_line(name)}</th><td class="number">{format_percent(density, 2)}</td></tr>'
         for name, density in report.density_per_tensor.items()
     )
     details = (
@@ -259,67 +274,72 @@ def _spikes(report: Report) -> str:
         f"<tbody>{tensors}</tbody></table></details>"
     )
     caption = (
-        f"Share of neurons that spike in a step, on held-out text. Weight density is {percent_text(report.density)}."
+        f"Share of neurons that spike in a step, on held-out text. Weight density is {format_percent(report.density)}."
     )
     return (
-        f"<section><h2>How sparse is it?</h2>\n{_figure(spike_plot(report), caption)}\n"
+        f"<section><h2>How sparse is it?</h2>\n{_render_figure(plot_spike_rates(report), caption)}\n"
         f"{details if tensors else ''}</section>"
     )
 
 
-def _sample(report: Report) -> str:
-    shown = _escape(printable(report.sample).strip("\n"))
+def _render_sample(report: Report) -> str:
+    sample = _escape(sanitize_text(report.sample).strip("\n"))
     note = '<p class="note">A sample from the merged model, drawn byte by byte.</p>'
-    return f"<section><h2>What does it write?</h2>\n{note}\n<pre>{shown}</pre></section>"
+    return f"<section><h2>What does it write?</h2>\n{note}\n<pre>{sample}</pre></section>"
 
 
-def _bars(report: Report) -> str:
+def _render_targets(report: Report) -> str:
     rows = []
-    for check in checks(report):
+    for check in run_checks(report):
         mark = f'<span class="{"good" if check.holds else "bad"}">{"✓ yes" if check.holds else "✗ no"}</span>'
-        cells = (("value", value_text(check)), ("bar", bar_text(check)), ("met", mark))
-        rows.append([_row_head(check.name), *(_cell(label, content, "number") for label, content in cells)])
+        cells = (("value", format_check_value(check)), ("bar", format_target(check)), ("met", mark))
+        rows.append(
+            [_render_row_header(check.name), *(_render_cell(label, content, "number") for label, content in cells)]
+        )
     heads = ("fact", "#value", "#bar", "#met")
-    return f"<section><h2>Bars</h2>\n{_table('What this demonstration is held against.', heads, rows)}</section>"
+    return f"<section><h2>Bars</h2>\n{_render_table('What this demonstration is held against.', heads, rows)}</section>"
 
 
-def _volunteers(report: Report) -> str:
+def _render_volunteers(report: Report) -> str:
     labels = ("published", "fetched", "tokens", "tokens/s", "sent", "received", "peak memory", "starts")
     rows = []
     for node in report.nodes:
-        cells = (_cell(label, amount, "number") for label, amount in zip(labels, _amounts(node), strict=True))
-        rows.append([_row_head(node.name), *cells])
+        cells = (
+            _render_cell(label, amount, "number")
+            for label, amount in zip(labels, _format_node_values(node), strict=True)
+        )
+        rows.append([_render_row_header(node.name), *cells])
     caption = "Published and fetched count contributions. Bytes are the transport’s, over all starts."
     heads = ("volunteer", *(f"#{label}" for label in labels))
-    return f"<section><h2>Each volunteer</h2>\n{_table(caption, heads, rows)}</section>"
+    return f"<section><h2>Each volunteer</h2>\n{_render_table(caption, heads, rows)}</section>"
 
 
-def _amounts(node: NodeReport) -> tuple[str, ...]:
+def _format_node_values(node: NodeReport) -> tuple[str, ...]:
     return (
         str(node.num_contributions),
         str(node.num_deltas_fetched),
-        count_text(node.num_tokens),
-        count_text(node.tokens_per_s),
-        bytes_text(node.sent_bytes),
-        bytes_text(node.received_bytes),
-        bytes_text(node.peak_rss_bytes),
+        format_count(node.num_tokens),
+        format_count(node.tokens_per_s),
+        format_bytes(node.sent_bytes),
+        format_bytes(node.received_bytes),
+        format_bytes(node.peak_rss_bytes),
         str(node.num_starts),
     )
 
 
-def _row_head(name: str) -> str:
-    return f'<th scope="row">{_text(name)}</th>'
+def _render_row_header(name: str) -> str:
+    return f'<th scope="row">{_escape_line(name)}</th>'
 
 
-def _cell(label: str, content: str, kind: str) -> str:
+def _render_cell(label: str, content: str, kind: str) -> str:
     return f'<td class="{kind}" data-label="{label}">{content}</td>'
 
 
-def _table(caption: str, heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+def _render_table(caption: str, headers: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """A table that turns into cards on a phone. A head that starts with # stands over numbers."""
     top = "".join(
         f'<th scope="col"{" class=number" if head.startswith("#") else ""}>{head.removeprefix("#")}</th>'
-        for head in heads
+        for head in headers
     )
     body = "".join(f"<tr>{''.join(cells)}</tr>" for cells in rows)
     return (
@@ -327,17 +347,17 @@ def _table(caption: str, heads: Sequence[str], rows: Iterable[Sequence[str]]) ->
     )
 
 
-def _footer(report: Report) -> str:
+def _render_footer(report: Report) -> str:
     machine = report.hardware
     facts = (
-        ("command", f'<span class="mono">{_text(report.command, 400)}</span>'),
-        ("run", f'<span class="mono">{_text(report.run_id)}</span>'),
+        ("command", f'<span class="mono">{_escape_line(report.command, 400)}</span>'),
+        ("run", f'<span class="mono">{_escape_line(report.run_id)}</span>'),
         ("seed", str(report.seed)),
-        ("date", _text(report.date)),
-        ("machine", f"{_text(machine.cpu)}, {machine.cores} cores, {bytes_text(machine.memory_bytes)}"),
+        ("date", _escape_line(report.date)),
+        ("machine", f"{_escape_line(machine.cpu)}, {machine.cores} cores, {format_bytes(machine.memory_bytes)}"),
         (
             "versions",
-            f"spikemesh {_text(report.spikemesh)}, Python {_text(machine.python)}, torch {_text(machine.torch)}",
+            f"spikemesh {_escape_line(report.spikemesh)}, Python {_escape_line(machine.python)}, torch {_escape_line(machine.torch)}",
         ),
         ("numbers", "report.json beside this page"),
     )

@@ -10,7 +10,8 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeAlias
 
 from spikemesh.progress import SILENT, Progress
-from spikemesh.report.formatting import bytes_text, clock_text, count_text, duration_text, one_line
+from spikemesh.report.formatting import format_count, format_log_time, sanitize_line
+from spikemesh.units import format_bytes, format_duration
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -19,14 +20,14 @@ if TYPE_CHECKING:
 
 Clock: TypeAlias = Callable[[], float]
 
-SILENT_S = 3.0
+FIRST_LINE_DELAY_S = 3.0
 """Work that is over by then needs no words."""
 
 LINE_PERIOD_S = 10.0
 TICK_S = 0.5
 
 
-class Lines:
+class LineProgress:
     """`Progress` as lines: the first after three seconds, then one every ten, whether or not the work gets on.
 
     `clock` is in seconds; `tick` prints what is due, and is to be called often. Both it and `advance` are thread-safe.
@@ -35,14 +36,14 @@ class Lines:
     def __init__(self, write: Callable[[str], None], clock: Clock = time.monotonic) -> None:
         self._write, self._clock, self._lock = write, clock, threading.Lock()
         self._start_s = self._label_start_s = clock()
-        self._next_s = self._start_s + SILENT_S
+        self._next_s = self._start_s + FIRST_LINE_DELAY_S
         self._label, self._total, self._done, self._unit = "", 0, 0, ""
 
     def begin(self, label: str, total: int, unit: str = "bytes") -> None:
         """Other work from here on; what came before is done."""
         self.tick()
         with self._lock:
-            self._label, self._total, self._done, self._unit = one_line(label), total, 0, unit
+            self._label, self._total, self._done, self._unit = sanitize_line(label), total, 0, unit
             self._label_start_s = self._clock()
 
     def advance(self, amount: int) -> None:
@@ -55,72 +56,74 @@ class Lines:
             now_s = self._clock()
             if self._label and now_s >= self._next_s:
                 self._next_s = now_s + LINE_PERIOD_S
-                spent_s = now_s - self._label_start_s
-                text = progress_text(self._label, self._done, self._total, self._unit, spent_s)
-                self._write(f"{clock_text(now_s - self._start_s)} {text}")
+                elapsed_s = now_s - self._label_start_s
+                text = format_progress(self._label, self._done, self._total, self._unit, elapsed_s)
+                self._write(f"{format_log_time(now_s - self._start_s)} {text}")
 
 
-def progress_text(label: str, done: int, total: int, unit: str, spent_s: float) -> str:
+def format_progress(label: str, done: int, total: int, unit: str, elapsed_s: float) -> str:
     """`calibrating: 3 of 12 layers, about 27 s left`. Without the time where nothing is done yet."""
-    amount = amount_text(done, total, unit)
-    left_s = spent_s * (total - done) / done if 0 < done < total else None
-    return f"{label}{f': {amount}' if amount else ''}" + (f", about {duration_text(left_s)} left" if left_s else "")
+    amount = format_amount(done, total, unit)
+    remaining_s = elapsed_s * (total - done) / done if 0 < done < total else None
+    return f"{label}{f': {amount}' if amount else ''}" + (
+        f", about {format_duration(remaining_s)} left" if remaining_s else ""
+    )
 
 
-def amount_text(done: int, total: int, unit: str) -> str:
+def format_amount(done: int, total: int, unit: str) -> str:
     """`1.20 GB of 3.40 GB`, `3 of 12 layers`; nothing where nobody knows how much there is."""
     if not total:
         return ""
     if unit == "bytes":
-        return f"{bytes_text(done)} of {bytes_text(total)}"
+        return f"{format_bytes(done)} of {format_bytes(total)}"
     if total < 10_000:
         return f"{done} of {total} {unit}"
-    return f"{count_text(done)} of {count_text(total)} {unit}"
+    return f"{format_count(done)} of {format_count(total)} {unit}"
 
 
-class Bars:
+class BarProgress:
     """`Progress` as a bar for the work at hand."""
 
-    def __init__(self, shown: RichProgress) -> None:
-        self._shown = shown
+    def __init__(self, display: RichProgress) -> None:
+        self._display = display
         self._task: TaskID | None = None
 
     def begin(self, label: str, total: int, unit: str = "bytes") -> None:
         """Start another bar in place of the one before, which is done."""
         if self._task is not None:
-            self._shown.remove_task(self._task)
-        self._task = self._shown.add_task(one_line(label), total=total or None, unit=unit)
+            self._display.remove_task(self._task)
+        self._task = self._display.add_task(sanitize_line(label), total=total or None, unit=unit)
 
     def advance(self, amount: int) -> None:
         if self._task is not None:
-            self._shown.advance(self._task, amount)
+            self._display.advance(self._task, amount)
 
 
 @contextmanager
-def shown_progress(*, hidden: bool = False) -> Iterator[Progress]:
+def show_progress(*, hidden: bool = False) -> Iterator[Progress]:
     """Bars or lines while the block runs, or nothing if `hidden`."""
     if hidden:
         yield SILENT
     elif sys.stderr.isatty():
         from rich.console import Console
 
-        with bars(Console(stderr=True)) as shown:
-            yield shown
+        with show_progress_bars(Console(stderr=True)) as progress:
+            yield progress
     else:
-        with shown_lines() as lines:
+        with show_progress_lines() as lines:
             yield lines
 
 
 @contextmanager
-def shown_lines() -> Iterator[Lines]:
+def show_progress_lines() -> Iterator[LineProgress]:
     """Lines on stderr while the block runs, whoever reads them."""
-    lines = Lines(lambda line: print(line, file=sys.stderr, flush=True))  # noqa: T201 - this is where it is shown
-    with _ticking(lines):
+    lines = LineProgress(lambda line: print(line, file=sys.stderr, flush=True))  # noqa: T201 - this is where it is shown
+    with _tick_in_background(lines):
         yield lines
 
 
 @contextmanager
-def bars(console: Console, clock: Clock = time.monotonic) -> Iterator[Progress]:
+def show_progress_bars(console: Console, clock: Clock = time.monotonic) -> Iterator[Progress]:
     """Bars on `console` while the block runs; nothing of them is left when it ends."""
     import rich.progress as rich_bars
     from rich.table import Column
@@ -128,7 +131,7 @@ def bars(console: Console, clock: Clock = time.monotonic) -> Iterator[Progress]:
 
     class Amount(rich_bars.ProgressColumn):
         def render(self, task: rich_bars.Task) -> Text:
-            return Text(amount_text(int(task.completed), int(task.total or 0), task.fields["unit"]))
+            return Text(format_amount(int(task.completed), int(task.total or 0), task.fields["unit"]))
 
     columns = (
         rich_bars.TextColumn("{task.description}", markup=False),
@@ -139,18 +142,18 @@ def bars(console: Console, clock: Clock = time.monotonic) -> Iterator[Progress]:
         rich_bars.TimeRemainingColumn(table_column=Column(min_width=7)),
     )
     redirect = sys.stdout.isatty()  # what a command prints into a pipe goes there and not to the terminal
-    shown = rich_bars.Progress(*columns, console=console, transient=True, redirect_stdout=redirect, get_time=clock)
-    with shown:
-        yield Bars(shown)
+    display = rich_bars.Progress(*columns, console=console, transient=True, redirect_stdout=redirect, get_time=clock)
+    with display:
+        yield BarProgress(display)
 
 
 @contextmanager
-def _ticking(lines: Lines) -> Iterator[None]:
+def _tick_in_background(lines: LineProgress) -> Iterator[None]:
     """Lines come on time even when the work between two of them takes minutes."""
-    over = threading.Event()
+    stop = threading.Event()
 
     def tick() -> None:
-        while not over.wait(TICK_S):
+        while not stop.wait(TICK_S):
             lines.tick()
 
     ticker = threading.Thread(target=tick, daemon=True)
@@ -158,5 +161,5 @@ def _ticking(lines: Lines) -> Iterator[None]:
     try:
         yield
     finally:
-        over.set()
+        stop.set()
         ticker.join()

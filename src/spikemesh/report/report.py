@@ -12,30 +12,31 @@ from rich.text import Text
 
 from spikemesh.errors import InvalidData, StoreError
 from spikemesh.files import write_file_atomic
-from spikemesh.report.formatting import bytes_text, decimal_text, duration_text, one_line, percent_text, printable
+from spikemesh.report.formatting import format_decimal, format_percent, sanitize_line, sanitize_text
 from spikemesh.report.schema import (
+    DIGESTS,
     ENCODED,
     GAIN,
     GAP,
     MEMORY,
     MERGED,
-    SAME,
     TIME,
     TRANSPORT,
     Check,
     Event,
     HistoryNode,
     HistoryPoint,
-    Length,
     LossReport,
     NodeReport,
     Report,
+    RunLength,
     WireReport,
-    checks,
-    passed,
+    meets_targets,
+    run_checks,
 )
-from spikemesh.report.wording import beside, check_text, gain_text, ratio_text, shortened_text
+from spikemesh.report.wording import describe_shortening, format_check, format_check_suffix, format_gain, format_ratio
 from spikemesh.run.hardware import Hardware
+from spikemesh.units import format_bytes, format_duration
 
 __all__ = [
     "Check",
@@ -43,18 +44,18 @@ __all__ = [
     "Hardware",
     "HistoryNode",
     "HistoryPoint",
-    "Length",
     "LossReport",
     "NodeReport",
     "Report",
+    "RunLength",
     "WireReport",
-    "check_text",
-    "checks",
-    "passed",
+    "format_check",
+    "format_summary_lines",
+    "meets_targets",
     "read_report",
+    "render_summary",
+    "run_checks",
     "show_report",
-    "summary",
-    "summary_lines",
     "write_report",
 ]
 
@@ -63,7 +64,7 @@ PAGE_NAME = "report.html"
 LABEL_WIDTH = 16
 SAMPLE_WIDTH = 100
 MAX_SAMPLE_LINES = 16
-SAMPLE_EDGE = "│ "
+SAMPLE_PREFIX = "│ "
 
 
 def write_report(folder: Path, report: Report) -> tuple[Path, Path]:
@@ -71,12 +72,14 @@ def write_report(folder: Path, report: Report) -> tuple[Path, Path]:
 
     `StoreFull` or `StoreError` when the disk refuses. A sample with half characters is stored with them replaced.
     """
-    report = msgspec.structs.replace(report, sample=_whole(report.sample), command=_whole(report.command))
+    report = msgspec.structs.replace(
+        report, sample=_replace_surrogates(report.sample), command=_replace_surrogates(report.command)
+    )
     data = msgspec.json.format(msgspec.json.encode(report), indent=1)
     write_file_atomic(folder / JSON_NAME, data + b"\n")
-    from spikemesh.report.page import page  # matplotlib takes a second to import
+    from spikemesh.report.page import render_page  # matplotlib takes a second to import
 
-    write_file_atomic(folder / PAGE_NAME, page(report).encode("utf-8", "replace"))
+    write_file_atomic(folder / PAGE_NAME, render_page(report).encode("utf-8", "replace"))
     return folder / JSON_NAME, folder / PAGE_NAME
 
 
@@ -95,37 +98,37 @@ def read_report(folder: Path) -> Report:
         ) from error
 
 
-def _whole(text: str) -> str:
+def _replace_surrogates(text: str) -> str:
     return text.encode("utf-8", "replace").decode()
 
 
-def summary_lines(report: Report) -> list[str]:
+def format_summary_lines(report: Report) -> list[str]:
     """The report as plain lines, one for each fact, the bars beside the facts they belong to."""
-    return [f"{label:<{LABEL_WIDTH}}{text}" for label, text in _facts(report)]
+    return [f"{label:<{LABEL_WIDTH}}{text}" for label, text in _make_rows(report)]
 
 
 def show_report(folder: Path, report: Report, console: Console | None = None) -> None:
     """Print the summary, whether the bars hold, and where the report in `folder` is."""
-    shown = console or Console()
-    shown.print(summary(report))
-    failed = [check.name for check in checks(report) if check.decides and not check.holds]
-    shown.print(f"{'bars':<{LABEL_WIDTH}}" + (f"not met: {', '.join(failed)}" if failed else "all met"), markup=False)
-    shown.print(f"{'report':<{LABEL_WIDTH}}{folder / PAGE_NAME}", markup=False, highlight=False, soft_wrap=True)
+    output = console or Console()
+    output.print(render_summary(report))
+    failed = [check.name for check in run_checks(report) if check.is_required and not check.holds]
+    output.print(f"{'bars':<{LABEL_WIDTH}}" + (f"not met: {', '.join(failed)}" if failed else "all met"), markup=False)
+    output.print(f"{'report':<{LABEL_WIDTH}}{folder / PAGE_NAME}", markup=False, highlight=False, soft_wrap=True)
 
 
-def summary(report: Report) -> RenderableType:
+def render_summary(report: Report) -> RenderableType:
     """`summary_lines` in colour, folded beside their labels."""
     table = Table.grid(padding=(0, 1))
     table.add_column(style="bold", no_wrap=True)
     table.add_column(overflow="fold")
-    for label, text in _facts(report):
-        table.add_row(Text(label), _styled(text))
+    for label, text in _make_rows(report):
+        table.add_row(Text(label), _highlight(text))
     return table
 
 
-def _styled(text: str) -> Text:
+def _highlight(text: str) -> Text:
     line = Text(text)
-    if text.startswith(SAMPLE_EDGE):
+    if text.startswith(SAMPLE_PREFIX):
         return line
     line.highlight_regex(r"bar: [^✓✗]*", "dim")
     line.highlight_words(["✓"], "bold green")
@@ -133,98 +136,107 @@ def _styled(text: str) -> Text:
     return line
 
 
-def _facts(report: Report) -> list[tuple[str, str]]:
+def _make_rows(report: Report) -> list[tuple[str, str]]:
     """(label, text) by line. A continued fact has an empty label."""
     return [
-        ("run", f"{one_line(report.run_id, 64)} · seed {report.seed} · {report.num_coordinates:,} alive coordinates"),
-        *([("length", shortened_text(report.length))] if report.length and report.shortened else []),
-        *_digest_facts(report),
-        *_loss_facts(report),
-        *_wire_facts(report),
-        ("density", f"{percent_text(report.density)} of the weights behind masks may be non-zero"),
-        *_spike_facts(report),
-        *_cost_facts(report),
-        *_sample_facts(report.sample),
+        (
+            "run",
+            f"{sanitize_line(report.run_id, 64)} · seed {report.seed} · {report.num_parameters:,} alive coordinates",
+        ),
+        *([("length", describe_shortening(report.length))] if report.length and report.shortened else []),
+        *_make_digest_rows(report),
+        *_make_loss_rows(report),
+        *_make_wire_rows(report),
+        ("density", f"{format_percent(report.density)} of the weights behind masks may be non-zero"),
+        *_make_spike_rows(report),
+        *_make_cost_rows(report),
+        *_make_sample_rows(report.sample),
     ]
 
 
-def _digest_facts(report: Report) -> list[tuple[str, str]]:
-    same = next(check for check in checks(report) if check.name == SAME)
+def _make_digest_rows(report: Report) -> list[tuple[str, str]]:
+    digest_check = next(check for check in run_checks(report) if check.name == DIGESTS)
     number = len({node.digest for node in report.nodes})
-    words = "all equal" if same.holds else f"{number} different ones"
-    lines = [("digests", f"{len(report.nodes)} volunteers, {words} · {check_text(same)}")]
+    verdict = "all equal" if digest_check.holds else f"{number} different ones"
+    lines = [("digests", f"{len(report.nodes)} volunteers, {verdict} · {format_check(digest_check)}")]
     for node in report.nodes:
         notes = [
             *(["killed and restarted"] if node.killed else []),
             *(["joined late"] if node.late else []),
-            *([f"from a snapshot, {node.num_vouchers} vouching"] if node.started_from_snapshot else []),
+            *([f"from a snapshot, {node.num_attestations} vouching"] if node.started_from_snapshot else []),
         ]
-        name = one_line(node.name, LABEL_WIDTH - 3)
-        lines.append((f"  {name}", one_line(node.digest, 64) + (f" · {', '.join(notes)}" if notes else "")))
+        name = sanitize_line(node.name, LABEL_WIDTH - 3)
+        lines.append((f"  {name}", sanitize_line(node.digest, 64) + (f" · {', '.join(notes)}" if notes else "")))
     return lines
 
 
-def _loss_facts(report: Report) -> list[tuple[str, str]]:
+def _make_loss_rows(report: Report) -> list[tuple[str, str]]:
     loss = report.loss
-    gap = "" if loss.gap_closed is None else f"{percent_text(loss.gap_closed)} of the way from lone to joint"
+    gap = "" if loss.gap_closed is None else f"{format_percent(loss.gap_closed)} of the way from lone to joint"
     scale = [
-        *([f"unigram {loss.unigram:.3f}"] if loss.unigram is not None else []),
-        *([f"bigram {loss.bigram:.3f}"] if loss.bigram is not None else []),
+        *([f"unigram {loss.unigram_nats:.3f}"] if loss.unigram_nats is not None else []),
+        *([f"bigram {loss.bigram_nats:.3f}"] if loss.bigram_nats is not None else []),
     ]
     return [
-        ("held-out loss", f"{loss.merged:.3f} nats/byte, merged model{beside(report, MERGED)}"),
+        ("held-out loss", f"{loss.merged_nats:.3f} nats/byte, merged model{format_check_suffix(report, MERGED)}"),
         (
             "  lone",
-            f"{loss.lone:.3f} nats/byte, one volunteer alone; merged is {gain_text(loss.lone - loss.merged)}"
-            f"{beside(report, GAIN)}",
+            f"{loss.single_worker_nats:.3f} nats/byte, one volunteer alone; merged is {format_gain(loss.single_worker_nats - loss.merged_nats)}"
+            f"{format_check_suffix(report, GAIN)}",
         ),
-        ("  joint", f"{loss.joint:.3f} nats/byte, one run with four times the batch"),
-        *([("  gap closed", f"{gap}{beside(report, GAP)}")] if gap else []),
+        ("  joint", f"{loss.centralized_nats:.3f} nats/byte, one run with four times the batch"),
+        *([("  gap closed", f"{gap}{format_check_suffix(report, GAP)}")] if gap else []),
         *([("  for scale", ", ".join(scale))] if scale else []),
     ]
 
 
-def _wire_facts(report: Report) -> list[tuple[str, str]]:
+def _make_wire_rows(report: Report) -> list[tuple[str, str]]:
     wire = report.wire
-    fp32 = wire.fp32_bytes_per_coordinate
+    fp32 = wire.fp32_bytes_per_parameter
     return [
         (
             "wire",
-            f"{wire.bytes_per_coordinate:.3f} bytes per coordinate and contribution, "
-            f"{ratio_text(fp32, wire.bytes_per_coordinate)} under fp32 ({fp32:g}){beside(report, ENCODED)}",
+            f"{wire.bytes_per_parameter:.3f} bytes per coordinate and contribution, "
+            f"{format_ratio(fp32, wire.bytes_per_parameter)} under fp32 ({fp32:g}){format_check_suffix(report, ENCODED)}",
         ),
         (
             "  transport",
-            f"{wire.transport_bytes_per_coordinate:.3f} bytes with everything counted, per receiver, "
-            f"{ratio_text(fp32, wire.transport_bytes_per_coordinate)} under fp32{beside(report, TRANSPORT)}",
+            f"{wire.transport_bytes_per_parameter:.3f} bytes with everything counted, per receiver, "
+            f"{format_ratio(fp32, wire.transport_bytes_per_parameter)} under fp32{format_check_suffix(report, TRANSPORT)}",
         ),
-        ("  in all", f"{bytes_text(wire.total_bytes)} received, {wire.num_contributions} contributions"),
+        ("  in all", f"{format_bytes(wire.total_bytes)} received, {wire.num_contributions} contributions"),
     ]
 
 
-def _spike_facts(report: Report) -> list[tuple[str, str]]:
+def _make_spike_rows(report: Report) -> list[tuple[str, str]]:
     """Rates per neuron and step, one line for each layer."""
-    rates = [(one_line(name, 32), decimal_text(rate)) for name, rate in report.spike_rate.items()]
+    rates = [(sanitize_line(name, 32), format_decimal(rate)) for name, rate in report.spike_rate.items()]
     width = max((len(name) for name, _ in rates), default=0)
     lines = [f"{name:<{width}}  {rate} spikes per neuron and step" for name, rate in rates]
     return [("spike rate" if number == 0 else "", line) for number, line in enumerate(lines)]
 
 
-def _cost_facts(report: Report) -> list[tuple[str, str]]:
+def _make_cost_rows(report: Report) -> list[tuple[str, str]]:
     return [
-        ("memory", f"{bytes_text(report.peak_rss_bytes)} peak in the largest volunteer{beside(report, MEMORY)}"),
-        ("time", f"{duration_text(report.train_seconds)} training, baselines included{beside(report, TIME)}"),
+        (
+            "memory",
+            f"{format_bytes(report.peak_rss_bytes)} peak in the largest volunteer{format_check_suffix(report, MEMORY)}",
+        ),
+        (
+            "time",
+            f"{format_duration(report.train_seconds)} training, baselines included{format_check_suffix(report, TIME)}",
+        ),
         (
             "",
-            f"{duration_text(report.swarm_seconds)} the swarm from start to end, "
-            f"{duration_text(report.baseline_seconds)} both baselines, {duration_text(report.wall_seconds)} in all",
+            f"{format_duration(report.swarm_seconds)} the swarm from start to end, "
+            f"{format_duration(report.baseline_seconds)} both baselines, {format_duration(report.wall_seconds)} in all",
         ),
     ]
 
 
-def _sample_facts(sample: str) -> list[tuple[str, str]]:
+def _make_sample_rows(sample: str) -> list[tuple[str, str]]:
     lines: list[str] = []
-    for line in printable(sample).strip("\n").expandtabs(4).split("\n"):
+    for line in sanitize_text(sample).strip("\n").expandtabs(4).split("\n"):
         lines += textwrap.wrap(line, SAMPLE_WIDTH, drop_whitespace=False, replace_whitespace=False) or [""]
-    cut = [*lines[:MAX_SAMPLE_LINES], "…"] if len(lines) > MAX_SAMPLE_LINES else lines
-    return [("text sample" if number == 0 else "", f"{SAMPLE_EDGE}{line}") for number, line in enumerate(cut)]
+    visible = [*lines[:MAX_SAMPLE_LINES], "…"] if len(lines) > MAX_SAMPLE_LINES else lines
+    return [("text sample" if number == 0 else "", f"{SAMPLE_PREFIX}{line}") for number, line in enumerate(visible)]

@@ -13,8 +13,8 @@ import msgspec
 from spikemesh.node.statistics import NodeStatistics
 from spikemesh.run.hardware import Hardware
 
-MAX_MERGED_LOSS = 2.0
-MIN_GAIN_OVER_LONE = 0.08
+MAX_MERGED_LOSS_NATS = 2.0
+MIN_GAIN_NATS = 0.08
 MIN_GAP_CLOSED = 0.60
 MAX_WIRE_BYTES = 0.24
 MAX_TRANSPORT_BYTES = 0.40
@@ -44,7 +44,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     killed: bool
     late: bool
     started_from_snapshot: bool
-    num_vouchers: int
+    num_attestations: int
 
 
 class LossReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,12 +54,12 @@ class LossReport(msgspec.Struct, frozen=True, kw_only=True):
     shortened: it is a figure of a whole run.
     """
 
-    merged: float
-    lone: float
-    joint: float
+    merged_nats: float
+    single_worker_nats: float
+    centralized_nats: float
     gap_closed: float | None
-    unigram: float | None = None
-    bigram: float | None = None
+    unigram_nats: float | None = None
+    bigram_nats: float | None = None
 
 
 class WireReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,14 +70,14 @@ class WireReport(msgspec.Struct, frozen=True, kw_only=True):
     `total_bytes` is everything that all volunteers received.
     """
 
-    bytes_per_coordinate: float
-    transport_bytes_per_coordinate: float
+    bytes_per_parameter: float
+    transport_bytes_per_parameter: float
     num_contributions: int
     total_bytes: int
-    fp32_bytes_per_coordinate: float = 4.0
+    fp32_bytes_per_parameter: float = 4.0
 
 
-class Length(msgspec.Struct, frozen=True, kw_only=True):
+class RunLength(msgspec.Struct, frozen=True, kw_only=True):
     """How long the run was made: `num_rounds` of the preset's `whole_rounds`, from `step_s`, one step on one core.
 
     `expected_s` is what this run was expected to take, baselines included, `whole_s` what all rounds would have taken.
@@ -85,13 +85,13 @@ class Length(msgspec.Struct, frozen=True, kw_only=True):
 
     step_s: float
     num_rounds: int
-    whole_rounds: int
+    full_rounds: int
     expected_s: float
-    whole_s: float
+    full_s: float
 
     @property
     def shortened(self) -> bool:
-        return self.num_rounds < self.whole_rounds
+        return self.num_rounds < self.full_rounds
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True):
@@ -107,7 +107,7 @@ class HistoryNode(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     state: str
     round: int = 0
-    loss: float | None = None
+    loss_nats: float | None = None
     num_contributions: int = 0
     num_deltas_fetched: int = 0
     sent_bytes: int = 0
@@ -116,20 +116,20 @@ class HistoryNode(msgspec.Struct, frozen=True, kw_only=True):
     spike_rate: float | None = None
 
     @classmethod
-    def of(cls, name: str, seen: NodeStatistics | None) -> HistoryNode:
+    def from_statistics(cls, name: str, stats: NodeStatistics | None) -> HistoryNode:
         """From a volunteer's statistics; one that has none is down."""
-        if seen is None:
+        if stats is None:
             return cls(name=name, state="down")
-        training = seen.volunteer
+        training = stats.volunteer
         return cls(
             name=name,
             state=training.state if training else "gossip",
             round=training.round if training else 0,
-            loss=training.loss if training else None,
-            num_contributions=seen.num_contributions,
-            num_deltas_fetched=seen.num_deltas_fetched,
-            sent_bytes=seen.sent_bytes,
-            received_bytes=seen.received_bytes,
+            loss_nats=training.loss_nats if training else None,
+            num_contributions=stats.num_contributions,
+            num_deltas_fetched=stats.num_deltas_fetched,
+            sent_bytes=stats.sent_bytes,
+            received_bytes=stats.received_bytes,
             tokens_per_s=training.tokens_per_s if training else 0.0,
             spike_rate=training.spike_rate if training else None,
         )
@@ -156,9 +156,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     hardware: Hardware
     seed: int
     run_id: str
-    num_coordinates: int
+    num_parameters: int
     num_rounds: int
-    steps_per_round: int
+    inner_steps: int
     nodes: Sequence[NodeReport]
     digests_equal: bool
     loss: LossReport
@@ -174,7 +174,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     sample: str
     events: Sequence[Event] = []
     history: Sequence[HistoryPoint] = []
-    length: Length | None = None
+    length: RunLength | None = None
 
     @property
     def shortened(self) -> bool:
@@ -182,7 +182,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         return self.length is not None and self.length.shortened
 
 
-SAME = "different digests at the end"
+DIGESTS = "different digests at the end"
 MERGED = "held-out loss of the merged model"
 GAIN = "gain over the lone volunteer"
 GAP = "share of the gap to joint closed"
@@ -200,52 +200,56 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     value: float
-    limit: str
-    bar: float
+    comparison: str
+    target: float
     unit: str
     holds: bool
-    decides: bool = True
+    is_required: bool = True
 
 
-def checks(report: Report) -> list[Check]:
+def run_checks(report: Report) -> list[Check]:
     """The bars of a demonstration run, in the order in which they are told; of a shortened one, those of any length."""
     wire, num_digests = report.wire, len({node.digest for node in report.nodes})
-    same = _check(SAME, num_digests, "at most", 1, "")
+    digest_check = _make_check(DIGESTS, num_digests, "at most", 1, "")
     return [
-        msgspec.structs.replace(same, holds=num_digests == 1 and report.digests_equal),
-        *([] if report.shortened else _quality(report.loss)),
-        _check(ENCODED, wire.bytes_per_coordinate, "at most", MAX_WIRE_BYTES, "bytes", decides=False),
-        _check(TRANSPORT, wire.transport_bytes_per_coordinate, "at most", MAX_TRANSPORT_BYTES, "bytes"),
-        _check(MEMORY, report.peak_rss_bytes, "at most", MAX_RSS_BYTES, "bytes"),
-        *([] if report.shortened else [_check(TIME, report.train_seconds, "at most", MAX_TRAIN_S, "s")]),
+        msgspec.structs.replace(digest_check, holds=num_digests == 1 and report.digests_equal),
+        *([] if report.shortened else _check_quality(report.loss)),
+        _make_check(ENCODED, wire.bytes_per_parameter, "at most", MAX_WIRE_BYTES, "bytes", is_required=False),
+        _make_check(TRANSPORT, wire.transport_bytes_per_parameter, "at most", MAX_TRANSPORT_BYTES, "bytes"),
+        _make_check(MEMORY, report.peak_rss_bytes, "at most", MAX_RSS_BYTES, "bytes"),
+        *([] if report.shortened else [_make_check(TIME, report.train_seconds, "at most", MAX_TRAIN_S, "s")]),
     ]
 
 
-def _quality(loss: LossReport) -> list[Check]:
+def _check_quality(loss: LossReport) -> list[Check]:
     gap_closed = math.nan if loss.gap_closed is None else loss.gap_closed
     return [
-        _check(MERGED, loss.merged, "below", MAX_MERGED_LOSS, "nats/byte"),
-        _check(GAIN, loss.lone - loss.merged, "at least", MIN_GAIN_OVER_LONE, "nats/byte"),
-        _check(GAP, gap_closed, "at least", MIN_GAP_CLOSED, "fraction"),
+        _make_check(MERGED, loss.merged_nats, "below", MAX_MERGED_LOSS_NATS, "nats/byte"),
+        _make_check(GAIN, loss.single_worker_nats - loss.merged_nats, "at least", MIN_GAIN_NATS, "nats/byte"),
+        _make_check(GAP, gap_closed, "at least", MIN_GAP_CLOSED, "fraction"),
     ]
 
 
-def passed(report: Report) -> bool:
+def meets_targets(report: Report) -> bool:
     """Whether all deciding checks hold."""
-    return all(check.holds for check in checks(report) if check.decides)
+    return all(check.holds for check in run_checks(report) if check.is_required)
 
 
-def _check(name: str, value: float, limit: str, bar: float, unit: str, *, decides: bool = True) -> Check:
-    holds = {"at most": value <= bar, "at least": value >= bar, "below": value < bar}[limit]
-    return Check(name=name, value=value, limit=limit, bar=bar, unit=unit, holds=holds, decides=decides)
+def _make_check(
+    name: str, value: float, comparison: str, target: float, unit: str, *, is_required: bool = True
+) -> Check:
+    holds = {"at most": value <= target, "at least": value >= target, "below": value < target}[comparison]
+    return Check(
+        name=name, value=value, comparison=comparison, target=target, unit=unit, holds=holds, is_required=is_required
+    )
 
 
-def group_letters(digests: Mapping[str, str]) -> dict[str, str]:
+def assign_group_letters(digests: Mapping[str, str]) -> dict[str, str]:
     """By name: A for the digest that most hold, B for the next one, and so on. Equal letters mean equal digests."""
-    held = list(digests.values())
-    ordered = sorted(set(held), key=lambda digest: (-held.count(digest), digest))
-    return {name: _letter(ordered.index(digest)) for name, digest in digests.items()}
+    values = list(digests.values())
+    ordered = sorted(set(values), key=lambda digest: (-values.count(digest), digest))
+    return {name: _to_letter(ordered.index(digest)) for name, digest in digests.items()}
 
 
-def _letter(number: int) -> str:
+def _to_letter(number: int) -> str:
     return chr(ord("A") + number) if number < 26 else f"#{number}"

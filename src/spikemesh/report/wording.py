@@ -2,66 +2,67 @@
 
 from __future__ import annotations
 
-from spikemesh.report.formatting import bytes_text, duration_text, percent_text
-from spikemesh.report.schema import Check, Length, Report, checks
+from spikemesh.report.formatting import format_percent
+from spikemesh.report.schema import Check, Report, RunLength, run_checks
+from spikemesh.units import format_bytes, format_duration
 
 
-def check_text(check: Check) -> str:
+def format_check(check: Check) -> str:
     """`bar: at least 0.08 ✓`, with a cross where it does not hold."""
-    return f"bar: {bar_text(check)} {'✓' if check.holds else '✗'}"
+    return f"bar: {format_target(check)} {'✓' if check.holds else '✗'}"
 
 
-def beside(report: Report, name: str) -> str:
+def format_check_suffix(report: Report, name: str) -> str:
     """` · bar: at least 0.08 ✓` of the check called `name`; nothing where this report has no such check."""
-    return "".join(f" · {check_text(check)}" for check in checks(report) if check.name == name)
+    return "".join(f" · {format_check(check)}" for check in run_checks(report) if check.name == name)
 
 
-def length_text(length: Length) -> str:
+def describe_length(length: RunLength) -> str:
     """What a demo says before it trains."""
-    whole = f"A training step takes {1000 * length.step_s:.0f} ms here"
+    step_time = f"A training step takes {1000 * length.step_s:.0f} ms here"
     if not length.shortened:
-        return f"{whole}: about {duration_text(length.expected_s)} for all {length.whole_rounds} rounds and baselines."
+        return f"{step_time}: about {format_duration(length.expected_s)} for all {length.full_rounds} rounds and baselines."
     return (
-        f"{whole}: all {length.whole_rounds} rounds and baselines would take about {duration_text(length.whole_s)}, so "
-        f"this demo trains {length.num_rounds} rounds, in about {duration_text(length.expected_s)}; --full trains all."
+        f"{step_time}: all {length.full_rounds} rounds and baselines would take about {format_duration(length.full_s)}, so "
+        f"this demo trains {length.num_rounds} rounds, in about {format_duration(length.expected_s)}; --full trains all."
     )
 
 
-def shortened_text(length: Length) -> str:
+def describe_shortening(length: RunLength) -> str:
     """What the report of a shortened run says of it."""
     return (
-        f"Shortened to {length.num_rounds} of {length.whole_rounds} rounds, as all would have taken about "
-        f"{duration_text(length.whole_s)} here. The baselines are as short, so the losses can be compared with each "
+        f"Shortened to {length.num_rounds} of {length.full_rounds} rounds, as all would have taken about "
+        f"{format_duration(length.full_s)} here. The baselines are as short, so the losses can be compared with each "
         "other, and with no other run's. `spikemesh demo --fresh --full` trains all rounds."
     )
 
 
-def bar_text(check: Check) -> str:
+def format_target(check: Check) -> str:
     """`at least 0.08`."""
-    return f"{check.limit} {_amount(check.bar, check.unit)}{'' if check.decides else ' (for information)'}"
+    return f"{check.comparison} {_format_quantity(check.target, check.unit)}{'' if check.is_required else ' (for information)'}"
 
 
-def value_text(check: Check) -> str:
+def format_check_value(check: Check) -> str:
     """The checked value with its unit."""
     unit = " nats/byte" if check.unit == "nats/byte" else ""
-    return f"{_amount(check.value, check.unit, places=3)}{unit}"
+    return f"{_format_quantity(check.value, check.unit, decimals=3)}{unit}"
 
 
-def _amount(value: float, unit: str, places: int | None = None) -> str:
+def _format_quantity(value: float, unit: str, decimals: int | None = None) -> str:
     if unit == "fraction":
-        return percent_text(value, 0 if places is None else 1)
+        return format_percent(value, 0 if decimals is None else 1)
     if unit == "s":
-        return duration_text(value)
+        return format_duration(value)
     if unit == "bytes" and value > 1000:
-        return bytes_text(value)
+        return format_bytes(value)
     if unit == "":
         return f"{value:g}"
-    return f"{value:.2f}" if places is None else f"{value:.{places}f}"
+    return f"{value:.2f}" if decimals is None else f"{value:.{decimals}f}"
 
 
-def gain_text(gain: float) -> str:
-    return f"{abs(gain):.3f} {'above' if gain < 0 else 'below'}"
+def format_gain(gain_nats: float) -> str:
+    return f"{abs(gain_nats):.3f} {'above' if gain_nats < 0 else 'below'}"
 
 
-def ratio_text(fp32: float, value: float) -> str:
+def format_ratio(fp32: float, value: float) -> str:
     return f"{fp32 / value:.1f} times" if value > 0 else "any number of times"

@@ -12,22 +12,20 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal
 
-from spikemesh.errors import SpikemeshError, first_error, require
-from spikemesh.node.events import SignedElsewhere
-from spikemesh.run.config.node_config import place_text, said_of_text
-from spikemesh.run.config.parsing import bucket_urls, check_run_name
+from spikemesh.errors import SpikemeshError, first_expected_error, require_extras
+from spikemesh.node.events import DuplicateKeyDetected
+from spikemesh.run.config.node_config import encode_path, make_dataset_options
+from spikemesh.run.config.parsing import check_run_name, normalize_bucket_urls
 from spikemesh.run.config.presets import DEFAULT_PRESET, with_rounds
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.monitor.events import Done, Opened
+from spikemesh.run.monitor.events import NodeStarted, TrainingFinished
 from spikemesh.run.pause import Pause
 
 if TYPE_CHECKING:
     from spikemesh.inference import Datastore
     from spikemesh.node import Event, NodeStatistics
-    from spikemesh.run.attach import Attached
-    from spikemesh.run.join import Joining
-
-WeightFormat = Literal["float", "int8", "int4"]
+    from spikemesh.run.custom_loop import TrainingContext
+    from spikemesh.run.join import JoinPlan
 
 
 class Run:
@@ -41,7 +39,7 @@ class Run:
     ('mine', 0)
     """
 
-    def __init__(self, folder: RunFolder, node: _Running | None = None) -> None:
+    def __init__(self, folder: RunFolder, node: _NodeThread | None = None) -> None:
         self._folder, self._node = folder, node
 
     def __repr__(self) -> str:
@@ -55,19 +53,19 @@ class Run:
     @property
     def id(self) -> str:
         """The run's name, which no other run has: 64 hex digits."""
-        return self._folder.run_id().hex()
+        return self._folder.read_run_id().hex()
 
     @property
     def name(self) -> str:
         """What people call it."""
-        return self._folder.genesis().name
+        return self._folder.read_genesis().name
 
     @property
     def ticket(self) -> str:
         """What others join with. `TicketError` while no node runs in this folder and no bucket has the run."""
-        from spikemesh.run.open import current_ticket
+        from spikemesh.run.session import get_current_ticket
 
-        return current_ticket(self._folder)
+        return get_current_ticket(self._folder)
 
     @property
     def model_path(self) -> Path:
@@ -76,7 +74,7 @@ class Run:
 
     def statistics(self) -> NodeStatistics | None:
         """What the node said of itself last, at most half a second ago while it runs; None before its first start."""
-        return self._folder.statistics()
+        return self._folder.read_statistics()
 
     def wait(self, timeout_s: float | None = None) -> None:
         """Until the run's rounds are done here; the node then goes on serving others. `TimeoutError` after `timeout_s`.
@@ -89,11 +87,11 @@ class Run:
 
     def pause(self, for_s: float | None = None) -> None:
         """Train no more until `resume`, or for so long; the node goes on serving others. It lasts over restarts."""
-        self._folder.set_pause(Pause(since_s=time.time(), for_s=for_s))
+        self._folder.write_pause(Pause(since_s=time.time(), for_s=for_s))
 
     def resume(self) -> None:
         """Go on training after `pause`."""
-        self._folder.set_pause(None)
+        self._folder.write_pause(None)
 
     def leave(self) -> None:
         """Stop the node in order; the work so far is kept, and `join` goes on with it. Again does nothing."""
@@ -128,38 +126,38 @@ def create(
     standard library; `column` holds it in rows of a .jsonl or .parquet. `preset` is a model with its training recipe,
     by name or as a TOML file (None: "nano"). With `model`, a run or a model file, the start is that model as it is
     trained, with its settings; of a run also the recipe, unless `preset` names another.
-    `settings` replace single ones of it, such as {"model.width": 256}; `rounds`, how many contributions one volunteer
-    makes, is short for "recipe.num_rounds". In `buckets`, folders or URLs that others reach too, the run can be joined
+    `settings` replace single ones of it, such as {"model.d_model": 256}; `rounds`, how many contributions one volunteer
+    makes, is short for "train.num_rounds". In `buckets`, folders or URLs that others reach too, the run can be joined
     with no node running. `TicketError` if the folder holds a run.
 
     >>> import spikemesh
     >>> spikemesh.create("runs/mine", preset="tiny", name="mine").name
     'mine'
     """
-    require("node", "train")
-    from spikemesh.run.create import Trained, continue_run, create_run, put_into_buckets
+    require_extras("node", "train")
+    from spikemesh.run.create import PretrainedModel, create_run, create_run_from_model, upload_to_buckets
     from spikemesh.train import Corpus
 
-    place, urls, name = RunFolder(Path(folder)), bucket_urls(buckets), check_run_name(name)
+    run_folder, urls, name = RunFolder(Path(folder)), normalize_bucket_urls(buckets), check_run_name(name)
     overrides = with_rounds(overrides, rounds)
     if init_from is not None and data is not None:
         raise ValueError("expected data to calibrate a start on, or a model that is trained, got both")
     if init_from is not None:
         source = init_from.path if isinstance(init_from, Run) else Path(init_from)
-        continue_run(place, Trained.read(source, preset, overrides), name=name)
+        create_run_from_model(run_folder, PretrainedModel.read(source, preset, overrides), name=name)
     else:
         create_run(
-            place,
+            run_folder,
             data=Corpus.load(data, column=column),
             name=name,
             preset=preset or DEFAULT_PRESET,
             seed=seed,
-            settings=overrides,
-            said=said_of_text(_path(data), column),
+            overrides=overrides,
+            node_options=make_dataset_options(_to_path(data), column),
         )
     if urls:
-        put_into_buckets(place, urls)
-    return Run(place)
+        upload_to_buckets(run_folder, urls)
+    return Run(run_folder)
 
 
 def open(folder: str | Path) -> Run:
@@ -169,7 +167,7 @@ def open(folder: str | Path) -> Run:
     >>> len(spikemesh.open("runs/mine").id)
     64
     """
-    return Run(RunFolder.existing(Path(folder)))
+    return Run(RunFolder.open_existing(Path(folder)))
 
 
 def join(
@@ -178,9 +176,9 @@ def join(
     *,
     data: str | Path | None = None,
     column: str | None = None,
-    share: tuple[int, int] | None = None,
+    data_shard: tuple[int, int] | None = None,
     seed: int | None = None,
-    train: bool | Callable[[Attached], None] | None = None,
+    train: bool | Callable[[TrainingContext], None] | None = None,
     threads: int | None = None,
     device: str | None = None,
     bind: str | None = None,
@@ -188,7 +186,7 @@ def join(
     relay: str | None = None,
     name: str | None = None,
     keep_bytes: int | None = None,
-    settings: Mapping[str, object] = {},
+    options: Mapping[str, object] = {},
     not_founder: bool = False,
     on_event: Callable[[Event], None] | None = None,
 ) -> Run:
@@ -201,7 +199,7 @@ def join(
     Training keeps freed memory in this process, so join before other threads start.
 
     `train` may be a training loop of your own, with any optimiser and data: a function that is called with the run's
-    model and its rounds (`Attached`). See examples/own_loop.py.
+    model and its rounds (`Attached`). See src/spikemesh/examples/custom_loop.py.
 
     `on_event` is called with what happens, as it happens, in the node's threads: be quick there, and do not raise.
     `str(event)` is a sentence, `type(event).__name__` its kind; the folder's events.jsonl has the same.
@@ -211,33 +209,33 @@ def join(
     ...     run.ticket[:10]
     'spikemesh3'
     """
-    from spikemesh.memory import keep_freed_memory
-    from spikemesh.run.join import prepare
+    from spikemesh.run.join import prepare_join
+    from spikemesh.system import keep_freed_memory
 
-    said = {
-        "data": data and place_text(Path(data)),
+    arguments = {
+        "data": data and encode_path(Path(data)),
         "column": column,
-        "share": share and f"{share[0] + 1}/{share[1]}",
+        "data-shard": data_shard and f"{data_shard[0]}/{data_shard[1]}",
         "seed": seed,
         "train": train if isinstance(train, bool) else None,
         "threads": threads,
         "device": device,
         "bind": bind,
-        "bucket": bucket_urls(buckets),
+        "bucket": normalize_bucket_urls(buckets),
         "relay": relay,
         "name": name,
         "keep-gb": keep_bytes and keep_bytes / 1e9,
     }
-    joining = prepare(
+    plan = prepare_join(
         run.path if isinstance(run, Run) else run,
-        _path(folder),
-        {name: value for name, value in said.items() if value is not None} | dict(settings),
+        _to_path(folder),
+        {name: value for name, value in arguments.items() if value is not None} | dict(options),
         loop=train if callable(train) else None,
         not_founder=not_founder,
     )
-    if joining.training is not None:
+    if plan.training is not None:
         keep_freed_memory()
-    return Run(joining.folder, _Running(joining, on_event))
+    return Run(plan.folder, _NodeThread(plan, on_event))
 
 
 def generate(
@@ -250,8 +248,8 @@ def generate(
     top_p: float = 1.0,
     stop: str | Sequence[str] = (),
     seed: int = 0,
-    weights: WeightFormat = "float",
-    recall: str | Path | Datastore | None = None,
+    quantize: Literal["int8", "int4"] | None = None,
+    datastore: str | Path | Datastore | None = None,
 ) -> str:
     """Text that goes on from `prompt`, by the merged model of a run, or by a model file. No torch is loaded.
 
@@ -269,59 +267,63 @@ def generate(
     True
     """
     from spikemesh.inference import sample
-    from spikemesh.run.model_file import datastore_of, make_reader, read_model, usual_temperature
+    from spikemesh.run.model_file import build_datastore, get_default_temperature, make_inference_model, read_model
     from spikemesh.train import Corpus
 
-    model = make_reader(*read_model(source.path if isinstance(source, Run) else Path(source)), weights)
-    start = prompt.encode() if isinstance(prompt, str) else prompt
-    written = sample(
+    model = make_inference_model(
+        *read_model(source.path if isinstance(source, Run) else Path(source)), quantize or "float"
+    )
+    prompt_bytes = prompt.encode() if isinstance(prompt, str) else prompt
+    output = sample(
         model,
-        start,
+        prompt_bytes,
         num_bytes=num_bytes,
-        temperature=usual_temperature(recalls=recall is not None) if temperature is None else temperature,
+        temperature=get_default_temperature(has_datastore=datastore is not None)
+        if temperature is None
+        else temperature,
         seed=seed,
         top_k=top_k,
         top_p=top_p,
         stop=[text.encode() for text in ((stop,) if isinstance(stop, str) else stop)],
-        datastore=datastore_of(Corpus.load(recall)) if isinstance(recall, str | Path) else recall,
+        datastore=build_datastore(Corpus.load(datastore)) if isinstance(datastore, str | Path) else datastore,
     )
-    return bytes(written).decode(errors="replace")
+    return bytes(output).decode(errors="replace")
 
 
-class _Running:
+class _NodeThread:
     """A node in a thread of its own, with an event loop of its own."""
 
-    def __init__(self, joining: Joining, on_event: Callable[[Event], None] | None) -> None:
+    def __init__(self, plan: JoinPlan, on_event: Callable[[Event], None] | None) -> None:
         """Returns once the node listens; raises what kept it from that."""
-        self._listeners = [self._hear] if on_event is None else [on_event, self._hear]
-        self._joining = joining
-        self._listens: Future[None] = Future()
+        self._listeners = [self._handle_event] if on_event is None else [on_event, self._handle_event]
+        self._plan = plan
+        self._started: Future[None] = Future()
         self._ended: Future[None] = Future()
-        self._left = threading.Event()
-        self._leave_soon = self._left.set
+        self._stop_requested = threading.Event()
+        self._request_stop = self._stop_requested.set
         self.done: Future[None] = Future()
         threading.Thread(target=self._run, name="spikemesh node", daemon=True).start()
-        self._listens.result()
+        self._started.result()
 
     def leave(self) -> None:
         if not self._ended.done():
             with contextlib.suppress(RuntimeError):  # it ended by itself just now
-                self._leave_soon()
+                self._request_stop()
         self._ended.result()
 
     def _run(self) -> None:
-        from spikemesh.run.join import take_part
+        from spikemesh.run.join import run_node
 
-        work = take_part(self._joining, until=self._until_left, listeners=self._listeners)
+        work = run_node(self._plan, until=self._run_until_stopped, listeners=self._listeners)
         error: BaseException | None = None
         try:
             asyncio.run(work)
-        except BaseException as raised:  # noqa: BLE001  whoever waits for this node gets it, below
-            error = raised
+        except BaseException as caught:  # noqa: BLE001  whoever waits for this node gets it, below
+            error = caught
             while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
                 error = error.exceptions[0]  # a loop of one's own raised it, and whoever waits may expect it
-            error = first_error(error) or error
-        for future in (self._listens, self.done):
+            error = first_expected_error(error) or error
+        for future in (self._started, self.done):
             if not future.done():
                 future.set_exception(error or SpikemeshError("the node left before the run's rounds were done"))
         if error is None:
@@ -329,27 +331,27 @@ class _Running:
         else:
             self._ended.set_exception(error)
 
-    def _hear(self, event: Event) -> None:
+    def _handle_event(self, event: Event) -> None:
         match event:
-            case Opened():
-                self._listens.set_result(None)
-            case Done():
+            case NodeStarted():
+                self._started.set_result(None)
+            case TrainingFinished():
                 self.done.set_result(None)
-            case SignedElsewhere() if not self.done.done():
+            case DuplicateKeyDetected() if not self.done.done():
                 self.done.set_exception(SpikemeshError(str(event)))
 
-    async def _until_left(self, work: Coroutine[None, None, None]) -> None:
+    async def _run_until_stopped(self, work: Coroutine[None, None, None]) -> None:
         task, loop = asyncio.ensure_future(work), asyncio.get_running_loop()
 
-        def leave_soon() -> None:
+        def request_stop() -> None:
             loop.call_soon_threadsafe(task.cancel)
 
-        self._leave_soon = leave_soon
-        if self._left.is_set():
+        self._request_stop = request_stop
+        if self._stop_requested.is_set():
             task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await task
 
 
-def _path(given: str | Path | None) -> Path | None:
-    return None if given is None else Path(given)
+def _to_path(path: str | Path | None) -> Path | None:
+    return None if path is None else Path(path)

@@ -9,24 +9,24 @@ from typing import Any, TypeVar
 
 import numpy.typing as npt
 
-from spikemesh.codec import Hello, TensorFile, read_tensors
-from spikemesh.coordinates import start_shapes
+from spikemesh.codec import Hello, TensorFileLayout, read_tensors
+from spikemesh.coordinates import get_initial_shapes
 from spikemesh.crdt import Genesis
 from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable, StoreCorrupt, TransportError
 from spikemesh.node import (
-    BucketCalls,
-    Events,
-    PartsOnDisk,
-    address_of,
-    begun,
+    BucketClient,
+    DiskPartCache,
+    EventBus,
     fetch_blob,
     fetch_genesis,
+    get_pending_snapshot,
     greet,
-    in_thread,
-    info_of,
+    run_in_thread,
+    to_peer_address,
+    to_peer_info,
 )
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.monitor.events import Fetching
+from spikemesh.run.monitor.events import DownloadingInitialWeights
 from spikemesh.store import Store
 from spikemesh.transport import PeerAddress, Transport
 
@@ -35,27 +35,27 @@ Tensors = Mapping[str, npt.NDArray[Any]]
 Contact = tuple[bytes, PeerAddress]
 """(run id, where to find one of its nodes)."""
 
-Got = TypeVar("Got")
+T = TypeVar("Got")
 
 
-async def find_genesis(
-    folder: RunFolder, transport: Transport, buckets: Sequence[BucketCalls], contact: Contact | None
+async def load_or_fetch_genesis(
+    folder: RunFolder, transport: Transport, buckets: Sequence[BucketClient], contact: Contact | None
 ) -> Genesis:
     """The folder's, or that of the run that the contact names, kept in the folder from then on."""
     if folder.has_genesis or contact is None:
-        return folder.genesis()
-    wanted_run_id, peer = contact
-    sources = [partial(bucket.genesis, wanted_run_id) for bucket in buckets]
+        return folder.read_genesis()
+    run_id, peer = contact
+    sources = [partial(bucket.fetch_genesis, run_id) for bucket in buckets]
     if peer.addresses or peer.relay_url:
-        sources.append(partial(_genesis_from_peer, transport, peer, wanted_run_id))
-    genesis = await _first_of(*sources)
-    folder.set_genesis(genesis)
+        sources.append(partial(_fetch_genesis_from_peer, transport, peer, run_id))
+    genesis = await _try_in_order(*sources)
+    folder.write_genesis(genesis)
     return genesis
 
 
-async def _genesis_from_peer(transport: Transport, peer: PeerAddress, wanted_run_id: bytes) -> Genesis:
+async def _fetch_genesis_from_peer(transport: Transport, peer: PeerAddress, run_id: bytes) -> Genesis:
     try:
-        return await fetch_genesis(transport, peer, wanted_run_id)
+        return await fetch_genesis(transport, peer, run_id)
     except PeerRefused:
         raise
     except PeerUnreachable as error:
@@ -65,52 +65,52 @@ async def _genesis_from_peer(transport: Transport, peer: PeerAddress, wanted_run
         ) from error
 
 
-async def find_start(
+async def load_or_fetch_initial_weights(
     store: Store,
     transport: Transport,
-    buckets: Sequence[BucketCalls],
+    buckets: Sequence[BucketClient],
     genesis: Genesis,
     contact: Contact | None,
-    events: Events,
+    events: EventBus,
 ) -> Tensors:
     """The tensors that the run began with, from the store, a bucket or peers; then the store has them."""
-    expected_bytes = TensorFile.of(start_shapes(genesis.tensors)).num_bytes
+    expected_bytes = TensorFileLayout.from_shapes(get_initial_shapes(genesis.tensors)).num_bytes
     if genesis.init_bytes != expected_bytes:
         raise InvalidData(
             f"This run says that its start has {genesis.init_bytes} bytes; that of a model with its tensors has "
             f"{expected_bytes}. Nothing was fetched. Ask whoever gave you the ticket for that of another run."
         )
-    parts = PartsOnDisk(store.pieces, in_thread, 2 * genesis.init_bytes)
+    parts = DiskPartCache(store.pieces, run_in_thread, 2 * genesis.init_bytes)
     if not store.blobs.has(genesis.init_hash):
-        wanted = genesis.init_hash, genesis.init_bytes
-        sources = [partial(bucket.blob, *wanted) for bucket in buckets]
+        blob_ref = genesis.init_hash, genesis.init_bytes
+        sources = [partial(bucket.fetch_blob, *blob_ref) for bucket in buckets]
         if contact is not None:
-            sources.append(partial(_start_from_peers, transport, contact, *wanted, parts))
+            sources.append(partial(_fetch_weights_from_peers, transport, contact, *blob_ref, parts))
         if not sources:
             raise StoreCorrupt(
                 f"{store.folder} lacks the weights that the run started with. Join again with a ticket: they come back."
             )
-        events.tell(Fetching(num_bytes=genesis.init_bytes))
-        await in_thread(store.blobs.put_verified, genesis.init_hash, await _first_of(*sources))
-    if not begun(store):
+        events.emit(DownloadingInitialWeights(num_bytes=genesis.init_bytes))
+        await run_in_thread(store.blobs.put_verified, genesis.init_hash, await _try_in_order(*sources))
+    if not get_pending_snapshot(store):
         await parts.keep_only()
-    start = await in_thread(store.blobs.get, genesis.init_hash)
-    return read_tensors(start, expected=start_shapes(genesis.tensors))
+    data = await run_in_thread(store.blobs.get, genesis.init_hash)
+    return read_tensors(data, expected=get_initial_shapes(genesis.tensors))
 
 
-async def _start_from_peers(
-    transport: Transport, contact: Contact, digest: bytes, num_bytes: int, parts: PartsOnDisk
+async def _fetch_weights_from_peers(
+    transport: Transport, contact: Contact, digest: bytes, num_bytes: int, parts: DiskPartCache
 ) -> bytes:
     """From the contact and whom it knows, in parts; whoever is interrupted goes on with those that came."""
-    wanted_run_id, peer = contact
+    run_id, peer = contact
     others: list[PeerAddress] = []
     with contextlib.suppress(PeerUnreachable, InvalidData):
-        welcome = await greet(transport, peer, Hello(run_id=wanted_run_id, address=info_of(transport.address)))
-        others += map(address_of, welcome.peers)
+        welcome = await greet(transport, peer, Hello(run_id=run_id, address=to_peer_info(transport.address)))
+        others += map(to_peer_address, welcome.peers)
     return await fetch_blob(transport, [peer, *others], digest, num_bytes, parts)
 
 
-async def _first_of(*sources: Callable[[], Awaitable[Got]]) -> Got:
+async def _try_in_order(*sources: Callable[[], Awaitable[T]]) -> T:
     """What the first source gives that gives anything; if none does, the error of the only one, or what all say."""
     errors: list[TransportError | InvalidData] = []
     for source in sources:

@@ -16,64 +16,66 @@ if TYPE_CHECKING:
     from spikemesh.train import Corpus
     from spikemesh.train.data.documents import Source
 
-MAX_KNOWN = 256
+MAX_SAMPLED_DOCUMENTS = 256
 """Documents that are looked at, spread over the text by name."""
 
-BEGINNING_BYTES = 4096
+PREFIX_BYTES = 4096
 
-NAMED_BEFORE = (
+RESTORE_DATASET_HINT = (
     "This node was told to train on it, and trains on nothing else: put it back, or say with --data what to train on."
 )
 
 
-class KnownText(msgspec.Struct, frozen=True):
+class DatasetFingerprint(msgspec.Struct, frozen=True):
     """A text as it was when a node last trained on it."""
 
     data: str
     """Where it lay, as in the settings."""
     num_bytes: int
-    beginnings: Mapping[str, tuple[int, str]]
+    prefix_hashes: Mapping[str, tuple[int, str]]
     """By document: how many of its first bytes were looked at, and their hash."""
 
     @classmethod
-    def of(cls, data: str, corpus: Corpus) -> KnownText:
+    def from_corpus(cls, data: str, corpus: Corpus) -> DatasetFingerprint:
         """The text as it is now."""
-        documents = _documents(corpus)
-        chosen = islice(documents.items(), 0, None, -(-len(documents) // MAX_KNOWN))
-        beginnings = {name: bytes(text[:BEGINNING_BYTES]) for name, text in chosen}
-        return cls(data, num_bytes_of(corpus), {name: (len(text), _digest(text)) for name, text in beginnings.items()})
+        documents = _index_documents(corpus)
+        sampled = islice(documents.items(), 0, None, -(-len(documents) // MAX_SAMPLED_DOCUMENTS))
+        prefixes = {name: bytes(text[:PREFIX_BYTES]) for name, text in sampled}
+        return cls(
+            data, count_bytes(corpus), {name: (len(text), _hash_prefix(text)) for name, text in prefixes.items()}
+        )
 
-    def is_equal(self, other: KnownText | None) -> bool:
+    def has_same_content(self, other: DatasetFingerprint | None) -> bool:
         """Wherever the two lie."""
-        return other is not None and (self.num_bytes, self.beginnings) == (other.num_bytes, other.beginnings)
+        return other is not None and (self.num_bytes, self.prefix_hashes) == (other.num_bytes, other.prefix_hashes)
 
-    def is_in(self, corpus: Corpus) -> bool:
+    def matches(self, corpus: Corpus) -> bool:
         """Whether at least half of it is there: the rest may have been changed."""
-        return 2 * len(self.lost(corpus)) <= len(self.beginnings)
+        return 2 * len(self.find_changed(corpus)) <= len(self.prefix_hashes)
 
-    def lost(self, corpus: Corpus) -> list[str]:
+    def find_changed(self, corpus: Corpus) -> list[str]:
         """Which documents are not there any more, or begin otherwise."""
-        documents = _documents(corpus)
+        documents = _index_documents(corpus)
         return [
             name
-            for name, (num_bytes, digest) in self.beginnings.items()
-            if name not in documents or _digest(bytes(documents[name][:num_bytes])) != digest
+            for name, (num_bytes, digest) in self.prefix_hashes.items()
+            if name not in documents or _hash_prefix(bytes(documents[name][:num_bytes])) != digest
         ]
 
 
-def _documents(corpus: Corpus) -> dict[str, Source]:
+def _index_documents(corpus: Corpus) -> dict[str, Source]:
     """By readable name. Of one that is cut, the part that it begins with."""
-    return {readable(document.name): document.text for document in (*corpus.held_out, *corpus.train)}
+    return {sanitize_name(document.name): document.text for document in (*corpus.held_out, *corpus.train)}
 
 
-def _digest(text: bytes) -> str:
+def _hash_prefix(text: bytes) -> str:
     return blake3(text).hexdigest(length=16)
 
 
-def num_bytes_of(corpus: Corpus) -> int:
+def count_bytes(corpus: Corpus) -> int:
     return sum(len(document.text) for document in (*corpus.train, *corpus.held_out))
 
 
-def readable(name: str) -> str:
+def sanitize_name(name: str) -> str:
     """The name of a document, whose bytes may be no text."""
     return name.encode(errors="surrogateescape").decode(errors="replace")

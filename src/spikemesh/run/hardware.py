@@ -5,9 +5,10 @@ from __future__ import annotations
 import importlib.metadata
 import os
 import platform
-from pathlib import Path
 
 import msgspec
+
+from spikemesh.system import read_proc
 
 
 class Hardware(msgspec.Struct, frozen=True, kw_only=True):
@@ -20,10 +21,10 @@ class Hardware(msgspec.Struct, frozen=True, kw_only=True):
     torch: str
 
 
-def hardware() -> Hardware:
+def detect_hardware() -> Hardware:
     """This machine and the versions that numbers depend on."""
     return Hardware(
-        cpu=_cpu_name(),
+        cpu=_read_cpu_name(),
         cores=os.cpu_count() or 1,
         memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
         python=platform.python_version(),
@@ -31,10 +32,7 @@ def hardware() -> Hardware:
     )
 
 
-def _cpu_name() -> str:
-    try:
-        lines = Path("/proc/cpuinfo").read_text().splitlines()
-    except OSError:
-        lines = []
-    named = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
-    return next(named, platform.processor() or platform.machine())
+def _read_cpu_name() -> str:
+    lines = read_proc("cpuinfo").splitlines()
+    names = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
+    return next(names, platform.processor() or platform.machine())

@@ -15,10 +15,10 @@ from pathlib import Path
 
 from spikemesh.node import Clock
 
-LOOK_S = 10.0
+SAMPLE_PERIOD_S = 10.0
 """Of which the mean is taken."""
 
-MOST_PROCESSORS = 0.25
+BUSY_CORES = 0.25
 """More than that, and somebody uses the machine. What a desktop does by itself takes a tenth of a processor."""
 
 QUIET_S = 60.0
@@ -27,17 +27,17 @@ QUIET_S = 60.0
 STAT, TASKS = Path("/proc/stat"), Path("/proc/self/task")
 
 
-def check_idle_is_known(is_wanted: bool) -> bool:
+def check_idle_supported(only_idle: bool) -> bool:
     """`is_wanted` itself. `ValueError` where nobody can tell whether the machine is idle."""
-    if is_wanted and not STAT.is_file():
+    if only_idle and not STAT.is_file():
         raise ValueError(
             "this system does not say what its processors do (/proc/stat, which only Linux has), so nobody knows when "
             "it is idle. Name --hours instead"
         )
-    return is_wanted
+    return only_idle
 
 
-def others_work_s() -> float:
+def read_other_cpu_s() -> float:
     """Processor seconds since the machine started that went to other programs, but for those that give way."""
     user, _nice, system, _idle, _waiting, irq, soft_irq, *_ = map(int, STAT.read_text().split("\n", 1)[0].split()[1:])
     own = 0
@@ -48,20 +48,20 @@ def others_work_s() -> float:
     return (user + system + irq + soft_irq - own) / os.sysconf("SC_CLK_TCK")
 
 
-class Idle:
+class IdleDetector:
     """Looks at most every ten seconds, however often it is asked."""
 
-    def __init__(self, clock: Clock, work_s: Callable[[], float] = others_work_s) -> None:
-        self._clock, self._work_s = clock, work_s
-        self._looked_s, self._seen_s = clock.monotonic_s(), work_s()
+    def __init__(self, clock: Clock, read_cpu_s: Callable[[], float] = read_other_cpu_s) -> None:
+        self._clock, self._read_cpu_s = clock, read_cpu_s
+        self._sampled_at_s, self._cpu_s = clock.monotonic_s(), read_cpu_s()
         self._busy_until_s = -math.inf
 
-    def is_over(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether others use the machine, or did a minute ago. Nobody knows before the first ten seconds are over."""
         now_s = self._clock.monotonic_s()
-        if (passed_s := now_s - self._looked_s) >= LOOK_S:
-            seen_s = self._work_s()
-            if seen_s - self._seen_s > MOST_PROCESSORS * passed_s:
+        if (elapsed_s := now_s - self._sampled_at_s) >= SAMPLE_PERIOD_S:
+            cpu_s = self._read_cpu_s()
+            if cpu_s - self._cpu_s > BUSY_CORES * elapsed_s:
                 self._busy_until_s = now_s + QUIET_S
-            self._looked_s, self._seen_s = now_s, seen_s
+            self._sampled_at_s, self._cpu_s = now_s, cpu_s
         return now_s < self._busy_until_s

@@ -15,14 +15,21 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.codec import Pieces, read_metadata, read_tensor_file, read_weights, tensor_parts, write_tensors
-from spikemesh.coordinates import MASK_PREFIX, in_full
+from spikemesh.codec import (
+    LazyTensor,
+    iter_tensor_file_parts,
+    read_metadata,
+    read_tensor_file,
+    read_weights,
+    write_tensors,
+)
+from spikemesh.coordinates import MASK_PREFIX, iter_dense_tiles
 from spikemesh.crdt import Genesis
-from spikemesh.errors import DataError, InvalidData, SpikemeshError, TicketError, require
+from spikemesh.errors import DataError, InvalidData, SpikemeshError, TicketError, require_extras
 from spikemesh.files import write_file_atomic
-from spikemesh.memory import available_bytes
 from spikemesh.progress import SILENT, Progress
-from spikemesh.run.config.parsing import near
+from spikemesh.run.config.parsing import suggest_run_folder
+from spikemesh.system import available_memory_bytes
 
 if TYPE_CHECKING:
     from spikemesh.inference import Datastore, EventEngine
@@ -36,7 +43,7 @@ CALIBRATED_KEY = "spikemesh.calibrated"
 """In a file's metadata: the factor on the thresholds of each population, as JSON."""
 
 
-def config_of(genesis: Genesis) -> ModelConfig:
+def read_model_config(genesis: Genesis) -> ModelConfig:
     """What model the run trains. `InvalidData` if this version has none of its family, or lays it out otherwise."""
     from spikemesh.models import read_config
 
@@ -46,15 +53,17 @@ def config_of(genesis: Genesis) -> ModelConfig:
     return config
 
 
-def build_model(genesis: Genesis, start: Tensors) -> SpikingLM:
+def build_model(genesis: Genesis, initial_weights: Tensors) -> SpikingLM:
     """The run's model with the weights it started with. `InvalidData` if start and genesis do not fit together."""
     from spikemesh.models import model_from_tensors
     from spikemesh.snn import prefers_sparse
 
-    return model_from_tensors(config_of(genesis), start, sparse=prefers_sparse())
+    return model_from_tensors(read_model_config(genesis), initial_weights, sparse=prefers_sparse())
 
 
-def save_model(path: Path, genesis: Genesis, start: Tensors, theta: npt.NDArray[np.float32], digest: bytes) -> None:
+def save_model(
+    path: Path, genesis: Genesis, initial_weights: Tensors, theta: npt.NDArray[np.float32], digest: bytes
+) -> None:
     """Write the merged weights `theta` [A] as a model file, with the digest of the sum it was made from.
 
     Each tensor is written in full as it is made, so this takes little memory beside `theta`.
@@ -62,18 +71,18 @@ def save_model(path: Path, genesis: Genesis, start: Tensors, theta: npt.NDArray[
     from spikemesh.models import model_metadata
 
     ends = np.cumsum([tensor.num_coordinates for tensor in genesis.tensors])
-    tensors = dict[str, npt.NDArray[np.float32] | Pieces]()
+    tensors = dict[str, npt.NDArray[np.float32] | LazyTensor]()
     for tensor, values in zip(genesis.tensors, np.split(theta, ends[:-1]), strict=True):
         if tensor.masked:
-            make = partial(in_full, tensor, start[MASK_PREFIX + tensor.name], values)
-            tensors[tensor.name] = Pieces(theta.dtype, tensor.shape, make)
+            make = partial(iter_dense_tiles, tensor, initial_weights[MASK_PREFIX + tensor.name], values)
+            tensors[tensor.name] = LazyTensor(theta.dtype, tensor.shape, make)
         else:
             tensors[tensor.name] = values.reshape(tensor.shape)
-    metadata = {DIGEST_KEY: digest.hex(), **model_metadata(config_of(genesis))}
-    write_file_atomic(path, tensor_parts(tensors, metadata))
+    metadata = {DIGEST_KEY: digest.hex(), **model_metadata(read_model_config(genesis))}
+    write_file_atomic(path, iter_tensor_file_parts(tensors, metadata))
 
 
-def saved_digest(path: Path) -> str | None:
+def read_saved_digest(path: Path) -> str | None:
     """Of the sum that the model file there was made from; None if there is none that can be read."""
     from spikemesh.checkpoint import open_checkpoint
 
@@ -92,16 +101,16 @@ def read_model(source: Path) -> tuple[ModelConfig, Tensors]:
     from spikemesh.models import config_from_file
 
     if not source.exists():
-        raise TicketError(f"there is no model file and no run's folder {source}{near(source)}.")
+        raise TicketError(f"there is no model file and no run's folder {source}{suggest_run_folder(source)}.")
     if not source.is_file():
         from spikemesh.run.folder import RunFolder  # loads the network's rooms
 
-        run = RunFolder.existing(source)
+        run = RunFolder.open_existing(source)
         if not run.model_path.is_file():
             raise TicketError(
                 f"{run.model_path} is not there yet: it appears a minute after a volunteer has started in this folder."
             )
-        return config_of(run.genesis()), read_tensor_file(run.model_path.read_bytes())
+        return read_model_config(run.read_genesis()), read_tensor_file(run.model_path.read_bytes())
     data = source.read_bytes()
     try:
         tensors = read_weights(data)
@@ -112,14 +121,14 @@ def read_model(source: Path) -> tuple[ModelConfig, Tensors]:
     return config, tensors
 
 
-def make_reader(
+def make_inference_model(
     config: ModelConfig, tensors: Tensors, weights: Literal["float", "int8", "int4"] = "float"
 ) -> SpikingLM | EventEngine:
     """What writes text: event by event where the kernels are compiled or weights are to be rounded, else torch."""
     from spikemesh.kernels import native
 
     if native is None and weights == "float":
-        require("train")
+        require_extras("train")
         from spikemesh.models import model_from_dense
 
         return model_from_dense(config, tensors)
@@ -128,21 +137,21 @@ def make_reader(
     return EventEngine(config, tensors, weights=weights)
 
 
-def usual_temperature(*, recalls: bool) -> float:
+def get_default_temperature(*, has_datastore: bool) -> float:
     """For text that is drawn. What a datastore says is heard above what a model might say only if that is lower."""
-    return 0.2 if recalls else 0.7
+    return 0.2 if has_datastore else 0.7
 
 
-def datastore_of(corpus: Corpus, progress: Progress = SILENT) -> Datastore:
+def build_datastore(corpus: Corpus, progress: Progress = SILENT) -> Datastore:
     """All of a text for a model to recall from, with line ends as models write them. `DataError` if it is too long."""
     from spikemesh.inference import Datastore
 
     texts = [document.text for document in sorted((*corpus.train, *corpus.held_out), key=lambda one: one.name)]
     num_bytes = sum(map(len, texts))
-    most = min(Datastore.MOST_BYTES, available_bytes() // Datastore.BYTES_EACH)
-    if num_bytes > most:
+    max_bytes = min(Datastore.MOST_BYTES, available_memory_bytes() // Datastore.BYTES_EACH)
+    if num_bytes > max_bytes:
         raise DataError(
-            f"expected at most {most >> 20} MiB of text to recall from, by the memory that is free, got "
+            f"expected at most {max_bytes >> 20} MiB of text to recall from, by the memory that is free, got "
             f"{num_bytes >> 20}; give a part of it"
         )
     progress.begin("sorting the text to recall from", 0)
@@ -157,7 +166,7 @@ def load_model(path: Path, genesis: Genesis) -> SpikingLM:
     if not path.is_file():
         raise TicketError(f"{path} is not there yet: it appears a minute after a volunteer has started in this folder.")
     tensors = read_tensor_file(path.read_bytes())
-    return model_from_dense(config_of(genesis), tensors, sparse=prefers_sparse())
+    return model_from_dense(read_model_config(genesis), tensors, sparse=prefers_sparse())
 
 
 def load_model_file(path: Path) -> SpikingLM:
@@ -193,7 +202,7 @@ def calibrate_model_file(
     return report
 
 
-def calibrated_thresholds(path: Path) -> frozenset[str]:
+def read_calibrated_names(path: Path) -> frozenset[str]:
     """The tensors of a checkpoint that `calibrate_model_file` has refitted; none if it was not calibrated."""
     from spikemesh.checkpoint import open_checkpoint
 

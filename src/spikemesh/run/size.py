@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 import numpy as np
 
-from spikemesh.codec import TOP_K, QuantisedDelta, encode_delta
+from spikemesh.codec import TOP_K, QuantizedDelta, encode_delta
 from spikemesh.coordinates import CHUNK_COORDINATES
-from spikemesh.kernels.spiking.fast_weights import FAST_STATE, GROUPS, VALUES
+from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_STATE_SIZE, NUM_KEY_GROUPS
 from spikemesh.models.graph import STREAM, VOCAB
 from spikemesh.snn.connectivity import SPAN
 
@@ -26,31 +26,31 @@ if TYPE_CHECKING:
 FLOAT_BYTES, SYNAPSE_BYTES = 4, 6
 """A synapse of the engine is a weight and the index of its neuron."""
 SAMPLE_CHUNKS = 16
-SAME_BYTE = 1 / 16
+BYTE_MATCH_RATE = 1 / 16
 """Of the bytes before it, about so many are the same as the latest one: 0.06 in Debian's `anarchism`, 0.10 in Python's
 standard library."""
-ROWS_OF_HEAD = 3 * GROUPS
+ROWS_PER_HEAD = 3 * NUM_KEY_GROUPS
 """Those of the keys that win are read, and of the keys that won before, read and written."""
-VOLUNTEER_BYTES, TRAINED_BYTES, ACTIVE_BYTES = 330_000_000, 40, 35
+BASE_BYTES, BYTES_PER_PARAMETER, BYTES_PER_ACTIVATION = 330_000_000, 40, 35
 """Of a volunteer with next to no model; of each trained number; of each neuron's current, at each token of a batch.
 Measured: see docs/lab-notes.md, 2026-12-21."""
 
 
-class Size(msgspec.Struct, frozen=True, kw_only=True):
+class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
     """One model of a run."""
 
     family: str
-    num_blocks: int
+    num_layers: int
     num_neurons: int
-    num_places: int
+    num_dense_weights: int
     num_synapses: int
-    num_others: int
+    num_other_parameters: int
     """Numbers that are trained and no synapses: tables, thresholds, leaks."""
-    num_trained: int
+    num_parameters: int
     """Both together: the run's coordinates."""
     file_bytes: int
     """Of a model file, which holds every place."""
-    run_bytes: int
+    inference_bytes: int
     """Memory of the engine and one text, once the file is read."""
     train_bytes: int
     """Peak memory of a volunteer on a CPU."""
@@ -62,30 +62,30 @@ class Size(msgspec.Struct, frozen=True, kw_only=True):
     """What a volunteer sends after each round."""
 
 
-def size_of(config: ModelConfig, recipe: TrainConfig) -> Size:
+def estimate_size(config: ModelConfig, recipe: TrainConfig) -> SizeEstimate:
     """Reckoned, not measured: nothing is built."""
 
     graph = config.graph
     table = graph.table()
     num_synapses = sum(tensor.num_coordinates for tensor in table if tensor.masked)
-    num_trained = sum(tensor.num_coordinates for tensor in table)
+    num_parameters = sum(tensor.num_coordinates for tensor in table)
     num_neurons = sum(population.size for population in graph.neurons.values())
     num_currents = sum(graph.channels(population.current) for population in graph.neurons.values())
-    operations = operations_of(graph)
-    return Size(
+    operations = count_operations(graph)
+    return SizeEstimate(
         family=config.family,
-        num_blocks=sum(projection.target == STREAM for projection in graph.projections.values()),
+        num_layers=sum(projection.target == STREAM for projection in graph.projections.values()),
         num_neurons=num_neurons,
-        num_places=sum(math.prod(graph.tensors[name]) for name in graph.fan_ins),
+        num_dense_weights=sum(math.prod(graph.tensors[name]) for name in graph.fan_ins),
         num_synapses=num_synapses,
-        num_others=num_trained - num_synapses,
-        num_trained=num_trained,
+        num_other_parameters=num_parameters - num_synapses,
+        num_parameters=num_parameters,
         file_bytes=FLOAT_BYTES * graph.num_weights,
-        run_bytes=_run_bytes(graph),
-        train_bytes=_train_bytes(num_trained, recipe.batch_size * recipe.num_tokens, num_currents),
+        inference_bytes=_estimate_inference_bytes(graph),
+        train_bytes=_estimate_train_bytes(num_parameters, recipe.batch_size * recipe.seq_len, num_currents),
         synaptic_events=round(operations.synaptic_events),
         operations=round(sum(operations)),
-        contribution_bytes=contribution_bytes(num_trained, recipe.sent_density),
+        contribution_bytes=estimate_contribution_bytes(num_parameters, recipe.topk_fraction),
     )
 
 
@@ -103,43 +103,47 @@ class Operations(NamedTuple):
     """Potentials that leak, whoever fires."""
 
 
-def operations_of(graph: Graph, rates: Mapping[str, float] | None = None) -> Operations:
+def count_operations(graph: Graph, rates: Mapping[str, float] | None = None) -> Operations:
     """What running a model takes if its populations have these `rates`, or else those that it starts with."""
-    seen = {name: population.rate for name, population in graph.neurons.items()} if rates is None else rates
-    spikes = {name: seen[name] * population.size for name, population in graph.neurons.items()}
+    spike_rates = {name: population.rate for name, population in graph.neurons.items()} if rates is None else rates
+    spikes = {name: spike_rates[name] * population.size for name, population in graph.neurons.items()}
     synaptic = 0.0
     for projection in graph.projections.values():
         num_inputs = graph.shape(projection)[1]
-        synaptic += sum(spikes[name] for name in projection.sources) * _num_synapses(graph, projection) / num_inputs
-    currents = graph.num_input_delays * graph.width + sum(table.width for table in graph.ngrams)
-    recalled = 0.0 if graph.recall is None else SPAN * SAME_BYTE
-    remembered = sum(one.num_heads for one in graph.neurons.values()) * ROWS_OF_HEAD * VALUES
+        synaptic += sum(spikes[name] for name in projection.sources) * _count_synapses(graph, projection) / num_inputs
+    currents = graph.conv_size * graph.d_model + sum(table.width for table in graph.ngrams)
+    copy_head_events = 0.0 if graph.recall is None else SPAN * BYTE_MATCH_RATE
+    fast_weight_events = sum(one.num_heads for one in graph.neurons.values()) * ROWS_PER_HEAD * HEAD_DIM
     num_neurons = sum(population.size for population in graph.neurons.values())
-    return Operations(synaptic, currents + recalled + remembered, num_neurons + VOCAB)
+    return Operations(synaptic, currents + copy_head_events + fast_weight_events, num_neurons + VOCAB)
 
 
-def _num_synapses(graph: Graph, projection: Projection) -> int:
+def _count_synapses(graph: Graph, projection: Projection) -> int:
     return int(graph.fan_ins[projection.weight].sum())
 
 
-def _train_bytes(num_trained: int, num_tokens: int, num_currents: int) -> int:
-    return VOLUNTEER_BYTES + TRAINED_BYTES * num_trained + ACTIVE_BYTES * num_tokens * (num_currents + VOCAB)
+def _estimate_train_bytes(num_parameters: int, num_tokens: int, num_currents: int) -> int:
+    return (
+        BASE_BYTES + BYTES_PER_PARAMETER * num_parameters + BYTES_PER_ACTIVATION * num_tokens * (num_currents + VOCAB)
+    )
 
 
-def _run_bytes(graph: Graph) -> int:
+def _estimate_inference_bytes(graph: Graph) -> int:
     """Matrices are held as synapses and all else in full; a text in progress has potentials and its last tokens."""
     matrices = {name: math.prod(graph.tensors[name]) for name in graph.projections}
-    synapses = sum(_num_synapses(graph, one) for one in graph.projections.values())
-    text = 0 if graph.recall is None else 3 * SPAN
-    late = sum(one.size * one.num_axon_delays for one in graph.neurons.values() if one.num_axon_delays > 1)
-    state = sum(one.size for one in graph.neurons.values()) + VOCAB + late
-    state += sum(one.num_heads for one in graph.neurons.values()) * FAST_STATE
-    return SYNAPSE_BYTES * synapses + FLOAT_BYTES * (graph.num_weights - sum(matrices.values()) + state) + text
+    synapses = sum(_count_synapses(graph, one) for one in graph.projections.values())
+    copy_head_bytes = 0 if graph.recall is None else 3 * SPAN
+    delay_buffers = sum(one.size * one.num_axon_delays for one in graph.neurons.values() if one.num_axon_delays > 1)
+    state = sum(one.size for one in graph.neurons.values()) + VOCAB + delay_buffers
+    state += sum(one.num_heads for one in graph.neurons.values()) * HEAD_STATE_SIZE
+    return (
+        SYNAPSE_BYTES * synapses + FLOAT_BYTES * (graph.num_weights - sum(matrices.values()) + state) + copy_head_bytes
+    )
 
 
-def contribution_bytes(num_coordinates: int, density: float) -> int:
+def estimate_contribution_bytes(num_coordinates: int, topk_fraction: float) -> int:
     """Of a delta that sends this share of the coordinates, anywhere among them: some chunks stand for all."""
     size = min(num_coordinates, SAMPLE_CHUNKS * CHUNK_COORDINATES)
-    sent = np.sort(np.random.default_rng(0).permutation(size)[: math.ceil(density * size)])
-    delta = QuantisedDelta.of(np.ones(len(sent), np.float32), sent, size, TOP_K, grid_exponent=0)
+    indices = np.sort(np.random.default_rng(0).permutation(size)[: math.ceil(topk_fraction * size)])
+    delta = QuantizedDelta.from_values(np.ones(len(indices), np.float32), indices, size, TOP_K, fixed_point_exponent=0)
     return round(len(encode_delta(delta)) * num_coordinates / size)

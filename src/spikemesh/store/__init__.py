@@ -4,6 +4,6 @@ The invariants, and the write order that follows from them, are in `docs/design/
 """
 
 from spikemesh.store.blobs import BlobStore
-from spikemesh.store.store import RecordRow, SavedSum, Store
+from spikemesh.store.store import RecordRow, SavedAccumulator, Store
 
-__all__ = ["BlobStore", "RecordRow", "SavedSum", "Store"]
+__all__ = ["BlobStore", "RecordRow", "SavedAccumulator", "Store"]

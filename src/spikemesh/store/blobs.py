@@ -11,9 +11,9 @@ from pathlib import Path
 from blake3 import blake3
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
-from spikemesh.files.atomic import discard, make_folder, remove_unfinished, sync, write_unfinished
+from spikemesh.files.atomic import discard, fsync_path, make_folder, remove_temp_files, write_temp_file
 from spikemesh.files.os_errors import os_errors
-from spikemesh.store.writer import BlobWriter, unfinished_blob
+from spikemesh.store.writer import BlobWriter, open_temp_blob
 
 HASH_BYTES = 32
 
@@ -31,13 +31,13 @@ class BlobStore:
         self._total_bytes = 0
         with os_errors("opening", folder):
             make_folder(folder)
-            remove_unfinished(folder)
+            remove_temp_files(folder)
             self._subfolders = {path.name for path in folder.iterdir() if _is_hex(path.name, 2) and path.is_dir()}
             self._unsynced = self._subfolders.copy()  # a killed process may not have lived to sync there
             for subfolder in self._subfolders:
-                remove_unfinished(folder / subfolder)
-                self._total_bytes += sum(entry.stat().st_size for entry in _blob_entries(folder / subfolder))
-            sync(folder)
+                remove_temp_files(folder / subfolder)
+                self._total_bytes += sum(entry.stat().st_size for entry in _scan_blobs(folder / subfolder))
+            fsync_path(folder)
 
     @property
     def total_bytes(self) -> int:
@@ -62,16 +62,16 @@ class BlobStore:
 
         Nothing is kept if the block raises, or if the process dies in it.
         """
-        with unfinished_blob(self._folder / "blob", num_bytes) as (writer, unfinished):
+        with open_temp_blob(self._folder / "blob", num_bytes) as (writer, temp_path):
             yield writer
-            digest = writer.hashed()
+            digest = writer.compute_digest()
         path = self._path(digest)
         try:
             with os_errors("writing", path), self._lock:
                 self._make_subfolder(path.parent)
-                self._publish(unfinished, path, num_bytes)
+                self._publish(temp_path, path, num_bytes)
         except BaseException:
-            discard(unfinished)
+            discard(temp_path)
             raise
         writer.digest = digest
 
@@ -84,12 +84,12 @@ class BlobStore:
         path = self._path(digest)
         with _reading(path, digest):
             data = path.read_bytes()
-        return data if blake3(data).digest() == digest else self._read_again(digest)
+        return data if blake3(data).digest() == digest else self._reread_or_quarantine(digest)
 
     def has(self, digest: bytes) -> bool:
         path = self._path(digest)
         with os_errors("looking at", path), self._lock:
-            return self._length(path) is not None
+            return self._get_durable_size(path) is not None
 
     def size(self, digest: bytes) -> int:
         """Bytes of the blob; `BlobMissing` if it is not held."""
@@ -118,7 +118,7 @@ class BlobStore:
         """The hash of every blob held when its folder is reached, in ascending order."""
         for subfolder in sorted(self._subfolders.copy()):
             with os_errors("listing", self._folder / subfolder):
-                names = sorted(entry.name for entry in _blob_entries(self._folder / subfolder))
+                names = sorted(entry.name for entry in _scan_blobs(self._folder / subfolder))
             yield from map(bytes.fromhex, names)
 
     def _path(self, digest: bytes) -> Path:
@@ -131,14 +131,16 @@ class BlobStore:
         path = self._path(digest)
         with os_errors("writing", path):
             with self._lock:
-                if self._length(path) == len(data):  # another length is damage, written anew; see `get` for the rest
+                if self._get_durable_size(path) == len(
+                    data
+                ):  # another length is damage, written anew; see `get` for the rest
                     return
                 self._make_subfolder(path.parent)
-            unfinished = write_unfinished(path, data)
+            temp_path = write_temp_file(path, data)
             with self._lock:
-                self._publish(unfinished, path, len(data))
+                self._publish(temp_path, path, len(data))
 
-    def _length(self, path: Path) -> int | None:
+    def _get_durable_size(self, path: Path) -> int | None:
         """Bytes of a blob whose name is durable; None if it is not held."""
         try:
             num_bytes = path.stat().st_size
@@ -149,29 +151,29 @@ class BlobStore:
 
     def _sync_subfolder(self, subfolder: Path) -> None:
         if subfolder.name in self._unsynced:
-            sync(subfolder)
+            fsync_path(subfolder)
             self._unsynced.discard(subfolder.name)
 
     def _make_subfolder(self, subfolder: Path) -> None:
         if subfolder.name not in self._subfolders:
             with contextlib.suppress(FileExistsError):
                 subfolder.mkdir()
-            sync(self._folder)
+            fsync_path(self._folder)
             self._subfolders.add(subfolder.name)
 
-    def _publish(self, unfinished: Path, path: Path, num_bytes: int) -> None:
+    def _publish(self, temp_path: Path, path: Path, num_bytes: int) -> None:
         """Give the synced file its name."""
         try:
             replaced_bytes = path.stat().st_size if path.exists() else 0  # by another thread, or damaged
-            unfinished.replace(path)
+            temp_path.replace(path)
         except OSError:
-            discard(unfinished)
+            discard(temp_path)
             raise
         self._total_bytes += num_bytes - replaced_bytes
         self._unsynced.add(path.parent.name)
         self._sync_subfolder(path.parent)
 
-    def _read_again(self, digest: bytes) -> bytes:
+    def _reread_or_quarantine(self, digest: bytes) -> bytes:
         """Under the lock, since another thread may have put the blob anew: the good bytes, or set the file aside."""
         path = self._path(digest)
         with self._lock, _reading(path, digest):
@@ -195,7 +197,7 @@ def _reading(path: Path, digest: bytes) -> Iterator[None]:
             raise BlobMissing(f"The blob {digest.hex()} is not held here. Ask a peer for it.") from error
 
 
-def _blob_entries(subfolder: Path) -> Iterator[os.DirEntry[str]]:
+def _scan_blobs(subfolder: Path) -> Iterator[os.DirEntry[str]]:
     with os.scandir(subfolder) as entries:
         for entry in entries:
             if _is_hex(entry.name, 2 * HASH_BYTES) and entry.is_file(follow_symlinks=False):

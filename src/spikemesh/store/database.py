@@ -11,14 +11,11 @@ from pathlib import Path
 from blake3 import blake3
 
 from spikemesh.errors import StoreError
-from spikemesh.files.atomic import sync
-from spikemesh.files.os_errors import corrupt, os_errors, sqlite_errors
+from spikemesh.files.atomic import fsync_path
+from spikemesh.files.os_errors import corruption_error, os_errors, sqlite_errors
 
 FORMAT = 3
 """`user_version` of the file. A reader refuses every other number but the one before."""
-
-NUMBERS_IN_RECORDS = 2
-"""The same tables, from before nodes kept a list of what they signed: only these records say which numbers are used."""
 
 SCHEMA = """
 CREATE TABLE record (
@@ -54,11 +51,11 @@ class Database:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._lock = threading.RLock()
-        self._open = True
+        self._is_open = True
         log = path.with_name(path.name + "-wal")
         with os_errors("opening", path):
             if log.exists():
-                sync(log)  # SQLite counts what a killed process wrote there as committed, synced or not
+                fsync_path(log)  # SQLite counts what a killed process wrote there as committed, synced or not
         with sqlite_errors("opening", path):
             self._connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=0)
             try:
@@ -74,23 +71,23 @@ class Database:
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("PRAGMA synchronous = FULL")
         (version,) = connection.execute("PRAGMA user_version").fetchone()
-        if version not in (0, NUMBERS_IN_RECORDS, FORMAT):
+        if version not in (0, FORMAT):
             raise StoreError(
                 f"{self.path} has format {version}, this spikemesh reads format {FORMAT}. Install the version that "
                 "wrote it, or join in a new folder."
             )
         problem = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
         if problem != b"ok":
-            raise corrupt(self.path, problem.decode(errors="replace"))
+            raise corruption_error(self.path, problem.decode(errors="replace"))
         if version == 0:
             connection.executescript(f"BEGIN IMMEDIATE; {SCHEMA} PRAGMA user_version = {FORMAT}; COMMIT;")
-        if _schema(connection) != _schema_as_written():
-            raise corrupt(self.path, "its tables are not those that were created")
+        if _read_schema(connection) != _build_expected_schema():
+            raise corruption_error(self.path, "its tables are not those that were created")
 
     @contextlib.contextmanager
-    def transaction(self, doing: str) -> Iterator[sqlite3.Connection]:
+    def transaction(self, action: str) -> Iterator[sqlite3.Connection]:
         """All of the block or nothing; durable when the block is left. An error inside leaves everything as it was."""
-        with self._use(doing) as connection:
+        with self._acquire(action) as connection:
             connection.execute("BEGIN IMMEDIATE")
             try:
                 yield connection
@@ -101,52 +98,42 @@ class Database:
                 raise
 
     @contextlib.contextmanager
-    def reading(self, doing: str) -> Iterator[sqlite3.Connection]:
+    def reading(self, action: str) -> Iterator[sqlite3.Connection]:
         """One consistent view for the length of the block, which must not be left open: it holds the lock."""
-        with self._use(doing) as connection:
+        with self._acquire(action) as connection:
             yield connection
 
     @contextlib.contextmanager
-    def _use(self, doing: str) -> Iterator[sqlite3.Connection]:
-        with self._lock, sqlite_errors(doing, self.path):
-            if not self._open:
+    def _acquire(self, action: str) -> Iterator[sqlite3.Connection]:
+        with self._lock, sqlite_errors(action, self.path):
+            if not self._is_open:
                 raise ValueError(f"the store {self.path.parent} is closed")
             yield self._connection
 
-    @property
-    def format(self) -> int:
-        with self.reading("reading the format of") as connection:
-            return int(connection.execute("PRAGMA user_version").fetchone()[0])
-
-    def renew(self) -> None:
-        """Make it the newest format. An older spikemesh refuses it from then on."""
-        with self.transaction("renewing") as connection:
-            connection.execute(f"PRAGMA user_version = {FORMAT}")
-
     def close(self) -> None:
         with self._lock, sqlite_errors("closing", self.path):
-            self._open = False
+            self._is_open = False
             self._connection.close()
 
-    def check(self, what: str, seal: object, *columns: object) -> None:
+    def verify_checksum(self, description: str, checksum: object, *columns: object) -> None:
         """Raise `StoreCorrupt` unless `seal` is that of the columns."""
-        if seal != make_seal(*columns):
-            raise corrupt(self.path, f"{what} is not what was written")
+        if checksum != compute_checksum(*columns):
+            raise corruption_error(self.path, f"{description} is not what was written")
 
 
-def _schema(connection: sqlite3.Connection) -> list[tuple[bytes, bytes, bytes]]:
+def _read_schema(connection: sqlite3.Connection) -> list[tuple[bytes, bytes, bytes]]:
     return connection.execute("SELECT type, name, sql FROM sqlite_master ORDER BY name").fetchall()
 
 
-def _schema_as_written() -> list[tuple[bytes, bytes, bytes]]:
+def _build_expected_schema() -> list[tuple[bytes, bytes, bytes]]:
     """A changed letter in a CREATE TABLE can make SQLite read another column; no check of its own sees that."""
     with contextlib.closing(sqlite3.connect(":memory:")) as connection:
         connection.text_factory = bytes
         connection.executescript(SCHEMA)
-        return _schema(connection)
+        return _read_schema(connection)
 
 
-def make_seal(*columns: object) -> bytes:
+def compute_checksum(*columns: object) -> bytes:
     """BLAKE3 over the columns of a row, each with its type and length."""
     state = blake3()
     for column in columns:

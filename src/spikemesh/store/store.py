@@ -11,16 +11,16 @@ from types import TracebackType
 
 from blake3 import blake3
 
-from spikemesh.coordinates.merkle import root
+from spikemesh.coordinates.merkle import compute_merkle_root
 from spikemesh.errors import StoreError
-from spikemesh.files.atomic import make_folder, remove_unfinished, sync
+from spikemesh.files.atomic import fsync_path, make_folder, remove_temp_files
 from spikemesh.files.lock import folder_lock
-from spikemesh.files.os_errors import corrupt, os_errors
+from spikemesh.files.os_errors import corruption_error, os_errors
 from spikemesh.store.blobs import BlobStore
-from spikemesh.store.database import NUMBERS_IN_RECORDS, Database, make_seal
+from spikemesh.store.database import Database, compute_checksum
 
 ID_BYTES = 32
-LARGEST_INTEGER = (1 << 63) - 1
+MAX_INTEGER = (1 << 63) - 1
 PAGE_ROWS = 1024
 """Records read at once; the lock is free between two pages."""
 
@@ -35,19 +35,19 @@ class RecordRow:
     wire: bytes
 
     def __post_init__(self) -> None:
-        if len(self.id) != ID_BYTES or len(self.author) != ID_BYTES or not 0 <= self.seq <= LARGEST_INTEGER:
+        if len(self.id) != ID_BYTES or len(self.author) != ID_BYTES or not 0 <= self.seq <= MAX_INTEGER:
             raise ValueError(
-                f"a record has an id and an author of {ID_BYTES} bytes and a seq of 0..{LARGEST_INTEGER}, got "
+                f"a record has an id and an author of {ID_BYTES} bytes and a seq of 0..{MAX_INTEGER}, got "
                 f"{len(self.id)}, {len(self.author)} and {self.seq}"
             )
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class SavedSum:
+class SavedAccumulator:
     """The exact sum as it was saved: the bytes of all chunks, and the ids of the contributions it counts."""
 
     chunks: tuple[bytes, ...]
-    folded_ids: frozenset[bytes]
+    contribution_ids: frozenset[bytes]
     digest: bytes
 
 
@@ -58,11 +58,11 @@ class Store:
     """
 
     def __init__(
-        self, folder: Path, blobs: BlobStore, pieces: BlobStore, database: Database, held: contextlib.ExitStack
+        self, folder: Path, blobs: BlobStore, pieces: BlobStore, database: Database, resources: contextlib.ExitStack
     ) -> None:
         self.folder, self.blobs, self.pieces = folder, blobs, pieces
-        self._database, self._held = database, held
-        self._recorded: frozenset[bytes] = frozenset()  # ids of the last saved set, seen among the records
+        self._database, self._resources = database, resources
+        self._verified_ids: frozenset[bytes] = frozenset()  # ids of the last saved set, seen among the records
 
     @classmethod
     def open(cls, folder: Path, *, create: bool = True) -> Store:
@@ -78,20 +78,20 @@ class Store:
             make_folder(folder)
             if not path.exists():  # also for a process that was killed between making the folder and syncing that
                 with contextlib.suppress(PermissionError):  # a parent that is not ours to read
-                    sync(folder.parent)
-        with contextlib.ExitStack() as held:
-            held.enter_context(folder_lock(folder))
+                    fsync_path(folder.parent)
+        with contextlib.ExitStack() as resources:
+            resources.enter_context(folder_lock(folder))
             with os_errors("opening", folder):
-                remove_unfinished(folder)
+                remove_temp_files(folder)
                 blobs, pieces = (BlobStore(folder / name, folder / "corrupt") for name in ("blobs", "pieces"))
                 database = Database(path)
-                held.callback(database.close)
-                sync(folder)
-            return cls(folder, blobs, pieces, database, held.pop_all())
+                resources.callback(database.close)
+                fsync_path(folder)
+            return cls(folder, blobs, pieces, database, resources.pop_all())
 
     def close(self) -> None:
         """Let go of the folder. Closing again does nothing."""
-        self._held.close()
+        self._resources.close()
 
     def __enter__(self) -> Store:
         return self
@@ -100,16 +100,6 @@ class Store:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
-
-    @property
-    def has_own_numbers(self) -> bool:
-        """Whether its records alone say which numbers this node has used, as they did before `renew`."""
-        return self._database.format == NUMBERS_IN_RECORDS
-
-    def renew(self) -> None:
-        """From now on a list beside the node's key says it. Older versions of spikemesh refuse the store then."""
-        if self.has_own_numbers:
-            self._database.renew()
 
     # --- records
 
@@ -125,23 +115,23 @@ class Store:
     def records(self) -> Iterator[RecordRow]:
         """Every record, in order of arrival. `StoreCorrupt` at the first that is not what was written."""
         after = 0
-        while page := self._page(after):
-            for position, record_id, author, seq, wire, seal in page:
-                self._database.check(f"record {position}", seal, record_id, author, seq, wire)
+        while page := self._read_page(after):
+            for position, record_id, author, seq, wire, checksum in page:
+                self._database.verify_checksum(f"record {position}", checksum, record_id, author, seq, wire)
                 yield RecordRow(id=record_id, author=author, seq=seq, wire=wire)
             after = page[-1][0]
 
-    def _page(self, after: int) -> list[tuple[int, bytes, bytes, int, bytes, bytes]]:
+    def _read_page(self, after: int) -> list[tuple[int, bytes, bytes, int, bytes, bytes]]:
         query = "SELECT position, id, author, seq, wire, seal FROM record WHERE position > ? ORDER BY position LIMIT ?"
         with self._database.reading("reading records of") as connection:
             return connection.execute(query, (after, PAGE_ROWS)).fetchall()
 
     # --- the sum and the set it stands for
 
-    def save_sum(
+    def save_accumulator(
         self,
         dirty_chunks: Mapping[int, bytes | memoryview],
-        folded_ids: Iterable[bytes],
+        contribution_ids: Iterable[bytes],
         digest: bytes,
         *,
         records: Iterable[RecordRow] = (),
@@ -150,16 +140,18 @@ class Store:
         """Replace the saved sum and the set it stands for, add `records` and take away those with the ids `removed`, in
         one transaction.
 
-        `dirty_chunks` are those that differ from the last successful save, by number from 0; `folded_ids` is the
+        `dirty_chunks` are those that differ from the last successful save, by number from 0; `contribution_ids` is the
         whole set, not a difference, and all of it must be among the records; `digest` is the root over the BLAKE3
         hashes of all chunks in order. `ValueError`, and nothing changed, if these do not fit together.
         """
-        rows, folded, gone = list(records), frozenset(folded_ids), frozenset(removed)
-        ids = b"".join(folded)
+        rows, included, removed_ids = list(records), frozenset(contribution_ids), frozenset(removed)
+        ids = b"".join(included)
         with self._database.transaction("saving the sum to") as connection:
             _insert(connection, rows)
-            connection.executemany("DELETE FROM record WHERE id = ?", ((record_id,) for record_id in gone))
-            if not all(_has_record(connection, record_id) for record_id in folded - (self._recorded - gone)):
+            connection.executemany("DELETE FROM record WHERE id = ?", ((record_id,) for record_id in removed_ids))
+            if not all(
+                _has_record(connection, record_id) for record_id in included - (self._verified_ids - removed_ids)
+            ):
                 raise ValueError("the sum may only stand for records of this store: add them first, or with it")
             connection.executemany(
                 "INSERT OR REPLACE INTO chunk (number, hash, data) VALUES (?, ?, ?)",
@@ -168,30 +160,30 @@ class Store:
             hashes = connection.execute("SELECT number, hash FROM chunk ORDER BY number").fetchall()
             if [number for number, _ in hashes] != list(range(len(hashes))):
                 raise ValueError("chunks are numbered from 0 without gaps; the first save must have all of them")
-            if not hashes or root([data for _, data in hashes]) != digest:
+            if not hashes or compute_merkle_root([data for _, data in hashes]) != digest:
                 raise ValueError("the digest is not that of the chunks: is a changed chunk missing?")
             connection.execute(
                 "INSERT OR REPLACE INTO folded (only, digest, ids, seal) VALUES (1, ?, ?, ?)",
-                (digest, ids, make_seal(digest, ids)),
+                (digest, ids, compute_checksum(digest, ids)),
             )
-        self._recorded = folded
+        self._verified_ids = included
 
-    def load_sum(self) -> SavedSum | None:
+    def load_accumulator(self) -> SavedAccumulator | None:
         """The sum as last saved, checked: `StoreCorrupt` if any byte of it is not what was saved. None before that."""
         with self._database.reading("loading the sum of") as connection:
-            folded = connection.execute("SELECT digest, ids, seal FROM folded").fetchone()
-            if folded is None:
+            row = connection.execute("SELECT digest, ids, seal FROM folded").fetchone()
+            if row is None:
                 return None
             chunks = tuple(data for (data,) in connection.execute("SELECT data FROM chunk ORDER BY number"))
-            recorded = {record_id for (record_id,) in connection.execute("SELECT id FROM record")}
-        digest, ids, seal = folded
-        self._database.check("the list of folded records", seal, digest, ids)
-        if not all(isinstance(chunk, bytes) for chunk in chunks) or _sum_digest(chunks) != digest:
-            raise corrupt(self._database.path, "the saved sum is not what was written")
-        folded_ids = frozenset(ids[start : start + ID_BYTES] for start in range(0, len(ids), ID_BYTES))
-        if not folded_ids <= recorded:
-            raise corrupt(self._database.path, "the saved sum stands for records that are missing")
-        return SavedSum(chunks=chunks, folded_ids=folded_ids, digest=digest)
+            record_ids = {record_id for (record_id,) in connection.execute("SELECT id FROM record")}
+        digest, ids, checksum = row
+        self._database.verify_checksum("the list of folded records", checksum, digest, ids)
+        if not all(isinstance(chunk, bytes) for chunk in chunks) or _compute_digest(chunks) != digest:
+            raise corruption_error(self._database.path, "the saved sum is not what was written")
+        contribution_ids = frozenset(ids[start : start + ID_BYTES] for start in range(0, len(ids), ID_BYTES))
+        if not contribution_ids <= record_ids:
+            raise corruption_error(self._database.path, "the saved sum stands for records that are missing")
+        return SavedAccumulator(chunks=chunks, contribution_ids=contribution_ids, digest=digest)
 
     # --- small values
 
@@ -203,7 +195,7 @@ class Store:
         if row is None:
             return None
         value: bytes = row[0]
-        self._database.check(f"the value {key!r}", row[1], name, value)
+        self._database.verify_checksum(f"the value {key!r}", row[1], name, value)
         return value
 
     def set_value(self, key: str, value: bytes) -> None:
@@ -211,14 +203,14 @@ class Store:
         with self._database.transaction("setting a value in") as connection:
             connection.execute(
                 "INSERT OR REPLACE INTO value (key, value, seal) VALUES (?, ?, ?)",
-                (name, value, make_seal(name, value)),
+                (name, value, compute_checksum(name, value)),
             )
 
 
 def _insert(connection: sqlite3.Connection, rows: list[RecordRow]) -> None:
     connection.executemany(
         "INSERT OR IGNORE INTO record (id, author, seq, wire, seal) VALUES (?, ?, ?, ?, ?)",
-        ((r.id, r.author, r.seq, r.wire, make_seal(r.id, r.author, r.seq, r.wire)) for r in rows),
+        ((r.id, r.author, r.seq, r.wire, compute_checksum(r.id, r.author, r.seq, r.wire)) for r in rows),
     )
 
 
@@ -226,5 +218,5 @@ def _has_record(connection: sqlite3.Connection, record_id: bytes) -> bool:
     return connection.execute("SELECT 1 FROM record WHERE id = ?", (record_id,)).fetchone() is not None
 
 
-def _sum_digest(chunks: Iterable[bytes]) -> bytes:
-    return root([blake3(chunk).digest() for chunk in chunks])
+def _compute_digest(chunks: Iterable[bytes]) -> bytes:
+    return compute_merkle_root([blake3(chunk).digest() for chunk in chunks])

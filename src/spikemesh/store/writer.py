@@ -9,7 +9,7 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from spikemesh.files.atomic import discard, unfinished_path
+from spikemesh.files.atomic import discard, temp_path
 from spikemesh.files.os_errors import os_errors
 
 READ_BYTES = 1 << 20
@@ -33,7 +33,7 @@ class BlobWriter:
                 written = os.pwrite(self._fd, rest, offset)
                 rest, offset = rest[written:], offset + written
 
-    def hashed(self) -> bytes:
+    def compute_digest(self) -> bytes:
         """The hash of what has been written, read back: pieces do not come in order."""
         digest, offset = blake3(), 0
         with os_errors("reading", self._path):
@@ -44,9 +44,9 @@ class BlobWriter:
 
 
 @contextlib.contextmanager
-def unfinished_blob(beside: Path, num_bytes: int) -> Iterator[tuple[BlobWriter, Path]]:
+def open_temp_blob(sibling: Path, num_bytes: int) -> Iterator[tuple[BlobWriter, Path]]:
     """A writer, and where its file lies, durable when the block ends; removed if the block raises."""
-    path = unfinished_path(beside)
+    path = temp_path(sibling)
     with os_errors("writing", path):
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
     try:

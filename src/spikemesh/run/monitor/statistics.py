@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import heapq
-import resource
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
@@ -12,26 +11,27 @@ from typing import Protocol
 import msgspec
 
 from spikemesh.crdt import MAX_CONTRIBUTIONS, Contribution, RecordSet
-from spikemesh.node import Node, NodeStatistics, PeerStatistics, TextStatistics, VolunteerStatistics
+from spikemesh.node import DatasetStatistics, Node, NodeStatistics, PeerStatistics, VolunteerStatistics
 from spikemesh.node.peers import Peer
 from spikemesh.node.statistics import AuthorStatistics
+from spikemesh.system import peak_rss_bytes
 
-MAX_SHOWN = 16
+MAX_LISTED = 16
 """Peers, and authors."""
 
-MAX_TOLD = 64
+MAX_PROBLEMS = 64
 """Of a kind of thing that is wrong: enough to see it, and a bound on what others can make the statistics hold."""
 
 
-class Trains(Protocol):
+class VolunteerLike(Protocol):
     """The training side of a node."""
 
     def statistics(self) -> VolunteerStatistics: ...
     @property
-    def text(self) -> TextStatistics | None: ...
+    def dataset(self) -> DatasetStatistics | None: ...
 
 
-class Totals(msgspec.Struct, frozen=True):
+class LifetimeTotals(msgspec.Struct, frozen=True):
     """What the node's earlier starts counted."""
 
     num_starts: int = 0
@@ -39,88 +39,88 @@ class Totals(msgspec.Struct, frozen=True):
     received_bytes: int = 0
     num_deltas_fetched: int = 0
     started_from_snapshot: bool = False
-    num_vouchers: int = 0
-    text: TextStatistics | None = None
+    num_attestations: int = 0
+    dataset: DatasetStatistics | None = None
 
     @classmethod
-    def of(cls, last: NodeStatistics | None) -> Totals:
+    def from_statistics(cls, last: NodeStatistics | None) -> LifetimeTotals:
         return cls() if last is None else cls(*(getattr(last, name) for name in cls.__struct_fields__))
 
 
-def statistics_of(node: Node, before: Totals, volunteer: Trains | None) -> NodeStatistics:
+def collect_statistics(node: Node, totals: LifetimeTotals, volunteer: VolunteerLike | None) -> NodeStatistics:
     """A snapshot of a running node, on top of what its earlier starts counted."""
-    replica, wire = node.ledger.replica, node.transport.statistics()
+    replica, traffic = node.ledger.replica, node.transport.statistics()
     return NodeStatistics(
         time_s=time.time(),
         id=node.id.hex(),
         run_id=node.ledger.run_id.hex(),
         run_name=node.ledger.genesis.name,
-        digest=replica.sum.digest.hex(),
+        digest=replica.accumulator.digest.hex(),
         set_digest=replica.records.digest.hex(),
-        num_coordinates=node.ledger.num_coordinates,
+        num_parameters=node.ledger.num_coordinates,
         num_records=len(replica.records),
         num_contributions=len(replica.records.visible),
-        num_own=replica.records.context.last(node.id),
+        num_own_contributions=replica.records.context.last_seq(node.id),
         num_authors=len(replica.records.logs),
-        num_peers=node.peers.num_alive(),
-        peers=tuple(_peer(node, peer) for peer in node.peers.met_lately(MAX_SHOWN)),
-        authors=_authors(replica.records.num_visible),
+        num_peers=node.peers.num_reachable(),
+        peers=tuple(_describe_peer(node, peer) for peer in node.peers.list_recent(MAX_LISTED)),
+        authors=_rank_authors(replica.records.num_visible),
         num_diverged=len(node.gossip.diverged),
-        num_refused=node.admission.num_refused,
-        num_deltas_fetched=before.num_deltas_fetched + node.admission.num_deltas_fetched,
-        sent_bytes=before.sent_bytes + wire.wire_sent_bytes,
-        received_bytes=before.received_bytes + wire.wire_received_bytes,
+        num_rejected=node.admission.num_rejected,
+        num_deltas_fetched=totals.num_deltas_fetched + node.admission.num_deltas_fetched,
+        sent_bytes=totals.sent_bytes + traffic.wire_sent_bytes,
+        received_bytes=totals.received_bytes + traffic.wire_received_bytes,
         stored_bytes=node.ledger.store.blobs.total_bytes,
-        peak_rss_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
-        num_starts=before.num_starts + 1,
-        started_from_snapshot=before.started_from_snapshot or node.newcomer.started_from_snapshot,
-        num_vouchers=max(before.num_vouchers, node.newcomer.num_vouchers),
-        is_taken_over=node.ledger.is_taken_over,
+        peak_rss_bytes=peak_rss_bytes(),
+        num_starts=totals.num_starts + 1,
+        started_from_snapshot=totals.started_from_snapshot or node.catch_up.started_from_snapshot,
+        num_attestations=max(totals.num_attestations, node.catch_up.num_attestations),
+        has_unverified_snapshot=node.ledger.has_unverified_snapshot,
         is_full=len(replica.records.visible) >= MAX_CONTRIBUTIONS,
-        waiting=_ids(node.admission.waiting.values()),
-        equivocating=_ids(records[0].author for records in replica.records.equivocations),
+        authors_missing_deltas=_format_ids(node.admission.missing_deltas.values()),
+        equivocating_authors=_format_ids(records[0].author for records in replica.records.equivocations),
         num_equivocating=len({records[0].author for records in replica.records.equivocations}),
-        signed_elsewhere=node.signs_elsewhere,
-        own_hidden=tuple(islice(own_hidden(replica.records, node.id), MAX_TOLD)),
+        has_duplicate_key=node.has_duplicate_key,
+        excluded_contributions=tuple(islice(explain_excluded(replica.records, node.id), MAX_PROBLEMS)),
         buckets=tuple(bucket.statistics() for bucket in node.buckets),
         volunteer=volunteer.statistics() if volunteer is not None else None,
-        text=(volunteer and volunteer.text) or before.text,
+        dataset=(volunteer and volunteer.dataset) or totals.dataset,
     )
 
 
-def _peer(node: Node, peer: Peer) -> PeerStatistics:
+def _describe_peer(node: Node, peer: Peer) -> PeerStatistics:
     return PeerStatistics(
         id=peer.address.id.hex(),
         name=peer.name,
-        software=peer.software,
-        answers=peer.answered,
-        silent_s=node.clock.monotonic_s() - peer.seen_s,
-        behind=node.ledger.num_lacking(peer.set_digest),
+        version=peer.version,
+        is_reachable=peer.is_reachable,
+        since_last_seen_s=node.clock.monotonic_s() - peer.last_seen_s,
+        num_records_behind=node.ledger.count_missing_from(peer.set_digest),
     )
 
 
-def _authors(num_visible: Mapping[bytes, int]) -> tuple[AuthorStatistics, ...]:
-    most = heapq.nlargest(MAX_SHOWN, num_visible.items(), key=lambda item: (item[1], item[0]))
-    return tuple(AuthorStatistics(id=author.hex(), num_contributions=number) for author, number in most)
+def _rank_authors(num_visible: Mapping[bytes, int]) -> tuple[AuthorStatistics, ...]:
+    top_authors = heapq.nlargest(MAX_LISTED, num_visible.items(), key=lambda item: (item[1], item[0]))
+    return tuple(AuthorStatistics(id=author.hex(), num_contributions=number) for author, number in top_authors)
 
 
-def own_hidden(records: RecordSet, me: bytes) -> Iterator[str]:
+def explain_excluded(records: RecordSet, author: bytes) -> Iterator[str]:
     """Which of the own contributions do not count, and why."""
-    for seq, held in sorted(records.logs.get(me, {}).items()):
-        hidden = [one.id for one in held if isinstance(one.body, Contribution) and one.id not in records.visible]
-        if hidden:
-            by = records.taken_back.get(hidden[0], frozenset())
-            if len(held) > 1:
-                why = "its number was used twice: is this key in use elsewhere?"
-            elif me in by:
-                why = "you took it back"
-            elif by & records.retractors:
-                why = "the founder took it back"
+    for seq, same_seq in sorted(records.logs.get(author, {}).items()):
+        excluded = [one.id for one in same_seq if isinstance(one.body, Contribution) and one.id not in records.visible]
+        if excluded:
+            retracted_by = records.retracted_by.get(excluded[0], frozenset())
+            if len(same_seq) > 1:
+                reason = "its number was used twice: is this key in use elsewhere?"
+            elif author in retracted_by:
+                reason = "you took it back"
+            elif retracted_by & records.retractors:
+                reason = "the founder took it back"
             else:
-                why = "two retractions bear one number: is this key in use elsewhere?"
-            yield f"{seq}: {why}"
+                reason = "two retractions bear one number: is this key in use elsewhere?"
+            yield f"{seq}: {reason}"
 
 
-def _ids(authors: Iterable[bytes]) -> tuple[str, ...]:
+def _format_ids(authors: Iterable[bytes]) -> tuple[str, ...]:
     """In hex digits, each once."""
-    return tuple(author.hex() for author in islice(dict.fromkeys(authors), MAX_TOLD))
+    return tuple(author.hex() for author in islice(dict.fromkeys(authors), MAX_PROBLEMS))

@@ -13,8 +13,6 @@ from spikemesh.node.statistics import NodeStatistics
 
 FILE_NAME = "status.json"
 
-SPANS = (("day", 86_400), ("hour", 3600), ("minute", 60), ("second", 1))
-
 
 def read_statistics(folder: Path) -> NodeStatistics | None:
     """The last statistics that the node wrote in this folder; None before it ran."""
@@ -26,10 +24,3 @@ def read_statistics(folder: Path) -> NodeStatistics | None:
 
 def write_statistics(folder: Path, statistics: NodeStatistics) -> None:
     write_file_atomic(folder / FILE_NAME, msgspec.json.format(msgspec.json.encode(statistics)))
-
-
-def span_text(seconds: float) -> str:
-    """3 days, 1 hour, 5 seconds."""
-    unit, unit_s = next((span for span in SPANS if seconds >= span[1]), SPANS[-1])
-    number = int(max(0.0, seconds) // unit_s)
-    return f"{number} {unit}{'' if number == 1 else 's'}"

@@ -28,12 +28,12 @@ PRESET_NAMES = tuple(sorted(_FILES))
 DEFAULT_PRESET = "nano"
 """What a run trains unless told otherwise, the demo among them."""
 
-ROUNDS = "recipe.num_rounds"
+ROUNDS = "train.num_rounds"
 FAMILY = "model.family"
 
 
 def find_preset(preset: str | Path, settings: Mapping[str, object] = {}) -> tuple[ModelConfig, TrainConfig]:
-    """The preset of that name, or in that file, with `settings` in the place of its own, such as {"model.width": 256}.
+    """The preset of that name, or in that file, with `settings` in the place of its own, such as {"model.d_model": 256}.
 
     `ValueError` for a name that there is not, a wrong type or a value out of bounds.
     """
@@ -49,12 +49,12 @@ def show_preset(preset: str | Path, settings: Mapping[str, object] = {}) -> str:
 
 
 def parse_settings(given: Sequence[str]) -> dict[str, object]:
-    """["model.width=256"] as {"model.width": 256}. Values are those of TOML; text needs no quotes."""
+    """["model.d_model=256"] as {"model.d_model": 256}. Values are those of TOML; text needs no quotes."""
     settings: dict[str, object] = {}
     for text in given:
         name, _, value = (part.strip() for part in text.partition("="))
         if not name or not value:
-            raise ValueError(f"expected NAME=VALUE such as model.width=256, got {text!r}")
+            raise ValueError(f"expected NAME=VALUE such as model.d_model=256, got {text!r}")
         if name in settings:
             raise ValueError(f"{name} is given twice")
         settings[name] = _parse_value(value)

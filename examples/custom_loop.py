@@ -12,7 +12,7 @@ ticket, folder, text = sys.argv[1:]
 data = np.fromfile(text, np.uint8).astype(np.int64)
 
 
-def train(run: spikemesh.Attached) -> None:
+def train(run: spikemesh.TrainingContext) -> None:
     optimiser = torch.optim.SGD(run.model.parameters(), lr=0.2, momentum=0.9, nesterov=True)
     rng = np.random.default_rng(0)
     for progress in run.rounds():
@@ -25,7 +25,7 @@ def train(run: spikemesh.Attached) -> None:
             optimiser.zero_grad()
             loss.backward()
             optimiser.step()
-            run.author.num_tokens += windows[:, 1:].numel()
+            run.outer_optimizer.num_tokens += windows[:, 1:].numel()
         print(f"{progress:.0%} of the run, loss {loss.item():.2f} nats per byte", flush=True)
 
 

@@ -1,0 +1,34 @@
+"""Format sizes and durations for display, and convert losses to the unit that users see."""
+
+import math
+
+
+def format_bytes(num_bytes: float) -> str:
+    """Format a size with three significant digits and a decimal unit: `999 B`, `1.23 kB`, `45.6 MB`."""
+    value, units = float(num_bytes), ["B", "kB", "MB", "GB", "TB"]
+    while value >= 999.5 and len(units) > 1:
+        value, units = value / 1000, units[1:]
+    decimals = 0 if units[0] == "B" or value >= 100 else 1 if value >= 10 else 2
+    return f"{value:.{decimals}f} {units[0]}"
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration with its two largest units: `5 s`, `3 min 20 s`, `2 h 05 min`, `3 d 04 h`.
+
+    A negative duration is shown as `0 s`, and one that is not finite as a dash.
+    """
+    if not math.isfinite(seconds):
+        return "–"
+    minutes, seconds = divmod(max(0, round(seconds)), 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    if days:
+        return f"{days} d {hours:02} h"
+    if hours:
+        return f"{hours} h {minutes:02} min"
+    return f"{minutes} min {seconds:02} s" if minutes else f"{seconds} s"
+
+
+def nats_to_bits(nats: float) -> float:
+    """Convert a loss from nats to bits. Losses are computed in nats per byte and shown in bits per byte (bpb)."""
+    return nats / math.log(2)
