@@ -1,9 +1,8 @@
-"""The command line. One file per verb, which parses and prints; what it does is composed in `run`.
+"""The `spikemesh` command line.
 
-Only the verb that is asked for is loaded, and no verb loads torch before it needs it: help answers at once.
-
-arguments  what every argument has to be        streams  standard output that is full, closed or knows few letters
-options    options that several verbs take      exits    exit codes
+Each subcommand has one module in `commands/`, which parses arguments and prints results. The work itself is done by
+other subpackages, such as `run` and `checkpoint`. To keep startup fast, only the requested subcommand is imported, and
+no subcommand imports torch until it needs it.
 """
 
 from __future__ import annotations
@@ -19,99 +18,91 @@ from typing import Annotated
 import typer
 
 from spikemesh import __version__
-from spikemesh.cli.arguments import Verb
-from spikemesh.cli.exit_codes import EXIT_CODES_HELP, exit_code
-from spikemesh.cli.render.text import shown
-from spikemesh.cli.streams import prepare_streams, system_error
-from spikemesh.errors import first_error
+from spikemesh.cli.arguments import SectionedGroup, Subcommand
+from spikemesh.cli.exit_codes import EXIT_CODES_HELP, get_exit_code
+from spikemesh.cli.render.text import escape_name
+from spikemesh.cli.streams import prepare_streams, translate_os_error
+from spikemesh.errors import first_expected_error
 
-VERBS = (
-    "demo",
-    "init",
-    "join",
-    "pause",
-    "resume",
-    "status",
-    "config",
-    "ticket",
-    "doctor",
-    "identity",
-    "service",
-    "generate",
-    "watch",
-    "export",
-    "merge",
-    "unmerge",
-    "verify",
-    "inspect",
-    "simulate",
-)
-"""In the order of the help. Each is a function of that name in the module of that name."""
+SECTIONS = {
+    "Train together": ("demo", "init", "join", "ticket"),
+    "Manage a node": ("status", "pause", "resume", "config", "identity", "service"),
+    "Use a model": ("generate", "watch", "export"),
+    "Merge checkpoints": ("merge", "unmerge", "verify", "inspect"),
+    "Diagnose": ("doctor", "simulate"),
+}
+"""The subcommands by help section. Subcommand `name` is the function `name` in the module `commands.name`."""
 
-PLAIN_VERBS = ("generate", "watch", "export", "merge", "unmerge", "verify", "inspect", "simulate")
-"""These multiply no matrices. NumPy's BLAS would start threads for it, which spin where other work is to be done."""
+SUBCOMMANDS = {name: section for section, names in SECTIONS.items() for name in names}
+"""The help section of each subcommand."""
+
+NO_BLAS_SUBCOMMANDS = (*SECTIONS["Use a model"], *SECTIONS["Merge checkpoints"], "simulate")
+"""Subcommands that multiply no matrices. NumPy's BLAS threads would only spin and take CPU time from them."""
 
 
-def build_app(verb: str | None = None) -> typer.Typer:
-    """The command line with one verb loaded, or, without a known one, with all of them."""
+def build_app(subcommand: str | None = None) -> typer.Typer:
+    """Build the Typer app with only `subcommand` loaded, or with all subcommands if it is None or unknown."""
     app = typer.Typer(
         name="spikemesh",
-        help="Train one large sparse spiking language model together, without a cluster or a server.",
+        cls=SectionedGroup,
+        help="Train a sparse spiking language model together, peer to peer, without a cluster or a server.\n\n"
+        "Start with `spikemesh demo`. Run `spikemesh COMMAND --help` for the options of a command.",
         epilog=EXIT_CODES_HELP,
         no_args_is_help=True,
         add_completion=False,
         pretty_exceptions_enable=False,
-        rich_markup_mode=None,  # plain help: a quarter of the time, and a pipe can take it
+        rich_markup_mode=None,  # Plain help prints four times as fast and can be piped.
     )
-    app.callback()(_whole)
-    for name in (verb,) if verb in VERBS else VERBS:
-        app.command(cls=Verb)(getattr(import_module(f"spikemesh.cli.commands.{name}"), name))
+    app.callback()(_global_options)
+    for name in (subcommand,) if subcommand in SUBCOMMANDS else SUBCOMMANDS:
+        function = getattr(import_module(f"spikemesh.cli.commands.{name}"), name)
+        app.command(cls=Subcommand, rich_help_panel=SUBCOMMANDS[name])(function)
     return app
 
 
-def _print_version(asked: bool) -> None:
-    if asked:
+def _print_version(requested: bool) -> None:
+    if requested:
         print(f"spikemesh {__version__}")
         raise typer.Exit
 
 
-def _whole(
+def _global_options(
     version: Annotated[
-        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print it.")
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
-    """What comes before the verb. It also keeps one verb alone a verb; typer would make it the whole command line."""
+    """Declare the options before the subcommand. Without a callback, Typer would make a lone subcommand the app."""
 
 
 def main() -> None:
-    """Run one command; every expected failure ends in one sentence on stderr and an exit code of the table."""
+    """Run the command line. An expected error prints a message to stderr and exits with its code from `EXIT_CODES`."""
     prepare_streams()
-    atexit.register(gc.freeze)  # a last search for garbage takes half a second where torch is loaded
-    verb = sys.argv[1] if len(sys.argv) > 1 else None
-    if verb in PLAIN_VERBS:
+    atexit.register(gc.freeze)  # The final garbage collection takes half a second once torch is loaded.
+    subcommand = sys.argv[1] if len(sys.argv) > 1 else None
+    if subcommand in NO_BLAS_SUBCOMMANDS:
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     try:
         try:
             _check_environment()
-            build_app(verb)()
+            build_app(subcommand)()
         finally:
-            sys.stdout.flush()  # while an error can still be told
-    except (Exception, ExceptionGroup, KeyboardInterrupt) as error:  # the top of the CLI
-        known = first_error(error) or system_error(error)
-        if known is None:
+            sys.stdout.flush()  # Flush here so that a write error is reported below.
+    except (Exception, ExceptionGroup, KeyboardInterrupt) as error:
+        expected = first_expected_error(error) or translate_os_error(error)
+        if expected is None:
             raise
-        if str(known):
-            text = "\n".join(map(shown, str(known).split("\n")))  # it may quote a file from outside
-            with contextlib.suppress(OSError):  # stderr may be as full as stdout; the exit code is left
+        if str(expected):
+            text = "\n".join(map(escape_name, str(expected).split("\n")))  # It may quote untrusted files.
+            with contextlib.suppress(OSError):  # If stderr is full too, only the exit code remains.
                 print(f"spikemesh: {text}", file=sys.stderr)
-        sys.exit(exit_code(known))
+        sys.exit(get_exit_code(expected))
 
 
 def _check_environment() -> None:
-    """What our own variables say is an argument too."""
+    """Exit with a usage error if the `SPIKEMESH_KERNELS` environment variable is invalid."""
     if os.environ.get("SPIKEMESH_KERNELS"):
         try:
             import_module("spikemesh.kernels")
         except ValueError as error:
-            print(f"spikemesh: {shown(str(error))}", file=sys.stderr)
-            sys.exit(exit_code(error))
+            print(f"spikemesh: {escape_name(str(error))}", file=sys.stderr)
+            sys.exit(get_exit_code(error))

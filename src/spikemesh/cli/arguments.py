@@ -1,30 +1,31 @@
-"""What every argument of every verb has to be, looked at while arguments are parsed: before a verb begins."""
+"""Click command classes that group the help into sections and validate arguments before a subcommand starts."""
 
 from __future__ import annotations
 
 import errno
 import math
 import os
+import re
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
 import typer
-from typer.core import TyperCommand
+from typer.core import TyperCommand, TyperGroup
 
-from spikemesh.cli.render.text import shown
+from spikemesh.cli.render.text import escape_name
 
 PATH_TYPES = ("path", "file", "directory")
-"""What click calls them."""
+"""Click's names for the parameter types that hold a path."""
 
-NO_PATH = "expected a file or a folder, got nothing; is a variable of the shell empty?"
-"""As a path it would be the folder that one is in, and everything in there."""
+EMPTY_PATH_ERROR = "expected a file or a folder, got an empty string. Is a shell variable unset?"
+"""An empty path is rejected because it would select the whole current directory."""
 
-OPEN_FILES = ("/dev/stdin", "/dev/fd/", "/proc/self/fd/")
-"""What a shell gives in place of a file, as for <(command). It is open, so nobody waits for a writer."""
+DESCRIPTOR_PATHS = ("/dev/stdin", "/dev/fd/", "/proc/self/fd/")
+"""Paths that a shell passes for `<(command)` and the like. They are already open, so reading needs no new writer."""
 
-SPECIAL = {
+SPECIAL_FILE_TYPES = {
     stat.S_IFIFO: "a named pipe",
     stat.S_IFSOCK: "a socket",
     stat.S_IFCHR: "a device",
@@ -32,54 +33,93 @@ SPECIAL = {
 }
 
 
-class Verb(TyperCommand):
-    """A verb that begins only with numbers that are finite, text that is text, and files that are files."""
+class SectionedGroup(TyperGroup):
+    """The top-level command. Its plain-text help lists each subcommand under its `rich_help_panel` heading."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        commands: dict[str, Any] = dict(self.commands)
+        width = max(map(len, commands))
+        rows = [
+            (command.rich_help_panel, (name.ljust(width), command.get_short_help_str(limit=200)))
+            for name, command in commands.items()
+        ]
+        _write_sections(formatter, rows)
+
+
+class Subcommand(TyperCommand):
+    """A subcommand that validates its arguments and lists each option under its `rich_help_panel` heading.
+
+    It rejects non-finite numbers, invalid UTF-8, empty paths, unreadable paths and special files.
+    """
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        rows = [
+            (getattr(param, "rich_help_panel", None) or f"{param.param_type_name.capitalize()}s", _simplify(*row))
+            for param in self.get_params(ctx)
+            if (row := param.get_help_record(ctx)) is not None
+        ]
+        _write_sections(formatter, rows)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        words = [*args]
-        left: list[str] = super().parse_args(ctx, args)
-        typed, _, _ = self.make_parser(ctx).parse_args(args=words)
+        original_args = [*args]  # Click consumes the list.
+        remaining: list[str] = super().parse_args(ctx, args)
+        raw_values, _, _ = self.make_parser(ctx).parse_args(args=original_args)
         for parameter in self.params:
-            if parameter.type.name in PATH_TYPES and "" in _values(typed.get(parameter.name or "")):
-                raise typer.BadParameter(NO_PATH, ctx=ctx, param=parameter)
-            for value in _values(ctx.params.get(parameter.name or "")):
-                if wrong := problem(value, is_path=parameter.type.name in PATH_TYPES):
-                    raise typer.BadParameter(wrong, ctx=ctx, param=parameter)
-        return left
+            if parameter.type.name in PATH_TYPES and "" in _iter_values(raw_values.get(parameter.name or "")):
+                raise typer.BadParameter(EMPTY_PATH_ERROR, ctx=ctx, param=parameter)
+            for value in _iter_values(ctx.params.get(parameter.name or "")):
+                if problem := find_problem(value, is_path=parameter.type.name in PATH_TYPES):
+                    raise typer.BadParameter(problem, ctx=ctx, param=parameter)
+        return remaining
 
 
-def _values(given: object) -> Iterator[object]:
-    if isinstance(given, list | tuple):
-        yield from given
+def _simplify(name: str, text: str) -> tuple[str, str]:
+    """Remove noise from an option's help row: Click's "range" type suffix and the 64-bit bounds of seeds."""
+    return name.replace(" range>", ">"), re.sub(r"; 0<=x<=\d{17,}|  \[0<=x<=\d{17,}\]", "", text)
+
+
+def _write_sections(formatter: Any, rows: Iterable[tuple[str, tuple[str, str]]]) -> None:
+    """Write `(heading, (name, help))` rows grouped by heading, in order of first appearance."""
+    sections: dict[str, list[tuple[str, str]]] = {}
+    for heading, row in rows:
+        sections.setdefault(heading, []).append(row)
+    for heading, section in sections.items():
+        with formatter.section(heading):
+            formatter.write_dl(section)
+
+
+def _iter_values(value: object) -> Iterator[object]:
+    if isinstance(value, list | tuple):
+        yield from value
     else:
-        yield given
+        yield value
 
 
-def problem(value: object, *, is_path: bool) -> str | None:
-    """Why nobody can work with this value; None if there is nothing against it. A path may lead nowhere yet."""
+def find_problem(value: object, *, is_path: bool) -> str | None:
+    """Return why an argument value is unusable, or None if it is fine. A path does not have to exist."""
     if isinstance(value, float) and not math.isfinite(value):
         return f"expected a finite number, got {value}"
     if is_path and isinstance(value, str | Path):
-        return _problem_of_path(Path(value))
-    if isinstance(value, str) and not _is_text(value):
-        return f"expected text in UTF-8, got {shown(value)!r}"
+        return _find_path_problem(Path(value))
+    if isinstance(value, str) and not _is_valid_text(value):
+        return f"expected UTF-8 text, got {escape_name(value)!r}"
     return None
 
 
-def _is_text(value: str) -> bool:
-    """Bytes of an argument that are no text in the terminal's encoding come as halves of surrogate pairs."""
+def _is_valid_text(value: str) -> bool:
+    """Return False if `value` has lone surrogates, which is how Python represents undecodable argument bytes."""
     return not any("\ud800" <= char <= "\udfff" for char in value)
 
 
-def _problem_of_path(path: Path) -> str | None:
+def _find_path_problem(path: Path) -> str | None:
     try:
-        kind = stat.S_IFMT(path.stat().st_mode)
+        file_type = stat.S_IFMT(path.stat().st_mode)
     except OSError as error:
         if error.errno in (errno.ENOENT, errno.ENOTDIR):
-            return None  # the verb knows whether it has to be there, and says what to do
-        return f"{shown(path)} cannot be looked at: {error.strerror}"
-    if kind in SPECIAL and not str(path).startswith(OPEN_FILES):
-        return f"expected a file or a folder, and {shown(path)} is {SPECIAL[kind]}"
+            return None  # Only the subcommand knows whether the path must exist.
+        return f"cannot access {escape_name(path)}: {error.strerror}"
+    if file_type in SPECIAL_FILE_TYPES and not str(path).startswith(DESCRIPTOR_PATHS):
+        return f"expected a file or a folder, but {escape_name(path)} is {SPECIAL_FILE_TYPES[file_type]}"
     if not os.access(path, os.R_OK):
-        return f"{shown(path)} may not be read by this user: change its permissions, or name another"
+        return f"no permission to read {escape_name(path)}. Change its permissions or choose another path."
     return None

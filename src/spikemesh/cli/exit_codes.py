@@ -1,4 +1,4 @@
-"""Exit codes: one table, which also prints in the help."""
+"""The exit codes of the command line and their descriptions for `--help`."""
 
 from __future__ import annotations
 
@@ -16,25 +16,27 @@ from spikemesh.errors import (
 )
 
 EXIT_CODES: tuple[tuple[int, type[BaseException], str], ...] = (
-    (130, KeyboardInterrupt, "interrupted; the same command goes on"),
-    (3, TicketError, "the ticket or folder names no run"),
+    (130, KeyboardInterrupt, "interrupted; run the same command to resume"),
+    (3, TicketError, "the ticket or folder does not identify a run"),
     (4, TransportError, "no peer could be reached"),
     (5, StoreFull, "the disk is full"),
-    (6, StoreCorrupt, "bytes on the disk are damaged"),
+    (6, StoreCorrupt, "stored data is corrupt"),
     (7, StoreError, "the folder cannot be used"),
-    (8, DataError, "a text cannot be used"),
-    (9, Divergence, "the same inputs gave another result"),
-    (10, InvalidData, "bytes from outside are invalid"),
-    (11, CheckpointError, "checkpoints do not fit together, or one is missing"),
-    (1, SpikemeshError, "another error that is explained"),
-    (2, ValueError, "unusable arguments"),
+    (8, DataError, "the dataset cannot be used"),
+    (9, Divergence, "the same inputs gave a different result"),
+    (10, InvalidData, "a file or a peer's data is invalid"),
+    (11, CheckpointError, "checkpoints are incompatible or missing"),
+    (1, SpikemeshError, "other error"),
+    (2, ValueError, "invalid arguments"),
 )
-"""(code, error, meaning); the first class that fits counts."""
+"""Rows of (exit code, exception type, description). The first matching type applies."""
 
-EXIT_CODES_HELP = "Exit codes: 0 done · " + " · ".join(
-    f"{code} {text}" for code, _, text in sorted(EXIT_CODES, key=lambda row: row[0])
+# The leading \b stops Click from rewrapping the lines.
+EXIT_CODES_HELP = "\b\nExit codes:\n    0  success" + "".join(
+    f"\n  {code:>3}  {text}" for code, _, text in sorted(EXIT_CODES, key=lambda row: row[0])
 )
 
 
-def exit_code(error: BaseException) -> int:
+def get_exit_code(error: BaseException) -> int:
+    """Return the exit code for an expected error."""
     return next(code for code, kind, _ in EXIT_CODES if isinstance(error, kind))

@@ -1,4 +1,4 @@
-"""Options that several verbs take, checked where they are parsed: before anything is written or dialled."""
+"""Options shared by several subcommands. They are validated before anything is written or sent."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 import typer
 
@@ -14,14 +14,14 @@ from spikemesh.errors import CheckpointError
 from spikemesh.run.config import parsing
 from spikemesh.run.config.presets import PRESET_NAMES
 
-Given = TypeVar("Given")
-Checked = TypeVar("Checked")
+Value = TypeVar("Value")
+Result = TypeVar("Result")
 
 
-def checked(check: Callable[[Given], Checked], given: Given, option: str | None = None) -> Checked:
-    """`check(given)`; its `ValueError` as one about the arguments."""
+def parse_option(parse: Callable[[Value], Result], value: Value, option: str | None = None) -> Result:
+    """Return `parse(value)`, and report a `ValueError` as a usage error for `option`."""
     try:
-        return check(given)
+        return parse(value)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint=option) from error
 
@@ -30,53 +30,63 @@ MAX_SEED = (1 << 64) - 1
 
 
 def check_threads(number: int | None) -> int | None:
-    """More threads than processors only wait for each other, and a hundred thousand of them end the machine's work."""
-    most = os.cpu_count() or 1
-    if number is not None and not 0 <= number <= most:
-        raise typer.BadParameter(f"expected 0, which leaves it to torch, to {most}, the processors here; got {number}")
+    """Reject more threads than CPU cores. Extra threads only slow training down, and huge counts hang the machine."""
+    num_cores = os.cpu_count() or 1
+    if number is not None and not 0 <= number <= num_cores:
+        raise typer.BadParameter(
+            f"expected 1 to {num_cores} (the number of CPU cores), or 0 to let torch decide, got {number}"
+        )
     return number
 
 
 DATA_HELP = (
-    "a file or a folder; text in UTF-8 or source code, also as .gz or .zst, or rows of .jsonl or .parquet. Without: "
-    "Python's own standard library."
+    "A file or folder of UTF-8 text or source code (optionally .gz or .zst), or of .jsonl or .parquet rows. "
+    "Default: the source code of Python's standard library."
 )
 
-COLUMN_OPTION = typer.Option(help="In a .jsonl or .parquet, what holds the text.")
+COLUMN_HELP = "Column that holds the text in .jsonl and .parquet files."
 
-MODEL_ARGUMENT: Any = typer.Argument(help="The folder of a run that you take part in, or a model file.")
-PROMPT_OPTION = typer.Option(help="Text to go on from.")
-TEMPERATURE_HELP = "0 always takes the likeliest byte."
+FOLDER_ARGUMENT: Any = typer.Argument(help="The node's folder.")
+MODEL_ARGUMENT: Any = typer.Argument(help="A node's folder (to use the run's merged model) or a model file.")
+JSON_OPTION = typer.Option("--json", help="Print the result as JSON.")
+PROMPT_OPTION = typer.Option(help="Text for the model to continue.", show_default='"def "')
+TEMPERATURE_HELP = "Sampling temperature. 0 always picks the most likely byte."
 TEMPERATURE_OPTION = typer.Option(min=0.0, help=TEMPERATURE_HELP)
-SEED_OPTION = typer.Option(min=0, max=MAX_SEED, help="The same seed gives the same text.")
+SEED_OPTION = typer.Option(min=0, max=MAX_SEED, help="Sampling seed. The same seed gives the same text.")
 
 
-class WeightFormat(StrEnum):
-    """How each synapse's weight is kept while text is written."""
+class Quantization(StrEnum):
+    """The choices of `--quantize`."""
 
-    FLOAT = "float"
+    NONE = "none"
     INT8 = "int8"
     INT4 = "int4"
 
+    @property
+    def weight_format(self) -> Literal["float", "int8", "int4"]:
+        """The inference engine's name for this choice."""
+        return "float" if self is Quantization.NONE else self.value
 
-WEIGHTS_OPTION = typer.Option(help="Round the weights to 8 or 4 bits, with a scale for each neuron.")
 
-FORCE_OPTION = typer.Option("--force", help="Replace the file if it is already there.")
+QUANTIZE_OPTION = typer.Option(help="Quantize the weights to 8 or 4 bits for inference, with one scale per neuron.")
+
+FORCE_OPTION = typer.Option("--force", help="Overwrite the output file if it exists.")
 
 
-def require_new(out: Path, *, force: bool) -> None:
-    """`CheckpointError` if `out` is in the way."""
+def require_new_file(out: Path, *, force: bool) -> None:
+    """Raise `CheckpointError` if `out` is a folder, or if it is an existing file and `force` is not set."""
     if out.is_dir() or (out.exists() and not force):
-        raise CheckpointError(f"{out} is already there. Choose another name, or replace a file with --force.")
+        raise CheckpointError(f"{out} already exists. Choose another name, or use --force to overwrite a file.")
 
 
-PRESET_HELP = f"Model and training recipe: {', '.join(PRESET_NAMES)}, or a TOML file."
+PRESET_HELP = f"Model and training configuration: {', '.join(PRESET_NAMES)}, or the path of a TOML file."
 
-BUCKET_OPTION: Any = typer.Option(
-    help="A folder all can reach: a path on a shared disk, or a URL such as s3://name/folder. Repeat it for more."
+BUCKET_HELP = (
+    "Shared storage through which nodes exchange updates: a path on a shared disk, or a URL such as "
+    "s3://name/folder. Can be repeated."
 )
 
 
-def bucket_urls(given: list[str] | None) -> tuple[str, ...]:
-    """The buckets as they are kept: paths made absolute."""
-    return checked(parsing.bucket_urls, given or (), "--bucket")
+def parse_bucket_urls(urls: list[str] | None) -> tuple[str, ...]:
+    """Validate the values of `--bucket` and make local paths absolute."""
+    return parse_option(parsing.normalize_bucket_urls, urls or (), "--bucket")

@@ -1,7 +1,8 @@
-"""When a node is told to leave: by Ctrl-C, SIGTERM, a terminal that closes, or the end of standard input if asked for.
+"""Graceful shutdown of a node on Ctrl-C, SIGTERM, a closed terminal (SIGHUP) or, optionally, the end of stdin.
 
-It is answered at once, whatever is loaded or dialled just then. The first time, the node leaves in order; the second
-time, the process ends: whatever others acknowledged is on the disk at any moment.
+The first signal is acknowledged immediately, even during a slow import or connection attempt, and starts a graceful
+shutdown. A second signal ends the process at once. This is safe because everything that peers have acknowledged is
+already on disk.
 """
 
 from __future__ import annotations
@@ -16,98 +17,106 @@ import time
 from collections.abc import Callable, Coroutine, Iterator
 from types import FrameType
 
-INTERRUPTED = 130
+INTERRUPTED_EXIT_CODE = 130
 
-TOLD = (signal.SIGINT, signal.SIGTERM)
-"""People and service managers send them. A terminal that closes sends its signal more than once, and means it once."""
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+"""Signals that force an exit when repeated. SIGHUP is excluded because a closing terminal sends it several times."""
 
-ECHO_S = 0.3
-"""What comes so soon again was said once: `timeout`, among others, tells both its program and the group it is in."""
+DEBOUNCE_S = 0.3
+"""Signals this close together count as one. For example, `timeout` signals both its child and the process group."""
 
-END_OF_INPUT = signal.SIGUSR1
-"""How the thread that reads standard input tells the main one, wherever that waits."""
+EOF_SIGNAL = signal.SIGUSR1
+"""The signal with which the thread that reads stdin interrupts the main thread."""
 
 
-class Leaving:
-    """Runs a node until it is told to leave. Make one by `told_to_leave`."""
+class GracefulShutdown:
+    """Runs a node and cancels it when a shutdown signal arrives. Create one with `graceful_shutdown`."""
 
     def __init__(self) -> None:
-        self.is_told, self._told_s = False, 0.0
-        self._stop: Callable[[], object] = _end
-        self._terminals = [number for number in (1, 2) if os.isatty(number)]
+        self.is_requested, self._requested_s = False, 0.0
+        self._stop: Callable[[], object] = _exit_now
+        self._terminals = [fd for fd in (1, 2) if os.isatty(fd)]
 
-    def tell(self, number: int, _frame: FrameType | None) -> None:
-        """The handler of all these signals."""
-        if not self.is_told:
-            self.is_told, self._told_s = True, time.monotonic()
-            _silence([number for number in self._terminals if not os.isatty(number)])
-            with contextlib.suppress(OSError):  # print could be at work in this very thread
-                start = "\r\x1b[K" if 2 in self._terminals else ""  # a line may be there that says how it gets on
-                os.write(2, f"{start}leaving… (once more: at once)\n".encode(sys.stderr.encoding or "ascii", "replace"))
+    def handle_signal(self, number: int, _frame: FrameType | None) -> None:
+        """Start the shutdown on the first signal, and exit immediately on a repeated one."""
+        if not self.is_requested:
+            self.is_requested, self._requested_s = True, time.monotonic()
+            _redirect_to_devnull([fd for fd in self._terminals if not os.isatty(fd)])
+            clear_line = "\r\x1b[K" if 2 in self._terminals else ""  # Erase the status line.
+            message = f"{clear_line}shutting down… (press Ctrl-C again to exit immediately)\n"
+            with contextlib.suppress(OSError):  # Use os.write because the signal may have interrupted a print call.
+                os.write(2, message.encode(sys.stderr.encoding or "ascii", "replace"))
             self._stop()
-        elif number in TOLD and time.monotonic() >= self._told_s + ECHO_S:
-            os._exit(INTERRUPTED)
+        elif number in STOP_SIGNALS and time.monotonic() >= self._requested_s + DEBOUNCE_S:
+            os._exit(INTERRUPTED_EXIT_CODE)
 
     def run(self, node: Coroutine[None, None, None]) -> None:
-        """`asyncio.run`, which is cancelled when it is time to leave, unless a part of it is: see `until_told`."""
+        """Run `node` with `asyncio.run`. After a shutdown signal, this exits the process instead of returning.
+
+        The signal cancels `node`. If `node` is inside `run_until_signal` at that moment, only that inner work is
+        canceled.
+        """
         asyncio.run(self._run(node))
 
     async def _run(self, node: Coroutine[None, None, None]) -> None:
-        await self.until_told(node)
-        if self.is_told:  # a thread may still load torch, or wait for a bucket that hangs
+        await self.run_until_signal(node)
+        if self.is_requested:  # Do not wait for threads, which may be importing torch or stuck on a bucket.
             with contextlib.suppress(OSError):
                 sys.stdout.flush()
             os._exit(0)
 
-    async def until_told(self, work: Coroutine[None, None, None]) -> None:
-        """Run until done, or until it is time to leave: then `work` is cancelled, and nothing around it."""
+    async def run_until_signal(self, work: Coroutine[None, None, None]) -> None:
+        """Await `work`. A shutdown signal cancels only `work`, so the caller can go on to clean up."""
         loop, task = asyncio.get_running_loop(), asyncio.ensure_future(work)
         self._stop = lambda: loop.call_soon_threadsafe(task.cancel)
-        if self.is_told:
+        if self.is_requested:
             task.cancel()
         try:
             with contextlib.suppress(asyncio.CancelledError):
                 await task
         finally:
-            self._stop = _leaves_already
+            self._stop = _do_nothing
 
 
 @contextlib.contextmanager
-def told_to_leave(*, at_eof: bool) -> Iterator[Leaving]:
-    """From here on, the block is left when it is time to. `nohup` and the like are respected."""
-    leaving = Leaving()
-    numbers = [*TOLD, END_OF_INPUT]
+def graceful_shutdown(*, on_eof: bool) -> Iterator[GracefulShutdown]:
+    """Install the shutdown signal handlers for the duration of the block.
+
+    If SIGHUP is ignored, as under `nohup`, it stays ignored. With `on_eof`, the end of stdin also starts a shutdown.
+    """
+    shutdown = GracefulShutdown()
+    signals = [*STOP_SIGNALS, EOF_SIGNAL]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-        numbers.append(signal.SIGHUP)
-    before = {number: signal.signal(number, leaving.tell) for number in numbers}
-    if at_eof:
-        threading.Thread(target=_await_end_of_input, name="standard input", daemon=True).start()
+        signals.append(signal.SIGHUP)
+    old_handlers = {number: signal.signal(number, shutdown.handle_signal) for number in signals}
+    if on_eof:
+        threading.Thread(target=_signal_on_eof, name="standard input", daemon=True).start()
     try:
-        yield leaving
+        yield shutdown
     finally:
-        for number, handler in before.items():
+        for number, handler in old_handlers.items():
             signal.signal(number, handler)
 
 
-def _end() -> None:
-    """Nothing has begun yet."""
+def _exit_now() -> None:
+    """Exit directly. This is the stop action before the node has started."""
     sys.exit(0)
 
 
-def _leaves_already() -> None:
-    """Its work has ended, and what comes after that is not to be disturbed."""
+def _do_nothing() -> None:
+    """Let the cleanup finish. This is the stop action after the work has ended."""
 
 
-def _await_end_of_input() -> None:
+def _signal_on_eof() -> None:
     with contextlib.suppress(OSError):
         while os.read(0, 4096):
             pass
-    os.kill(os.getpid(), END_OF_INPUT)
+    os.kill(os.getpid(), EOF_SIGNAL)
 
 
-def _silence(closed: list[int]) -> None:
-    """Writing to a terminal that has closed is an error, and nobody is there to read it."""
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    for number in closed:
-        os.dup2(nowhere, number)
-    os.close(nowhere)
+def _redirect_to_devnull(fds: list[int]) -> None:
+    """Discard further output on `fds`, because writing to a closed terminal would fail."""
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    for fd in fds:
+        os.dup2(devnull, fd)
+    os.close(devnull)

@@ -1,4 +1,4 @@
-"""Standard output and its two companions: closed, full, left by who read them, or without some letters."""
+"""Handling of standard streams that are closed, full, piped to an exited reader or limited in their encoding."""
 
 from __future__ import annotations
 
@@ -13,51 +13,54 @@ from spikemesh.errors import SpikemeshError
 from spikemesh.files.os_errors import from_os_error
 
 
-class Output(io.TextIOWrapper):
-    """Standard output that takes any letter, and whose error names it, as the errors of files do.
+class _Stdout(io.TextIOWrapper):
+    """A stdout wrapper whose errors carry the file name "standard output".
 
-    It fails once: what is said later, while a node leaves in order, goes nowhere.
+    After the first error, it discards all further output, so that printing cannot interrupt a graceful shutdown.
     """
 
     def write(self, text: str) -> int:
-        if text == "":  # click tries whether it can write nothing, and hides the error
+        if text == "":  # Click probes the stream with an empty write and would swallow the error.
             return 0
-        with self._failing_once():
+        with self._fail_once():
             return super().write(text)
 
     def flush(self) -> None:
-        with self._failing_once():
+        with self._fail_once():
             super().flush()
 
     @contextlib.contextmanager
-    def _failing_once(self) -> Iterator[None]:
+    def _fail_once(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:
-            nowhere = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(nowhere, self.fileno())
-            os.close(nowhere)
+            devnull = os.open(os.devnull, os.O_WRONLY)
+            os.dup2(devnull, self.fileno())
+            os.close(devnull)
             error.filename = "standard output"
             raise
 
 
 def prepare_streams() -> None:
-    """Whatever is printed from here on can be. A stream that was closed is a silence: who trains goes on.
+    """Make it safe to print any text, even if a standard stream is closed or cannot encode the text.
 
-    Its number must not stay free either: the next file that is opened, such as the node's database, would get it.
+    A closed stream is reopened on /dev/null so that training continues. This also occupies its file descriptor, which
+    would otherwise go to the next opened file, such as the node's database.
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
-            setattr(sys, name, Path(os.devnull).open(mode))  # noqa: SIM115  for as long as the process lives
-    given = sys.stdout
-    if isinstance(given, io.TextIOWrapper) and given is sys.__stdout__:  # and not what a test or a program put there
-        letters, lines, at_once = given.encoding, given.line_buffering, given.write_through
-        raw = given.detach()
-        sys.stdout = Output(raw, letters, "backslashreplace", line_buffering=lines, write_through=at_once)
+            setattr(sys, name, Path(os.devnull).open(mode))  # noqa: SIM115  It stays open until the process exits.
+    stdout = sys.stdout
+    if isinstance(stdout, io.TextIOWrapper) and stdout is sys.__stdout__:  # Leave a redirected stream alone.
+        encoding, line_buffering, write_through = stdout.encoding, stdout.line_buffering, stdout.write_through
+        raw = stdout.detach()
+        sys.stdout = _Stdout(
+            raw, encoding, "backslashreplace", line_buffering=line_buffering, write_through=write_through
+        )
 
 
-def can_say(text: str) -> bool:
-    """Some terminals know few letters."""
+def can_print(text: str) -> bool:
+    """Return whether the encoding of stdout can represent `text`."""
     try:
         text.encode(sys.stdout.encoding or "ascii")
     except UnicodeEncodeError:
@@ -65,13 +68,13 @@ def can_say(text: str) -> bool:
     return True
 
 
-def system_error(error: BaseException) -> SpikemeshError | None:
-    """What the operating system refused, in our words. None for any other error.
+def translate_os_error(error: BaseException) -> SpikemeshError | None:
+    """Convert an `OSError`, possibly inside an exception group, to a `SpikemeshError`. Return None for other errors.
 
-    Without words where who read our output has left, as `head` does: that is no news to anybody.
+    A broken pipe gets an empty message, because it is normal for a reader such as `head` to exit early.
     """
     if isinstance(error, BaseExceptionGroup):
-        return next((known for inner in error.exceptions if (known := system_error(inner)) is not None), None)
+        return next((known for inner in error.exceptions if (known := translate_os_error(inner)) is not None), None)
     if isinstance(error, BrokenPipeError):
         return SpikemeshError()
     if isinstance(error, OSError):

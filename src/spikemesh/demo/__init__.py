@@ -1,1 +1,1 @@
-"""Orchestration of `spikemesh demo`."""
+"""The local demo behind `spikemesh demo`. Its entry point is `runner.run_demo`."""

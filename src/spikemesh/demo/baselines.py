@@ -1,7 +1,9 @@
-"""What the merged model is compared with, from the same start, for the same number of steps, at the same rates.
+"""The two baselines with which the demo compares its merged model.
 
-lone: one volunteer on its share of the text, as if it had never met the others.
-joint: one run on all of the text with as many times the batch as there are volunteers: what a cluster would do.
+Both use the run's initial weights, number of steps and learning rate schedule.
+
+- The single-worker baseline is one volunteer that trains alone on its data shard.
+- The centralized baseline trains on all data with the combined batch size of all volunteers, as a cluster would.
 """
 
 from __future__ import annotations
@@ -10,7 +12,6 @@ import os
 import signal
 import time
 from collections.abc import Callable, MutableSequence, Sequence
-from dataclasses import replace
 from multiprocessing import get_context
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
@@ -20,103 +21,108 @@ import msgspec
 from spikemesh.codec import decode_genesis, encode_genesis, read_tensor_file
 from spikemesh.errors import SpikemeshError
 from spikemesh.files import write_file_atomic
-from spikemesh.memory import keep_freed_memory
 from spikemesh.progress import Progress
-from spikemesh.report.progress import shown_progress
+from spikemesh.report.progress import show_progress
 from spikemesh.run.folder import RunFolder
 from spikemesh.store import Store
+from spikemesh.system import keep_freed_memory
 
 if TYPE_CHECKING:
     from multiprocessing.pool import AsyncResult
 
-Steps: TypeAlias = MutableSequence[int]
+StepCounts: TypeAlias = MutableSequence[int]
 
 BASELINE_SEED = 7_777
 POLL_S = 0.5
-STALLED_S = 1800.0
-"""A worker that the system kills makes no step any more, and never answers."""
+STALL_TIMEOUT_S = 1800.0
+"""Time without a training step after which a worker is presumed dead. A killed pool worker never reports back."""
 
-_steps: Steps
-"""In a worker: how many steps each baseline has taken, told to the process that waits."""
+_steps: StepCounts
+"""The step count of each baseline, in memory shared with the parent. It is set only in worker processes."""
 
 
 class Baseline(msgspec.Struct, frozen=True, kw_only=True):
-    """Held-out loss in nats per byte, and what it took."""
+    """The held-out loss (in nats per byte) and the training cost of one baseline."""
 
-    loss: float
+    loss_nats: float
     num_tokens: int
     seconds: float
 
 
 class Baselines(msgspec.Struct, frozen=True, kw_only=True):
-    lone: Baseline
-    joint: Baseline
+    """Both baselines, and the wall-clock time of training them in parallel."""
+
+    single_worker: Baseline
+    centralized: Baseline
     seconds: float
 
 
-def train_baselines(place: Path, founder: RunFolder, data: Path | None, *, seed: int, num_shares: int) -> Baselines:
-    """Train both at once, each in its process. The result is kept in `baselines.json` and not trained again."""
+def train_baselines(folder: Path, founder: RunFolder, data: Path | None, *, seed: int, num_shards: int) -> Baselines:
+    """Train both baselines in parallel processes. The result is cached in `baselines.json` in `folder`."""
     from spikemesh.train import TrainConfig
 
-    path = place / "baselines.json"
+    path = folder / "baselines.json"
     if path.exists():
         return msgspec.json.decode(path.read_bytes(), type=Baselines)
-    start_s, genesis = time.monotonic(), founder.genesis()
+    start_s, genesis = time.monotonic(), founder.read_genesis()
     with Store.open(founder.path, create=False) as store:
-        start = store.blobs.get(genesis.init_hash)
-    run, num_steps = (encode_genesis(genesis), start), TrainConfig.from_dict(genesis.recipe).num_steps
+        initial_weights = store.blobs.get(genesis.init_hash)
+    run, num_steps = (encode_genesis(genesis), initial_weights), TrainConfig.from_dict(genesis.train).num_steps
     context = get_context("spawn")
     steps = context.Array("q", 2)
-    with context.Pool(2, initializer=_start_worker, initargs=(steps,)) as pool, shown_progress() as progress:
-        joint = pool.apply_async(_train, (0, *run, data, seed, (0, 1), num_shares, 2))
-        lone = pool.apply_async(_train, (1, *run, data, seed, (0, num_shares), 1, 1))
-        watch(progress, lambda: min(steps[:]), num_steps, lambda: _wait((joint, lone)))
-        result = Baselines(lone=lone.get(), joint=joint.get(), seconds=time.monotonic() - start_s)
+    with context.Pool(2, initializer=_init_worker, initargs=(steps,)) as pool, show_progress() as progress:
+        centralized = pool.apply_async(_train, (0, *run, data, seed, (0, 1), num_shards, 2))
+        single_worker = pool.apply_async(_train, (1, *run, data, seed, (0, num_shards), 1, 1))
+        track_progress(progress, lambda: min(steps[:]), num_steps, lambda: _poll((centralized, single_worker)))
+        result = Baselines(
+            single_worker=single_worker.get(), centralized=centralized.get(), seconds=time.monotonic() - start_s
+        )
     write_file_atomic(path, msgspec.json.encode(result))
     return result
 
 
-def watch(
+def track_progress(
     progress: Progress,
     num_done: Callable[[], int],
     num_steps: int,
     wait: Callable[[], bool],
     clock: Callable[[], float] = time.monotonic,
 ) -> None:
-    """Show the steps of the slower baseline until `wait`, which takes a moment, says that both have answered.
+    """Report the progress of the slower baseline until `wait`, which blocks briefly, returns True.
 
-    `SpikemeshError` when nothing moves for half an hour.
+    Raises:
+        SpikemeshError: If no step completes for `STALL_TIMEOUT_S`.
     """
     progress.begin("starting the baselines", 0)
-    seen, moved_s = 0, clock()
+    last_done, last_step_s = 0, clock()
     while not wait():
-        if (done := num_done()) > seen:
-            if seen == 0:
+        if (done := num_done()) > last_done:
+            if last_done == 0:
                 progress.begin("training the baselines", num_steps, "steps")
-            progress.advance(done - seen)
-            seen, moved_s = done, clock()
+            progress.advance(done - last_done)
+            last_done, last_step_s = done, clock()
             if done == num_steps:
                 progress.begin("evaluating the baselines", 0)
-        elif clock() - moved_s > STALLED_S:
+        elif clock() - last_step_s > STALL_TIMEOUT_S:
             raise SpikemeshError(
-                f"a baseline has not gone on for {STALLED_S / 60:.0f} min, after {seen} of {num_steps} steps: the "
-                "system may have ended its process for want of memory. The same command trains both again."
+                f"a baseline has made no progress for {STALL_TIMEOUT_S / 60:.0f} min, at step {last_done} of "
+                f"{num_steps}. The system may have run out of memory and killed it. Run the same command to retry."
             )
 
 
-def _wait(results: Sequence[AsyncResult[Baseline]]) -> bool:
-    """Whether all are there, or one of them is an error."""
+def _poll(results: Sequence[AsyncResult[Baseline]]) -> bool:
+    """Sleep briefly, then return whether all results are ready or any has failed."""
     time.sleep(POLL_S)
     return all(result.ready() for result in results) or any(
         result.ready() and not result.successful() for result in results
     )
 
 
-def _start_worker(steps: Steps) -> None:
-    """Ctrl-C is left to the parent: it ends the pool, and so this process.
+def _init_worker(steps: StepCounts) -> None:
+    """Set up a worker process. It ignores Ctrl-C, because the parent handles that by terminating the pool.
 
-    Torch's threads sleep while they wait, where they would spin on the cores that the other baseline needs: both take
-    three quarters of the time then. Its runtime reads that when it is loaded, so it must not be yet.
+    Idle OpenMP threads are made to sleep instead of spinning on cores that the other baseline needs, which saves a
+    quarter of the time. This must be set before torch is imported.
     """
     global _steps
     _steps = steps
@@ -125,16 +131,16 @@ def _start_worker(steps: Steps) -> None:
 
 
 def _train(
-    number: int,
+    index: int,
     genesis_bytes: bytes,
-    start: bytes,
+    initial_weights: bytes,
     data: Path | None,
     seed: int,
-    share: tuple[int, int],
+    data_shard: tuple[int, int],
     batch_factor: int,
     threads: int,
 ) -> Baseline:
-    """One plain training run: the inner loop and nothing else. `number` is its place in `_steps`."""
+    """Train one baseline without an outer optimizer, and report its progress in `_steps[index]`."""
     import torch
 
     from spikemesh.run.model_file import build_model
@@ -143,13 +149,18 @@ def _train(
     torch.set_num_threads(threads)
     keep_freed_memory()
     genesis = decode_genesis(genesis_bytes)
-    model = build_model(genesis, read_tensor_file(start))
-    recipe, corpus = TrainConfig.from_dict(genesis.recipe), Corpus.load(data)
-    recipe = replace(recipe, batch_size=recipe.batch_size * batch_factor)
-    reader, optimiser = Reader(corpus.share(*share), recipe, seed=BASELINE_SEED + seed), AdamW(model, recipe)
+    model = build_model(genesis, read_tensor_file(initial_weights))
+    train_config, corpus = TrainConfig.from_dict(genesis.train), Corpus.load(data)
+    train_config = train_config.replace(batch_size=train_config.batch_size * batch_factor)
+    reader, optimizer = (
+        Reader(corpus.share(*data_shard), train_config, seed=BASELINE_SEED + seed),
+        AdamW(model, train_config),
+    )
     start_s, num_tokens = time.monotonic(), 0
-    for step in range(recipe.num_steps):
-        num_tokens += reader.train_step(model, optimiser, step, recipe.rate_at(step / recipe.num_steps)).num_tokens
-        _steps[number] = step + 1
+    for step in range(train_config.num_steps):
+        num_tokens += reader.train_step(
+            model, optimizer, step, train_config.lr_at(step / train_config.num_steps)
+        ).num_tokens
+        _steps[index] = step + 1
     seconds = time.monotonic() - start_s
-    return Baseline(loss=held_out_loss(model, corpus), num_tokens=num_tokens, seconds=seconds)
+    return Baseline(loss_nats=held_out_loss(model, corpus), num_tokens=num_tokens, seconds=seconds)

@@ -1,7 +1,4 @@
-"""How long a demo will take, from a measured training step, and how many rounds there is time for.
-
-`fit` is a pure function; `measure_step_s` is the measurement.
-"""
+"""Estimation of the demo's running time from one measured training step, and the choice of how many rounds to run."""
 
 from __future__ import annotations
 
@@ -14,80 +11,80 @@ from typing import Any
 import numpy.typing as npt
 
 from spikemesh.crdt import Genesis
-from spikemesh.report.schema import Length
+from spikemesh.report.schema import RunLength
 from spikemesh.run.model_file import build_model
 
-LONGEST_S = 20 * 60.0
-"""A demo that would take longer trains fewer rounds, unless it is told to run in full."""
+MAX_DURATION_S = 20 * 60.0
+"""The time budget. A demo that would take longer trains fewer rounds, unless `--full` is given."""
 
-FEWEST_ROUNDS = 5
-"""With fewer there is no middle in which to kill one volunteer and let another one join."""
+MIN_ROUNDS = 5
+"""The fewest rounds that leave time to kill one volunteer and add another partway through."""
 
 SWARM_STEPS = 4.4
-"""Training steps of all volunteers, for each step of one: four from start to end, the late one for what is left."""
+"""The swarm's work relative to one volunteer's: four full runs, plus 0.4 for the volunteer that joins late."""
 
-BASELINE_STEPS, JOINT_STEPS, JOINT_THREADS = 5.0, 4.0, 2
-"""Of both, and of the joint run alone, which has two threads for four times the batch."""
+BASELINE_STEPS, CENTRALIZED_STEPS, CENTRALIZED_THREADS = 5.0, 4.0, 2
+"""The relative work of both baselines, the relative work of the centralized one, and the latter's thread count."""
 
 OVERHEAD = 1.25
-"""A whole demo over its training steps alone, on two AVX2 cores: they share caches, and talk, save and check."""
+"""Total time divided by pure training time, measured on two AVX2 cores. It covers cache contention, sync and I/O."""
 
 FIXED_S = 40.0
-"""Processes that start, the evaluation at the end, the report."""
+"""The time for starting processes, the final evaluation and the report."""
 
-WARM_UP_STEPS, MEASURED_STEPS, LONGEST_MEASUREMENT_S = 2, 5, 30.0
+WARM_UP_STEPS, MEASURED_STEPS, MAX_MEASUREMENT_S = 2, 5, 30.0
 
 
 @dataclass(frozen=True)
-class Work:
-    """What a demo has to do: the preset's rounds, and the processors that it may use."""
+class Workload:
+    """The preset's training length and the number of CPU cores available."""
 
     num_rounds: int
-    steps_per_round: int
+    inner_steps: int
     num_cores: int
 
 
-def expected_s(step_s: float, num_rounds: int, work: Work) -> float:
-    """Seconds of a demo of `num_rounds` in all, where one step of one volunteer on one core takes `step_s`."""
-    swarm = SWARM_STEPS / min(work.num_cores, 4)
-    baselines = max(BASELINE_STEPS / work.num_cores, JOINT_STEPS / JOINT_THREADS)
-    return FIXED_S + OVERHEAD * step_s * num_rounds * work.steps_per_round * (swarm + baselines)
+def estimate_duration_s(step_s: float, num_rounds: int, workload: Workload) -> float:
+    """Estimate the demo's total time if one training step takes `step_s` seconds on one core."""
+    swarm = SWARM_STEPS / min(workload.num_cores, 4)
+    baselines = max(BASELINE_STEPS / workload.num_cores, CENTRALIZED_STEPS / CENTRALIZED_THREADS)
+    return FIXED_S + OVERHEAD * step_s * num_rounds * workload.inner_steps * (swarm + baselines)
 
 
-def fit(step_s: float, work: Work, *, full: bool = False) -> Length:
-    """All rounds if they fit into `LONGEST_S` or if `full`; else as many as do, but not fewer than `FEWEST_ROUNDS`."""
-    whole_s = expected_s(step_s, work.num_rounds, work)
-    num_rounds = work.num_rounds
-    if whole_s > LONGEST_S and not full:
-        per_round_s = (whole_s - FIXED_S) / work.num_rounds
-        num_rounds = min(num_rounds, max(FEWEST_ROUNDS, int((LONGEST_S - FIXED_S) / per_round_s)))
-    return Length(
+def choose_length(step_s: float, workload: Workload, *, full: bool = False) -> RunLength:
+    """Choose as many rounds as fit into `MAX_DURATION_S`, but at least `MIN_ROUNDS`. With `full`, keep all rounds."""
+    full_s = estimate_duration_s(step_s, workload.num_rounds, workload)
+    num_rounds = workload.num_rounds
+    if full_s > MAX_DURATION_S and not full:
+        per_round_s = (full_s - FIXED_S) / workload.num_rounds
+        num_rounds = min(num_rounds, max(MIN_ROUNDS, int((MAX_DURATION_S - FIXED_S) / per_round_s)))
+    return RunLength(
         step_s=step_s,
         num_rounds=num_rounds,
-        whole_rounds=work.num_rounds,
-        expected_s=expected_s(step_s, num_rounds, work),
-        whole_s=whole_s,
+        full_rounds=workload.num_rounds,
+        expected_s=estimate_duration_s(step_s, num_rounds, workload),
+        full_s=full_s,
     )
 
 
-def measure_step_s(genesis: Genesis, start: Mapping[str, npt.NDArray[Any]]) -> float:
-    """Seconds of one training step as a volunteer takes it, on one thread: the median of a few, on noise for text."""
+def measure_step_s(genesis: Genesis, initial_weights: Mapping[str, npt.NDArray[Any]]) -> float:
+    """Return the median time in seconds of a few single-threaded training steps on random bytes."""
     import torch
 
     from spikemesh.train import AdamW, TrainConfig, train_step
 
-    recipe, threads = TrainConfig.from_dict(genesis.recipe), torch.get_num_threads()
+    train_config, threads = TrainConfig.from_dict(genesis.train), torch.get_num_threads()
     torch.set_num_threads(1)
     try:
-        model = build_model(genesis, start)
-        optimiser, rng = AdamW(model, recipe), torch.Generator().manual_seed(0)
-        windows = torch.randint(256, (recipe.batch_size, recipe.num_tokens + 1), generator=rng)
+        model = build_model(genesis, initial_weights)
+        optimizer, rng = AdamW(model, train_config), torch.Generator().manual_seed(0)
+        batch = torch.randint(256, (train_config.batch_size, train_config.seq_len + 1), generator=rng)
         begin_s, seconds = time.monotonic(), list[float]()
         while len(seconds) < WARM_UP_STEPS + MEASURED_STEPS:
             step_start_s = time.monotonic()
-            train_step(model, optimiser, windows, recipe.learning_rate, recipe)
+            train_step(model, optimizer, batch, train_config.learning_rate, train_config)
             seconds.append(time.monotonic() - step_start_s)
-            if time.monotonic() - begin_s > LONGEST_MEASUREMENT_S:
+            if time.monotonic() - begin_s > MAX_MEASUREMENT_S:
                 break
     finally:
         torch.set_num_threads(threads)

@@ -1,4 +1,4 @@
-"""From what a demo left on the disk to its report: every number is measured or counted here, from the folders."""
+"""Evaluation of a finished demo. Every number in the report is measured from the nodes' folders."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from spikemesh import __version__
-from spikemesh.codec import decode_record, run_id
+from spikemesh.codec import compute_run_id, decode_record
 from spikemesh.crdt import Contribution
 from spikemesh.demo.baselines import Baselines
-from spikemesh.demo.state import Stage
+from spikemesh.demo.state import DemoState
 from spikemesh.errors import SpikemeshError
 from spikemesh.node import NodeStatistics
 from spikemesh.progress import SILENT, Progress
-from spikemesh.report.report import Length, LossReport, NodeReport, Report, WireReport, write_report
+from spikemesh.report.report import LossReport, NodeReport, Report, RunLength, WireReport, write_report
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.hardware import hardware
+from spikemesh.run.hardware import detect_hardware
 from spikemesh.run.model_file import load_model
 from spikemesh.store import Store
 
@@ -28,122 +28,126 @@ if TYPE_CHECKING:
 SAMPLE_PROMPT = b"def "
 SAMPLE_BYTES = 400
 SAMPLE_TEMPERATURE = 0.6
-RATE_WINDOWS = 16
+SPIKE_RATE_SEQUENCES = 16
 
 
 def make_report(
-    place: Path,
-    stage: Stage,
+    demo_folder: Path,
+    state: DemoState,
     nodes: Sequence[NodeReport],
     folder: RunFolder,
     baselines: Baselines,
     data: Path | None,
     progress: Progress = SILENT,
 ) -> Report:
-    """Evaluate the merged model in `folder`, count the bytes, write `report.json` and `report.html` into `place`."""
+    """Evaluate the merged model of the node in `folder`, and write `report.json` and `report.html` to `demo_folder`."""
     from spikemesh.inference import generate
     from spikemesh.models import weight_densities
     from spikemesh.train import Corpus, TrainConfig
 
-    genesis = folder.genesis()
-    recipe, corpus = TrainConfig.from_dict(genesis.recipe), Corpus.load(data)
+    genesis = folder.read_genesis()
+    train_config, corpus = TrainConfig.from_dict(genesis.train), Corpus.load(data)
     model = load_model(folder.model_path, genesis)
     densities = weight_densities(model)
-    progress.begin("writing a sample", 0)
-    sample = generate(model, SAMPLE_PROMPT, num_bytes=SAMPLE_BYTES, temperature=SAMPLE_TEMPERATURE, seed=stage.seed)
-    swarm_train_seconds = (stage.train_end_s or 0.0) - (stage.train_start_s or 0.0)
+    progress.begin("generating a sample", 0)
+    sample = generate(model, SAMPLE_PROMPT, num_bytes=SAMPLE_BYTES, temperature=SAMPLE_TEMPERATURE, seed=state.seed)
+    swarm_train_seconds = (state.train_end_s or 0.0) - (state.train_start_s or 0.0)
     report = Report(
         spikemesh=__version__,
-        command=stage.command,
+        command=state.command,
         date=datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
-        hardware=hardware(),
-        seed=stage.seed,
-        run_id=run_id(genesis).hex(),
-        num_coordinates=genesis.num_coordinates,
-        num_rounds=recipe.num_rounds,
-        steps_per_round=recipe.steps_per_round,
+        hardware=detect_hardware(),
+        seed=state.seed,
+        run_id=compute_run_id(genesis).hex(),
+        num_parameters=genesis.num_coordinates,
+        num_rounds=train_config.num_rounds,
+        inner_steps=train_config.inner_steps,
         nodes=nodes,
         digests_equal=len({(node.digest, node.set_digest) for node in nodes}) == 1,
-        loss=_losses(model, corpus, baselines, stage.length, progress),
-        wire=_wire(folder, genesis.num_coordinates, nodes),
+        loss=_measure_losses(model, corpus, baselines, state.length, progress),
+        wire=_measure_traffic(folder, genesis.num_coordinates, nodes),
         density=densities.pop("total"),
         density_per_tensor=densities,
-        spike_rate=_spike_rates(model, corpus, recipe.num_tokens),
+        spike_rate=_measure_spike_rates(model, corpus, train_config.seq_len),
         train_seconds=swarm_train_seconds + baselines.seconds,
-        swarm_seconds=stage.swarm_seconds,
+        swarm_seconds=state.swarm_seconds,
         baseline_seconds=baselines.seconds,
-        wall_seconds=stage.swarm_seconds + baselines.seconds,
+        wall_seconds=state.swarm_seconds + baselines.seconds,
         peak_rss_bytes=max(node.peak_rss_bytes for node in nodes),
         sample=(SAMPLE_PROMPT + sample).decode(errors="replace"),
-        events=stage.events,
-        history=stage.history,
-        length=stage.length,
+        events=state.events,
+        history=state.history,
+        length=state.length,
     )
-    write_report(place, report)
+    write_report(demo_folder, report)
     return report
 
 
-def node_report(name: str, seen: NodeStatistics | None, *, killed: bool, late: bool) -> NodeReport:
-    """One volunteer's row, from the last statistics it wrote."""
-    if seen is None or seen.volunteer is None:
-        raise SpikemeshError(f"{name} left no statistics, so there is nothing to report of it. Run the demo again.")
+def make_node_report(name: str, statistics: NodeStatistics | None, *, killed: bool, late: bool) -> NodeReport:
+    """Build one volunteer's row of the report from its final statistics."""
+    if statistics is None or statistics.volunteer is None:
+        raise SpikemeshError(f"{name} saved no statistics, so the report cannot be written. Run the demo again.")
     return NodeReport(
         name=name,
-        id=seen.id,
-        digest=seen.digest,
-        set_digest=seen.set_digest,
-        num_contributions=seen.num_own,
-        num_tokens=seen.volunteer.num_tokens,
-        tokens_per_s=seen.volunteer.tokens_per_s,
-        sent_bytes=seen.sent_bytes,
-        received_bytes=seen.received_bytes,
-        num_deltas_fetched=seen.num_deltas_fetched,
-        peak_rss_bytes=seen.peak_rss_bytes,
-        num_starts=seen.num_starts,
+        id=statistics.id,
+        digest=statistics.digest,
+        set_digest=statistics.set_digest,
+        num_contributions=statistics.num_own_contributions,
+        num_tokens=statistics.volunteer.num_tokens,
+        tokens_per_s=statistics.volunteer.tokens_per_s,
+        sent_bytes=statistics.sent_bytes,
+        received_bytes=statistics.received_bytes,
+        num_deltas_fetched=statistics.num_deltas_fetched,
+        peak_rss_bytes=statistics.peak_rss_bytes,
+        num_starts=statistics.num_starts,
         killed=killed,
         late=late,
-        started_from_snapshot=seen.started_from_snapshot,
-        num_vouchers=seen.num_vouchers,
+        started_from_snapshot=statistics.started_from_snapshot,
+        num_attestations=statistics.num_attestations,
     )
 
 
-def _losses(
-    model: SpikingLM, corpus: Corpus, baselines: Baselines, length: Length | None, progress: Progress
+def _measure_losses(
+    model: SpikingLM, corpus: Corpus, baselines: Baselines, length: RunLength | None, progress: Progress
 ) -> LossReport:
     from spikemesh.train import bigram_loss, held_out_loss, unigram_loss
 
-    merged, lone, joint = held_out_loss(model, corpus, progress), baselines.lone.loss, baselines.joint.loss
+    merged, single_worker, centralized = (
+        held_out_loss(model, corpus, progress),
+        baselines.single_worker.loss_nats,
+        baselines.centralized.loss_nats,
+    )
     return LossReport(
-        merged=merged,
-        lone=lone,
-        joint=joint,
-        gap_closed=None if length and length.shortened else (lone - merged) / (lone - joint),
-        unigram=unigram_loss(corpus),
-        bigram=bigram_loss(corpus),
+        merged_nats=merged,
+        single_worker_nats=single_worker,
+        centralized_nats=centralized,
+        gap_closed=None if length and length.shortened else (single_worker - merged) / (single_worker - centralized),
+        unigram_nats=unigram_loss(corpus),
+        bigram_nats=bigram_loss(corpus),
     )
 
 
-def _spike_rates(model: SpikingLM, corpus: Corpus, num_tokens: int) -> dict[str, float]:
-    """On windows of the held-out text."""
+def _measure_spike_rates(model: SpikingLM, corpus: Corpus, seq_len: int) -> dict[str, float]:
+    """Return the spike rate of each population on the held-out text."""
     import torch
 
     from spikemesh.models import spike_rates
     from spikemesh.train import held_out_windows
 
-    windows = held_out_windows(corpus.held_out_text, num_bytes=RATE_WINDOWS * num_tokens, num_tokens=num_tokens)
-    return spike_rates(model, torch.from_numpy(windows[:, :-1]))
+    sequences = held_out_windows(corpus.held_out_text, num_bytes=SPIKE_RATE_SEQUENCES * seq_len, num_tokens=seq_len)
+    return spike_rates(model, torch.from_numpy(sequences[:, :-1]))
 
 
-def _wire(folder: RunFolder, num_coordinates: int, nodes: Sequence[NodeReport]) -> WireReport:
-    """Encoded sizes from the records and blobs of one node; traffic from what all transports counted."""
+def _measure_traffic(folder: RunFolder, num_coordinates: int, nodes: Sequence[NodeReport]) -> WireReport:
+    """Measure the encoded contribution sizes in one node's store, and the traffic that all nodes received."""
     with Store.open(folder.path, create=False) as store:
-        rows = [(row, decode_record(row.wire, run_id=folder.run_id()).body) for row in store.records()]
+        rows = [(row, decode_record(row.wire, run_id=folder.read_run_id()).body) for row in store.records()]
     sizes = [len(row.wire) + body.delta_bytes for row, body in rows if isinstance(body, Contribution)]
     received = sum(node.received_bytes for node in nodes)
     fetched = sum(node.num_deltas_fetched for node in nodes)
     return WireReport(
-        bytes_per_coordinate=sum(sizes) / len(sizes) / num_coordinates,
-        transport_bytes_per_coordinate=received / fetched / num_coordinates,
+        bytes_per_parameter=sum(sizes) / len(sizes) / num_coordinates,
+        transport_bytes_per_parameter=received / fetched / num_coordinates,
         num_contributions=len(sizes),
         total_bytes=received,
     )

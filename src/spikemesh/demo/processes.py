@@ -1,4 +1,4 @@
-"""Volunteers as operating-system processes: start them, watch what they write, kill one, stop them in order."""
+"""Management of volunteers that run as local `spikemesh join` subprocesses."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ POLL_S = 0.25
 
 
 class VolunteerProcess:
-    """One `spikemesh join` process and its folder. `program` is what stands before `join` in its command."""
+    """A `spikemesh join` subprocess and its folder. `program` is the part of the command line before `join`."""
 
     def __init__(
         self, folder: RunFolder, options: list[str], program: Sequence[str] = (sys.executable, "-m", "spikemesh")
@@ -39,13 +39,13 @@ class VolunteerProcess:
         return self.folder.path.with_suffix(".log")
 
     def start(self, run: str) -> None:
-        """`run` is a ticket or this volunteer's own folder. Its session is its own, so Ctrl-C reaches only the demo.
+        """Start the process. `run` is a ticket or the path of this volunteer's own folder.
 
-        Its standard input is a pipe that nobody writes to: when this process ends, however it ends, the pipe closes and
-        the volunteer leaves.
+        The process gets its own session, so that Ctrl-C reaches only the demo. Its stdin is an unused pipe, which
+        closes however the parent exits and then makes the volunteer shut down.
         """
         self.folder.ticket_path.unlink(missing_ok=True)
-        command = [*self._program, "join", run, "--leave-at-eof", *self._options]
+        command = [*self._program, "join", run, "--exit-on-eof", *self._options]
         if run != str(self.folder.path):
             command += ["--folder", str(self.folder.path)]
         with self.log_path.open("ab") as log:
@@ -54,7 +54,7 @@ class VolunteerProcess:
             )
 
     def wait_for_ticket(self) -> str:
-        """The ticket that others can join with, once this node listens."""
+        """Wait until the node is listening and return its ticket."""
         deadline = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline:
             self.check()
@@ -64,18 +64,18 @@ class VolunteerProcess:
         raise SpikemeshError(f"{self.name} did not start within {START_TIMEOUT_S:.0f} s; see {self.log_path}")
 
     def check(self) -> None:
-        """Raise with the last line of its log if it ended without being asked to."""
+        """Raise `SpikemeshError` with the last line of the log if the process has exited unexpectedly."""
         if self._process is not None and (code := self._process.poll()) is not None:
-            lines = self.log_path.read_text(errors="replace").strip().splitlines() or ["(nothing)"]
-            raise SpikemeshError(f"{self.name} ended with code {code}: {lines[-1]} (all of it: {self.log_path})")
+            lines = self.log_path.read_text(errors="replace").strip().splitlines() or ["(no output)"]
+            raise SpikemeshError(f"{self.name} exited with code {code}: {lines[-1]} (full log: {self.log_path})")
 
     def kill(self) -> None:
-        """SIGKILL: no chance to save anything."""
+        """Kill the process with SIGKILL, which gives it no chance to save its state."""
         if self._process is not None:
             self._process.kill()
-            self._ended()
+            self._reap()
 
-    def ask_to_stop(self) -> None:
+    def request_stop(self) -> None:
         if self._process is not None:
             self._process.send_signal(signal.SIGINT)
 
@@ -84,22 +84,22 @@ class VolunteerProcess:
             return
         try:
             self._process.wait(STOP_TIMEOUT_S)
-            self._ended()
+            self._reap()
         except subprocess.TimeoutExpired:
             self.kill()
 
-    def _ended(self) -> None:
+    def _reap(self) -> None:
         if self._process is not None and self._process.stdin is not None:
             self._process.wait()
             self._process.stdin.close()
             self._process = None
 
     def statistics(self) -> NodeStatistics | None:
-        return self.folder.statistics()
+        return self.folder.read_statistics()
 
 
-class Processes:
-    """All volunteers of one demo. Leaving the `with` block stops whoever still runs."""
+class LocalSwarm:
+    """The volunteers of one demo. On exit from the `with` block, those still running are stopped."""
 
     def __init__(self, volunteers: list[VolunteerProcess]) -> None:
         self.volunteers = volunteers
@@ -107,7 +107,7 @@ class Processes:
     def __iter__(self) -> Iterator[VolunteerProcess]:
         return iter(self.volunteers)
 
-    def __enter__(self) -> Processes:
+    def __enter__(self) -> LocalSwarm:
         return self
 
     def __exit__(
@@ -117,13 +117,13 @@ class Processes:
 
     def stop(self) -> None:
         for volunteer in self.volunteers:
-            volunteer.ask_to_stop()
+            volunteer.request_stop()
         for volunteer in self.volunteers:
             volunteer.wait_until_stopped()
 
 
-def agree(statistics: list[NodeStatistics | None]) -> bool:
-    """Everybody is done and holds the same records with the same sum."""
+def have_converged(statistics: list[NodeStatistics | None]) -> bool:
+    """Return whether all volunteers have finished training and hold the same records and accumulator."""
     known = [s for s in statistics if s is not None]
     done = all(s.volunteer is not None and s.volunteer.state == "done" for s in known)
     return len(known) == len(statistics) and done and len({(s.set_digest, s.digest) for s in known}) == 1

@@ -1,4 +1,4 @@
-"""What has happened in a demo's folder, so that the same command goes on after Ctrl-C. Kept in `demo.json`."""
+"""The demo's progress, saved in `demo.json` so that the demo can resume after Ctrl-C."""
 
 from __future__ import annotations
 
@@ -8,11 +8,15 @@ import msgspec
 
 from spikemesh.errors import SpikemeshError, StoreCorrupt
 from spikemesh.files import write_file_atomic
-from spikemesh.report.report import Event, HistoryPoint, Length
+from spikemesh.report.report import Event, HistoryPoint, RunLength
 
 
-class Stage(msgspec.Struct, kw_only=True):
-    """Times are seconds of the demo's own work, over all its starts."""
+class DemoState(msgspec.Struct, kw_only=True):
+    """How far a demo has come. Times are seconds of running time, summed over all resumptions.
+
+    `killed`, `late` and `trained` record that a volunteer has been killed, that the late volunteer has joined, and that
+    the swarm has finished.
+    """
 
     seed: int
     command: str
@@ -22,29 +26,29 @@ class Stage(msgspec.Struct, kw_only=True):
     killed: bool = False
     late: bool = False
     trained: bool = False
-    length: Length | None = None
+    length: RunLength | None = None
     events: list[Event] = []
     history: list[HistoryPoint] = []
 
-    def note(self, text: str) -> None:
-        """Something happened, now."""
+    def add_event(self, text: str) -> None:
+        """Record an event at the current time."""
         self.events.append(Event(t_s=self.swarm_seconds, text=text))
 
     @classmethod
-    def load(cls, place: Path, *, seed: int, command: str) -> Stage:
-        """Where the demo in `place` stands; at its beginning if there is none yet."""
-        path = place / "demo.json"
+    def load(cls, folder: Path, *, seed: int, command: str) -> DemoState:
+        """Load the state of the demo in `folder`, or return a fresh state if there is none."""
+        path = folder / "demo.json"
         if not path.exists():
             return cls(seed=seed, command=command)
         try:
-            stage = msgspec.json.decode(path.read_bytes(), type=cls)
+            state = msgspec.json.decode(path.read_bytes(), type=cls)
         except msgspec.MsgspecError as error:
-            raise StoreCorrupt(f"{path} is damaged ({error}). `spikemesh demo --fresh` starts over.") from error
-        if stage.seed != seed:
+            raise StoreCorrupt(f"{path} is corrupt ({error}). Start over with `spikemesh demo --fresh`.") from error
+        if state.seed != seed:
             raise SpikemeshError(
-                f"{place} holds a demo with seed {stage.seed}, not {seed}. Choose another --folder, or --fresh."
+                f"{folder} holds a demo with seed {state.seed}, not {seed}. Use another --folder or --fresh."
             )
-        return stage
+        return state
 
-    def save(self, place: Path) -> None:
-        write_file_atomic(place / "demo.json", msgspec.json.encode(self))
+    def save(self, folder: Path) -> None:
+        write_file_atomic(folder / "demo.json", msgspec.json.encode(self))

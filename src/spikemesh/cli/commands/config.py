@@ -1,4 +1,4 @@
-"""`spikemesh settings`: what a node was told once, and taking it back."""
+"""`spikemesh config`: show or reset a node's saved options."""
 
 from __future__ import annotations
 
@@ -7,31 +7,38 @@ from typing import Annotated
 
 import typer
 
-from spikemesh.cli.options import checked
-from spikemesh.cli.render.text import shown
+from spikemesh.cli.options import FOLDER_ARGUMENT, parse_option
+from spikemesh.cli.render.text import escape_name
 from spikemesh.run.config.node_config import to_toml
 from spikemesh.run.folder import RunFolder
 
 
 def config(
-    folder: Annotated[Path, typer.Argument(help="The node's folder.")],
-    drop: Annotated[
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    unset: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="NAME", help="Take a setting back, as relay, or one of several, as bucket=URL. Repeat it for more."
+            metavar="NAME",
+            help="Reset an option to its default. Use bucket=URL to remove a single bucket. Can be repeated.",
         ),
     ] = None,
 ) -> None:
-    """Show what a node was told, or take it back.
+    """Show or reset a node's saved options.
 
-    It goes by what `spikemesh join` was told last.
+    `spikemesh join` saves its options in the node's folder and reuses them on later starts. To change an option, pass
+    it to `spikemesh join` again.
+
+    \b
+    Examples:
+      spikemesh config my-run
+      spikemesh config my-run --unset relay
     """
-    run = RunFolder.existing(folder)
-    known = run.settings()
-    for name in drop or ():
-        known = checked(known.without, name, "--drop")
-    if drop:
-        run.set_settings(known)
-    print("\n".join(map(shown, to_toml(known).splitlines())))
-    if drop and run.is_running:
-        print("# A node runs here: it goes by this from its next start on.")
+    run = RunFolder.open_existing(folder)
+    node_config = run.read_config()
+    for name in unset or ():
+        node_config = parse_option(node_config.without_option, name, "--unset")
+    if unset:
+        run.write_config(node_config)
+    print("\n".join(map(escape_name, to_toml(node_config).splitlines())))
+    if unset and run.is_running:
+        print("# The node is running. The change takes effect at its next start.")

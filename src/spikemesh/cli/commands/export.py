@@ -1,4 +1,4 @@
-"""`spikemesh export`: a model for other tools, as plain tensors or as a graph of the NIR."""
+"""`spikemesh export`: save a model as safetensors or as a Neuromorphic Intermediate Representation (NIR) graph."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from spikemesh.cli.options import FORCE_OPTION, MODEL_ARGUMENT, require_new
+from spikemesh.cli.options import FORCE_OPTION, MODEL_ARGUMENT, require_new_file
 from spikemesh.codec import write_tensors
 from spikemesh.files import write_file_atomic
-from spikemesh.report.progress import shown_progress
+from spikemesh.report.progress import show_progress
 from spikemesh.run.model_file import Tensors, read_model
 
 if TYPE_CHECKING:
@@ -25,53 +25,61 @@ class Format(StrEnum):
     NIR_CORE = "nir-core"
 
 
-SAYS = {
-    Format.SAFETENSORS: "every weight in full, zeros where there is no synapse; the metadata describes the model",
+CONTENTS = {
+    Format.SAFETENSORS: "dense weights, with zeros where there is no synapse. The metadata holds the model config",
     Format.NIR: (
-        "the whole model; a byte comes in as a spike on one of 256 lines, the logits of the next one go out. Where "
-        "neurons burst, a step without input follows each byte. What only training needs, the shape of the surrogate "
-        "gradient, has no words in NIR and is left out"
+        "the whole model. The input is one byte, as a spike on one of 256 channels, and the output is the logits of "
+        "the next byte. With burst neurons, each byte is followed by one step without input. The surrogate gradient "
+        "is omitted, because only training needs it and NIR cannot express it"
     ),
     Format.NIR_CORE: (
-        "the spiking core, from input currents to spikes. Embedding, delays and readout are left out, as most "
-        "importers cannot take them: export those as safetensors"
+        "the spiking core, from input currents to spikes. The embedding, delays and readout are omitted because most "
+        "importers do not support them. Export them as safetensors"
     ),
 }
-"""What is in the file, and what is not."""
+"""What each format contains, printed after the export."""
 
 
 def export(
     source: Annotated[Path, MODEL_ARGUMENT],
-    out: Annotated[Path, typer.Option("--out", "-o", help="The file to write.")],
-    form: Annotated[
+    out: Annotated[Path, typer.Option("--out", "-o", help="Output file.")],
+    file_format: Annotated[
         Format,
         typer.Option(
             "--format",
-            help="safetensors: plain tensors. nir: the model as a NIR graph. nir-core: its spiking core in the few "
-            "kinds of nodes that every importer takes, such as SpikingJelly's.",
+            help="safetensors: dense tensors. nir: the whole model as a NIR graph. nir-core: only the spiking core, "
+            "using the basic node types that all NIR importers support, including SpikingJelly's.",
         ),
     ] = Format.SAFETENSORS,
     force: Annotated[bool, FORCE_OPTION] = False,
 ) -> None:
-    """Write a model as a file for other tools."""
-    require_new(out, force=force)
-    with shown_progress() as progress:
+    """Export a model as safetensors or as a NIR graph.
+
+    NIR, the Neuromorphic Intermediate Representation, is an exchange format for spiking neural networks.
+
+    \b
+    Examples:
+      spikemesh export my-run -o model.safetensors
+      spikemesh export my-run -o model.nir --format nir
+    """
+    require_new_file(out, force=force)
+    with show_progress() as progress:
         progress.begin(f"reading {source.name}", 0)
         config, tensors = read_model(source)
         progress.begin(f"writing {out.name}", 0)
-        write_file_atomic(out, _file(form, config, tensors))
-    print(f"{out}: {SAYS[form]}.")
+        write_file_atomic(out, _serialize(file_format, config, tensors))
+    print(f"{out}: {CONTENTS[file_format]}.")
 
 
-def _file(form: Format, config: ModelConfig, tensors: Tensors) -> bytes:
+def _serialize(file_format: Format, config: ModelConfig, tensors: Tensors) -> bytes:
     from spikemesh.models import model_metadata
 
-    if form is Format.SAFETENSORS:
+    if file_format is Format.SAFETENSORS:
         return write_tensors(tensors, model_metadata(config))
     from spikemesh.models.nir import nir_core, nir_graph
 
-    graph = (nir_core if form is Format.NIR_CORE else nir_graph)(config, tensors)
-    import nir  # the graph is there, so the package is
+    graph = (nir_core if file_format is Format.NIR_CORE else nir_graph)(config, tensors)
+    import nir  # Building the graph has already checked that the package is installed.
 
     data = io.BytesIO()
     nir.write(data, graph)

@@ -1,4 +1,4 @@
-"""`spikemesh generate`: sample text from the merged model of a run's folder, or from a model file."""
+"""`spikemesh generate`: sample text from a run's merged model or from a model file."""
 
 from __future__ import annotations
 
@@ -17,16 +17,17 @@ import typer
 from spikemesh.cli.options import (
     MODEL_ARGUMENT,
     PROMPT_OPTION,
+    QUANTIZE_OPTION,
     SEED_OPTION,
     TEMPERATURE_HELP,
-    WEIGHTS_OPTION,
-    WeightFormat,
+    Quantization,
 )
-from spikemesh.cli.render.text import shown as shown_name
+from spikemesh.cli.render.text import escape_name
 from spikemesh.files.os_errors import os_errors
-from spikemesh.report.formatting import printable
-from spikemesh.report.progress import shown_progress
-from spikemesh.run.model_file import Tensors, datastore_of, make_reader, read_model, usual_temperature
+from spikemesh.report.formatting import sanitize_text
+from spikemesh.report.progress import show_progress
+from spikemesh.run.model_file import Tensors, build_datastore, get_default_temperature, make_inference_model, read_model
+from spikemesh.units import nats_to_bits
 
 if TYPE_CHECKING:
     from spikemesh.inference import Datastore
@@ -35,16 +36,16 @@ if TYPE_CHECKING:
 
 
 class Losses(msgspec.Struct, frozen=True, kw_only=True):
-    """Held-out nats per byte of the model as it is, and with its weights rounded."""
+    """Held-out losses in bits per byte. `quantized_loss_bpb` is None without `--quantize`."""
 
-    float_weights: float
-    rounded_weights: float | None
+    loss_bpb: float
+    quantized_loss_bpb: float | None
 
 
-def _stops(given: list[str] | None) -> list[str] | None:
-    if "" in (given or ()):
-        raise typer.BadParameter("expected a text to end before, got an empty one")
-    return given
+def _check_stop_strings(stop: list[str] | None) -> list[str] | None:
+    if "" in (stop or ()):
+        raise typer.BadParameter("expected a non-empty stop string")
+    return stop
 
 
 def generate(
@@ -57,126 +58,146 @@ def generate(
             exists=True,
             dir_okay=False,
             allow_dash=True,
-            help="Go on from each line of this file instead, or, with -, of standard input.",
+            help="Read one prompt per line from this file instead of --prompt. Use - for standard input.",
         ),
     ] = None,
-    length: Annotated[int, typer.Option(min=1, help="Bytes to write at most.")] = 200,
+    length: Annotated[int, typer.Option(min=1, help="Maximum number of bytes to generate.")] = 200,
     stop: Annotated[
-        list[str] | None, typer.Option(callback=_stops, help="End before this text. Repeat it for more.")
+        list[str] | None,
+        typer.Option(callback=_check_stop_strings, help="Stop just before this string is generated. Can be repeated."),
     ] = None,
     temperature: Annotated[
-        float | None, typer.Option(min=0.0, help=f"{TEMPERATURE_HELP}  [default: 0.7, or 0.2 with --recall]")
+        float | None, typer.Option(min=0.0, help=f"{TEMPERATURE_HELP} Default: 0.7, or 0.2 with --datastore.")
     ] = None,
-    top_k: Annotated[int, typer.Option(min=0, help="Draw from so many of the likeliest bytes; 0 from all.")] = 0,
+    top_k: Annotated[int, typer.Option(min=0, help="Sample only from the k most likely bytes. 0 allows all.")] = 0,
     top_p: Annotated[
-        float, typer.Option(min=1e-9, max=1.0, help="Draw from the fewest bytes that are together so probable.")
+        float,
+        typer.Option(min=1e-9, max=1.0, help="Sample only from the most likely bytes whose probabilities sum to p."),
     ] = 1.0,
     seed: Annotated[int, SEED_OPTION] = 0,
-    recall: Annotated[
+    datastore_path: Annotated[
         Path | None,
         typer.Option(
-            metavar="TEXT",
-            help="Also go by what follows in this text, a file or folder, where it has the same words.",
+            "--datastore",
+            help="Text file or folder to retrieve from. Wherever it matches the recent output, the bytes that follow "
+            "there become more likely.",
         ),
     ] = None,
-    weights: Annotated[WeightFormat, WEIGHTS_OPTION] = WeightFormat.FLOAT,
-    loss: Annotated[
+    quantize: Annotated[Quantization, QUANTIZE_OPTION] = Quantization.NONE,
+    eval_data: Annotated[
         Path | None,
         typer.Option(
-            metavar="DATA",
-            help="Also measure the loss of the model alone on the held-out part of this text, a file or folder.",
+            help="Also report the loss, in bits per byte, on the held-out part of this file or folder. The datastore "
+            "is not used for this.",
         ),
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="For programs.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per prompt.")] = False,
 ) -> None:
-    """Write text with the merged model.
+    """Generate text with a trained model.
 
-    One byte at a time; what the model remembers does not grow with the text.
+    The model generates one byte at a time. Its state has a fixed size, so memory use does not grow with the length.
+
+    \b
+    Examples:
+      spikemesh generate my-run --prompt "import " --length 400
+      spikemesh generate model.safetensors --quantize int4 --eval-data ./books
     """
-    text = None if loss is None else _held_out(loss)
+    text = None if eval_data is None else _load_held_out(eval_data)
     config, tensors = read_model(source)
-    model = make_reader(config, tensors, weights.value)
-    datastore = None if recall is None else _datastore(recall, hidden=as_json)
+    model = make_inference_model(config, tensors, quantize.weight_format)
+    datastore = None if datastore_path is None else _load_datastore(datastore_path, hidden=as_json)
     from spikemesh.inference import sample
 
-    write = partial(
+    complete = partial(
         sample,
         model,
         num_bytes=length,
-        temperature=usual_temperature(recalls=recall is not None) if temperature is None else temperature,
+        temperature=get_default_temperature(has_datastore=datastore_path is not None)
+        if temperature is None
+        else temperature,
         seed=seed,
         top_k=top_k,
         top_p=top_p,
         stop=[text.encode() for text in stop or ()],
         datastore=datastore,
     )
-    starts = _lines(prompts) if prompts is not None else iter([prompt.encode()])
+    all_prompts = _read_lines(prompts) if prompts is not None else iter([prompt.encode()])
     if as_json:
-        losses = {} if text is None else {"loss": _losses(config, tensors, weights, text, hidden=True)}
-        for start in starts:
-            answer = {"prompt": start.decode(errors="replace"), "text": bytes(write(start)).decode(errors="replace")}
-            print(msgspec.json.encode({**answer, **losses}).decode(), flush=True)
+        losses = (
+            {}
+            if text is None
+            else msgspec.structs.asdict(_measure_losses(config, tensors, quantize, text, hidden=True))
+        )
+        for prompt_bytes in all_prompts:
+            result = {
+                "prompt": prompt_bytes.decode(errors="replace"),
+                "text": bytes(complete(prompt_bytes)).decode(errors="replace"),
+            }
+            print(msgspec.json.encode({**result, **losses}).decode(), flush=True)
         return
-    for start in starts:
-        _show(start, write(start))
+    for prompt_bytes in all_prompts:
+        _stream_text(prompt_bytes, complete(prompt_bytes))
     if text is not None:
         print(flush=True)
-        _print_losses(_losses(config, tensors, weights, text, hidden=False), weights)
+        _print_losses(_measure_losses(config, tensors, quantize, text, hidden=False), quantize)
 
 
-def _datastore(path: Path, *, hidden: bool) -> Datastore:
-    """Of all text there; what is left out is said beside the text that is written."""
-    from spikemesh.run.monitor.events import TextFound
+def _load_datastore(path: Path, *, hidden: bool) -> Datastore:
+    """Build a datastore from all text under `path`, and report skipped files on stderr."""
+    from spikemesh.run.monitor.events import DatasetLoaded
     from spikemesh.train import Corpus
 
-    with shown_progress(hidden=hidden) as progress:
+    with show_progress(hidden=hidden) as progress:
         corpus = Corpus.load(path, progress=progress)
-        for why, names in TextFound.of(corpus).left_out.items():
-            print(shown_name(f"not recalled from: {', '.join(names)}: {why}"), file=sys.stderr)
-        return datastore_of(corpus, progress)
+        for reason, names in DatasetLoaded.from_corpus(corpus).skipped.items():
+            print(escape_name(f"left out of the datastore: {', '.join(names)}: {reason}"), file=sys.stderr)
+        return build_datastore(corpus, progress)
 
 
-def _lines(path: Path) -> Iterator[bytes]:
-    """As they come, so that a program or a person may wait for the answer to one before the next."""
-    with os_errors("reading", path), contextlib.ExitStack() as opened:
-        file = sys.stdin.buffer if path == Path("-") else opened.enter_context(path.open("rb"))
+def _read_lines(path: Path) -> Iterator[bytes]:
+    """Yield lines as they arrive, so that a caller can wait for one completion before sending the next prompt."""
+    with os_errors("reading", path), contextlib.ExitStack() as stack:
+        file = sys.stdin.buffer if path == Path("-") else stack.enter_context(path.open("rb"))
         for line in file:
             yield line.removesuffix(b"\n").removesuffix(b"\r")
 
 
-def _show(start: bytes, written: Iterator[int]) -> None:
-    """Character by character, never a part of one. A terminal obeys what it is sent, so it is sent plain text alone."""
+def _stream_text(prompt: bytes, completion: Iterator[int]) -> None:
+    """Print the text as it is generated, in whole UTF-8 characters. On a terminal, control codes are sanitized."""
     decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
-    plain = printable if sys.stdout.isatty() else str
-    for part in chain([start], (bytes([byte]) for byte in written)):
+    sanitize = sanitize_text if sys.stdout.isatty() else str
+    for part in chain([prompt], (bytes([byte]) for byte in completion)):
         if characters := decoder.decode(part):
-            print(plain(characters), end="", flush=True)
-    print(plain(decoder.decode(b"", final=True)))
+            print(sanitize(characters), end="", flush=True)
+    print(sanitize(decoder.decode(b"", final=True)))
 
 
-def _held_out(data: Path) -> Text:
+def _load_held_out(data: Path) -> Text:
     from spikemesh.train import Corpus
 
     return Corpus.load(data).held_out_text
 
 
-def _losses(config: ModelConfig, tensors: Tensors, weights: WeightFormat, text: Text, *, hidden: bool) -> Losses:
+def _measure_losses(
+    config: ModelConfig, tensors: Tensors, quantize: Quantization, text: Text, *, hidden: bool
+) -> Losses:
     from spikemesh.inference import EventEngine, engine_loss
     from spikemesh.train import HELD_OUT_BYTES, WINDOW_TOKENS, held_out_windows
 
     windows = held_out_windows(text, num_bytes=HELD_OUT_BYTES, num_tokens=WINDOW_TOKENS)
-    formats = dict.fromkeys([WeightFormat.FLOAT, weights])
-    with shown_progress(hidden=hidden) as progress:
+    formats = dict.fromkeys([Quantization.NONE, quantize])
+    with show_progress(hidden=hidden) as progress:
         measured = {
-            kind: engine_loss(EventEngine(config, tensors, weights=kind.value), windows, progress) for kind in formats
+            kind: engine_loss(EventEngine(config, tensors, weights=kind.weight_format), windows, progress)
+            for kind in formats
         }
-    rounded = None if weights is WeightFormat.FLOAT else measured[weights]
-    return Losses(float_weights=measured[WeightFormat.FLOAT], rounded_weights=rounded)
+    quantized = None if quantize is Quantization.NONE else nats_to_bits(measured[quantize])
+    return Losses(loss_bpb=nats_to_bits(measured[Quantization.NONE]), quantized_loss_bpb=quantized)
 
 
-def _print_losses(losses: Losses, weights: WeightFormat) -> None:
-    print(f"held-out loss, nats per byte: {losses.float_weights:.4f}", end="")
-    if losses.rounded_weights is not None:
-        difference = losses.rounded_weights - losses.float_weights
-        print(f" with float weights, {losses.rounded_weights:.4f} ({difference:+.4f}) with {weights.value}", end="")
+def _print_losses(losses: Losses, quantize: Quantization) -> None:
+    print(f"held-out loss, bits per byte: {losses.loss_bpb:.4f}", end="")
+    if losses.quantized_loss_bpb is not None:
+        difference = losses.quantized_loss_bpb - losses.loss_bpb
+        print(f" with float weights, {losses.quantized_loss_bpb:.4f} ({difference:+.4f}) with {quantize.value}", end="")
     print()

@@ -1,4 +1,4 @@
-"""`spikemesh identity new`: another key for a node, where the old one is in use elsewhere."""
+"""`spikemesh identity new`: replace a node's signing key."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from typing import Annotated
 
 import typer
 
-from spikemesh.errors import require
-from spikemesh.run.config.parsing import typed
+from spikemesh.cli.options import FOLDER_ARGUMENT
+from spikemesh.errors import require_extras
+from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
 
 
@@ -18,20 +19,24 @@ class Action(StrEnum):
 
 
 def identity(
-    action: Annotated[Action, typer.Argument(metavar="new", help="Take part as a new volunteer from now on.")],
-    folder: Annotated[Path, typer.Argument(help="The node's folder.")],
+    action: Annotated[Action, typer.Argument(metavar="new", help="The action. `new` is the only one.")],
+    folder: Annotated[Path, FOLDER_ARGUMENT],
     not_founder: Annotated[
-        bool, typer.Option("--not-founder", help="Also if this gives up the key of the run's founder.")
+        bool, typer.Option("--give-up-founder", help="Replace the key even if it is the one that created the run.")
     ] = False,
 ) -> None:
-    """Give a node a new identity.
+    """Give a node a new signing key.
 
-    For a copied folder, or one that came back from a backup. What the old one contributed
-    counts as before. Its key is kept in the folder.
+    Use this after copying a node's folder or restoring it from a backup, because two nodes must not share a key. The
+    node continues as a new volunteer. Its earlier contributions still count, and the old key is kept in the folder.
+
+    \b
+    Example:
+      spikemesh identity new my-run
     """
-    require("node")
+    require_extras("node")
     from spikemesh.run.identity import renew_identity
 
-    kept, new = renew_identity(RunFolder.existing(folder), not_founder=not_founder)
-    print(f"{folder} takes part as {new.id.hex()} from now on; its old key is kept as {kept.name}")
-    print(f"start it with: spikemesh join {typed(folder)}")
+    old_key_path, new_identity = renew_identity(RunFolder.open_existing(folder), not_founder=not_founder)
+    print(f"{folder} now has the identity {new_identity.id.hex()}. Its old key is saved as {old_key_path.name}")
+    print(f"start it with: spikemesh join {quote_path(folder)}")

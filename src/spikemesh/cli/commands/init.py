@@ -1,4 +1,4 @@
-"""`spikemesh init`: describe a new run, make its start, and found a node's folder for it."""
+"""`spikemesh init`: create a new run and the folder of its first node."""
 
 from __future__ import annotations
 
@@ -9,117 +9,146 @@ from typing import Annotated
 
 import typer
 
-from spikemesh.cli.options import BUCKET_OPTION, COLUMN_OPTION, DATA_HELP, MAX_SEED, PRESET_HELP, bucket_urls, checked
-from spikemesh.cli.render.text import shown as shown_name
-from spikemesh.errors import require
-from spikemesh.report.progress import shown_progress
-from spikemesh.run.config.node_config import said_of_text
-from spikemesh.run.config.parsing import check_run_name, typed
-from spikemesh.run.config.presets import DEFAULT_PRESET, find_preset, parse_settings, show_preset, with_rounds
+from spikemesh.cli.options import (
+    BUCKET_HELP,
+    COLUMN_HELP,
+    DATA_HELP,
+    MAX_SEED,
+    PRESET_HELP,
+    parse_bucket_urls,
+    parse_option,
+)
+from spikemesh.cli.render.text import escape_name
+from spikemesh.errors import require_extras
+from spikemesh.report.progress import show_progress
+from spikemesh.run.config.node_config import make_dataset_options
+from spikemesh.run.config.parsing import check_run_name, quote_path
+from spikemesh.run.config.presets import DEFAULT_PRESET, format_preset, load_preset, parse_overrides, with_rounds
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.monitor.events import TextFound
+from spikemesh.run.monitor.events import DatasetLoaded
 
 
 def init(
     folder: Annotated[
         Path | None,
-        typer.Argument(metavar="FOLDER", file_okay=False, help="A new folder; your node of the run will live there."),
+        typer.Argument(metavar="FOLDER", file_okay=False, help="New folder for the run's first node."),
     ] = None,
     data: Annotated[
         Path | None,
-        typer.Option(help=f"Text to calibrate on, and for your node to train on: {DATA_HELP}"),
+        typer.Option(help=f"Dataset for calibrating the initial weights and for training on this node. {DATA_HELP}"),
     ] = None,
-    column: Annotated[str, COLUMN_OPTION] = "text",
-    name: Annotated[str, typer.Option(help="What people call the run.")] = "spikemesh",
+    column: Annotated[str, typer.Option(help=COLUMN_HELP)] = "text",
+    name: Annotated[str, typer.Option(help="Display name of the run.")] = "spikemesh",
     model: Annotated[
         Path | None,
         typer.Option(
             "--from",
-            help="Go on from the merged model of another run's folder, or from a model file, with its settings. A "
-            "run's recipe is kept too, unless --preset names another.",
+            help="Start from a trained model: another run's folder or a model file. The model's architecture is kept. "
+            "So is a run's training configuration, unless you pass --preset.",
         ),
     ] = None,
     preset: Annotated[str | None, typer.Option(help=PRESET_HELP, show_default=DEFAULT_PRESET)] = None,
-    changes: Annotated[
+    assignments: Annotated[
         list[str] | None,
-        typer.Option("--set", metavar="NAME=VALUE", help="Change a setting, as model.width=256. Repeat it for more."),
+        typer.Option(
+            "--set", metavar="NAME=VALUE", help="Override a preset value, such as model.d_model=256. Can be repeated."
+        ),
     ] = None,
-    shown: Annotated[
+    show: Annotated[
         str | None,
-        typer.Option("--show", metavar="PRESET", help="Print a preset with all settings, as a TOML file, and end."),
+        typer.Option("--show", metavar="PRESET", help="Print all values of a preset as TOML and exit."),
     ] = None,
-    seed: Annotated[int, typer.Option(min=0, max=MAX_SEED, help="The same seed gives the same start.")] = 0,
+    seed: Annotated[int, typer.Option(min=0, max=MAX_SEED, help="Seed for the initial weights and the masks.")] = 0,
     rounds: Annotated[
         int | None,
-        typer.Option(help="Contributions of one volunteer after which the run ends: --set recipe.num_rounds."),
+        typer.Option(
+            help="Length of the run, in rounds per volunteer. Same as --set train.num_rounds=N. Default: the preset's."
+        ),
     ] = None,
-    bucket: Annotated[list[str] | None, BUCKET_OPTION] = None,
+    bucket: Annotated[list[str] | None, typer.Option(metavar="URL", help=BUCKET_HELP)] = None,
 ) -> None:
-    """Create a run: its model, its rules and its start. `spikemesh join FOLDER` then starts its first node."""
-    settings = checked(partial(with_rounds, checked(parse_settings, changes or (), "--set")), rounds, "--rounds")
-    if shown is not None:
-        print(checked(partial(show_preset, settings=settings), shown), end="")
+    """Create a new training run.
+
+    This fixes the model architecture, the training configuration and the initial weights, which all volunteers share.
+    It does not start training. Run `spikemesh join FOLDER` next to start the first node.
+
+    \b
+    Examples:
+      spikemesh init my-run --data ./books
+      spikemesh init my-run --preset small --set model.d_model=256
+      spikemesh init --show nano > my-preset.toml
+    """
+    overrides = parse_option(
+        partial(with_rounds, parse_option(parse_overrides, assignments or (), "--set")), rounds, "--rounds"
+    )
+    if show is not None:
+        print(parse_option(partial(format_preset, overrides=overrides), show), end="")
         return
     if folder is None:
-        raise typer.BadParameter("expected a new folder for your node of the run", param_hint="FOLDER")
-    name = checked(check_run_name, name, "--name")
-    require("node", "train")
-    run, buckets = RunFolder(folder), bucket_urls(bucket)
+        raise typer.BadParameter("expected the name of a new folder for the run", param_hint="FOLDER")
+    name = parse_option(check_run_name, name, "--name")
+    require_extras("node", "train")
+    run, buckets = RunFolder(folder), parse_bucket_urls(bucket)
     run.require_new()
     if model is not None:
-        _go_on(run, model, data, preset=preset, settings=settings, name=name)
+        _create_from_model(run, model, data, preset=preset, overrides=overrides, name=name)
     else:
-        _begin(run, data, column=column, preset=preset or DEFAULT_PRESET, settings=settings, name=name, seed=seed)
-    print(f"run {run.run_id().hex()} in {folder}")
-    print(f"start its first node with: spikemesh join {typed(folder)}")
+        _create_from_scratch(
+            run, data, column=column, preset=preset or DEFAULT_PRESET, overrides=overrides, name=name, seed=seed
+        )
+    print(f"run {run.read_run_id().hex()} in {folder}")
+    print(f"start its first node with: spikemesh join {quote_path(folder)}")
     if buckets:
-        from spikemesh.run.create import put_into_buckets
+        from spikemesh.run.create import upload_to_buckets
 
-        print(f"ticket {put_into_buckets(run, buckets)}")
+        print(f"ticket {upload_to_buckets(run, buckets)}")
 
 
-def _go_on(
-    run: RunFolder, source: Path, data: Path | None, *, preset: str | None, settings: Mapping[str, object], name: str
+def _create_from_model(
+    run: RunFolder, source: Path, data: Path | None, *, preset: str | None, overrides: Mapping[str, object], name: str
 ) -> None:
     if data is not None:
-        raise typer.BadParameter("a start is calibrated on text, and that of --from is trained; leave --data out")
-    from spikemesh.run.create import Trained, continue_run
+        raise typer.BadParameter("--data cannot be used with --from, because a trained model needs no calibration")
+    from spikemesh.run.create import PretrainedModel, create_run_from_model
 
-    model = checked(partial(Trained.read, preset=preset, settings=settings), source)
-    with shown_progress() as progress:
-        continue_run(run, model, name=name, progress=progress)
+    model = parse_option(partial(PretrainedModel.read, preset=preset, overrides=overrides), source)
+    with show_progress() as progress:
+        create_run_from_model(run, model, name=name, progress=progress)
 
 
-def _begin(
+def _create_from_scratch(
     run: RunFolder,
     data: Path | None,
     *,
     column: str,
     preset: str,
-    settings: Mapping[str, object],
+    overrides: Mapping[str, object],
     name: str,
     seed: int,
 ) -> None:
     from spikemesh.train import Corpus
 
-    with shown_progress() as progress:
+    with show_progress() as progress:
         corpus = Corpus.load(data, column=column, progress=progress)
     if data is not None:
-        print("\n".join(map(shown_name, str(TextFound.of(corpus)).split("\n"))))
-    config, _ = checked(partial(find_preset, settings=settings), preset)
-    from spikemesh.run.create import create_run  # loads torch
+        print("\n".join(map(escape_name, str(DatasetLoaded.from_corpus(corpus)).split("\n"))))
+    config = parse_option(partial(load_preset, overrides=overrides), preset).model
+    from spikemesh.run.create import create_run  # This loads torch, so it comes after validation.
 
-    with shown_progress() as progress:
-        made = create_run(
+    with show_progress() as progress:
+        actual_config = create_run(
             run,
             data=corpus,
             name=name,
             preset=preset,
             seed=seed,
-            settings=settings,
-            said=said_of_text(data, column),
+            overrides=overrides,
+            node_options=make_dataset_options(data, column),
             progress=progress,
         )
-    if made != config:
-        ours, usual = (sum(one.num_coordinates for one in each.graph.table()) for each in (made, config))
-        print(f"this text is not ASCII, so all bytes have their synapses: {ours:,} numbers to train, not {usual:,}")
+    if actual_config != config:
+        actual, expected = (sum(one.num_coordinates for one in each.graph.table()) for each in (actual_config, config))
+        print(
+            f"the dataset is not ASCII, so all 256 byte values get synapses: {actual:,} trainable parameters instead "
+            f"of {expected:,}"
+        )

@@ -1,26 +1,44 @@
-"""`spikemesh join`: take part in a run as a volunteer, or go on where you left."""
+"""`spikemesh join`: run a volunteer node, either in a new folder from a ticket or in an existing folder."""
 
 from __future__ import annotations
 
-import select
+import selectors
 import sys
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
-from spikemesh.cli.options import BUCKET_OPTION, COLUMN_OPTION, DATA_HELP, MAX_SEED, bucket_urls, check_threads, checked
-from spikemesh.cli.render.node import telling
-from spikemesh.cli.shutdown import told_to_leave
-from spikemesh.memory import keep_freed_memory
-from spikemesh.report.progress import shown_progress
-from spikemesh.run.config.node_config import MAX_KEEP_GB, MAX_NICENESS, place_text
-from spikemesh.run.config.parsing import check_bind, check_name, check_relay, parse_share
-from spikemesh.run.config.times import parse_hours, parse_span
-from spikemesh.run.idle import check_idle_is_known
-from spikemesh.run.join import prepare, take_part
+from spikemesh.cli.options import (
+    BUCKET_HELP,
+    COLUMN_HELP,
+    DATA_HELP,
+    MAX_SEED,
+    check_threads,
+    parse_bucket_urls,
+    parse_option,
+)
+from spikemesh.cli.render.node import print_events
+from spikemesh.cli.shutdown import graceful_shutdown
+from spikemesh.report.progress import show_progress
+from spikemesh.run.config.node_config import MAX_KEEP_GB, MAX_NICENESS, encode_path
+from spikemesh.run.config.parsing import (
+    check_bind,
+    check_name,
+    check_relay,
+    parse_data_shard,
+    parse_duration,
+    parse_hours,
+)
+from spikemesh.run.idle import check_idle_supported
+from spikemesh.run.join import prepare_join, run_node
+from spikemesh.system import keep_freed_memory
 from spikemesh.transport.rate_limit import check_max_mbit
+
+DATA, COMPUTE, SCHEDULE, NETWORK = "Data", "Compute", "Schedule", "Network"
+NODE, OUTPUT = "Node", "Output"
+"""Section headings in the help."""
 
 
 class Device(StrEnum):
@@ -28,121 +46,136 @@ class Device(StrEnum):
     CUDA = "cuda"
 
 
-def _can_wait_for_input(asked: bool) -> bool:
-    """The end of a file or of /dev/null is there already, and nothing tells of it."""
-    if asked:
+def _check_stdin_pollable(requested: bool) -> bool:
+    """Reject `--exit-on-eof` if stdin is a regular file or /dev/null, whose end is not a request to exit."""
+    if requested:
         try:
-            with select.epoll() as waiting:
-                waiting.register(sys.stdin.fileno())
+            with selectors.DefaultSelector() as selector:
+                selector.register(sys.stdin.fileno(), selectors.EVENT_READ)
         except (OSError, ValueError):
             raise typer.BadParameter(
-                "expected a pipe or a terminal on standard input, got a file or nothing; leave the option out"
+                "standard input must be a pipe or a terminal, but it is a file or closed. Remove this option."
             ) from None
-    return asked
+    return requested
+
+
+def _option(section: str, help: str, *names: str, **kwargs: Any) -> Any:
+    return typer.Option(*names, help=help, rich_help_panel=section, **kwargs)
 
 
 def join(
     context: typer.Context,
-    run: Annotated[str, typer.Argument(help="A ticket, or the folder of a run you made or joined before.")],
-    folder: Annotated[
-        Path | None, typer.Option(file_okay=False, help="Where your node lives. Default: runs/ and the run's id.")
+    run: Annotated[str, typer.Argument(help="A ticket, or the folder of a node that you created or ran before.")],
+    data: Annotated[Path | None, _option(DATA, f"Dataset to train on. {DATA_HELP}")] = None,
+    column: Annotated[str | None, _option(DATA, f"{COLUMN_HELP} Default: text.")] = None,
+    data_shard: Annotated[
+        str | None, _option(DATA, "Train on shard I of N, counting from 0. Default: 0/1 (all data).", metavar="I/N")
     ] = None,
-    data: Annotated[
-        Path | None,
-        typer.Option(help=f"Your training text: {DATA_HELP}"),
-    ] = None,
-    column: Annotated[str | None, COLUMN_OPTION] = None,
-    share: Annotated[
-        str | None, typer.Option("--share", "--shard", help="Which part of the text: 2/4 is the second quarter.")
-    ] = None,
-    seed: Annotated[int | None, typer.Option(min=0, max=MAX_SEED, help="Order of the training text.")] = None,
-    hours: Annotated[
-        str | None, typer.Option(help="Train in these hours only, by the local clock: 22-7, or 12-13,18:30-24.")
-    ] = None,
-    only_idle: Annotated[
-        bool | None, typer.Option(help="Train only while other programs leave the processors alone. On Linux.")
+    seed: Annotated[int | None, _option(DATA, "Seed for the batch order. Default: 0.", min=0, max=MAX_SEED)] = None,
+    device: Annotated[Device | None, _option(COMPUTE, "Device to train on. Default: cpu.")] = None,
+    threads: Annotated[
+        int | None, _option(COMPUTE, "CPU threads for training. Default: 0 (torch decides).", callback=check_threads)
     ] = None,
     nice: Annotated[
         int | None,
-        typer.Option(min=0, max=MAX_NICENESS, help="How far training gives way to other programs. Without: 10."),
+        _option(
+            COMPUTE, "Niceness of training. Higher means lower CPU priority. Default: 10.", min=0, max=MAX_NICENESS
+        ),
     ] = None,
-    stay: Annotated[str | None, typer.Option("--for", help="Leave after this time, such as 2h or 1h30m.")] = None,
-    bind: Annotated[str | None, typer.Option(help="ip:port to listen on; port 0 takes any.")] = None,
-    threads: Annotated[
-        int | None, typer.Option(callback=check_threads, help="Processor threads for training; 0 leaves it to torch.")
+    train: Annotated[
+        bool | None, _option(COMPUTE, "With --no-train, the node only stores and forwards updates. Default: --train.")
     ] = None,
-    device: Annotated[Device | None, typer.Option(help="What to train on; cuda is a GPU.")] = None,
-    bucket: Annotated[list[str] | None, BUCKET_OPTION] = None,
+    hours: Annotated[
+        str | None, _option(SCHEDULE, "Train only in these local hours, such as 22-7 or 12-13,18:30-24. Default: all.")
+    ] = None,
+    only_idle: Annotated[
+        bool | None, _option(SCHEDULE, "Train only while other programs are not using the CPU. Requires Linux.")
+    ] = None,
+    duration: Annotated[
+        str | None,
+        _option(SCHEDULE, "Exit after this long, such as 2h or 1h30m. Default: no limit.", "--for", metavar="DURATION"),
+    ] = None,
+    bind: Annotated[
+        str | None, _option(NETWORK, "UDP address to listen on. Default: 0.0.0.0:0 (any free port).", metavar="IP:PORT")
+    ] = None,
     relay: Annotated[
         str | None,
-        typer.Option(
-            help="http(s)://host:port of a relay, for volunteers who cannot dial each other. Without: the ticket's."
-        ),
+        _option(NETWORK, "Relay server for peers that cannot connect directly. Default: the ticket's.", metavar="URL"),
     ] = None,
-    max_mbit: Annotated[
-        float | None, typer.Option(min=0, help="Send at most so many Mbit in a second. 0: no limit.")
+    bucket: Annotated[list[str] | None, _option(NETWORK, BUCKET_HELP, metavar="URL")] = None,
+    max_mbit: Annotated[float | None, _option(NETWORK, "Upload limit in Mbit/s. Default: 0 (no limit).", min=0)] = None,
+    folder: Annotated[
+        Path | None, _option(NODE, "Folder for a node that joins by ticket. Default: runs/RUN_ID.", file_okay=False)
     ] = None,
-    name: Annotated[str | None, typer.Option(help="What others see you as.")] = None,
+    name: Annotated[str | None, _option(NODE, "Display name that peers see.")] = None,
     keep_gb: Annotated[
         float | None,
-        typer.Option(
+        _option(
+            NODE,
+            "GB of recent updates to keep for peers. Disk use can be twice this. Default: 4.",
             min=0,
             max=MAX_KEEP_GB,
-            help="GB of the newest deltas to keep for others; at most twice that is on the disk. Without: 4.",
         ),
     ] = None,
-    train: Annotated[bool | None, typer.Option(help="Train; --no-train only keeps and passes on.")] = None,
     not_founder: Annotated[
-        bool, typer.Option("--not-founder", help="Go on as a new volunteer where the founder's key can sign no more.")
+        bool, _option(NODE, "Switch to a new key if the founder's key can no longer sign.", "--give-up-founder")
     ] = False,
-    verbose: Annotated[bool, typer.Option(help="Say more.")] = False,
-    quiet: Annotated[bool, typer.Option(help="Say nothing but errors; `spikemesh status` tells all.")] = False,
-    json_lines: Annotated[
-        bool, typer.Option("--json-lines", help="Say everything as lines of JSON, for programs.")
-    ] = False,
-    leave_at_eof: Annotated[
+    exit_on_eof: Annotated[
         bool,
-        typer.Option(
-            "--leave-at-eof",
-            callback=_can_wait_for_input,
-            help="Leave when standard input closes: for programs that start nodes.",
+        _option(
+            NODE, "Exit when stdin closes. Useful for subprocesses.", "--exit-on-eof", callback=_check_stdin_pollable
         ),
     ] = False,
+    verbose: Annotated[bool, _option(OUTPUT, "Print all events, not only the important ones.", "--verbose")] = False,
+    quiet: Annotated[bool, _option(OUTPUT, "Print only errors.", "--quiet")] = False,
+    json_lines: Annotated[bool, _option(OUTPUT, "Print every event as a line of JSON.", "--json-lines")] = False,
 ) -> None:
-    """Train together with others. Ctrl-C leaves; `spikemesh join FOLDER` goes on where you left.
+    """Join a run and train with other volunteers.
 
-    The folder remembers what you say of your text, machine and network: `spikemesh settings FOLDER` shows it.
+    The node trains on your data in rounds. After each round, it sends its update to its peers and merges theirs. Press
+    Ctrl-C to stop, and run `spikemesh join FOLDER` to resume.
+
+    Options for data, compute, schedule and network are saved in the node's folder and reused on later starts. Use
+    `spikemesh config FOLDER` to show or reset them.
+
+    \b
+    Examples:
+      spikemesh join my-run
+      spikemesh join TICKET --data ./books --data-shard 1/4
+      spikemesh join TICKET --hours 22-7 --max-mbit 5
     """
-    said = {
-        "data": data and place_text(data),
+    options = {
+        "data": data and encode_path(data),
         "column": column,
-        "share": share if share is None else checked(parse_share, share, "--share") and share,
+        "data-shard": None
+        if data_shard is None
+        else parse_option(parse_data_shard, data_shard, "--data-shard") and data_shard,
         "seed": seed,
         "train": train,
-        "hours": hours and checked(parse_hours, hours, "--hours") and hours,
-        "only-idle": only_idle and checked(check_idle_is_known, only_idle, "--only-idle"),
+        "hours": hours and parse_option(parse_hours, hours, "--hours") and hours,
+        "only-idle": only_idle and parse_option(check_idle_supported, only_idle, "--only-idle"),
         "nice": nice,
-        "for": stay and checked(parse_span, stay, "--for") and stay,
+        "for": duration and parse_option(parse_duration, duration, "--for") and duration,
         "threads": threads,
         "device": device,
-        "bind": bind and checked(check_bind, bind, "--bind"),
-        "bucket": bucket_urls(bucket),
-        "relay": checked(check_relay, relay, "--relay"),
-        "max-mbit": max_mbit and checked(check_max_mbit, max_mbit, "--max-mbit"),
-        "name": name and checked(check_name, name, "--name"),
+        "bind": bind and parse_option(check_bind, bind, "--bind"),
+        "bucket": parse_bucket_urls(bucket),
+        "relay": parse_option(check_relay, relay, "--relay"),
+        "max-mbit": max_mbit and parse_option(check_max_mbit, max_mbit, "--max-mbit"),
+        "name": name and parse_option(check_name, name, "--name"),
         "keep-gb": keep_gb,
     }
-    said = {name: value for name, value in said.items() if value is not None}
-    leaving = context.with_resource(told_to_leave(at_eof=leave_at_eof))
-    with shown_progress(hidden=json_lines) as progress:
-        joining = prepare(run, folder, said, not_founder=not_founder, progress=progress)
-    if joining.training is not None:
-        keep_freed_memory()  # before the network starts its threads
-    listener = context.with_resource(telling(joining.folder, json_lines=json_lines, verbose=verbose, quiet=quiet))
-    leaving.run(
-        take_part(
-            joining,
-            until=leaving.until_told,
+    options = {name: value for name, value in options.items() if value is not None}
+    shutdown = context.with_resource(graceful_shutdown(on_eof=exit_on_eof))
+    with show_progress(hidden=json_lines) as progress:
+        setup = prepare_join(run, folder, options, not_founder=not_founder, progress=progress)
+    if setup.training is not None:
+        keep_freed_memory()  # This must happen before the transport starts its threads.
+    listener = context.with_resource(print_events(setup.folder, json_lines=json_lines, verbose=verbose, quiet=quiet))
+    shutdown.run(
+        run_node(
+            setup,
+            until=shutdown.run_until_signal,
             listeners=[listener],
         )
     )

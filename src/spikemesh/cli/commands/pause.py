@@ -1,4 +1,4 @@
-"""`spikemesh pause`: stop training for a while, and go on serving others."""
+"""`spikemesh pause`: stop training while the node keeps serving its peers."""
 
 from __future__ import annotations
 
@@ -8,24 +8,34 @@ from typing import Annotated
 
 import typer
 
-from spikemesh.cli.options import checked
-from spikemesh.cli.render.text import shown
-from spikemesh.run.config.parsing import typed
-from spikemesh.run.config.times import parse_span
+from spikemesh.cli.options import FOLDER_ARGUMENT, parse_option
+from spikemesh.cli.render.text import escape_name
+from spikemesh.run.config.parsing import parse_duration, quote_path
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.pause import Pause
 
 
 def pause(
-    folder: Annotated[Path, typer.Argument(help="The node's folder.")],
-    span: Annotated[
-        str | None, typer.Option("--for", help="How long, such as 2h or 1h30m. Without: until `spikemesh resume`.")
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    duration: Annotated[
+        str | None,
+        typer.Option(
+            "--for", metavar="DURATION", help="How long to pause, such as 2h or 1h30m. Default: until you resume."
+        ),
     ] = None,
 ) -> None:
-    """Stop training, and go on serving others. It lasts over restarts."""
-    for_s = None if span is None else checked(parse_span, span, "--for")
-    run, now_s = RunFolder.existing(folder), time.time()
-    told = Pause(since_s=now_s, for_s=for_s)
-    run.set_pause(told)
-    who = "training" if run.is_running else "no node runs here; when one does, its training"
-    print(f"{who} is paused {told.text(now_s)}; `spikemesh resume {typed(shown(folder))}` goes on")
+    """Pause training while the node keeps serving its peers.
+
+    The pause stays in effect if the node restarts. End it with `spikemesh resume`.
+
+    \b
+    Example:
+      spikemesh pause my-run --for 2h
+    """
+    for_s = None if duration is None else parse_option(parse_duration, duration, "--for")
+    run, now_s = RunFolder.open_existing(folder), time.time()
+    request = Pause(since_s=now_s, for_s=for_s)
+    run.write_pause(request)
+    prefix = "" if run.is_running else "the node is not running. Once it starts, "
+    resume_command = f"spikemesh resume {quote_path(escape_name(folder))}"
+    print(f"{prefix}training is paused {request.describe(now_s)}. To continue, run `{resume_command}`")

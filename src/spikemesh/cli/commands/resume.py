@@ -1,25 +1,24 @@
-"""`spikemesh resume`: go on training after `spikemesh pause`."""
+"""`spikemesh resume`: continue training after `spikemesh pause`."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Annotated
 
-import typer
-
-from spikemesh.cli.render.text import shown
-from spikemesh.run.config.parsing import typed
+from spikemesh.cli.options import FOLDER_ARGUMENT
+from spikemesh.cli.render.text import escape_name
+from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
 
 
-def resume(folder: Annotated[Path, typer.Argument(help="The node's folder.")]) -> None:
-    """Go on training after a pause."""
-    run = RunFolder.existing(folder)
-    was_paused = run.pause() is not None
-    run.set_pause(None)
+def resume(folder: Annotated[Path, FOLDER_ARGUMENT]) -> None:
+    """Resume training after a pause."""
+    run = RunFolder.open_existing(folder)
+    was_paused = run.read_pause() is not None
+    run.write_pause(None)
     if not was_paused:
-        print(f"it was not paused; `spikemesh status {typed(shown(folder))}` says what it does")
+        print(f"the node was not paused. See `spikemesh status {quote_path(escape_name(folder))}` for its state")
     elif run.is_running:
-        print("training goes on where it stopped")
+        print("training resumed")
     else:
-        print(f"no longer paused; start the node with `spikemesh join {typed(shown(folder))}`")
+        print(f"no longer paused. Start the node with `spikemesh join {quote_path(escape_name(folder))}`")

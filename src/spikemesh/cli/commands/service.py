@@ -1,4 +1,4 @@
-"""`spikemesh service`: a node that starts with the machine, as a systemd unit of its user."""
+"""`spikemesh service`: print a systemd user unit that starts a node at boot."""
 
 from __future__ import annotations
 
@@ -7,29 +7,28 @@ import sys
 from pathlib import Path
 from typing import Annotated
 
-import typer
-
 from spikemesh.cli.exit_codes import EXIT_CODES
+from spikemesh.cli.options import FOLDER_ARGUMENT
 from spikemesh.errors import StoreFull, TransportError
 from spikemesh.run.folder import RunFolder
 
-PASSING = (StoreFull, TransportError)
-"""What may be over when it is tried again. Everything else wants somebody to do something."""
+TRANSIENT_ERRORS = (StoreFull, TransportError)
+"""Errors that a restart may fix. All others need the user's attention, so systemd must not restart after them."""
 
-UNIT = """\
+UNIT_TEMPLATE = """\
 # Save this as ~/.config/systemd/user/spikemesh.service, then:
 #   systemctl --user enable --now spikemesh
-#   loginctl enable-linger                    # it also runs while you are not logged in
-#   journalctl --user -fu spikemesh           # what it says
+#   loginctl enable-linger                    # keep it running while you are logged out
+#   journalctl --user -fu spikemesh           # follow its log
 [Unit]
-Description=spikemesh, a volunteer's node
+Description=spikemesh volunteer node
 StartLimitIntervalSec=0
 
 [Service]
 ExecStart={program} -m spikemesh join {folder}
 Restart=on-failure
 RestartSec=60
-RestartPreventExitStatus={lasting}
+RestartPreventExitStatus={permanent_codes}
 TimeoutStopSec=300
 
 [Install]
@@ -37,20 +36,31 @@ WantedBy=default.target
 """
 
 
-def service(folder: Annotated[Path, typer.Argument(help="The node's folder.")]) -> None:
-    """Print a systemd unit that runs the node. Its first lines say how to start it."""
-    place = RunFolder.existing(folder).path.absolute()
-    lasting = sorted(code for code, kind, _ in EXIT_CODES if kind not in PASSING)
+def service(folder: Annotated[Path, FOLDER_ARGUMENT]) -> None:
+    """Print a systemd unit that starts the node at boot.
+
+    The comment at the top of the unit explains how to enable it.
+
+    \b
+    Example:
+      spikemesh service my-run > ~/.config/systemd/user/spikemesh.service
+    """
+    path = RunFolder.open_existing(folder).path.absolute()
+    permanent_codes = sorted(code for code, kind, _ in EXIT_CODES if kind not in TRANSIENT_ERRORS)
     print(
-        UNIT.format(program=_quoted(sys.executable), folder=_quoted(str(place)), lasting=" ".join(map(str, lasting))),
+        UNIT_TEMPLATE.format(
+            program=_quote_for_systemd(sys.executable),
+            folder=_quote_for_systemd(str(path)),
+            permanent_codes=" ".join(map(str, permanent_codes)),
+        ),
         end="",
     )
 
 
-def _quoted(word: str) -> str:
-    """As systemd.service(5) and systemd.syntax(7) want it: a quoted word with C escapes, % and $ doubled."""
-    plain = "".join(
+def _quote_for_systemd(word: str) -> str:
+    """Quote `word` as systemd.service(5) and systemd.syntax(7) require: C escapes, with % and $ doubled."""
+    escaped = "".join(
         char if char.isprintable() and char not in '"\\' else "".join(f"\\x{byte:02x}" for byte in os.fsencode(char))
         for char in word
     )
-    return f'"{plain.replace("%", "%%").replace("$", "$$")}"'
+    return f'"{escaped.replace("%", "%%").replace("$", "$$")}"'

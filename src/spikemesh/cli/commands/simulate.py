@@ -1,4 +1,4 @@
-"""`spikemesh simulate`: how a swarm fares in a story that went wrong elsewhere."""
+"""`spikemesh simulate`: run a failure scenario on a simulated swarm."""
 
 from __future__ import annotations
 
@@ -12,69 +12,78 @@ import typer
 from rich import print as show
 from rich.table import Table
 
-from spikemesh.cli.options import MAX_SEED
-from spikemesh.report.progress import shown_progress
+from spikemesh.cli.options import JSON_OPTION, MAX_SEED
+from spikemesh.report.progress import show_progress
 
 MAX_NODES = 100_000
-"""Ten times as many as decision 011 was made with: more would work for days, or fill the memory, without a result."""
+"""Ten times the largest simulation in decision 011. More nodes would take days or run out of memory."""
 
 
 def simulate(
-    scenario: Annotated[str, typer.Option(help="One of those that --list names.")] = "chaos",
+    scenario: Annotated[str, typer.Option(help="Scenario to run. See --list.")] = "chaos",
     nodes: Annotated[
-        int | None, typer.Option(max=MAX_NODES, help="Without it, as many as the story was made for.")
+        int | None, typer.Option(max=MAX_NODES, help="Number of nodes. Default: depends on the scenario.")
     ] = None,
-    seed: Annotated[int, typer.Option(min=0, max=MAX_SEED, help="The same seed gives the same run, to the bit.")] = 0,
-    as_json: Annotated[bool, typer.Option("--json", help="For programs.")] = False,
-    as_list: Annotated[bool, typer.Option("--list", help="Name the scenarios and end.")] = False,
+    seed: Annotated[
+        int, typer.Option(min=0, max=MAX_SEED, help="Random seed. The same seed reproduces a simulation exactly.")
+    ] = 0,
+    as_json: Annotated[bool, JSON_OPTION] = False,
+    as_list: Annotated[bool, typer.Option("--list", help="List the scenarios and exit.")] = False,
 ) -> None:
-    """Run thousands of real nodes on a virtual clock.
+    """Simulate a swarm under crashes and network faults.
 
-    The network is simulated too. What the nodes promise is checked.
+    This runs the real node code, for up to thousands of nodes, on a virtual clock and a simulated network. It checks
+    that every acknowledged contribution is applied exactly once and that all live nodes end in the same state.
+
+    \b
+    Examples:
+      spikemesh simulate --list
+      spikemesh simulate --scenario chaos --nodes 100
     """
     from spikemesh.sim import SCENARIOS
     from spikemesh.sim import simulate as run
 
     if as_list:
-        _list({name: (known.num_nodes, known.text) for name, known in SCENARIOS.items()}, as_json)
+        _print_scenarios({name: (entry.num_nodes, entry.description) for name, entry in SCENARIOS.items()}, as_json)
         return
     try:
-        with _quiet(), shown_progress(hidden=as_json) as progress:
+        with _suppress_warnings(), show_progress(hidden=as_json) as progress:
             progress.begin(f"simulating {scenario}", 0)
             outcome = run(scenario, num_nodes=nodes, seed=seed)
     except ValueError as error:
         raise typer.BadParameter(str(error)) from error
-    facts = msgspec.to_builtins(outcome)
+    summary = msgspec.to_builtins(outcome)
     if as_json:
-        print(msgspec.json.encode(facts).decode())
+        print(msgspec.json.encode(summary).decode())
         return
-    told = facts.pop("facts")
+    details = summary.pop("metrics")
     table = Table(show_header=False, box=None)
     table.add_column(no_wrap=True)
     table.add_column(overflow="fold")
-    for name, value in {**facts, **told}.items():
+    for name, value in {**summary, **details}.items():
         table.add_row(name.replace("_", " "), f"{value:.1f}" if isinstance(value, float) else str(value))
     show(table)
-    print("Everybody who is up holds all that was acknowledged, each once, with one digest.")
+    print("All live nodes have the same digest and hold every acknowledged contribution exactly once.")
 
 
 @contextlib.contextmanager
-def _quiet() -> Iterator[None]:
-    """What nodes say of a bad network is the story itself, and not worth a warning."""
+def _suppress_warnings() -> Iterator[None]:
+    """Hide the nodes' warnings about network failures, which the scenario causes on purpose."""
     log = logging.getLogger("spikemesh")
-    before = log.level
+    old_level = log.level
     log.setLevel(logging.ERROR)
     try:
         yield
     finally:
-        log.setLevel(before)
+        log.setLevel(old_level)
 
 
-def _list(scenarios: dict[str, tuple[int, str]], as_json: bool) -> None:
+def _print_scenarios(scenarios: dict[str, tuple[int, str]], as_json: bool) -> None:
     if as_json:
-        print(msgspec.json.encode({name: {"nodes": n, "text": text} for name, (n, text) in scenarios.items()}).decode())
+        listing = {name: {"nodes": num_nodes, "description": text} for name, (num_nodes, text) in scenarios.items()}
+        print(msgspec.json.encode(listing).decode())
         return
-    table = Table("scenario", "nodes", "story")
+    table = Table("scenario", "nodes", "description")
     for name, (num_nodes, text) in scenarios.items():
         table.add_row(name, str(num_nodes), text)
     show(table)

@@ -1,4 +1,4 @@
-"""`spikemesh status`: what a node said last about itself, and whether it still runs."""
+"""`spikemesh status`: show whether a node is running and the statistics that it last saved."""
 
 from __future__ import annotations
 
@@ -11,168 +11,174 @@ from pathlib import Path
 from typing import Annotated
 
 import msgspec
-import typer
 
-from spikemesh.cli.render.text import counted, shown, some
-from spikemesh.cli.streams import can_say
+from spikemesh.cli.options import FOLDER_ARGUMENT, JSON_OPTION
+from spikemesh.cli.render.text import escape_name, format_count, format_names
+from spikemesh.cli.streams import can_print
 from spikemesh.errors import TicketError
 from spikemesh.files.lock import is_locked
-from spikemesh.node.statistics import NodeStatistics, PeerStatistics, Setback, TextStatistics
-from spikemesh.report.formatting import percent_text, sparkline
-from spikemesh.run.config.parsing import typed
-from spikemesh.run.monitor.status import read_statistics, span_text
+from spikemesh.node.statistics import DatasetStatistics, NodeStatistics, PeerStatistics, Regression
+from spikemesh.report.formatting import draw_sparkline, format_percent
+from spikemesh.run.config.parsing import quote_path
+from spikemesh.run.monitor.status import read_statistics
 from spikemesh.run.pause import read_pause
+from spikemesh.units import format_bytes, format_duration, nats_to_bits
 
 NAME_COLUMNS = 15
-"""So that 64 hex digits beside a name fit into 80 columns."""
+"""The width of the label column. It leaves room for a 64-digit hash on an 80-column terminal."""
 
-LATE_S = 60.0
-"""A node that runs says how it is twice a second."""
+STALE_AFTER_S = 60.0
+"""The age at which statistics count as stale. A running node saves them twice per second."""
 
-AUTHORS, PEERS = 5, 8
-"""Shown to people; programs get more."""
+MAX_AUTHORS, MAX_PEERS = 5, 8
+"""The number of rows in the text output. The JSON output has more."""
 
 
 def status(
-    folder: Annotated[Path, typer.Argument(help="The node's folder.")],
-    as_json: Annotated[bool, typer.Option("--json", help="For programs.")] = False,
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
-    """Show a node's run, peers, progress and traffic."""
+    """Show a node's progress, peers and traffic.
+
+    This reads the statistics that the node saves in its folder, so it also works while the node is stopped. Losses are
+    in bits per byte (bpb).
+    """
     statistics, is_running = read_statistics(folder), is_locked(folder)
     if statistics is None:
-        from spikemesh.run.folder import RunFolder  # takes a while, and knows what is wrong with a folder
+        from spikemesh.run.folder import RunFolder  # Slow to import, but it diagnoses an invalid folder.
 
-        RunFolder.existing(folder)
+        RunFolder.open_existing(folder)
         if is_running:
-            raise TicketError(f"the node in {folder} starts for the first time and has nothing to say yet. Try again.")
-        raise TicketError(f"the node in {folder} has not run yet. Start it with `spikemesh join {typed(folder)}`.")
-    silent_s = time.time() - statistics.time_s
+            raise TicketError(f"the node in {folder} is starting for the first time and has no status yet. Try again.")
+        raise TicketError(f"the node in {folder} has not run yet. Start it with `spikemesh join {quote_path(folder)}`.")
+    age_s = time.time() - statistics.time_s
     if as_json:
-        told = {"is_running": is_running, "silent_s": round(silent_s, 1), **msgspec.to_builtins(statistics)}
-        print(msgspec.json.encode(told).decode())
+        output = {"is_running": is_running, "age_s": round(age_s, 1), **msgspec.to_builtins(statistics)}
+        print(msgspec.json.encode(output).decode())
         return
-    print(f"{shown(folder)}: {state(is_running=is_running, silent_s=silent_s)}")
-    for name, text in _rows(folder, statistics, is_running=is_running, silent_s=silent_s):
-        print(_row(name, text))
+    print(f"{escape_name(folder)}: {describe_state(is_running=is_running, age_s=age_s)}")
+    for name, text in _build_rows(folder, statistics, is_running=is_running, age_s=age_s):
+        print(_format_row(name, text))
 
 
-def state(*, is_running: bool, silent_s: float) -> str:
-    """From the lock and the clock, whatever the node said last."""
-    if silent_s < -LATE_S:
-        when = f"{span_text(-silent_s)} from now, by this machine's clock: is it right?"
+def describe_state(*, is_running: bool, age_s: float) -> str:
+    """Describe whether the node is running, given its folder lock and the age of its statistics."""
+    if age_s < -STALE_AFTER_S:
+        when = f"{format_duration(-age_s)} in the future (check this machine's clock)"
     else:
-        when = f"{span_text(silent_s)} ago"
+        when = f"{format_duration(age_s)} ago"
     if not is_running:
         return f"stopped, last seen {when}"
-    return "running" if abs(silent_s) < LATE_S else f"running, but what it said last is of {when}"
+    return "running" if abs(age_s) < STALE_AFTER_S else f"running, but its status was last updated {when}"
 
 
-def _row(name: str, text: str) -> str:
+def _format_row(name: str, text: str) -> str:
     columns = max(40, shutil.get_terminal_size().columns) - NAME_COLUMNS
-    lines = [part for line in text.split("\n") for part in textwrap.wrap(shown(line), columns) or [""]]
-    besides = [name, *[""] * (len(lines) - 1)]
-    return "\n".join(f"{beside:<{NAME_COLUMNS}}{line}" for beside, line in zip(besides, lines, strict=True))
+    lines = [part for line in text.split("\n") for part in textwrap.wrap(escape_name(line), columns) or [""]]
+    labels = [name, *[""] * (len(lines) - 1)]
+    return "\n".join(f"{label:<{NAME_COLUMNS}}{line}" for label, line in zip(labels, lines, strict=True))
 
 
-def _rows(folder: Path, s: NodeStatistics, *, is_running: bool, silent_s: float) -> Iterator[tuple[str, str]]:
-    names = {peer.id: f"{peer.id[:10]} {peer.name}".strip() for peer in s.peers} | {s.id: "you"}
-    yield "run", f"{s.run_name}\n{s.run_id}"
-    yield "node", s.id
-    yield "digest", s.digest
-    yield "contributions", f"{s.num_contributions} by {counted(s.num_authors, 'author')}, {s.num_own} own{_origin(s)}"
-    if s.authors:
-        shares = {author.id: percent_text(author.num_contributions / s.num_contributions, 0) for author in s.authors}
-        yield "", ", ".join(f"{names.get(id, id[:10])} {share}" for id, share in islice(shares.items(), AUTHORS))
-    yield "peers", f"{s.num_peers} answer, {s.num_diverged} disagree, {s.num_refused} records refused"
-    for peer in s.peers[:PEERS]:
-        yield "", _peer(peer, names[peer.id], silent_s)
-    yield from _wrong(folder, s)
-    if is_running and s.relay_gone:
-        yield "relay", f"{s.relay_gone} does not answer: who cannot dial you cannot reach you"
-    most = f" (at most {s.max_mbit:g} Mbit/s)" if s.max_mbit else ""
-    yield "traffic", f"{s.sent_bytes / 1e6:.2f} MB sent{most}, {s.received_bytes / 1e6:.2f} MB received"
-    yield "disk, memory", f"{s.stored_bytes / 1e6:.1f} MB of blobs, {s.peak_rss_bytes / 1e6:.0f} MB at most"
-    for b in s.buckets:
-        yield "bucket", f"{b.url}: {b.num_put} records put, {b.num_taken} taken{f'; {b.problem}' if b.problem else ''}"
-    yield from _training(folder, s, is_running=is_running)
-    if is_running and s.leaves_s is not None:
-        yield "leaves", f"in {span_text(s.leaves_s - silent_s)}, as it was told (--for)"
+def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s: float) -> Iterator[tuple[str, str]]:
+    names = {peer.id: f"{peer.id[:10]} {peer.name}".strip() for peer in stats.peers} | {stats.id: "you"}
+    yield "run", f"{stats.run_name}\n{stats.run_id}"
+    yield "node", stats.id
+    yield "digest", stats.digest
+    num_authors = format_count(stats.num_authors, "author")
+    origin = "; the earliest came from another node's snapshot" if stats.has_unverified_snapshot else ""
+    yield "contributions", f"{stats.num_contributions} by {num_authors}, {stats.num_own_contributions} yours{origin}"
+    if stats.authors:
+        shares = {
+            author.id: format_percent(author.num_contributions / stats.num_contributions, 0) for author in stats.authors
+        }
+        yield "", ", ".join(f"{names.get(id, id[:10])} {share}" for id, share in islice(shares.items(), MAX_AUTHORS))
+    yield "peers", f"{stats.num_peers} reachable, {stats.num_diverged} diverged, {stats.num_rejected} records rejected"
+    for peer in stats.peers[:MAX_PEERS]:
+        yield "", _describe_peer(peer, names[peer.id], age_s)
+    yield from _build_problem_rows(folder, stats)
+    if is_running and stats.unreachable_relay:
+        yield "relay", f"{stats.unreachable_relay} is unreachable, so only peers with a direct route can reach you"
+    limit = f" (at most {stats.max_mbit:g} Mbit/s)" if stats.max_mbit else ""
+    yield "traffic", f"{format_bytes(stats.sent_bytes)} sent{limit}, {format_bytes(stats.received_bytes)} received"
+    yield "disk, memory", f"{format_bytes(stats.stored_bytes)} stored, {format_bytes(stats.peak_rss_bytes)} peak RSS"
+    for bucket in stats.buckets:
+        counts = f"{bucket.num_uploaded} records uploaded, {bucket.num_downloaded} downloaded"
+        yield "bucket", f"{bucket.url}: {counts}{f'; {bucket.error}' if bucket.error else ''}"
+    yield from _build_training_rows(folder, stats, is_running=is_running)
+    if is_running and stats.exit_in_s is not None:
+        yield "exits", f"in {format_duration(stats.exit_in_s - age_s)} (set by --for)"
 
 
-def _peer(peer: PeerStatistics, name: str, silent_s: float) -> str:
-    if peer.behind is None:
-        held = "held others"
+def _describe_peer(peer: PeerStatistics, name: str, age_s: float) -> str:
+    if peer.num_records_behind is None:
+        sync_state = "had different records"
     else:
-        held = f"lacked {counted(peer.behind, 'record')}" if peer.behind else "held all"
-    return f"{name}, {peer.software or 'unknown version'}: {span_text(peer.silent_s + silent_s)} ago {held}"
+        behind = peer.num_records_behind
+        sync_state = f"was {format_count(behind, 'record')} behind" if behind else "was in sync"
+    age = format_duration(peer.since_last_seen_s + age_s)
+    return f"{name}, {peer.version or 'unknown version'}: {sync_state} {age} ago"
 
 
-def _training(folder: Path, s: NodeStatistics, *, is_running: bool) -> Iterator[tuple[str, str]]:
+def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: bool) -> Iterator[tuple[str, str]]:
     if (pause := read_pause(folder, time.time())) is not None:
-        yield "paused", f"{pause.text(time.time())}; spikemesh resume {typed(folder)} goes on"
-    elif is_running and s.volunteer and s.volunteer.paused:
-        yield "paused", s.volunteer.paused
-    if (v := s.volunteer) is not None:
-        pace = f", {v.tokens_per_s:.0f} tokens/s" if is_running and v.state == "training" else ""
-        loss = "" if v.loss is None else f", loss {v.loss:.3f} nats per byte"
-        doing = f"{v.state}, " if is_running or v.state == "done" else ""
-        yield "training", f"{doing}round {v.round} of {v.num_rounds}{pace}{loss}"
-    if s.text is not None and s.text.num_steps:
-        yield "text", _text(s.text)
-        if losses := [one.loss for one in s.text.losses]:
-            curve = f"\n{line}" if can_say(line := sparkline(losses)) else ""
-            yield "merged model", f"{losses[-1]:.3f} nats per byte on held-out text, {losses[0]:.3f} at first{curve}"
-    if v is not None:
-        for setback in v.setbacks:
-            yield "got worse", _setback(setback)
+        yield "paused", f"{pause.describe(time.time())}. To continue, run spikemesh resume {quote_path(folder)}"
+    elif is_running and stats.volunteer and stats.volunteer.pause_reason:
+        yield "paused", stats.volunteer.pause_reason
+    if (volunteer := stats.volunteer) is not None:
+        speed = f", {volunteer.tokens_per_s:.0f} tokens/s" if is_running and volunteer.state == "training" else ""
+        loss = "" if volunteer.loss_nats is None else f", loss {nats_to_bits(volunteer.loss_nats):.3f} bpb"
+        state = f"{volunteer.state}, " if is_running or volunteer.state == "done" else ""
+        yield "training", f"{state}round {volunteer.round} of {volunteer.num_rounds}{speed}{loss}"
+    if stats.dataset is not None and stats.dataset.num_steps:
+        yield "dataset", _describe_dataset(stats.dataset)
+        if losses := [nats_to_bits(point.loss_nats) for point in stats.dataset.loss_history_nats]:
+            curve = f"\n{line}" if can_print(line := draw_sparkline(losses)) else ""
+            yield "merged model", f"held-out loss {losses[-1]:.3f} bpb, initially {losses[0]:.3f}{curve}"
+    if volunteer is not None:
+        for regression in volunteer.regressions:
+            yield "regression", _describe_regression(regression)
     model = folder / "model.safetensors"
     if model.is_file():
-        yield "model", f"{model}, of {span_text(time.time() - model.stat().st_mtime)} ago"
-    if v is not None and v.state == "done":
-        words = f"generate {folder}", f"export {folder} -o model.safetensors", f"init NEW --from {folder}"
-        yield "what now", "\n".join(f"spikemesh {line}" for line in words)
+        yield "model", f"{model}, saved {format_duration(time.time() - model.stat().st_mtime)} ago"
+    if volunteer is not None and volunteer.state == "done":
+        commands = f"generate {folder}", f"export {folder} -o model.safetensors", f"init NEW --from {folder}"
+        yield "next steps", "\n".join(f"spikemesh {line}" for line in commands)
 
 
-def _text(text: TextStatistics) -> str:
-    index, _, number = text.share.partition("/")
-    share = "" if number == "1" else f", share {index} of {number}"
-    where = f"{text.num_bytes / 1e6:.2f} MB of {text.data or 'the standard library'}{share}"
-    times = f"{text.num_tokens / text.num_bytes:.1f} times on average"
-    return f"{where}: {percent_text(text.covered, 0)} read in {counted(text.num_steps, 'step')}, {times}"
+def _describe_dataset(dataset: DatasetStatistics) -> str:
+    shard = "" if dataset.data_shard == "0/1" else f", shard {dataset.data_shard}"
+    source = f"{format_bytes(dataset.num_bytes)} of {dataset.path or 'the standard library'}{shard}"
+    coverage, epochs = format_percent(dataset.coverage, 0), dataset.num_tokens / dataset.num_bytes
+    return f"{source}: {coverage} seen in {format_count(dataset.num_steps, 'step')}, {epochs:.1f} epochs"
 
 
-def _wrong(folder: Path, s: NodeStatistics) -> Iterator[tuple[str, str]]:
-    """What keeps contributions from counting."""
-    if s.signed_elsewhere:
+def _build_problem_rows(folder: Path, stats: NodeStatistics) -> Iterator[tuple[str, str]]:
+    """Yield a row for each problem that keeps contributions from being merged."""
+    if stats.has_duplicate_key:
         yield (
-            "trains no more",
-            "somebody else signs with this node's key: a copy of the folder runs, or this one came back from a backup. "
-            f"To train again, stop it and run spikemesh identity new {folder}",
+            "duplicate key",
+            "training stopped because another node signs with the same key. This folder was copied or restored from a "
+            f"backup. To train again, stop the node and run spikemesh identity new {folder}",
         )
-    if s.own_hidden:
-        yield "do not count", "\n".join(s.own_hidden)
-    if s.waiting:
-        yield "waiting", f"for deltas of {_short(s.waiting)}: nobody who answers has them"
-    if s.equivocating:
-        who = counted(max(s.num_equivocating, len(s.equivocating)), "author")
-        yield "signed twice", f"{who}: {_short(s.equivocating)}. What they signed twice counts nowhere"
-    if s.is_full:
-        yield (
-            "full",
-            "this run's sum holds as many contributions as it can: go on in a new run that starts from its model",
-        )
+    if stats.excluded_contributions:
+        yield "excluded", "\n".join(stats.excluded_contributions)
+    if stats.authors_missing_deltas:
+        yield "waiting", f"for updates by {_format_authors(stats.authors_missing_deltas)}. No reachable peer has them"
+    if stats.equivocating_authors:
+        count = format_count(max(stats.num_equivocating, len(stats.equivocating_authors)), "author")
+        authors = _format_authors(stats.equivocating_authors)
+        yield "equivocation", f"{count}: {authors}. All nodes exclude their conflicting records"
+    if stats.is_full:
+        yield "full", "this run has reached its limit of contributions. Continue in a new run with init --from"
 
 
-def _setback(setback: Setback) -> str:
-    places = (place.split(":") for place in setback.contributions)
-    named = some([f"number {seq} of {author[:10]}" for author, seq in places])
-    new = counted(setback.num_contributions, "new contribution")
-    return f"{setback.before:.3f} -> {setback.after:.3f} nats per byte on held-out text, with {new}: {named}"
+def _describe_regression(regression: Regression) -> str:
+    positions = (position.split(":") for position in regression.contributions)
+    names = format_names([f"#{seq} by {author[:10]}" for author, seq in positions])
+    count = format_count(regression.num_contributions, "new contribution")
+    before, after = nats_to_bits(regression.loss_before_nats), nats_to_bits(regression.loss_after_nats)
+    return f"held-out loss rose from {before:.3f} to {after:.3f} bpb after {count}: {names}"
 
 
-def _short(authors: tuple[str, ...]) -> str:
-    return some([author[:10] for author in authors])
-
-
-def _origin(s: NodeStatistics) -> str:
-    return "; the first came as another node's sum" if s.is_taken_over else ""
+def _format_authors(authors: tuple[str, ...]) -> str:
+    return format_names([author[:10] for author in authors])

@@ -1,20 +1,20 @@
-"""`spikemesh ticket`: what others join a run with."""
+"""`spikemesh ticket`: print the ticket with which others can join a run."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Annotated
 
-import typer
-
+from spikemesh.cli.options import FOLDER_ARGUMENT
 from spikemesh.run.folder import RunFolder
 
 
-def ticket(folder: Annotated[Path, typer.Argument(help="The folder of a node that runs.")]) -> None:
-    """Print the ticket with which others join.
+def ticket(folder: Annotated[Path, FOLDER_ARGUMENT]) -> None:
+    """Print the ticket that lets others join your run.
 
-    A run with a bucket that others reach too has one while no node runs.
+    A ticket is a string that holds the run's ID, this node's address and any buckets. Others pass it to
+    `spikemesh join`. The node must be running, unless the run uses a bucket that others can reach.
     """
-    from spikemesh.run.open import current_ticket
+    from spikemesh.run.session import get_current_ticket
 
-    print(current_ticket(RunFolder.existing(folder)))
+    print(get_current_ticket(RunFolder.open_existing(folder)))

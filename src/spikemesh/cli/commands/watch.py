@@ -1,4 +1,4 @@
-"""`spikemesh watch`: what the neurons of a model do while it reads a text and goes on with it."""
+"""`spikemesh watch`: show a model's spikes while it reads and continues a prompt."""
 
 from __future__ import annotations
 
@@ -13,72 +13,79 @@ from spikemesh.cli.options import (
     FORCE_OPTION,
     MODEL_ARGUMENT,
     PROMPT_OPTION,
+    QUANTIZE_OPTION,
     SEED_OPTION,
     TEMPERATURE_OPTION,
-    WEIGHTS_OPTION,
-    WeightFormat,
-    checked,
-    require_new,
+    Quantization,
+    parse_option,
+    require_new_file,
 )
-from spikemesh.cli.streams import can_say
-from spikemesh.errors import require
+from spikemesh.cli.streams import can_print
+from spikemesh.errors import require_extras
 from spikemesh.files import write_file_atomic
 from spikemesh.inference.watch import watch as run
-from spikemesh.report.formatting import printable
-from spikemesh.report.progress import shown_progress
-from spikemesh.report.raster import BLOCKS, legend, raster_lines
+from spikemesh.report.formatting import sanitize_text
+from spikemesh.report.progress import show_progress
+from spikemesh.report.raster import BLOCKS, format_legend, render_raster
 from spikemesh.run.model_file import read_model
 
-PICTURES = (".svg", ".png")
+IMAGE_SUFFIXES = (".svg", ".png")
 
 
-def _picture(out: Path | None) -> Path | None:
-    if out is not None and out.suffix not in PICTURES:
-        raise typer.BadParameter(f"expected a name that ends in {' or '.join(PICTURES)}, got {out.name}")
+def _check_image_suffix(out: Path | None) -> Path | None:
+    if out is not None and out.suffix not in IMAGE_SUFFIXES:
+        raise typer.BadParameter(f"expected a file name that ends in {' or '.join(IMAGE_SUFFIXES)}, got {out.name}")
     return out
 
 
 def watch(
     source: Annotated[Path, MODEL_ARGUMENT],
     prompt: Annotated[str, PROMPT_OPTION] = "def ",
-    length: Annotated[int, typer.Option(min=0, help="Bytes to write; with 0 it only reads.")] = 40,
+    length: Annotated[int, typer.Option(min=0, help="Number of bytes to generate. 0 only reads the prompt.")] = 40,
     temperature: Annotated[float, TEMPERATURE_OPTION] = 0.7,
     seed: Annotated[int, SEED_OPTION] = 0,
-    weights: Annotated[WeightFormat, WEIGHTS_OPTION] = WeightFormat.FLOAT,
+    quantize: Annotated[Quantization, QUANTIZE_OPTION] = Quantization.NONE,
     out: Annotated[
-        Path | None, typer.Option("--out", "-o", callback=_picture, help="Draw it into this .svg or .png instead.")
+        Path | None,
+        typer.Option("--out", "-o", callback=_check_image_suffix, help="Save an .svg or .png instead of printing."),
     ] = None,
     force: Annotated[bool, FORCE_OPTION] = False,
 ) -> None:
-    """See a model's neurons fire while it reads a text and goes on with it.
+    """Show a model's spikes as it generates text.
 
-    A line for each byte, in it the spikes of every population, and which earlier byte the model recalled before this
-    one came: its share of all that was recalled, its place in the text, and what stood around it.
+    Each line of the output is one byte and shows the spikes of every neuron population. It also shows the earlier byte
+    that the copy head favored most when predicting this one: its share of the copy weight, its position in the text
+    and its context.
+
+    \b
+    Examples:
+      spikemesh watch my-run --prompt "import "
+      spikemesh watch my-run -o spikes.svg
     """
     if out is not None:
-        require_new(out, force=force)
-        require("report", what="a picture")
+        require_new_file(out, force=force)
+        require_extras("report", what="saving an image")
     config, tensors = read_model(source)
-    with shown_progress() as progress:
-        look = partial(
+    with show_progress() as progress:
+        record = partial(
             run,
             config,
             tensors,
             num_bytes=length,
             temperature=temperature,
             seed=seed,
-            weights=weights.value,
+            weights=quantize.weight_format,
             progress=progress,
         )
-        watched = checked(look, prompt.encode())
+        recording = parse_option(record, prompt.encode())
     if out is not None:
-        from spikemesh.report.spike_figure import picture
+        from spikemesh.report.spike_figure import render_spike_figure
 
-        write_file_atomic(out, picture(watched, out.suffix))
-        print(f"{out}: {len(watched.text)} bytes of text, {len(watched.spikes)} populations.")
+        write_file_atomic(out, render_spike_figure(recording, out.suffix))
+        print(f"{out}: {len(recording.text)} bytes of text, {len(recording.spikes)} populations.")
         return
-    plain = not can_say(BLOCKS)
-    print(printable(watched.text.decode(errors="replace")), end="\n\n")
-    for line in raster_lines(watched, shutil.get_terminal_size().columns, plain=plain):
+    plain = not can_print(BLOCKS)
+    print(sanitize_text(recording.text.decode(errors="replace")), end="\n\n")
+    for line in render_raster(recording, shutil.get_terminal_size().columns, plain=plain):
         print(line)
-    print(f"\n{legend(plain=plain)}")
+    print(f"\n{format_legend(plain=plain)}")

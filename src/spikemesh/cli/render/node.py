@@ -1,4 +1,4 @@
-"""What a person who joined a run sees: what happens, as sentences, and on a terminal one line of how it gets on."""
+"""The console output of `spikemesh join`: one line per event and, on a terminal, a live status line."""
 
 from __future__ import annotations
 
@@ -9,93 +9,102 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 
-from spikemesh.cli.render.text import shown
+from spikemesh.cli.render.text import escape_name
 from spikemesh.errors import SpikemeshError
 from spikemesh.node import Event, Listener
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.monitor.alerts import Underway
-from spikemesh.run.monitor.events import Left, Opened, line_of
+from spikemesh.run.monitor.alerts import ProgressUpdate
+from spikemesh.run.monitor.events import NodeStarted, NodeStopped, encode_event
 
-CLEAR = "\r\x1b[K"
-"""Back to the start of the line, and nothing on it."""
+CLEAR_LINE = "\r\x1b[K"
+"""The terminal control sequence that erases the current line."""
 
-TICK_S = 1.0
+REFRESH_S = 1.0
 
 
 class StatusLine:
-    """One line under all that is printed. Any thread may use it."""
+    """A status line that stays below all other output. It is thread-safe."""
 
     def __init__(self, write: Callable[[str], None], num_columns: Callable[[], int]) -> None:
         self._write, self._num_columns = write, num_columns
         self._lock, self._text = threading.Lock(), ""
 
     def show(self, parts: Sequence[str]) -> None:
-        """As many of them as fit."""
+        """Replace the status line with as many of `parts` as fit the terminal's width."""
         with self._lock:
             self._text = ""
             for part in parts:
                 longer = f"{self._text}, {part}" if self._text else part
                 if len(longer) < self._num_columns():
                     self._text = longer
-            self._write(CLEAR + self._text)
+            self._write(CLEAR_LINE + self._text)
 
     def print(self, text: str) -> None:
+        """Print `text` above the status line."""
         with self._lock:
-            self._write(f"{CLEAR}{text}\n{self._text}")
+            self._write(f"{CLEAR_LINE}{text}\n{self._text}")
 
 
 @contextlib.contextmanager
-def telling(folder: RunFolder, *, json_lines: bool, verbose: bool, quiet: bool) -> Iterator[Listener]:
-    """A listener that shows the events of the node in `folder`: as lines of JSON, all of them; or as sentences, those
-    that matter or, if asked for, all. How it gets on is a line a minute in a log; a terminal has it under the rest.
+def print_events(folder: RunFolder, *, json_lines: bool, verbose: bool, quiet: bool) -> Iterator[Listener]:
+    """Yield a listener that prints the events of the node in `folder`.
+
+    By default, only important events are printed. Progress appears as a live status line on a terminal, and as one line
+    per minute otherwise.
+
+    Args:
+        folder: The folder from which the status line reads the node's statistics.
+        json_lines: Print every event as a line of JSON. This takes precedence over the other options.
+        verbose: Print all events, not only the important ones.
+        quiet: Print nothing.
     """
     if json_lines:
-        yield lambda event: _write(line_of(event).decode())
+        yield lambda event: _write(encode_event(event).decode())
     elif quiet:
         yield lambda event: None
     elif sys.stdout.isatty() and os.environ.get("TERM") != "dumb":
-        with _under_way(folder) as show:
-            yield lambda event: show(event) if verbose or event.matters else None
+        with _print_with_status_line(folder) as show:
+            yield lambda event: show(event) if verbose or event.is_important else None
     else:
-        yield lambda event: _write(_sentence(event) + "\n") if verbose or event.matters else None
+        yield lambda event: _write(_format_event(event) + "\n") if verbose or event.is_important else None
 
 
 @contextlib.contextmanager
-def _under_way(folder: RunFolder) -> Iterator[Listener]:
+def _print_with_status_line(folder: RunFolder) -> Iterator[Listener]:
     line = StatusLine(_write, lambda: shutil.get_terminal_size().columns)
-    listens, over = threading.Event(), threading.Event()
+    opened, stopped = threading.Event(), threading.Event()
 
-    def tick() -> None:
-        listens.wait()
-        while not over.wait(TICK_S):
-            with contextlib.suppress(OSError, SpikemeshError):  # whoever needs a disk or a terminal says what it lacks
-                if (seen := folder.statistics()) is not None:
-                    line.show(Underway.of(seen).parts)
+    def refresh() -> None:
+        opened.wait()
+        while not stopped.wait(REFRESH_S):
+            with contextlib.suppress(OSError, SpikemeshError):  # The node itself reports disk and terminal errors.
+                if (statistics := folder.read_statistics()) is not None:
+                    line.show(ProgressUpdate.from_statistics(statistics).parts)
 
     def show(event: Event) -> None:
-        if isinstance(event, Left):
-            end()
-        if not isinstance(event, Underway):
-            line.print(_sentence(event))
-        if isinstance(event, Opened):
-            listens.set()
+        if isinstance(event, NodeStopped):
+            stop()
+        if not isinstance(event, ProgressUpdate):
+            line.print(_format_event(event))
+        if isinstance(event, NodeStarted):
+            opened.set()
 
-    def end() -> None:
-        over.set()
-        listens.set()
-        ticker.join()
+    def stop() -> None:
+        stopped.set()
+        opened.set()
+        refresher.join()
         line.show(())
 
-    ticker = threading.Thread(target=tick, daemon=True)
-    ticker.start()
+    refresher = threading.Thread(target=refresh, daemon=True)
+    refresher.start()
     try:
         yield show
     finally:
-        end()
+        stop()
 
 
-def _sentence(event: Event) -> str:
-    return "\n".join(map(shown, str(event).split("\n")))
+def _format_event(event: Event) -> str:
+    return "\n".join(map(escape_name, str(event).split("\n")))
 
 
 def _write(text: str) -> None:

@@ -1,9 +1,6 @@
-"""`spikemesh doctor`: what keeps this node from taking part, in plain words, and what to do.
+"""`spikemesh doctor`: check whether this machine can take part in a run.
 
-verb      which checks run, in which order, and how they are shown
-finding   what one check says
-machine   version, kernels, memory, disk, clock
-network   sockets, NAT, peers
+`command` runs the checks in `machine` and `network` and prints their results. Each check returns a `Finding`.
 """
 
 from spikemesh.cli.commands.doctor.command import doctor

@@ -1,4 +1,4 @@
-"""`spikemesh doctor`: look at everything that a join needs, and say it line by line."""
+"""The `doctor` subcommand, which runs all checks and prints their findings."""
 
 from __future__ import annotations
 
@@ -16,112 +16,124 @@ from rich.text import Text
 
 from spikemesh.cli.commands.doctor import machine
 from spikemesh.cli.commands.doctor.finding import Finding
-from spikemesh.cli.options import checked
-from spikemesh.cli.render.text import shown
+from spikemesh.cli.options import JSON_OPTION, parse_option
+from spikemesh.cli.render.text import escape_name
 from spikemesh.crdt import Genesis
 from spikemesh.errors import TicketError
-from spikemesh.memory import available_bytes
-from spikemesh.run.config.parsing import as_folder, check_bind, check_relay
+from spikemesh.run.config.parsing import check_bind, check_relay, find_folder
 from spikemesh.run.folder import RunFolder
+from spikemesh.system import available_memory_bytes
 
 if TYPE_CHECKING:
-    from spikemesh.cli.commands.doctor.network import Asked
+    from spikemesh.cli.commands.doctor.network import Contacts
 
-MARKS = {"ok": ("ok", "green"), "note": ("note", "yellow"), "wrong": ("wrong", "red")}
+STATE_COLORS = {"ok": "green", "note": "yellow", "error": "red"}
 
 
 def doctor(
     run: Annotated[
-        str | None, typer.Argument(help="A node's folder or a ticket; without it, the machine only.")
+        str | None, typer.Argument(help="A ticket or a node's folder. Without it, only this machine is checked.")
     ] = None,
     folder: Annotated[
-        Path | None, typer.Option(file_okay=False, help="With a ticket: where your node will live.")
+        Path | None, typer.Option(file_okay=False, help="With a ticket: the node's folder. Default: runs/RUN_ID.")
     ] = None,
     bind: Annotated[
-        str | None, typer.Option(help="ip:port that the node listens on.", show_default="what the folder was told")
+        str | None, typer.Option(metavar="IP:PORT", help="UDP address to test. Default: the node's saved address.")
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="For programs.")] = False,
+    as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
-    """Say what keeps this machine from taking part.
+    """Check whether this machine can join a run.
 
-    It looks at network, disk, clock, version and memory, and says what to do.
+    This checks the installation, memory, disk, network and clock, and suggests a fix for each problem. If a problem
+    would prevent joining, the exit code is the one that `spikemesh join` would fail with.
+
+    \b
+    Examples:
+      spikemesh doctor
+      spikemesh doctor TICKET
     """
-    findings = list(_look(run, folder, bind and checked(check_bind, bind, "--bind")))
-    wrong = [finding for finding in findings if finding.state == "wrong"]
+    findings = list(_run_checks(run, folder, bind and parse_option(check_bind, bind, "--bind")))
+    problems = [finding for finding in findings if finding.state == "error"]
     if as_json:
-        print(msgspec.json.encode({"ok": not wrong, "findings": findings}).decode())
+        print(msgspec.json.encode({"ok": not problems, "findings": findings}).decode())
     else:
-        _print(findings)
-    raise typer.Exit(wrong[0].code if wrong else 0)
+        _print_findings(findings)
+    raise typer.Exit(problems[0].code if problems else 0)
 
 
-def _look(run: str | None, folder: Path | None, bind: str | None) -> Iterator[Finding]:
-    from spikemesh.cli.commands.doctor.network import look
+def _run_checks(run: str | None, folder: Path | None, bind: str | None) -> Iterator[Finding]:
+    from spikemesh.cli.commands.doctor.network import check_network
     from spikemesh.kernels import instruction_set
 
-    wall_s, steady_s = time.time(), time.monotonic()
-    place, asked = _subject(run, folder)
-    yield machine.version()
-    yield machine.kernels(instruction_set)
+    wall_s, monotonic_s = time.time(), time.monotonic()
+    run_folder, contacts = _resolve_target(run, folder)
+    yield machine.check_version()
+    yield machine.check_kernels(instruction_set)
     num_coordinates = None
-    if place.has_genesis:
-        genesis = machine.genesis(place)
+    if run_folder.has_genesis:
+        genesis = machine.load_genesis(run_folder)
         if isinstance(genesis, Genesis):
             num_coordinates = genesis.num_coordinates
         else:
             yield genesis
-        yield machine.store(place, genesis if isinstance(genesis, Genesis) else None)
-        yield from machine.numbers(place)
-        yield from machine.text(place)
-    yield machine.memory(available_bytes(), num_coordinates)
-    yield from machine.disk(place.path, num_coordinates)
+        yield machine.check_store(run_folder, genesis if isinstance(genesis, Genesis) else None)
+        yield from machine.check_equivocation(run_folder)
+        yield from machine.check_dataset(run_folder)
+    yield machine.check_memory(available_memory_bytes(), num_coordinates)
+    yield from machine.check_disk(run_folder.path, num_coordinates)
     yield from asyncio.run(
-        look(bind or place.settings().bind, asked, last_port=place.last_port(), is_running=place.is_running)
+        check_network(
+            bind or run_folder.read_config().bind,
+            contacts,
+            last_port=run_folder.read_port(),
+            is_running=run_folder.is_running,
+        )
     )
-    jumped_s = (time.time() - wall_s) - (time.monotonic() - steady_s)
-    yield machine.clock(place.path, time.time(), jumped_s)
+    jumped_s = (time.time() - wall_s) - (time.monotonic() - monotonic_s)
+    yield machine.check_clock(run_folder.path, time.time(), jumped_s)
 
 
-def _subject(run: str | None, folder: Path | None) -> tuple[RunFolder, Asked]:
-    """Where the node lives, and whom it would ask."""
-    from spikemesh.cli.commands.doctor.network import Asked
+def _resolve_target(run: str | None, folder: Path | None) -> tuple[RunFolder, Contacts]:
+    """Return the node's folder and the peers, buckets and relay that the node would contact."""
+    from spikemesh.cli.commands.doctor.network import Contacts
     from spikemesh.codec import decode_ticket
-    from spikemesh.node import address_of
+    from spikemesh.node import to_peer_address
 
     if run is None:
-        return RunFolder(folder or Path()), Asked(run_id=None)
-    if (path := as_folder(run)) is not None:
-        place = RunFolder.existing(path)
-        settings = place.settings()
-        return place, Asked(
-            run_id=_run_id(place),
-            peers=place.peers(),
-            buckets=settings.bucket,
-            relay_url=settings.relay or None,
-            may_go_alone=True,
+        return RunFolder(folder or Path()), Contacts(run_id=None)
+    if (path := find_folder(run)) is not None:
+        run_folder = RunFolder.open_existing(path)
+        node_config = run_folder.read_config()
+        return run_folder, Contacts(
+            run_id=_read_run_id(run_folder),
+            peers=run_folder.read_peers(),
+            buckets=node_config.bucket,
+            relay_url=node_config.relay or None,
+            has_run=True,
         )
-    run_id, peer, named = decode_ticket(run)
-    place = RunFolder(folder or Path("runs") / run_id.hex()[:12])
-    if place.has_genesis and _run_id(place) not in (None, run_id):
-        raise TicketError(f"{place.path} belongs to another run than this ticket. Choose another --folder.")
-    settings = place.settings()
-    buckets = tuple(dict.fromkeys((*settings.bucket, *named)))
-    relay_url = check_relay(peer.relay_url) or settings.relay or None
-    return place, Asked(run_id=run_id, peers=(address_of(peer),), buckets=buckets, relay_url=relay_url)
+    run_id, peer, ticket_buckets = decode_ticket(run)
+    run_folder = RunFolder(folder or Path("runs") / run_id.hex()[:12])
+    if run_folder.has_genesis and _read_run_id(run_folder) not in (None, run_id):
+        raise TicketError(f"{run_folder.path} belongs to a different run than this ticket. Choose another --folder.")
+    node_config = run_folder.read_config()
+    buckets = tuple(dict.fromkeys((*node_config.bucket, *ticket_buckets)))
+    relay_url = check_relay(peer.relay_url) or node_config.relay or None
+    return run_folder, Contacts(run_id=run_id, peers=(to_peer_address(peer),), buckets=buckets, relay_url=relay_url)
 
 
-def _run_id(place: RunFolder) -> bytes | None:
-    """None if the genesis is damaged, which is a finding of its own."""
-    return None if isinstance(machine.genesis(place), Finding) else place.run_id()
+def _read_run_id(run_folder: RunFolder) -> bytes | None:
+    """Return the run ID, or None if the genesis is corrupt. Another check reports that case."""
+    return None if isinstance(machine.load_genesis(run_folder), Finding) else run_folder.read_run_id()
 
 
-def _print(findings: list[Finding]) -> None:
+def _print_findings(findings: list[Finding]) -> None:
     table = Table(show_header=False, box=None, padding=(0, 1))
     table.add_column(no_wrap=True)
     table.add_column(no_wrap=True, style="bold")
     table.add_column(overflow="fold")
     for finding in findings:
-        mark, colour = MARKS[finding.state]
-        text = shown(finding.seen) + (f"\n{shown(finding.advice)}" if finding.advice else "")
-        table.add_row(Text(mark, style=colour), Text(shown(finding.name)), Text(text))
+        text = escape_name(finding.message) + (f"\n{escape_name(finding.advice)}" if finding.advice else "")
+        table.add_row(
+            Text(finding.state, style=STATE_COLORS[finding.state]), Text(escape_name(finding.name)), Text(text)
+        )
     Console().print(table)

@@ -1,4 +1,4 @@
-"""What one check says: fine, worth knowing, or in the way."""
+"""The result of one check of `spikemesh doctor`."""
 
 from __future__ import annotations
 
@@ -6,30 +6,37 @@ from typing import Literal
 
 import msgspec
 
-from spikemesh.cli.exit_codes import exit_code
+from spikemesh.cli.exit_codes import get_exit_code
 
-State = Literal["ok", "note", "wrong"]
+State = Literal["ok", "note", "error"]
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """`seen` says what is so, `advice` what to do. Only what is `wrong` stops this node from taking part; `code` is
-    then the exit code that a join would end with."""
+    """The result of one check.
+
+    Attributes:
+        name: What was checked, such as "disk".
+        state: The severity. Only "error" prevents the node from joining.
+        message: What the check observed.
+        advice: How to fix the problem, if there is one.
+        code: For an error, the exit code with which `spikemesh join` would fail.
+    """
 
     name: str
     state: State
-    seen: str
+    message: str
     advice: str = ""
     code: int = 0
 
 
-def ok(name: str, seen: str) -> Finding:
-    return Finding(name=name, state="ok", seen=seen)
+def ok(name: str, message: str) -> Finding:
+    return Finding(name=name, state="ok", message=message)
 
 
-def note(name: str, seen: str, advice: str) -> Finding:
-    return Finding(name=name, state="note", seen=seen, advice=advice)
+def note(name: str, message: str, advice: str) -> Finding:
+    return Finding(name=name, state="note", message=message, advice=advice)
 
 
-def wrong(name: str, error: Exception, advice: str = "") -> Finding:
-    """Our errors say themselves what to do; `advice` is for those that do not."""
-    return Finding(name=name, state="wrong", seen=str(error), advice=advice, code=exit_code(error))
+def problem(name: str, error: Exception, advice: str = "") -> Finding:
+    """Build an error finding. Pass `advice` if the error's own message does not suggest a fix."""
+    return Finding(name=name, state="error", message=str(error), advice=advice, code=get_exit_code(error))

@@ -1,4 +1,4 @@
-"""Checks of this machine: version, kernels, memory, disk, clock. Nothing here talks to anybody."""
+"""Local checks of `spikemesh doctor`: installation, memory, disk, node folder and clock. They use no network."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from spikemesh import __version__
-from spikemesh.cli.commands.doctor.finding import Finding, note, ok, wrong
-from spikemesh.cli.render.text import counted, some
+from spikemesh.cli.commands.doctor.finding import Finding, note, ok, problem
+from spikemesh.cli.render.text import format_count, format_names
 from spikemesh.crdt import Genesis
 from spikemesh.errors import (
     BlobMissing,
@@ -25,19 +25,19 @@ from spikemesh.errors import (
     StoreError,
     StoreFull,
     TicketError,
-    missing,
+    missing_packages,
 )
 from spikemesh.files import write_file_atomic
-from spikemesh.report.formatting import bytes_text
-from spikemesh.run.config.node_config import place_of
-from spikemesh.run.dataset import NAMED_BEFORE
+from spikemesh.run.config.node_config import decode_path
+from spikemesh.run.dataset import RESTORE_DATASET_HINT
 from spikemesh.run.folder import RunFolder
+from spikemesh.units import format_bytes
 
 BASE_MEMORY_BYTES, MEMORY_PER_COORDINATE = 500_000_000, 64
-"""What a volunteer that trains takes: Python with torch, and per coordinate weights, gradients, moments and the sum."""
+"""Memory for training: Python with torch, plus weights, gradients, moments and accumulator per parameter."""
 
 BASE_DISK_BYTES, DISK_PER_COORDINATE = 64 << 20, 64
-"""What a node's folder takes: start, sum, two states of the learner, the model, and some room for deltas."""
+"""Disk space for a node: initial weights, accumulator, two trainer checkpoints, the model and some updates."""
 
 SLOW_SYNC_S = 0.1
 SLOW_DISK_BYTES_PER_S = 5e6
@@ -45,58 +45,58 @@ SAMPLE_BYTES, NUM_SYNCS = 8 << 20, 5
 CLOCK_SLACK_S = 60.0
 
 
-def version() -> Finding:
-    """Whether this installation has all that a volunteer needs."""
-    if lacking := missing("node", "train"):
-        advice = "" if missing("node") else "Or take part with --no-train, which keeps and passes on."
-        return wrong("version", MissingPackage(lacking, f"taking part with spikemesh {__version__}"), advice)
+def check_version() -> Finding:
+    """Check that all packages needed for training are installed."""
+    if packages := missing_packages("node", "train"):
+        advice = "" if missing_packages("node") else "Or join with --no-train, which only stores and forwards updates."
+        return problem("version", MissingPackage(packages, f"joining a run with spikemesh {__version__}"), advice)
     torch = importlib.metadata.version("torch")
     return ok("version", f"spikemesh {__version__}, Python {platform.python_version()}, torch {torch}")
 
 
-def kernels(instruction_set: str) -> Finding:
+def check_kernels(instruction_set: str) -> Finding:
     if instruction_set == "numpy":
         return note(
             "kernels",
-            "not compiled, so NumPy does their work, slowly",
-            "Install a C++ compiler (g++ or clang) and install spikemesh again.",
+            "not compiled, so the slow NumPy fallback is used",
+            "Install a C++ compiler (g++ or clang) and reinstall spikemesh.",
         )
-    return ok("kernels", f"compiled, for {instruction_set}")
+    return ok("kernels", f"compiled for {instruction_set}")
 
 
-def memory(available_bytes: int, num_coordinates: int | None) -> Finding:
+def check_memory(available_bytes: int, num_coordinates: int | None) -> Finding:
     needed = BASE_MEMORY_BYTES + MEMORY_PER_COORDINATE * (num_coordinates or 0)
-    seen = f"{bytes_text(available_bytes)} available; training this takes about {bytes_text(needed)}"
+    message = f"{format_bytes(available_bytes)} available; training needs about {format_bytes(needed)}"
     if available_bytes < needed:
-        return wrong("memory", SpikemeshError(seen), "Close other programs, or take part with --no-train.")
-    return ok("memory", seen)
+        return problem("memory", SpikemeshError(message), "Close other programs, or join with --no-train.")
+    return ok("memory", message)
 
 
-def disk(folder: Path, num_coordinates: int | None) -> Iterator[Finding]:
-    """Space and speed where the folder is, or will be."""
-    place = next(path for path in (folder.absolute(), *folder.absolute().parents) if path.is_dir())
+def check_disk(folder: Path, num_coordinates: int | None) -> Iterator[Finding]:
+    """Check the free space and write speed of the disk that holds, or will hold, `folder`."""
+    existing = next(path for path in (folder.absolute(), *folder.absolute().parents) if path.is_dir())
     needed = BASE_DISK_BYTES + DISK_PER_COORDINATE * (num_coordinates or 0)
-    free = shutil.disk_usage(place).free
-    space = f"{bytes_text(free)} free at {place}; this takes about {bytes_text(needed)}"
+    free = shutil.disk_usage(existing).free
+    space = f"{format_bytes(free)} free at {existing}; the node needs about {format_bytes(needed)}"
     if free < needed:
-        yield wrong("disk space", StoreFull(space), "Free some space, or choose another --folder.")
+        yield problem("disk space", StoreFull(space), "Free some space, or choose another --folder.")
     else:
         yield ok("disk space", space)
     try:
-        sync_s, bytes_per_s = _speed(place, min(SAMPLE_BYTES, free // 4))
+        sync_s, bytes_per_s = _measure_disk(existing, min(SAMPLE_BYTES, free // 4))
     except StoreError as error:
-        yield wrong("disk", error)
+        yield problem("disk", error)
         return
-    speed = f"{sync_s * 1000:.1f} ms for a durable write, {bytes_text(bytes_per_s)}/s"
+    speed = f"{sync_s * 1000:.1f} ms for a durable write, {format_bytes(bytes_per_s)}/s"
     if sync_s > SLOW_SYNC_S or bytes_per_s < SLOW_DISK_BYTES_PER_S:
         yield note("disk", f"slow: {speed}", "Each round waits for several durable writes. Prefer a local disk.")
     else:
         yield ok("disk", f"writable, {speed}")
 
 
-def _speed(place: Path, sample_bytes: int) -> tuple[float, float]:
-    """(seconds for a small durable write, bytes per second of a large one)."""
-    path = place / f".spikemesh-doctor-{secrets.token_hex(4)}"
+def _measure_disk(folder: Path, sample_bytes: int) -> tuple[float, float]:
+    """Return the seconds per small durable write and the bytes per second of a large one."""
+    path = folder / f".spikemesh-doctor-{secrets.token_hex(4)}"
     try:
         start_s = time.monotonic()
         for number in range(NUM_SYNCS):
@@ -106,74 +106,74 @@ def _speed(place: Path, sample_bytes: int) -> tuple[float, float]:
         write_file_atomic(path, bytes(sample_bytes))
         return sync_s, sample_bytes / (time.monotonic() - start_s)
     finally:
-        with contextlib.suppress(OSError):  # a disk that takes no writes was reported by them
+        with contextlib.suppress(OSError):  # If the disk is not writable, the writes above have already raised.
             path.unlink(missing_ok=True)
 
 
-def store(run: RunFolder, genesis: Genesis | None) -> Finding:
-    """Whether the node's folder can be opened: its format is ours, its index undamaged, the run's start there."""
+def check_store(run: RunFolder, genesis: Genesis | None) -> Finding:
+    """Check that the node's store has a supported format, an intact index and the initial weights."""
     from spikemesh.store import Store
 
     try:
-        with Store.open(run.path, create=False) as opened:
-            num_records = sum(1 for _ in opened.records())
+        with Store.open(run.path, create=False) as store:
+            num_records = sum(1 for _ in store.records())
             if genesis is not None:
-                opened.blobs.get(genesis.init_hash)
-        return ok("folder", f"{run.path} is whole, with {num_records} records")
+                store.blobs.get(genesis.init_hash)
+        return ok("folder", f"{run.path} is intact and holds {num_records} records")
     except BlobMissing:
-        lacks = StoreCorrupt(f"{run.path} lacks the weights that the run started with.")
-        return wrong("folder", lacks, "Join again with a ticket: they come back.")
+        corruption = StoreCorrupt(f"{run.path} is missing the run's initial weights.")
+        return problem("folder", corruption, "Join again with a ticket to download them.")
     except StoreBusy:
-        return ok("folder", f"{run.path} is in use by a running node; its records were not looked at")
+        return ok("folder", f"{run.path} is in use by a running node, so its records were not checked")
     except StoreError as error:
-        return wrong("folder", error)
+        return problem("folder", error)
 
 
-def numbers(run: RunFolder) -> Iterator[Finding]:
-    """Who signed two records under one number, this node's own key first, as the node saw it when it last ran."""
-    seen = run.statistics()
-    if seen is not None and seen.signed_elsewhere:
+def check_equivocation(run: RunFolder) -> Iterator[Finding]:
+    """Report keys that signed two records with the same sequence number, according to the node's last statistics."""
+    statistics = run.read_statistics()
+    if statistics is not None and statistics.has_duplicate_key:
         yield note(
             "identity",
-            "somebody else signs with this node's key, so it serves and trains no more",
-            f"Stop the other copy of this folder; then stop this node and run `spikemesh identity new {run.path}`.",
+            "another node signs with the same key, so this node only serves its peers and no longer trains",
+            f"Stop the other copy of this folder. Then stop this node and run `spikemesh identity new {run.path}`.",
         )
-    if seen is not None and seen.equivocating:
-        who = counted(max(seen.num_equivocating, len(seen.equivocating)), "author")
+    if statistics is not None and statistics.equivocating_authors:
+        authors = format_count(max(statistics.num_equivocating, len(statistics.equivocating_authors)), "author")
         yield note(
-            "numbers",
-            f"{who} signed two records under one number: {some(seen.equivocating)}",
-            "Such records count nowhere, here as with everybody; both are kept as the proof. If you know whose key it "
-            "is: a copy of that folder runs, or it came back from a backup.",
+            "equivocation",
+            f"{authors} signed two records with one sequence number: {format_names(statistics.equivocating_authors)}",
+            "All nodes exclude these records and keep both as proof. If you know the key's owner, tell them that a "
+            "copy of their folder is running or that it was restored from a backup.",
         )
 
 
-def text(run: RunFolder) -> Iterator[Finding]:
-    """What the node was told to train on, if that was said."""
-    settings = run.settings()
-    if settings.train and settings.data:
-        place = place_of(settings.data)
-        if place.exists():
-            yield ok("text", f"{place} is there")
+def check_dataset(run: RunFolder) -> Iterator[Finding]:
+    """Check that the node's configured dataset exists, if it has one."""
+    node_config = run.read_config()
+    if node_config.train and node_config.data:
+        path = decode_path(node_config.data)
+        if path.exists():
+            yield ok("dataset", f"{path} exists")
         else:
-            yield wrong("text", DataError(f"{place} is not there, which this node trains on"), NAMED_BEFORE)
+            yield problem("dataset", DataError(f"this node's dataset {path} does not exist"), RESTORE_DATASET_HINT)
 
 
-def genesis(run: RunFolder) -> Genesis | Finding:
-    """The run that the folder belongs to, or why this version cannot take part in it."""
+def load_genesis(run: RunFolder) -> Genesis | Finding:
+    """Return the run's genesis, or an error finding if it cannot be read."""
     try:
-        return run.genesis()
+        return run.read_genesis()
     except (TicketError, StoreError) as error:
-        return wrong("run", error)
+        return problem("run", error)
 
 
-def clock(folder: Path, now_s: float, jumped_s: float) -> Finding:
-    """Whether this machine's time of day can be right. No record carries a time, so it is never in the way."""
-    harmless = "Set the clock. The run does not depend on it: no record carries a time. Logs and file dates do."
+def check_clock(folder: Path, now_s: float, jumped_s: float) -> Finding:
+    """Check that the system clock is plausible. A wrong clock is never an error, because records have no timestamps."""
+    advice = "Correct the clock. It affects logs and file dates but not the run, because records have no timestamps."
     if abs(jumped_s) > 1.0:
-        return note("clock", f"it jumped by {jumped_s:+.0f} s while this looked", harmless)
+        return note("clock", f"the clock jumped by {jumped_s:+.0f} s during the checks", advice)
     files = [Path(__file__), *(path for path in folder.glob("*") if path.is_file())]
     ahead_s = max(path.stat().st_mtime for path in files) - now_s
     if ahead_s > CLOCK_SLACK_S:
-        return note("clock", f"it stands {ahead_s:.0f} s before files that are here already", harmless)
-    return ok("clock", time.strftime("%Y-%m-%d %H:%M UTC, after every file that is here", time.gmtime(now_s)))
+        return note("clock", f"the clock is {ahead_s:.0f} s behind the dates of existing files", advice)
+    return ok("clock", time.strftime("%Y-%m-%d %H:%M UTC, consistent with file dates", time.gmtime(now_s)))
