@@ -1,6 +1,7 @@
-"""A volunteer's node: gossip, anti-entropy, admission, identity, statistics. It runs without torch.
+"""A node of a training run: it keeps a replica of the run's records in sync with its peers.
 
-Names load when they are asked for: who reads what a node says of itself needs none of the rest.
+Start with `Node`, which wires the parts together, and `Volunteer`, which trains on top of a node. This package does not
+import torch. Its exports load lazily, so that reading a node's statistics does not import the networking code.
 """
 
 import lazy_loader

@@ -1,68 +1,68 @@
-from .backends.bucket import BucketConfig, BucketGossip
-from .backends.bucket_client import BucketCalls
+from .backends.bucket import BucketBackend, BucketConfig
+from .backends.bucket_client import BucketClient
 from .backends.gossip import GossipConfig
-from .clock import Clock, SystemClock, giving_way, in_thread
-from .events import Event, Events, Listener
+from .clock import Clock, SystemClock, make_low_priority_offload, run_in_thread
+from .events import Event, EventBus, Listener
 from .identity import Identity
-from .ledger import KEPT_BYTES, Ledger
+from .ledger import RETENTION_BYTES, Ledger
 from .node import Node
-from .peers import address_of, info_of
-from .rounds import OuterOptimizer, Rounds, Update
-from .rpc import ask, fetch_genesis, greet
-from .service import Door
+from .peers import to_peer_address, to_peer_info
+from .rounds import OuterOptimizer, RoundManager, Update
+from .rpc import call_peer, fetch_genesis, greet
+from .service import DeferredHandler
 from .signer import Signer
-from .snapshot import begun
+from .snapshot import get_pending_snapshot
 from .statistics import (
     BucketStatistics,
+    DatasetStatistics,
     NodeStatistics,
-    Pace,
     PeerStatistics,
-    Setback,
-    TextStatistics,
+    Regression,
+    ThroughputMeter,
     VolunteerStatistics,
 )
-from .transfer import KeptParts, PartsOnDisk, fetch_blob
-from .volunteer import Trainer, Plan, StepReport, Volunteer
+from .transfer import DiskPartCache, MemoryPartCache, fetch_blob
+from .volunteer import StepReport, Trainer, TrainingPlan, Volunteer
 
 __all__ = [
-    "KEPT_BYTES",
-    "OuterOptimizer",
-    "BucketCalls",
+    "RETENTION_BYTES",
+    "BucketBackend",
+    "BucketClient",
     "BucketConfig",
-    "BucketGossip",
     "BucketStatistics",
     "Clock",
-    "Door",
+    "DatasetStatistics",
+    "DeferredHandler",
+    "DiskPartCache",
     "Event",
-    "Events",
+    "EventBus",
     "GossipConfig",
     "Identity",
-    "KeptParts",
-    "Trainer",
     "Ledger",
     "Listener",
+    "MemoryPartCache",
     "Node",
     "NodeStatistics",
-    "Pace",
-    "PartsOnDisk",
+    "OuterOptimizer",
     "PeerStatistics",
-    "Plan",
-    "Rounds",
-    "Setback",
+    "Regression",
+    "RoundManager",
     "Signer",
     "StepReport",
     "SystemClock",
-    "TextStatistics",
+    "ThroughputMeter",
+    "Trainer",
+    "TrainingPlan",
     "Update",
     "Volunteer",
     "VolunteerStatistics",
-    "address_of",
-    "ask",
-    "begun",
+    "call_peer",
     "fetch_blob",
     "fetch_genesis",
-    "giving_way",
+    "get_pending_snapshot",
     "greet",
-    "in_thread",
-    "info_of",
+    "make_low_priority_offload",
+    "run_in_thread",
+    "to_peer_address",
+    "to_peer_info",
 ]

@@ -1,7 +1,14 @@
-"""The way in: signed bytes from a peer become records of the replica, or nothing.
+"""Validate the records that arrive from peers and buckets, and add them to the ledger.
 
-Every record is validated, the blobs it needs are fetched and validated, both are made durable, and only then does the
-replica, hence the next message to anybody, know of it.
+A record is a signed contribution or retraction. A contribution refers to its delta (the encoded weight update) by hash,
+and the delta is downloaded separately as a blob. Each record is admitted in this order:
+
+1. Decode the record and verify its signature.
+2. Download and validate the deltas that it needs.
+3. Write the deltas and the record to disk.
+4. Add the record to the in-memory replica. Only now can it be forwarded to other peers.
+
+A "wire" is the signed, encoded form of a record. The record's id is the BLAKE3 hash of its wire.
 """
 
 from __future__ import annotations
@@ -19,48 +26,61 @@ from blake3 import blake3
 
 from spikemesh.codec import PART_BYTES, decode_record, max_delta_bytes
 from spikemesh.crdt import Contribution, Record, Replica
-from spikemesh.errors import BlobGone, BlobMissing, InvalidData, PeerUnreachable, StoreCorrupt, SumFull, TransportError
+from spikemesh.errors import (
+    AccumulatorFull,
+    BlobMissing,
+    BlobPruned,
+    InvalidData,
+    PeerUnreachable,
+    StoreCorrupt,
+    TransportError,
+)
 from spikemesh.node.clock import Offload
-from spikemesh.node.events import Events, Refused, Trouble, Unaccounted, Waiting
+from spikemesh.node.events import DeltaMissing, EventBus, ImportantFailure, RecordRejected, SnapshotUnverified
 from spikemesh.node.ledger import Ledger
 from spikemesh.node.peers import PeerTable
-from spikemesh.node.transfer import KeptParts, Line, fetch_blob, prompt
-from spikemesh.transport import PeerAddress, Slots, Transport
+from spikemesh.node.transfer import Downlink, MemoryPartCache, fetch_blob, wait_for_batch
+from spikemesh.transport import FairSlots, PeerAddress, Transport
 
 MAX_FETCHES = 8
+"""Maximum number of concurrent delta downloads, not counting overdue ones."""
 MAX_FETCHES_PER_SENDER = 4
-"""At a time. Of a sender that was late, one: it may withhold everything, or share a slow line with all others."""
+"""Maximum number of concurrent downloads from one sender.
+
+A sender that was slow last time gets only one, because it may be withholding its deltas or sharing a slow link.
+"""
 MAX_OVERDUE_BYTES = 256 << 20
-"""Of deltas that are fetched beside these, since they are late: a part at least for each."""
+"""Maximum total size of overdue downloads. Each one counts as at least `PART_BYTES`."""
 MAX_BATCH_RECORDS = 64
-"""Records that become durable in one transaction, so that a newcomer's history does not cost one each."""
+"""Maximum number of records per database transaction. Batching speeds up downloading a long history."""
 MAX_OTHER_SOURCES = 3
-MAX_REFUSED = 65_536
-MAX_WAITING = 1024
-MAX_LATE = 1024
-"""Peers remembered that did not deliver in time when they were last asked: others are asked before them."""
+"""Number of random peers to ask for a delta, in addition to its sender and its author."""
+MAX_REJECTED = 65_536
+MAX_MISSING_DELTAS = 1024
+MAX_SLOW_PEERS = 1024
+"""Maximum number of peers that are remembered as slow. Slow peers are asked for a delta last."""
 
 
-What = Literal["record", "delta"]
-"""What was refused: the signed bytes themselves, or the blob that they name."""
+RejectedPart = Literal["record", "delta"]
+"""The part that failed validation: the signed record itself, or the delta that it refers to."""
 
 
 class BlobSource(Protocol):
-    """Where deltas lie beside the peers: a bucket."""
+    """A source of deltas other than a peer, such as a bucket."""
 
-    async def blob(self, digest: bytes, num_bytes: int) -> bytes:
-        """The blob of that hash and length; `TransportError` when it cannot be had now."""
+    async def fetch_blob(self, digest: bytes, num_bytes: int) -> bytes:
+        """Download the blob with this hash and length, or raise `TransportError` if it is unavailable."""
         ...
 
 
-class Overdue:
-    """Fetches that take long. Where their blobs could be more than `max_bytes` in all, the oldest is given up."""
+class OverdueFetches:
+    """Downloads that missed their deadline. The oldest is canceled when their total exceeds `max_bytes`."""
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes, self._num_bytes = max_bytes, dict[asyncio.Future[bytes | None], int]()
 
     async def wait_for(self, fetch: asyncio.Future[bytes | None], num_bytes: int) -> bytes | None:
-        """Its result. `PeerUnreachable` if it was given up."""
+        """Return the result of `fetch`, or raise `PeerUnreachable` if it was canceled for a newer download."""
         if fetch.done():
             return fetch.result()
         self._num_bytes[fetch] = num_bytes
@@ -70,7 +90,7 @@ class Overdue:
                 oldest.cancel()
             await asyncio.wait([fetch])
             if fetch.cancelled():
-                raise PeerUnreachable("a delta was long in coming, and others are waited for now")
+                raise PeerUnreachable("the delta download was overdue and was canceled in favor of newer downloads")
             return fetch.result()
         finally:
             self._num_bytes.pop(fetch, None)
@@ -78,29 +98,32 @@ class Overdue:
 
 
 class _Claims:
-    """Records that one admission works at, among those that any does."""
+    """The record ids that one task is processing. A claim stops other tasks from repeating the same work."""
 
     def __init__(self, all_claimed: set[bytes]) -> None:
         self._all, self.own = all_claimed, set[bytes]()
 
-    def take(self, tag: bytes) -> bool:
-        """False if somebody else works at it."""
-        if tag in self._all:
+    def try_claim(self, record_id: bytes) -> bool:
+        """Claim a record id. Return False if it is already claimed."""
+        if record_id in self._all:
             return False
-        self._all.add(tag)
-        self.own.add(tag)
+        self._all.add(record_id)
+        self.own.add(record_id)
         return True
 
-    def let_go(self, *tags: bytes) -> None:
-        self._all.difference_update(tags)
-        self.own.difference_update(tags)
+    def release(self, *record_ids: bytes) -> None:
+        self._all.difference_update(record_ids)
+        self.own.difference_update(record_ids)
 
 
 class Admission:
-    """Serialises what changes the ledger.
+    """The single entry point for changes to the ledger. A lock serializes the changes.
 
-    `changed` is called with the records of each insert, `behind` with a peer that told of a record whose delta nobody
-    keeps any more, `seen` with valid records as soon as others tell of them, before their deltas are here.
+    Args:
+        on_insert: Called with the records of each insert.
+        on_behind: Called with a peer that sent a record whose delta has been pruned. This node then needs a snapshot to
+            catch up.
+        on_seen: Called with valid records as soon as they arrive, before their deltas are downloaded.
     """
 
     def __init__(
@@ -110,119 +133,136 @@ class Admission:
         transport: Transport,
         peers: PeerTable,
         offload: Offload,
-        events: Events,
-        changed: Callable[[list[Record]], None],
-        behind: Callable[[PeerAddress], None],
-        seen: Callable[[Iterable[Record]], None],
+        events: EventBus,
+        on_insert: Callable[[list[Record]], None],
+        on_behind: Callable[[PeerAddress], None],
+        on_seen: Callable[[Iterable[Record]], None],
     ) -> None:
         self._ledger, self._transport, self._peers = ledger, transport, peers
-        self._offload, self._events, self._changed, self._behind = offload, events, changed, behind
-        self._seen = seen
+        self._offload, self._events, self._on_insert, self._on_behind = offload, events, on_insert, on_behind
+        self._on_seen = on_seen
         self._lock = asyncio.Lock()
-        self._fetches = Slots(MAX_FETCHES)
+        self._fetches = FairSlots(MAX_FETCHES)
         self._per_sender: WeakValueDictionary[tuple[bytes, bool], asyncio.Semaphore] = WeakValueDictionary()
-        self._overdue = Overdue(MAX_OVERDUE_BYTES)
+        self._overdue = OverdueFetches(MAX_OVERDUE_BYTES)
         self._claimed = set[bytes]()
-        self._refused: OrderedDict[bytes, What] = OrderedDict()
-        self._kept = KeptParts()
+        self._rejected: OrderedDict[bytes, RejectedPart] = OrderedDict()
+        self._part_cache = MemoryPartCache()
         self._open = asyncio.Event()
         self._open.set()
         self.buckets: list[BlobSource] = []
-        self.waiting = dict[bytes, bytes]()
-        """Authors of contributions that wait for a delta, by record id; the newest `MAX_WAITING`."""
-        self.line = Line()
-        self.num_refused = 0
+        self.missing_deltas = dict[bytes, bytes]()
+        """Maps record id to author for the newest contributions whose delta could not be downloaded."""
+        self.downlink = Downlink()
+        self.num_rejected = 0
         self.num_deltas_fetched = 0
 
     async def admit(self, wires: Iterable[bytes], source: PeerAddress | BlobSource) -> None:
-        """Take in what `source` sent. Invalid records are dropped; one whose blob nobody delivers may come again."""
-        await self.opened()
-        told, unheard = iter(wires), set[bytes]()
-        while batch := [*islice(told, MAX_BATCH_RECORDS)]:
-            await self._take(await self._decoded(batch, source), source, unheard)
+        """Validate the encoded records that `source` sent, download their deltas, and insert them.
+
+        Invalid records are dropped. A record whose delta is unavailable is skipped, and is tried again when it next
+        arrives.
+        """
+        await self.wait_until_open()
+        remaining, timed_out = iter(wires), set[bytes]()
+        while batch := [*islice(remaining, MAX_BATCH_RECORDS)]:
+            await self._fetch_and_insert(await self._decode_new(batch, source), source, timed_out)
 
     @contextlib.contextmanager
-    def closed(self, longest_s: float) -> Iterator[None]:
-        """Let `admit` wait for the end of the block, and at most `longest_s`. Snapshots and own records pass."""
+    def suspend(self, timeout_s: float) -> Iterator[None]:
+        """Make `admit` wait until the `with` block ends or `timeout_s` has passed.
+
+        Snapshots and this node's own records are not held back.
+        """
         self._open.clear()
-        timer = asyncio.get_running_loop().call_later(longest_s, self._open.set)
+        timer = asyncio.get_running_loop().call_later(timeout_s, self._open.set)
         try:
             yield
         finally:
             timer.cancel()
             self._open.set()
 
-    async def opened(self) -> None:
-        """Returns when `admit` waits for nothing."""
+    async def wait_until_open(self) -> None:
+        """Wait until admission is no longer suspended."""
         await self._open.wait()
 
     async def publish(self, record: Record, blobs: dict[bytes, bytes]) -> None:
-        """`insert` for an own record, with whatever else it needs fetched first; `BlobMissing` if nobody has that."""
-        for contribution in self._ledger.needed([record]).values():
+        """Insert one of this node's own records, first downloading any required delta that is not in `blobs`.
+
+        Raises:
+            BlobMissing: The record retracts a contribution whose delta is no longer available.
+        """
+        for contribution in self._ledger.find_required_deltas([record]).values():
             if contribution.delta_hash not in blobs:
                 try:
-                    blob = await self._blob(contribution, None)
+                    blob = await self._download_blob(contribution, None)
                 except TransportError as error:
                     raise BlobMissing(
-                        f"The delta {contribution.delta_hash.hex()[:8]} that this record takes back is kept by nobody "
-                        "who answers, so it counts for good. Retract earlier, or keep more (--keep-gb)."
+                        f"Cannot retract the contribution with delta {contribution.delta_hash.hex()[:8]}: no reachable "
+                        "peer still stores that delta, so it stays in the model. Retract earlier, or raise --keep-gb."
                     ) from error
                 await self._offload(self._ledger.check_blob, contribution, blob)
                 blobs = {**blobs, contribution.delta_hash: blob}
         await self.insert([record], blobs)
 
     async def insert(self, records: list[Record], blobs: dict[bytes, bytes]) -> None:
-        """Make checked records and blobs durable and part of the replica; on disk before it returns."""
+        """Write validated records and blobs to disk and add the records to the replica."""
         async with self._lock:
             await self._offload(self._ledger.insert, records, blobs)
-        self._changed(records)
+        self._on_insert(records)
 
-    async def bring(self, tag: bytes, contribution: Contribution) -> bool:
-        """Have the delta of a contribution that the sum stands for, fetched if need be. False if its blob is none.
+    async def ensure_delta(self, record_id: bytes, contribution: Contribution) -> bool:
+        """Make sure that the delta of an accumulated contribution is stored locally, downloading it if necessary.
 
-        `TransportError` if nobody who answers has it.
+        Returns:
+            False if the blob is not a valid delta.
+
+        Raises:
+            TransportError: No reachable peer or bucket has the blob.
         """
-        blob = await self._delta(tag, contribution, None)
+        blob = await self._load_checked_delta(record_id, contribution, None)
         if blob is not None and not self._ledger.store.blobs.has(contribution.delta_hash):
-            await self.keep({contribution.delta_hash: blob})
+            await self.store_deltas({contribution.delta_hash: blob})
         return blob is not None
 
-    async def keep(self, blobs: dict[bytes, bytes]) -> None:
-        """Make checked deltas durable, by hash."""
+    async def store_deltas(self, blobs: dict[bytes, bytes]) -> None:
+        """Write validated deltas, keyed by hash, to disk."""
         async with self._lock:
-            await self._offload(self._ledger.keep, blobs)
+            await self._offload(self._ledger.store_deltas, blobs)
 
-    async def recount(self, without: Set[bytes]) -> bool:
-        """`Ledger.recount`, while nothing else changes it."""
+    async def recompute(self, excluded_ids: Set[bytes]) -> bool:
+        """Run `Ledger.recompute` while holding the lock, and return its result."""
         async with self._lock:
-            was_false = await self._offload(self._ledger.recount, without)
-        self._changed([])
-        return was_false
+            was_corrected = await self._offload(self._ledger.recompute, excluded_ids)
+        self._on_insert([])
+        return was_corrected
 
     @contextlib.contextmanager
-    def _claims(self) -> Iterator[_Claims]:
-        """What is claimed in the block, nobody else works at until its end."""
+    def _claim_scope(self) -> Iterator[_Claims]:
+        """Yield a set of claims that are released when the block ends."""
         claims = _Claims(self._claimed)
         try:
             yield claims
         finally:
-            claims.let_go(*claims.own)
+            claims.release(*claims.own)
 
-    async def _decoded(self, wires: Sequence[bytes], source: PeerAddress | BlobSource) -> list[Record]:
-        """The valid ones that are new here. A signature takes a while to check, so it is not done on the event loop."""
-        tagged = {tag: wire for wire in wires if self._refused.get(tag := blake3(wire).digest()) != "record"}
-        with self._claims() as claims:
-            new = [tag for tag in tagged if claims.take(tag)]
-            results = await self._offload(self._decode, [tagged[tag] for tag in new])
-        for tag, result in zip(new, results, strict=True):
+    async def _decode_new(self, wires: Sequence[bytes], source: PeerAddress | BlobSource) -> list[Record]:
+        """Return the valid records that are new to this node. Signatures are verified off the event loop."""
+        wires_by_id = {
+            record_id: wire for wire in wires if self._rejected.get(record_id := blake3(wire).digest()) != "record"
+        }
+        with self._claim_scope() as claims:
+            new_ids = [record_id for record_id in wires_by_id if claims.try_claim(record_id)]
+            results = await self._offload(self._decode, [wires_by_id[record_id] for record_id in new_ids])
+        for record_id, result in zip(new_ids, results, strict=True):
             if isinstance(result, InvalidData):
-                self._refuse(tag, "record", _name_of(source), result)
+                self._reject(record_id, "record", _describe_source(source), result)
                 if isinstance(source, PeerAddress):
-                    self._peers.put_off(source.id)
+                    self._peers.throttle(source.id)
         known = self._ledger.replica.records
-        found = [result for result in results if isinstance(result, Record) and result not in known]
-        self._seen(found)
-        return found
+        new_records = [result for result in results if isinstance(result, Record) and result not in known]
+        self._on_seen(new_records)
+        return new_records
 
     def _decode(self, wires: Sequence[bytes]) -> list[Record | InvalidData]:
         limit, results = max_delta_bytes(self._ledger.num_coordinates), list[Record | InvalidData]()
@@ -230,173 +270,194 @@ class Admission:
             try:
                 record = decode_record(wire, run_id=self._ledger.run_id)
                 if isinstance(record.body, Contribution) and record.body.delta_bytes > limit:
-                    raise InvalidData(f"a delta of {record.body.delta_bytes} bytes; this run's have at most {limit}")
+                    raise InvalidData(f"the delta has {record.body.delta_bytes} bytes, but this run allows {limit}")
                 results.append(record)
             except InvalidData as error:
                 results.append(error)
         return results
 
     async def adopt(self, snapshot: Replica) -> None:
-        """Join a checked snapshot; durable when it returns."""
-        self._seen(snapshot.records.of(self._transport.address.id))
+        """Merge a validated snapshot into the ledger and write the result to disk."""
+        self._on_seen(snapshot.records.iter_records(self._transport.address.id))
         async with self._lock:
             await self._offload(self._ledger.adopt, snapshot)
-        if self._ledger.is_taken_over:
-            self._events.tell(Unaccounted(num_contributions=len(snapshot.records.visible)))
+        if self._ledger.has_unverified_snapshot:
+            self._events.emit(SnapshotUnverified(num_contributions=len(snapshot.records.visible)))
 
-    async def _take(self, records: list[Record], source: PeerAddress | BlobSource, unheard: set[bytes]) -> None:
-        """Insert what is complete as soon as it is: a delta that does not come holds up no other record.
+    async def _fetch_and_insert(
+        self, records: list[Record], source: PeerAddress | BlobSource, timed_out: set[bytes]
+    ) -> None:
+        """Download the required deltas concurrently, and insert each record as soon as its deltas are present.
 
-        `unheard` is who was waited for in vain, and is not asked for more.
+        A delta that never arrives does not block other records. `timed_out` collects the senders that failed to deliver
+        in time, which are not asked for more deltas.
         """
-        needed = self._ledger.needed(records)
-        with self._claims() as claims:
+        required = self._ledger.find_required_deltas(records)
+        with self._claim_scope() as claims:
             fetches = {
-                asyncio.ensure_future(self._checked(tag, needed[tag], source, claims, unheard)): tag for tag in needed
+                asyncio.ensure_future(
+                    self._fetch_in_slot(record_id, required[record_id], source, claims, timed_out)
+                ): record_id
+                for record_id in required
             }
             checked, blobs = set[bytes](), dict[bytes, bytes]()
             try:
                 while records:
-                    missing, ready = needed.keys() - checked, records
+                    missing, ready = required.keys() - checked, records
                     if missing:
-                        ready = await self._offload(self._complete, records, missing, checked)
+                        ready = await self._offload(self._select_insertable, records, missing, checked)
                     if ready:
-                        await self._insert(ready, blobs, source)
+                        await self._try_insert(ready, blobs, source)
                         inserted, blobs = {record.id for record in ready}, {}
                         records = [record for record in records if record.id not in inserted]
                     if not fetches:
                         return
-                    for fetch in await prompt(fetches):
-                        tag = fetches.pop(fetch)
+                    for fetch in await wait_for_batch(fetches):
+                        record_id = fetches.pop(fetch)
                         if (blob := fetch.result()) is not None:
-                            checked.add(tag)
-                            blobs[needed[tag].delta_hash] = blob
+                            checked.add(record_id)
+                            blobs[required[record_id].delta_hash] = blob
             finally:
                 for fetch in fetches:
                     fetch.cancel()
 
-    async def _insert(self, records: list[Record], blobs: dict[bytes, bytes], source: PeerAddress | BlobSource) -> None:
+    async def _try_insert(
+        self, records: list[Record], blobs: dict[bytes, bytes], source: PeerAddress | BlobSource
+    ) -> None:
         try:
             await self.insert(records, blobs)
         except (BlobMissing, StoreCorrupt, InvalidData) as error:
-            self._events.tell(Waiting(peer=_name_of(source), times=len(records), why=str(error)))
-        except SumFull as error:
-            self._events.tell(Trouble(peer=_name_of(source), doing="the run is full", why=str(error)))
+            self._events.emit(DeltaMissing(peer=_describe_source(source), count=len(records), reason=str(error)))
+        except AccumulatorFull as error:
+            self._events.emit(
+                ImportantFailure(peer=_describe_source(source), summary="the run is full", reason=str(error))
+            )
 
-    def _complete(self, records: list[Record], missing: Set[bytes], checked: Set[bytes]) -> list[Record]:
-        """Those of `records` that can be inserted once the blobs of the contributions `checked` are here and those of
-        `missing` are not; the others come again in a later exchange."""
+    def _select_insertable(self, records: list[Record], missing: Set[bytes], checked: Set[bytes]) -> list[Record]:
+        """Return the records that can be inserted now. The others will arrive again in a later exchange.
+
+        `checked` and `missing` hold the ids of the contributions whose deltas are validated and unavailable,
+        respectively.
+        """
         ready = [record for record in records if record.id not in missing]
-        if not ready or self._ledger.needed(ready).keys() <= checked:
+        if not ready or self._ledger.find_required_deltas(ready).keys() <= checked:
             return ready
-        ready = []  # something else takes back, or lets count again, what is missing
+        ready = []  # Some record retracts or re-enables a contribution whose delta is missing, so test each in turn.
         for record in records:
-            if self._ledger.needed([*ready, record]).keys() <= checked:
+            if self._ledger.find_required_deltas([*ready, record]).keys() <= checked:
                 ready.append(record)
         return ready
 
-    async def _checked(
+    async def _fetch_in_slot(
         self,
-        tag: bytes,
+        record_id: bytes,
         contribution: Contribution,
         source: PeerAddress | BlobSource,
         claims: _Claims,
-        unheard: set[bytes],
+        timed_out: set[bytes],
     ) -> bytes | None:
-        """`_delta` in one of the slots for it; None as well when it could not be had now.
+        """Get a validated delta within the concurrency limits. Return None if it is invalid or unavailable.
 
-        It is claimed from then on: while this one waits for a slot, whoever else tells of the record may be quicker.
-        One that is late, or whose sender was, gives its slot back and goes on beside the others.
+        The record is claimed only after a slot is acquired, so another peer that announces it meanwhile can deliver it
+        first. A download that is overdue, or whose sender is known to be slow, releases its slot and continues without
+        one.
         """
-        if tag in self._refused:
+        if record_id in self._rejected:
             return None
-        sender = self._sender(contribution, source)
-        was_late = sender in self.line.late
-        own = self._per_sender.setdefault(
-            (sender, was_late), asyncio.Semaphore(1 if was_late else MAX_FETCHES_PER_SENDER)
+        sender = self._choose_sender(contribution, source)
+        was_slow = sender in self.downlink.slow_peers
+        sender_limit = self._per_sender.setdefault(
+            (sender, was_slow), asyncio.Semaphore(1 if was_slow else MAX_FETCHES_PER_SENDER)
         )
-        async with own:
-            if sender in unheard:
+        async with sender_limit:
+            if sender in timed_out:
                 return None
-            async with self._fetches.slot(counts=self._ledger.counts(contribution.author)):
-                if not claims.take(tag):
+            async with self._fetches.slot(is_contributor=self._ledger.is_contributor(contribution.author)):
+                if not claims.try_claim(record_id):
                     return None
-                in_time_s = self.line.in_time_s(contribution.delta_bytes)
-                fetch = asyncio.ensure_future(self._delta(tag, contribution, source))
+                deadline_s = self.downlink.deadline_s(contribution.delta_bytes)
+                fetch = asyncio.ensure_future(self._load_checked_delta(record_id, contribution, source))
                 try:
-                    await asyncio.wait([fetch], timeout=0 if sender in self.line.late else in_time_s)
+                    await asyncio.wait([fetch], timeout=0 if sender in self.downlink.slow_peers else deadline_s)
                 except asyncio.CancelledError:
                     fetch.cancel()
                     raise
             try:
                 blob = await self._overdue.wait_for(fetch, max(PART_BYTES, contribution.delta_bytes))
-                self.waiting.pop(tag, None)
+                self.missing_deltas.pop(record_id, None)
                 return blob
             except TransportError as error:
-                claims.let_go(tag)
-                if sender in self.line.late:
-                    unheard.add(sender)
-                self._events.tell(Waiting(peer=contribution.author.hex(), why=str(error)))
-                self.waiting[tag] = contribution.author
-                if len(self.waiting) > MAX_WAITING:
-                    del self.waiting[next(iter(self.waiting))]
-                if isinstance(error, BlobGone) and isinstance(source, PeerAddress):
-                    self._behind(source)
+                claims.release(record_id)
+                if sender in self.downlink.slow_peers:
+                    timed_out.add(sender)
+                self._events.emit(DeltaMissing(peer=contribution.author.hex(), reason=str(error)))
+                self.missing_deltas[record_id] = contribution.author
+                if len(self.missing_deltas) > MAX_MISSING_DELTAS:
+                    del self.missing_deltas[next(iter(self.missing_deltas))]
+                if isinstance(error, BlobPruned) and isinstance(source, PeerAddress):
+                    self._on_behind(source)
                 return None
 
-    def _sender(self, contribution: Contribution, source: PeerAddress | BlobSource) -> bytes:
-        """Who is asked for the delta first: who told of it or, if that one was late before, its author."""
-        told = source.id if isinstance(source, PeerAddress) else b"bucket"
+    def _choose_sender(self, contribution: Contribution, source: PeerAddress | BlobSource) -> bytes:
+        """Return the id of the source to ask first: the announcer or, if that is slow, the delta's author."""
+        announcer = source.id if isinstance(source, PeerAddress) else b"bucket"
         author = contribution.author
-        return author if told in self.line.late and author not in self.line.late and self._peers.get(author) else told
+        return (
+            author
+            if announcer in self.downlink.slow_peers
+            and author not in self.downlink.slow_peers
+            and self._peers.get(author)
+            else announcer
+        )
 
-    async def _delta(
-        self, tag: bytes, contribution: Contribution, source: PeerAddress | BlobSource | None
+    async def _load_checked_delta(
+        self, record_id: bytes, contribution: Contribution, source: PeerAddress | BlobSource | None
     ) -> bytes | None:
-        """The blob, here or fetched. None if it is not the delta that the record says: then it is refused, for good."""
-        held = await self._offload(self._ledger.held, contribution)
-        blob = held or await self._blob(contribution, source)
+        """Read or download a contribution's delta. If it is invalid, reject it permanently and return None."""
+        local_blob = await self._offload(self._ledger.read_blob, contribution)
+        blob = local_blob or await self._download_blob(contribution, source)
         try:
             await self._offload(self._ledger.check_blob, contribution, blob)
         except InvalidData as error:
-            self._refuse(tag, "delta", contribution.author.hex(), error)
+            self._reject(record_id, "delta", contribution.author.hex(), error)
             return None
-        self.num_deltas_fetched += held is None
+        self.num_deltas_fetched += local_blob is None
         return blob
 
-    async def _blob(self, contribution: Contribution, source: PeerAddress | BlobSource | None) -> bytes:
-        """From whoever told of it, if anybody did, then from its author and other peers, then from the buckets."""
-        told = [source] if isinstance(source, PeerAddress) else []
+    async def _download_blob(self, contribution: Contribution, source: PeerAddress | BlobSource | None) -> bytes:
+        """Download a delta. Try the source that announced it, its author, other peers, then the buckets."""
+        announcers = [source] if isinstance(source, PeerAddress) else []
         author = self._peers.get(contribution.author)
-        others = self._peers.sample(MAX_OTHER_SOURCES, without=told[0].id if told else b"")
-        peers = [*{peer.id: peer for peer in (*told, *([author.address] if author else []), *others)}.values()]
-        if len(self.line.late) > MAX_LATE:
-            self.line.late.clear()
-        from_peers = partial(fetch_blob, self._transport, peers, kept=self._kept, line=self.line)
-        ordered: list[Callable[[bytes, int], Awaitable[bytes]]] = [from_peers]
+        others = self._peers.sample(MAX_OTHER_SOURCES, exclude=announcers[0].id if announcers else b"")
+        peers = [*{peer.id: peer for peer in (*announcers, *([author.address] if author else []), *others)}.values()]
+        if len(self.downlink.slow_peers) > MAX_SLOW_PEERS:
+            self.downlink.slow_peers.clear()
+        from_peers = partial(fetch_blob, self._transport, peers, cache=self._part_cache, downlink=self.downlink)
+        fetchers: list[Callable[[bytes, int], Awaitable[bytes]]] = [from_peers]
         if source is not None and not isinstance(source, PeerAddress):
-            ordered.insert(0, source.blob)
-        ordered += [bucket.blob for bucket in self.buckets if bucket is not source]
+            fetchers.insert(0, source.fetch_blob)
+        fetchers += [bucket.fetch_blob for bucket in self.buckets if bucket is not source]
         reason: TransportError | None = None
-        for fetch in ordered:
+        for fetch in fetchers:
             try:
                 return await fetch(contribution.delta_hash, contribution.delta_bytes)
             except TransportError as error:
-                reason = reason if isinstance(reason, BlobGone) else error
+                reason = reason if isinstance(reason, BlobPruned) else error
         assert reason is not None
         raise reason
 
-    def _refuse(self, digest: bytes, what: What, peer: str, error: InvalidData) -> None:
-        """Never look at this record again, or at its delta: then the record still proves what else its author signed.
+    def _reject(self, record_id: bytes, kind: RejectedPart, peer: str, error: InvalidData) -> None:
+        """Mark a record or its delta as invalid, so that it is not processed again.
 
-        The reasons are the same for everybody, so it counts for nobody.
+        Validation is deterministic, so every node rejects the same data. A record with an invalid delta is still
+        decoded when it arrives again, because its signature can prove that its author equivocated.
         """
-        self._events.tell(Refused(peer=peer, what=what, why=str(error)))
-        self.num_refused += 1
-        self._refused[digest] = what
-        while len(self._refused) > MAX_REFUSED:
-            self._refused.popitem(last=False)
+        self._events.emit(RecordRejected(peer=peer, kind=kind, reason=str(error)))
+        self.num_rejected += 1
+        self._rejected[record_id] = kind
+        while len(self._rejected) > MAX_REJECTED:
+            self._rejected.popitem(last=False)
 
 
-def _name_of(source: PeerAddress | BlobSource) -> str:
+def _describe_source(source: PeerAddress | BlobSource) -> str:
     return source.id.hex() if isinstance(source, PeerAddress) else str(source)

@@ -1,82 +1,87 @@
-"""Time and workers as a node is handed them: the system's, or a simulator's."""
+"""The clock and the worker threads of a node. Both are injected, so that the simulator can replace them."""
 
 from __future__ import annotations
 
 import asyncio
-import os
-import sys
-import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
+from spikemesh.system import lower_thread_priority, uptime_s
+
 Result = TypeVar("Result")
 
 NICENESS = 10
-"""Of training, unless a volunteer says another: every ordinary program goes first."""
+"""Default Unix niceness of the training thread. Programs with normal priority run first."""
 
-LONGEST_WAIT_S = 5.0
-"""Of a timer. So long after a machine woke, whatever was due while it slept is done."""
+MAX_TIMER_S = 5.0
+"""Longest single timer. Work that fell due during a system suspend starts this soon after wake-up."""
 
 
 class Clock(Protocol):
+    """A source of time and timers."""
+
     def monotonic_s(self) -> float:
-        """Seconds since some fixed moment; never goes back. Those in which the machine slept may count or not."""
+        """Return seconds since a fixed moment. Time spent in system suspend may or may not be included."""
         ...
 
-    def passed_s(self) -> float:
-        """The same, and those in which the machine slept count."""
+    def boottime_s(self) -> float:
+        """Return seconds since a fixed moment, including time spent in system suspend."""
         ...
 
     async def sleep(self, duration_s: float) -> None:
-        """Those in which the machine slept count."""
+        """Sleep for `duration_s`. Time spent in system suspend counts toward the duration."""
         ...
 
 
 class SystemClock:
+    """The `Clock` of the operating system."""
+
     def monotonic_s(self) -> float:
         return time.monotonic()
 
-    def passed_s(self) -> float:
-        # On Linux, timers and `time.monotonic` stand still while the machine sleeps, and this does not.
-        return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+    def boottime_s(self) -> float:
+        return uptime_s()
 
     async def sleep(self, duration_s: float) -> None:
-        end_s = self.passed_s() + duration_s
-        await asyncio.sleep(min(duration_s, LONGEST_WAIT_S))
-        while (left_s := end_s - self.passed_s()) > 0:
-            await asyncio.sleep(min(left_s, LONGEST_WAIT_S))
+        end_s = self.boottime_s() + duration_s
+        await asyncio.sleep(min(duration_s, MAX_TIMER_S))
+        while (remaining_s := end_s - self.boottime_s()) > 0:
+            await asyncio.sleep(min(remaining_s, MAX_TIMER_S))
 
 
 class Offload(Protocol):
-    """`await offload(work, *args)` runs blocking work (disk, arithmetic) where it does not stop the event loop."""
+    """`await offload(work, *args)` runs blocking work (disk I/O, arithmetic) without blocking the event loop."""
 
     async def __call__(self, work: Callable[..., Result], /, *args: Any) -> Result: ...
 
 
-async def in_thread(work: Callable[..., Result], /, *args: Any) -> Result:
-    """In a worker thread. Waits for its end even when cancelled: memory must follow what is on the disk."""
-    return await to_its_end(asyncio.ensure_future(asyncio.to_thread(work, *args)))
+async def run_in_thread(work: Callable[..., Result], /, *args: Any) -> Result:
+    """Run `work` in a worker thread. Wait for it even if canceled, so that memory matches the disk."""
+    return await await_uninterrupted(asyncio.ensure_future(asyncio.to_thread(work, *args)))
 
 
-def giving_way(niceness: int = NICENESS) -> Offload:
-    """`in_thread` for work that takes all the time there is, as training: every other thread goes before it.
+def make_low_priority_offload(niceness: int = NICENESS) -> Offload:
+    """Return an `Offload` that runs CPU-heavy work, such as training, in one low-priority thread.
 
-    A delta reaches the others in a dozen short steps of event loop and disk, and each would wait for a processor that
-    trains. Only where a thread can have a priority of its own, which is Linux; elsewhere it is an ordinary thread.
+    Sending a delta takes about a dozen short steps in the event loop and on disk. At equal priority, each step would
+    wait for a core that is busy training. Only Linux has per-thread priorities, so elsewhere the thread is an ordinary
+    one.
     """
-    thread = ThreadPoolExecutor(1, thread_name_prefix="training", initializer=_give_way, initargs=(niceness,))
+    thread = ThreadPoolExecutor(
+        1, thread_name_prefix="training", initializer=lower_thread_priority, initargs=(niceness,)
+    )
 
     async def offload(work: Callable[..., Result], /, *args: Any) -> Result:
-        return await to_its_end(asyncio.get_running_loop().run_in_executor(thread, partial(work, *args)))
+        return await await_uninterrupted(asyncio.get_running_loop().run_in_executor(thread, partial(work, *args)))
 
     return offload
 
 
-async def to_its_end(task: asyncio.Future[Result]) -> Result:
-    """Its result. Cancelled, it waits for the task's end all the same."""
+async def await_uninterrupted(task: asyncio.Future[Result]) -> Result:
+    """Return the task's result. If the caller is canceled, let the task finish before re-raising."""
     try:
         return await asyncio.shield(task)
     except asyncio.CancelledError:
@@ -84,12 +89,6 @@ async def to_its_end(task: asyncio.Future[Result]) -> Result:
         raise
 
 
-def _give_way(niceness: int) -> None:
-    if sys.platform == "linux":  # threads that this one starts inherit it
-        thread = threading.get_native_id()
-        os.setpriority(os.PRIO_PROCESS, thread, max(niceness, os.getpriority(os.PRIO_PROCESS, thread)))
-
-
-async def inline(work: Callable[..., Result], /, *args: Any) -> Result:
-    """At once, in the event loop: for simulations, where a thread would make the order of events random."""
+async def run_inline(work: Callable[..., Result], /, *args: Any) -> Result:
+    """Run `work` directly in the event loop. Simulations use this because threads are nondeterministic."""
     return work(*args)

@@ -1,12 +1,16 @@
-"""What happens to a node, as it happens: typed events in one stream. Who shows, keeps or counts them listens to it.
+"""Typed events that describe what happens to a node, and the bus that delivers them to listeners.
 
-Nobody can flood it. Of one kind about one peer there is one event a minute, of one kind about anybody a few; the next
-that is told says how often it has happened since the last.
+The bus is rate limited, so that peers cannot flood the log. Per minute, it delivers one event of each type about each
+peer, and at most `MAX_EVENTS_PER_TYPE` of each type overall. Suppressed events are added to the `count` of the next
+event that is delivered.
+
+Several events mention the accumulator, which is the exact sum of the deltas of all visible contributions.
 """
 
 from __future__ import annotations
 
 import math
+import re
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import ClassVar
@@ -14,45 +18,50 @@ from typing import ClassVar
 import msgspec
 
 from spikemesh.node.clock import Clock
+from spikemesh.units import format_bytes, nats_to_bpb
 
 PERIOD_S = 60.0
-MAX_OF_A_KIND = 20
-"""In a period, about whomever."""
-MAX_REMEMBERED = 4096
-"""(kind, peer) pairs whose last event is remembered; the oldest is forgotten first."""
+MAX_EVENTS_PER_TYPE = 20
+"""Maximum number of events of one type per period, across all peers."""
+MAX_TRACKED_PAIRS = 4096
+"""Maximum number of (event type, peer) rate limits. The least recently used is dropped first."""
 
 
-class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="event", tag=str.lower):
-    """As JSON it is an object with its kind under "event"; as text, a sentence for people."""
+def _to_snake_case(class_name: str) -> str:
+    return re.sub(r"(?<!^)(?=[A-Z])", "_", class_name).lower()
 
-    matters: ClassVar[bool] = False
-    """Whether people should read it without having asked for more."""
+
+class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="event", tag=_to_snake_case):
+    """Base class of events. `str(event)` is the log line. In JSON, the "event" key has the type in snake case."""
+
+    is_important: ClassVar[bool] = False
+    """Whether the event is shown without `--verbose`."""
 
     peer: str = ""
-    """Whom it is about: a peer or an author in hex digits, or a bucket. Empty for the node itself."""
-    times: int = 1
-    """How often it has happened since it was last told."""
+    """The subject: a peer or author id in hex, or a bucket URL. It is empty for the node itself."""
+    count: int = 1
+    """Number of occurrences since this event was last delivered."""
 
 
-class Joined(Event, frozen=True):
-    """A peer answers that did not before."""
+class PeerConnected(Event, frozen=True):
+    """A peer became reachable."""
 
-    matters: ClassVar[bool] = True
+    is_important: ClassVar[bool] = True
     name: str
 
     def __str__(self) -> str:
-        return f"{_short(self.peer)}{f' ({self.name})' if self.name else ''} is there"
+        return f"connected to peer {_shorten_id(self.peer)}{f' ({self.name})' if self.name else ''}"
 
 
-class Silent(Event, frozen=True):
-    """A peer does not answer any more."""
+class PeerLost(Event, frozen=True):
+    """A peer stopped responding."""
 
     def __str__(self) -> str:
-        return f"{_short(self.peer)} does not answer"
+        return f"peer {_shorten_id(self.peer)} stopped responding"
 
 
-class Folded(Event, frozen=True):
-    """The sum has changed: this is how many contributions it stands for now, and its digest."""
+class AccumulatorUpdated(Event, frozen=True):
+    """The accumulator changed. The fields give its new number of contributions and its digest."""
 
     num_contributions: int
     digest: str
@@ -61,191 +70,201 @@ class Folded(Event, frozen=True):
         return f"{self.num_contributions} contributions, digest {self.digest[:12]}"
 
 
-class Refused(Event, frozen=True):
-    """A record or a delta that no node takes."""
+class RecordRejected(Event, frozen=True):
+    """A record or its delta failed validation. `kind` is "record" or "delta"."""
 
-    matters: ClassVar[bool] = True
-    what: str
-    why: str
-
-    def __str__(self) -> str:
-        return f"refused a {self.what} from {_short(self.peer)}: {self.why}"
-
-
-class Waiting(Event, frozen=True):
-    """Records that do not count yet, for want of a delta."""
-
-    why: str
+    is_important: ClassVar[bool] = True
+    kind: str
+    reason: str
 
     def __str__(self) -> str:
-        return f"records of {_short(self.peer)} wait for a delta: {self.why}"
+        return f"rejected a {self.kind} from {_shorten_id(self.peer)}: {self.reason}"
 
 
-class Diverged(Event, frozen=True):
-    """Somebody holds another sum for the same records: a fault or a lie, here or there."""
+class DeltaMissing(Event, frozen=True):
+    """Records cannot be applied yet, because a delta is unavailable."""
 
-    matters: ClassVar[bool] = True
+    reason: str
 
     def __str__(self) -> str:
-        return f"{_short(self.peer)} holds another sum than this node for the same records"
+        return f"records from {_shorten_id(self.peer)} are waiting for a delta: {self.reason}"
 
 
-class Unaccounted(Event, frozen=True):
-    """A part of this node's sum came from others, and it has not folded those deltas itself."""
+class PeerDiverged(Event, frozen=True):
+    """A peer has the same records but a different accumulator. One of the two is faulty or malicious."""
 
-    matters: ClassVar[bool] = True
+    is_important: ClassVar[bool] = True
+
+    def __str__(self) -> str:
+        return f"peer {_shorten_id(self.peer)} has the same records as this node but different merged weights"
+
+
+class SnapshotUnverified(Event, frozen=True):
+    """The node adopted a snapshot, and has not checked its accumulator against the individual deltas."""
+
+    is_important: ClassVar[bool] = True
     num_contributions: int
 
     def __str__(self) -> str:
         return (
-            f"{self.num_contributions} contributions came as one sum, which this node has not added up itself. It does "
-            "so as soon as anybody holds another sum. If you doubt who invited you, join in an empty folder with "
+            f"loaded {self.num_contributions} contributions from a snapshot without verifying them one by one. This "
+            "node will recompute the merged weights if any peer disagrees with them. If you do not trust the source "
+            "of your ticket, join again in an empty folder with another ticket"
+        )
+
+
+class Recomputed(Event, frozen=True):
+    """The node rebuilt its accumulator from all deltas, because a peer disagreed or kept refusing a record."""
+
+    is_important: ClassVar[bool] = True
+    num_contributions: int
+    was_corrected: bool
+
+    def __str__(self) -> str:
+        if self.was_corrected:
+            return (
+                f"this node's merged weights did not match its {self.num_contributions} contributions, and have been "
+                "corrected by recomputing them"
+            )
+        return f"recomputed the merged weights from {self.num_contributions} contributions: they were correct"
+
+
+class RecomputeFailed(Event, frozen=True):
+    """An accumulator that came from a snapshot could not be recomputed."""
+
+    is_important: ClassVar[bool] = True
+    reason: str
+
+    def __str__(self) -> str:
+        return (
+            f"peers disagree with the snapshot that this node loaded, and it cannot be verified: {self.reason}. "
+            "Training continues. If you do not trust the source of your ticket, join again in an empty folder with "
             "another ticket"
         )
 
 
-class Recounted(Event, frozen=True):
-    """All contributions were folded anew, because somebody holds another sum or asks for what nobody has."""
+class LossRegressed(Event, frozen=True):
+    """The merged model's loss on this node's held-out data rose since the previous round."""
 
-    matters: ClassVar[bool] = True
-    num_contributions: int
-    was_false: bool
-
-    def __str__(self) -> str:
-        if self.was_false:
-            return (
-                f"this node's sum was not what its contributions add up to. All {self.num_contributions} were folded "
-                "anew, and it is right now"
-            )
-        return f"this node's sum is right: its {self.num_contributions} contributions, folded anew, add up to it"
-
-
-class Uncounted(Event, frozen=True):
-    """A sum that was taken over cannot be recounted."""
-
-    matters: ClassVar[bool] = True
-    why: str
-
-    def __str__(self) -> str:
-        return (
-            f"others doubt the sum that this node took over, and it cannot be checked: {self.why}. Training goes on. "
-            "If you doubt who invited you, join in an empty folder with another ticket"
-        )
-
-
-class Worse(Event, frozen=True):
-    """The merged model predicts this node's held-out text worse than a round ago, in nats per byte."""
-
-    matters: ClassVar[bool] = True
-    before: float
-    after: float
+    is_important: ClassVar[bool] = True
+    loss_before_nats: float
+    loss_after_nats: float
     num_contributions: int
 
     def __str__(self) -> str:
         return (
-            f"the merged model got worse on text held out here, {self.before:.3f} -> {self.after:.3f} nats per byte, "
-            f"after {self.num_contributions} contributions: `spikemesh status` names them"
+            f"the merged model's held-out loss rose from {nats_to_bpb(self.loss_before_nats):.3f} to "
+            f"{nats_to_bpb(self.loss_after_nats):.3f} bpb after {self.num_contributions} new contributions; "
+            "run `spikemesh status` to list them"
         )
 
 
-class Behind(Event, frozen=True):
-    """A peer counts deltas that nobody delivers: too old, or never sent. Its snapshot would stand for them."""
+class FellBehind(Event, frozen=True):
+    """A peer has contributions whose deltas were pruned or never sent, so this node needs its snapshot."""
 
-    matters: ClassVar[bool] = True
+    is_important: ClassVar[bool] = True
 
     def __str__(self) -> str:
-        return f"{_short(self.peer)} counts contributions whose deltas nobody delivers: asking for a snapshot"
+        return f"peer {_shorten_id(self.peer)} has contributions whose deltas are unavailable; requesting a snapshot"
 
 
-class Snapshot(Event, frozen=True):
-    """A peer's sum is taken over. `num_vouchers` others gave their word for it."""
+class DownloadingSnapshot(Event, frozen=True):
+    """A snapshot download started. `num_attestations` other peers confirmed the snapshot."""
 
     num_bytes: int
-    num_vouchers: int
+    num_attestations: int
 
     def __str__(self) -> str:
         return (
-            f"taking a snapshot of {self.num_bytes / 1e6:.1f} MB from {_short(self.peer)}, {self.num_vouchers} vouching"
+            f"downloading a {format_bytes(self.num_bytes)} snapshot from {_shorten_id(self.peer)} "
+            f"(attestations: {self.num_attestations})"
         )
 
 
-class SignedElsewhere(Event, frozen=True):
-    """A record bears this node's key, and this node did not sign it."""
+class DuplicateKeyDetected(Event, frozen=True):
+    """A record is signed with this node's key, but this node did not sign it."""
 
-    matters: ClassVar[bool] = True
-    number: int
+    is_important: ClassVar[bool] = True
+    seq: int
     folder: str
 
     def __str__(self) -> str:
         return (
-            f"somebody else signs with this node's key (contribution {self.number} is not from here): a copy of its "
-            "folder runs elsewhere, or this folder was restored from a backup. What two nodes sign under one number "
-            "counts nowhere, so this one trains no more and goes on serving. To train again, stop it and run "
+            f"this node's key is in use elsewhere (contribution {self.seq} was not signed here): either a copy of its "
+            "folder is running, or the folder was restored from a backup. Records that share a sequence number are "
+            "ignored, so this node has stopped training and only serves peers. To train again, stop it and run "
             f"`spikemesh identity new {self.folder}`"
         )
 
 
-class Failed(Event, frozen=True):
-    """Something with a peer did not work. It is tried again, or another one is asked."""
+class Failure(Event, frozen=True):
+    """An operation with a peer or bucket failed. The node retries it or tries another peer."""
 
-    doing: str
-    why: str
+    summary: str
+    reason: str
 
     def __str__(self) -> str:
-        return f"{self.doing}: {self.why}"
+        return f"{self.summary}: {self.reason}"
 
 
-class Trouble(Failed, frozen=True):
-    """The same where people may be able to mend it."""
+class ImportantFailure(Failure, frozen=True):
+    """A failure that the user may be able to fix, and that is therefore shown by default."""
 
-    matters: ClassVar[bool] = True
+    is_important: ClassVar[bool] = True
 
 
-def _short(peer: str) -> str:
-    return peer[:10] or "somebody"
+def _shorten_id(peer: str) -> str:
+    return peer[:10] or "an unknown peer"
 
 
 Listener = Callable[[Event], None]
 
 
-class Events:
-    """The stream of one node. `tell` may be called from any thread; listeners must be quick and not raise."""
+class EventBus:
+    """Delivers a node's events to listeners, which must return quickly and must not raise."""
 
     def __init__(self, clock: Clock, *listeners: Listener) -> None:
         self._clock, self._listeners = clock, listeners
-        self._of_kinds: dict[type[Event], _Limit] = {}
-        self._of_peers: OrderedDict[tuple[type[Event], str], _Limit] = OrderedDict()
+        self._type_limits: dict[type[Event], _RateLimit] = {}
+        self._peer_limits: OrderedDict[tuple[type[Event], str], _RateLimit] = OrderedDict()
 
-    def tell(self, event: Event) -> None:
-        kind, now_s = type(event), self._clock.monotonic_s()
-        about = self._of_peers.setdefault((kind, event.peer), _Limit(1))
-        self._of_peers.move_to_end((kind, event.peer))
-        if len(self._of_peers) > MAX_REMEMBERED:
-            self._of_peers.popitem(last=False)
-        if not about.has_room(now_s) or not self._of_kinds.setdefault(kind, _Limit(MAX_OF_A_KIND)).take(now_s):
-            about.num_missed += 1
+    def emit(self, event: Event) -> None:
+        """Deliver `event` to all listeners, unless it exceeds a rate limit. Any thread may call this."""
+        event_type, now_s = type(event), self._clock.monotonic_s()
+        peer_limit = self._peer_limits.setdefault((event_type, event.peer), _RateLimit(1))
+        self._peer_limits.move_to_end((event_type, event.peer))
+        if len(self._peer_limits) > MAX_TRACKED_PAIRS:
+            self._peer_limits.popitem(last=False)
+        if not peer_limit.has_capacity(now_s) or not self._type_limits.setdefault(
+            event_type, _RateLimit(MAX_EVENTS_PER_TYPE)
+        ).try_acquire(now_s):
+            peer_limit.num_suppressed += 1
             return
-        about.take(now_s)
-        told = msgspec.structs.replace(event, times=event.times + about.num_missed) if about.num_missed else event
-        about.num_missed = 0
+        peer_limit.try_acquire(now_s)
+        emitted = (
+            msgspec.structs.replace(event, count=event.count + peer_limit.num_suppressed)
+            if peer_limit.num_suppressed
+            else event
+        )
+        peer_limit.num_suppressed = 0
         for listener in self._listeners:
-            listener(told)
+            listener(emitted)
 
 
-class _Limit:
-    """So many in a period."""
+class _RateLimit:
+    """Allows `max_events` events per period."""
 
-    def __init__(self, most: int) -> None:
-        self._most, self._begun_s, self._num_told = most, -math.inf, 0
-        self.num_missed = 0
+    def __init__(self, max_events: int) -> None:
+        self._max_events, self._period_start_s, self._num_emitted = max_events, -math.inf, 0
+        self.num_suppressed = 0
 
-    def has_room(self, now_s: float) -> bool:
-        return now_s - self._begun_s >= PERIOD_S or self._num_told < self._most
+    def has_capacity(self, now_s: float) -> bool:
+        return now_s - self._period_start_s >= PERIOD_S or self._num_emitted < self._max_events
 
-    def take(self, now_s: float) -> bool:
-        if not self.has_room(now_s):
+    def try_acquire(self, now_s: float) -> bool:
+        if not self.has_capacity(now_s):
             return False
-        if now_s - self._begun_s >= PERIOD_S:
-            self._begun_s, self._num_told = now_s, 0
-        self._num_told += 1
+        if now_s - self._period_start_s >= PERIOD_S:
+            self._period_start_s, self._num_emitted = now_s, 0
+        self._num_emitted += 1
         return True

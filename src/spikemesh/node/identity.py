@@ -1,4 +1,4 @@
-"""Who a volunteer is: an Ed25519 key in its folder. The public key names it to peers and as an author."""
+"""A node's identity: an Ed25519 key in its folder. The public key is both its peer id and its author id."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from typing import TYPE_CHECKING
 from spikemesh.errors import StoreCorrupt
 from spikemesh.files import write_file_atomic
 from spikemesh.files.os_errors import os_errors
-from spikemesh.node.signing_log import Signed
+from spikemesh.node.signing_log import SigningLog
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-KEY = "identity.key"
+KEY_FILE_NAME = "identity.key"
 SECRET_BYTES = 32
 NAME_DIGITS = 16
-"""Of the id, in the names of files: two of one folder never share them."""
+"""Number of hex digits of the id in file names. This is enough to avoid collisions within a folder."""
 
 
 @dataclass(frozen=True)
 class Identity:
-    """`secret` stays in the folder; `id` is the 32-byte public key."""
+    """An Ed25519 key pair. `secret` never leaves the node's folder, and `id` is the 32-byte public key."""
 
     secret: bytes
 
@@ -38,39 +38,44 @@ class Identity:
 
     @classmethod
     def load_or_create(cls, folder: Path) -> Identity:
-        """The identity of this folder. A new one is on the disk before it is returned, readable by its owner only."""
-        path = folder / KEY
+        """Load the folder's identity, or create one if there is none.
+
+        Raises:
+            StoreCorrupt: The key file has the wrong size.
+        """
+        path = folder / KEY_FILE_NAME
         if not path.exists():
             return cls.create(folder)
         with os_errors("reading", path):
             secret = path.read_bytes()
         if len(secret) != SECRET_BYTES:
             raise StoreCorrupt(
-                f"{path} should hold a {SECRET_BYTES}-byte key and holds {len(secret)} bytes. Restore it from a "
-                "backup, or delete it to go on as a new volunteer."
+                f"{path} has {len(secret)} bytes, but a key has {SECRET_BYTES}. Restore the file from a backup, or "
+                "delete it to continue with a new identity."
             )
         return cls(secret)
 
     @classmethod
     def create(cls, folder: Path) -> Identity:
-        """A new identity for this folder, in the place of the one that is there."""
+        """Generate a key and save it in `folder`, readable only by its owner. Any existing key is replaced."""
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
         new = cls(Ed25519PrivateKey.generate().private_bytes_raw())
-        write_file_atomic(new.list_path(folder), Signed().to_bytes())  # first: a key without its list has lost it
-        write_file_atomic(folder / KEY, new.secret, mode=0o600)
+        # Write the signing log first, because a key without a log is treated as having lost it.
+        write_file_atomic(new.signing_log_path(folder), SigningLog().to_bytes())
+        write_file_atomic(folder / KEY_FILE_NAME, new.secret, mode=0o600)
         return new
 
-    def keep(self, folder: Path) -> Path:
-        """Have the key in a file of its own too, which no node uses; returns where."""
-        path = folder / f"identity-{self._name}.key"
+    def back_up(self, folder: Path) -> Path:
+        """Copy the key to a separate file that no node reads, and return that file's path."""
+        path = folder / f"identity-{self._short_id}.key"
         write_file_atomic(path, self.secret, mode=0o600)
         return path
 
-    def list_path(self, folder: Path) -> Path:
-        """Where the list of what this key has signed lies."""
-        return folder / f"identity-{self._name}.signed"
+    def signing_log_path(self, folder: Path) -> Path:
+        """Return the path of the log of the records that this key has signed."""
+        return folder / f"identity-{self._short_id}.signed"
 
     @property
-    def _name(self) -> str:
+    def _short_id(self) -> str:
         return self.id.hex()[:NAME_DIGITS]

@@ -1,12 +1,15 @@
-"""A node's replica with its durable copy.
+"""The ledger: a node's in-memory replica together with its durable copy on disk.
 
-Order of writes: blobs, then the records that name them, then the replica in memory, which is what peers are told
-about. The sum is saved every few folds, in one transaction with the ids it stands for; after a crash the blobs
-folded since are folded again.
+A replica consists of a set of records and an accumulator, which is the exact integer sum of the deltas of all visible
+(neither retracted nor equivocated) contributions. `theta0` is the flat vector of initial weights.
 
-Retention (docs/decisions/012): a delta whose contribution the *saved* sum already stands for, or leaves out, is needed
-only by others. The newest `kept_bytes` of deltas, by arrival, are kept for them; what is older goes once a peer was
-seen to hold the same sum over it, and at the latest when there are twice as many.
+Write order: blobs are written first, then the records that refer to them. The in-memory replica, which is what peers
+see, is updated last. The accumulator is saved every few inserts, in one transaction with the ids of its contributions.
+After a crash, the deltas that arrived since the last save are accumulated again.
+
+Retention (decision 012): once the saved accumulator reflects a contribution or its retraction, only other nodes need
+the delta. The most recently received `retention_bytes` of deltas are kept for them. An older delta is deleted after a
+peer has confirmed an accumulator that covers it, or when the deltas exceed twice `retention_bytes`.
 """
 
 from __future__ import annotations
@@ -21,101 +24,112 @@ import numpy.typing as npt
 from blake3 import blake3
 
 from spikemesh.codec import PackedDelta, decode_record, max_delta_bytes, read_delta
-from spikemesh.crdt import Contribution, Genesis, Accumulator, Record, RecordSet, Replica
-from spikemesh.crdt.orset import difference
-from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, SumFull
-from spikemesh.node.storage import Holdings
+from spikemesh.crdt import Accumulator, Contribution, Genesis, Record, RecordSet, Replica
+from spikemesh.crdt.orset import diff_keys
+from spikemesh.errors import AccumulatorFull, BlobMissing, InvalidData, StoreCorrupt
+from spikemesh.node.storage import NodeStorage
 from spikemesh.store import RecordRow
 
 SAVE_EVERY = 16
-"""Inserts between two saves of the sum: what a restart after a crash folds again at most."""
+"""Inserts between two saves of the accumulator. This bounds the work of recovering from a crash."""
 
-HISTORY = 256
-"""So many (set digest -> sum digest) pairs this node can vouch for."""
+MAX_HISTORY = 256
+"""Number of recent (record set digest, accumulator digest) pairs that this node can attest to."""
 
-KEPT_BYTES = 4 << 30
-"""Of deltas that are kept for others, unless a volunteer says another number."""
+RETENTION_BYTES = 4 << 30
+"""Default total size of the deltas that are kept for other nodes."""
 
-MAX_LOOKED_AT = 64
-"""Numbers of an author at which `counts` looks: whoever signed more that is hidden than that is a stranger again."""
+MAX_SCANNED_SEQS = 64
+"""Number of an author's first sequence numbers that `Ledger.is_contributor` examines."""
 
-TAKEN_OVER = "taken over"
-"""The value in the store that is not empty while the sum stands on another node's."""
+UNVERIFIED_SNAPSHOT_KEY = "unverified snapshot"
+"""Store key whose value is non-empty while the accumulator is based on an unverified snapshot."""
 
-KEPT_DELTAS = 16
-"""At least so many of the run's largest deltas are kept, whatever the volunteer says."""
+MIN_RETAINED_DELTAS = 16
+"""Retention always covers this many deltas of the maximum size, even if it is configured lower."""
 
 
 class Ledger:
-    """Owns the store. Not for concurrent use: the node inserts under one lock."""
+    """A replica backed by a store. Create one with `Ledger.open`. It is not thread-safe, so `Admission` locks it."""
 
     def __init__(
         self,
-        store: Holdings,
+        store: NodeStorage,
         genesis: Genesis,
         run_id: bytes,
         theta0: npt.NDArray[np.float32],
         replica: Replica,
-        kept_bytes: int,
+        retention_bytes: int,
     ) -> None:
         self.genesis, self.run_id, self.theta0 = genesis, run_id, theta0
         self.store, self.replica = store, replica
-        self._saved_chunks: tuple[object, ...] = (None,) * len(replica.sum.chunks)
-        self._unsaved = 0
-        self._last_stored: dict[bytes, int] = {}
+        self._saved_chunks: tuple[object, ...] = (None,) * len(replica.accumulator.chunks)
+        self._num_unsaved = 0
+        self._last_stored_seq: dict[bytes, int] = {}
+        # Record set digest -> (accumulator digest, number of deltas received, number of records).
         self._history: OrderedDict[bytes, tuple[bytes, int, int]] = OrderedDict()
-        self.kept_bytes = max(kept_bytes, KEPT_DELTAS * max_delta_bytes(genesis.num_coordinates))
-        self._arrivals: dict[bytes, tuple[int, int]] = {}  # delta hash -> (number of arrival, bytes), oldest first
+        self.retention_bytes = max(retention_bytes, MIN_RETAINED_DELTAS * max_delta_bytes(genesis.num_coordinates))
+        self._arrivals: dict[bytes, tuple[int, int]] = {}  # Delta hash -> (arrival index, size), oldest first.
         self._num_arrived = self._num_confirmed = self._delta_bytes = 0
         self.num_collected = 0
-        self.left_out: list[str] = []
-        """Why records that are stored do not count since the last start: their deltas have to come again."""
-        self.is_taken_over = bool(store.get_value(TAKEN_OVER))
-        """Whether the sum stands on one that another node gave, and was not recounted since."""
-        self._displaced: set[bytes] = set()  # stored, and no more among the two that prove an equivocation
-        self._remember()
+        self.load_errors: list[str] = []
+        """The reason for each stored record that was skipped at startup because its delta was unusable."""
+        self.has_unverified_snapshot = bool(store.get_value(UNVERIFIED_SNAPSHOT_KEY))
+        """Whether the accumulator came from another node's snapshot and has not been recomputed."""
+        # Stored records to delete at the next save, because a replica keeps only two per equivocation as proof.
+        self._displaced: set[bytes] = set()
+        self._append_history()
 
     @classmethod
     def open(
         cls,
-        store: Holdings,
+        store: NodeStorage,
         genesis: Genesis,
         run_id: bytes,
         theta0: npt.NDArray[np.float32],
-        kept_bytes: int = KEPT_BYTES,
-        signed: bytes = b"",
+        retention_bytes: int = RETENTION_BYTES,
+        last_signed: bytes = b"",
     ) -> Ledger:
-        """Read back what the store holds: the saved sum, and every record with its fold brought up to date.
+        """Load the saved accumulator and all records from `store`, and bring the accumulator up to date.
 
-        A record that counts, that the saved sum does not count and whose blob is gone or damaged is left out: gossip
-        brings both again, as it does for a record that never came. `signed` is the own record that was signed last: if
-        a crash kept it from the store, it comes in now.
+        A contribution that still has to be accumulated is skipped if its delta is missing or corrupt. Gossip delivers
+        both again later.
+
+        Args:
+            store: The node's storage.
+            genesis: The run's description.
+            run_id: The hash of `genesis`.
+            theta0: The initial weights, float32 with one entry per trainable parameter.
+            retention_bytes: Total size of the deltas to keep for other nodes.
+            last_signed: The last record that this node signed. It is inserted if a crash kept it out of the store.
         """
         empty = RecordSet(frozenset((genesis.founder,)))
         zero = Replica(empty, Accumulator.zero(genesis.num_coordinates))
-        ledger = cls(store, genesis, run_id, theta0, zero, kept_bytes)
-        saved = store.load_sum()
-        counted = frozenset[bytes]() if saved is None else saved.folded_ids
-        total = ledger.replica.sum
+        ledger = cls(store, genesis, run_id, theta0, zero, retention_bytes)
+        saved = store.load_accumulator()
+        accumulated_ids = frozenset[bytes]() if saved is None else saved.contribution_ids
+        accumulator = ledger.replica.accumulator
         if saved is not None:
-            total = Accumulator.from_bytes(genesis.num_coordinates, saved.chunks)
-            ledger._saved_chunks = total.chunks
-        stored = list(ledger._stored())
-        known = empty.insert(stored)
-        ledger._displaced = {record.id for record in stored if record not in known}
-        unfolded = known.visible.keys() - counted
-        held = [record for record in stored if record.id not in unfolded or ledger._has_delta(record)]
-        ledger.replica = Replica.restore(empty.insert(held), total, counted, ledger.delta, known=stored)
-        own = [decode_record(signed, run_id=run_id)] if signed else []
-        ledger._find_arrivals([*stored, *own])
-        ledger._remember()
-        with contextlib.suppress(BlobMissing, StoreCorrupt, SumFull):
+            accumulator = Accumulator.from_bytes(genesis.num_coordinates, saved.chunks)
+            ledger._saved_chunks = accumulator.chunks
+        stored = list(ledger._read_records())
+        record_set = empty.insert(stored)
+        ledger._displaced = {record.id for record in stored if record not in record_set}
+        pending_ids = record_set.visible.keys() - accumulated_ids
+        usable = [record for record in stored if record.id not in pending_ids or ledger._has_delta(record)]
+        ledger.replica = Replica.restore(
+            empty.insert(usable), accumulator, accumulated_ids, ledger.load_delta, history=stored
+        )
+        own = [decode_record(last_signed, run_id=run_id)] if last_signed else []
+        ledger._restore_arrivals([*stored, *own])
+        ledger._append_history()
+        with contextlib.suppress(BlobMissing, StoreCorrupt, AccumulatorFull):
             ledger.insert(own, {})
         return ledger
 
-    def _stored(self) -> Iterator[Record]:
+    def _read_records(self) -> Iterator[Record]:
         for row in self.store.records():
-            self._last_stored[row.author] = max(row.seq, self._last_stored.get(row.author, 0))
+            self._last_stored_seq[row.author] = max(row.seq, self._last_stored_seq.get(row.author, 0))
             yield decode_record(row.wire, run_id=self.run_id)
 
     def _has_delta(self, record: Record) -> bool:
@@ -124,20 +138,20 @@ class Ledger:
         try:
             self.check_blob(record.body, self.store.blobs.get(record.body.delta_hash))
         except (BlobMissing, StoreCorrupt, InvalidData) as error:
-            self.left_out.append(str(error))
+            self.load_errors.append(str(error))
             return False
         return True
 
     def next_seq(self, author: bytes) -> int:
-        """The number that an author's next record may have: above all that were ever on this disk, in use or not."""
-        return 1 + max(self.replica.records.last(author), self._last_stored.get(author, 0))
+        """Return the author's next sequence number, which exceeds every number ever stored on this disk."""
+        return 1 + max(self.replica.records.last_seq(author), self._last_stored_seq.get(author, 0))
 
-    def counts(self, author: bytes) -> bool:
-        """Whether the sum stands for anything that this author made, by the first of what it signed."""
+    def is_contributor(self, author: bytes) -> bool:
+        """Return whether `author` has a visible contribution among its first `MAX_SCANNED_SEQS` records."""
         records = self.replica.records
         visible = records.visible
-        for held in islice(records.logs.get(author, {}).values(), MAX_LOOKED_AT):
-            for record in held:
+        for versions in islice(records.logs.get(author, {}).values(), MAX_SCANNED_SEQS):
+            for record in versions:
                 if record.id in visible:
                     return True
         return False
@@ -147,186 +161,206 @@ class Ledger:
         return self.genesis.num_coordinates
 
     def materialize(self, replica: Replica) -> npt.NDArray[np.float32]:
-        """The weights that a replica of this run stands for, float32 [A]."""
-        return replica.sum.materialize(self.theta0, self.genesis.grid_exponent)
+        """Return the merged weights of `replica`, as float32 with one entry per trainable parameter."""
+        return replica.accumulator.materialize(self.theta0, self.genesis.fixed_point_exponent)
 
-    def delta(self, contribution: Contribution) -> PackedDelta:
-        """The delta of a contribution, from its blob. `BlobMissing` if this node does not hold it."""
+    def load_delta(self, contribution: Contribution) -> PackedDelta:
+        """Read and parse a contribution's delta. Raise `BlobMissing` if it is not stored."""
         blob = self.store.blobs.get(contribution.delta_hash)
         return read_delta(blob, num_coordinates=self.num_coordinates)
 
-    def needed(self, records: Iterable[Record]) -> dict[bytes, Contribution]:
-        """By record id, the contributions whose blobs must pass `check_blob` before `records` can be inserted.
+    def find_required_deltas(self, records: Iterable[Record]) -> dict[bytes, Contribution]:
+        """Return the contributions, by record id, whose deltas must pass `check_blob` before inserting `records`.
 
-        Those that count from then on, whether their blobs are here or not: a record may name any blob. Of those that
-        count no more, which were checked when they came, the ones whose blobs are gone.
+        There are two kinds. A contribution that becomes visible is always included, even if its blob is stored, because
+        a record may refer to any blob. A contribution that becomes hidden was validated when it arrived, so it is
+        included only if its delta has since been pruned.
         """
-        held, grown = self.replica.records, self.replica.records.insert(records)
-        if grown is held:
+        current, extended = self.replica.records, self.replica.records.insert(records)
+        if extended is current:
             return {}
-        before, after = held.visible, grown.visible
-        arrived, gone = difference(before, after)
-        needed = {tag: after[tag] for tag in arrived}
-        needed |= {tag: before[tag] for tag in gone if not self.store.blobs.has(before[tag].delta_hash)}
-        return dict(sorted(needed.items()))
+        before, after = current.visible, extended.visible
+        added, removed = diff_keys(before, after)
+        required = {record_id: after[record_id] for record_id in added}
+        required |= {
+            record_id: before[record_id]
+            for record_id in removed
+            if not self.store.blobs.has(before[record_id].delta_hash)
+        }
+        return dict(sorted(required.items()))
 
-    def held(self, contribution: Contribution) -> bytes | None:
-        """The blob that a contribution names, unchecked, or None if it is not here or damaged."""
+    def read_blob(self, contribution: Contribution) -> bytes | None:
+        """Return a contribution's blob without validating it, or None if it is missing or corrupt."""
         try:
             return self.store.blobs.get(contribution.delta_hash)
         except (BlobMissing, StoreCorrupt):
             return None
 
     def check_blob(self, contribution: Contribution, blob: bytes) -> None:
-        """Raise `InvalidData` unless this is the contribution's delta and fits the run."""
+        """Raise `InvalidData` unless `blob` matches the contribution and is a valid delta for this run."""
         if len(blob) != contribution.delta_bytes or blake3(blob).digest() != contribution.delta_hash:
             raise InvalidData(
-                f"the blob of {len(blob)} bytes is not the one that the record names ({contribution.delta_bytes} bytes)"
+                f"the blob ({len(blob)} bytes) does not match the delta in the record ({contribution.delta_bytes} bytes)"
             )
         read_delta(blob, num_coordinates=self.num_coordinates)
 
     def insert(self, records: Sequence[Record], blobs: Mapping[bytes, bytes]) -> None:
-        """Make `records` and the checked `blobs` (by hash) durable, then part of the replica.
+        """Write `records` and validated `blobs` (keyed by hash) to disk, then add the records to the replica.
 
-        `BlobMissing`, and no record kept, if a delta that must be folded or taken back is not here after all; `SumFull`
-        if more would count than the run's sum can hold.
+        Raises:
+            BlobMissing: A delta that must be added or subtracted is not stored. No record is inserted.
+            AccumulatorFull: The number of visible contributions would exceed the accumulator's capacity.
         """
-        self.keep(blobs)
-        replica = self.replica.insert(records, self._wanted)
-        self.store.add_records(_row(record) for record in records if record in replica.records)
+        self.store_deltas(blobs)
+        replica = self.replica.insert(records, self._load_and_touch)
+        self.store.add_records(_to_row(record) for record in records if record in replica.records)
         before = (self.replica.records.logs.get(record.author, {}).get(record.seq, ()) for record in records)
-        self._displaced.update(record.id for held in before for record in held if record not in replica.records)
+        self._displaced.update(record.id for versions in before for record in versions if record not in replica.records)
         self.replica = replica
-        self._remember()
-        self._unsaved += 1
-        if self._unsaved >= SAVE_EVERY or self._delta_bytes > 2 * self.kept_bytes:
+        self._append_history()
+        self._num_unsaved += 1
+        if self._num_unsaved >= SAVE_EVERY or self._delta_bytes > 2 * self.retention_bytes:
             self.save()
 
-    def keep(self, blobs: Mapping[bytes, bytes]) -> None:
-        """Make checked deltas durable, by hash, for as long as retention keeps them."""
+    def store_deltas(self, blobs: Mapping[bytes, bytes]) -> None:
+        """Write validated deltas, keyed by hash, to disk. They are subject to retention."""
         for digest, blob in blobs.items():
             self.store.blobs.put_verified(digest, blob)
-            self._arrived(digest, len(blob))
+            self._record_arrival(digest, len(blob))
 
-    def recount(self, without: Set[bytes] = frozenset()) -> bool:
-        """Fold all contributions that count from nothing, but those with the ids `without`, whose deltas are none.
+    def recompute(self, excluded_ids: Set[bytes] = frozenset()) -> bool:
+        """Rebuild the accumulator from zero using all visible contributions, and save it if it differs.
 
-        Whether the sum was another one than this gives. Durable on return; `BlobMissing`, and nothing changed, if a
-        delta is not here.
+        Args:
+            excluded_ids: Records to drop, because their blobs are not valid deltas.
+
+        Returns:
+            True if the previous accumulator was wrong.
+
+        Raises:
+            BlobMissing: A delta is not stored. Nothing is changed.
         """
         records = self.replica.records
-        if without:
-            records = RecordSet(records.retractors).insert(record for record in records if record.id not in without)
+        if excluded_ids:
+            records = RecordSet(records.retractors).insert(
+                record for record in records if record.id not in excluded_ids
+            )
         zero = Accumulator.zero(self.num_coordinates)
-        counted = Replica.restore(records, zero, frozenset(), self.delta)
-        was_false = counted.sum != self.replica.sum
-        if was_false:
-            self._save_sum(counted, [])
-            self.replica = counted
+        rebuilt = Replica.restore(records, zero, frozenset(), self.load_delta)
+        was_corrected = rebuilt.accumulator != self.replica.accumulator
+        if was_corrected:
+            self._save_accumulator(rebuilt, [])
+            self.replica = rebuilt
             self._history.clear()
-            self._remember()
-        self._stands_on_another(False)
-        return was_false
+            self._append_history()
+        self._set_unverified(False)
+        return was_corrected
 
     def adopt(self, snapshot: Replica) -> None:
-        """Join a peer's replica whose digests have been checked. Durable on return.
+        """Merge another node's replica, whose digests have been verified, and save the result.
 
-        From the snapshot's sum: the deltas of what came here meanwhile are here, those that the snapshot stands for are
-        not. From the own sum if not even that is so, as what came is older than what is kept. `BlobMissing`, and
-        nothing changed, if neither can be completed.
+        This normally starts from the snapshot's accumulator and applies the local records that the snapshot lacks. If
+        their deltas have been pruned, it starts from the local accumulator instead.
+
+        Raises:
+            BlobMissing: Both approaches need a delta that is not stored. Nothing is changed.
         """
         records = self.replica.records.join(snapshot.records)
         if records is self.replica.records:
             return
         try:
-            joined = snapshot.grown(records, self.delta)
-            self._stands_on_another(True)
+            joined = snapshot.advance_to(records, self.load_delta)
+            self._set_unverified(True)
         except BlobMissing:
-            joined = self.replica.grown(records, self.delta)
-        self._save_sum(joined, [_row(record) for record in joined.records])
+            joined = self.replica.advance_to(records, self.load_delta)
+        self._save_accumulator(joined, [_to_row(record) for record in joined.records])
         self.replica = joined
-        self._remember()
-        self._collect()
+        self._append_history()
+        self._collect_garbage()
 
-    def _stands_on_another(self, is_taken_over: bool) -> None:
-        self.store.set_value(TAKEN_OVER, b"1" if is_taken_over else b"")
-        self.is_taken_over = is_taken_over
+    def _set_unverified(self, is_unverified: bool) -> None:
+        self.store.set_value(UNVERIFIED_SNAPSHOT_KEY, b"1" if is_unverified else b"")
+        self.has_unverified_snapshot = is_unverified
 
     def save(self) -> None:
-        """Make the sum durable with the ids it stands for, so that a restart has nothing to fold again."""
-        self._save_sum(self.replica, [])
-        self._collect()
+        """Save the accumulator, so that a restart has nothing to replay, and prune old deltas."""
+        self._save_accumulator(self.replica, [])
+        self._collect_garbage()
 
-    def _save_sum(self, replica: Replica, rows: list[RecordRow]) -> None:
-        chunks = replica.sum.chunks
+    def _save_accumulator(self, replica: Replica, rows: list[RecordRow]) -> None:
+        chunks = replica.accumulator.chunks
         dirty = {i: c.data for i, c in enumerate(chunks) if c is not self._saved_chunks[i]}
-        folded = frozenset(replica.records.visible)
-        self.store.save_sum(dirty, folded, replica.sum.digest, records=rows, removed=self._displaced)
-        self._saved_chunks, self._unsaved, self._displaced = chunks, 0, set()
+        accumulated_ids = frozenset(replica.records.visible)
+        self.store.save_accumulator(
+            dirty, accumulated_ids, replica.accumulator.digest, records=rows, removed=self._displaced
+        )
+        self._saved_chunks, self._num_unsaved, self._displaced = chunks, 0, set()
 
-    def vouch(self, set_digest: bytes) -> bytes | None:
-        """The sum digest that belonged to this set of records here, if this node passed through it lately."""
-        known = self._history.get(set_digest)
-        return None if known is None else known[0]
+    def lookup_digest(self, set_digest: bytes) -> bytes | None:
+        """Return the accumulator digest for a record set that this node held recently, or else None."""
+        entry = self._history.get(set_digest)
+        return None if entry is None else entry[0]
 
-    def num_lacking(self, set_digest: bytes) -> int | None:
-        """How many of this node's records are not in that set, if this node passed through it lately."""
-        known = self._history.get(set_digest)
-        return None if known is None else len(self.replica.records) - known[2]
+    def count_missing_from(self, set_digest: bytes) -> int | None:
+        """Return how many local records a recently held record set lacks, or None if it is unknown."""
+        entry = self._history.get(set_digest)
+        return None if entry is None else len(self.replica.records) - entry[2]
 
     def confirm(self, set_digest: bytes) -> None:
-        """A peer holds the same sum for this set: what had arrived by then needs no delta any more to be checked."""
-        known = self._history.get(set_digest)
-        if known is not None:
-            self._num_confirmed = max(self._num_confirmed, known[1])
+        """Note that a peer has the same accumulator for this record set, so its deltas may be pruned."""
+        entry = self._history.get(set_digest)
+        if entry is not None:
+            self._num_confirmed = max(self._num_confirmed, entry[1])
 
-    def _remember(self) -> None:
+    def _append_history(self) -> None:
         self._history[self.replica.records.digest] = (
-            self.replica.sum.digest,
+            self.replica.accumulator.digest,
             self._num_arrived,
             len(self.replica.records),
         )
-        while len(self._history) > HISTORY:
+        while len(self._history) > MAX_HISTORY:
             self._history.popitem(last=False)
 
-    # --- retention
+    # --- Retention
 
-    def _find_arrivals(self, stored: Iterable[Record]) -> None:
-        """The order in which the deltas that are here arrived; a blob that no record names is a crash's leftover."""
-        held = set(self.store.blobs.hashes())
+    def _restore_arrivals(self, stored: Iterable[Record]) -> None:
+        """Rebuild the arrival order of the stored deltas, and delete blobs that a crash left unreferenced."""
+        on_disk = set(self.store.blobs.hashes())
         for record in stored:
-            if isinstance(record.body, Contribution) and record.body.delta_hash in held:
-                self._arrived(record.body.delta_hash, record.body.delta_bytes)
-        for digest in held - self._arrivals.keys() - {self.genesis.init_hash}:
+            if isinstance(record.body, Contribution) and record.body.delta_hash in on_disk:
+                self._record_arrival(record.body.delta_hash, record.body.delta_bytes)
+        for digest in on_disk - self._arrivals.keys() - {self.genesis.init_hash}:
             self.store.blobs.delete(digest)
 
-    def _wanted(self, contribution: Contribution) -> PackedDelta:
-        """A delta that is folded or taken back. Others do the same now, so it is kept as if it had just arrived."""
-        delta = self.delta(contribution)
-        self._arrived(contribution.delta_hash, contribution.delta_bytes)
+    def _load_and_touch(self, contribution: Contribution) -> PackedDelta:
+        """Load a delta to add or subtract, and mark it as recent, because peers will need it now too."""
+        delta = self.load_delta(contribution)
+        self._record_arrival(contribution.delta_hash, contribution.delta_bytes)
         return delta
 
-    def _arrived(self, digest: bytes, num_bytes: int) -> None:
+    def _record_arrival(self, digest: bytes, num_bytes: int) -> None:
         _, replaced_bytes = self._arrivals.pop(digest, (0, 0))
         self._num_arrived += 1
         self._delta_bytes += num_bytes - replaced_bytes
         self._arrivals[digest] = self._num_arrived, num_bytes
 
-    def _collect(self) -> None:
-        """Delete what retention does not keep. Only right after a save: then neither folding nor taking back what the
-        saved state says needs a delta, so a crash anywhere in here leaves a state that opens as it is."""
-        full = self._delta_bytes > 2 * self.kept_bytes
-        younger_bytes, old = 0, []
-        for digest, (number, num_bytes) in reversed(self._arrivals.items()):
-            younger_bytes += num_bytes
-            if younger_bytes > self.kept_bytes and (full or number <= self._num_confirmed):
-                old.append((digest, num_bytes))
-        for digest, num_bytes in reversed(old):
+    def _collect_garbage(self) -> None:
+        """Delete the deltas that are outside the retention limit.
+
+        Call this only directly after a save. The saved state then needs no delta to load, so a crash here is harmless.
+        """
+        full = self._delta_bytes > 2 * self.retention_bytes
+        newer_bytes, expired = 0, []
+        for digest, (arrival_index, num_bytes) in reversed(self._arrivals.items()):
+            newer_bytes += num_bytes
+            if newer_bytes > self.retention_bytes and (full or arrival_index <= self._num_confirmed):
+                expired.append((digest, num_bytes))
+        for digest, num_bytes in reversed(expired):
             self.store.blobs.delete(digest)
             del self._arrivals[digest]
             self._delta_bytes -= num_bytes
             self.num_collected += 1
 
 
-def _row(record: Record) -> RecordRow:
+def _to_row(record: Record) -> RecordRow:
     return RecordRow(id=record.id, author=record.author, seq=record.seq, wire=record.wire)

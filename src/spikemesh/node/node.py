@@ -1,8 +1,13 @@
-"""A node: one replica, kept equal with others. It trains nothing; `Volunteer` does, on top of it.
+"""The `Node` class, which keeps one replica of a run in sync with other nodes.
 
-It is handed everything that touches the world: ledger (disk), transport (network), clock and rng. It is the list of its
-ways to others, with what they share: `admission` lets records in, `service` answers peers, `newcomer` catches up,
-`recount` settles doubts about the sum.
+A node does not train. `Volunteer` adds training on top of it. All I/O is injected (ledger, transport, clock and random
+generator), so the same code runs in the simulator. A node consists of these parts:
+
+- Sync backends exchange records with peers and buckets.
+- `Admission` validates incoming records and writes them to the ledger.
+- `Service` answers requests from peers.
+- `CatchUp` downloads a snapshot when the node is new or far behind.
+- `Recomputer` rebuilds the accumulator (the sum of all deltas) when there is reason to doubt it.
 """
 
 from __future__ import annotations
@@ -17,34 +22,43 @@ from spikemesh import __version__
 from spikemesh.codec import Hello
 from spikemesh.crdt import Record
 from spikemesh.node.admission import Admission
-from spikemesh.node.backends.base import Context, Way
-from spikemesh.node.backends.bucket import BucketGossip
-from spikemesh.node.backends.gossip import Gossip, GossipConfig
-from spikemesh.node.catch_up import Newcomer
-from spikemesh.node.clock import Clock, Offload, in_thread
-from spikemesh.node.events import Events, Folded, SignedElsewhere, Waiting
+from spikemesh.node.backends.base import NodeContext, SyncBackend
+from spikemesh.node.backends.bucket import BucketBackend
+from spikemesh.node.backends.gossip import GossipBackend, GossipConfig
+from spikemesh.node.catch_up import CatchUp
+from spikemesh.node.clock import Clock, Offload, run_in_thread
+from spikemesh.node.events import AccumulatorUpdated, DeltaMissing, DuplicateKeyDetected, EventBus
 from spikemesh.node.identity import Identity
 from spikemesh.node.ledger import Ledger
-from spikemesh.node.peers import PeerTable, info_of
-from spikemesh.node.recompute import Recount
+from spikemesh.node.peers import PeerTable, to_peer_info
+from spikemesh.node.recompute import Recomputer
 from spikemesh.node.service import Service
 from spikemesh.node.signer import Signer
-from spikemesh.node.snapshot_server import SnapshotDesk
+from spikemesh.node.snapshot_server import SnapshotServer
 from spikemesh.transport import PeerAddress, Transport
 
 MAX_GREETED = 16
-"""Contacts greeted at once on the way in; the others are met by gossip."""
+"""Maximum number of contacts to greet at startup. Gossip reaches the others later."""
 
-GREET_S = 0.5
+GREET_GRACE_S = 0.5
+"""How long to wait for the other contacts after the first one has responded."""
 
-SNAPSHOT_FIRST_S = 600.0
-"""So long a newcomer lets gossip wait for its snapshot. A source that sends too slowly must not keep others away."""
+SNAPSHOT_TIMEOUT_S = 600.0
+"""How long a new node suspends gossip for its first snapshot. A slow source cannot block it for longer."""
 
-CATCH_UP_S = 30.0
-"""So long a newcomer waits for what happened before it trains; gossip brings the rest meanwhile."""
+CATCH_UP_TIMEOUT_S = 30.0
+"""How long a starting node syncs before it begins to train. Gossip delivers the rest afterwards."""
 
 
 class Node:
+    """One participant in a run. Serve `handler` on the transport, then await `run` and `bootstrap` concurrently.
+
+    Args:
+        name: The display name that peers see.
+        offload: Runs blocking work outside the event loop.
+        signer: If given, the node detects and reports when its key is also in use elsewhere.
+    """
+
     def __init__(
         self,
         *,
@@ -54,133 +68,137 @@ class Node:
         clock: Clock,
         rng: random.Random,
         name: str = "",
-        events: Events | None = None,
+        events: EventBus | None = None,
         gossip: GossipConfig | None = None,
-        offload: Offload = in_thread,
+        offload: Offload = run_in_thread,
         signer: Signer | None = None,
     ) -> None:
-        """With a `signer`, the node finds out whether its key is in use elsewhere, and says so."""
         self.ledger, self.transport, self.clock, self.offload = ledger, transport, clock, offload
         self.id, self.name = transport.address.id, name
-        self.events = events or Events(clock)
-        for why in ledger.left_out:
-            self.events.tell(Waiting(why=why))
-        self.peers = PeerTable(self.id, clock, rng, self.events, ledger.counts)
+        self.events = events or EventBus(clock)
+        for reason in ledger.load_errors:
+            self.events.emit(DeltaMissing(reason=reason))
+        self.peers = PeerTable(self.id, clock, rng, self.events, ledger.is_contributor)
         self.admission = Admission(
             ledger=ledger,
             transport=transport,
             peers=self.peers,
             offload=offload,
             events=self.events,
-            changed=self._changed,
-            behind=lambda peer: self.newcomer.fall_behind(peer),
-            seen=self._look_for_copies,
+            on_insert=self._on_insert,
+            on_behind=lambda peer: self.catch_up.report_behind(peer),
+            on_seen=self._check_for_duplicate_key,
         )
-        snapshots = SnapshotDesk(ledger, clock)
-        self.context = Context(
+        snapshots = SnapshotServer(ledger, clock)
+        self.context = NodeContext(
             identity=identity,
             ledger=ledger,
             admission=self.admission,
             snapshots=snapshots,
-            recount=Recount(ledger, self.admission, snapshots, self.events, clock),
+            recomputer=Recomputer(ledger, self.admission, snapshots, self.events, clock),
             clock=clock,
             events=self.events,
             offload=offload,
         )
-        self.newcomer = Newcomer(self.context, transport, self.peers)
-        self.gossip = Gossip(
+        self.catch_up = CatchUp(self.context, transport, self.peers)
+        self.gossip = GossipBackend(
             context=self.context,
             config=gossip or GossipConfig(),
-            hello=self._hello,
+            make_hello=self._make_hello,
             peers=self.peers,
             transport=transport,
             rng=rng,
         )
-        self.ways: list[Way] = [self.gossip]
-        """What is in here when the node starts to run is run with it."""
-        self.buckets: list[BucketGossip] = []
-        self.serve = Service(self.context, self.gossip, self.peers)
+        self.backends: list[SyncBackend] = [self.gossip]
+        """The sync backends. Add any others before calling `run`."""
+        self.buckets: list[BucketBackend] = []
+        self.handler = Service(self.context, self.gossip, self.peers)
         self._signer = signer
         if signer is not None:
-            signer.meet(ledger.replica.records.of(self.id))
-            self._tell_of_copies(signer)
+            signer.detect_duplicate_key(ledger.replica.records.iter_records(self.id))
+            self._report_duplicate_key(signer)
 
     @property
-    def signs_elsewhere(self) -> bool:
-        """Whether this node's key turned out to be in use in another place too."""
-        return self._signer is not None and self._signer.strange is not None
+    def has_duplicate_key(self) -> bool:
+        """Whether another node was found to be signing with this node's key."""
+        return self._signer is not None and self._signer.foreign_seq is not None
 
     async def run(self) -> None:
-        """Exchange with others until cancelled. Raises what the disk raises; a peer's faults never end it."""
+        """Sync with other nodes until canceled. Local disk errors propagate, but errors caused by peers do not."""
         async with asyncio.TaskGroup() as group:
-            for way in self.ways:
-                group.create_task(way.run())
-            group.create_task(self.newcomer.catch_up_forever())
-            group.create_task(self.context.recount.run())
+            for backend in self.backends:
+                group.create_task(backend.run())
+            group.create_task(self.catch_up.run())
+            group.create_task(self.context.recomputer.run())
 
-    def add_bucket(self, bucket: BucketGossip) -> None:
-        """Exchange with a bucket too, from `enter` and `run` on: what comes by one way leaves by the other."""
-        self.ways.append(bucket)
+    def add_bucket(self, bucket: BucketBackend) -> None:
+        """Add a bucket backend before `bootstrap` and `run`. Records are relayed between all backends."""
+        self.backends.append(bucket)
         self.buckets.append(bucket)
         self.admission.buckets.append(bucket)
 
     async def publish(self, record: Record, blobs: dict[bytes, bytes]) -> None:
-        """Make an own record part of the run: durable here first, then told to others.
+        """Write one of this node's own records and its `blobs` (keyed by hash) to disk, then announce it.
 
-        A retraction needs the bytes of what it takes back; old ones may be kept by nobody any more.
-        Then `BlobMissing`, and nothing was published.
+        Raises:
+            BlobMissing: The record retracts a contribution whose delta is no longer available. Nothing is published.
         """
         await self.admission.publish(record, blobs)
 
-    async def enter(self, contacts: tuple[PeerAddress, ...]) -> int:
-        """Greet `contacts`, look into the buckets, catch up with whoever answers; returns how many did.
+    async def bootstrap(self, contacts: tuple[PeerAddress, ...]) -> int:
+        """Greet `contacts`, poll the buckets, and catch up with those that respond.
 
-        A node without any history takes a snapshot first. What gossip brings meanwhile waits: the snapshot most likely
-        holds it, and a delta at a time it would cost more. If nobody delivers one, gossip brings the history.
+        A node without records downloads a snapshot first. Gossip is suspended meanwhile, because it would fetch the
+        same contributions one delta at a time. If no snapshot is available, gossip delivers the history instead.
+
+        Returns:
+            The number of contacts and buckets that responded.
         """
         for address in contacts:
-            self.peers.learn(address)  # who does not answer now is tried again later
+            self.peers.add(address)  # A contact that does not respond now is retried later.
         if len(self.ledger.replica.records):
-            answered = await self._greet(contacts[:MAX_GREETED])
+            reachable = await self._greet(contacts[:MAX_GREETED])
         else:
-            with self.admission.closed(SNAPSHOT_FIRST_S):
-                answered = await self._greet(contacts[:MAX_GREETED])
-                await self.newcomer.start(answered, self.buckets)
+            with self.admission.suspend(SNAPSHOT_TIMEOUT_S):
+                reachable = await self._greet(contacts[:MAX_GREETED])
+                await self.catch_up.load_first_snapshot(reachable, self.buckets)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CATCH_UP_S):
-                for peer in filter(None, (self.peers.get(address.id) for address in answered)):
+            async with asyncio.timeout(CATCH_UP_TIMEOUT_S):
+                for peer in filter(None, (self.peers.get(address.id) for address in reachable)):
                     await self.gossip.exchange(peer)
-        return len(answered) + sum([await bucket.look() for bucket in self.buckets])
+        return len(reachable) + sum([await bucket.sync() for bucket in self.buckets])
 
     async def _greet(self, contacts: tuple[PeerAddress, ...]) -> list[PeerAddress]:
-        """Who of them answers. Some are always gone, so once one has, the others have `GREET_S` more."""
+        """Return the contacts that respond. Some are usually offline, so wait only briefly after the first."""
         tasks = {asyncio.ensure_future(self.gossip.greet(address)): address for address in contacts}
         pending, end_s = set(tasks), math.inf
         try:
-            while pending and (left_s := end_s - self.clock.monotonic_s()) > 0:
-                timeout_s = None if left_s == math.inf else left_s
+            while pending and (remaining_s := end_s - self.clock.monotonic_s()) > 0:
+                timeout_s = None if remaining_s == math.inf else remaining_s
                 done, pending = await asyncio.wait(pending, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
                 if end_s == math.inf and any(task.result() for task in done):
-                    end_s = self.clock.monotonic_s() + GREET_S
+                    end_s = self.clock.monotonic_s() + GREET_GRACE_S
         finally:
             for task in pending:
                 task.cancel()
         return [address for task, address in tasks.items() if task not in pending and task.result()]
 
-    def _hello(self) -> Hello:
-        address = info_of(self.transport.address)
+    def _make_hello(self) -> Hello:
+        address = to_peer_info(self.transport.address)
         return Hello(run_id=self.ledger.run_id, address=address, name=self.name, software=__version__)
 
-    def _look_for_copies(self, records: Iterable[Record]) -> None:
-        if self._signer is not None and self._signer.meet(records):
-            self._tell_of_copies(self._signer)
+    def _check_for_duplicate_key(self, records: Iterable[Record]) -> None:
+        if self._signer is not None and self._signer.detect_duplicate_key(records):
+            self._report_duplicate_key(self._signer)
 
-    def _tell_of_copies(self, signer: Signer) -> None:
-        if signer.strange is not None:
-            self.events.tell(SignedElsewhere(number=signer.strange, folder=str(signer.folder)))
+    def _report_duplicate_key(self, signer: Signer) -> None:
+        if signer.foreign_seq is not None:
+            self.events.emit(DuplicateKeyDetected(seq=signer.foreign_seq, folder=str(signer.folder)))
 
-    def _changed(self, records: list[Record]) -> None:
+    def _on_insert(self, records: list[Record]) -> None:
         replica = self.ledger.replica
-        self.events.tell(Folded(num_contributions=len(replica.records.visible), digest=replica.sum.digest.hex()))
-        for way in self.ways:
-            way.announce(records)
+        self.events.emit(
+            AccumulatorUpdated(num_contributions=len(replica.records.visible), digest=replica.accumulator.digest.hex())
+        )
+        for backend in self.backends:
+            backend.announce(records)

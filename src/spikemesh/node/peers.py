@@ -1,4 +1,8 @@
-"""The peers a node knows: where they are, whether they answered, and when to try a silent one again."""
+"""The peer table: addresses, reachability and retry times of the peers that a node knows.
+
+A peer is "confirmed" once it has responded to this node or greeted it. It is "lost" if it is confirmed but currently
+unreachable. A "contributor" is a peer that has authored part of the merged model.
+"""
 
 from __future__ import annotations
 
@@ -10,187 +14,211 @@ from dataclasses import dataclass, field
 from spikemesh.codec import MAX_ADDRESSES, Hello, PeerInfo, Welcome
 from spikemesh.crdt import SyncState
 from spikemesh.node.clock import Clock
-from spikemesh.node.events import Events, Joined, Silent
-from spikemesh.transport import Counts, PeerAddress, nobody
+from spikemesh.node.events import EventBus, PeerConnected, PeerLost
+from spikemesh.transport import ContributorCheck, PeerAddress, no_contributors
 
 MAX_PEERS = 256
-NUM_LOOKED_AT = 16
-"""Peers among which a stranger is looked for that can be forgotten."""
+EVICTION_SAMPLE_SIZE = 16
+"""Number of random peers that are searched for a non-contributor to evict."""
 FIRST_RETRY_S = 1.0
-LAST_RETRY_S = 8.0
-PUT_OFF_S = 60.0
+MAX_RETRY_S = 8.0
+THROTTLE_S = 60.0
 
 
-def address_of(info: PeerInfo) -> PeerAddress:
-    """A peer's address as a message or a ticket carries it, for the transport."""
+def to_peer_address(info: PeerInfo) -> PeerAddress:
+    """Convert an address from its form in messages and tickets to the transport's form."""
     return PeerAddress(id=info.id, addresses=info.addresses, relay_url=info.relay_url)
 
 
-def info_of(address: PeerAddress) -> PeerInfo:
-    """The same the other way round."""
+def to_peer_info(address: PeerAddress) -> PeerInfo:
+    """Convert an address from the transport's form to its form in messages and tickets."""
     return PeerInfo(id=address.id, addresses=address.addresses, relay_url=address.relay_url)
 
 
 @dataclass
 class Peer:
-    """What this node remembers of another one. Owned by the `PeerTable`."""
+    """What this node knows about another node. The `PeerTable` owns these objects."""
 
     address: PeerAddress
     sync: SyncState = field(default_factory=SyncState)
     failures: int = 0
     retry_at_s: float = 0.0
-    answered: bool = False
-    heard_from_s: float = 0.0
-    """Records that it brings before this time are not looked at."""
-    found: PeerAddress | None = None
-    """Where it last answered or greeted from. When it falls silent it is lost, and is looked for."""
-    seen_s: float = 0.0
-    """When it last answered or said something."""
+    is_reachable: bool = False
+    throttled_until_s: float = 0.0
+    """Records that the peer pushes before this time are refused."""
+    confirmed_address: PeerAddress | None = None
+    """The address at which the peer last responded or greeted, or None if it never has."""
+    last_seen_s: float = 0.0
+    """When the peer last sent a request or a reply."""
     set_digest: bytes = b""
-    """Which records it held then."""
+    """The digest of the peer's record set in its last sync message."""
     name: str = ""
-    software: str = ""
-    """As it says of itself: what its volunteer is called, and the version of its program."""
+    """The peer's self-reported display name."""
+    version: str = ""
+    """The peer's self-reported software version."""
 
 
 class PeerTable:
-    """Peers that answer and peers that do not, apart, since a node picks from the first ones all the time."""
+    """A bounded set of peers. Reachable peers are stored separately, because they are sampled constantly."""
 
     def __init__(
-        self, own_id: bytes, clock: Clock, rng: random.Random, events: Events, counts: Counts = nobody
+        self,
+        own_id: bytes,
+        clock: Clock,
+        rng: random.Random,
+        events: EventBus,
+        is_contributor: ContributorCheck = no_contributors,
     ) -> None:
-        self._own_id, self._clock, self._rng, self._events, self._counts = own_id, clock, rng, events, counts
-        self._answering: dict[bytes, Peer] = {}
-        self._silent: dict[bytes, Peer] = {}
+        self._own_id, self._clock, self._rng, self._events, self._is_contributor = (
+            own_id,
+            clock,
+            rng,
+            events,
+            is_contributor,
+        )
+        self._reachable: dict[bytes, Peer] = {}
+        self._unreachable: dict[bytes, Peer] = {}
 
-    def learn(self, address: PeerAddress, *, hearsay: bool = False) -> None:
-        """Remember a peer, or its new address.
+    def add(self, address: PeerAddress, *, secondhand: bool = False) -> None:
+        """Add a peer or update its address.
 
-        `hearsay` is what others say, and may be a lie: who answers is where it is, and who was met is still looked for
-        there too.
+        A `secondhand` address comes from a third party and may be forged. It is ignored for a reachable peer, and it is
+        used in addition to the confirmed address of a lost peer.
         """
         if address.id == self._own_id:
             return
         known = self.get(address.id)
         if known is not None:
-            if hearsay and known.answered:
+            if secondhand and known.is_reachable:
                 return
-            if hearsay and known.found is not None:
-                address = _either(known.found, address)
+            if secondhand and known.confirmed_address is not None:
+                address = _merge_addresses(known.confirmed_address, address)
             if known.address != address:
                 known.address, known.retry_at_s = address, 0.0
             return
-        if len(self._answering) + len(self._silent) < MAX_PEERS or self._make_room(hearsay):
-            self._silent[address.id] = Peer(address)
+        if len(self._reachable) + len(self._unreachable) < MAX_PEERS or self._evict(secondhand):
+            self._unreachable[address.id] = Peer(address)
 
-    def _make_room(self, hearsay: bool) -> bool:
-        """Forget a peer that was never met or, for one that comes itself, any. Keys are free: who is here keeps
-        nobody out, and those whose work counts are forgotten last."""
-        chosen = self._stranger([peer_id for peer_id, peer in self._silent.items() if peer.found is None])
-        if chosen is None and not hearsay:
-            everybody = [*self._silent, *self._answering]
-            chosen = self._stranger(everybody) or self._rng.choice(everybody)
-        if chosen is None:
+    def _evict(self, secondhand: bool) -> bool:
+        """Remove one peer to free a slot, and return whether that succeeded.
+
+        Unconfirmed peers are evicted first. A peer that contacts us directly may displace any other, so that an
+        attacker cannot lock it out by filling the table with fake identities. Contributors are evicted last.
+        """
+        victim = self._find_non_contributor(
+            [peer_id for peer_id, peer in self._unreachable.items() if peer.confirmed_address is None]
+        )
+        if victim is None and not secondhand:
+            all_ids = [*self._unreachable, *self._reachable]
+            victim = self._find_non_contributor(all_ids) or self._rng.choice(all_ids)
+        if victim is None:
             return False
-        self._silent.pop(chosen, None)
-        self._answering.pop(chosen, None)
+        self._unreachable.pop(victim, None)
+        self._reachable.pop(victim, None)
         return True
 
-    def _stranger(self, known: list[bytes]) -> bytes | None:
-        """One whose work does not count, unless these are few."""
-        some = self._rng.sample(known, min(NUM_LOOKED_AT, len(known)))
-        return next((peer_id for peer_id in some if not self._counts(peer_id)), None)
+    def _find_non_contributor(self, peer_ids: list[bytes]) -> bytes | None:
+        """Return a non-contributor from a random sample of `peer_ids`, or None if it has none."""
+        candidates = self._rng.sample(peer_ids, min(EVICTION_SAMPLE_SIZE, len(peer_ids)))
+        return next((peer_id for peer_id in candidates if not self._is_contributor(peer_id)), None)
 
     def get(self, peer_id: bytes) -> Peer | None:
-        return self._answering.get(peer_id) or self._silent.get(peer_id)
+        return self._reachable.get(peer_id) or self._unreachable.get(peer_id)
 
     def addresses(self) -> tuple[PeerAddress, ...]:
-        """Every known peer, those that answer first."""
-        ranked = sorted(self._silent.values(), key=lambda peer: (peer.failures, peer.address.id))
-        return tuple(self._answering[peer_id].address for peer_id in sorted(self._answering)) + tuple(
+        """Return the addresses of all known peers, with the reachable ones first."""
+        ranked = sorted(self._unreachable.values(), key=lambda peer: (peer.failures, peer.address.id))
+        return tuple(self._reachable[peer_id].address for peer_id in sorted(self._reachable)) + tuple(
             peer.address for peer in ranked
         )
 
-    def sample(self, count: int, *, without: bytes) -> list[PeerAddress]:
-        """Up to `count` peers to tell somebody of: random ones that answer, then random others."""
+    def sample(self, count: int, *, exclude: bytes) -> list[PeerAddress]:
+        """Return up to `count` random addresses other than `exclude`, preferring reachable peers."""
         picked: list[PeerAddress] = []
-        for peers in (self._answering, self._silent):
-            ids = [peer_id for peer_id in self._pick(peers, count + 1 - len(picked)) if peer_id != without]
+        for peers in (self._reachable, self._unreachable):
+            ids = [peer_id for peer_id in self._pick(peers, count + 1 - len(picked)) if peer_id != exclude]
             picked += [peers[peer_id].address for peer_id in ids]
         return picked[:count]
 
-    def answering(self) -> Collection[Peer]:
-        return self._answering.values()
+    def reachable(self) -> Collection[Peer]:
+        return self._reachable.values()
 
-    def num_alive(self) -> int:
-        return len(self._answering)
+    def num_reachable(self) -> int:
+        return len(self._reachable)
 
-    def choose(self, count: int, *, strangers: bool = False) -> list[Peer]:
-        """Up to `count` random peers worth asking now: those that answer, or those that do not, before the others."""
+    def choose(self, count: int, *, prefer_unreachable: bool = False) -> list[Peer]:
+        """Return up to `count` random peers that are reachable or due for a retry.
+
+        Reachable peers come first, unless `prefer_unreachable` is set.
+        """
         chosen: list[Peer] = []
-        for answering in (not strangers, strangers):
-            left = count - len(chosen)
-            if left and answering:
-                chosen += [self._answering[peer_id] for peer_id in self._pick(self._answering, left)]
-            elif left:
+        for from_reachable in (not prefer_unreachable, prefer_unreachable):
+            remaining = count - len(chosen)
+            if remaining and from_reachable:
+                chosen += [self._reachable[peer_id] for peer_id in self._pick(self._reachable, remaining)]
+            elif remaining:
                 now_s = self._clock.monotonic_s()
-                ready = [peer for peer in self._silent.values() if peer.retry_at_s <= now_s]
-                chosen += self._rng.sample(ready, min(left, len(ready)))
+                ready = [peer for peer in self._unreachable.values() if peer.retry_at_s <= now_s]
+                chosen += self._rng.sample(ready, min(remaining, len(ready)))
         return chosen
 
     def choose_lost(self) -> Peer | None:
-        """A random peer to look for, whatever its next try: one that was met and does not answer now. Mostly None.
+        """Return a random lost peer to redial regardless of its retry time, or None.
 
-        With probability 2 * lost / (lost + answering): where a third is lost, this node's own network was cut, and its
-        end must be found at once. A peer that everybody lost for good is dialled twice a period by all together.
+        A peer is returned with probability `2 * lost / (lost + reachable)`. If a third of the peers are lost, this
+        node's own network probably failed, and its recovery must be noticed quickly. A peer that has left for good is
+        dialed about twice per period by the whole swarm.
         """
-        lost = [peer for peer in self._silent.values() if peer.found]
-        if not lost or self._rng.random() * (len(lost) + self.num_alive()) >= 2 * len(lost):
+        lost = [peer for peer in self._unreachable.values() if peer.confirmed_address]
+        if not lost or self._rng.random() * (len(lost) + self.num_reachable()) >= 2 * len(lost):
             return None
         return self._rng.choice(lost)
 
-    def succeeded(self, peer_id: bytes) -> None:
-        """It answered, or greeted: one behind NAT cannot be dialled, and is reached on its own connection."""
+    def record_success(self, peer_id: bytes) -> None:
+        """Mark a peer as reachable. A greeting counts too: a peer behind NAT is reached over its own connection."""
         if (peer := self.get(peer_id)) is not None:
-            peer.failures, peer.retry_at_s, peer.answered, peer.found = 0, 0.0, True, peer.address
-            peer.seen_s = self._clock.monotonic_s()
-            self._silent.pop(peer_id, None)
-            self._answering[peer_id] = peer
+            peer.failures, peer.retry_at_s, peer.is_reachable, peer.confirmed_address = 0, 0.0, True, peer.address
+            peer.last_seen_s = self._clock.monotonic_s()
+            self._unreachable.pop(peer_id, None)
+            self._reachable[peer_id] = peer
 
-    def met(self, peer_id: bytes, greeting: Hello | Welcome) -> None:
-        """It greeted, or welcomed us, and said what it is called."""
-        is_new = peer_id not in self._answering
-        self.succeeded(peer_id)
+    def record_greeting(self, peer_id: bytes, greeting: Hello | Welcome) -> None:
+        """Mark a peer as reachable, and store the name and version from its `Hello` or `Welcome`."""
+        is_new = peer_id not in self._reachable
+        self.record_success(peer_id)
         if (peer := self.get(peer_id)) is not None:
-            peer.name, peer.software = greeting.name, greeting.software
+            peer.name, peer.version = greeting.name, greeting.software
             if is_new:
-                self._events.tell(Joined(peer=peer_id.hex(), name=peer.name))
+                self._events.emit(PeerConnected(peer=peer_id.hex(), name=peer.name))
 
-    def put_off(self, peer_id: bytes) -> None:
-        """It brought what is no record: no node that is well does. Let its next ones wait."""
+    def throttle(self, peer_id: bytes) -> None:
+        """Refuse a peer's records for a while, because it sent an invalid one. Honest nodes never do."""
         if (peer := self.get(peer_id)) is not None:
-            peer.heard_from_s = self._clock.monotonic_s() + PUT_OFF_S
+            peer.throttled_until_s = self._clock.monotonic_s() + THROTTLE_S
 
-    def met_lately(self, most: int) -> list[Peer]:
-        """Those that answer, then those that did, each from the last seen on."""
-        met = [*self._answering.values(), *(peer for peer in self._silent.values() if peer.found)]
-        return heapq.nsmallest(most, met, key=lambda peer: (not peer.answered, -peer.seen_s))
+    def list_recent(self, limit: int) -> list[Peer]:
+        """Return up to `limit` confirmed peers, sorted by reachability and then by most recently seen."""
+        confirmed = [
+            *self._reachable.values(),
+            *(peer for peer in self._unreachable.values() if peer.confirmed_address),
+        ]
+        return heapq.nsmallest(limit, confirmed, key=lambda peer: (not peer.is_reachable, -peer.last_seen_s))
 
-    def failed(self, peer_id: bytes) -> None:
-        """Wait twice as long as the last time, with jitter, and forget what was said: it may have restarted."""
+    def record_failure(self, peer_id: bytes) -> None:
+        """Back off exponentially with jitter, and reset the sync state, because the peer may have restarted."""
         if (peer := self.get(peer_id)) is not None:
-            wait_s = min(LAST_RETRY_S, FIRST_RETRY_S * 2.0 ** min(peer.failures, 10)) * self._rng.uniform(0.5, 1.0)
-            peer.failures, peer.answered, peer.sync = peer.failures + 1, False, SyncState()
+            wait_s = min(MAX_RETRY_S, FIRST_RETRY_S * 2.0 ** min(peer.failures, 10)) * self._rng.uniform(0.5, 1.0)
+            peer.failures, peer.is_reachable, peer.sync = peer.failures + 1, False, SyncState()
             peer.retry_at_s = self._clock.monotonic_s() + wait_s
-            if self._answering.pop(peer_id, None) is not None:
-                self._events.tell(Silent(peer=peer_id.hex()))
-            self._silent[peer_id] = peer
+            if self._reachable.pop(peer_id, None) is not None:
+                self._events.emit(PeerLost(peer=peer_id.hex()))
+            self._unreachable[peer_id] = peer
 
     def _pick(self, peers: dict[bytes, Peer], count: int) -> list[bytes]:
         return self._rng.sample([*peers], min(count, len(peers)))
 
 
-def _either(found: PeerAddress, heard: PeerAddress) -> PeerAddress:
-    """All are dialled at once, so one that is false costs nothing."""
-    addresses = tuple(dict.fromkeys((*found.addresses, *heard.addresses)))[:MAX_ADDRESSES]
-    return PeerAddress(id=found.id, addresses=addresses, relay_url=found.relay_url or heard.relay_url)
+def _merge_addresses(confirmed: PeerAddress, reported: PeerAddress) -> PeerAddress:
+    """Combine two addresses of one peer. All are dialed concurrently, so a forged one causes no delay."""
+    addresses = tuple(dict.fromkeys((*confirmed.addresses, *reported.addresses)))[:MAX_ADDRESSES]
+    return PeerAddress(id=confirmed.id, addresses=addresses, relay_url=confirmed.relay_url or reported.relay_url)

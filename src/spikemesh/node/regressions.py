@@ -1,32 +1,42 @@
-"""After which contributions the merged model got worse, on text that nobody here trains on."""
+"""Detect when the merged model's held-out loss rises, and record which contributions preceded the rise."""
 
 from __future__ import annotations
 
 from collections import deque
 
 from spikemesh.crdt import RecordSet
-from spikemesh.node.events import Events, Worse
-from spikemesh.node.statistics import Setback
+from spikemesh.node.events import EventBus, LossRegressed
+from spikemesh.node.statistics import Regression
 
-WORSE_BY = 0.1
-"""Nats per byte between two rounds. Honest merges waver by less: see docs/lab-notes.md."""
-MAX_KEPT = 8
-MAX_NAMED = 64
+THRESHOLD_NATS = 0.1
+"""Rise in nats per byte between rounds that is a regression. Honest runs vary less (docs/findings.md)."""
+MAX_REGRESSIONS = 8
+MAX_LISTED_CONTRIBUTIONS = 64
 
 
-class Setbacks:
-    """Is told what the merged model is worth at the start of each round."""
+class RegressionDetector:
+    """Compares the merged model's held-out loss at the start of each round with that of the previous round."""
 
-    def __init__(self, events: Events) -> None:
+    def __init__(self, events: EventBus) -> None:
         self._events, self._last = events, (float("inf"), RecordSet())
-        self.found: deque[Setback] = deque(maxlen=MAX_KEPT)
+        self.regressions: deque[Regression] = deque(maxlen=MAX_REGRESSIONS)
 
-    def judged(self, loss: float, records: RecordSet) -> None:
-        """The model that these records stand for has this loss, in nats per byte."""
-        (before, were), self._last = self._last, (loss, records)
-        if loss <= before + WORSE_BY:
+    def record_loss(self, loss: float, records: RecordSet) -> None:
+        """Record the loss, in nats per byte, of the model merged from `records`. Emit an event if it rose."""
+        (previous_loss, previous_records), self._last = self._last, (loss, records)
+        if loss <= previous_loss + THRESHOLD_NATS:
             return
-        new = sorted((body.author.hex(), body.seq) for tag, body in records.visible.items() if tag not in were.visible)
-        named = tuple(f"{author}:{seq}" for author, seq in new[:MAX_NAMED])
-        self.found.append(Setback(before=before, after=loss, num_contributions=len(new), contributions=named))
-        self._events.tell(Worse(before=before, after=loss, num_contributions=len(new)))
+        new = sorted(
+            (body.author.hex(), body.seq)
+            for record_id, body in records.visible.items()
+            if record_id not in previous_records.visible
+        )
+        labels = tuple(f"{author}:{seq}" for author, seq in new[:MAX_LISTED_CONTRIBUTIONS])
+        self.regressions.append(
+            Regression(
+                loss_before_nats=previous_loss, loss_after_nats=loss, num_contributions=len(new), contributions=labels
+            )
+        )
+        self._events.emit(
+            LossRegressed(loss_before_nats=previous_loss, loss_after_nats=loss, num_contributions=len(new))
+        )

@@ -1,8 +1,10 @@
-"""An author's rounds in a run: which one it is in, what is new since it looked, and how its work gets out.
+"""Manage a node's training rounds: track the current round, pass on newly merged weights, and publish updates.
 
-Training runs in a worker thread; what peers send meanwhile is taken in between two steps. The author's own state is on
-the disk before its contribution is, so a restart after a crash goes on where the last published round ended, and one
-after an orderly stop in the middle of the round.
+A round is a number of local training steps that ends with publishing one contribution. Training runs in a worker thread
+and picks up the updates from peers between steps. `theta` is the flat float32 vector of trainable parameters.
+
+The optimizer state is saved before each contribution is published. After a crash, training therefore resumes from the
+last published round. After a clean shutdown, it resumes in the middle of the round.
 """
 
 from __future__ import annotations
@@ -19,30 +21,30 @@ import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from spikemesh.codec import Tensors, bounded_past, read_tensor_file, tensor_parts
+from spikemesh.codec import Tensors, iter_tensor_file_parts, read_tensor_file, truncate_context
 from spikemesh.crdt import Contribution, RecordSet, Replica
-from spikemesh.errors import SumFull
+from spikemesh.errors import AccumulatorFull
 from spikemesh.files import write_file_atomic
 from spikemesh.files.atomic import make_folder
 from spikemesh.files.os_errors import os_errors
-from spikemesh.node.clock import Offload, to_its_end
-from spikemesh.node.events import Trouble
+from spikemesh.node.clock import Offload, await_uninterrupted
+from spikemesh.node.events import ImportantFailure
 from spikemesh.node.node import Node
 from spikemesh.node.signer import Signer
 
-ASK_S = 30.0
-"""So long the first contribution waits for what peers hold under this node's key."""
+OWN_RECORDS_TIMEOUT_S = 30.0
+"""How long to wait, before first signing, for peers to send any records that bear this node's key."""
 
-PAUSE_LOOK_S = 1.0
-"""Between two looks whether a pause is over."""
+PAUSE_POLL_S = 1.0
+"""Interval between checks of whether a pause has ended."""
 
 Theta = npt.NDArray[np.float32]
-Counts = Mapping[bytes, int]
-"""By author, how many contributions count."""
+ContributionCounts = Mapping[bytes, int]
+"""Number of visible contributions per author."""
 
 
 class Update(Protocol):
-    """What a round gives: an encoded delta, its weight in 1/4096ths, and what to tell people."""
+    """The result of a round: an encoded delta, its merge weight in units of 1/4096, and the tokens trained on."""
 
     @property
     def delta(self) -> bytes: ...
@@ -53,36 +55,46 @@ class Update(Protocol):
 
 
 class OuterOptimizer(Protocol):
-    """Whose weights are trained. It knows nothing of records or networks, and is used by one thread at a time."""
+    """The owner of the weights being trained. It is independent of records and networking.
+
+    It has live weights, which training changes, and base weights, which are the latest merged weights. It is used by
+    one thread at a time.
+    """
 
     def rebase(self, theta: Theta) -> None:
-        """Take newer merged weights: what others added is added to the live weights and to the base."""
+        """Make `theta` the new base, and add the same change to the live weights."""
         ...
 
     def compute_update(self, num_authors: int, staleness: float, is_alone: bool) -> Update:
-        """End the round: what to publish in this `crowd`. The live weights go back to the base."""
+        """Return the update to publish, and reset the live weights to the base.
+
+        The arguments are the result of `estimate_participation`.
+        """
         ...
 
     def state(self) -> Tensors:
-        """What `load_state` needs to go on. Written before anything else is asked of the author."""
+        """Return the tensors that `load_state` needs. They are written to disk before any other method is called."""
         ...
 
     def load_state(self, state: Mapping[str, npt.NDArray[Any]], /) -> None: ...
 
 
-class Stopped(BaseException):
-    """Raised between two steps to leave the worker thread. Who catches every `Exception` does not catch it."""
+class TrainingInterrupted(BaseException):
+    """Raised between steps to exit the training thread. `except Exception` does not catch it."""
 
 
-def never() -> str:
-    """Why training pauses, where it never does."""
+def never_pause() -> str:
+    """Return an empty pause reason, which means that training continues."""
     return ""
 
 
-class Rounds:
-    """`author` takes part from where it left, or from where the run is, until it has ended `num_rounds`.
+class RoundManager:
+    """Connects an outer optimizer to a node for the rounds of a run.
 
-    `why_paused` says why training is to pause now, for people, and nothing while it is not.
+    Args:
+        num_rounds: Total number of rounds in the run. A node that joins late skips those already completed.
+        folder: The node's folder. The optimizer state is saved in its `optimizer` subfolder.
+        get_pause_reason: Returns a human-readable reason while training should pause, and "" otherwise.
     """
 
     def __init__(
@@ -90,170 +102,178 @@ class Rounds:
         *,
         node: Node,
         signer: Signer,
-        author: OuterOptimizer,
+        optimizer: OuterOptimizer,
         num_rounds: int,
         folder: Path,
-        why_paused: Callable[[], str] = never,
+        get_pause_reason: Callable[[], str] = never_pause,
     ) -> None:
-        self._node, self._signer, self._author, self.num_rounds = node, signer, author, num_rounds
-        self._folder = folder / "author"
-        self.why_paused = why_paused
-        self.paused = ""
-        """Why training pauses; empty while it goes on."""
+        self._node, self._signer, self._optimizer, self.num_rounds = node, signer, optimizer, num_rounds
+        self._folder = folder / "optimizer"
+        self.get_pause_reason = get_pause_reason
+        self.pause_reason = ""
+        """Why training is paused, or "" if it is not."""
         self._joined_at = 0
-        self._absorbed: Callable[[], Replica | None] = lambda: None
-        """Its sum is as large as all weights, and not to be kept for this."""
+        self._last_replica: Callable[[], Replica | None] = lambda: None
+        """A weak reference to the replica last passed on. Its accumulator is too large to keep alive."""
         self.records = RecordSet()
-        """What the merged weights last absorbed stand for."""
-        self._stopping = self._has_asked = False
-        self._starts = (self._counts, self._counts)
-        """Of the last round and of this one."""
+        """The record set of the merged weights that were last passed to the optimizer."""
+        self._stopping = self._has_checked_key = False
+        self._round_start_counts = (self._counts, self._counts)
+        """Contribution counts at the start of the previous round and of the current round."""
 
     @property
-    def num_ended(self) -> int:
-        """Counted on from where the run was when this volunteer joined."""
-        own = self._node.ledger.replica.records.newest(self._node.id)
+    def num_completed(self) -> int:
+        """Number of completed rounds, including those that the run had completed when this node joined."""
+        own = self._node.ledger.replica.records.find_latest_contribution(self._node.id)
         return min(self._joined_at if own is None else own.round, self.num_rounds)
 
     @property
-    def are_over(self) -> bool:
-        """Whether there is nothing to train: all rounds are ended, or somebody else signs with this node's key."""
-        return self._signer.strange is not None or self.num_ended >= self.num_rounds
+    def is_finished(self) -> bool:
+        """Whether training is over, because all rounds are complete or this node's key is in use elsewhere."""
+        return self._signer.foreign_seq is not None or self.num_completed >= self.num_rounds
 
     @property
     def outcome(self) -> str:
-        """How training ended: "done", or "stopped" because of another copy of this node."""
-        return "done" if self._signer.strange is None else "stopped"
+        """How training ended: "done", or "stopped" if this node's key is in use elsewhere."""
+        return "done" if self._signer.foreign_seq is None else "stopped"
 
     @property
     def progress(self) -> float:
-        """Of the run, 0..1."""
-        return self.num_ended / self.num_rounds
+        """Completed fraction of the run, from 0 to 1."""
+        return self.num_completed / self.num_rounds
 
-    def begin(self) -> None:
-        """Go on after the last contribution that this node knows of itself. Without its state, start from the merge."""
-        with os_errors("making", self._folder):
+    def start(self) -> None:
+        """Restore the optimizer state of this node's last record, if saved, and rebase on the merged weights."""
+        with os_errors("creating", self._folder):
             make_folder(self._folder)
-        path = self._state_path(self._last)
+        path = self._state_path(self._last_seq)
         if path.exists():
-            self._author.load_state(read_tensor_file(path.read_bytes()))
-        with contextlib.suppress(Stopped):
+            self._optimizer.load_state(read_tensor_file(path.read_bytes()))
+        with contextlib.suppress(TrainingInterrupted):
             self.rebase()
-        present = {peer.address.id for peer in self._node.peers.answering()}
-        self._joined_at = run_round(self._node.ledger.replica.records, present)
-        self._starts = (self._counts, self._counts)
+        present = {peer.address.id for peer in self._node.peers.reachable()}
+        self._joined_at = estimate_completed_rounds(self._node.ledger.replica.records, present)
+        self._round_start_counts = (self._counts, self._counts)
 
-    async def go_on(self) -> bool:
-        """Whether there is anything left to train. While training pauses, the answer waits.
+    async def wait_until_ready(self) -> bool:
+        """Wait while training is paused, then return whether any rounds remain.
 
-        Cancelled, the round's steps so far are kept.
+        If canceled, save the progress of the current round.
         """
         try:
-            while not (self._stopping or self.are_over) and (why := self.why_paused()):
-                self.paused = why
-                await self._node.clock.sleep(PAUSE_LOOK_S)
+            while not (self._stopping or self.is_finished) and (reason := self.get_pause_reason()):
+                self.pause_reason = reason
+                await self._node.clock.sleep(PAUSE_POLL_S)
         except asyncio.CancelledError:
-            self._save_state(self._last)
+            self._save_state(self._last_seq)
             raise
-        self.paused = ""
-        return not self.are_over
+        self.pause_reason = ""
+        return not self.is_finished
 
     def poll(self) -> Theta | None:
-        """`newest`, and `Stopped` when training is to pause: the round goes on after `go_on`."""
-        if self.why_paused():
-            raise Stopped
-        return self.newest()
+        """Return `get_new_weights()`, or raise `TrainingInterrupted` if training should pause."""
+        if self.get_pause_reason():
+            raise TrainingInterrupted
+        return self.get_new_weights()
 
-    def newest(self) -> Theta | None:
-        """The merged weights, if there are newer ones than at the last call. For between two steps: it may raise
-        `Stopped`, which is to be let through."""
-        if self._stopping or self._signer.strange is not None:
-            raise Stopped
+    def get_new_weights(self) -> Theta | None:
+        """Return the merged weights if they changed since the last call, or else None. Call this between steps.
+
+        Raises:
+            TrainingInterrupted: Training must stop. The caller must let this exception propagate.
+        """
+        if self._stopping or self._signer.foreign_seq is not None:
+            raise TrainingInterrupted
         replica = self._node.ledger.replica
-        if replica is self._absorbed():
+        if replica is self._last_replica():
             return None
-        self._absorbed, self.records = ref(replica), replica.records
+        self._last_replica, self.records = ref(replica), replica.records
         return self._node.ledger.materialize(replica)
 
     def rebase(self) -> None:
-        if (theta := self.newest()) is not None:
-            self._author.rebase(theta)
+        """Pass the merged weights to the optimizer if they have changed."""
+        if (theta := self.get_new_weights()) is not None:
+            self._optimizer.rebase(theta)
 
     async def train(self, offload: Offload, work: Callable[..., None], *args: Any) -> None:
-        """`work` in its thread. Cancelled, it ends at the next `newest`, and the round's steps so far are kept.
+        """Run `work(*args)` through `offload` until it returns or raises `TrainingInterrupted`.
 
-        It also ends there once somebody else signs with this node's key.
+        If canceled, stop `work` at its next call of `get_new_weights`, and save the progress of the current round.
         """
         task = asyncio.ensure_future(offload(work, *args))
         try:
-            with contextlib.suppress(Stopped):
+            with contextlib.suppress(TrainingInterrupted):
                 await asyncio.shield(task)
         except asyncio.CancelledError:
             self._stopping = True
-            with contextlib.suppress(Stopped):
+            with contextlib.suppress(TrainingInterrupted):
                 await task
-            self._save_state(self._last)
+            self._save_state(self._last_seq)
             raise
 
     async def publish(self) -> bool:
-        """End the round. False, after saying so, where the run is full and no contribution counts any more, or where
-        somebody else signs with this node's key.
+        """End the round: compute the update, then sign and publish it.
 
-        Cancelled, it ends first: the round's work is in no other place.
+        Publishing completes even if the caller is canceled, because the round's work exists nowhere else.
+
+        Returns:
+            False if the run is full or this node's key is in use elsewhere. An event reports the reason.
         """
-        return await to_its_end(asyncio.ensure_future(self._publish()))
+        return await await_uninterrupted(asyncio.ensure_future(self._publish()))
 
     async def _publish(self) -> bool:
         if not await self._may_sign():
             return False
-        company = crowd(self._starts, self._counts, self._node.id, self._node.peers.num_alive())
-        update = await self._node.offload(self._author.compute_update, *company)
+        participation = estimate_participation(
+            self._round_start_counts, self._counts, self._node.id, self._node.peers.num_reachable()
+        )
+        update = await self._node.offload(self._optimizer.compute_update, *participation)
         records = self._node.ledger.replica.records
         contribution = Contribution(
             run_id=self._node.ledger.run_id,
             author=self._node.id,
-            seq=max(self._node.ledger.next_seq(self._node.id), self._signer.last + 1),
-            past=bounded_past(records.context, self._node.id),
-            round=self.num_ended + 1,
+            seq=max(self._node.ledger.next_seq(self._node.id), self._signer.last_seq + 1),
+            past=truncate_context(records.context, self._node.id),
+            round=self.num_completed + 1,
             weight=update.weight,
             delta_hash=blake3(update.delta).digest(),
             delta_bytes=len(update.delta),
             num_tokens=update.num_tokens,
         )
         await self._node.offload(self._save_state, contribution.seq)
-        await self._node.admission.keep({contribution.delta_hash: update.delta})
+        await self._node.admission.store_deltas({contribution.delta_hash: update.delta})
         record = await self._node.offload(self._signer.sign, contribution)
         if record is None:
             return False
         try:
             await self._node.publish(record, {contribution.delta_hash: update.delta})
-        except SumFull as error:
-            self._node.events.tell(Trouble(doing="the run is full", why=str(error)))
+        except AccumulatorFull as error:
+            self._node.events.emit(ImportantFailure(summary="the run is full", reason=str(error)))
             return False
-        self._starts = (self._starts[1], self._counts)
+        self._round_start_counts = (self._round_start_counts[1], self._counts)
         return True
 
     async def _may_sign(self) -> bool:
-        """Whether nobody else is known to sign with this node's key. Before the first signature peers are asked."""
-        if self._signer.strange is None and not self._has_asked:
-            await self._node.gossip.hear_of_own(ASK_S)
-            self._has_asked = True
-        return self._signer.strange is None
+        """Return whether no other node is known to use this key. The first call asks the peers."""
+        if self._signer.foreign_seq is None and not self._has_checked_key:
+            await self._node.gossip.fetch_own_records(OWN_RECORDS_TIMEOUT_S)
+            self._has_checked_key = True
+        return self._signer.foreign_seq is None
 
     @property
-    def _counts(self) -> Counts:
+    def _counts(self) -> ContributionCounts:
         return self._node.ledger.replica.records.num_visible
 
     @property
-    def _last(self) -> int:
-        """The number of the last own record, 0 before the first."""
-        return self._node.ledger.replica.records.last(self._node.id)
+    def _last_seq(self) -> int:
+        """The sequence number of this node's last record, or 0 if it has none."""
+        return self._node.ledger.replica.records.last_seq(self._node.id)
 
     def _save_state(self, seq: int) -> None:
-        """The author as it is after publishing `seq`. The last one is kept: `seq` may not get to be published."""
-        write_file_atomic(self._state_path(seq), tensor_parts(self._author.state()))
-        needed = self._state_path(seq), self._state_path(self._last)
-        with os_errors("tidying", self._folder):
+        """Save the optimizer state for record `seq`. Keep the previous state, in case publishing fails."""
+        write_file_atomic(self._state_path(seq), iter_tensor_file_parts(self._optimizer.state()))
+        needed = self._state_path(seq), self._state_path(self._last_seq)
+        with os_errors("cleaning up", self._folder):
             for path in self._folder.glob("*.safetensors"):
                 if path not in needed:
                     path.unlink(missing_ok=True)
@@ -262,24 +282,37 @@ class Rounds:
         return self._folder / f"{seq}.safetensors"
 
 
-def run_round(records: RecordSet, present: Collection[bytes]) -> int:
-    """How many rounds a run has behind it, for whoever joins: what the middle one of its authors says.
+def estimate_completed_rounds(records: RecordSet, present: Collection[bytes]) -> int:
+    """Estimate how many rounds the run has completed, as the median of the authors' latest round numbers.
 
-    Of those who are present, if any of them have two contributions that count; else of all that have.
+    Only authors with at least two visible contributions are considered. If any of them are in `present` (the reachable
+    peers), only those are used.
     """
-    ended = {author: records.newest(author) for author, number in records.num_visible.items() if number > 1}
-    rounds = {author: newest.round for author, newest in ended.items() if newest is not None}
+    latest = {
+        author: records.find_latest_contribution(author) for author, count in records.num_visible.items() if count > 1
+    }
+    rounds = {author: newest.round for author, newest in latest.items() if newest is not None}
     return median_low([rounds[a] for a in rounds.keys() & present] or [*rounds.values()] or [0])
 
 
-def crowd(starts: Sequence[Counts], now: Counts, me: bytes, num_alive: int) -> tuple[int, float, bool]:
-    """(N, staleness, alone) at the end of a round, from what counted at the start of the last round and of this one.
+def estimate_participation(
+    starts: Sequence[ContributionCounts], now: ContributionCounts, own_id: bytes, num_reachable: int
+) -> tuple[int, float, bool]:
+    """Estimate how many authors are active, and how stale this node's update is, at the end of a round.
 
-    N counts me and everybody who published since the start of the last round, or, when nobody has yet, whoever
-    answers; then I am alone for all I know. Staleness is how many whole rounds the others made during mine, beyond
-    one: those who keep pace see one and a bit as often as one and a bit less, and are not late.
+    Args:
+        starts: Contribution counts at the start of the previous round and of the current round.
+        now: Current contribution counts.
+        own_id: This node's author id.
+        num_reachable: Number of reachable peers.
+
+    Returns:
+        A tuple `(num_authors, staleness, is_alone)`. `num_authors` counts this node and every author that has published
+        since the previous round started. If none has, `is_alone` is True and the reachable peers are counted instead.
+        `staleness` is the number of whole rounds, beyond the first, that the other authors completed on average during
+        this round. It is rounded down, so that timing jitter between equally fast nodes does not count.
     """
-    recent = [author for author in now if author != me and now[author] > starts[0].get(author, 0)]
-    moved = [now[author] - starts[1].get(author, 0) for author in recent]
-    whole_rounds = sum(moved) // len(moved) if moved else 0
-    return 1 + (len(recent) or num_alive), max(0.0, whole_rounds - 1.0), not recent
+    active = [author for author in now if author != own_id and now[author] > starts[0].get(author, 0)]
+    num_published = [now[author] - starts[1].get(author, 0) for author in active]
+    whole_rounds = sum(num_published) // len(num_published) if num_published else 0
+    return 1 + (len(active) or num_reachable), max(0.0, whole_rounds - 1.0), not active

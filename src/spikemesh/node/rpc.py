@@ -1,4 +1,4 @@
-"""Asking one peer one thing: encode, send, decode, and check that the answer is of the kind that was asked for."""
+"""Request-reply calls to a peer: encode the request, send it, decode the reply, and check the reply's type."""
 
 from __future__ import annotations
 
@@ -10,66 +10,73 @@ from spikemesh.codec import (
     GetGenesis,
     Hello,
     Message,
-    Refused,
+    Refusal,
     Welcome,
+    compute_run_id,
     decode_genesis,
     decode_message,
     encode_message,
-    run_id,
 )
 from spikemesh.crdt import Genesis
-from spikemesh.errors import BlobGone, InvalidData, PeerRefused
-from spikemesh.node.clock import Offload, inline
+from spikemesh.errors import BlobPruned, InvalidData, PeerRefused
+from spikemesh.node.clock import Offload, run_inline
 from spikemesh.transport import PeerAddress, Transport
 
 Reply = TypeVar("Reply")
 
 MISSING = "missing"
-"""The reason in a `Refused` for a blob that is not there."""
+"""The `Refusal.reason` for a blob that the peer does not have."""
 
 MAX_QUOTED_CHARS = 160
-"""Of what a peer says to people. It may be anything, so it stands in quotes, on one line."""
+"""Maximum length of a peer's text in an error message. The text is untrusted, so it is also escaped."""
 
 REQUEST_TIMEOUT_S = 10.0
-SLOWEST_BYTES_PER_S = 64 * 1024
-"""A line of half a megabit per second still gets its blob parts; a lost small one is asked for again soon."""
+MIN_BYTES_PER_S = 64 * 1024
+"""Slowest supported link (0.5 Mbit/s). Timeouts grow with size, so small requests are retried quickly."""
 MAX_REPLY_BYTES = MAX_PART_BYTES + 64 * 1024
-MAX_QUICK_BYTES = 64 * 1024
+MAX_INLINE_DECODE_BYTES = 64 * 1024
 
 
 async def read_message(data: bytes, offload: Offload) -> Message:
-    """`decode_message`, and not on the event loop if there is much to check."""
-    return await offload(decode_message, data) if len(data) > MAX_QUICK_BYTES else decode_message(data)
+    """Decode a message. A large one is decoded outside the event loop."""
+    return await offload(decode_message, data) if len(data) > MAX_INLINE_DECODE_BYTES else decode_message(data)
 
 
-async def ask(
+async def call_peer(
     transport: Transport,
     peer: PeerAddress,
     message: Message,
     expected: type[Reply],
     timeout_s: float = REQUEST_TIMEOUT_S,
-    offload: Offload = inline,
+    offload: Offload = run_inline,
 ) -> Reply:
-    """The peer's reply. `PeerUnreachable` without one, `PeerRefused` if it says no, `InvalidData` if it is another."""
+    """Send `message` to a peer and return its reply, which must be of type `expected`.
+
+    Raises:
+        PeerUnreachable: No reply arrived within `timeout_s`.
+        PeerRefused: The peer refused the request.
+        BlobPruned: The peer does not have the requested blob.
+        InvalidData: The reply is malformed or has another type.
+    """
     data = await transport.request(peer, encode_message(message), timeout_s=timeout_s, max_reply_bytes=MAX_REPLY_BYTES)
     reply = await read_message(data, offload)
-    if isinstance(reply, Refused):
+    if isinstance(reply, Refusal):
         text = f"peer {peer} refused: {reply.text[:MAX_QUOTED_CHARS]!r}"
-        raise BlobGone(text) if reply.reason == MISSING else PeerRefused(text, reply.reason)
+        raise BlobPruned(text) if reply.reason == MISSING else PeerRefused(text, reply.reason)
     if not isinstance(reply, expected):
-        raise InvalidData(f"peer {peer} answered with {type(reply).__name__}, expected {expected.__name__}")
+        raise InvalidData(f"peer {peer} replied with {type(reply).__name__}, expected {expected.__name__}")
     return reply
 
 
 async def greet(transport: Transport, peer: PeerAddress, hello: Hello, timeout_s: float = REQUEST_TIMEOUT_S) -> Welcome:
-    """Say who and where we are. The peer says who else takes part, as far as it knows."""
-    return await ask(transport, peer, hello, Welcome, timeout_s)
+    """Introduce this node to a peer. The reply lists some of the other peers in the run."""
+    return await call_peer(transport, peer, hello, Welcome, timeout_s)
 
 
-async def fetch_genesis(transport: Transport, peer: PeerAddress, wanted_run_id: bytes) -> Genesis:
-    """The genesis of a run, from any peer: its hash is the run's name, so nobody has to be believed."""
-    reply = await ask(transport, peer, GetGenesis(run_id=wanted_run_id), GenesisReply)
+async def fetch_genesis(transport: Transport, peer: PeerAddress, expected_run_id: bytes) -> Genesis:
+    """Download a run's genesis. The peer need not be trusted, because the run id is the genesis's hash."""
+    reply = await call_peer(transport, peer, GetGenesis(run_id=expected_run_id), GenesisReply)
     genesis = decode_genesis(reply.data)
-    if run_id(genesis) != wanted_run_id:
-        raise InvalidData(f"peer {peer} sent the genesis of another run than {wanted_run_id.hex()[:8]}")
+    if compute_run_id(genesis) != expected_run_id:
+        raise InvalidData(f"the genesis from peer {peer} does not belong to run {expected_run_id.hex()[:8]}")
     return genesis

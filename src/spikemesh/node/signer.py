@@ -1,7 +1,8 @@
-"""Who signs a node's records, and never two under one number: its key, with the list of all that it has signed.
+"""Sign a node's records, and guarantee that it never uses a sequence number twice.
 
-The list lies beside the key and apart from the index, and has a record before anybody else can. docs/design/store.md
-says why that is enough.
+Two different records with the same sequence number are an equivocation, and every node ignores both. The signer
+therefore keeps a log of everything that it has signed. The log is stored next to the key, separately from the database,
+and each record is logged before any other code sees it. docs/design/store.md explains why this is sufficient.
 """
 
 from __future__ import annotations
@@ -19,82 +20,86 @@ from spikemesh.errors import InvalidData, StoreBusy
 from spikemesh.files import write_file_atomic
 from spikemesh.files.os_errors import os_errors
 from spikemesh.node.identity import Identity
-from spikemesh.node.signing_log import Signed
+from spikemesh.node.signing_log import SigningLog
 
 
 class Signer:
-    """Get one from `open` or `begin`. Any thread may call any method."""
+    """A key with its signing log. Create one with `open` or `create`. All methods are thread-safe."""
 
-    def __init__(self, folder: Path, identity: Identity, signed: Signed) -> None:
+    def __init__(self, folder: Path, identity: Identity, log: SigningLog) -> None:
         self.folder, self.identity = folder, identity
-        self._signed, self._lock = signed, threading.Lock()
-        self._ids = {record_id for _, record_id in signed.records}
+        self._log, self._lock = log, threading.Lock()
+        self._ids = {record_id for _, record_id in log.records}
 
     @classmethod
     def open(cls, folder: Path, identity: Identity) -> Signer | None:
-        """The signer of this key, or None if its list is lost or damaged: then it must sign no more."""
-        path = identity.list_path(folder)
+        """Load the key's signer. Return None if its log is missing or corrupt: the key must then never sign again."""
+        path = identity.signing_log_path(folder)
         with os_errors("reading", path), contextlib.suppress(FileNotFoundError, InvalidData):
-            return cls(folder, identity, Signed.from_bytes(path.read_bytes()))
+            return cls(folder, identity, SigningLog.from_bytes(path.read_bytes()))
         return None
 
     @classmethod
-    def begin(cls, folder: Path, identity: Identity, records: Iterable[tuple[int, bytes]] = ()) -> Signer:
-        """The signer of a key that has signed `records`, by number and id, and nothing else. Now it has a list."""
-        signed = Signed(tuple(records))
-        write_file_atomic(identity.list_path(folder), signed.to_bytes())
-        return cls(folder, identity, signed)
+    def create(cls, folder: Path, identity: Identity) -> Signer:
+        """Start a signing log for a key that has signed exactly `records`, given as (sequence number, id) pairs."""
+        log = SigningLog()
+        write_file_atomic(identity.signing_log_path(folder), log.to_bytes())
+        return cls(folder, identity, log)
 
     @property
-    def last(self) -> int:
-        """The largest number that was signed, 0 if none was."""
-        return max((seq for seq, _ in self._signed.records), default=0)
+    def last_seq(self) -> int:
+        """The highest sequence number signed so far, or 0 if there is none."""
+        return max((seq for seq, _ in self._log.records), default=0)
 
     @property
-    def newest(self) -> bytes:
-        """The bytes of the record that was signed last; none before the first."""
-        return self._signed.newest
+    def last_record(self) -> bytes:
+        """The encoded record that was signed last, or `b""` if there is none."""
+        return self._log.newest
 
     @property
-    def strange(self) -> int | None:
-        """The number of a record that bears this key and was not signed here. With one, nothing is signed any more."""
-        return None if self._signed.strange is None else self._signed.strange[0]
+    def foreign_seq(self) -> int | None:
+        """The sequence number of a record signed elsewhere with this key, if any. Once set, signing stops."""
+        return None if self._log.foreign is None else self._log.foreign[0]
 
     def sign(self, body: Body) -> Record | None:
-        """The signed record, in the list when this returns; None if the key signs elsewhere too.
+        """Sign `body` and add the record to the log on disk.
 
-        `ValueError` for a number that may have been signed before.
+        Returns:
+            The record, or None if the key is also in use elsewhere.
+
+        Raises:
+            ValueError: The sequence number is not greater than `last_seq`.
         """
         with self._lock:
-            if self.strange is not None:
+            if self.foreign_seq is not None:
                 return None
-            if body.seq <= self.last:
-                raise ValueError(f"expected a number above {self.last}, the last that was signed, got {body.seq}")
+            if body.seq <= self.last_seq:
+                raise ValueError(f"the sequence number must be greater than {self.last_seq}, got {body.seq}")
             record = sign_record(body, self.identity.private_key)
-            records = (*self._signed.records, (record.seq, record.id))
-            self._write(replace(self._signed, records=records, newest=record.wire))
+            records = (*self._log.records, (record.seq, record.id))
+            self._write(replace(self._log, records=records, newest=record.wire))
             self._ids.add(record.id)
             return record
 
-    def meet(self, records: Iterable[Record]) -> bool:
-        """Compare what others hold with the list. True if this key has newly turned out to sign elsewhere too."""
-        met = next((r for r in records if r.author == self.identity.id and r.id not in self._ids), None)
-        if met is None:
+    def detect_duplicate_key(self, records: Iterable[Record]) -> bool:
+        """Look for a record that bears this key but is not in the log. Return True on the first discovery."""
+        foreign = next((r for r in records if r.author == self.identity.id and r.id not in self._ids), None)
+        if foreign is None:
             return False
         with self._lock:
-            if self.strange is not None:
+            if self.foreign_seq is not None:
                 return False
-            self._write(replace(self._signed, strange=(met.seq, met.id)))
+            self._write(replace(self._log, foreign=(foreign.seq, foreign.id)))
             return True
 
-    def _write(self, signed: Signed) -> None:
-        """Replace the list, which nobody else may have done since: a lock may not reach as far as the disk does."""
-        path = self.identity.list_path(self.folder)
+    def _write(self, log: SigningLog) -> None:
+        """Replace the log, after checking that it is unchanged. File locks may not work on a network disk."""
+        path = self.identity.signing_log_path(self.folder)
         with os_errors("reading", path):
-            if path.read_bytes() != self._signed.to_bytes():
+            if path.read_bytes() != self._log.to_bytes():
                 raise StoreBusy(
-                    f"{path} was changed by somebody else: another node runs in this folder, perhaps on another "
-                    "machine. Stop one of the two, or choose another folder."
+                    f"{path} was modified by another process: a second node is running in this folder, possibly on "
+                    "another machine. Stop one of them, or choose another folder."
                 )
-        write_file_atomic(path, signed.to_bytes())
-        self._signed = signed
+        write_file_atomic(path, log.to_bytes())
+        self._log = log

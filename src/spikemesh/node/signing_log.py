@@ -1,4 +1,4 @@
-"""The list of what a key has signed, as it lies beside the key."""
+"""The file format of the signing log, a checksummed text file that lists every record that a key has signed."""
 
 from __future__ import annotations
 
@@ -8,45 +8,50 @@ from blake3 import blake3
 
 from spikemesh.errors import InvalidData
 
-HEADER = "# What this node's key has signed: number and record. Never edit, copy or restore it: docs/design/store.md\n"
-NEWEST, STRANGE, SEAL = "newest", "strange", "seal"
+HEADER = "# Records signed with this node's key. Never edit, copy or restore this file. See docs/design/store.md.\n"
+NEWEST, FOREIGN, CHECKSUM = "newest", "foreign", "checksum"
 
 
 @dataclass(frozen=True)
-class Signed:
-    """Number and id of every record that a key has signed, and all of the newest, which a crash may have kept from the
-    index; number and id of one that it has not signed here, if any was met."""
+class SigningLog:
+    """The contents of a signing log.
+
+    Attributes:
+        records: The (sequence number, id) of every record that was signed here.
+        newest: The last record in full, in case a crash kept it out of the database.
+        foreign: The (sequence number, id) of a record that was signed with this key elsewhere, if one was seen.
+    """
 
     records: tuple[tuple[int, bytes], ...] = ()
     newest: bytes = b""
-    strange: tuple[int, bytes] | None = None
+    foreign: tuple[int, bytes] | None = None
 
     def to_bytes(self) -> bytes:
         lines = [f"{seq} {record_id.hex()}" for seq, record_id in self.records]
         if self.newest:
             lines.append(f"{NEWEST} {self.newest.hex()}")
-        if self.strange is not None:
-            lines.append(f"{STRANGE} {self.strange[0]} {self.strange[1].hex()}")
+        if self.foreign is not None:
+            lines.append(f"{FOREIGN} {self.foreign[0]} {self.foreign[1].hex()}")
         data = (HEADER + "".join(f"{line}\n" for line in lines)).encode()
-        return data + _seal(data)
+        return data + _format_checksum(data)
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> Signed:
-        """`InvalidData` unless these are exactly the bytes of a list."""
-        end = max(0, data.rfind(SEAL.encode()))
-        if data[end:] != _seal(data[:end]):
-            raise InvalidData("the list of what this key has signed is not what was written")
+    def from_bytes(cls, data: bytes) -> SigningLog:
+        """Parse a signing log. Raise `InvalidData` if its checksum does not match."""
+        end = max(0, data.rfind(CHECKSUM.encode()))
+        if data[end:] != _format_checksum(data[:end]):
+            raise InvalidData("the signing log is corrupt: its checksum does not match")
         records, newest, strange = [], b"", None
         for line in data[len(HEADER) : end].decode().splitlines():
             match line.split():
-                case [word, wire] if word == NEWEST:
+                case [keyword, wire] if keyword == NEWEST:
                     newest = bytes.fromhex(wire)
-                case [word, seq, record_id] if word == STRANGE:
+                case [keyword, seq, record_id] if keyword == FOREIGN:
                     strange = int(seq), bytes.fromhex(record_id)
                 case [seq, record_id]:
                     records.append((int(seq), bytes.fromhex(record_id)))
         return cls(tuple(records), newest, strange)
 
 
-def _seal(data: bytes) -> bytes:
-    return f"{SEAL} {blake3(data).hexdigest()}\n".encode()
+def _format_checksum(data: bytes) -> bytes:
+    return f"{CHECKSUM} {blake3(data).hexdigest()}\n".encode()

@@ -1,4 +1,4 @@
-"""What a node tells about itself. The report, `spikemesh status` and the progress display read nothing else."""
+"""The statistics that a node reports. `spikemesh status`, the progress display and the demo report read them."""
 
 from __future__ import annotations
 
@@ -10,170 +10,175 @@ import msgspec
 
 MAX_LOSSES = 64
 
-NUM_PACED = 9
-"""Rounds."""
+THROUGHPUT_WINDOW = 9
+"""Number of recent rounds over which throughput is measured."""
 
 
-class Loss(msgspec.Struct, frozen=True, array_like=True):
-    """What the merged model was worth on held-out text, in nats per byte, when so many contributions counted."""
+class LossPoint(msgspec.Struct, frozen=True, array_like=True):
+    """The merged model's held-out loss, in nats per byte, after `num_contributions` contributions."""
 
     num_contributions: int
-    loss: float
+    loss_nats: float
 
 
-class Setback(msgspec.Struct, frozen=True, kw_only=True):
-    """The merged model got worse on this node's held-out text, in nats per byte, after these contributions."""
+class Regression(msgspec.Struct, frozen=True, kw_only=True):
+    """A rise in the merged model's held-out loss, in nats per byte, after `num_contributions` new contributions."""
 
-    before: float
-    after: float
+    loss_before_nats: float
+    loss_after_nats: float
     num_contributions: int
     contributions: tuple[str, ...]
-    """The first of them, as author:number."""
+    """The first few of the new contributions, each as "author:sequence number"."""
 
 
-class TextStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """The part of a text that a volunteer trains on, and what came of it, over all starts of its node."""
+class DatasetStatistics(msgspec.Struct, frozen=True, kw_only=True):
+    """The data shard that a node trains on and its progress there, accumulated across restarts."""
 
-    data: str
-    """Where it lies; empty for Python's own standard library."""
-    share: str
+    path: str
+    """The dataset's path, or "" for the default dataset (Python's standard library)."""
+    data_shard: str
     num_bytes: int
     num_steps: int = 0
     num_tokens: int = 0
-    covered: float = 0.0
-    """The part of the bytes that was drawn at least once, as far as chance tells: windows are drawn anywhere."""
-    losses: tuple[Loss, ...] = ()
-    """Of the merged model on what is held out of this text, oldest first, spread over the run."""
+    coverage: float = 0.0
+    """Expected fraction of the bytes that were sampled at least once, assuming uniform sampling."""
+    loss_history_nats: tuple[LossPoint, ...] = ()
+    """The merged model's held-out losses, oldest first and spread evenly over the run."""
 
-    def read(self, num_steps: int, num_tokens: int, losses: Iterable[Loss]) -> TextStatistics:
-        """After so much more."""
+    def add_progress(self, num_steps: int, num_tokens: int, losses: Iterable[LossPoint]) -> DatasetStatistics:
+        """Return a copy that includes additional steps, tokens and losses."""
         return msgspec.structs.replace(
             self,
             num_steps=self.num_steps + num_steps,
             num_tokens=self.num_tokens + num_tokens,
-            covered=1 - (1 - self.covered) * math.exp(-num_tokens / self.num_bytes),
-            losses=spread((*self.losses, *losses)),
+            coverage=1 - (1 - self.coverage) * math.exp(-num_tokens / self.num_bytes),
+            loss_history_nats=downsample_losses((*self.loss_history_nats, *losses)),
         )
 
-    def grown(self, num_bytes: int) -> TextStatistics:
-        """What was read of it is as much as before, and another part."""
-        covered = min(1.0, self.covered * self.num_bytes / num_bytes)
-        return msgspec.structs.replace(self, num_bytes=num_bytes, covered=covered)
+    def resize(self, num_bytes: int) -> DatasetStatistics:
+        """Return a copy for a dataset that now has `num_bytes`, with the coverage rescaled to match."""
+        coverage = min(1.0, self.coverage * self.num_bytes / num_bytes)
+        return msgspec.structs.replace(self, num_bytes=num_bytes, coverage=coverage)
 
 
-def spread(losses: tuple[Loss, ...]) -> tuple[Loss, ...]:
-    """At most `MAX_LOSSES` of them: one after the other those go whose neighbours are closest to each other."""
-    at = [one.num_contributions for one in losses]
-    left = list(losses)
-    while len(left) > MAX_LOSSES:
-        closest = min(range(1, len(left) - 1), key=lambda i: at[i + 1] - at[i - 1])
-        del left[closest], at[closest]
-    return tuple(left)
+def downsample_losses(losses: tuple[LossPoint, ...]) -> tuple[LossPoint, ...]:
+    """Keep at most `MAX_LOSSES` points, by repeatedly dropping the one whose neighbors are closest together."""
+    positions = [point.num_contributions for point in losses]
+    points = list(losses)
+    while len(points) > MAX_LOSSES:
+        closest = min(range(1, len(points) - 1), key=lambda i: positions[i + 1] - positions[i - 1])
+        del points[closest], positions[closest]
+    return tuple(points)
 
 
 class PeerStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """Another node that this one has exchanged with. What it is called and its version it says itself."""
+    """A peer that this node has been in contact with. Its name and version are self-reported."""
 
     id: str
     name: str
-    software: str
-    answers: bool
-    silent_s: float
-    """Since it was last heard."""
-    behind: int | None
-    """Records that this node had and the peer had not when it was last heard. None: it held some that are not here."""
+    version: str
+    is_reachable: bool
+    since_last_seen_s: float
+    """Seconds since the peer's last message."""
+    num_records_behind: int | None
+    """How many of this node's records the peer lacked when last seen. None if its record set is unknown here."""
 
 
 class AuthorStatistics(msgspec.Struct, frozen=True, kw_only=True):
+    """An author and its number of visible contributions."""
+
     id: str
     num_contributions: int
-    """Those that count."""
 
 
 class VolunteerStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """The training side. `progress` is the run's, 0..1; `loss` is nats per byte on the own share of the text."""
+    """The training status of a node. Losses are in nats per byte."""
 
     state: str
-    """"starting", "training", "paused", "done", or "stopped" as another copy of the node trains."""
+    """One of "starting", "training", "paused", "done" or "stopped" (the key is in use elsewhere)."""
     round: int
     num_rounds: int
     num_tokens: int
     tokens_per_s: float
     progress: float
-    paused: str = ""
-    """Why, if it is, as it goes on after that word."""
+    """Completed fraction of the run, from 0 to 1."""
+    pause_reason: str = ""
+    """A phrase that follows the word "paused", such as "until 22:00". It is empty if not paused."""
     step: int = 0
-    loss: float | None = None
-    merged_loss: float | None = None
-    """Of the merged model when this round began, in nats per byte on held-out text."""
-    left_s: float | None = None
-    """Until the last round has ended, as long as the last ones took."""
+    loss_nats: float | None = None
+    """Moving average of the training loss on this node's data shard."""
+    merged_loss_nats: float | None = None
+    """The merged model's held-out loss at the start of this round."""
+    eta_s: float | None = None
+    """Estimated time until the last round ends, based on the recent rounds."""
     spike_rate: float | None = None
-    setbacks: tuple[Setback, ...] = ()
-    """The latest, oldest first."""
+    regressions: tuple[Regression, ...] = ()
+    """The most recent regressions, oldest first."""
 
 
-class Pace:
-    """How fast this machine trains, by its last rounds. One during which it slept for hours does not change it."""
+class ThroughputMeter:
+    """Measures training speed as the median over recent rounds, so that a system suspend does not skew it."""
 
     def __init__(self) -> None:
-        self._tokens_per_s = deque[float](maxlen=NUM_PACED)
-        self._durations_s = deque[float](maxlen=NUM_PACED)
+        self._tokens_per_s = deque[float](maxlen=THROUGHPUT_WINDOW)
+        self._durations_s = deque[float](maxlen=THROUGHPUT_WINDOW)
 
-    def ended(self, num_tokens: int, duration_s: float) -> None:
-        """A round, or a part of one."""
+    def record_round(self, num_tokens: int, duration_s: float) -> None:
+        """Record a full or partial round."""
         if duration_s > 0:
             self._tokens_per_s.append(num_tokens / duration_s)
             self._durations_s.append(duration_s)
 
     @property
     def tokens_per_s(self) -> float:
-        """0 before the first round has ended."""
-        return _middle(self._tokens_per_s) if self._tokens_per_s else 0.0
+        """The median throughput, or 0 before the first round has ended."""
+        return _median_high(self._tokens_per_s) if self._tokens_per_s else 0.0
 
-    def left_s(self, num_rounds: int) -> float | None:
-        """For so many more rounds; None before the first has ended."""
-        return num_rounds * _middle(self._durations_s) if self._durations_s else None
+    def estimate_remaining_s(self, num_rounds: int) -> float | None:
+        """Return the estimated duration of `num_rounds` rounds, or None before the first has ended."""
+        return num_rounds * _median_high(self._durations_s) if self._durations_s else None
 
 
-def _middle(values: Iterable[float]) -> float:
-    """The upper median. That of the standard library takes longer to load than `status` to read and print."""
+def _median_high(values: Iterable[float]) -> float:
+    """Return the upper median. Importing the `statistics` module would slow down `spikemesh status`."""
     ordered = sorted(values)
     return ordered[len(ordered) // 2]
 
 
 class BucketStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """The exchange with one bucket since the start. `problem` is None when the last look went well."""
+    """Records exchanged with one bucket since startup. `error` is None if the last poll succeeded."""
 
     url: str
-    num_put: int
-    num_taken: int
-    problem: str | None
+    num_uploaded: int
+    num_downloaded: int
+    error: str | None
 
 
 class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """A snapshot. Bytes are the transport's, everything included, over all starts of this node."""
+    """The state of a node at one moment. Traffic includes transport overhead and is summed across restarts."""
 
     time_s: float
-    """When this was so, in seconds since 1970."""
+    """When the statistics were taken, as Unix time."""
     id: str
     run_id: str
     run_name: str = ""
-    """What people call the run."""
+    """The run's display name."""
     digest: str
+    """Digest of the accumulator. Nodes with equal digests have identical merged weights."""
     set_digest: str
-    num_coordinates: int
+    """Digest of the record set."""
+    num_parameters: int
     num_records: int
     num_contributions: int
-    num_own: int
+    num_own_contributions: int
     num_authors: int
     num_peers: int
     peers: tuple[PeerStatistics, ...] = ()
-    """Those that answer and those that were heard last."""
+    """The reachable peers, followed by those seen most recently."""
     authors: tuple[AuthorStatistics, ...] = ()
-    """Those with the most contributions."""
+    """The authors with the most contributions."""
     num_diverged: int
-    num_refused: int
+    num_rejected: int
     num_deltas_fetched: int
     sent_bytes: int
     received_bytes: int
@@ -181,26 +186,26 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     peak_rss_bytes: int
     num_starts: int
     started_from_snapshot: bool
-    num_vouchers: int
-    is_taken_over: bool = False
-    """The sum stands on one that another node gave, and nobody gave a reason to fold it anew."""
+    num_attestations: int
+    has_unverified_snapshot: bool = False
+    """Whether the accumulator came from another node's snapshot and has not been recomputed."""
     is_full: bool = False
-    """As many contributions count as a sum can hold: what comes now counts for nothing."""
-    waiting: tuple[str, ...] = ()
-    """Authors of contributions whose deltas nobody delivers: they do not count yet."""
-    equivocating: tuple[str, ...] = ()
-    """Authors who signed two records for one number: neither counts. The first few of `num_equivocating`."""
+    """Whether the accumulator has reached its capacity, so that new contributions are ignored."""
+    authors_missing_deltas: tuple[str, ...] = ()
+    """Authors of contributions that are not applied yet, because their deltas are unavailable."""
+    equivocating_authors: tuple[str, ...] = ()
+    """The first few authors who signed two records with one sequence number. Both records are ignored."""
     num_equivocating: int = 0
-    signed_elsewhere: bool = False
-    """Somebody else signs with this node's key, so it trains no more."""
-    own_hidden: tuple[str, ...] = ()
-    """Own contributions that do not count, by number, each with the reason."""
+    has_duplicate_key: bool = False
+    """Whether this node stopped training because its key is in use elsewhere."""
+    excluded_contributions: tuple[str, ...] = ()
+    """This node's contributions that are not in the merged model, as "sequence number: reason"."""
     buckets: tuple[BucketStatistics, ...] = ()
     volunteer: VolunteerStatistics | None = None
-    text: TextStatistics | None = None
-    leaves_s: float | None = None
-    """How long the node still takes part, if it was told."""
+    dataset: DatasetStatistics | None = None
+    exit_in_s: float | None = None
+    """Seconds until the node exits, if it has a time limit."""
     max_mbit: float = 0.0
-    """What it may send in a second; 0 is no limit."""
-    relay_gone: str = ""
-    """Its relay, while that does not answer."""
+    """The upload limit in Mbit/s, or 0 for no limit."""
+    unreachable_relay: str = ""
+    """The URL of the node's relay while that is unreachable, and otherwise ""."""

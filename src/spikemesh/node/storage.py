@@ -1,15 +1,15 @@
-"""What a node needs of its store: `spikemesh.store.Store` on a disk, or a simulated one in memory."""
+"""The storage interface of a node. `spikemesh.store.Store` implements it on disk, and the simulator in memory."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Protocol
 
-from spikemesh.store import RecordRow, SavedSum
+from spikemesh.store import RecordRow, SavedAccumulator
 
 
-class Blobs(Protocol):
-    """Blobs by hash, as `spikemesh.store.BlobStore` has them."""
+class BlobStorage(Protocol):
+    """Blobs addressed by their hash. See `spikemesh.store.BlobStore` for the methods."""
 
     @property
     def total_bytes(self) -> int: ...
@@ -22,26 +22,26 @@ class Blobs(Protocol):
     def delete(self, digest: bytes) -> None: ...
 
 
-class Holdings(Protocol):
-    """Blobs, records and the saved sum, as `spikemesh.store.Store` has them; durable when a call returns.
+class NodeStorage(Protocol):
+    """Blobs, records and the saved accumulator. Every write is durable when the call returns.
 
-    `pieces` are those of what is being fetched: the run's start, then a snapshot, whose set of records is the value
-    "snapshot".
+    `pieces` holds partial downloads of the initial weights or of a snapshot. See `spikemesh.store.Store` for the
+    methods.
     """
 
     @property
-    def blobs(self) -> Blobs: ...
+    def blobs(self) -> BlobStorage: ...
     @property
-    def pieces(self) -> Blobs: ...
+    def pieces(self) -> BlobStorage: ...
     def get_value(self, key: str) -> bytes | None: ...
     def set_value(self, key: str, value: bytes) -> None: ...
     def add_records(self, rows: Iterable[RecordRow]) -> None: ...
     def records(self) -> Iterator[RecordRow]: ...
-    def load_sum(self) -> SavedSum | None: ...
-    def save_sum(
+    def load_accumulator(self) -> SavedAccumulator | None: ...
+    def save_accumulator(
         self,
         dirty_chunks: Mapping[int, bytes | memoryview],
-        folded_ids: Iterable[bytes],
+        contribution_ids: Iterable[bytes],
         digest: bytes,
         *,
         records: Iterable[RecordRow] = (),

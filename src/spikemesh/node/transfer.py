@@ -1,10 +1,15 @@
-"""Large blobs: in parts, from several peers at once, each part checked when it comes.
+"""Download blobs from peers by their BLAKE3 hash.
 
-A blob has one hash. So that a wrong part is found before the last one came, each source is first asked for the hashes
-of its parts. Sources that give the same list work together: whoever then sends a part that does not fit the list is
-dropped at that part, and its part goes to another. The list itself is proven by the blob's hash in the end; if it was a
-lie, all who told it are dropped and the next list is tried. A part, once here, is valid under its hash whoever sent
-it, so a transfer that breaks off goes on where it was: `kept` remembers, in memory or on the disk.
+A small blob is downloaded in one request. A blob larger than `PART_BYTES` is downloaded in parts from several peers at
+once, and each part is verified on arrival:
+
+1. Every source is asked for its list of part hashes. Sources with the same list form a group.
+2. The parts are downloaded from one group. A peer that sends a part with the wrong hash is dropped, and the part is
+requested from another peer.
+3. The assembled blob is checked against its hash. If it does not match, the list was forged, so the whole group is
+dropped and the next group is tried.
+
+Verified parts are kept in a `PartCache`, so an interrupted download resumes where it stopped.
 """
 
 from __future__ import annotations
@@ -17,41 +22,41 @@ from typing import Protocol, TypeVar
 
 from blake3 import blake3
 
-from spikemesh.codec import PART_BYTES, BlobPart, GetBlob, GetParts, Parts
-from spikemesh.errors import BlobGone, BlobMissing, InvalidData, PeerUnreachable, SpikemeshError, StoreCorrupt
+from spikemesh.codec import PART_BYTES, BlobPart, GetBlob, GetPartHashes, PartHashes
+from spikemesh.errors import BlobMissing, BlobPruned, InvalidData, PeerUnreachable, SpikemeshError, StoreCorrupt
 from spikemesh.node.clock import Offload
-from spikemesh.node.rpc import REQUEST_TIMEOUT_S, SLOWEST_BYTES_PER_S, ask
-from spikemesh.node.storage import Blobs
+from spikemesh.node.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S, call_peer
+from spikemesh.node.storage import BlobStorage
 from spikemesh.transport import PeerAddress, Transport
 
 Result = TypeVar("Result")
 
 REQUESTS_PER_PEER = 4
-"""Parts asked of one peer at once: enough to fill a line, half of what it lets one peer ask."""
+"""Concurrent part requests per peer. This saturates a link and is half of what a peer allows."""
 
-LATE_S = 1.0
-"""A source that has not begun to answer by then may be dead: the next one is asked beside it."""
+GRACE_S = 1.0
+"""Time that a source gets beyond the expected transfer time before the next source is asked as well."""
 
-MOMENT_S = 1e-3
+MIN_WAIT_S = 1e-3
 
 MAX_SHARING = 8
-"""Blobs that are taken to share the line with one: what more are said to come, by liars perhaps, stretches no wait."""
+"""Deadlines assume that at most this many blobs share the link, so fake announcements cannot extend them."""
 
-MAX_KEPT_BYTES = 256 << 20
+MAX_CACHE_BYTES = 256 << 20
 
 
-class Kept(Protocol):
-    """Where parts lie until the blob that they make up is complete, by their hash."""
+class PartCache(Protocol):
+    """Stores the parts of incomplete blobs by their hash."""
 
     async def get(self, digest: bytes) -> bytes | None: ...
     async def add(self, digest: bytes, data: bytes) -> None: ...
     async def discard(self, digest: bytes) -> None: ...
 
 
-class KeptParts:
-    """In memory, those of transfers that broke off. The oldest go when there are too many bytes."""
+class MemoryPartCache:
+    """A `PartCache` in memory. It evicts the oldest parts when it exceeds `max_bytes`."""
 
-    def __init__(self, max_bytes: int = MAX_KEPT_BYTES) -> None:
+    def __init__(self, max_bytes: int = MAX_CACHE_BYTES) -> None:
         self._max_bytes, self._num_bytes = max_bytes, 0
         self._parts: OrderedDict[bytes, bytes] = OrderedDict()
 
@@ -69,12 +74,15 @@ class KeptParts:
         self._num_bytes -= len(self._parts.pop(digest, b""))
 
 
-class PartsOnDisk:
-    """For whoever starts again after a crash. They stay until they are let go of: a blob that is complete in memory is
-    not a durable one. When there are more than `max_bytes`, of lists that were lies, all go: the transfer that runs has
-    its parts in memory too."""
+class DiskPartCache:
+    """A `PartCache` on disk, which lets a download resume after a crash.
 
-    def __init__(self, pieces: Blobs, offload: Offload, max_bytes: int) -> None:
+    `discard` does nothing, because an assembled blob is not yet durable. Call `keep_only` once it is. Only forged part
+    lists can push the cache over `max_bytes`. It is then cleared, which is safe because the running download also has
+    its parts in memory.
+    """
+
+    def __init__(self, pieces: BlobStorage, offload: Offload, max_bytes: int) -> None:
         self._pieces, self._offload, self._max_bytes = pieces, offload, max_bytes
 
     async def get(self, digest: bytes) -> bytes | None:
@@ -91,57 +99,62 @@ class PartsOnDisk:
     async def discard(self, digest: bytes) -> None:
         pass
 
-    async def keep_only(self, wanted: Collection[bytes] = ()) -> None:
-        """Let go of all others."""
-        await self._offload(self._delete_others, frozenset(wanted))
+    async def keep_only(self, digests: Collection[bytes] = ()) -> None:
+        """Delete all parts except those in `digests`."""
+        await self._offload(self._delete_others, frozenset(digests))
 
-    def _delete_others(self, wanted: frozenset[bytes]) -> None:
+    def _delete_others(self, digests: frozenset[bytes]) -> None:
         for digest in [*self._pieces.hashes()]:
-            if digest not in wanted:
+            if digest not in digests:
                 self._pieces.delete(digest)
 
 
-class Line:
-    """How blobs come in here: how fast, and who was late with one. What is slow for all is no sender's fault."""
+class Downlink:
+    """Estimates this node's download speed and tracks slow peers, so that a slow link is not blamed on a sender."""
 
     def __init__(self) -> None:
-        self.late = set[bytes]()
-        """Peers that had not sent a blob in time when they were last asked for one."""
-        self._open_bytes, self._bytes_per_s = 0, float(SLOWEST_BYTES_PER_S)
+        self.slow_peers = set[bytes]()
+        """Ids of the peers that missed their deadline when they were last asked for a blob."""
+        self._in_flight_bytes, self._bytes_per_s = 0, float(MIN_BYTES_PER_S)
 
-    def in_time_s(self, num_bytes: int) -> float:
-        """How long one of so many bytes may take before its sender is late, if all that was asked for comes evenly."""
-        return LATE_S + min(self._open_bytes + num_bytes, MAX_SHARING * num_bytes) / self._bytes_per_s
+    def deadline_s(self, num_bytes: int) -> float:
+        """Return how long a download may take, assuming that all current downloads share the link equally."""
+        return GRACE_S + min(self._in_flight_bytes + num_bytes, MAX_SHARING * num_bytes) / self._bytes_per_s
 
-    async def in_time(self, fetches: Collection[asyncio.Task[Result]], num_bytes: int) -> set[asyncio.Task[Result]]:
-        """The first of them to end; none if they are late. What is asked for meanwhile gives them more time."""
+    async def wait_for_first(
+        self, fetches: Collection[asyncio.Task[Result]], num_bytes: int
+    ) -> set[asyncio.Task[Result]]:
+        """Wait for the first of `fetches` to finish, and return the finished ones.
+
+        Return an empty set at the deadline. Downloads that start in the meantime extend the deadline.
+        """
         now_s = asyncio.get_running_loop().time
         start_s, done = now_s(), set[asyncio.Task[Result]]()
-        while not done and (left_s := start_s + self.in_time_s(num_bytes) - now_s()) > MOMENT_S:
-            done, _ = await asyncio.wait(fetches, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+        while not done and (remaining_s := start_s + self.deadline_s(num_bytes) - now_s()) > MIN_WAIT_S:
+            done, _ = await asyncio.wait(fetches, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
         return done
 
     @contextlib.contextmanager
-    def carrying(self, num_bytes: int) -> Iterator[None]:
-        """While so many are asked for. At the end of the block they are here, unless it raises."""
+    def track(self, num_bytes: int) -> Iterator[None]:
+        """Count `num_bytes` as in flight during the block, and update the speed estimate when it ends."""
         now_s = asyncio.get_running_loop().time
-        start_s, self._open_bytes = now_s(), self._open_bytes + num_bytes
+        start_s, self._in_flight_bytes = now_s(), self._in_flight_bytes + num_bytes
         try:
             yield
-            self._came(num_bytes, now_s() - start_s)
+            self._update_rate(num_bytes, now_s() - start_s)
         except PeerUnreachable:
-            if now_s() - start_s > REQUEST_TIMEOUT_S:  # or the line is slower than it was
-                self._bytes_per_s = max(SLOWEST_BYTES_PER_S, self._bytes_per_s / 2)
+            if now_s() - start_s > REQUEST_TIMEOUT_S:  # The timeout may mean that our link became slower.
+                self._bytes_per_s = max(MIN_BYTES_PER_S, self._bytes_per_s / 2)
             raise
         finally:
-            self._open_bytes -= num_bytes
+            self._in_flight_bytes -= num_bytes
 
-    def _came(self, num_bytes: int, took_s: float) -> None:
-        seen = num_bytes / max(took_s, 1e-3)
-        if seen > self._bytes_per_s:
-            self._bytes_per_s = seen
-        elif took_s > LATE_S:  # a small one says nothing else
-            self._bytes_per_s = max(SLOWEST_BYTES_PER_S, (self._bytes_per_s + seen) / 2)
+    def _update_rate(self, num_bytes: int, elapsed_s: float) -> None:
+        rate = num_bytes / max(elapsed_s, 1e-3)
+        if rate > self._bytes_per_s:
+            self._bytes_per_s = rate
+        elif elapsed_s > GRACE_S:  # A short transfer is dominated by latency, so it cannot show a slower link.
+            self._bytes_per_s = max(MIN_BYTES_PER_S, (self._bytes_per_s + rate) / 2)
 
 
 async def fetch_blob(
@@ -149,77 +162,88 @@ async def fetch_blob(
     sources: Sequence[PeerAddress],
     digest: bytes,
     num_bytes: int,
-    kept: Kept | None = None,
-    line: Line | None = None,
+    cache: PartCache | None = None,
+    downlink: Downlink | None = None,
 ) -> bytes:
-    """A blob of exactly `num_bytes` by its BLAKE3. A small one from the first of `sources` that can deliver it; those
-    that were late on this `line` are asked last.
+    """Download a blob from peers and verify its hash.
 
-    `BlobGone` if none does and one of them answered that it does not hold it.
+    Args:
+        transport: The transport for the requests.
+        sources: The peers to ask. For a small blob they are tried in order, with slow peers last.
+        digest: The blob's BLAKE3 hash.
+        num_bytes: The blob's exact size.
+        cache: Keeps the parts of a large blob, so that a later call can resume the download.
+        downlink: The speed estimate and slow peers to share with other downloads.
+
+    Raises:
+        BlobPruned: No source delivered the blob, and at least one replied that it does not have it.
+        PeerUnreachable: No source delivered the blob for any other reason.
     """
-    faults: list[SpikemeshError] = []
+    errors: list[SpikemeshError] = []
     if num_bytes > PART_BYTES:
-        data = await _Large(transport, digest, num_bytes, kept or KeptParts(num_bytes), faults).fetch(sources)
+        data = await _MultipartDownload(
+            transport, digest, num_bytes, cache or MemoryPartCache(num_bytes), errors
+        ).fetch(sources)
     else:
-        data = await _small(transport, digest, num_bytes, sources, faults, line or Line())
+        data = await _fetch_small(transport, digest, num_bytes, sources, errors, downlink or Downlink())
     if data is not None:
         return data
-    kind = BlobGone if any(isinstance(fault, BlobGone) for fault in faults) else PeerUnreachable
-    reason = faults[-1] if faults else "there is nobody to ask"
-    raise kind(f"none of {len(sources)} peers delivered blob {digest.hex()[:8]} ({num_bytes} bytes): {reason}")
+    error_type = BlobPruned if any(isinstance(error, BlobPruned) for error in errors) else PeerUnreachable
+    reason = errors[-1] if errors else "no peers are known"
+    raise error_type(f"none of {len(sources)} peers delivered blob {digest.hex()[:8]} ({num_bytes} bytes): {reason}")
 
 
-async def _small(
+async def _fetch_small(
     transport: Transport,
     digest: bytes,
     num_bytes: int,
     sources: Sequence[PeerAddress],
-    faults: list[SpikemeshError],
-    line: Line,
+    errors: list[SpikemeshError],
+    downlink: Downlink,
 ) -> bytes | None:
-    """From the first source that delivers. The next one is asked when one has failed, or is late."""
+    """Return the blob from the first source that delivers it. Ask the next when one fails or is overdue."""
 
     async def fetch(peer: PeerAddress) -> bytes | None:
         try:
-            timeout_s = REQUEST_TIMEOUT_S + MAX_SHARING * num_bytes / SLOWEST_BYTES_PER_S
-            with line.carrying(num_bytes):
-                data = await _part(transport, peer, digest, 0, num_bytes, num_bytes, timeout_s)
+            timeout_s = REQUEST_TIMEOUT_S + MAX_SHARING * num_bytes / MIN_BYTES_PER_S
+            with downlink.track(num_bytes):
+                data = await _fetch_part(transport, peer, digest, 0, num_bytes, num_bytes, timeout_s)
             if blake3(data).digest() == digest:
                 return data
-            faults.append(InvalidData(f"the blob that peer {peer} sent has another hash"))
+            errors.append(InvalidData(f"the blob from peer {peer} has the wrong hash"))
         except (PeerUnreachable, InvalidData) as error:
-            faults.append(error)
+            errors.append(error)
         return None
 
-    waiting = sorted(sources, key=lambda peer: peer.id in line.late)
-    asked, overdue = dict[asyncio.Task[bytes | None], bytes](), set[bytes]()
+    untried = sorted(sources, key=lambda peer: peer.id in downlink.slow_peers)
+    in_flight, overdue = dict[asyncio.Task[bytes | None], bytes](), set[bytes]()
     try:
-        while waiting or asked:
-            if waiting:
-                peer = waiting.pop(0)
-                asked[asyncio.create_task(fetch(peer))] = peer.id
-            done = await line.in_time(asked, num_bytes)
+        while untried or in_flight:
+            if untried:
+                peer = untried.pop(0)
+                in_flight[asyncio.create_task(fetch(peer))] = peer.id
+            done = await downlink.wait_for_first(in_flight, num_bytes)
             if not done:
-                overdue.update(asked.values())
-                line.late.update(overdue)
+                overdue.update(in_flight.values())
+                downlink.slow_peers.update(overdue)
             for task in done:
-                if (peer_id := asked.pop(task)) not in overdue:
-                    line.late.discard(peer_id)
+                if (peer_id := in_flight.pop(task)) not in overdue:
+                    downlink.slow_peers.discard(peer_id)
                 if (data := task.result()) is not None:
                     return data
         return None
     finally:
-        for task in asked:
+        for task in in_flight:
             task.cancel()
 
 
-async def prompt(tasks: Iterable[asyncio.Task[Result]]) -> set[asyncio.Task[Result]]:
-    """The first of `tasks` to end, and those that end not later than it by `LATE_S`."""
-    done, late = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    return done | (await asyncio.wait(late, timeout=LATE_S))[0] if late else done
+async def wait_for_batch(tasks: Iterable[asyncio.Task[Result]]) -> set[asyncio.Task[Result]]:
+    """Wait for the first task to finish, give the others `GRACE_S` more, and return all finished tasks."""
+    done, pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    return done | (await asyncio.wait(pending, timeout=GRACE_S))[0] if pending else done
 
 
-async def _part(
+async def _fetch_part(
     transport: Transport,
     peer: PeerAddress,
     digest: bytes,
@@ -229,8 +253,8 @@ async def _part(
     timeout_s: float | None = None,
 ) -> bytes:
     message = GetBlob(hash=digest, offset=offset, length=length)
-    timeout_s = timeout_s or REQUEST_TIMEOUT_S + length / SLOWEST_BYTES_PER_S
-    part = await ask(transport, peer, message, BlobPart, timeout_s)
+    timeout_s = timeout_s or REQUEST_TIMEOUT_S + length / MIN_BYTES_PER_S
+    part = await call_peer(transport, peer, message, BlobPart, timeout_s)
     if part.total_bytes != num_bytes or len(part.data) != length:
         raise InvalidData(
             f"peer {peer} sent {len(part.data)} of {part.total_bytes} bytes, expected {length} of {num_bytes}"
@@ -238,99 +262,101 @@ async def _part(
     return part.data
 
 
-class _Large:
-    """One transfer of a blob of several parts."""
+class _MultipartDownload:
+    """The download of one blob that has several parts."""
 
     def __init__(
-        self, transport: Transport, digest: bytes, num_bytes: int, kept: Kept, faults: list[SpikemeshError]
+        self, transport: Transport, digest: bytes, num_bytes: int, cache: PartCache, errors: list[SpikemeshError]
     ) -> None:
         self._transport, self._digest, self._num_bytes = transport, digest, num_bytes
-        self._kept, self._faults = kept, faults
+        self._cache, self._errors = cache, errors
 
     async def fetch(self, sources: Sequence[PeerAddress]) -> bytes | None:
-        """The blob, or None; why not is in `faults`. Who is late to say what the parts are, is not waited for."""
-        pending = {asyncio.create_task(self._list(peer)): peer for peer in sources}
+        """Return the blob, or None with the reasons in `errors`. Do not wait for sources with late part lists."""
+        pending = {asyncio.create_task(self._fetch_part_hashes(peer)): peer for peer in sources}
         try:
             while pending:
                 groups: dict[tuple[bytes, ...], list[PeerAddress]] = {}
-                for task in await prompt(pending):
+                for task in await wait_for_batch(pending):
                     peer = pending.pop(task)
                     if (hashes := task.result()) is not None:
                         groups.setdefault(hashes, []).append(peer)
                 for hashes, peers in sorted(groups.items(), key=lambda group: -len(group[1])):
-                    if (data := await self._fetch_listed(hashes, peers)) is None:
+                    if (data := await self._fetch_parts(hashes, peers)) is None:
                         continue
                     if blake3(data).digest() == self._digest:
                         for part in hashes:
-                            await self._kept.discard(part)
+                            await self._cache.discard(part)
                         return data
-                    self._fault(InvalidData(f"{len(peers)} peers gave false hashes for the parts of a blob"))
+                    self._errors.append(InvalidData(f"{len(peers)} peers sent wrong part hashes for the blob"))
             return None
         finally:
             for task in pending:
                 task.cancel()
 
-    async def _list(self, peer: PeerAddress) -> tuple[bytes, ...] | None:
+    async def _fetch_part_hashes(self, peer: PeerAddress) -> tuple[bytes, ...] | None:
         try:
-            reply = await ask(self._transport, peer, GetParts(hash=self._digest), Parts)
+            reply = await call_peer(self._transport, peer, GetPartHashes(hash=self._digest), PartHashes)
             if reply.total_bytes != self._num_bytes or len(reply.hashes) != -(-self._num_bytes // PART_BYTES):
-                raise InvalidData(f"peer {peer} lists {len(reply.hashes)} parts of {reply.total_bytes} bytes")
+                raise InvalidData(
+                    f"peer {peer} sent a wrong part list: {len(reply.hashes)} parts, {reply.total_bytes} bytes"
+                )
         except (PeerUnreachable, InvalidData) as error:
-            self._fault(error)
+            self._errors.append(error)
             return None
         return reply.hashes
 
-    async def _fetch_listed(self, hashes: tuple[bytes, ...], peers: list[PeerAddress]) -> bytes | None:
-        """All parts, each from whoever is free. None when every peer was dropped before the last part."""
-        parts = {n: data for n, part in enumerate(hashes) if (data := await self._kept.get(part)) is not None}
-        alive = {peer.id: peer for peer in peers}
-        while alive and len(parts) < len(hashes):
-            asked: dict[int, set[bytes]] = {n: set() for n in range(len(hashes)) if n not in parts}
+    async def _fetch_parts(self, hashes: tuple[bytes, ...], peers: list[PeerAddress]) -> bytes | None:
+        """Download and concatenate all parts. Return None if every peer is dropped before the end."""
+        parts = {n: data for n, part in enumerate(hashes) if (data := await self._cache.get(part)) is not None}
+        active = {peer.id: peer for peer in peers}
+        while active and len(parts) < len(hashes):
+            requested_from: dict[int, set[bytes]] = {n: set() for n in range(len(hashes)) if n not in parts}
             tasks = [
-                asyncio.ensure_future(self._work(peer, alive, hashes, asked, parts))
-                for peer in [*alive.values()]
+                asyncio.ensure_future(self._run_worker(peer, active, hashes, requested_from, parts))
+                for peer in [*active.values()]
                 for _ in range(REQUESTS_PER_PEER)
             ]
             try:
-                while tasks and asked:
+                while tasks and requested_from:
                     done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
                     tasks = [task for task in tasks if task not in done]
                     for task in done:
                         task.result()
             finally:
-                for task in tasks:  # of slow peers, whose parts came from others meanwhile
+                for task in tasks:  # Slow peers may still be sending parts that others have already delivered.
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
         return b"".join(parts[n] for n in range(len(hashes))) if len(parts) == len(hashes) else None
 
-    async def _work(
+    async def _run_worker(
         self,
         peer: PeerAddress,
-        alive: dict[bytes, PeerAddress],
+        active: dict[bytes, PeerAddress],
         hashes: tuple[bytes, ...],
-        asked: dict[int, set[bytes]],
+        requested_from: dict[int, set[bytes]],
         parts: dict[int, bytes],
     ) -> None:
-        """Fetch until nothing is missing or the peer fails. What nobody was asked for comes first; at the end, what
-        only others were: a part that a slow peer holds back is had from whoever is faster."""
-        while peer.id in alive and (free := [n for n, peers in asked.items() if peer.id not in peers]):
-            number = min(free, key=lambda n: (len(asked[n]), n))
-            asked[number].add(peer.id)
-            offset = number * PART_BYTES
+        """Download parts from `peer` until none is missing or the peer fails.
+
+        Unrequested parts come first. After those, parts that are pending at other peers are requested too, so that a
+        slow peer cannot stall the download.
+        """
+        while peer.id in active and (candidates := [n for n, peers in requested_from.items() if peer.id not in peers]):
+            index = min(candidates, key=lambda n: (len(requested_from[n]), n))
+            requested_from[index].add(peer.id)
+            offset = index * PART_BYTES
             length = min(PART_BYTES, self._num_bytes - offset)
             try:
-                data = await _part(self._transport, peer, self._digest, offset, length, self._num_bytes)
-                if blake3(data).digest() != hashes[number]:
-                    raise InvalidData(f"peer {peer} sent a part {number} that is not the one it listed")
+                data = await _fetch_part(self._transport, peer, self._digest, offset, length, self._num_bytes)
+                if blake3(data).digest() != hashes[index]:
+                    raise InvalidData(f"part {index} from peer {peer} does not match the hash that it listed")
             except (PeerUnreachable, InvalidData) as error:
-                if alive.pop(peer.id, None) is not None:
-                    self._fault(error)
-                if number in asked:
-                    asked[number].discard(peer.id)
+                if active.pop(peer.id, None) is not None:
+                    self._errors.append(error)
+                if index in requested_from:
+                    requested_from[index].discard(peer.id)
                 return
-            if asked.pop(number, None) is not None:
-                parts[number] = data
-                await self._kept.add(hashes[number], data)
-
-    def _fault(self, error: SpikemeshError) -> None:
-        self._faults.append(error)
+            if requested_from.pop(index, None) is not None:
+                parts[index] = data
+                await self._cache.add(hashes[index], data)

@@ -1,4 +1,4 @@
-"""A volunteer: a node that trains, round by round, and says how it goes."""
+"""The training loop of a node: train for a round, publish the update, and repeat until the run is complete."""
 
 from __future__ import annotations
 
@@ -9,22 +9,28 @@ from typing import Protocol
 
 from spikemesh.node.clock import Clock, Offload
 from spikemesh.node.node import Node
-from spikemesh.node.regressions import Setbacks
-from spikemesh.node.rounds import OuterOptimizer, Rounds, Theta, never
+from spikemesh.node.regressions import RegressionDetector
+from spikemesh.node.rounds import OuterOptimizer, RoundManager, Theta, never_pause
 from spikemesh.node.signer import Signer
-from spikemesh.node.statistics import Loss, Pace, TextStatistics, VolunteerStatistics, spread
+from spikemesh.node.statistics import (
+    DatasetStatistics,
+    LossPoint,
+    ThroughputMeter,
+    VolunteerStatistics,
+    downsample_losses,
+)
 
 
 class Trainer(OuterOptimizer, Protocol):
-    """An author with a text and an optimiser. Called from one worker thread at a time."""
+    """An outer optimizer that also owns a dataset and an inner optimizer. One thread uses it at a time."""
 
     @property
     def round_steps(self) -> int:
-        """Steps taken since the last `extract`."""
+        """Number of inner steps since the last `compute_update`."""
         ...
 
     def evaluate(self) -> float | None:
-        """Held-out loss of the merged weights, in nats per byte, before a round's first step; None without a text."""
+        """Return the held-out loss in nats per byte, or None without held-out data. This is called between rounds."""
         ...
 
     def train(
@@ -34,11 +40,20 @@ class Trainer(OuterOptimizer, Protocol):
         poll: Callable[[], Theta | None],
         on_step: Callable[[StepReport], None],
     ) -> None:
-        """Take inner steps from `progress` of the run (0..1) on, absorbing what `poll` gives between two of them."""
+        """Run `num_steps` inner steps.
+
+        Args:
+            num_steps: The steps that remain in this round.
+            progress: Completed fraction of the run at the first step, from 0 to 1.
+            poll: Called between steps. It returns new merged weights to rebase on, or None.
+            on_step: Called with the metrics of each step.
+        """
         ...
 
 
 class StepReport(Protocol):
+    """The metrics of one inner step."""
+
     @property
     def loss(self) -> float: ...
     @property
@@ -48,96 +63,103 @@ class StepReport(Protocol):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
-    """How long to train: so many rounds, of which a newcomer leaves out those that the run has behind it."""
+class TrainingPlan:
+    """The length of a run. A node that joins late skips the rounds that are already complete."""
 
     num_rounds: int
-    steps_per_round: int
+    inner_steps: int
 
 
 class Volunteer:
-    """`training` runs the inner steps; without it, they run where the node's other work does."""
+    """Trains on a node, round by round, and collects training statistics.
+
+    Args:
+        folder: The node's folder, where the optimizer state is saved.
+        training_offload: Runs the inner steps. The default is the node's own offload.
+        dataset: The dataset statistics from the node's previous sessions.
+        get_pause_reason: Returns a human-readable reason while training should pause, and "" otherwise.
+    """
 
     def __init__(
         self,
         *,
         node: Node,
         signer: Signer,
-        learner: Trainer,
-        plan: Plan,
+        trainer: Trainer,
+        plan: TrainingPlan,
         folder: Path,
         clock: Clock,
-        training: Offload | None = None,
-        text: TextStatistics | None = None,
-        why_paused: Callable[[], str] = never,
+        training_offload: Offload | None = None,
+        dataset: DatasetStatistics | None = None,
+        get_pause_reason: Callable[[], str] = never_pause,
     ) -> None:
-        """`text` is what the learner trains on, as the node's last start left it; `why_paused` is for `Rounds`."""
-        self._node, self._learner, self._plan, self._clock = node, learner, plan, clock
-        self._rounds = Rounds(
+        self._node, self._trainer, self._plan, self._clock = node, trainer, plan, clock
+        self._rounds = RoundManager(
             node=node,
             signer=signer,
-            author=learner,
+            optimizer=trainer,
             num_rounds=plan.num_rounds,
             folder=folder,
-            why_paused=why_paused,
+            get_pause_reason=get_pause_reason,
         )
-        self._training = training or node.offload
+        self._training_offload = training_offload or node.offload
         self._state, self._step, self._num_tokens = "starting", 0, 0
-        self._pace = Pace()
+        self._throughput = ThroughputMeter()
         self._loss: float | None = None
         self._spike_rate: float | None = None
-        self._setbacks = Setbacks(node.events)
-        self._text, self._losses = text, tuple[Loss, ...]()
+        self._detector = RegressionDetector(node.events)
+        self._dataset, self._losses = dataset, tuple[LossPoint, ...]()
 
     async def run(self) -> None:
-        """Train until the run is over, or another copy of this node trains. Cancelled, it leaves between two steps."""
+        """Train until the run is complete or the node's key is in use elsewhere. Cancellation stops between steps."""
         rounds = self._rounds
-        rounds.begin()
-        while await rounds.go_on():
+        rounds.start()
+        while await rounds.wait_until_ready():
             self._state = "training"
             rounds.rebase()
-            await self._judge()
-            await rounds.train(self._training, self._train, rounds.progress)
-            if self._learner.round_steps >= self._plan.steps_per_round and not await rounds.publish():
+            await self._evaluate()
+            await rounds.train(self._training_offload, self._train, rounds.progress)
+            if self._trainer.round_steps >= self._plan.inner_steps and not await rounds.publish():
                 break
         self._state = rounds.outcome
 
     def statistics(self) -> VolunteerStatistics:
         return VolunteerStatistics(
-            state="paused" if self._rounds.paused else self._state,
-            paused=self._rounds.paused,
-            round=self._rounds.num_ended,
+            state="paused" if self._rounds.pause_reason else self._state,
+            pause_reason=self._rounds.pause_reason,
+            round=self._rounds.num_completed,
             num_rounds=self._plan.num_rounds,
             step=self._step,
             num_tokens=self._num_tokens,
-            tokens_per_s=self._pace.tokens_per_s,
-            loss=self._loss,
-            merged_loss=self._losses[-1].loss if self._losses else None,
-            left_s=self._pace.left_s(self._plan.num_rounds - self._rounds.num_ended),
+            tokens_per_s=self._throughput.tokens_per_s,
+            loss_nats=self._loss,
+            merged_loss_nats=self._losses[-1].loss_nats if self._losses else None,
+            eta_s=self._throughput.estimate_remaining_s(self._plan.num_rounds - self._rounds.num_completed),
             spike_rate=self._spike_rate,
             progress=self._rounds.progress,
-            setbacks=tuple(self._setbacks.found),
+            regressions=tuple(self._detector.regressions),
         )
 
     @property
-    def text(self) -> TextStatistics | None:
-        """None where nobody said what it is."""
-        return self._text and self._text.read(self._step, self._num_tokens, self._losses)
+    def dataset(self) -> DatasetStatistics | None:
+        """The dataset statistics including this session, or None if none were passed in."""
+        return self._dataset and self._dataset.add_progress(self._step, self._num_tokens, self._losses)
 
-    async def _judge(self) -> None:
-        """See whether what others and this node added did the merged model good."""
-        if self._learner.round_steps == 0:
+    async def _evaluate(self) -> None:
+        """Measure the merged model's held-out loss at the start of a round, and check for a regression."""
+        if self._trainer.round_steps == 0:
             records = self._rounds.records
-            if (loss := await self._training(self._learner.evaluate)) is not None:
-                self._setbacks.judged(loss, records)
-                self._losses = spread((*self._losses, Loss(len(records.visible), loss)))
+            if (loss := await self._training_offload(self._trainer.evaluate)) is not None:
+                self._detector.record_loss(loss, records)
+                self._losses = downsample_losses((*self._losses, LossPoint(len(records.visible), loss)))
 
     def _train(self, progress: float) -> None:
-        start_s, before = self._clock.monotonic_s(), self._num_tokens
-        num_steps = self._plan.steps_per_round - self._learner.round_steps
-        progress += self._learner.round_steps / (self._plan.steps_per_round * self._rounds.num_rounds)  # after a pause
-        self._learner.train(num_steps, progress, self._rounds.poll, self._on_step)
-        self._pace.ended(self._num_tokens - before, self._clock.monotonic_s() - start_s)
+        start_s, tokens_before = self._clock.monotonic_s(), self._num_tokens
+        num_steps = self._plan.inner_steps - self._trainer.round_steps
+        # After a pause, the round is already partly complete.
+        progress += self._trainer.round_steps / (self._plan.inner_steps * self._rounds.num_rounds)
+        self._trainer.train(num_steps, progress, self._rounds.poll, self._on_step)
+        self._throughput.record_round(self._num_tokens - tokens_before, self._clock.monotonic_s() - start_s)
 
     def _on_step(self, report: StepReport) -> None:
         self._step += 1

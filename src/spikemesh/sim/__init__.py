@@ -1,21 +1,25 @@
-"""Thousands of nodes in one process: real node code on a virtual clock, simulated links, a history and its checker."""
+"""A deterministic simulator that runs thousands of nodes in one process.
 
-from spikemesh.sim.clock import VirtualClock, run_virtually
+The nodes run the real node code with a virtual clock, a simulated network and in-memory disks. `simulate` runs a named
+scenario and checks the swarm's invariants. Use `Swarm` to write your own.
+"""
+
+from spikemesh.sim.clock import VirtualClock, run_in_virtual_time
 from spikemesh.sim.history import History
-from spikemesh.sim.links import Links, Weather
+from spikemesh.sim.links import Links, NetworkConditions
 from spikemesh.sim.scenarios import SCENARIOS, Scenario
-from spikemesh.sim.simulate import Outcome, simulate
+from spikemesh.sim.simulate import SimulationResult, simulate
 from spikemesh.sim.swarm import Swarm
 
 __all__ = [
     "SCENARIOS",
     "History",
     "Links",
-    "Outcome",
+    "NetworkConditions",
     "Scenario",
+    "SimulationResult",
     "Swarm",
     "VirtualClock",
-    "Weather",
-    "run_virtually",
+    "run_in_virtual_time",
     "simulate",
 ]

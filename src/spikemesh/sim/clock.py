@@ -1,4 +1,4 @@
-"""An event loop in which waiting costs nothing: when nothing is ready, its clock jumps to the next timer."""
+"""An event loop with virtual time. When no task is ready, the clock jumps to the next timer."""
 
 from __future__ import annotations
 
@@ -17,46 +17,46 @@ class _JumpingSelector(selectors.DefaultSelector):
         self.now_s = 0.0
 
     def select(self, timeout: float | None = None) -> list[Any]:
-        if timeout == 0:  # something is ready in the loop itself
+        if timeout == 0:  # The loop already has callbacks to run.
             return []
         ready = super().select(0)
         if not ready:
             if timeout is None:
-                raise RuntimeError("every task waits for something that no timer and no message will bring")
+                raise RuntimeError("deadlock in the simulation: all tasks are waiting and no timer is pending")
             self.now_s += timeout
         return ready
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
-        self._jumping = _JumpingSelector()
-        super().__init__(self._jumping)
+        self._time_selector = _JumpingSelector()
+        super().__init__(self._time_selector)
 
     def time(self) -> float:
-        return self._jumping.now_s
+        return self._time_selector.now_s
 
 
 class VirtualClock:
-    """The `Clock` of nodes that run in a `VirtualTimeLoop`."""
+    """The `Clock` for nodes that run in a `VirtualTimeLoop`."""
 
     def monotonic_s(self) -> float:
         return asyncio.get_running_loop().time()
 
-    passed_s = monotonic_s
+    boottime_s = monotonic_s
 
     async def sleep(self, duration_s: float) -> None:
         await asyncio.sleep(duration_s)
 
 
-def run_virtually(main: Coroutine[Any, Any, T]) -> T:
-    """`asyncio.run` with virtual time.
+def run_in_virtual_time(main: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine like `asyncio.run`, but in virtual time.
 
-    Garbage is looked for less often: among ten thousand nodes, of which little ever is, that took half of the time.
+    The garbage collector runs less often meanwhile. With 10,000 nodes it took half of the time and freed little.
     """
-    before = gc.get_threshold()
+    thresholds = gc.get_threshold()
     gc.set_threshold(100_000, 10, 100)
     try:
         with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
             return runner.run(main)
     finally:
-        gc.set_threshold(*before)
+        gc.set_threshold(*thresholds)

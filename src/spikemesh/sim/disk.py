@@ -1,4 +1,4 @@
-"""A node's store in memory. It outlives the node, as a disk does: what was written is there after a crash."""
+"""An in-memory implementation of `NodeStorage`. Like a disk, it keeps its contents when its node crashes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from blake3 import blake3
 
 from spikemesh.errors import BlobMissing
-from spikemesh.store import RecordRow, SavedSum
+from spikemesh.store import RecordRow, SavedAccumulator
 
 
 class MemoryBlobs:
@@ -20,12 +20,12 @@ class MemoryBlobs:
 
     def put_verified(self, digest: bytes, data: bytes) -> None:
         if blake3(data).digest() != digest:
-            raise ValueError(f"{len(data)} bytes do not have the hash {digest.hex()}")
+            raise ValueError(f"the data ({len(data)} bytes) does not match the hash {digest.hex()}")
         self._blobs[digest] = data
 
     def get(self, digest: bytes) -> bytes:
         if digest not in self._blobs:
-            raise BlobMissing(f"The blob {digest.hex()} is not held here. Ask a peer for it.")
+            raise BlobMissing(f"Blob {digest.hex()} is not in this store. Download it from a peer.")
         return self._blobs[digest]
 
     def has(self, digest: bytes) -> bool:
@@ -50,7 +50,7 @@ class MemoryStore:
         self._values: dict[str, bytes] = {}
         self._rows: dict[bytes, RecordRow] = {}
         self._chunks: dict[int, bytes] = {}
-        self._saved: SavedSum | None = None
+        self._saved: SavedAccumulator | None = None
 
     def add_records(self, rows: Iterable[RecordRow]) -> None:
         for row in rows:
@@ -59,13 +59,13 @@ class MemoryStore:
     def records(self) -> Iterator[RecordRow]:
         return iter([*self._rows.values()])
 
-    def load_sum(self) -> SavedSum | None:
+    def load_accumulator(self) -> SavedAccumulator | None:
         return self._saved
 
-    def save_sum(
+    def save_accumulator(
         self,
         dirty_chunks: Mapping[int, bytes | memoryview],
-        folded_ids: Iterable[bytes],
+        contribution_ids: Iterable[bytes],
         digest: bytes,
         *,
         records: Iterable[RecordRow] = (),
@@ -76,7 +76,7 @@ class MemoryStore:
             self._rows.pop(record_id, None)
         self._chunks.update({number: bytes(data) for number, data in dirty_chunks.items()})
         chunks = tuple(data for _, data in sorted(self._chunks.items()))
-        self._saved = SavedSum(chunks=chunks, folded_ids=frozenset(folded_ids), digest=digest)
+        self._saved = SavedAccumulator(chunks=chunks, contribution_ids=frozenset(contribution_ids), digest=digest)
 
     def get_value(self, key: str) -> bytes | None:
         return self._values.get(key)

@@ -1,4 +1,4 @@
-"""A small run to simulate: volunteers by number, and contributions that nobody had to train."""
+"""A tiny run for simulations and tests, with numbered identities and random deltas in place of training."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from blake3 import blake3
 
 from spikemesh.codec import (
     TOP_K,
-    QuantisedDelta,
-    bounded_past,
+    QuantizedDelta,
+    compute_run_id,
     encode_delta,
-    run_id,
     select_top_k,
     sign_record,
+    truncate_context,
 )
 from spikemesh.coordinates import TensorSpec
 from spikemesh.crdt import CausalContext, Contribution, Genesis, Record, Retraction
@@ -24,14 +24,15 @@ NUM_COORDINATES = 300
 THETA0 = np.linspace(-1, 1, NUM_COORDINATES, dtype=np.float32)
 
 
-def identity(number: int) -> Identity:
+def make_identity(number: int) -> Identity:
+    """Return the deterministic identity of node `number`. Node 0 is the run's founder."""
     return Identity(blake3(b"volunteer %d" % number).digest())
 
 
 @lru_cache(maxsize=65_536)
 def peer_id(number: int) -> bytes:
-    """The public key of a volunteer; asked for more often than it is worth computing."""
-    return identity(number).id
+    """Return the public key of node `number`. It is cached because deriving it is slow."""
+    return make_identity(number).id
 
 
 GENESIS = Genesis(
@@ -39,40 +40,47 @@ GENESIS = Genesis(
     founder=peer_id(0),
     family="none",
     model={},
-    recipe={},
+    train={},
+    outer={},
     tensors=(TensorSpec("w", (NUM_COORDINATES,), NUM_COORDINATES, False),),
     init_hash=bytes(32),
     init_bytes=1,
 )
-RUN_ID = run_id(GENESIS)
+RUN_ID = compute_run_id(GENESIS)
 
 
 def make_delta(seed: int) -> bytes:
     values = np.random.default_rng(seed).standard_normal(NUM_COORDINATES).astype(np.float32) * 0.01
     indices = select_top_k(values, 0.25)
-    return encode_delta(QuantisedDelta.of(values[indices], indices, NUM_COORDINATES, TOP_K, GENESIS.grid_exponent))
+    return encode_delta(
+        QuantizedDelta.from_values(values[indices], indices, NUM_COORDINATES, TOP_K, GENESIS.fixed_point_exponent)
+    )
 
 
-def contribution(
+def make_contribution(
     author: int, seq: int, *, delta: bytes | None = None, weight: int = 1024, seen: CausalContext | None = None
 ) -> tuple[Record, bytes]:
-    """A signed record of volunteer `author`, who had seen `seen`, and the delta it names."""
+    """Return a signed contribution of node `author` and its encoded delta.
+
+    `seen` is the author's causal context. The default delta is random, and is seeded by `author` and `seq`.
+    """
     data = make_delta(author * 1000 + seq) if delta is None else delta
     body = Contribution(
         run_id=RUN_ID,
         author=peer_id(author),
         seq=seq,
-        past=bounded_past(seen, peer_id(author)) if seen is not None else (),
+        past=truncate_context(seen, peer_id(author)) if seen is not None else (),
         round=seq,
         weight=weight,
         delta_hash=blake3(data).digest(),
         delta_bytes=len(data),
         num_tokens=1,
     )
-    return sign_record(body, identity(author).private_key), data
+    return sign_record(body, make_identity(author).private_key), data
 
 
-def retraction(author: int, seq: int, *targets: Record) -> Record:
+def make_retraction(author: int, seq: int, *targets: Record) -> Record:
+    """Return a signed record in which node `author` retracts `targets`."""
     body = Retraction(
         run_id=RUN_ID,
         author=peer_id(author),
@@ -80,4 +88,4 @@ def retraction(author: int, seq: int, *targets: Record) -> Record:
         past=(),
         targets=tuple(sorted(record.id for record in targets)),
     )
-    return sign_record(body, identity(author).private_key)
+    return sign_record(body, make_identity(author).private_key)

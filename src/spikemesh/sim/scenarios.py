@@ -1,7 +1,8 @@
-"""What users of other volunteer systems reported, each as a story that must end well, and one with everything at once.
+"""Failure scenarios for the simulator.
 
-A story is told with real nodes; it raises `PromiseBroken` where a promise is broken, and ends settled: everybody who is
-up holds everything that was acknowledged, with one digest, counted once.
+Most reproduce a problem that users of other volunteer training systems have reported, and `chaos` combines many faults.
+A scenario's script drives a `Swarm`, raises `InvariantViolation` if a guarantee is violated, and returns its metrics.
+Every script ends with `Swarm.settle`, which checks that all online nodes have converged.
 """
 
 from __future__ import annotations
@@ -11,115 +12,119 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from spikemesh.crdt import SyncMessage
-from spikemesh.errors import PromiseBroken
-from spikemesh.node import GossipConfig, ask
-from spikemesh.sim.links import Weather
+from spikemesh.errors import InvariantViolation
+from spikemesh.node import GossipConfig, call_peer
+from spikemesh.sim.links import NetworkConditions
 from spikemesh.sim.swarm import Swarm
 
-Facts = dict[str, float]
-Story = Callable[[Swarm, int], Awaitable[Facts]]
+Metrics = dict[str, float]
+Script = Callable[[Swarm, int], Awaitable[Metrics]]
 
 HOUR_S = 3600.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class Scenario:
-    """`num_nodes` is what it is told with unless somebody asks for another number, at least `min_nodes`."""
+    """A script with its network and gossip settings. `num_nodes` is the default size of the swarm."""
 
     name: str
-    story: Story
+    script: Script
     num_nodes: int
     min_nodes: int
-    weather: Weather = field(default_factory=Weather)
+    conditions: NetworkConditions = field(default_factory=NetworkConditions)
     gossip: GossipConfig = field(default_factory=GossipConfig)
 
     @property
-    def text(self) -> str:
-        return (self.story.__doc__ or "").partition("\n")[0]
+    def description(self) -> str:
+        return (self.script.__doc__ or "").partition("\n")[0]
 
 
 SCENARIOS: dict[str, Scenario] = {}
 
 
 def scenario(
-    *, num_nodes: int, min_nodes: int = 3, weather: Weather | None = None, gossip: GossipConfig | None = None
-) -> Callable[[Story], Story]:
-    """Register a story under its function's name."""
+    *,
+    num_nodes: int,
+    min_nodes: int = 3,
+    conditions: NetworkConditions | None = None,
+    gossip: GossipConfig | None = None,
+) -> Callable[[Script], Script]:
+    """Register a script in `SCENARIOS` under its function name, with its docstring as the description."""
 
-    def register(story: Story) -> Story:
-        name = getattr(story, "__name__", "").replace("_", "-")
+    def register(script: Script) -> Script:
+        name = getattr(script, "__name__", "").replace("_", "-")
         SCENARIOS[name] = Scenario(
             name=name,
-            story=story,
+            script=script,
             num_nodes=num_nodes,
             min_nodes=min_nodes,
-            weather=weather or Weather(),
+            conditions=conditions or NetworkConditions(),
             gossip=gossip or GossipConfig(),
         )
-        return story
+        return script
 
     return register
 
 
 @scenario(num_nodes=2, min_nodes=2)
-async def only_peer_leaves(swarm: Swarm, num_nodes: int) -> Facts:
-    """Everybody but one leaves; the one goes on alone, and nothing waits for the others."""
-    await begin(swarm, num_nodes)
+async def only_peer_leaves(swarm: Swarm, num_nodes: int) -> Metrics:
+    """All nodes but one leave. The remaining node must keep publishing without delay."""
+    await start_swarm(swarm, num_nodes)
     await swarm.settle()
     for number in range(1, num_nodes):
         await swarm.crash(number)
     for _ in range(5):
         start_s = swarm.clock.monotonic_s()
         await swarm.publish(0)
-        expect(swarm.clock.monotonic_s() == start_s, "a node without peers waited before it acknowledged")
+        expect(swarm.clock.monotonic_s() == start_s, "publishing was delayed on a node without peers")
         await swarm.clock.sleep(30.0)
     for number in range(1, num_nodes):
         await swarm.start(number)
-    return {"equal_after_s": await swarm.settle()}
+    return {"convergence_s": await swarm.settle()}
 
 
 @scenario(num_nodes=6)
-async def everybody_leaves_during_join(swarm: Swarm, num_nodes: int) -> Facts:
-    """Somebody joins, and everybody it could ask is gone in the middle of that; joining ends all the same."""
-    old, longest_s = [*range(num_nodes - 1)], 0.0
-    await begin(swarm, len(old))
+async def all_peers_leave_during_join(swarm: Swarm, num_nodes: int) -> Metrics:
+    """All peers crash while a new node is joining. The join must still finish."""
+    existing, longest_s = [*range(num_nodes - 1)], 0.0
+    await start_swarm(swarm, len(existing))
     for _ in range(3):
-        await asyncio.gather(*map(swarm.publish, old))
+        await asyncio.gather(*map(swarm.publish, existing))
     await swarm.settle()
     for attempt in range(8):
-        newcomer, start_s = num_nodes + attempt, swarm.clock.monotonic_s()
-        joining = asyncio.ensure_future(swarm.start(newcomer, *old))
+        joiner, start_s = num_nodes + attempt, swarm.clock.monotonic_s()
+        joining = asyncio.ensure_future(swarm.start(joiner, *existing))
         await swarm.clock.sleep(0.05 + 0.15 * attempt)
-        for number in old:
+        for number in existing:
             await swarm.crash(number)
         await joining
         longest_s = max(longest_s, swarm.clock.monotonic_s() - start_s)
-        await swarm.publish(newcomer)
-        await together(swarm, old)
-    expect(longest_s <= 120.0, f"joining took {longest_s:.0f} s after everybody had left")
-    return {"longest_join_s": longest_s, "equal_after_s": await swarm.settle()}
+        await swarm.publish(joiner)
+        await restart_all(swarm, existing)
+    expect(longest_s <= 120.0, f"joining took {longest_s:.0f} s after all peers had left")
+    return {"longest_join_s": longest_s, "convergence_s": await swarm.settle()}
 
 
 @scenario(num_nodes=8)
-async def flapping_peer(swarm: Swarm, num_nodes: int) -> Facts:
-    """One peer dies and comes back every second or two; the others notice nothing."""
-    await begin(swarm, num_nodes)
+async def flapping_peer(swarm: Swarm, num_nodes: int) -> Metrics:
+    """One peer crashes and restarts every second or two. The other nodes must not slow down."""
+    await start_swarm(swarm, num_nodes)
     await swarm.settle()
     stable, flapping, longest_s = [*range(num_nodes - 1)], num_nodes - 1, 0.0
     for turn in range(20):
         await swarm.crash(flapping)
         await swarm.publish(stable[turn % len(stable)])
-        longest_s = max(longest_s, await swarm.until_equal(stable, within_s=60.0))
+        longest_s = max(longest_s, await swarm.wait_until_equal(stable, within_s=60.0))
         await swarm.start(flapping, 0)
         await swarm.publish(flapping)
         await swarm.clock.sleep(swarm.rng.uniform(0.0, 1.5))
-    expect(longest_s <= 5 * swarm.gossip.period_s, f"a flapping peer held the others up for {longest_s:.1f} s")
-    return {"longest_spread_s": longest_s, "equal_after_s": await swarm.settle()}
+    expect(longest_s <= 5 * swarm.gossip.period_s, f"a flapping peer delayed the others for {longest_s:.1f} s")
+    return {"longest_spread_s": longest_s, "convergence_s": await swarm.settle()}
 
 
 @scenario(num_nodes=200)
-async def newcomer_storm(swarm: Swarm, num_nodes: int) -> Facts:
-    """One volunteer's run gets known, and everybody else comes at once, to this one door."""
+async def join_storm(swarm: Swarm, num_nodes: int) -> Metrics:
+    """All nodes join at the same time through a single peer."""
     await swarm.start(0)
     for _ in range(20):
         await swarm.publish(0)
@@ -128,18 +133,18 @@ async def newcomer_storm(swarm: Swarm, num_nodes: int) -> Facts:
     joined_s = swarm.clock.monotonic_s() - start_s
     await asyncio.gather(*(swarm.publish(number) for number in range(0, num_nodes, 10)))
     settled_s = await swarm.settle()
-    snapshots = sum(swarm.node(number).newcomer.started_from_snapshot for number in range(1, num_nodes))
-    return {"all_joined_s": joined_s, "snapshots": snapshots, "equal_after_s": settled_s}
+    snapshots = sum(swarm.node(number).catch_up.started_from_snapshot for number in range(1, num_nodes))
+    return {"all_joined_s": joined_s, "snapshots": snapshots, "convergence_s": settled_s}
 
 
 @scenario(num_nodes=5, gossip=GossipConfig(period_s=1800.0))
-async def week_offline(swarm: Swarm, num_nodes: int) -> Facts:
-    """One volunteer is away for a week in which the others go on; it has published before anybody saw it."""
-    await begin(swarm, num_nodes)
+async def week_offline(swarm: Swarm, num_nodes: int) -> Metrics:
+    """One node goes offline for a week with an unsent contribution, while the others keep training."""
+    await start_swarm(swarm, num_nodes)
     await swarm.settle(within_s=20 * HOUR_S)
     away, others = num_nodes - 1, [*range(num_nodes - 1)]
-    swarm.links.cut(swarm.ids([away]))
-    swarm.links.mute.update(swarm.ids([away]))
+    swarm.links.partition(swarm.ids([away]))
+    swarm.links.muted.update(swarm.ids([away]))
     await swarm.publish(away)
     await swarm.crash(away)
     swarm.links.heal()
@@ -147,126 +152,128 @@ async def week_offline(swarm: Swarm, num_nodes: int) -> Facts:
         await swarm.clock.sleep(2 * HOUR_S)
         await swarm.publish(swarm.rng.choice(others))
     await swarm.start(away)
-    return {"equal_after_s": await swarm.settle(within_s=2 * HOUR_S)}
+    return {"convergence_s": await swarm.settle(within_s=2 * HOUR_S)}
 
 
 @scenario(num_nodes=40, min_nodes=4)
-async def split_brain(swarm: Swarm, num_nodes: int) -> Facts:
-    """The network falls into two halves for half of the run; both train on, and join again in a few periods."""
-    await begin(swarm, num_nodes)
+async def split_brain(swarm: Swarm, num_nodes: int) -> Metrics:
+    """The network splits in two for half of the run. Both halves keep training and must converge afterwards."""
+    await start_swarm(swarm, num_nodes)
     await swarm.settle()
     halves = [*range(0, num_nodes, 2)], [*range(1, num_nodes, 2)]
     for is_cut in (False, True, True, False):
         if is_cut:
-            swarm.links.cut(*map(swarm.ids, halves))
+            swarm.links.partition(*map(swarm.ids, halves))
         else:
             swarm.links.heal()
         for _ in range(4):
             await asyncio.gather(*(swarm.publish(swarm.rng.choice(half)) for half in halves))
             await swarm.clock.sleep(5 * swarm.gossip.period_s)
         if is_cut:
-            await asyncio.gather(*(swarm.until_equal(half) for half in halves))
-    return {"equal_after_s": await swarm.settle()}
+            await asyncio.gather(*(swarm.wait_until_equal(half) for half in halves))
+    return {"convergence_s": await swarm.settle()}
 
 
-@scenario(num_nodes=10, weather=Weather(duplication=1.0))
-async def hot_duplicate(swarm: Swarm, num_nodes: int) -> Facts:
-    """Every request arrives twice, and one peer sends the same contribution a thousand times; it counts once."""
-    await begin(swarm, num_nodes)
+@scenario(num_nodes=10, conditions=NetworkConditions(duplication=1.0))
+async def duplicate_flood(swarm: Swarm, num_nodes: int) -> Metrics:
+    """Every message arrives twice, and one peer resends its records 1,000 times. Each must be applied once."""
+    await start_swarm(swarm, num_nodes)
     await swarm.publish(0)
     replica = swarm.node(0).ledger.replica
-    again = SyncMessage(
+    duplicate = SyncMessage(
         set_digest=replica.records.digest,
-        sum_digest=replica.sum.digest,
+        accumulator_digest=replica.accumulator.digest,
         records=tuple(record.wire for record in replica.records),
     )
     await swarm.settle()
     fetched = [swarm.node(number).admission.num_deltas_fetched for number in range(num_nodes)]
     transport = swarm.node(0).transport
     for _ in range(1000 // num_nodes):
-        await asyncio.gather(*(ask(transport, peer, again, SyncMessage) for peer in swarm.node(0).peers.addresses()))
+        await asyncio.gather(
+            *(call_peer(transport, peer, duplicate, SyncMessage) for peer in swarm.node(0).peers.addresses())
+        )
     for number in range(num_nodes):
-        again_fetched = swarm.node(number).admission.num_deltas_fetched - fetched[number]
-        expect(again_fetched == 0, f"node {number} fetched {again_fetched} deltas that it had")
-    return {"equal_after_s": await swarm.settle()}
+        num_refetched = swarm.node(number).admission.num_deltas_fetched - fetched[number]
+        expect(num_refetched == 0, f"node {number} downloaded {num_refetched} deltas that it already had")
+    return {"convergence_s": await swarm.settle()}
 
 
 @scenario(num_nodes=10, min_nodes=4)
-async def slow_blob_owner_dies(swarm: Swarm, num_nodes: int) -> Facts:
-    """The one who holds a delta is slow, and dies while the others fetch it; nobody waits, and it is not lost."""
-    await begin(swarm, num_nodes)
+async def slow_blob_owner_dies(swarm: Swarm, num_nodes: int) -> Metrics:
+    """A slow node crashes while others download its deltas. No node may be blocked and no delta lost."""
+    await start_swarm(swarm, num_nodes)
     await swarm.settle()
     owner, others = 0, [*range(1, num_nodes)]
-    swarm.links.slow_s[swarm.ids([owner])[0]] = 4.0
+    swarm.links.extra_delay_s[swarm.ids([owner])[0]] = 4.0
     for _ in range(8):
         await swarm.publish(owner)
     await swarm.clock.sleep(6.0)
     record = await swarm.publish(1)
-    spread_s = await swarm.until(
-        lambda: swarm.num_holding(record, 1) >= len(others), within_s=60.0, what="news past a slow owner"
+    spread_s = await swarm.wait_until(
+        lambda: swarm.count_holders(record, 1) >= len(others), within_s=60.0, description="delivery despite a slow peer"
     )
-    expect(spread_s <= 5 * swarm.gossip.period_s, f"a slow peer held up the news of others for {spread_s:.1f} s")
+    expect(spread_s <= 5 * swarm.gossip.period_s, f"a slow peer delayed other records for {spread_s:.1f} s")
     await swarm.crash(owner)
     await swarm.publish(2)
-    await swarm.until_equal(others)
+    await swarm.wait_until_equal(others)
     swarm.links.heal()
     await swarm.start(owner, 1)
-    return {"spread_beside_it_s": spread_s, "equal_after_s": await swarm.settle()}
+    return {"spread_despite_slow_peer_s": spread_s, "convergence_s": await swarm.settle()}
 
 
 @scenario(num_nodes=12)
-async def one_way_links(swarm: Swarm, num_nodes: int) -> Facts:
-    """A third of the nodes hear everything and are heard by nobody; the others are not held up."""
-    await begin(swarm, num_nodes)
+async def one_way_links(swarm: Swarm, num_nodes: int) -> Metrics:
+    """A third of the nodes can receive messages but not send them. The other nodes must not be blocked."""
+    await start_swarm(swarm, num_nodes)
     await swarm.settle()
-    unheard, heard = [*range(num_nodes // 3)], [*range(num_nodes // 3, num_nodes)]
-    swarm.links.mute.update(swarm.ids(unheard))
+    muted, healthy = [*range(num_nodes // 3)], [*range(num_nodes // 3, num_nodes)]
+    swarm.links.muted.update(swarm.ids(muted))
     for _ in range(5):
-        await asyncio.gather(swarm.publish(unheard[0]), swarm.publish(heard[0]))
+        await asyncio.gather(swarm.publish(muted[0]), swarm.publish(healthy[0]))
         await swarm.clock.sleep(5 * swarm.gossip.period_s)
-    spread_s = await swarm.until_equal(heard)
+    spread_s = await swarm.wait_until_equal(healthy)
     swarm.links.heal()
-    return {"spread_among_heard_s": spread_s, "equal_after_s": await swarm.settle()}
+    return {"spread_among_healthy_s": spread_s, "convergence_s": await swarm.settle()}
 
 
 @scenario(
     num_nodes=1000,
     min_nodes=20,
-    weather=Weather(loss=0.3, duplication=0.3, delay_s=(0.01, 0.4)),
+    conditions=NetworkConditions(loss=0.3, duplication=0.3, delay_s=(0.01, 0.4)),
     gossip=GossipConfig(period_s=5.0),
 )
-async def chaos(swarm: Swarm, num_nodes: int) -> Facts:
-    """30 % loss, 30 % duplication, reordering, two partitions and 10 % churn, while everybody is still joining."""
-    everybody, period_s = [*range(num_nodes)], swarm.gossip.period_s
-    starting = [asyncio.ensure_future(begin(swarm, num_nodes, publishing=0))]
+async def chaos(swarm: Swarm, num_nodes: int) -> Metrics:
+    """Nodes join under 30% loss, 30% duplication, reordering, two partitions and 10% churn."""
+    all_nodes, period_s = [*range(num_nodes)], swarm.gossip.period_s
+    starting = [asyncio.ensure_future(start_swarm(swarm, num_nodes, num_publishers=0))]
     await swarm.clock.sleep(2 * period_s)
-    for sides in (2, 3):
-        swarm.rng.shuffle(everybody)
-        swarm.links.cut(*(swarm.ids(everybody[side::sides]) for side in range(sides)))
-        victims = swarm.rng.sample(everybody, num_nodes // 20)
+    for num_sides in (2, 3):
+        swarm.rng.shuffle(all_nodes)
+        swarm.links.partition(*(swarm.ids(all_nodes[side::num_sides]) for side in range(num_sides)))
+        victims = swarm.rng.sample(all_nodes, num_nodes // 20)
         await asyncio.gather(*map(swarm.crash, victims))
-        await asyncio.gather(*map(swarm.publish, swarm.rng.sample(swarm.up, max(3, num_nodes // 200))))
+        await asyncio.gather(*map(swarm.publish, swarm.rng.sample(swarm.online, max(3, num_nodes // 200))))
         await swarm.clock.sleep(3 * period_s)
-        starting.append(asyncio.ensure_future(together(swarm, victims)))
+        starting.append(asyncio.ensure_future(restart_all(swarm, victims)))
         swarm.links.heal()
         await swarm.clock.sleep(period_s)
     settled_s = await swarm.settle()
     await asyncio.gather(*starting)
-    return {"equal_after_s": settled_s}
+    return {"convergence_s": settled_s}
 
 
-async def begin(swarm: Swarm, num_nodes: int, publishing: int | None = None) -> None:
-    """All come at once; each was given three others, which connects them all. The first ones have published."""
+async def start_swarm(swarm: Swarm, num_nodes: int, num_publishers: int | None = None) -> None:
+    """Start all nodes at once with up to three contacts each. Then the first `num_publishers` (or all) publish."""
     contacts = [swarm.rng.sample(range(number), min(3, number)) for number in range(num_nodes)]
     await asyncio.gather(*(swarm.start(number, *known) for number, known in enumerate(contacts)))
-    await asyncio.gather(*map(swarm.publish, range(num_nodes if publishing is None else publishing)))
+    await asyncio.gather(*map(swarm.publish, range(num_nodes if num_publishers is None else num_publishers)))
 
 
-async def together(swarm: Swarm, numbers: list[int]) -> None:
-    """These come back, all at once."""
+async def restart_all(swarm: Swarm, numbers: list[int]) -> None:
+    """Restart these nodes concurrently."""
     await asyncio.gather(*map(swarm.start, numbers))
 
 
-def expect(condition: bool, otherwise: str) -> None:
+def expect(condition: bool, message: str) -> None:
     if not condition:
-        raise PromiseBroken(otherwise)
+        raise InvariantViolation(message)

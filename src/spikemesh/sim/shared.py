@@ -1,7 +1,7 @@
-"""Record sets that are equal are one object, which a thousand nodes that hold the same set share.
+"""Intern record sets, so that simulated nodes with equal sets share one object.
 
-Only memory and time: a record set is a value, so whoever computes it, it is the same. Sums are each node's own, and
-signatures, deltas and digests of every message are checked by every node.
+This only saves memory and time, because record sets are immutable values. Each node still has its own accumulator, and
+still verifies the signatures, deltas and digests of every message.
 """
 
 from __future__ import annotations
@@ -12,45 +12,48 @@ from dataclasses import dataclass, field
 
 from spikemesh.crdt import Record, RecordSet, Replica
 
-MAX_HELD = 1024
+MAX_CACHED = 1024
 
 
 @dataclass(frozen=True, eq=False)
-class Pool:
-    """The last record sets, by digest and by what they came from."""
+class RecordSetPool:
+    """A cache of recent record sets, keyed by digest and by the insert operation that produced them."""
 
-    _sets: OrderedDict[bytes | tuple[bytes, tuple[bytes, ...]], SharedSet] = field(default_factory=OrderedDict)
+    _sets: OrderedDict[bytes | tuple[bytes, tuple[bytes, ...]], PooledRecordSet] = field(default_factory=OrderedDict)
 
     def share(self, replica: Replica) -> Replica:
-        return Replica(self.one(replica.records), replica.sum)
+        """Return a copy of `replica` that uses a pooled record set."""
+        return Replica(self.intern(replica.records), replica.accumulator)
 
-    def one(self, records: RecordSet) -> SharedSet:
-        """The set that is equal to `records`."""
-        held = self._sets.get(records.digest)
-        if held is None:
-            held = SharedSet(records.retractors, records.logs, self)
-            vars(held).update(vars(records))  # with all that is known of the set already
-            self._keep(records.digest, held)
-        return held
+    def intern(self, records: RecordSet) -> PooledRecordSet:
+        """Return the pooled set that equals `records`."""
+        pooled = self._sets.get(records.digest)
+        if pooled is None:
+            pooled = PooledRecordSet(records.retractors, records.logs, self)
+            vars(pooled).update(vars(records))  # Copy the cached properties too.
+            self._cache(records.digest, pooled)
+        return pooled
 
-    def inserted(self, before: SharedSet, records: list[Record]) -> SharedSet:
+    def insert(self, before: PooledRecordSet, records: list[Record]) -> PooledRecordSet:
         key = before.digest, tuple(record.id for record in records)
-        held = self._sets.get(key)
-        if held is None:
+        pooled = self._sets.get(key)
+        if pooled is None:
             after = RecordSet.insert(before, records)
-            held = before if after is before else self.one(after)
-            self._keep(key, held)
-        return held
+            pooled = before if after is before else self.intern(after)
+            self._cache(key, pooled)
+        return pooled
 
-    def _keep(self, key: bytes | tuple[bytes, tuple[bytes, ...]], held: SharedSet) -> None:
-        self._sets[key] = held
-        while len(self._sets) > MAX_HELD:
+    def _cache(self, key: bytes | tuple[bytes, tuple[bytes, ...]], pooled: PooledRecordSet) -> None:
+        self._sets[key] = pooled
+        while len(self._sets) > MAX_CACHED:
             self._sets.popitem(last=False)
 
 
 @dataclass(frozen=True, eq=False)
-class SharedSet(RecordSet):
-    pool: Pool = field(default_factory=Pool)
+class PooledRecordSet(RecordSet):
+    """A record set whose inserts are memoized in a pool."""
+
+    pool: RecordSetPool = field(default_factory=RecordSetPool)
 
     def insert(self, records: Iterable[Record]) -> RecordSet:
-        return self.pool.inserted(self, list(records))
+        return self.pool.insert(self, list(records))

@@ -1,19 +1,19 @@
-"""One scenario, one seed, one outcome: to the bit, on every machine."""
+"""Run one scenario. The same scenario and seed give a bit-identical result on every machine."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from spikemesh.errors import PromiseBroken
-from spikemesh.sim.clock import run_virtually
+from spikemesh.errors import InvariantViolation
+from spikemesh.sim.clock import run_in_virtual_time
 from spikemesh.sim.scenarios import SCENARIOS, Scenario
 from spikemesh.sim.swarm import Swarm
 
 
 @dataclass(frozen=True, kw_only=True)
-class Outcome:
-    """What a simulated swarm did and ended with. `trace` is a digest over everything that happened, in order."""
+class SimulationResult:
+    """The summary of a simulation. `trace` is a hash of everything that happened, in order."""
 
     scenario: str
     num_nodes: int
@@ -24,32 +24,42 @@ class Outcome:
     num_requests: int
     num_lost_messages: int
     set_digest: str
-    sum_digest: str
+    accumulator_digest: str
     trace: str
-    facts: Mapping[str, float]
+    metrics: Mapping[str, float]
 
 
-def simulate(name: str, *, num_nodes: int | None = None, seed: int = 0) -> Outcome:
-    """Tell a scenario. `PromiseBroken` says what went wrong and how to see it again; `ValueError` if there is none."""
+def simulate(name: str, *, num_nodes: int | None = None, seed: int = 0) -> SimulationResult:
+    """Run a scenario in virtual time and check the swarm's invariants.
+
+    Args:
+        name: A key of `SCENARIOS`.
+        num_nodes: Size of the swarm. The default depends on the scenario.
+        seed: The source of all randomness.
+
+    Raises:
+        InvariantViolation: A check failed. The message includes the command that reproduces the failure.
+        ValueError: The scenario is unknown, or `num_nodes` is too small for it.
+    """
     scenario = SCENARIOS.get(name)
     if scenario is None:
-        raise ValueError(f"there is no scenario {name!r}; there are {', '.join(SCENARIOS)}")
+        raise ValueError(f"unknown scenario {name!r}; choose one of {', '.join(SCENARIOS)}")
     count = scenario.num_nodes if num_nodes is None else num_nodes
     if count < scenario.min_nodes:
         raise ValueError(f"the scenario {name} needs at least {scenario.min_nodes} nodes, got {count}")
     try:
-        return run_virtually(_tell(scenario, count, seed))
-    except PromiseBroken as error:
-        again = f"spikemesh simulate --scenario {name} --nodes {count} --seed {seed}"
-        raise PromiseBroken(f"{error}. See it again with: {again}") from error
+        return run_in_virtual_time(_run_scenario(scenario, count, seed))
+    except InvariantViolation as error:
+        command = f"spikemesh simulate --scenario {name} --nodes {count} --seed {seed}"
+        raise InvariantViolation(f"{error}. Reproduce it with: {command}") from error
 
 
-async def _tell(scenario: Scenario, num_nodes: int, seed: int) -> Outcome:
-    async with Swarm(seed=seed, weather=scenario.weather, gossip=scenario.gossip) as swarm:
-        facts = await scenario.story(swarm, num_nodes)
-        end = swarm.node(swarm.up[0]).ledger.replica
+async def _run_scenario(scenario: Scenario, num_nodes: int, seed: int) -> SimulationResult:
+    async with Swarm(seed=seed, conditions=scenario.conditions, gossip=scenario.gossip) as swarm:
+        metrics = await scenario.script(swarm, num_nodes)
+        final = swarm.node(swarm.online[0]).ledger.replica
         history = swarm.history
-        return Outcome(
+        return SimulationResult(
             scenario=scenario.name,
             num_nodes=num_nodes,
             seed=seed,
@@ -58,8 +68,8 @@ async def _tell(scenario: Scenario, num_nodes: int, seed: int) -> Outcome:
             num_crashes=history.counts["crash"],
             num_requests=history.counts["request"],
             num_lost_messages=swarm.links.num_lost,
-            set_digest=end.records.digest.hex(),
-            sum_digest=end.sum.digest.hex(),
+            set_digest=final.records.digest.hex(),
+            accumulator_digest=final.accumulator.digest.hex(),
             trace=history.trace,
-            facts=facts,
+            metrics=metrics,
         )

@@ -1,4 +1,4 @@
-"""Bytes told apart: payload that is new to its receiver, payload it had, and everything else."""
+"""Split simulated traffic into new payload, repeated payload and control overhead."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from spikemesh.codec import BlobPart, Message
 from spikemesh.crdt import SyncMessage
 
 
-class Traffic:
-    """Payload is signed records and deltas; control is all other bytes of requests and replies, lost ones too."""
+class TrafficMeter:
+    """Counts bytes. Payload means signed records and deltas, and control means the rest of each message."""
 
     def __init__(self) -> None:
         self.reset()
@@ -19,19 +19,19 @@ class Traffic:
         self._seen: set[bytes] = set()
 
     def add(self, receiver: bytes, num_bytes: int, message: Message) -> None:
-        carried = 0
-        for piece in _payload(message):
-            carried += len(piece)
+        num_payload_bytes = 0
+        for piece in _get_payload(message):
+            num_payload_bytes += len(piece)
             key = blake3(receiver + piece).digest(16)
             if key in self._seen:
                 self.repeated_bytes += len(piece)
             else:
                 self._seen.add(key)
                 self.payload_bytes += len(piece)
-        self.control_bytes += num_bytes - carried
+        self.control_bytes += num_bytes - num_payload_bytes
 
 
-def _payload(message: Message) -> tuple[bytes, ...]:
+def _get_payload(message: Message) -> tuple[bytes, ...]:
     match message:
         case SyncMessage():
             return message.records

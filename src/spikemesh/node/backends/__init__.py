@@ -1,5 +1,6 @@
-"""Ways to others: gossip with peers, and buckets. They share a contract, `base.Way`, and know nothing of each other.
+"""Sync backends, which exchange records with other nodes: gossip with peers, and shared buckets.
 
-A bucket does more than that: it is a source of blobs to `node.admission` and of snapshots to `node.newcomer`. Whoever
-has another place where objects lie gives it the face of `bucket_calls.Objects` and uses the bucket's way.
+Each backend implements `base.SyncBackend` and is independent of the others. The bucket backend also supplies blobs to
+`node.admission` and snapshots to `node.catch_up`. To support another kind of object storage, implement
+`bucket_client.ObjectStore` and reuse `bucket.BucketBackend`.
 """

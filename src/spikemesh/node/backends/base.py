@@ -1,4 +1,4 @@
-"""What a node wants of a way to others, and what it hands to one."""
+"""The interface between a node and its sync backends."""
 
 from __future__ import annotations
 
@@ -6,46 +6,49 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from spikemesh.codec import SignedVouch, sign_vouch
+from spikemesh.codec import SignedAttestation, sign_attestation
 from spikemesh.crdt import Record
 from spikemesh.node.admission import Admission
 from spikemesh.node.clock import Clock, Offload
-from spikemesh.node.events import Events
+from spikemesh.node.events import EventBus
 from spikemesh.node.identity import Identity
 from spikemesh.node.ledger import Ledger
-from spikemesh.node.recompute import Recount
-from spikemesh.node.snapshot_server import SnapshotDesk
+from spikemesh.node.recompute import Recomputer
+from spikemesh.node.snapshot_server import SnapshotServer
 
 
-class Way(Protocol):
-    """How records and blobs get to others and from them."""
+class SyncBackend(Protocol):
+    """A mechanism for exchanging records and blobs with other nodes."""
 
     async def run(self) -> None:
-        """Exchange until cancelled. Raises what the own disk raises; the faults of others never end it."""
+        """Sync until canceled. Local disk errors propagate, but errors caused by other nodes must not."""
         ...
 
     def announce(self, records: Sequence[Record]) -> None:
-        """These are new here: others should hear of them soon."""
+        """Schedule newly inserted records to be sent to other nodes soon."""
         ...
 
 
 @dataclass(frozen=True, kw_only=True)
-class Context:
-    """What a way may use of its node."""
+class NodeContext:
+    """The parts of a node that a backend may use."""
 
     identity: Identity
     ledger: Ledger
     admission: Admission
-    snapshots: SnapshotDesk
-    recount: Recount
+    snapshots: SnapshotServer
+    recomputer: Recomputer
     clock: Clock
-    events: Events
+    events: EventBus
     offload: Offload
 
-    def vouch(self, set_digest: bytes) -> SignedVouch | None:
-        """This node's word for the sum that belongs to a set of records, if it passed through that set lately."""
-        sum_digest = self.ledger.vouch(set_digest)
-        if sum_digest is None:
+    def attest(self, set_digest: bytes) -> SignedAttestation | None:
+        """Sign a statement that the record set `set_digest` produced a certain accumulator digest on this node.
+
+        Return None if this node did not hold that record set recently.
+        """
+        accumulator_digest = self.ledger.lookup_digest(set_digest)
+        if accumulator_digest is None:
             return None
-        word = sign_vouch(self.ledger.run_id, set_digest, sum_digest, self.identity.private_key)
-        return SignedVouch(self.identity.id, word)
+        signature = sign_attestation(self.ledger.run_id, set_digest, accumulator_digest, self.identity.private_key)
+        return SignedAttestation(self.identity.id, signature)

@@ -1,15 +1,19 @@
-"""Gossip through a bucket: what a volunteer needs who can reach a shared folder and nobody else.
+"""Sync through a bucket (a shared folder or object store), for nodes that cannot reach any peer directly.
 
-genesis                                 the run's description; its hash names the folder
-blobs/<hash>                            deltas, the run's start, pieces of snapshots
-records/<author>/<number>-<id>          one signed record each
-snapshots/<2^40 - records>-<hash>       the names of a snapshot's pieces, as in the message; the newest comes first
-vouches/<set digest>/<author>           a signed word for the sum that belongs to a set of records
-wanted/<hash>                           somebody needs this blob and does not find it; who holds it writes it again
+The run's folder in the bucket has this layout:
 
-An object never changes: its name follows from its bytes. A blob is there before the record that names it. Anybody may
-write anything, so everything read passes the same admission as from a peer. Who can write to the bucket can also fill
-or empty it, which costs time and never correctness.
+    genesis                              the run's description, whose hash is the folder's name
+    blobs/<hash>                         deltas, the initial weights and snapshot pieces
+    records/<author>/<seq>-<id>          one signed record per object
+    snapshots/<2^40 - records>-<hash>    a `Snapshot` message that lists the pieces (the newest sorts first)
+    attestations/<set digest>/<author>   a signed statement of the accumulator digest for a record set
+    wanted/<hash>                        a request to upload a missing blob again
+
+Objects are immutable, because each name is determined by the content. A blob is uploaded before the record that refers
+to it. The bucket is untrusted, so its records pass the same validation as records from a peer. An attacker with write
+access can fill or empty the bucket, which slows nodes down but cannot corrupt their state.
+
+A "poll" is one pass that downloads the bucket's new records and uploads those that it lacks.
 """
 
 from __future__ import annotations
@@ -26,40 +30,43 @@ from typing import Any
 from blake3 import blake3
 
 from spikemesh.codec import (
+    ATTESTATION_BYTES,
     MAX_MESSAGE_BYTES,
     MAX_RECORD_BYTES,
-    VOUCH_BYTES,
     Snapshot,
     decode_message,
     encode_message,
-    read_vouch,
-    sign_vouch,
+    sign_attestation,
+    verify_attestation,
 )
 from spikemesh.crdt import Contribution, Record
-from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, SumFull, TransportError
-from spikemesh.node.backends.base import Context
-from spikemesh.node.backends.bucket_client import BucketCalls
-from spikemesh.node.events import Failed, Trouble
-from spikemesh.node.snapshot import MAX_VOUCHERS, Words, believes, check_offer, fetch_snapshot
+from spikemesh.errors import AccumulatorFull, BlobMissing, InvalidData, StoreCorrupt, TransportError
+from spikemesh.node.backends.base import NodeContext
+from spikemesh.node.backends.bucket_client import BucketClient
+from spikemesh.node.events import Failure, ImportantFailure
+from spikemesh.node.snapshot import MAX_ATTESTERS, Votes, check_offer, fetch_snapshot, is_trusted
 from spikemesh.node.statistics import BucketStatistics
 
 MAX_AUTHORS_PAGE = 1000
 MAX_PAGES = 64
-"""Pages of one author's records that one look reads."""
-MAX_TAKEN = 1024
-"""Records that one look takes in; the next look goes on."""
-DOUBT_SHARE = 0.1
-"""In so many looks who took its sum over reads again what others say of it: the first two may have lied together."""
+"""Maximum number of pages of one author's records to list per poll."""
+MAX_DOWNLOADS_PER_POLL = 1024
+"""Maximum number of records to download per poll. The next poll continues with the rest."""
+RECHECK_PROBABILITY = 0.1
+"""Chance per poll that a node with an unverified snapshot reads the attestations again.
+
+The first two attesters may have colluded.
+"""
 MAX_OFFERS = 4
 MAX_WANTED = 16
-FULL_EVERY = 16
-"""Looks between two that compare everything: they see what vanished, and a second record under an old number."""
+FULL_SYNC_EVERY = 16
+"""Polls between full listings, which detect deleted objects and reused sequence numbers."""
 SNAPSHOT_EVERY = 64
-"""Contributions that the newest snapshot in the bucket may lack before a volunteer writes another."""
-CONCURRENT = 4
-BEHIND_AFTER = 3
-MAX_PUT_OFF = 65_536
-MAX_BACKOFF = 8
+"""Minimum number of records by which the bucket's newest snapshot lags before a new one is written."""
+MAX_CONCURRENT_READS = 4
+FAILURES_BEFORE_SNAPSHOT = 3
+MAX_DEFERRED = 65_536
+MAX_BACKOFF_EXPONENT = 8
 
 _RECORD = re.compile(r"([0-9]{7})-([0-9a-f]{64})")
 _OFFER = re.compile(r"[0-9]{13}-([0-9a-f]{64})")
@@ -69,236 +76,247 @@ _NEWEST_FIRST = 1 << 40
 
 @dataclass(frozen=True, kw_only=True)
 class BucketConfig:
-    """Seconds between two looks: the first, doubled while nothing is new up to the second."""
+    """Polling intervals. The interval starts at `period_s` and doubles up to `max_period_s` while idle."""
 
     period_s: float = 5.0
-    longest_period_s: float = 60.0
+    max_period_s: float = 60.0
 
 
-class BucketGossip:
-    """Keeps one node and one bucket equal."""
+class BucketBackend:
+    """The sync backend that keeps a node and one bucket in sync."""
 
     def __init__(
         self,
         *,
-        context: Context,
-        calls: BucketCalls,
+        context: NodeContext,
+        client: BucketClient,
         rng: random.Random,
         config: BucketConfig | None = None,
     ) -> None:
-        self._calls, self._ledger, self._admission = calls, context.ledger, context.admission
-        self._snapshots, self._clock, self._disk = context.snapshots, context.clock, context.offload
-        self._recount = context.recount
+        self._client, self._ledger, self._admission = client, context.ledger, context.admission
+        self._snapshots, self._clock, self._offload = context.snapshots, context.clock, context.offload
+        self._recomputer = context.recomputer
         self._identity, self._rng, self._events = context.identity, rng, context.events
         self._config = config or BucketConfig()
-        self._me = context.identity.id
-        self._news = asyncio.Event()
-        self._busy = asyncio.Lock()
-        self._there: set[bytes] = set()
-        self._waiting: set[bytes] = set()
-        self._vouched: set[bytes] = set()
+        self._own_id = context.identity.id
+        self._has_new_records = asyncio.Event()
+        self._lock = asyncio.Lock()
+        self._in_bucket: set[bytes] = set()
+        self._absent_last_poll: set[bytes] = set()
+        self._attested: set[bytes] = set()
         self._confirmed: set[bytes] = set()
-        self._put_off_to: dict[bytes, tuple[int, int]] = {}
+        self._deferred: dict[bytes, tuple[int, int]] = {}
         self._author_cursor = ""
-        self._num_looks = 0
-        self.num_put = self.num_taken = self.num_vouchers = 0
-        self.problem: str | None = "not looked into yet"
+        self._num_polls = 0
+        self.num_uploaded = self.num_downloaded = self.num_attestations = 0
+        self.error: str | None = "not polled yet"
 
     def __str__(self) -> str:
-        return str(self._calls)
+        return str(self._client)
 
     def statistics(self) -> BucketStatistics:
-        return BucketStatistics(url=str(self), num_put=self.num_put, num_taken=self.num_taken, problem=self.problem)
+        return BucketStatistics(
+            url=str(self), num_uploaded=self.num_uploaded, num_downloaded=self.num_downloaded, error=self.error
+        )
 
     def announce(self, records: Sequence[Record]) -> None:
-        """Own records go out without waiting for the next look."""
-        self._news.set()
+        """Trigger an upload of this node's own records without waiting for the next poll."""
+        self._has_new_records.set()
 
     async def run(self) -> None:
-        """Look and put until cancelled. What the bucket does wrong is told in `problem` and tried again."""
+        """Poll and upload until canceled. Bucket errors are stored in `error`, and the poll is retried."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._look_forever())
-            group.create_task(self._put_forever())
+            group.create_task(self._poll_forever())
+            group.create_task(self._upload_forever())
 
-    async def _look_forever(self) -> None:
+    async def _poll_forever(self) -> None:
         wait_s = self._config.period_s
         while True:
             await self._clock.sleep(wait_s * self._rng.uniform(0.75, 1.25))
-            before = self.num_put + self.num_taken
-            await self.look()
-            busy = self.problem is None and self.num_put + self.num_taken > before
-            wait_s = self._config.period_s if busy else min(2 * wait_s, self._config.longest_period_s)
+            before = self.num_uploaded + self.num_downloaded
+            await self.sync()
+            busy = self.error is None and self.num_uploaded + self.num_downloaded > before
+            wait_s = self._config.period_s if busy else min(2 * wait_s, self._config.max_period_s)
 
-    async def _put_forever(self) -> None:
+    async def _upload_forever(self) -> None:
         while True:
-            await self._news.wait()
-            self._news.clear()
-            await self._guarded(self._put_own)
+            await self._has_new_records.wait()
+            self._has_new_records.clear()
+            await self._run_guarded(self._upload_own)
 
-    async def look(self) -> bool:
-        """Take in what is new in the bucket, put there what it lacks. False when it cannot be used now."""
-        return await self._guarded(self._look)
+    async def sync(self) -> bool:
+        """Poll the bucket once. Return False if the bucket is unavailable."""
+        return await self._run_guarded(self._poll)
 
-    async def _guarded(self, work: Callable[[], Awaitable[Any]]) -> bool:
-        async with self._busy:
+    async def _run_guarded(self, work: Callable[[], Awaitable[Any]]) -> bool:
+        async with self._lock:
             try:
                 await work()
             except (TransportError, InvalidData) as error:
-                self._events.tell(Trouble(peer=str(self), doing="no exchange", why=str(error)))
-                self.problem = str(error)
+                self._events.emit(ImportantFailure(peer=str(self), summary="bucket sync failed", reason=str(error)))
+                self.error = str(error)
                 return False
-        self.problem = None
+        self.error = None
         return True
 
-    # --- taking
+    # --- Downloading
 
-    async def _look(self) -> None:
-        full = self._num_looks % FULL_EVERY == 0
-        self._num_looks += 1
+    async def _poll(self) -> None:
+        full = self._num_polls % FULL_SYNC_EVERY == 0
+        self._num_polls += 1
         if full:
-            self._there.clear()
+            self._in_bucket.clear()
             genesis = self._ledger.genesis
-            await self._calls.found(genesis, lambda: self._held(genesis.init_hash))
-        wanted = [await self._compare(author, full) for author in await self._authors()]
-        in_turn = chain.from_iterable(zip_longest(*wanted))  # nobody's ten thousand records keep out another's one
-        await self._take([item for item in in_turn if item is not None][:MAX_TAKEN])
+            await self._client.initialize_run(genesis, lambda: self._read_local_blob(genesis.init_hash))
+        per_author = [await self._list_new_records(author, full) for author in await self._list_authors()]
+        # Take the authors in turn, so that one with thousands of records cannot starve the others.
+        interleaved = chain.from_iterable(zip_longest(*per_author))
+        await self._download([item for item in interleaved if item is not None][:MAX_DOWNLOADS_PER_POLL])
         if self._is_behind():
             await self.adopt_snapshot()
-        await self._put_lacking()
-        await self._answer_wanted()
-        await self._tend_snapshots()
+        await self._upload_absent()
+        await self._serve_blob_requests()
+        await self._maintain_snapshots()
 
-    async def _authors(self) -> list[bytes]:
-        """The authors that are known here, and those of the next page of the bucket's."""
-        page = await self._calls.page("records", self._author_cursor, MAX_AUTHORS_PAGE)
+    async def _list_authors(self) -> list[bytes]:
+        """Return the locally known authors and those on the next page of the bucket's listing."""
+        page = await self._client.list_page("records", self._author_cursor, MAX_AUTHORS_PAGE)
         self._author_cursor = page[-1][0] if len(page) == MAX_AUTHORS_PAGE else ""
         found = {bytes.fromhex(name) for name, _ in page if _HASH.fullmatch(name)}
         return sorted(found | self._ledger.replica.records.logs.keys())
 
-    async def _compare(self, author: bytes, full: bool) -> list[tuple[str, bytes]]:
-        """Names of this author's records that are there and not here; those that are both are remembered."""
+    async def _list_new_records(self, author: bytes, full: bool) -> list[tuple[str, bytes]]:
+        """Return (object name, record id) for the author's records that are in the bucket but not on this node.
+
+        Records that both have are added to `_in_bucket`.
+        """
         records = self._ledger.replica.records
-        held = {record.id: record for log in (records.logs.get(author, {}),) for rs in log.values() for record in rs}
+        local = {record.id: record for log in (records.logs.get(author, {}),) for rs in log.values() for record in rs}
         after = "" if full else f"{records.context.prefix(author) + 1:07d}"
-        wanted: list[tuple[str, bytes]] = []
+        new_records: list[tuple[str, bytes]] = []
         for _ in range(MAX_PAGES):
-            page = await self._calls.page(f"records/{author.hex()}", after)
+            page = await self._client.list_page(f"records/{author.hex()}", after)
             for name, num_bytes in page:
                 match = _RECORD.fullmatch(name)
                 record_id = bytes.fromhex(match[2]) if match else b""
-                if (record := held.get(record_id)) is not None:
-                    if num_bytes == len(record.wire):  # another length is a part of an upload: written again
-                        self._there.add(record_id)
+                if (record := local.get(record_id)) is not None:
+                    if num_bytes == len(record.wire):  # Any other size is a partial upload, which we will replace.
+                        self._in_bucket.add(record_id)
                 elif match and 0 < num_bytes <= MAX_RECORD_BYTES and self._is_due(record_id):
-                    wanted.append((f"records/{author.hex()}/{name}", record_id))
+                    new_records.append((f"records/{author.hex()}/{name}", record_id))
             if len(page) < MAX_AUTHORS_PAGE:
                 break
             after = page[-1][0]
-        return wanted
+        return new_records
 
-    async def _take(self, wanted: list[tuple[str, bytes]]) -> None:
+    async def _download(self, new_records: list[tuple[str, bytes]]) -> None:
         wires = []
-        for start in range(0, len(wanted), CONCURRENT):
-            part = wanted[start : start + CONCURRENT]
-            wires += await asyncio.gather(*(self._record(name, record_id) for name, record_id in part))
+        for start in range(0, len(new_records), MAX_CONCURRENT_READS):
+            batch = new_records[start : start + MAX_CONCURRENT_READS]
+            wires += await asyncio.gather(*(self._read_record(name, record_id) for name, record_id in batch))
         before = len(self._ledger.replica.records)
         await self._admission.admit([wire for wire in wires if wire is not None], self)
-        self.num_taken += len(self._ledger.replica.records) - before
-        held = {record.id for record in self._ledger.replica.records}
-        for _, record_id in wanted:
-            self._put_off(record_id, record_id in held)
+        self.num_downloaded += len(self._ledger.replica.records) - before
+        local_ids = {record.id for record in self._ledger.replica.records}
+        for _, record_id in new_records:
+            self._update_backoff(record_id, record_id in local_ids)
 
     def _is_behind(self) -> bool:
-        """Something was asked for often in vain: its delta may be kept by nobody, and a snapshot stands for it."""
-        due = [
-            failures for failures, look in self._put_off_to.values() if look == self._num_looks + 2 ** (failures - 1)
+        """Return whether a record keeps failing. Its delta may be pruned, and then only a snapshot helps."""
+        failure_counts = [
+            failures
+            for failures, retry_poll in self._deferred.values()
+            if retry_poll == self._num_polls + 2 ** (failures - 1)
         ]
-        return max(due, default=0) >= BEHIND_AFTER
+        return max(failure_counts, default=0) >= FAILURES_BEFORE_SNAPSHOT
 
     def _is_due(self, record_id: bytes) -> bool:
-        return self._put_off_to.get(record_id, (0, 0))[1] <= self._num_looks
+        return self._deferred.get(record_id, (0, 0))[1] <= self._num_polls
 
-    def _put_off(self, record_id: bytes, taken: bool) -> None:
-        """What could not be taken in is read again after 1, 2, 4, ... looks: it may be whole then, or never."""
-        failures, _ = self._put_off_to.pop(record_id, (0, 0))
-        if not taken:
-            self._put_off_to[record_id] = failures + 1, self._num_looks + 2 ** min(failures, MAX_BACKOFF)
-            if len(self._put_off_to) > MAX_PUT_OFF:
-                del self._put_off_to[next(iter(self._put_off_to))]
+    def _update_backoff(self, record_id: bytes, admitted: bool) -> None:
+        """Schedule a record that was not admitted for a retry after 1, 2, 4, ... polls."""
+        failures, _ = self._deferred.pop(record_id, (0, 0))
+        if not admitted:
+            self._deferred[record_id] = failures + 1, self._num_polls + 2 ** min(failures, MAX_BACKOFF_EXPONENT)
+            if len(self._deferred) > MAX_DEFERRED:
+                del self._deferred[next(iter(self._deferred))]
 
-    async def _record(self, name: str, record_id: bytes) -> bytes | None:
-        """The bytes under a record's name if they are what it says: a part of an upload is not refused for ever."""
+    async def _read_record(self, name: str, record_id: bytes) -> bytes | None:
+        """Read a record. Return None if its hash is wrong, so that a partial upload is retried, not rejected."""
         try:
-            wire = await self._calls.get(name, MAX_RECORD_BYTES)
+            wire = await self._client.get(name, MAX_RECORD_BYTES)
         except InvalidData:
             return None
         return wire if wire and blake3(wire).digest() == record_id else None
 
-    async def blob(self, digest: bytes, num_bytes: int) -> bytes:
-        """For the admission: a blob, or a request for it that others will find."""
+    async def fetch_blob(self, digest: bytes, num_bytes: int) -> bytes:
+        """Download a blob. If that fails, leave a request for it in `wanted/` and re-raise the error."""
         try:
-            return await self._calls.blob(digest, num_bytes)
+            return await self._client.fetch_blob(digest, num_bytes)
         except TransportError:
-            await self._calls.put(f"wanted/{digest.hex()}", b"?")
+            await self._client.put(f"wanted/{digest.hex()}", b"?")
             raise
 
-    # --- putting
+    # --- Uploading
 
-    async def _put_own(self) -> None:
-        await self._put(self._lacking(own=True))
+    async def _upload_own(self) -> None:
+        await self._upload(self._find_absent(own=True))
 
-    async def _put_lacking(self) -> None:
-        """Own records at once; those of others when the bucket lacked them at the last look too, since their
-        authors may be about to write them."""
-        await self._put_own()
-        lacking = list(self._lacking(own=False))
-        await self._put(record for record in lacking if record.id in self._waiting)
-        self._waiting = {record.id for record in lacking}
+    async def _upload_absent(self) -> None:
+        """Upload the records that the bucket lacks.
 
-    def _lacking(self, *, own: bool) -> Iterable[Record]:
+        This node's own records go first. Another author's record is uploaded only if it was also absent at the previous
+        poll, because its author may be about to upload it.
+        """
+        await self._upload_own()
+        absent = list(self._find_absent(own=False))
+        await self._upload(record for record in absent if record.id in self._absent_last_poll)
+        self._absent_last_poll = {record.id for record in absent}
+
+    def _find_absent(self, *, own: bool) -> Iterable[Record]:
         records = self._ledger.replica.records
-        for author, held in sorted(records.logs.items()):
-            if (author == self._me) == own:
-                for seq in sorted(held):
-                    yield from (record for record in held[seq] if record.id not in self._there)
+        for author, log in sorted(records.logs.items()):
+            if (author == self._own_id) == own:
+                for seq in sorted(log):
+                    yield from (record for record in log[seq] if record.id not in self._in_bucket)
 
-    async def _put(self, records: Iterable[Record]) -> None:
+    async def _upload(self, records: Iterable[Record]) -> None:
         for record in list(records):
             if isinstance(record.body, Contribution) and record.id in self._ledger.replica.records.visible:
-                blob = await self._held(record.body.delta_hash)
+                blob = await self._read_local_blob(record.body.delta_hash)
                 if blob is None:
-                    continue  # folded into a snapshot, here as for whoever comes
-                await self._calls.put(f"blobs/{record.body.delta_hash.hex()}", blob)
-            await self._calls.put(f"records/{record.author.hex()}/{record.seq:07d}-{record.id.hex()}", record.wire)
-            self._there.add(record.id)
-            self.num_put += 1
+                    continue  # The delta is gone here, so other nodes must get this contribution from a snapshot.
+                await self._client.put(f"blobs/{record.body.delta_hash.hex()}", blob)
+            await self._client.put(f"records/{record.author.hex()}/{record.seq:07d}-{record.id.hex()}", record.wire)
+            self._in_bucket.add(record.id)
+            self.num_uploaded += 1
 
-    async def _held(self, digest: bytes) -> bytes | None:
+    async def _read_local_blob(self, digest: bytes) -> bytes | None:
         try:
-            return await self._disk(self._ledger.store.blobs.get, digest)
+            return await self._offload(self._ledger.store.blobs.get, digest)
         except (BlobMissing, StoreCorrupt):
-            return self._snapshots.piece(digest)
+            return self._snapshots.get_piece(digest)
 
-    async def _answer_wanted(self) -> None:
-        for name, _ in await self._calls.page("wanted", limit=MAX_WANTED):
+    async def _serve_blob_requests(self) -> None:
+        for name, _ in await self._client.list_page("wanted", limit=MAX_WANTED):
             if not _HASH.fullmatch(name):
                 continue
-            blob = await self._held(bytes.fromhex(name))
+            blob = await self._read_local_blob(bytes.fromhex(name))
             if blob is not None:
-                await self._calls.put(f"blobs/{name}", blob)
-                await self._calls.delete(f"wanted/{name}")
+                await self._client.put(f"blobs/{name}", blob)
+                await self._client.delete(f"wanted/{name}")
 
-    # --- snapshots
+    # --- Snapshots
 
-    async def _offers(self) -> list[Snapshot]:
-        """The newest snapshots in the bucket that can be read and fit this run."""
+    async def _list_offers(self) -> list[Snapshot]:
+        """Return the bucket's newest snapshots that are readable and valid for this run."""
         offers = []
-        for name, num_bytes in await self._calls.page("snapshots", limit=MAX_OFFERS):
+        for name, num_bytes in await self._client.list_page("snapshots", limit=MAX_OFFERS):
             match = _OFFER.fullmatch(name)
             if match is None or num_bytes > MAX_MESSAGE_BYTES:
                 continue
             try:
-                data = await self._calls.get(f"snapshots/{name}", MAX_MESSAGE_BYTES)
+                data = await self._client.get(f"snapshots/{name}", MAX_MESSAGE_BYTES)
                 if data is None or blake3(data).hexdigest() != match[1]:
                     continue
                 offer = decode_message(data)
@@ -306,84 +324,86 @@ class BucketGossip:
                     check_offer(offer, self._ledger, str(self))
                     offers.append(offer)
             except InvalidData as error:
-                self._events.tell(Failed(peer=str(self), doing="not a snapshot of this run", why=str(error)))
+                self._events.emit(Failure(peer=str(self), summary="invalid snapshot", reason=str(error)))
         return offers
 
-    async def _tend_snapshots(self) -> None:
-        """Vouch for the snapshots whose records gave this node a sum; write one when all there are old."""
-        offers = await self._offers()
+    async def _maintain_snapshots(self) -> None:
+        """Attest the snapshots that this node can check, and write a new one if all are outdated."""
+        offers = await self._list_offers()
         for offer in offers:
-            mine = self._ledger.vouch(offer.set_digest)
-            again = self._ledger.is_taken_over and self._rng.random() < DOUBT_SHARE
-            if mine is None or (offer.set_digest in self._confirmed and not again):
+            local_digest = self._ledger.lookup_digest(offer.set_digest)
+            recheck = self._ledger.has_unverified_snapshot and self._rng.random() < RECHECK_PROBABILITY
+            if local_digest is None or (offer.set_digest in self._confirmed and not recheck):
                 continue
-            if offer.set_digest not in self._vouched:
-                await self._vouch(offer.set_digest, mine)
-            words = await self._vouchers(offer)
-            if mine != offer.sum_digest or words.contradicting:
-                self._recount.contradicted()
-            elif len(words.agreeing) > 1:
+            if offer.set_digest not in self._attested:
+                await self._attest(offer.set_digest, local_digest)
+            votes = await self._collect_votes(offer)
+            if local_digest != offer.accumulator_digest or votes.contradicting:
+                self._recomputer.report_mismatch()
+            elif len(votes.agreeing) > 1:
                 self._ledger.confirm(offer.set_digest)
                 self._confirmed.add(offer.set_digest)
-        num_mine = len(self._ledger.replica.records)
-        page = await self._calls.page("snapshots", limit=1) if offers else []
-        num_theirs = max((_NEWEST_FIRST - int(name[:13]) for name, _ in page if _OFFER.fullmatch(name)), default=0)
-        if num_mine - num_theirs >= SNAPSHOT_EVERY * self._rng.uniform(1.0, 2.0):
-            await self._write_snapshot(num_mine)
+        num_local = len(self._ledger.replica.records)
+        page = await self._client.list_page("snapshots", limit=1) if offers else []
+        num_in_snapshot = max((_NEWEST_FIRST - int(name[:13]) for name, _ in page if _OFFER.fullmatch(name)), default=0)
+        if num_local - num_in_snapshot >= SNAPSHOT_EVERY * self._rng.uniform(1.0, 2.0):
+            await self._write_snapshot(num_local)
 
     async def _write_snapshot(self, num_records: int) -> None:
         offer = self._snapshots.offer()
         for digest in dict.fromkeys((offer.records_hash, *offer.chunk_hashes)):
-            part = self._snapshots.piece(digest)
-            if part is None:
-                return  # pushed out of memory by newer ones: the next look makes another
-            await self._calls.put(f"blobs/{digest.hex()}", part)
-        await self._vouch(offer.set_digest, offer.sum_digest)
+            piece = self._snapshots.get_piece(digest)
+            if piece is None:
+                return  # Newer offers evicted this one. The next poll tries again.
+            await self._client.put(f"blobs/{digest.hex()}", piece)
+        await self._attest(offer.set_digest, offer.accumulator_digest)
         data = encode_message(offer)
         name = f"{_NEWEST_FIRST - num_records:013d}-{blake3(data).hexdigest()}"
-        await self._calls.put(f"snapshots/{name}", data)
+        await self._client.put(f"snapshots/{name}", data)
 
-    async def _vouch(self, set_digest: bytes, sum_digest: bytes) -> None:
-        data = sign_vouch(self._ledger.run_id, set_digest, sum_digest, self._identity.private_key)
-        await self._calls.put(f"vouches/{set_digest.hex()}/{self._me.hex()}", data)
-        self._vouched.add(set_digest)
+    async def _attest(self, set_digest: bytes, accumulator_digest: bytes) -> None:
+        data = sign_attestation(self._ledger.run_id, set_digest, accumulator_digest, self._identity.private_key)
+        await self._client.put(f"attestations/{set_digest.hex()}/{self._own_id.hex()}", data)
+        self._attested.add(set_digest)
 
     async def adopt_snapshot(self) -> bool:
-        """Join the newest snapshot that two volunteers vouch for, else the newest; False without any.
+        """Adopt the newest trusted snapshot in the bucket, preferring one with at least two attestations.
 
-        Who has something to lose takes none but on the word of those whom it believes.
+        `is_trusted` decides which snapshots are acceptable. Return False if none could be adopted.
         """
         try:
-            offers = [(offer, await self._vouchers(offer)) for offer in await self._offers()]
-            for offer, words in sorted(offers, key=lambda pair: -min(len(pair[1].agreeing), 2)):
-                if not believes(self._ledger, self._me, words):
+            offers = [(offer, await self._collect_votes(offer)) for offer in await self._list_offers()]
+            for offer, votes in sorted(offers, key=lambda pair: -min(len(pair[1].agreeing), 2)):
+                if not is_trusted(self._ledger, self._own_id, votes):
                     continue
-                replica = await fetch_snapshot(self._calls.blob, self._ledger, offer)
+                replica = await fetch_snapshot(self._client.fetch_blob, self._ledger, offer)
                 await self._admission.adopt(replica)
-                self.num_vouchers = max(0, len(words.agreeing) - 1)  # one of them wrote it
+                self.num_attestations = max(0, len(votes.agreeing) - 1)  # The snapshot's writer is not counted.
                 return True
-        except (TransportError, InvalidData, BlobMissing, SumFull) as error:
-            self._events.tell(Failed(peer=str(self), doing="no snapshot", why=str(error)))
+        except (TransportError, InvalidData, BlobMissing, AccumulatorFull) as error:
+            self._events.emit(Failure(peer=str(self), summary="snapshot download failed", reason=str(error)))
         return False
 
-    async def _vouchers(self, offer: Snapshot) -> Words:
-        """Who signed for the offered sum, and who for another: of those whose word matters most here, and of a page."""
-        folder = f"vouches/{offer.set_digest.hex()}"
-        weightiest = sorted(self._ledger.replica.records.num_visible.items(), key=lambda item: -item[1])
-        names = [author.hex() for author in (self._ledger.genesis.founder, *(a for a, _ in weightiest[:MAX_VOUCHERS]))]
-        page = await self._calls.page(folder, limit=MAX_VOUCHERS)
-        names += [name for name, num_bytes in page if _HASH.fullmatch(name) and num_bytes == VOUCH_BYTES]
-        sums: dict[bytes, bytes] = {}
+    async def _collect_votes(self, offer: Snapshot) -> Votes:
+        """Read the attestations of the founder, the top contributors and one page of other authors."""
+        folder = f"attestations/{offer.set_digest.hex()}"
+        top_authors = sorted(self._ledger.replica.records.num_visible.items(), key=lambda item: -item[1])
+        names = [
+            author.hex() for author in (self._ledger.genesis.founder, *(a for a, _ in top_authors[:MAX_ATTESTERS]))
+        ]
+        page = await self._client.list_page(folder, limit=MAX_ATTESTERS)
+        names += [name for name, num_bytes in page if _HASH.fullmatch(name) and num_bytes == ATTESTATION_BYTES]
+        digests: dict[bytes, bytes] = {}
         for name in dict.fromkeys(names):
             author = bytes.fromhex(name)
             with contextlib.suppress(InvalidData):
-                word = await self._calls.get(f"{folder}/{name}", VOUCH_BYTES)
-                if word is not None:
-                    sums[author] = read_vouch(
-                        word, run_id=self._ledger.run_id, set_digest=offer.set_digest, author=author
+                attestation = await self._client.get(f"{folder}/{name}", ATTESTATION_BYTES)
+                if attestation is not None:
+                    digests[author] = verify_attestation(
+                        attestation, run_id=self._ledger.run_id, set_digest=offer.set_digest, author=author
                     )
-        agreeing = frozenset(author for author, theirs in sums.items() if theirs == offer.sum_digest)
-        if len(agreeing) < len(sums):
-            why = f"{self} holds two sums for the same records"
-            self._events.tell(Trouble(peer=str(self), doing="a snapshot may be false", why=why))
-        return Words(agreeing, frozenset(sums) - agreeing)
+        agreeing = frozenset(author for author, digest in digests.items() if digest == offer.accumulator_digest)
+        if len(agreeing) < len(digests):
+            reason = f"{self} has attestations of different accumulators for the same records"
+            self._events.emit(ImportantFailure(peer=str(self), summary="a snapshot may be forged", reason=reason))
+        return Votes(agreeing, frozenset(digests) - agreeing)

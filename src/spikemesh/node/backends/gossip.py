@@ -1,7 +1,12 @@
-"""Gossip: new records are pushed to a few peers at once; now and then everything is compared with a random one.
+"""The peer-to-peer sync backend: epidemic gossip with anti-entropy.
 
-Both are the same exchange of `next_message` and `receive`, because for a CRDT spreading news and repairing a loss are
-the same thing. Demers et al., "Epidemic algorithms for replicated database maintenance" (1987).
+New records are pushed to a few peers immediately. In addition, once per period the node reconciles its whole record set
+with a random peer. Both use the same exchange of `generate_sync_message` and `receive_sync_message`, because for a
+CRDT, spreading an update and repairing a lost one are the same operation. See Demers et al., "Epidemic algorithms for
+replicated database maintenance" (1987).
+
+A "contributor" is a node that has authored part of the merged model (`Ledger.is_contributor`). Contributors get
+priority, because an attacker can create any number of other identities for free.
 """
 
 from __future__ import annotations
@@ -13,85 +18,96 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
-from spikemesh.codec import Hello, Message, Refused
-from spikemesh.crdt import Record, SyncMessage, SyncState, next_message, receive
+from spikemesh.codec import Hello, Message, Refusal
+from spikemesh.crdt import Record, SyncMessage, SyncState, generate_sync_message, receive_sync_message
 from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable
-from spikemesh.node.backends.base import Context
-from spikemesh.node.events import Diverged, Failed
-from spikemesh.node.peers import Peer, PeerTable, address_of
-from spikemesh.node.rpc import REQUEST_TIMEOUT_S, ask, greet
-from spikemesh.transport import PeerAddress, Slots, Transport
+from spikemesh.node.backends.base import NodeContext
+from spikemesh.node.events import Failure, PeerDiverged
+from spikemesh.node.peers import Peer, PeerTable, to_peer_address
+from spikemesh.node.rpc import REQUEST_TIMEOUT_S, call_peer, greet
+from spikemesh.transport import FairSlots, PeerAddress, Transport
 
 MAX_TURNS = 64
-"""Messages one side sends in one exchange at most; 64 of half a megabyte of records, the rest in the next one."""
+"""Maximum messages per side in one exchange. Each has up to 0.5 MB of records, and the rest waits."""
 
-GREET_SHARE = 0.5
-"""Of the comparisons, so many begin with a greeting: it tells where this node is now, and where others are."""
+GREET_PROBABILITY = 0.5
+"""Chance that a reconciliation starts with a greeting, which updates peer addresses on both sides."""
 
-STRANGER_SHARE = 0.25
-"""In so many periods a peer that never answered is greeted too, if there is one: that is how peers are found."""
+DISCOVERY_PROBABILITY = 0.25
+"""Chance per period of also greeting a peer that is not yet known to be reachable."""
 
-NUM_WORKING = 2
-"""Of the peers to which a volunteer whose work counts sends news, at least so many are such too, if it knows them."""
+MIN_CONTRIBUTORS = 2
+"""A contributor pushes new records to at least this many other contributors, if it knows that many."""
 
-WORKING_SHARE = 0.5
-"""So many of its comparisons are with one of those."""
+CONTRIBUTOR_PROBABILITY = 0.5
+"""Chance that a contributor insists on another contributor as its reconciliation partner."""
 
-LOOK_FOR_S = 2.0
-"""For a greeting of a peer that was lost. A connection that is tried while the network is cut and soon after it tells
-nobody of its end: QUIC repeats its first packet after 1, 3 and 7 s. So rather try anew, once a period."""
+REDIAL_TIMEOUT_S = 2.0
+"""Timeout for greeting a lost peer.
 
-MAX_NEWS = 64
-"""Authors told of at once. Who learns of more in one go has caught up, and the others know them."""
+QUIC resends its first packet only after 1, 3 and 7 s, so an attempt that began during an outage is slow to notice that
+the outage is over. A new attempt in every period is faster.
+"""
+
+MAX_PUSHED_AUTHORS = 64
+"""Maximum authors per push. A node with more to push was catching up, so its peers have the records."""
 
 MAX_INBOX = 32
-"""Messages with records that wait to be taken in; a peer that finds no room comes again."""
+"""Maximum number of messages whose records await admission. Further senders are asked to retry."""
 
 MAX_ADMISSIONS = 8
-"""Of these are taken in at once."""
+"""Maximum number of inbox messages that are admitted concurrently."""
 
-NUM_ASKED = 8
-"""Peers that are asked what they hold under this node's own key."""
+NUM_OWN_RECORD_PEERS = 8
+"""Number of peers to ask for records that are signed with this node's key."""
 
-MAX_TALKS = 32
-"""Peers of whom is remembered what they said: those that said something last."""
+MAX_SYNC_STATES = 32
+"""Sync state is kept for this many peers, namely those that sent a message most recently."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class GossipConfig:
-    """`period_s` between two comparisons with a random peer; news go to `fanout` peers at once."""
+    """Gossip settings.
+
+    Attributes:
+        period_s: Average time between two full reconciliations with a random peer.
+        fanout: Number of peers that new records are pushed to.
+    """
 
     period_s: float = 2.0
     fanout: int = 3
 
 
-class Gossip:
+class GossipBackend:
+    """The sync backend that exchanges records directly with peers."""
+
     def __init__(
         self,
         *,
-        context: Context,
+        context: NodeContext,
         config: GossipConfig,
-        hello: Callable[[], Hello],
+        make_hello: Callable[[], Hello],
         peers: PeerTable,
         transport: Transport,
         rng: random.Random,
     ) -> None:
         self._ledger, self._admission, self._clock = context.ledger, context.admission, context.clock
-        self._me, self._offload = context.identity.id, context.offload
-        self._config, self.hello, self._recount, self._peers = config, hello, context.recount, peers
+        self._own_id, self._offload = context.identity.id, context.offload
+        self._config, self.make_hello, self._recomputer, self._peers = config, make_hello, context.recomputer, peers
         self._transport, self._rng, self._events = transport, rng, context.events
-        self._news = asyncio.Event()
-        self._fresh: dict[bytes, None] = {}
-        self._busy: dict[bytes, dict[bytes, None]] = {}  # who is talked to, and news for afterwards
-        self._arrived: asyncio.Queue[tuple[Peer, tuple[bytes, ...], bool]] = asyncio.Queue()
-        self._inbox, self._admissions = Slots(MAX_INBOX), Slots(MAX_ADMISSIONS)
-        self._talks: OrderedDict[bytes, Peer] = OrderedDict()
+        self._has_new_records = asyncio.Event()
+        self._updated_authors: dict[bytes, None] = {}
+        # The peers with an exchange in progress, each with the authors to push to it afterwards.
+        self._busy: dict[bytes, dict[bytes, None]] = {}
+        self._inbound: asyncio.Queue[tuple[Peer, tuple[bytes, ...], bool]] = asyncio.Queue()
+        self._inbox, self._admissions = FairSlots(MAX_INBOX), FairSlots(MAX_ADMISSIONS)
+        self._recent_peers: OrderedDict[bytes, Peer] = OrderedDict()
         self.diverged: set[bytes] = set()
 
     def announce(self, records: Sequence[Record]) -> None:
-        """The push loop tells others whose records are new."""
-        self._fresh.update(dict.fromkeys(record.author for record in records))
-        self._news.set()
+        """Queue the authors of `records` for the next push."""
+        self._updated_authors.update(dict.fromkeys(record.author for record in records))
+        self._has_new_records.set()
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -100,182 +116,194 @@ class Gossip:
             group.create_task(self._admit_forever())
 
     async def _push_forever(self) -> None:
-        """A peer that does not answer holds up nobody: there is one exchange per peer at most, each its own task."""
+        """Push new records. Each peer gets its own task, so an unresponsive one does not delay the others."""
         async with asyncio.TaskGroup() as exchanges:
             while True:
-                await self._news.wait()
-                self._news.clear()
-                news, self._fresh = tuple(islice(self._fresh, MAX_NEWS)), {}
-                for peer in self._pick(self._config.fanout, NUM_WORKING):
-                    exchanges.create_task(self.exchange(peer, news))
+                await self._has_new_records.wait()
+                self._has_new_records.clear()
+                authors, self._updated_authors = tuple(islice(self._updated_authors, MAX_PUSHED_AUTHORS)), {}
+                for peer in self._pick_peers(self._config.fanout, MIN_CONTRIBUTORS):
+                    exchanges.create_task(self.exchange(peer, authors))
 
-    def _pick(self, count: int, num_working: int) -> list[Peer]:
-        """Random peers. If this node's work counts, that of `num_working` among them does too, where there are so many
-        who send their deltas in time: chance may miss those among free keys, and what they tell each other would not
-        arrive."""
+    def _pick_peers(self, count: int, min_contributors: int) -> list[Peer]:
+        """Pick up to `count` random peers.
+
+        If this node is a contributor, include `min_contributors` other contributors that deliver deltas on time, as far
+        as it knows any. Among many fake identities, a uniform sample could miss them all.
+        """
         chosen = self._peers.choose(count)
-        if not self._ledger.counts(self._me):
+        if not self._ledger.is_contributor(self._own_id):
             return chosen
-        working = [peer for peer in chosen if self._is_working(peer)]
-        if len(working) < num_working:
-            known = [peer for peer in self._peers.answering() if self._is_working(peer)]
-            working = self._rng.sample(known, min(num_working, len(known)))
-        return [*working, *(peer for peer in chosen if peer not in working)][:count]
+        contributors = [peer for peer in chosen if self._is_fast_contributor(peer)]
+        if len(contributors) < min_contributors:
+            candidates = [peer for peer in self._peers.reachable() if self._is_fast_contributor(peer)]
+            contributors = self._rng.sample(candidates, min(min_contributors, len(candidates)))
+        return [*contributors, *(peer for peer in chosen if peer not in contributors)][:count]
 
-    def _is_working(self, peer: Peer) -> bool:
-        return self._ledger.counts(peer.address.id) and peer.address.id not in self._admission.line.late
+    def _is_fast_contributor(self, peer: Peer) -> bool:
+        return (
+            self._ledger.is_contributor(peer.address.id) and peer.address.id not in self._admission.downlink.slow_peers
+        )
 
     async def _reconcile_forever(self) -> None:
         async with asyncio.TaskGroup() as exchanges:
             while True:
                 await self._clock.sleep(self._config.period_s * self._rng.uniform(0.75, 1.25))
-                await self._admission.opened()
-                for peer, greet_s in self._choose():
-                    exchanges.create_task(self._reconcile(peer, greet_s))
+                await self._admission.wait_until_open()
+                for peer, greet_timeout_s in self._choose_partners():
+                    exchanges.create_task(self._reconcile(peer, greet_timeout_s))
 
-    def _choose(self) -> list[tuple[Peer, float | None]]:
-        """Whom to compare everything with now, each once, and how long to wait for its welcome if it is greeted."""
+    def _choose_partners(self) -> list[tuple[Peer, float | None]]:
+        """Return this period's reconciliation partners, each with a greeting timeout (None: no greeting)."""
         chosen: dict[bytes, tuple[Peer, float | None]] = {}
-        for peer in self._pick(1, self._happens(WORKING_SHARE)):
-            chosen[peer.address.id] = peer, REQUEST_TIMEOUT_S if self._happens(GREET_SHARE) else None
-        if self._happens(STRANGER_SHARE):
-            for peer in self._peers.choose(1, strangers=True):
+        for peer in self._pick_peers(1, self._flip_coin(CONTRIBUTOR_PROBABILITY)):
+            chosen[peer.address.id] = peer, REQUEST_TIMEOUT_S if self._flip_coin(GREET_PROBABILITY) else None
+        if self._flip_coin(DISCOVERY_PROBABILITY):
+            for peer in self._peers.choose(1, prefer_unreachable=True):
                 chosen[peer.address.id] = peer, REQUEST_TIMEOUT_S
         if (lost := self._peers.choose_lost()) is not None:
-            chosen[lost.address.id] = lost, LOOK_FOR_S
+            chosen[lost.address.id] = lost, REDIAL_TIMEOUT_S
         return [*chosen.values()]
 
-    def _happens(self, share: float) -> bool:
-        return self._rng.random() < share
+    def _flip_coin(self, probability: float) -> bool:
+        return self._rng.random() < probability
 
-    async def _reconcile(self, peer: Peer, greet_s: float | None) -> None:
-        """Compare everything, whatever was said before; with `greet_s`, greet first and wait so long."""
-        if peer.address.id not in self._busy and (greet_s is None or await self.greet(peer.address, greet_s)):
+    async def _reconcile(self, peer: Peer, greet_timeout_s: float | None) -> None:
+        """Compare the whole record set with a peer, greeting it first if `greet_timeout_s` is given."""
+        if peer.address.id not in self._busy and (
+            greet_timeout_s is None or await self.greet(peer.address, greet_timeout_s)
+        ):
             peer.sync = SyncState()
             await self.exchange(peer)
 
     async def _admit_forever(self) -> None:
-        """Take in what peers brought of their own accord. One whose deltas are slow to come holds up no other."""
+        """Admit the records that peers pushed. A peer with slow deltas does not delay the others."""
 
-        async def admit(peer: Peer, wires: tuple[bytes, ...], counts: bool) -> None:
-            async with self._admissions.slot(counts=counts):
-                self._inbox.give_back(counts=counts)
+        async def admit(peer: Peer, wires: tuple[bytes, ...], is_contributor: bool) -> None:
+            async with self._admissions.slot(is_contributor=is_contributor):
+                self._inbox.release(is_contributor=is_contributor)
                 await self._admission.admit(wires, peer.address)
 
         async with asyncio.TaskGroup() as admissions:
             while True:
-                admissions.create_task(admit(*await self._arrived.get()))
+                admissions.create_task(admit(*await self._inbound.get()))
 
     async def greet(self, address: PeerAddress, timeout_s: float = REQUEST_TIMEOUT_S) -> bool:
-        """Say who and where we are, learn who else takes part. False when there is no answer."""
+        """Send this node's address to a peer and learn of other peers. Return False if the greeting fails."""
         try:
-            welcome = await greet(self._transport, address, self.hello(), timeout_s)
+            welcome = await greet(self._transport, address, self.make_hello(), timeout_s)
         except (PeerUnreachable, InvalidData) as error:
-            self._events.tell(Failed(peer=address.id.hex(), doing="no welcome", why=str(error)))
-            self._peers.failed(address.id)
+            self._events.emit(Failure(peer=address.id.hex(), summary="greeting failed", reason=str(error)))
+            self._peers.record_failure(address.id)
             return False
-        self._peers.met(address.id, welcome)
+        self._peers.record_greeting(address.id, welcome)
         for other in welcome.peers:
-            self._peers.learn(address_of(other), hearsay=True)
+            self._peers.add(to_peer_address(other), secondhand=True)
         return True
 
-    async def exchange(self, peer: Peer, news: tuple[bytes, ...] = ()) -> bool:
-        """Talk to one peer until neither side has anything to say. False when it does not answer.
+    async def exchange(self, peer: Peer, authors: tuple[bytes, ...] = ()) -> bool:
+        """Exchange sync messages with one peer until neither side has more to send.
 
-        With `news`, authors of new records, only of these; else of everything in which the two differ. A peer that was
-        never met, or that failed since, may not know this node: it is greeted first.
+        A peer that is new, or whose last request failed, may not know this node and is greeted first.
+
+        Args:
+            peer: The other side. If an exchange with it is in progress, `authors` are queued for afterwards.
+            authors: Sync only these authors' records. If empty, sync every difference.
+
+        Returns:
+            False if the exchange failed.
         """
-        if (waiting := self._busy.get(peer.address.id)) is not None:
-            waiting.update(dict.fromkeys(news))
+        if (queued := self._busy.get(peer.address.id)) is not None:
+            queued.update(dict.fromkeys(authors))
             return True
-        waiting = self._busy[peer.address.id] = {}
+        queued = self._busy[peer.address.id] = {}
         try:
-            answered = await self._exchange(peer, news)
-        finally:  # a newcomer waits only so long for its end
+            succeeded = await self._exchange(peer, authors)
+        finally:  # `Node.bootstrap` cancels an exchange that takes too long.
             del self._busy[peer.address.id]
-        return answered and (not waiting or await self.exchange(peer, tuple(waiting)))
+        return succeeded and (not queued or await self.exchange(peer, tuple(queued)))
 
-    async def hear_of_own(self, timeout_s: float) -> None:
-        """Take in what the peers that answer hold under this node's key, whatever else is being said to them."""
-        peers = [*self._peers.answering()]
-        chosen = self._rng.sample(peers, min(NUM_ASKED, len(peers)))
-        if asked := [asyncio.ensure_future(self._exchange(peer, (self._me,))) for peer in chosen]:
-            ended, late = await asyncio.wait(asked, timeout=timeout_s)
-            for exchange in late:
+    async def fetch_own_records(self, timeout_s: float) -> None:
+        """Fetch records signed with this node's key from reachable peers, even from busy ones."""
+        peers = [*self._peers.reachable()]
+        chosen = self._rng.sample(peers, min(NUM_OWN_RECORD_PEERS, len(peers)))
+        if tasks := [asyncio.ensure_future(self._exchange(peer, (self._own_id,))) for peer in chosen]:
+            done, pending = await asyncio.wait(tasks, timeout=timeout_s)
+            for exchange in pending:
                 exchange.cancel()
-            for exchange in ended:
-                exchange.result()  # raises what the own disk raised
+            for exchange in done:
+                exchange.result()  # Propagate local disk errors.
 
-    async def _exchange(self, peer: Peer, news: tuple[bytes, ...]) -> bool:
-        if news:
+    async def _exchange(self, peer: Peer, authors: tuple[bytes, ...]) -> bool:
+        if authors:
             peer.sync = SyncState()
         try:
-            if not peer.answered and not await self.greet(peer.address):
+            if not peer.is_reachable and not await self.greet(peer.address):
                 return False
             for _ in range(MAX_TURNS):
-                peer.sync, message = next_message(self._ledger.replica, peer.sync, news)
+                peer.sync, message = generate_sync_message(self._ledger.replica, peer.sync, authors)
                 if message is None:
                     break
-                self._recount.told(message.records)
-                reply = await ask(self._transport, peer.address, message, SyncMessage, offload=self._offload)
-                await self._take(peer, reply)
+                self._recomputer.report_sent(message.records)
+                reply = await call_peer(self._transport, peer.address, message, SyncMessage, offload=self._offload)
+                await self._handle_reply(peer, reply)
         except (PeerUnreachable, InvalidData) as error:
-            self._events.tell(Failed(peer=peer.address.id.hex(), doing="exchange broken off", why=str(error)))
+            self._events.emit(Failure(peer=peer.address.id.hex(), summary="sync failed", reason=str(error)))
             if isinstance(error, PeerRefused) and error.reason == "busy":
-                peer.sync = SyncState()  # it lives, and what it did not take must be said again
+                peer.sync = SyncState()  # The peer is alive, but the records that it refused must be sent again.
             else:
-                self._peers.failed(peer.address.id)
+                self._peers.record_failure(peer.address.id)
             return False
-        self._peers.succeeded(peer.address.id)
+        self._peers.record_success(peer.address.id)
         return True
 
-    def answer_sync(self, peer_id: bytes, message: SyncMessage) -> Message:
-        """The reply to a peer's message. What it brought is taken in afterwards, within bounds."""
+    def handle_sync(self, peer_id: bytes, message: SyncMessage) -> Message:
+        """Return the reply to a peer's sync message, and queue its records for admission."""
         peer = self._peers.get(peer_id)
         if peer is None:
-            return Refused(reason="stranger", text="say hello first")
-        counts = self._ledger.counts(peer_id)
-        if message.records and self._clock.monotonic_s() < peer.heard_from_s:
-            return Refused(reason="busy", text="what you brought lately was no record; try again in a minute")
-        if message.records and not self._inbox.has_room(counts=counts):
-            return Refused(reason="busy", text="too many records are waiting to be taken in; try again")
-        self._check(peer, message)
-        self._hear(peer, message)
+            return Refusal(reason="unknown peer", text="send a Hello message first")
+        is_contributor = self._ledger.is_contributor(peer_id)
+        if message.records and self._clock.monotonic_s() < peer.throttled_until_s:
+            return Refusal(reason="busy", text="you recently sent an invalid record; try again in a minute")
+        if message.records and not self._inbox.is_available(is_contributor=is_contributor):
+            return Refusal(reason="busy", text="too many records are awaiting admission; try again")
+        self._compare_digests(peer, message)
+        self._record_message(peer, message)
         if message.records:
-            self._inbox.take(counts=counts)
-            self._arrived.put_nowait((peer, message.records, counts))
-        peer.sync, reply = next_message(self._ledger.replica, peer.sync)
+            self._inbox.acquire_nowait(is_contributor=is_contributor)
+            self._inbound.put_nowait((peer, message.records, is_contributor))
+        peer.sync, reply = generate_sync_message(self._ledger.replica, peer.sync)
         if reply is None:
             replica = self._ledger.replica
-            return SyncMessage(set_digest=replica.records.digest, sum_digest=replica.sum.digest)
-        self._recount.told(reply.records)
+            return SyncMessage(set_digest=replica.records.digest, accumulator_digest=replica.accumulator.digest)
+        self._recomputer.report_sent(reply.records)
         return reply
 
-    async def _take(self, peer: Peer, reply: SyncMessage) -> None:
-        self._check(peer, reply)
-        self._hear(peer, reply)
+    async def _handle_reply(self, peer: Peer, reply: SyncMessage) -> None:
+        self._compare_digests(peer, reply)
+        self._record_message(peer, reply)
         if reply.records:
             await self._admission.admit(reply.records, peer.address)
 
-    def _hear(self, peer: Peer, message: SyncMessage) -> None:
-        """Remember what this peer says. Whoever has been quiet for longest is forgotten, which is always safe."""
-        peer.sync = receive(peer.sync, message)
-        peer.seen_s, peer.set_digest = self._clock.monotonic_s(), message.set_digest
-        self._talks[peer.address.id] = peer
-        self._talks.move_to_end(peer.address.id)
-        if len(self._talks) > MAX_TALKS:
-            self._talks.popitem(last=False)[1].sync = SyncState()
+    def _record_message(self, peer: Peer, message: SyncMessage) -> None:
+        """Update the peer's sync state. The least recently used state is dropped, which is always safe."""
+        peer.sync = receive_sync_message(peer.sync, message)
+        peer.last_seen_s, peer.set_digest = self._clock.monotonic_s(), message.set_digest
+        self._recent_peers[peer.address.id] = peer
+        self._recent_peers.move_to_end(peer.address.id)
+        if len(self._recent_peers) > MAX_SYNC_STATES:
+            self._recent_peers.popitem(last=False)[1].sync = SyncState()
 
-    def _check(self, peer: Peer, message: SyncMessage) -> None:
-        """Same records and another sum: a bug, bad memory or a lie, here or there."""
-        mine = self._ledger.vouch(message.set_digest)
-        if message.sum_digest is None:
+    def _compare_digests(self, peer: Peer, message: SyncMessage) -> None:
+        """Detect equal record sets with different accumulators: a bug, faulty RAM or a malicious node."""
+        local_digest = self._ledger.lookup_digest(message.set_digest)
+        if message.accumulator_digest is None:
             return
-        if mine in (None, message.sum_digest):
+        if local_digest in (None, message.accumulator_digest):
             self._ledger.confirm(message.set_digest)
             self.diverged.discard(peer.address.id)
             return
         if peer.address.id not in self.diverged:
             self.diverged = {peer_id for peer_id in self.diverged if self._peers.get(peer_id)} | {peer.address.id}
-            self._events.tell(Diverged(peer=peer.address.id.hex()))
-        self._recount.contradicted()
+            self._events.emit(PeerDiverged(peer=peer.address.id.hex()))
+        self._recomputer.report_mismatch()
