@@ -1,3 +1,5 @@
+"""Fixtures for the checkpoint tests."""
+
 from __future__ import annotations
 
 import tempfile
@@ -14,7 +16,7 @@ MEMORY = Path("/dev/shm")
 
 @contextmanager
 def place() -> Iterator[Path]:
-    """A folder of its own, in memory where the system offers that, with an index of known files inside."""
+    """Create a temporary folder (in RAM if possible) with its own file index cache."""
     memory = MEMORY if MEMORY.is_dir() else None
     with tempfile.TemporaryDirectory(dir=memory) as name, pytest.MonkeyPatch.context() as patch:
         patch.setenv(CACHE_VARIABLE, f"{name}/cache")

@@ -1,4 +1,4 @@
-"""Small checkpoints in every container, from plain bytes."""
+"""Test helpers that write and read small checkpoints in every supported format."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from pathlib import Path
 import numpy as np
 
 from spikemesh.files.safetensors_header import pack_header
-from spikemesh.kernels import ELEMENTS
+from spikemesh.kernels import ALL_DTYPES
 
 
 @dataclass(frozen=True)
 class Raw:
-    """One tensor as a file has it: the name of its type, its shape, its bytes."""
+    """A tensor as stored in a file: its dtype name, shape and bytes."""
 
     element: str
     shape: tuple[int, ...]
     data: bytes
 
     def __post_init__(self) -> None:
-        assert len(self.data) == math.prod(self.shape) * ELEMENTS[self.element].size_bytes
+        assert len(self.data) == math.prod(self.shape) * ALL_DTYPES[self.element].size_bytes
 
 
 Tensors = Mapping[str, Raw]
@@ -38,19 +38,19 @@ def i64(*values: int) -> Raw:
 
 
 def values(raw: Raw) -> list[float]:
-    """The numbers of an F32 or I64 tensor."""
+    """Return the values of an F32 or I64 tensor as a flat list."""
     return np.frombuffer(raw.data, {"F32": "<f4", "I64": "<i8"}[raw.element]).tolist()  # type: ignore[no-any-return]
 
 
 def write_safetensors(path: Path, tensors: Tensors, metadata: Mapping[str, str] | None = None) -> Path:
-    """In the order of `tensors`, which need not be that of names or sizes."""
+    """Write the tensors in the given order, which need not be sorted by name or size."""
     entries = [(name, raw.element, raw.shape, len(raw.data)) for name, raw in tensors.items()]
     path.write_bytes(pack_header(entries, metadata) + b"".join(raw.data for raw in tensors.values()))
     return path
 
 
 def read_safetensors(path: Path) -> dict[str, Raw]:
-    """Without our own reader: the header's JSON, and where it points to."""
+    """Parse a safetensors file independently of the reader under test."""
     data = path.read_bytes()
     end = 8 + int.from_bytes(data[:8], "little")
     header = json.loads(data[8:end])
@@ -67,14 +67,14 @@ def read_metadata(path: Path) -> dict[str, str]:
 
 
 def write_shards(folder: Path, tensors: Tensors, num_shards: int = 2) -> Path:
-    """A folder with an index, the tensors dealt out by turns."""
+    """Write a sharded checkpoint with an index, assigning tensors to shards round-robin."""
     folder.mkdir()
     weight_map = {}
     for number in range(num_shards):
         name = f"model-{number + 1:05}-of-{num_shards:05}.safetensors"
-        mine = {key: tensors[key] for key in list(tensors)[number::num_shards]}
-        write_safetensors(folder / name, mine)
-        weight_map |= dict.fromkeys(mine, name)
+        shard = {key: tensors[key] for key in list(tensors)[number::num_shards]}
+        write_safetensors(folder / name, shard)
+        weight_map |= dict.fromkeys(shard, name)
     index = folder / "model.safetensors.index.json"
     index.write_text(json.dumps({"metadata": {}, "weight_map": weight_map}))
     return folder
@@ -88,7 +88,7 @@ def write_torch(path: Path, value: object) -> Path:
 
 
 def torch_tensors(tensors: Tensors) -> dict[str, object]:
-    """As torch has them, dictionaries made of the dotted names."""
+    """Convert to torch tensors in nested dictionaries, with one level for each component of a dotted name."""
     import torch
 
     from spikemesh.checkpoint.io.torch_file import TYPES
@@ -97,16 +97,16 @@ def torch_tensors(tensors: Tensors) -> dict[str, object]:
     nested: dict[str, object] = {}
     for name, raw in tensors.items():
         *parents, leaf = name.split(".")
-        place = nested
+        node = nested
         for parent in parents:
-            place = place.setdefault(parent, {})  # type: ignore[assignment]
+            node = node.setdefault(parent, {})  # type: ignore[assignment]
         flat = torch.empty(math.prod(raw.shape), dtype=types[raw.element])
         if raw.data:
             flat.view(torch.uint8).numpy()[:] = np.frombuffer(raw.data, np.uint8)
-        place[leaf] = flat.reshape(raw.shape)
+        node[leaf] = flat.reshape(raw.shape)
     return nested
 
 
 def leftovers(folder: Path) -> Sequence[str]:
-    """What an interrupted merge must not leave behind."""
+    """List the `.unfinished` temporary files under `folder`."""
     return sorted(path.name for path in folder.rglob("*.unfinished"))

@@ -1,6 +1,6 @@
-"""Merges what it is given, in a process of its own, and prints how much private memory that took at most.
+"""Merge the given files and print the peak private memory that the merge used, in bytes.
 
-python -m tests.checkpoint.measured_merge OUT A B ...
+Usage: python -m tests.checkpoint.measured_merge OUT A B ...
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from spikemesh.checkpoint import merge
 
 
 def private_bytes() -> int:
-    """Memory that is this process's alone, without what is mapped from files."""
+    """Return this process's anonymous resident memory, which excludes memory-mapped files."""
     lines = Path("/proc/self/status").read_text().splitlines()
     return 1024 * next(int(line.split()[1]) for line in lines if line.startswith("RssAnon"))
 
 
 class Meter(threading.Thread):
-    """Looks every millisecond."""
+    """Sample the private memory every millisecond and record its peak."""
 
     def __init__(self) -> None:
         super().__init__(daemon=True)

@@ -1,6 +1,6 @@
-"""`spikemesh` with a merge that takes its time over every stretch, and says so, to be stopped in the middle.
+"""Run the CLI with a merge that logs and sleeps before each tile, so that tests can interrupt it.
 
-python -m tests.checkpoint.slow_merge SECONDS merge A B -o OUT
+Usage: python -m tests.checkpoint.slow_merge SECONDS merge A B -o OUT
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from typing import Any
 from spikemesh import cli
 from spikemesh.checkpoint.full import engine
 
-STRETCH = "another stretch\n"
+TILE_MESSAGE = "next tile\n"
 
 if __name__ == "__main__":
     seconds = float(sys.argv.pop(1))
     combine = engine.combine
 
-    def slowly(*args: Any, **kwargs: Any) -> Any:
-        sys.stderr.write(STRETCH)
+    def combine_slowly(*args: Any, **kwargs: Any) -> Any:
+        sys.stderr.write(TILE_MESSAGE)
         time.sleep(seconds)
         return combine(*args, **kwargs)
 
-    engine.combine = slowly
+    engine.combine = combine_slowly
     cli.main()

@@ -1,4 +1,4 @@
-"""Whatever goes wrong, OUT is as it was, nothing unfinished stays, and the error says what, where and what to do."""
+"""Test that a failed merge leaves the output unchanged, deletes its temporary files and raises a helpful error."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ import pytest
 
 from spikemesh.checkpoint import inspect, merge
 from spikemesh.checkpoint.io import writer
-from spikemesh.checkpoint.io.hashing import PIECE_BYTES
+from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
 from spikemesh.errors import CheckpointError, InvalidData, StoreError, StoreFull
 from tests.checkpoint.files import Raw, Tensors, f32, i64, leftovers, read_safetensors, values, write_safetensors
 from tests.machine import small_disk
 
 NAN, INF = float("nan"), float("inf")
-LONG = PIECE_BYTES + 8  # bytes: two stretches
+TWO_TILES_BYTES = CHUNK_BYTES + 8  # A tensor of this many bytes spans two tiles.
 
 
-def long(**at: float) -> Raw:
-    """A tensor of two stretches; `_5=1.0` puts 1 at element 5."""
-    data = np.zeros(LONG // 4, "<f4")
-    for place, value in at.items():
-        data[int(place.removeprefix("_"))] = value
+def two_tiles(**nonzero: float) -> Raw:
+    """Return a zero tensor that spans two tiles. The keyword `_5=1.0` sets element 5 to 1."""
+    data = np.zeros(TWO_TILES_BYTES // 4, "<f4")
+    for index, value in nonzero.items():
+        data[int(index.removeprefix("_"))] = value
     return Raw("F32", data.shape, data.tobytes())
 
 
@@ -37,9 +37,9 @@ def write(folder: Path, **inputs: Tensors) -> list[Path]:
     return [write_safetensors(folder / f"{name}.safetensors", tensors) for name, tensors in inputs.items()]
 
 
-LAST = LONG // 4 - 1
+LAST = TWO_TILES_BYTES // 4 - 1
 
-REFUSED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], str]] = {
+REJECTED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], str]] = {
     "shapes": (
         {"a": {"w": f32(1, 2)}, "b": {"w": f32(1, 2, shape=(2, 1))}},
         {},
@@ -70,14 +70,14 @@ REFUSED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], st
         CheckpointError,
         r"the mask of 'w' in .*mask\.safetensors is F32 \[2\], the tensor F32 \[1\]",
     ),
-    "many clashes": (
+    "many mismatches": (
         {"a": {f"w{i}": f32(1) for i in range(9)}, "b": {f"w{i}": f32(1, 2) for i in range(9)}},
         {},
         CheckpointError,
         r"'w4' .* And 4 more",
     ),
     "not a number": (
-        {"a": {"w": long(_0=1)}, "b": {"v": f32(1), "w": long(**{f"_{LAST}": NAN})}},
+        {"a": {"w": two_tiles(_0=1)}, "b": {"v": f32(1), "w": two_tiles(**{f"_{LAST}": NAN})}},
         {},
         InvalidData,
         rf"b\.safetensors has NaN or an infinity in tensor 'w', at element {LAST}.*inspect",
@@ -88,9 +88,9 @@ REFUSED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], st
         InvalidData,
         r"a\.safetensors has NaN .* 'w', at element 1,",
     ),
-    "infinity where nothing is held": (
+    "infinity under trimmed-mean": (
         {"a": {"w": f32(1)}, "b": {"w": f32(INF)}},
-        {"rule": "trimmed-mean"},
+        {"method": "trimmed-mean"},
         InvalidData,
         "b.safetensors has",
     ),
@@ -100,15 +100,15 @@ REFUSED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], st
         InvalidData,
         r"base\.safetensors has NaN .* 'w', at element 1",
     ),
-    "beyond the type": (
-        {"a": {"w": long(_3=2.0, **{f"_{LAST}": 65520.0})}},
+    "overflow of the output dtype": (
+        {"a": {"w": two_tiles(_3=2.0, **{f"_{LAST}": 65520.0})}},
         {"dtype": "f16"},
         CheckpointError,
         rf"beyond the range of F16 in tensor 'w', at element {LAST}\. Choose a wider type, such as --dtype f32",
     ),
-    "beyond the type of the sum": (
+    "overflow of the sum": (
         {"a": {"w": f32(3e38)}, "b": {"w": f32(2e38)}},
-        {"rule": "sum"},
+        {"method": "sum"},
         CheckpointError,
         "beyond the range of F32 in tensor 'w', at element 0",
     ),
@@ -124,7 +124,7 @@ REFUSED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], st
         CheckpointError,
         "BOOL tensor 'n' differs .* at element 0",
     ),
-    "other than booleans": (
+    "invalid booleans": (
         {"a": {"n": Raw("BOOL", (2,), b"\0\2")}},
         {},
         InvalidData,
@@ -134,32 +134,37 @@ REFUSED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], st
     "no inputs": ({}, {}, ValueError, "at least one checkpoint"),
     "one weight for two": ({"a": {"w": f32(1)}, "b": {"w": f32(2)}}, {"weights": [1]}, ValueError, "got 1 for 2"),
     "no weight": ({"a": {"w": f32(1)}}, {"weights": [0]}, ValueError, "expected a weight .*'0'"),
-    "weights of no use": (
+    "unused weights": (
         {"a": {"w": f32(1)}, "b": {"w": f32(2)}},
-        {"weights": [1, 2], "rule": "max-magnitude"},
+        {"weights": [1, 2], "method": "max-magnitude"},
         ValueError,
         "leave out the weights",
     ),
-    "a rule": ({"a": {"w": f32(1)}}, {"rule": "median"}, ValueError, "expected a rule of active-mean, .*'median'"),
-    "a type": ({"a": {"w": f32(1)}}, {"dtype": "f8"}, ValueError, "expected a type of keep, bf16, .*'f8'"),
+    "unknown method": (
+        {"a": {"w": f32(1)}},
+        {"method": "median"},
+        ValueError,
+        "expected a rule of active-mean, .*'median'",
+    ),
+    "unknown dtype": ({"a": {"w": f32(1)}}, {"dtype": "f8"}, ValueError, "expected a type of keep, bf16, .*'f8'"),
     "shards of a file": (
         {"a": {"w": f32(1)}},
         {"shard_bytes": 1000},
         CheckpointError,
-        r"out\.safetensors is one file; shards go into a folder",
+        r"out\.safetensors is a single file, but shards need a folder",
     ),
-    "a missing input": ({}, {"inputs": ["gone"]}, CheckpointError, r"gone is not there\. Expected a checkpoint file"),
-    "a missing base": ({"a": {"w": f32(1)}}, {"base": "gone"}, CheckpointError, "gone.safetensors is not there"),
+    "a missing input": ({}, {"inputs": ["gone"]}, CheckpointError, r"gone does not exist\. Expected a checkpoint file"),
+    "a missing base": ({"a": {"w": f32(1)}}, {"base": "gone"}, CheckpointError, "gone.safetensors does not exist"),
 }
 
 
 @pytest.mark.parametrize("existing", [False, True], ids=["new", "existing"])
-@pytest.mark.parametrize(("inputs", "options", "error", "words"), REFUSED.values(), ids=REFUSED.keys())
-def test_refused(
+@pytest.mark.parametrize(("inputs", "options", "error", "message"), REJECTED.values(), ids=REJECTED.keys())
+def test_invalid_merge_is_rejected(
     inputs: dict[str, Tensors],
     options: dict[str, Any],
     error: type[Exception],
-    words: str,
+    message: str,
     existing: bool,
     folder: Path,
 ) -> None:
@@ -169,16 +174,16 @@ def test_refused(
     options = dict(options)
     paths = {path.stem: path for path in write(folder, **inputs)}
     extras = {name: folder / f"{options.pop(name)}.safetensors" for name in ("base", "mask_from") if name in options}
-    given = options.pop("inputs", None) or [path for path in paths.values() if path not in extras.values()]
-    with pytest.raises(error, match=words):
-        merge(given, out=out, force=True, **extras, **options)
+    input_paths = options.pop("inputs", None) or [path for path in paths.values() if path not in extras.values()]
+    with pytest.raises(error, match=message):
+        merge(input_paths, out=out, force=True, **extras, **options)
     assert (out.read_bytes() == b"old") if existing else not out.exists()
     assert not leftovers(folder)
 
 
-def test_tables_are_compared_before_anything_is_read(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Even where two files look alike, so that their contents have to be found out."""
-    a, b = write(folder, a={"w": long()}, b={"w": f32(1)})
+def test_headers_are_validated_before_any_data_is_read(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This holds even if two files look identical and would have to be hashed."""
+    a, b = write(folder, a={"w": two_tiles()}, b={"w": f32(1)})
     copy = folder / "copy.safetensors"
     shutil.copy(a, copy)
     read: list[int] = []
@@ -186,24 +191,24 @@ def test_tables_are_compared_before_anything_is_read(folder: Path, monkeypatch: 
     monkeypatch.setattr(os, "preadv", lambda fd, out, at: read.append(sum(map(len, out))) or real(fd, out, at))  # type: ignore[func-returns-value]
     with pytest.raises(CheckpointError, match="do not fit together"):
         merge([a, copy, b], out=folder / "out.safetensors")
-    with pytest.raises(CheckpointError, match="is one file"):
+    with pytest.raises(CheckpointError, match="is a single file"):
         merge([a, copy], out=folder / "out.safetensors", shard_bytes=9)
     assert sum(read) == 0
     merge([a, copy], out=folder / "out.safetensors")
-    assert sum(read) > LONG
+    assert sum(read) > TWO_TILES_BYTES
 
 
-# ---- what is in the way ----------------------------------------------------------------------------------------------
+# ---- existing and invalid output paths -------------------------------------------------------------------------------
 
 
-def test_what_is_there_is_kept_without_force(folder: Path) -> None:
+def test_existing_output_is_kept_without_force(folder: Path) -> None:
     (a,) = write(folder, a={"w": f32(1)})
     (folder / "old").mkdir()
     (folder / "old" / "model.safetensors").write_bytes(b"old")
     (folder / "old.safetensors").write_bytes(b"old")
     (folder / "link.safetensors").symlink_to(folder / "nowhere")
     for name in ("old", "old.safetensors", "link.safetensors"):
-        with pytest.raises(CheckpointError, match=f"{name} is already there.*--force"):
+        with pytest.raises(CheckpointError, match=f"{name} already exists.*--force"):
             merge([a], out=folder / name)
     assert (folder / "old" / "model.safetensors").read_bytes() == b"old"
     assert (folder / "old.safetensors").read_bytes() == b"old"
@@ -211,27 +216,27 @@ def test_what_is_there_is_kept_without_force(folder: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("out", "words"),
+    ("out", "message"),
     [
-        ("gone/out.safetensors", "the folder .*gone is not there. Make it"),
-        ("a.safetensors/out", "the folder .*a.safetensors is not there"),
-        ("..", "no name for a result"),
+        ("gone/out.safetensors", "The folder .*gone does not exist. Create it"),
+        ("a.safetensors/out", "The folder .*a.safetensors does not exist"),
+        ("..", "not a valid output name"),
         ("x" * 300, "File name too long"),
         ("x" * 250, "File name too long"),
     ],
 )
-def test_places_that_cannot_be(folder: Path, out: str, words: str) -> None:
+def test_invalid_output_paths_are_rejected(folder: Path, out: str, message: str) -> None:
     (a,) = write(folder, a={"w": f32(1)})
-    with pytest.raises((CheckpointError, StoreError), match=words):
+    with pytest.raises((CheckpointError, StoreError), match=message):
         merge([a], out=folder / out, force=True)
-    with pytest.raises(CheckpointError, match="no name for a result"):
+    with pytest.raises(CheckpointError, match="not a valid output name"):
         merge([a], out=".", force=True)
     assert sorted(path.name for path in folder.iterdir()) in (["a.safetensors"], ["a.safetensors", "cache"])
 
 
 @pytest.mark.parametrize("make", ["sub-folder", "code.py", "notes.txt"])
 @pytest.mark.parametrize("out", ["out", "out.safetensors"])
-def test_force_removes_no_folder_of_other_things(folder: Path, make: str, out: str) -> None:
+def test_force_never_deletes_an_unrelated_folder(folder: Path, make: str, out: str) -> None:
     (a,) = write(folder, a={"w": f32(1)})
     (folder / out).mkdir()
     if make != "notes.txt":
@@ -241,7 +246,7 @@ def test_force_removes_no_folder_of_other_things(folder: Path, make: str, out: s
     else:
         (folder / out / make).write_text("precious")
     before = sorted((folder / out).rglob("*"))
-    with pytest.raises(CheckpointError, match=f"other things than a checkpoint, such as {make}.*Choose another name"):
+    with pytest.raises(CheckpointError, match=f"not part of a checkpoint, such as {make}.*Choose another name"):
         merge([a], out=folder / out, force=True)
     assert sorted((folder / out).rglob("*")) == before
 
@@ -251,14 +256,14 @@ def test_force_removes_no_folder_of_other_things(folder: Path, make: str, out: s
 def test_force_replaces(folder: Path, out: str, old: str) -> None:
     (a,) = write(folder, a={"w": f32(7)})
     elsewhere = folder / "elsewhere"
-    place = elsewhere if old.startswith("link") else folder / out
+    target = elsewhere if old.startswith("link") else folder / out
     if old.endswith("file"):
-        place.write_bytes(b"old")
+        target.write_bytes(b"old")
     else:
-        place.mkdir()
+        target.mkdir()
     if old in ("folder", "link to a folder"):
-        (place / "model-00001-of-00002.safetensors").write_bytes(b"old")
-        (place / "config.json").write_bytes(b"old")
+        (target / "model-00001-of-00002.safetensors").write_bytes(b"old")
+        (target / "config.json").write_bytes(b"old")
     if old.startswith("link"):
         (folder / out).symlink_to(elsewhere)
     merge([a], out=folder / out, force=True)
@@ -267,24 +272,24 @@ def test_force_replaces(folder: Path, out: str, old: str) -> None:
     else:
         assert values(read_safetensors(folder / out)["w"]) == [7]
     assert not (folder / out).is_symlink()
-    assert elsewhere.exists() == old.startswith("link")  # the link was replaced, not what it led to
+    assert elsewhere.exists() == old.startswith("link")  # The link was replaced, but not its target.
     assert not leftovers(folder)
 
 
-# ---- OUT among the inputs --------------------------------------------------------------------------------------------
+# ---- overwriting an input --------------------------------------------------------------------------------------------
 
 
-def test_an_input_may_be_replaced_by_the_result(folder: Path) -> None:
+def test_output_can_overwrite_an_input_file(folder: Path) -> None:
     a, b = write(folder, a={"w": f32(1)}, b={"w": f32(3)})
     merge([a, b], out=a, force=True)
     assert values(read_safetensors(a)["w"]) == [2]
     assert inspect(a).unchanged
     (c,) = write(folder, c={"w": f32(5)})
     with pytest.raises(CheckpointError, match="1 of 3 are not where this machine saw them last"):
-        merge([a, c], out=folder / "out.safetensors")  # one leaf is gone for good, and nothing else is taken for it
+        merge([a, c], out=folder / "out.safetensors")  # The original `a` was overwritten.
 
 
-def test_a_folder_may_be_replaced_by_the_result_of_itself(folder: Path) -> None:
+def test_output_can_overwrite_an_input_folder(folder: Path) -> None:
     for name, value in (("a", 1), ("b", 3)):
         (folder / name).mkdir()
         write_safetensors(folder / name / "model.safetensors", {"w": f32(value)})
@@ -292,20 +297,22 @@ def test_a_folder_may_be_replaced_by_the_result_of_itself(folder: Path) -> None:
     merge([folder / "a", folder / "b"], out=folder / "a", force=True)
     assert sorted(path.name for path in (folder / "a").iterdir()) == ["config.json", "model.safetensors"]
     assert inspect(folder / "a").unchanged
-    # The folder is an input, the result a file in it: what was known of the folder is no longer so.
+    # Writing a file into an input folder must invalidate the folder's cached hash.
     merge([folder / "b"], out=folder / "b" / "model.safetensors", force=True, dtype="bf16")
-    assert merge([folder / "b"], out=folder / "again", as_is=True).leaves.keys() == {inspect(folder / "b").content}
+    assert merge([folder / "b"], out=folder / "again", no_expand=True).sources.keys() == {
+        inspect(folder / "b").content_hash
+    }
 
 
 # ---- disks -----------------------------------------------------------------------------------------------------------
 
 
 def test_space_is_checked_first(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (a,) = write(folder, a={"w": long()})
+    (a,) = write(folder, a={"w": two_tiles()})
     usage = shutil.disk_usage(folder)
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=2 * LONG - 1))
-    monkeypatch.setattr(writer.Output, "__init__", lambda *_: pytest.fail("it was opened"))
-    with pytest.raises(StoreFull, match=r"takes 1\.0 MB, 1\.0 MB are to stay free .* has 2\.1 MB left\. Free some"):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=2 * TWO_TILES_BYTES - 1))
+    monkeypatch.setattr(writer.CheckpointWriter, "__init__", lambda *_: pytest.fail("it was opened"))
+    with pytest.raises(StoreFull, match=r"needs 1\.05 MB plus a margin of 1\.05 MB, .* only 2\.10 MB free\. Free up"):
         merge([a], out=folder / "out.safetensors")
 
 
@@ -316,23 +323,23 @@ def disk(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("out", ["out", "out.safetensors"])
-def test_a_disk_that_fills_up(disk: Path, folder: Path, monkeypatch: pytest.MonkeyPatch, out: str) -> None:
+def test_full_disk_keeps_the_old_output(disk: Path, folder: Path, monkeypatch: pytest.MonkeyPatch, out: str) -> None:
     usage = shutil.disk_usage(folder)
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)  # another one takes the space meanwhile
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)  # The disk fills up after the space check.
     paths = write(folder, **{f"i{i}": {f"w{i}": Raw("F32", (250_000,), b"\x7f\x3f" * 500_000)} for i in range(4)})
     merge(paths[:1], out=disk / out)
-    before = inspect(disk / out).content
+    before = inspect(disk / out).content_hash
     with pytest.raises(StoreFull, match="No space left while writing"):
         merge(paths, out=disk / out, force=True, disjoint=True)
-    assert inspect(disk / out).content == before
+    assert inspect(disk / out).content_hash == before
     assert not leftovers(disk)
 
 
 @pytest.mark.parametrize("out", ["out", "out.safetensors"])
-def test_a_file_size_limit(folder: Path, out: str) -> None:
-    (a,) = write(folder, a={"w": long()})
+def test_file_size_limit_raises_store_full(folder: Path, out: str) -> None:
+    (a,) = write(folder, a={"w": two_tiles()})
     _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (LONG // 2, hard))
+    resource.setrlimit(resource.RLIMIT_FSIZE, (TWO_TILES_BYTES // 2, hard))
     try:
         with pytest.raises(StoreFull):
             merge([a], out=folder / out)
@@ -342,11 +349,11 @@ def test_a_file_size_limit(folder: Path, out: str) -> None:
 
 
 CALLS = ["os.open", "os.ftruncate", "os.pwrite", "os.fsync", "os.write", "Path.mkdir", "Path.open"]
-CALLS += ["Path.write_bytes", "Path.rename", "Path.replace", "output.exchange"]
+CALLS += ["Path.write_bytes", "Path.rename", "Path.replace", "writer.swap_paths"]
 
 
-class Faults:
-    """Fails the call of a given number, of those that change the disk."""
+class FaultInjector:
+    """Make the nth call that modifies the disk fail with the given errno."""
 
     def __init__(self, patch: pytest.MonkeyPatch, number: int, code: int) -> None:
         self.number = number
@@ -355,10 +362,10 @@ class Faults:
         self.failed = ""
         for call in CALLS:
             module, name = call.split(".")
-            home = {"Path": Path, "os": os, "output": writer}[module]
-            patch.setattr(home, name, self.wrapped(call, getattr(home, name)))
+            owner = {"Path": Path, "os": os, "writer": writer}[module]
+            patch.setattr(owner, name, self.wrap(call, getattr(owner, name)))
 
-    def wrapped(self, call: str, real: Callable[..., Any]) -> Callable[..., Any]:
+    def wrap(self, call: str, real: Callable[..., Any]) -> Callable[..., Any]:
         def run(*args: Any, **kwargs: Any) -> Any:
             is_reading = (call == "os.open" and not args[1] & (os.O_CREAT | os.O_WRONLY)) or (
                 call == "Path.open" and not {"x", "w"} & set("".join(args[1:2]))
@@ -376,13 +383,13 @@ class Faults:
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 @pytest.mark.parametrize(("out", "exchanges"), [("out", True), ("out", False), ("out.safetensors", True)])
-def test_an_error_of_any_call_leaves_the_old_or_the_new(
+def test_any_io_error_leaves_the_old_or_the_new_output(
     out: str, exchanges: bool, code: int, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also where the file system cannot exchange two names."""
-    monkeypatch.setattr(writer, "CACHED_SHARE", 0.0)
+    """This also holds on file systems that cannot swap two paths atomically."""
+    monkeypatch.setattr(writer, "PAGE_CACHE_FRACTION", 0.0)
     if not exchanges:
-        monkeypatch.setattr(writer, "exchange", lambda one, other: False)
+        monkeypatch.setattr(writer, "swap_paths", lambda one, other: False)
     for name, value in (("a", 1), ("b", 3)):
         (folder / name).mkdir()
         write_safetensors(folder / name / "model.safetensors", {"w": f32(value), "v": f32(2)})
@@ -393,7 +400,7 @@ def test_an_error_of_any_call_leaves_the_old_or_the_new(
     for number in range(1, 200):
         old = merge([folder / "a"], out=folder / out, force=True).checksum
         with pytest.MonkeyPatch.context() as patch:
-            faults = Faults(patch, number, code)
+            faults = FaultInjector(patch, number, code)
             try:
                 merge([folder / "a", folder / "b"], out=folder / out, force=True, num_threads=1, **options)
                 caught = None
@@ -401,7 +408,7 @@ def test_an_error_of_any_call_leaves_the_old_or_the_new(
                 caught = error
         if not faults.failed:
             break
-        if faults.failed.startswith("os.open") and caught is None:  # direct access is not to be had
+        if faults.failed.startswith("os.open") and caught is None:  # The writer fell back to buffered I/O.
             continue
         num_failed += 1
         assert caught is not None and isinstance(caught, StoreFull) == (code == errno.ENOSPC)
@@ -412,22 +419,22 @@ def test_an_error_of_any_call_leaves_the_old_or_the_new(
     assert num_failed >= (12 if out == "out" else 6)
 
 
-def test_a_large_result_passes_by_the_page_cache_and_is_durable(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (a,) = write(folder, a={"w": long(_5=1.5), "odd": f32(1, 2, 3)})
+def test_large_output_bypasses_the_page_cache_and_is_flushed(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (a,) = write(folder, a={"w": two_tiles(_5=1.5), "odd": f32(1, 2, 3)})
     cached = merge([a], out=folder / "1.safetensors").out.read_bytes()
     synced: list[int] = []
     real_fsync = os.fsync
     monkeypatch.setattr(os, "fsync", lambda fd: (synced.append(fd), real_fsync(fd)))
-    monkeypatch.setattr(writer, "CACHED_SHARE", 0.0)
+    monkeypatch.setattr(writer, "PAGE_CACHE_FRACTION", 0.0)
     assert merge([a], out=folder / "2.safetensors").out.read_bytes() == cached
     assert len(synced) >= 2, "the file, then its folder"
 
 
-def test_a_file_system_without_direct_access(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may refuse when the file is opened, or at the first write."""
-    (a,) = write(folder, a={"w": long(_5=1.5)})
+def test_falls_back_without_direct_io(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A file system can reject direct I/O either at `open` or at the first write."""
+    (a,) = write(folder, a={"w": two_tiles(_5=1.5)})
     plain = merge([a], out=folder / "1.safetensors").out.read_bytes()
-    monkeypatch.setattr(writer, "CACHED_SHARE", 0.0)
+    monkeypatch.setattr(writer, "PAGE_CACHE_FRACTION", 0.0)
     direct: set[int] = set()
     real_open, real_pwrite, flag = os.open, os.pwrite, os.O_DIRECT
 
@@ -439,7 +446,7 @@ def test_a_file_system_without_direct_access(folder: Path, monkeypatch: pytest.M
 
     def pwrite(fd: int, data: Any, offset: int) -> int:
         if fd in direct:
-            raise OSError(errno.EINVAL, "wants another alignment")
+            raise OSError(errno.EINVAL, "unsupported alignment")
         return real_pwrite(fd, data, offset)
 
     monkeypatch.setattr(os, "open", opened)
@@ -451,8 +458,8 @@ def test_a_file_system_without_direct_access(folder: Path, monkeypatch: pytest.M
     assert merge([a], out=folder / "3.safetensors").out.read_bytes() == plain
 
 
-def test_reads_and_writes_that_are_cut_short_go_on(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As a system may do at any time."""
+def test_short_reads_and_writes_are_resumed(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The OS may transfer fewer bytes than requested at any time."""
     tensors = {"w": Raw("F32", (5000,), np.arange(5000, dtype="<f4").tobytes()), "v": f32(1, 2)}
     (a,) = write(folder, a=tensors)
     whole = merge([a], out=folder / "1.safetensors").out.read_bytes()
@@ -460,16 +467,14 @@ def test_reads_and_writes_that_are_cut_short_go_on(folder: Path, monkeypatch: py
     monkeypatch.setattr(os, "pwrite", lambda fd, data, at: pwrite(fd, data[:1001], at))
     monkeypatch.setattr(os, "preadv", lambda fd, outs, at: preadv(fd, [outs[0][:999]], at))
     assert merge([a], out=folder / "2.safetensors").out.read_bytes() == whole
-    monkeypatch.setattr(writer, "CACHED_SHARE", 0.0)
+    monkeypatch.setattr(writer, "PAGE_CACHE_FRACTION", 0.0)
     monkeypatch.setattr(os, "pwrite", lambda fd, data, at: pwrite(fd, data[:4096], at))
     assert merge([a], out=folder / "3.safetensors").out.read_bytes() == whole
 
 
 @pytest.mark.parametrize("out", ["out", "out.safetensors"])
-def test_what_is_replaced_was_followed_by_durable_bytes(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, out: str
-) -> None:
-    """Else a power cut would leave neither the old one nor the new."""
+def test_output_is_flushed_before_it_replaces_another(folder: Path, monkeypatch: pytest.MonkeyPatch, out: str) -> None:
+    """Otherwise a power failure could lose both the old and the new output."""
     (a,) = write(folder, a={"w": f32(1)})
     calls: list[str] = []
     real_sync = writer.OutputFile.sync
@@ -477,8 +482,8 @@ def test_what_is_replaced_was_followed_by_durable_bytes(
     for name in ("rename", "replace"):
         real = getattr(Path, name)
         monkeypatch.setattr(Path, name, lambda p, q, real=real: (calls.append("rename"), real(p, q)))
-    exchange = writer.exchange
-    monkeypatch.setattr(writer, "exchange", lambda p, q: (calls.append("rename"), exchange(p, q))[1])
+    swap_paths = writer.swap_paths
+    monkeypatch.setattr(writer, "swap_paths", lambda p, q: (calls.append("rename"), swap_paths(p, q))[1])
     merge([a], out=folder / out)
     assert "sync" not in calls
     calls.clear()
@@ -486,55 +491,55 @@ def test_what_is_replaced_was_followed_by_durable_bytes(
     assert calls[0] == "sync" and "rename" in calls
 
 
-# ---- inputs that change under the hand -------------------------------------------------------------------------------
+# ---- files that change during the merge ------------------------------------------------------------------------------
 
 
-class Meddler:
-    """Progress that does something as soon as the long work has read the first bytes."""
+class MidMergeHook:
+    """A progress reporter that runs a callback once, as soon as the merge has read its first bytes."""
 
-    def __init__(self, meddle: Callable[[], object]) -> None:
-        self.meddle = meddle
+    def __init__(self, callback: Callable[[], object]) -> None:
+        self.callback = callback
         self.label = ""
-        self.turn = Lock()  # several threads read
+        self.lock = Lock()  # Several threads report progress.
 
     def begin(self, label: str, total: int, unit: str = "bytes") -> None:
         self.label = label
 
     def advance(self, amount: int) -> None:
-        with self.turn:
+        with self.lock:
             if self.label == "merging":
-                self.meddle()
+                self.callback()
                 self.label = "done"
 
 
 @pytest.mark.parametrize("out", ["out", "out.safetensors"])
-def test_what_comes_to_the_place_of_the_result_meanwhile_is_kept(folder: Path, out: str) -> None:
-    (a,) = write(folder, a={"w": long()})
-    there = folder / out
+def test_output_path_created_during_merge_is_kept(folder: Path, out: str) -> None:
+    (a,) = write(folder, a={"w": two_tiles()})
+    target = folder / out
 
-    def come() -> None:
-        there.mkdir() if out == "out" else there.write_bytes(b"another")
+    def create_target() -> None:
+        target.mkdir() if out == "out" else target.write_bytes(b"another")
 
-    with pytest.raises(CheckpointError, match="has come there meanwhile"):
-        merge([a], out=there, progress=Meddler(come))
-    assert there.is_dir() if out == "out" else there.read_bytes() == b"another"
+    with pytest.raises(CheckpointError, match="was created during the merge"):
+        merge([a], out=target, progress=MidMergeHook(create_target))
+    assert target.is_dir() if out == "out" else target.read_bytes() == b"another"
     assert not leftovers(folder)
 
 
-def test_an_input_that_is_cut_off_meanwhile(folder: Path) -> None:
-    a, b = write(folder, a={"w": long()}, b={"w": long(_1=2)})
-    meddler = Meddler(lambda: os.truncate(b, 1000))
-    with pytest.raises(InvalidData, match=r"b\.safetensors ended at byte 1000: it was cut off after it was opened"):
-        merge([a, b], out=folder / "out.safetensors", num_threads=1, progress=meddler)
+def test_input_truncated_during_merge_is_detected(folder: Path) -> None:
+    a, b = write(folder, a={"w": two_tiles()}, b={"w": two_tiles(_1=2)})
+    hook = MidMergeHook(lambda: os.truncate(b, 1000))
+    with pytest.raises(InvalidData, match=r"b\.safetensors was truncated after it was opened: it ends at byte 1000"):
+        merge([a, b], out=folder / "out.safetensors", num_threads=1, progress=hook)
     assert not (folder / "out.safetensors").exists() and not leftovers(folder)
 
 
-def test_a_disk_that_cannot_be_read(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    a, b = write(folder, a={"w": long()}, b={"w": long(_1=2)})
+def test_read_error_is_reported(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    a, b = write(folder, a={"w": two_tiles()}, b={"w": two_tiles(_1=2)})
     real = os.preadv
 
     def preadv(fd: int, out: Any, offset: int) -> int:
-        if offset > PIECE_BYTES:
+        if offset > CHUNK_BYTES:
             raise OSError(errno.EIO, "Input/output error")
         return real(fd, out, offset)
 
@@ -544,11 +549,11 @@ def test_a_disk_that_cannot_be_read(folder: Path, monkeypatch: pytest.MonkeyPatc
     assert not (folder / "out.safetensors").exists() and not leftovers(folder)
 
 
-def test_an_input_that_was_seen_and_changes_meanwhile(folder: Path) -> None:
-    """A leaf of a merge is known by its content: what is merged has to be that."""
-    a, b, c = write(folder, a={"w": long(_2=1)}, b={"w": long(_1=2)}, c={"w": f32(1)})
+def test_source_modified_during_merge_is_detected(folder: Path) -> None:
+    """A source checkpoint must still have the content hash that the recipe records."""
+    a, b, c = write(folder, a={"w": two_tiles(_2=1)}, b={"w": two_tiles(_1=2)}, c={"w": f32(1)})
     merge([a, b], out=folder / "ab.safetensors")
-    (c,) = write(folder, c={"w": long(_0=1)})
+    (c,) = write(folder, c={"w": two_tiles(_0=1)})
 
     def change() -> None:
         with b.open("r+b") as file:
@@ -556,17 +561,19 @@ def test_an_input_that_was_seen_and_changes_meanwhile(folder: Path) -> None:
             file.write(b"\0\0\x80\x3f")
 
     with pytest.raises(InvalidData, match=r"b\.safetensors has changed: expected content .*, read "):
-        merge([folder / "ab.safetensors", c], out=folder / "out.safetensors", num_threads=1, progress=Meddler(change))
+        merge(
+            [folder / "ab.safetensors", c], out=folder / "out.safetensors", num_threads=1, progress=MidMergeHook(change)
+        )
     assert not (folder / "out.safetensors").exists() and not leftovers(folder)
 
 
-def test_inputs_that_become_the_same_meanwhile(folder: Path) -> None:
-    a, b = write(folder, a={"w": long(_5=1)}, b={"w": long(**{f"_{LAST // 2}": 1})})
+def test_inputs_that_become_identical_during_merge_are_detected(folder: Path) -> None:
+    a, b = write(folder, a={"w": two_tiles(_5=1)}, b={"w": two_tiles(**{f"_{LAST // 2}": 1})})
     with pytest.raises(InvalidData, match="become the same while they were read"):
         merge(
             [a, b],
             out=folder / "out.safetensors",
             num_threads=1,
-            progress=Meddler(lambda: write(folder, b={"w": long(_5=1)})),
+            progress=MidMergeHook(lambda: write(folder, b={"w": two_tiles(_5=1)})),
         )
     assert not (folder / "out.safetensors").exists() and not leftovers(folder)

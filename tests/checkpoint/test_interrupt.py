@@ -1,4 +1,4 @@
-"""Stopped in the middle: no half file at OUT, nothing unfinished beside it, and an exit code that says so."""
+"""Test that an interrupted merge leaves the output unchanged, cleans up and exits with code 130."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ import numpy as np
 import pytest
 
 from spikemesh.checkpoint import merge
-from spikemesh.files.lock import held
+from spikemesh.files.lock import mark_in_use
 from tests.checkpoint.files import Raw, leftovers, write_safetensors
-from tests.checkpoint.slow_merge import STRETCH
-from tests.hang import HANG_S, until
+from tests.checkpoint.slow_merge import TILE_MESSAGE
+from tests.hang import HANG_S, wait_until
 
 ROOT = Path(__file__).parent.parent.parent
 NUM_ELEMENTS = 20 << 20
-NUM_STRETCHES = 80
-SECONDS = 0.2  # for each
+NUM_TILES = 80
+SECONDS = 0.2  # Delay per tile.
 
 
 @pytest.fixture
@@ -32,26 +32,26 @@ def inputs(folder: Path) -> list[Path]:
     return paths
 
 
-def as_from_a_terminal() -> None:
-    """A process in the background of a shell ignores Ctrl-C, one under nohup a closed terminal."""
+def reset_signal_handlers() -> None:
+    """Restore the default signal handlers. Background jobs ignore SIGINT, and `nohup` ignores SIGHUP."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
-def start(inputs: list[Path], out: Path, *options: str) -> subprocess.Popen[str]:
-    """A merge that has begun to write."""
+def start_merge(inputs: list[Path], out: Path, *options: str) -> subprocess.Popen[str]:
+    """Start a slow merge in a subprocess and wait until it has begun to write."""
     command = [sys.executable, "-m", "tests.checkpoint.slow_merge", str(SECONDS), "merge", *map(str, inputs)]
-    running = subprocess.Popen(
+    process = subprocess.Popen(
         [*command, "-o", str(out), *options],
         cwd=ROOT,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
-        preexec_fn=as_from_a_terminal,
+        preexec_fn=reset_signal_handlers,
     )
-    until(lambda: bool(leftovers(out.parent)) or running.poll() is not None, lambda: contents(out.parent))
-    assert running.poll() is None, running.communicate()
-    return running
+    wait_until(lambda: bool(leftovers(out.parent)) or process.poll() is not None, lambda: read_output(out.parent))
+    assert process.poll() is None, process.communicate()
+    return process
 
 
 STOPS = [
@@ -64,42 +64,44 @@ STOPS = [
 
 
 @pytest.mark.parametrize(("number", "out", "existing"), STOPS, ids=lambda part: getattr(part, "name", part))
-def test_stopped(number: signal.Signals, out: str, existing: str, inputs: list[Path], folder: Path) -> None:
+def test_signal_stops_merge_cleanly(
+    number: signal.Signals, out: str, existing: str, inputs: list[Path], folder: Path
+) -> None:
     target = folder / out
     if existing == "existing":
         merge(inputs[:1], out=target)
-    before = contents(target)
-    running = start(inputs, target, "--force")
-    running.send_signal(number)
-    stdout, stderr = running.communicate(timeout=HANG_S)
-    assert stderr.count(STRETCH) < NUM_STRETCHES  # it did not go on to the end
-    assert running.returncode == 130
+    before = read_output(target)
+    process = start_merge(inputs, target, "--force")
+    process.send_signal(number)
+    stdout, stderr = process.communicate(timeout=HANG_S)
+    assert stderr.count(TILE_MESSAGE) < NUM_TILES  # The merge stopped early.
+    assert process.returncode == 130
     assert stdout == "" and "Traceback" not in stderr and "Exception" not in stderr
     assert not leftovers(folder)
-    assert contents(target) == before
+    assert read_output(target) == before
 
 
-def contents(path: Path) -> dict[str, bytes]:
+def read_output(path: Path) -> dict[str, bytes]:
     files = path.rglob("*") if path.is_dir() else [path] if path.exists() else []
     return {file.name: file.read_bytes() for file in files}
 
 
 @pytest.mark.parametrize("out", ["out.safetensors", "out"])
-def test_killed(inputs: list[Path], folder: Path, out: str) -> None:
-    """Then what is unfinished stays, under a name that nobody takes for a checkpoint, until the next merge to there."""
+def test_leftovers_of_killed_merge_are_cleaned_up_later(inputs: list[Path], folder: Path, out: str) -> None:
+    """SIGKILL leaves an `.unfinished` file, which a later merge to the same path deletes."""
     target = folder / out
     merge(inputs[:1], out=target)
-    before = contents(target)
-    running = start(inputs, target, "--force")
-    running.kill()
-    running.communicate(timeout=HANG_S)
-    assert contents(target) == before
+    before = read_output(target)
+    process = start_merge(inputs, target, "--force")
+    process.kill()
+    process.communicate(timeout=HANG_S)
+    assert read_output(target) == before
     assert len(leftovers(folder)) == 1
     merge(inputs, out=target, force=True)
-    (left,) = leftovers(folder)  # it is new, so somebody may just have made it
-    os.utime(folder / left, (0, 0))
-    with held(folder / left):
+    (leftover,) = leftovers(folder)  # A recent file could belong to a running merge, so it is kept.
+    os.utime(folder / leftover, (0, 0))
+    with mark_in_use(folder / leftover):
         merge(inputs, out=target, force=True)
-        assert leftovers(folder) == [left]
+        assert leftovers(folder) == [leftover]
     merge(inputs, out=target, force=True)
     assert not leftovers(folder)

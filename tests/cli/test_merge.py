@@ -1,4 +1,4 @@
-"""`spikemesh merge`: what it prints for people and for programs, and how it ends."""
+"""Test the text output, JSON output and exit codes of `spikemesh merge`."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.checkpoint.files import (
 from tests.cli.conftest import Run
 from tests.machine import small_disk
 
-HOSTILE = "w\x1b[2J\x9b\u202e\n"
+MALICIOUS_NAME = "w\x1b[2J\x9b\u202e\n"
 
 
 @pytest.fixture
@@ -47,61 +47,61 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_what_it_says(run: Run, files: Path) -> None:
+def test_text_output(run: Run, files: Path) -> None:
     code, stdout, stderr = run("merge", "a.safetensors", "b.safetensors", "-o", "out.safetensors")
     assert (code, stderr) == (0, "")
-    first, *leaves, kept = stdout.splitlines()
-    assert first.startswith("out.safetensors: 3 tensors, 24 bytes, 100.0% not zero; active-mean of 2 checkpoints in ")
-    assert sorted(line.split()[-1] for line in leaves) == ["a.safetensors", "b.safetensors"]
-    assert all(line.startswith("  weight 1  content ") for line in leaves)
-    assert kept == "Not in all inputs, and kept (2 of 3 tensors): ids, v."
+    first, *sources, note = stdout.splitlines()
+    assert first.startswith("out.safetensors: 3 tensors, 24 B, 100.0% nonzero; active-mean of 2 checkpoints in ")
+    assert sorted(line.split()[-1] for line in sources) == ["a.safetensors", "b.safetensors"]
+    assert all(line.startswith("  weight 1  hash ") for line in sources)
+    assert note == "Kept although only some inputs have them (2 of 3 tensors): ids, v."
     assert values(read_safetensors(files / "out.safetensors")["w"]) == [2, 2, 3]
 
 
-def test_what_it_says_to_programs(run: Run, files: Path) -> None:
+def test_json_output(run: Run, files: Path) -> None:
     code, stdout, stderr = run(
         *("merge", "a.safetensors", "b.safetensors", "-o", "out", "--weight", "0.7", "--weight", "0.3"),
-        *("--rule", "sum", "--dtype", "f16", "--shard-size", "4B", "--json"),
+        *("--method", "sum", "--dtype", "f16", "--shard-size", "4B", "--json"),
     )
     assert (code, stderr) == (0, "")
-    facts = json.loads(stdout)
-    assert facts["out"] == "out" and facts["rule"] == "sum" and facts["dtype"] == "f16"
-    assert {leaf["path"]: leaf["weight"] for leaf in facts["leaves"]} == {
+    result = json.loads(stdout)
+    assert result["out"] == "out" and result["method"] == "sum" and result["dtype"] == "f16"
+    assert {source["path"]: source["weight"] for source in result["sources"]} == {
         "a.safetensors": "7/10",
         "b.safetensors": "3/10",
     }
-    assert facts["partly_held"] == {"ids": ["a.safetensors"], "v": ["b.safetensors"]}
-    assert facts["vanished"] == {"v": 1}
-    assert (facts["num_tensors"], facts["bytes_read"], facts["bytes_written"]) == (3, 36, 16)
-    assert facts["density"] == 0.75 and facts["base"] is None and facts["calibration"] is None
+    assert result["partial_tensors"] == {"ids": ["a.safetensors"], "v": ["b.safetensors"]}
+    assert result["underflows"] == {"v": 1}
+    assert (result["num_tensors"], result["bytes_read"], result["bytes_written"]) == (3, 36, 16)
+    assert result["density"] == 0.75 and result["base"] is None and result["calibration"] is None
     assert len(list((files / "out").glob("*.safetensors"))) == 3
 
 
-def test_what_was_left_out_chosen_or_lost_is_said(run: Run, files: Path) -> None:
+def test_reports_ignored_values_underflow_and_differing_files(run: Run, files: Path) -> None:
     for name, text in (("x", "one"), ("y", "two")):
         (files / name).mkdir()
         write_torch(files / name / "pytorch_model.bin", {**torch_tensors({name: f32(1e-9)}), "epoch": 1, "lr": 0.1})
         (files / name / "config.json").write_text(text)
     _, stdout, _ = run("merge", "x", "y", "-o", "out", "--dtype", "f16", "--disjoint")
-    assert "Left out of x, as no tensor of the checkpoint: epoch, lr." in stdout
+    assert "Ignored entries of x that are not model tensors: epoch, lr." in stdout
     assert "2 values were too small for f16 and became zero, in x, y." in stdout
-    assert "Another input has these differently: config.json." in stdout
+    assert "Another input has different versions of: config.json." in stdout
 
 
-def test_half_of_one_input_is_half_of_its_way_from_the_base(run: Run, files: Path) -> None:
-    """As with an adapter, for which the same command means that."""
+def test_scaling_a_single_input_requires_sum(run: Run, files: Path) -> None:
+    """With an adapter the same command scales the delta, so silently ignoring the weight would mislead."""
     write_safetensors(files / "base.safetensors", {"w": f32(1, 1)})
     write_safetensors(files / "tuned.safetensors", {"w": f32(3, 1)})
     inputs = ("tuned.safetensors", "--base", "base.safetensors")
     arguments = ("merge", *inputs, "--weight", "0.5", "-o", "half.safetensors")
     code, _, stderr = run(*arguments)
-    assert code == 2 and "--rule sum" in stderr and not (files / "half.safetensors").exists()
-    assert run(*arguments, "--rule", "sum")[0] == 0
+    assert code == 2 and "--method sum" in stderr and not (files / "half.safetensors").exists()
+    assert run(*arguments, "--method", "sum")[0] == 0
     assert values(read_safetensors(files / "half.safetensors")["w"]) == [2, 1]
 
 
-def test_what_stands_beside_the_weights_is_said(run: Run, files: Path) -> None:
-    """From where it comes, what was changed in it, and what was left behind where."""
+def test_reports_auxiliary_files(run: Run, files: Path) -> None:
+    """The report names their source, the changes to the config, and the skipped files."""
     for name, value in (("x", 1), ("y", 3)):
         (files / name).mkdir()
         write_safetensors(files / name / "model.safetensors", {"w": f32(value)})
@@ -111,44 +111,45 @@ def test_what_stands_beside_the_weights_is_said(run: Run, files: Path) -> None:
     arguments = ("merge", "x", "y", "--weight", "0.9", "--weight", "0.1", "--dtype", "f16", "-o", "out")
     _, stdout, _ = run(*arguments)
     assert stdout.splitlines()[3:] == [
-        "Configuration and tokenizer are of x: config.json.",
-        "In its config.json, dtype was float32 and is float16, as the tensors are.",
-        "Left behind in x, y: README.md (describes that model, not the result).",
-        "Left behind in y: vocab.txt (not in x).",
+        "Config and tokenizer files come from x: config.json.",
+        "Changed dtype in config.json from float32 to float16 to match the tensors.",
+        "Not copied from x, y: README.md (describes the input model, not the merged one).",
+        "Not copied from y: vocab.txt (not in x).",
     ]
-    _, stdout, _ = run(*arguments, "--force", "--json", "--companions-from", "y")
-    assert json.loads(stdout)["companions"] == {
-        "from": "y",
+    _, stdout, _ = run(*arguments, "--force", "--json", "--aux-from", "y")
+    assert json.loads(stdout)["aux_files"] == {
+        "source": "y",
         "files": ["config.json", "vocab.txt"],
-        "changed": [{"key": "dtype", "before": "float32", "after": "float16"}],
-        "left": {name: {"README.md": "describes that model, not the result"} for name in "xy"},
+        "config_changes": [{"key": "dtype", "before": "float32", "after": "float16"}],
+        "differing": [],
+        "skipped": {name: {"README.md": "describes the input model, not the merged one"} for name in "xy"},
     }
     code, stdout, _ = run(*arguments, "--dry-run")
     assert code == 0 and stdout.splitlines()[-3:] == [
-        "Configuration and tokenizer are of x: config.json.",
-        "Left behind in x, y: README.md (describes that model, not the result).",
-        "Left behind in y: vocab.txt (not in x).",
+        "Config and tokenizer files come from x: config.json.",
+        "Not copied from x, y: README.md (describes the input model, not the merged one).",
+        "Not copied from y: vocab.txt (not in x).",
     ]
     _, stdout, _ = run(*arguments, "--dry-run", "--json")
-    assert json.loads(stdout)["companions"]["files"] == ["config.json"]
+    assert json.loads(stdout)["aux_files"]["files"] == ["config.json"]
 
 
-def test_rows_of_other_tokenizers_are_pointed_out(run: Run, files: Path) -> None:
+def test_warns_about_token_conflicts(run: Run, files: Path) -> None:
     for name, tokens in (("p", "ab"), ("q", "ba")):
         (files / name).mkdir()
         rows = f32(*map(ord, tokens), shape=(2, 1))
         write_safetensors(files / name / "model.safetensors", {"embed_tokens.weight": rows})
         (files / name / "config.json").write_text("{}")
         (files / name / "vocab.txt").write_text("\n".join(tokens))
-    said = "Rows for different tokens become one by their place (2): row 0 is 'a' in p and 'b' in q."
+    expected = "The tokenizers disagree on 2 rows, so different tokens get merged: row 0 is 'a' in p and 'b' in q."
     for options in (("--dry-run", "-o", "out"), ("-o", "out"), ("-o", "out.safetensors")):
-        assert said in run("merge", "p", "q", *options)[1]
+        assert expected in run("merge", "p", "q", *options)[1]
     _, stdout, _ = run("merge", "p", "q", "-o", "out.safetensors", "--force", "--json")
-    assert json.loads(stdout)["mixed"] == {"num_rows": 2, "first": 0, "tokens": {"p": "a", "q": "b"}}
+    assert json.loads(stdout)["token_conflicts"] == {"num_rows": 2, "first_row": 0, "tokens": {"p": "a", "q": "b"}}
     assert "different tokens" not in run("merge", "p", "q", "--vocab", "base", "-o", "out", "--force")[1]
 
 
-def test_rows_that_were_matched_by_tokens_are_said(run: Run, files: Path) -> None:
+def test_reports_vocabulary_alignment(run: Run, files: Path) -> None:
     for name, tokens in (("base", ["p", "q"]), ("x", ["q", "new", "p"])):
         (files / name).mkdir()
         rows = f32(*range(len(tokens) + 1), shape=(len(tokens) + 1, 1))
@@ -158,49 +159,46 @@ def test_rows_that_were_matched_by_tokens_are_said(run: Run, files: Path) -> Non
         (files / name / "tokenizer.json").write_text(json.dumps({"model": {"vocab": vocabulary}}))
     arguments = ("merge", "x", "--base", "base", "--vocab", "base", "-o", "out")
     expected = [
-        "Rows of embed_tokens.weight are matched by tokens, and are those of base/tokenizer.json: 3, of which 1 stand "
-        "for no token.",
-        "Tokens of x that are not among them, left out (1): new.",
-        "Configuration and tokenizer are of base: config.json, tokenizer.json.",
-        "Another input has these differently: tokenizer.json. --companions-from takes them from it.",
+        "Aligned embed_tokens.weight by token to base/tokenizer.json: 3 rows, including 1 of padding.",
+        "Dropped 1 token of x that the output vocabulary lacks: new.",
+        "Config and tokenizer files come from base: config.json, tokenizer.json.",
+        "Another input has different versions of: tokenizer.json. Choose with --aux-from.",
     ]
     code, stdout, _ = run(*arguments, "--dry-run")
     assert code == 0 and stdout.splitlines()[-4:] == expected
     code, stdout, _ = run(*arguments)
     assert code == 0 and stdout.splitlines()[-4:] == expected
-    assert "rows matched by tokens" in run("inspect", "out")[1]
+    assert "rows aligned by token" in run("inspect", "out")[1]
     _, stdout, _ = run(*arguments, "--force", "--json")
-    assert json.loads(stdout)["vocab"] == "base" and json.loads(stdout)["matched"]["without_row"] == {"x": ["new"]}
+    assert json.loads(stdout)["vocab"] == "base" and json.loads(stdout)["alignment"]["dropped"] == {"x": ["new"]}
     assert run("verify", "out", "x", "--base", "base")[0] == 0
     code, _, stderr = run("merge", "x", "base", "--vocab", "all", "-o", "no")
     assert code == 2 and "expected a vocabulary of base, union" in " ".join(stderr.split())
 
 
-def test_a_small_result_takes_a_small_disk(run: Run, files: Path) -> None:
+def test_small_output_fits_on_a_small_disk(run: Run, files: Path) -> None:
     (files / "small").mkdir()
     with small_disk(files / "small", "5m") as disk:
         assert run("merge", "a.safetensors", "-o", "small/out.safetensors")[0] == 0
         write_safetensors(files / "large.safetensors", {"w": f32(*range(10**6))})
         code, _, stderr = run("merge", "large.safetensors", "-o", "small/large.safetensors")
-        assert (
-            code == 5 and "the result takes 4.0 MB, 4.0 MB are to stay free beside it, and the disk of small" in stderr
-        )
+        assert code == 5 and "needs 4.00 MB plus a margin of 4.00 MB, but the disk of small" in stderr
         assert [path.name for path in disk.iterdir()] == ["out.safetensors"]
 
 
-def test_a_name_of_another_format_is_refused(run: Run, files: Path) -> None:
+def test_output_suffix_of_another_format_is_rejected(run: Run, files: Path) -> None:
     code, _, stderr = run("merge", "a.safetensors", "-o", "merged.pt")
-    assert code == 11 and "such as merged.safetensors, or one without .pt for a folder" in stderr
+    assert code == 11 and "such as merged.safetensors. For a folder, use a name without .pt" in stderr
     assert not (files / "merged.pt").exists()
 
 
-def test_many_names_are_counted(run: Run, files: Path) -> None:
+def test_long_name_lists_are_truncated(run: Run, files: Path) -> None:
     write_safetensors(files / "c.safetensors", {f"c{i}": f32(i) for i in range(8)})
     _, stdout, _ = run("merge", "a.safetensors", "c.safetensors", "-o", "out.safetensors", "--disjoint")
-    assert "kept (10 of 10 tensors): c0, c1, c2, c3, c4 and 5 more." in stdout
+    assert "have them (10 of 10 tensors): c0, c1, c2, c3, c4 and 5 more." in stdout
 
 
-def test_base_mask_and_as_is(run: Run, files: Path) -> None:
+def test_base_mask_from_and_no_expand(run: Run, files: Path) -> None:
     write_safetensors(files / "base.safetensors", {"w": f32(1, 1, 1)})
     write_safetensors(files / "mask.safetensors", {"w_mask": f32(1, 1, 1)})
     arguments = ("merge", "a.safetensors", "b.safetensors", "--base", "base.safetensors", "-o", "out.safetensors")
@@ -208,13 +206,13 @@ def test_base_mask_and_as_is(run: Run, files: Path) -> None:
     assert values(read_safetensors(files / "out.safetensors")["w"]) == [3, 1, 1.5]
     assert run(*arguments, "--mask-from", "mask.safetensors", "--force")[0] == 0
     assert values(read_safetensors(files / "out.safetensors")["w"]) == [2, 1, 1.5]
-    assert run("merge", "out.safetensors", "a.safetensors", "--as-is", "-o", "as-is.safetensors")[0] == 0
-    assert values(read_safetensors(files / "as-is.safetensors")["w"]) == [1.5, 1, 2.25]
+    assert run("merge", "out.safetensors", "a.safetensors", "--no-expand", "-o", "flat.safetensors")[0] == 0
+    assert values(read_safetensors(files / "flat.safetensors")["w"]) == [1.5, 1, 2.25]
 
 
-def test_hostile_names_do_not_reach_the_terminal(run: Run, files: Path) -> None:
-    write_safetensors(files / "c.safetensors", {HOSTILE: f32(1e-9)})
-    write_torch(files / "d.pt", {HOSTILE + "no": 1, **torch_tensors({"v": f32(1e-9)})})
+def test_control_characters_in_names_are_escaped(run: Run, files: Path) -> None:
+    write_safetensors(files / "c.safetensors", {MALICIOUS_NAME: f32(1e-9)})
+    write_torch(files / "d.pt", {MALICIOUS_NAME + "no": 1, **torch_tensors({"v": f32(1e-9)})})
     for arguments in (
         ("merge", "c.safetensors", "d.pt", "-o", "out.safetensors", "--dtype", "f16", "--disjoint"),
         ("merge", "c.safetensors", "d.pt", "-o", "other.safetensors"),
@@ -223,8 +221,8 @@ def test_hostile_names_do_not_reach_the_terminal(run: Run, files: Path) -> None:
         ("merge", "f.safetensors", "-o", "other.safetensors"),
         ("inspect", "g.safetensors"),
     ):
-        write_safetensors(files / "e.safetensors", {HOSTILE: f32(1, 2)})
-        write_safetensors(files / "f.safetensors", {"w": f32(1)}, {"spikemesh.merge": f'{{"format": "{HOSTILE}'})
+        write_safetensors(files / "e.safetensors", {MALICIOUS_NAME: f32(1, 2)})
+        write_safetensors(files / "f.safetensors", {"w": f32(1)}, {"spikemesh.merge": f'{{"format": "{MALICIOUS_NAME}'})
         write_safetensors(files / "g.safetensors", {"w": Raw("F32", (1,), f32(1).data)})
         data = (files / "g.safetensors").read_bytes().replace(b'"F32"', b'"\\u001b[2J"')
         (files / "g.safetensors").write_bytes((len(data) - 12).to_bytes(8, "little") + data[8:])
@@ -234,46 +232,50 @@ def test_hostile_names_do_not_reach_the_terminal(run: Run, files: Path) -> None:
             assert char not in stdout + stderr, arguments
 
 
-def test_names_that_are_no_text(run: Run, files: Path) -> None:
-    strange = os.fsdecode(b"\xff.safetensors")
-    shutil.copy("a.safetensors", strange)
-    code, stdout, _ = run("merge", strange, "-o", os.fsdecode(b"\xfe.safetensors"))
+def test_non_utf8_file_names(run: Run, files: Path) -> None:
+    non_utf8 = os.fsdecode(b"\xff.safetensors")
+    shutil.copy("a.safetensors", non_utf8)
+    code, stdout, _ = run("merge", non_utf8, "-o", os.fsdecode(b"\xfe.safetensors"))
     assert code == 0 and "\\udcfe.safetensors: 2 tensors" in stdout and "\\udcff.safetensors" in stdout
-    code, stdout, _ = run("merge", strange, "-o", "out.safetensors", "--json")
-    assert code == 0 and json.loads(stdout)["leaves"][0]["path"] == "\ufffd.safetensors"
-    code, stdout, _ = run("verify", os.fsdecode(b"\xfe.safetensors"), strange)
-    assert code == 0 and "\\udcfe.safetensors is what its 1 input gives" in stdout
+    code, stdout, _ = run("merge", non_utf8, "-o", "out.safetensors", "--json")
+    assert code == 0 and json.loads(stdout)["sources"][0]["path"] == "\ufffd.safetensors"
+    code, stdout, _ = run("verify", os.fsdecode(b"\xfe.safetensors"), non_utf8)
+    assert code == 0 and "\\udcfe.safetensors matches the active-mean of its 1 input" in stdout
     code, stdout, _ = run("inspect", os.fsdecode(b"\xfe.safetensors"))
     assert code == 0 and "\n\\udcfe.safetensors: 2 tensors" in stdout
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "words"),
+    ("arguments", "code", "message"),
     [
-        (["gone", "-o", "out.safetensors"], 11, "spikemesh: gone is not there."),
-        (["a.safetensors", "-o", "b.safetensors"], 11, "b.safetensors is already there. Choose another name"),
-        (["a.safetensors", "-o", "x/out"], 11, "the folder x is not there"),
+        (["gone", "-o", "out.safetensors"], 11, "spikemesh: gone does not exist."),
+        (["a.safetensors", "-o", "b.safetensors"], 11, "b.safetensors already exists. Choose another name"),
+        (["a.safetensors", "-o", "x/out"], 11, "The folder x does not exist"),
         (["a.safetensors", "c.safetensors", "-o", "out.safetensors"], 11, "do not fit together"),
-        (["cut.safetensors", "-o", "out.safetensors"], 10, "is not a whole safetensors file"),
+        (["cut.safetensors", "-o", "out.safetensors"], 10, "is not a valid safetensors file"),
         (["nan.safetensors", "a.safetensors", "-o", "out.safetensors"], 10, "has NaN or an infinity in tensor 'w'"),
         (["a.safetensors", "-o", "out.safetensors", "--weight", "x"], 2, "expected a weight such as 1, 0.7 or 2/3"),
         (["a.safetensors", "-o", "out.safetensors", "--weight", "1", "--weight", "1"], 2, "got 2 for 1"),
-        (["a.safetensors", "-o", "out.safetensors", "--rule", "median"], 2, "expected a rule of active-mean"),
+        (["a.safetensors", "-o", "out.safetensors", "--method", "median"], 2, "expected a rule of active-mean"),
         (["a.safetensors", "-o", "out.safetensors", "--dtype", "int8"], 2, "expected a type of keep"),
         (["a.safetensors", "-o", "out", "--shard-size", "lots"], 2, "expected a size such as 5GB"),
-        (["a.safetensors", "-o", "out.safetensors", "--shard-size", "5GB"], 11, "is one file; shards go into a folder"),
+        (
+            ["a.safetensors", "-o", "out.safetensors", "--shard-size", "5GB"],
+            11,
+            "is a single file, but shards need a folder",
+        ),
         (["a.safetensors"], 2, "Missing option"),
         (["-o", "out"], 2, "expected at least one checkpoint"),
     ],
 )
-def test_how_it_fails(run: Run, files: Path, arguments: list[str], code: int, words: str) -> None:
+def test_errors_and_exit_codes(run: Run, files: Path, arguments: list[str], code: int, message: str) -> None:
     write_safetensors(files / "c.safetensors", {"w": f32(1)})
     write_safetensors(files / "nan.safetensors", {"w": f32(float("nan"), 1, 1)})
     (files / "cut.safetensors").write_bytes((files / "a.safetensors").read_bytes()[:-1])
     before = {path: path.stat().st_mtime_ns for path in files.glob("*.safetensors")}
-    seen, stdout, stderr = run("merge", *arguments)
-    assert (seen, stdout) == (code, "")
-    assert words in " ".join(stderr.replace("│", " ").split()) and "Traceback" not in stderr
+    exit_code, stdout, stderr = run("merge", *arguments)
+    assert (exit_code, stdout) == (code, "")
+    assert message in " ".join(stderr.replace("│", " ").split()) and "Traceback" not in stderr
     assert {path: path.stat().st_mtime_ns for path in files.glob("*.safetensors")} == before
 
 
@@ -295,31 +297,41 @@ def test_force_replaces(run: Run, files: Path) -> None:
         ("3B", 3),
     ],
 )
-def test_sizes(text: str, size: int) -> None:
+def test_parse_size(text: str, size: int) -> None:
     assert parse_size(text) == size
 
 
 @pytest.mark.parametrize(
     "text", ["", "0", "-1GB", "GB", "1e9", "5GiB", "0.1B", "inf", "nan", "9" * 400, "5 5GB", "1_000"]
 )
-def test_no_sizes(text: str) -> None:
+def test_parse_size_rejects_invalid_text(text: str) -> None:
     with pytest.raises(typer.BadParameter, match="expected a size such as 5GB"):
         parse_size(text)
 
 
-def test_help_loads_little_and_names_everything(files: Path) -> None:
-    done = subprocess.run(
+def test_help_lists_options_without_heavy_imports(files: Path) -> None:
+    process = subprocess.run(
         [sys.executable, "-X", "importtime", "-m", "spikemesh", "merge", "--help"], capture_output=True, text=True
     )
-    assert done.returncode == 0
-    options = ("--base", "--weight", "--rule", "--dtype", "--mask-from", "--shard-size", "--as-is", "--force", "--json")
-    assert all(option in done.stdout for option in options)
-    imported = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
+    assert process.returncode == 0
+    options = (
+        "--base",
+        "--weight",
+        "--method",
+        "--dtype",
+        "--mask-from",
+        "--shard-size",
+        "--no-expand",
+        "--force",
+        "--json",
+    )
+    assert all(option in process.stdout for option in options)
+    imported = {line.rpartition("|")[2].strip() for line in process.stderr.splitlines()}
     assert not imported & {"torch", "numpy", "safetensors"}
 
 
-def test_a_terminal_sees_a_bar_and_a_pipe_does_not(files: Path) -> None:
-    """A bar needs a terminal; what is printed at the end goes to stdout alone."""
+def test_progress_bar_appears_only_on_a_terminal(files: Path) -> None:
+    """The bar goes to stderr, and the final report only to stdout."""
     command = [
         sys.executable,
         "-m",
@@ -335,21 +347,21 @@ def test_a_terminal_sees_a_bar_and_a_pipe_does_not(files: Path) -> None:
     assert piped.returncode == 0 and piped.stderr == "" and "3 tensors" in piped.stdout
     master, slave = pty.openpty()
     env = os.environ | {"TERM": "xterm-256color", "COLUMNS": "120"}
-    running = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=slave, env=env)
+    process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=slave, env=env)
     os.close(slave)
-    drawn = b""
-    while running.poll() is None or select.select([master], [], [], 0)[0]:
+    terminal_output = b""
+    while process.poll() is None or select.select([master], [], [], 0)[0]:
         if select.select([master], [], [], 0.05)[0]:
             try:
-                drawn += os.read(master, 4096)
-            except OSError:  # the other end is closed
+                terminal_output += os.read(master, 4096)
+            except OSError:  # The process closed its terminal.
                 break
     os.close(master)
-    assert running.wait() == 0
-    assert b"merging" in drawn and b"tensors" not in drawn
+    assert process.wait() == 0
+    assert b"merging" in terminal_output and b"tensors" not in terminal_output
 
 
-def test_python_has_the_same(files: Path) -> None:
+def test_python_api_exports_the_same_functions(files: Path) -> None:
     import spikemesh
 
     report = spikemesh.merge(["a.safetensors", "b.safetensors"], out="out.safetensors")
@@ -360,67 +372,78 @@ def test_python_has_the_same(files: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "message"),
     [
-        (["a.safetensors", "--from-folder", "."], "--from-folder is for --recipe and --again"),
-        (["--recipe", "r.toml", "--again", "m.safetensors"], "give one of them"),
-        (["--again", "m.safetensors", "--keep-remainder"], "--keep-remainder: a recipe says everything"),
-        (["--again", "m.safetensors", "--skip", "v", "--dry-run"], "--skip, --dry-run: a recipe says everything"),
-        (["adapter", "--companions-from", ".", "--skip", "v"], "--skip, --companions-from: not for adapters"),
+        (["a.safetensors", "--search-dir", "."], "--search-dir requires --recipe or --replay"),
+        (["--recipe", "r.toml", "--replay", "m.safetensors"], "cannot be used together"),
+        (["--replay", "m.safetensors", "--keep-residual"], "--keep-residual: cannot be combined with a recipe"),
+        (
+            ["--replay", "m.safetensors", "--exclude", "v", "--dry-run"],
+            "--exclude, --dry-run: cannot be combined with a recipe",
+        ),
+        (["adapter", "--aux-from", ".", "--exclude", "v"], "--exclude, --aux-from: not supported for adapters"),
+        (["adapter", "--tensor-weight", "1:w=2"], "--tensor-weight: not supported for adapters"),
     ],
 )
-def test_an_option_without_a_part_in_the_merge_is_refused(
-    run: Run, files: Path, arguments: list[str], words: str
-) -> None:
+def test_inapplicable_options_are_rejected(run: Run, files: Path, arguments: list[str], message: str) -> None:
     merge_files(["a.safetensors", "b.safetensors"], out="m.safetensors")
     write_adapter(files / "adapter", seed=1)
     code, stdout, stderr = run("merge", *arguments, "-o", "out.safetensors")
-    assert (code, stdout) == (2, "") and words in " ".join(stderr.replace("│", " ").split())
+    assert (code, stdout) == (2, "") and message in " ".join(stderr.replace("│", " ").split())
     assert not (files / "out.safetensors").exists()
 
 
-def test_companions_from_what_is_no_folder(run: Run, files: Path) -> None:
+def test_aux_from_must_be_a_folder(run: Run, files: Path) -> None:
     for name in ("gone", "a.safetensors"):
-        code, _, stderr = run("merge", "a.safetensors", "b.safetensors", "-o", "out", "--companions-from", name)
+        code, _, stderr = run("merge", "a.safetensors", "b.safetensors", "-o", "out", "--aux-from", name)
         assert code == 11 and f"{name} is not a folder" in stderr and not (files / "out").exists()
 
 
-def test_its_version(run: Run) -> None:
+def test_version(run: Run) -> None:
     assert run("--version") == (0, f"spikemesh {spikemesh.__version__}\n", "")
 
 
-def test_what_was_taken_or_weighed_otherwise_is_said(run: Run, files: Path) -> None:
-    options = ["--take", "w=b.safetensors", "--weight-of", "a.safetensors:ids=0.5"]
+def test_reports_take_and_tensor_weight(run: Run, files: Path) -> None:
+    options = ["--take", "w=b.safetensors", "--tensor-weight", "a.safetensors:ids=0.5"]
     code, stdout, _ = run("merge", "a.safetensors", "b.safetensors", "-o", "out.safetensors", *options)
-    assert code == 0 and "\nTaken as they are from b.safetensors: w.\n" in stdout
-    assert "\nIn ids the weight of a.safetensors is 1/2.\n" in stdout
+    assert code == 0 and "\nTaken unchanged from b.safetensors: w.\n" in stdout
+    assert "\na.safetensors has weight 1/2 in tensors matching ids.\n" in stdout
     from_base = ["--take", "v=base"]
     code, stdout, _ = run("merge", "a.safetensors", "b.safetensors", "-o", "o", "--base", "b.safetensors", *from_base)
-    assert code == 0 and "\nTaken as they are from the base: v.\n" in stdout
+    assert code == 0 and "\nTaken unchanged from the base: v.\n" in stdout
 
 
-def test_a_copy_is_said(run: Run, files: Path) -> None:
+def test_reports_duplicate_inputs(run: Run, files: Path) -> None:
     shutil.copy("a.safetensors", "copy.safetensors")
     for weights, total in (([], 1), (["--weight", "0.5", "--weight", "1"], 1.5)):
-        arguments = ["a.safetensors", "copy.safetensors", "--rule", "sum", *weights, "-o", "out.safetensors", "--force"]
+        arguments = [
+            "a.safetensors",
+            "copy.safetensors",
+            "--method",
+            "sum",
+            *weights,
+            "-o",
+            "out.safetensors",
+            "--force",
+        ]
         _, stdout, _ = run("merge", *arguments)
-        assert "\ncopy.safetensors is a copy of a.safetensors and counts once (given weights add up).\n" in stdout
+        assert "\ncopy.safetensors is a copy of a.safetensors and counts once (explicit weights add up).\n" in stdout
         assert values(read_safetensors(files / "out.safetensors")["w"]) == [total, 0, 3 * total]
 
 
-def test_an_input_that_is_the_base_is_said(run: Run, files: Path) -> None:
+def test_reports_an_input_that_is_the_base(run: Run, files: Path) -> None:
     _, stdout, _ = run("merge", "a.safetensors", "b.safetensors", "--base", "b.safetensors", "-o", "out.safetensors")
-    assert "\nb.safetensors is the base itself, so no change comes from it.\n" in stdout
+    assert "\nb.safetensors is identical to the base, so it contributes no change.\n" in stdout
     assert values(read_safetensors(files / "out.safetensors")["w"]) == [1, 0, 3]
 
 
-def test_one_is_one(run: Run, files: Path) -> None:
+def test_counts_of_one_are_singular(run: Run, files: Path) -> None:
     write_safetensors(files / "one.safetensors", {"w": f32(1)})
     _, stdout, _ = run("merge", "one.safetensors", "-o", "m.safetensors", "--dry-run")
-    assert "Would be 1 tensor, " in stdout and "of 1 checkpoint. " in stdout
+    assert "Would write 1 tensor, " in stdout and "of 1 checkpoint. " in stdout
     _, stdout, _ = run("merge", "one.safetensors", "-o", "m.safetensors")
     assert ": 1 tensor, " in stdout and "active-mean of 1 checkpoint in" in stdout
     _, stdout, _ = run("inspect", "m.safetensors")
     assert ": 1 tensor, 1 element, " in stdout and "from 1 checkpoint:" in stdout
     _, stdout, _ = run("verify", "m.safetensors")
-    assert "its 1 input gives by active-mean: 1 tensor, " in stdout
+    assert "active-mean of its 1 input bit for bit (1 tensor, " in stdout

@@ -1,4 +1,4 @@
-"""`spikemesh verify`: equal or not, for people and for programs."""
+"""Test the text output, JSON output and exit codes of `spikemesh verify`."""
 
 from __future__ import annotations
 
@@ -26,46 +26,46 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 EXTRAS = ("--base", "base.safetensors", "--mask-from", "a.safetensors")
 
 
-def test_equal(run: Run, files: Path) -> None:
-    said = "out.safetensors is what its 2 inputs give by active-mean: 7 tensors, 84 bytes, every bit.\n"
-    assert run("verify", "out.safetensors", "a.safetensors", "b.safetensors", *EXTRAS) == (0, said, "")
-    assert run("verify", "out.safetensors") == (0, said, "")
+def test_intact_file_passes(run: Run, files: Path) -> None:
+    expected = "out.safetensors matches the active-mean of its 2 inputs bit for bit (7 tensors, 84 B).\n"
+    assert run("verify", "out.safetensors", "a.safetensors", "b.safetensors", *EXTRAS) == (0, expected, "")
+    assert run("verify", "out.safetensors") == (0, expected, "")
     code, stdout, _ = run("verify", "out.safetensors", "--json")
     assert code == 0 and json.loads(stdout) == {"equal": True, "differences": [], "calibrated": []}
 
 
-def test_not_equal(run: Run, files: Path) -> None:
+def test_modified_file_fails_and_lists_differences(run: Run, files: Path) -> None:
     data = bytearray((files / "out.safetensors").read_bytes())
     for number in range(7):
-        data[-12 * number - 1] ^= 0x80  # the sign of each tensor's last element
+        data[-12 * number - 1] ^= 0x80  # Flip the sign of each tensor's last element.
     (files / "out.safetensors").write_bytes(data)
     code, stdout, stderr = run("verify", "out.safetensors")
     assert (code, stdout) == (9, "")
     assert stderr.startswith(
-        "spikemesh: out.safetensors is not what its inputs give: 'w0' from element 2 on (expected '0000c03f', found "
-        "'0000c0bf'); 'w1' from "
+        "spikemesh: out.safetensors does not match its inputs: 'w0' differs at element 2 (expected '0000c03f', found "
+        "'0000c0bf'); 'w1' differs "
     )
-    assert "; 'w4' from " in stderr and "'w5'" not in stderr
-    assert stderr.endswith(", and 2 more. Merge again, and do not use this file.\n")
+    assert "; 'w4' differs " in stderr and "'w5'" not in stderr
+    assert stderr.endswith(", and 2 more. Do not use this file. Run the merge again.\n")
     code, stdout, stderr = run("verify", "out.safetensors", "--json")
-    facts = json.loads(stdout)
-    assert code == 9 and facts["equal"] is False and len(facts["differences"]) == 7
-    assert facts["differences"][0] == {"tensor": "w0", "element": 2, "expected": "0000c03f", "seen": "0000c0bf"}
+    result = json.loads(stdout)
+    assert code == 9 and result["equal"] is False and len(result["differences"]) == 7
+    assert result["differences"][0] == {"tensor": "w0", "element": 2, "expected": "0000c03f", "actual": "0000c0bf"}
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "words"),
+    ("arguments", "code", "message"),
     [
-        (["gone"], 11, "gone is not there"),
+        (["gone"], 11, "gone does not exist"),
         (["a.safetensors"], 11, "does not say that it was merged from anything"),
         (["out.safetensors", "base.safetensors"], 11, "base.safetensors was not merged into this file"),
         (["out.safetensors", "--base", "a.safetensors"], 11, "the base is not the one that was merged with"),
-        (["cut.safetensors"], 10, "is not a whole safetensors file"),
+        (["cut.safetensors"], 10, "is not a valid safetensors file"),
         ([], 2, "Missing argument"),
     ],
 )
-def test_how_it_fails(run: Run, files: Path, arguments: list[str], code: int, words: str) -> None:
+def test_errors_and_exit_codes(run: Run, files: Path, arguments: list[str], code: int, message: str) -> None:
     (files / "cut.safetensors").write_bytes((files / "out.safetensors").read_bytes()[:-1])
-    seen, stdout, stderr = run("verify", *arguments)
-    assert (seen, stdout) == (code, "")
-    assert words in " ".join(stderr.replace("│", " ").split())
+    exit_code, stdout, stderr = run("verify", *arguments)
+    assert (exit_code, stdout) == (code, "")
+    assert message in " ".join(stderr.replace("│", " ").split())

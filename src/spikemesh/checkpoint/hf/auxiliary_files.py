@@ -1,13 +1,16 @@
-"""What stands beside a checkpoint's weights, and what of it a result takes along.
+"""Find the auxiliary files of a checkpoint and choose which ones to copy into a merged model.
 
-Configuration, tokenizer, chat templates, remote code and licences of a result come from one checkpoint, so that they
-fit each other: the base, unless inputs have layers that it has not; else the input with most layers, of several the one
-of the largest weight, then the one whose files have the smallest hash. That depends on the set of inputs alone. What
-stays behind is named, with the reason.
+*Auxiliary files* are the files next to the weights: config, tokenizer, chat templates, remote code and licenses. They
+are all copied from one checkpoint, so that they are consistent with each other. That checkpoint is the base, unless the
+inputs have layers that the base lacks. Otherwise it is the input with the most layers, with ties broken by the largest
+merge weight and then by the smallest hash. The choice does not depend on the order of the inputs. Every file that is
+not copied is reported with a reason.
 
-A folder may be prepared by somebody who wants a private file to be published with the result, or a disk to be filled:
-only regular files count, of kinds that loaders read; links only to files inside the folder, or in the blobs of the
-Hugging Face cache that it lies in; and no more than `MAX_FILES`, `MAX_FILE_BYTES` and `MAX_BYTES`.
+A malicious folder could try to leak a private file into the output or to fill the disk. Therefore:
+
+- Only regular files of the types that loaders read are copied.
+- A symlink must point into the same folder, or into the model's `blobs` folder in the Hugging Face cache.
+- `MAX_FILES`, `MAX_FILE_BYTES` and `MAX_BYTES` limit how much is copied.
 """
 
 from __future__ import annotations
@@ -34,98 +37,101 @@ MAX_FILES = 1000
 MAX_FILE_BYTES = 128 << 20
 MAX_BYTES = 512 << 20
 MAX_ENTRIES = 10_000
-"""How many names of a folder are looked at."""
+"""The maximum number of directory entries that a scan examines."""
 MAX_DEPTH = 3
 COPY_BYTES = 1 << 20
 
 SUFFIXES = frozenset(
     ".json .txt .model .jinja .jinja2 .py .tiktoken .vocab .bpe .spm .codes .dict .yaml .yml".split()  # noqa: SIM905
 )
-LICENCES = re.compile(r"(licen[cs]e|notice|copying|use_policy)([._-].*)?", re.IGNORECASE)
+LICENSES = re.compile(r"(licen[cs]e|notice|copying|use_policy)([._-].*)?", re.IGNORECASE)
 TOKENIZERS = re.compile(r".*\.model\.v[0-9a-z]+", re.IGNORECASE)
-"""Such as `tokenizer.model.v3`."""
-MARK = re.compile(r".*config.*\.json|params\.json")
-"""Without one of these a folder is no published model, and its texts are somebody's notes."""
+"""Versioned tokenizer files, such as `tokenizer.model.v3`."""
+MODEL_CONFIG = re.compile(r".*config.*\.json|params\.json")
+"""Marks a folder as a published model. Without such a file, its text files could be private notes."""
 README = re.compile(r"(readme|model_?card)(\..*)?", re.IGNORECASE)
-TRAINING = re.compile(
+TRAINING_STATE = re.compile(
     r"trainer_state\.json|training_args\..*|(.*_)?results\.json|optimizer\..*|scheduler\.pt|rng_state.*"
 )
-RECORDS = frozenset(("runs", "wandb", "logs", "mlruns", "tensorboard", "lightning_logs", "__pycache__"))
+LOG_FOLDERS = frozenset(("runs", "wandb", "logs", "mlruns", "tensorboard", "lightning_logs", "__pycache__"))
 
-WEIGHTS = "weights, and not those that were merged"
-OWN_WEIGHTS = "weights of its own: merge that folder by itself"
-STATE = "of its training, not of the model"
-DESCRIPTION = "describes that model, not the result"
+# Reasons for skipping a file or folder, as shown to the user.
+OTHER_WEIGHTS = "weights that were not part of the merge"
+NESTED_CHECKPOINT = "contains its own weights; merge that folder separately"
+TRAINING_ARTIFACT = "training state, not part of the model"
+MODEL_CARD = "describes the input model, not the merged one"
 HIDDEN = "hidden"
-UNKNOWN = "no kind of file that loaders read"
-NOTHING = "nothing in it that loaders read"
-NO_MODEL = "no configuration beside it says that this is a published model"
-STRANGE = "neither a file nor a folder"
-LINK_OUT = "a link that leads out of the folder"
-LINK_NOWHERE = "a link that leads nowhere"
-LINK_FOLDER = "a link to a folder"
-LARGE = f"larger than {MAX_FILE_BYTES >> 20} MB"
-TOO_MUCH = f"more than {MAX_FILES} files or {MAX_BYTES >> 20} MB"
-DEEP = f"deeper than {MAX_DEPTH} folders"
-CLOSED = "cannot be read"
-REST = f"not looked at: more than {MAX_ENTRIES} names"
-NO_SOURCE = "the base has no configuration to go with it"
-ONE_FILE = "the result is one file"
+UNKNOWN_TYPE = "not a file type that loaders read"
+NO_USABLE_FILES = "contains no files that loaders read"
+NO_CONFIG = "the folder has no config file, so it may not be a published model"
+SPECIAL_FILE = "not a regular file or a folder"
+EXTERNAL_LINK = "symlink that points outside the folder"
+BROKEN_LINK = "broken symlink"
+FOLDER_LINK = "symlink to a folder"
+TOO_LARGE = f"larger than {MAX_FILE_BYTES >> 20} MB"
+OVER_TOTAL_LIMIT = f"over the limit of {MAX_FILES} files or {MAX_BYTES >> 20} MB"
+TOO_DEEP = f"nested more than {MAX_DEPTH} folders deep"
+UNREADABLE = "cannot be read"
+TOO_MANY_ENTRIES = f"not scanned: more than {MAX_ENTRIES} entries"
+NO_SOURCE = "the base has no config to go with it"
+SINGLE_FILE_OUTPUT = "the output is a single file"
 
 
 @dataclass(frozen=True)
-class Companion:
-    """One regular file, by the path that any link to it leads to, and its size when it was seen."""
+class AuxFile:
+    """An auxiliary file, with its path (symlinks resolved) and its size at the time of the scan."""
 
     path: Path
     size_bytes: int
 
-    def pieces(self) -> Iterator[bytes]:
-        """Its bytes. `InvalidData` if it is another file by now, which may be a link, or endless."""
+    def iter_chunks(self) -> Iterator[bytes]:
+        """Yield the file's contents. Raise `InvalidData` if its type or size has changed since the scan."""
         with os_errors("reading", self.path):
             fd = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
             try:
-                seen = os.fstat(fd)
-                if not stat.S_ISREG(seen.st_mode) or seen.st_size != self.size_bytes:
-                    raise InvalidData(f"{self.path} has changed while it was read. Try again.")
-                left = self.size_bytes
-                while left and (piece := os.read(fd, min(left, COPY_BYTES))):
-                    left -= len(piece)
-                    yield piece
+                status = os.fstat(fd)
+                if not stat.S_ISREG(status.st_mode) or status.st_size != self.size_bytes:
+                    raise InvalidData(f"{self.path} changed while it was being read. Try again.")
+                remaining = self.size_bytes
+                while remaining and (chunk := os.read(fd, min(remaining, COPY_BYTES))):
+                    remaining -= len(chunk)
+                    yield chunk
             finally:
                 os.close(fd)
 
     def read(self) -> bytes:
-        """All of it."""
-        return b"".join(self.pieces())
+        """Return the file's contents."""
+        return b"".join(self.iter_chunks())
 
     def __eq__(self, other: object) -> bool:
-        """Whether both have the same bytes."""
-        return isinstance(other, Companion) and self.size_bytes == other.size_bytes and self.digest == other.digest
+        """Compare files by their contents."""
+        return isinstance(other, AuxFile) and self.size_bytes == other.size_bytes and self.digest == other.digest
 
     def __hash__(self) -> int:
         return hash(self.digest)
 
     @cached_property
     def digest(self) -> bytes:
-        """Hash of its bytes."""
-        collected = blake3()
-        for piece in self.pieces():
-            collected.update(piece)
-        return collected.digest()
+        """The BLAKE3 hash of the file's contents."""
+        hasher = blake3()
+        for chunk in self.iter_chunks():
+            hasher.update(chunk)
+        return hasher.digest()
 
 
 @dataclass(frozen=True)
-class Companions:
-    """What stands beside the weights in `folder`, by names below it: what can be carried along, what not, and why."""
+class AuxFolder:
+    """The auxiliary files found in one checkpoint's folder."""
 
     folder: Path
-    files: Mapping[str, Companion] = field(default_factory=dict)
-    left: Mapping[str, str] = field(default_factory=dict)
+    files: Mapping[str, AuxFile] = field(default_factory=dict)
+    """The files that can be copied, by relative path."""
+    skipped: Mapping[str, str] = field(default_factory=dict)
+    """The reason why each other entry cannot be copied, by relative path."""
 
     @cached_property
     def digest(self) -> bytes:
-        """Hash of all names and bytes that can be carried along."""
+        """A hash of the names and contents of `files`."""
         table = [[os.fsencode(name).hex(), self.files[name].digest.hex()] for name in sorted(self.files)]
         return blake3(json.dumps(table).encode()).digest()
 
@@ -133,26 +139,26 @@ class Companions:
     def size_bytes(self) -> int:
         return sum(file.size_bytes for file in self.files.values())
 
-    def without(self, name: str) -> Companions:
-        """As if one file were not there."""
+    def without(self, name: str) -> AuxFolder:
+        """Return a copy that omits the file `name`."""
         return replace(self, files={other: file for other, file in self.files.items() if other != name})
 
 
 @dataclass(frozen=True, kw_only=True)
-class Carried:
-    """What of all that stood beside the inputs is in the result."""
+class AuxSelection:
+    """The auxiliary files chosen for a merged model, and those that were skipped."""
 
-    source: Companions | None = None
-    """Where it comes from: one checkpoint."""
-    inputs: tuple[Companions, ...] = ()
-    """What stands beside each input that was given as a folder."""
+    source: AuxFolder | None = None
+    """The one folder that all files are copied from, or None if nothing is copied."""
+    inputs: tuple[AuxFolder, ...] = ()
+    """The auxiliary files of each input that was given as a folder."""
     differing: tuple[str, ...] = ()
-    """Names of files in the result that another input has differently."""
-    left: Mapping[Path, Mapping[str, str]] = field(default_factory=dict)
-    """By input: names below its folder that are not in the result at all, and why."""
+    """Names of copied files whose contents differ in another input."""
+    skipped: Mapping[Path, Mapping[str, str]] = field(default_factory=dict)
+    """For each folder, the relative paths that are absent from the output, each with a reason."""
 
     @property
-    def files(self) -> Mapping[str, Companion]:
+    def files(self) -> Mapping[str, AuxFile]:
         return {} if self.source is None else self.source.files
 
     @property
@@ -160,177 +166,190 @@ class Carried:
         return 0 if self.source is None else self.source.size_bytes
 
 
-def choose(
-    candidates: Sequence[tuple[Fraction, Companions]],
+def select_aux_files(
+    candidates: Sequence[tuple[Fraction, AuxFolder]],
     *,
-    first: Companions | None = None,
-    base: Companions | None = None,
-    one_file: bool = False,
-) -> Carried:
-    """What a result takes along of inputs with weights; of `first` before all, if that has anything.
+    preferred: AuxFolder | None = None,
+    base: AuxFolder | None = None,
+    single_file: bool = False,
+) -> AuxSelection:
+    """Choose the folder from which the output gets its auxiliary files.
 
-    Of the `base` nothing, unless it is the `first`. Nothing at all if the result is `one_file`. What is left is named.
+    Args:
+        candidates: The merge weight and auxiliary files of each input. The largest weight wins, then the smallest hash.
+        preferred: A folder that takes precedence over the candidates, unless it has no files to copy.
+        base: The base model's files. They are only reported as skipped, unless the base is also `preferred`.
+        single_file: Whether the output is a single file, in which case nothing is copied.
     """
-    having = [(-weight, seen.digest, os.fsencode(seen.folder), seen) for weight, seen in candidates if seen.files]
+    ranked = [(-weight, aux.digest, os.fsencode(aux.folder), aux) for weight, aux in candidates if aux.files]
     source = None
-    if not one_file:
-        source = first if first is not None and first.files else min(having, key=lambda c: c[:3])[3] if having else None
-    beside = {one.folder: one for one in (first, base) if one is not None}
-    inputs = tuple(seen for _, seen in candidates)
-    return replace(carry(source, [*beside.values(), *inputs], one_file=one_file), inputs=inputs)
+    if not single_file:
+        best = min(ranked, key=lambda candidate: candidate[:3])[3] if ranked else None
+        source = preferred if preferred is not None and preferred.files else best
+    extra = {aux.folder: aux for aux in (preferred, base) if aux is not None}
+    inputs = tuple(aux for _, aux in candidates)
+    return replace(build_selection(source, [*extra.values(), *inputs], single_file=single_file), inputs=inputs)
 
 
-def carry(source: Companions | None, everything: Sequence[Companions], *, one_file: bool) -> Carried:
-    """The files of `source`, and what of `everything` is not among them, or is another."""
+def build_selection(source: AuxFolder | None, folders: Sequence[AuxFolder], *, single_file: bool) -> AuxSelection:
+    """Select the files of `source`, and list the files in `folders` that differ from them or are not copied."""
     files = {} if source is None else source.files
     differing = {
-        name for other in everything for name, file in other.files.items() if name in files and file != files[name]
+        name for other in folders for name, file in other.files.items() if name in files and file != files[name]
     }
-    left = {other.folder: _left(other, source, one_file) for other in everything}
-    return Carried(
+    skipped = {other.folder: _list_skipped(other, source, single_file) for other in folders}
+    return AuxSelection(
         source=source,
         differing=tuple(sorted(differing)),
-        left={folder: names for folder, names in left.items() if names},
+        skipped={folder: names for folder, names in skipped.items() if names},
     )
 
 
-def _left(other: Companions, source: Companions | None, one_file: bool) -> dict[str, str]:
+def _list_skipped(other: AuxFolder, source: AuxFolder | None, single_file: bool) -> dict[str, str]:
     files = {} if source is None else source.files
-    why = ONE_FILE if one_file else NO_SOURCE if source is None else f"not in {source.folder}"
-    return dict(sorted({**other.left, **{name: why for name in other.files if name not in files}}.items()))
+    reason = SINGLE_FILE_OUTPUT if single_file else NO_SOURCE if source is None else f"not in {source.folder}"
+    return dict(sorted({**other.skipped, **{name: reason for name in other.files if name not in files}}.items()))
 
 
-def is_companion(name: str) -> bool:
-    """Whether loaders read files of this name, beside weights."""
-    return not name.startswith(".") and _why_not(name) is None
+def is_aux_file(name: str) -> bool:
+    """Return whether a file with this name counts as an auxiliary file."""
+    return not name.startswith(".") and _get_skip_reason(name) is None
 
 
-def _why_not(name: str) -> str | None:
-    """Why a file of this name is not carried along; None if it is."""
+def _get_skip_reason(name: str) -> str | None:
+    """Return the reason not to copy a file with this name, or None if it may be copied."""
     if name.startswith("."):
         return HIDDEN
-    if TRAINING.fullmatch(name):
-        return STATE
-    if is_weights(name):
-        return WEIGHTS
+    if TRAINING_STATE.fullmatch(name):
+        return TRAINING_ARTIFACT
+    if is_weight_file(name):
+        return OTHER_WEIGHTS
     if README.fullmatch(name):
-        return DESCRIPTION
-    is_known = Path(name).suffix in SUFFIXES or LICENCES.fullmatch(name) or TOKENIZERS.fullmatch(name)
-    return None if is_known else UNKNOWN
+        return MODEL_CARD
+    is_known = Path(name).suffix in SUFFIXES or LICENSES.fullmatch(name) or TOKENIZERS.fullmatch(name)
+    return None if is_known else UNKNOWN_TYPE
 
 
-def is_weights(name: str) -> bool:
+def is_weight_file(name: str) -> bool:
+    """Return whether `name` is a weight file in any format, or a shard index."""
     return Path(name).suffix in WEIGHT_SUFFIXES or INDEX.fullmatch(name) is not None
 
 
-def beside(checkpoint: Checkpoint) -> Companions | None:
-    """What stands beside a checkpoint that was given as a folder. Beside a file may stand anything of its owner's."""
+def find_aux_files(checkpoint: Checkpoint) -> AuxFolder | None:
+    """Scan a checkpoint's folder for auxiliary files.
+
+    Returns:
+        None if the checkpoint was given as a file, because its neighbors could be unrelated private files.
+    """
     if not checkpoint.path.is_dir():
         return None
-    return survey(checkpoint.path, [file.path.name for file in checkpoint.files])
+    return scan_folder(checkpoint.path, [file.path.name for file in checkpoint.files])
 
 
-def survey(folder: Path, merged: Collection[str] = ()) -> Companions:
-    """Look through a checkpoint's folder; `merged` are the names of its weights and their index."""
-    walk = _Walk(folder)
-    found = walk.look(walk.root, "", frozenset(merged))
-    files, left = found.files, found.left
-    if not any(MARK.fullmatch(name) for name in files):
-        files, left = {}, {**left, **dict.fromkeys(files, NO_MODEL)}
-    kept: dict[str, Companion] = {}
+def scan_folder(folder: Path, weight_names: Collection[str] = ()) -> AuxFolder:
+    """Scan `folder` for auxiliary files, ignoring `weight_names` (the weight files and index being merged)."""
+    scanner = _Scanner(folder)
+    scan = scanner.scan(scanner.root, "", frozenset(weight_names))
+    files, skipped = scan.files, scan.skipped
+    if not any(MODEL_CONFIG.fullmatch(name) for name in files):
+        files, skipped = {}, {**skipped, **dict.fromkeys(files, NO_CONFIG)}
+    accepted: dict[str, AuxFile] = {}
     size = 0
-    for name in sorted(files, key=lambda name: (name.count("/"), name)):  # what lies deeper pushes nothing else out
-        if len(kept) >= MAX_FILES or size + files[name].size_bytes > MAX_BYTES:
-            left[name] = TOO_MUCH
+    for name in sorted(files, key=lambda name: (name.count("/"), name)):  # Shallow files get priority under the limits.
+        if len(accepted) >= MAX_FILES or size + files[name].size_bytes > MAX_BYTES:
+            skipped[name] = OVER_TOTAL_LIMIT
             continue
-        kept[name] = files[name]
+        accepted[name] = files[name]
         size += files[name].size_bytes
-    return Companions(folder, kept, left)
+    return AuxFolder(folder, accepted, skipped)
 
 
 @dataclass
-class _Found:
-    files: dict[str, Companion] = field(default_factory=dict)
-    left: dict[str, str] = field(default_factory=dict)
+class _ScanResult:
+    files: dict[str, AuxFile] = field(default_factory=dict)
+    skipped: dict[str, str] = field(default_factory=dict)
     has_weights: bool = False
 
 
-class _Walk:
+class _Scanner:
+    """Walk a checkpoint's folder recursively, examining at most `MAX_ENTRIES` entries in total."""
+
     def __init__(self, folder: Path) -> None:
         with os_errors("reading", folder):
             self.root = folder.resolve(strict=True)
-        self._roots = [self.root, *_blobs(self.root)]
-        self._num_left = MAX_ENTRIES
+        self._roots = [self.root, *_find_cache_blobs(self.root)]
+        self._entry_budget = MAX_ENTRIES
 
-    def look(self, folder: Path, prefix: str, merged: Collection[str] = ()) -> _Found:
-        """Everything in `folder`, which is `prefix` below the root."""
-        found = _Found()
+    def scan(self, folder: Path, prefix: str, weight_names: Collection[str] = ()) -> _ScanResult:
+        """Classify the entries of `folder`, whose path relative to the root is `prefix`."""
+        scan = _ScanResult()
         with os_errors("reading", folder), os.scandir(folder) as entries:
-            some = list(islice(entries, self._num_left + 1))
-        if len(some) > self._num_left:
-            found.left[prefix + "..."] = REST
-        seen = sorted(some[: self._num_left], key=lambda entry: entry.name)
-        self._num_left -= len(seen)
-        for entry in seen:
-            if entry.name not in merged:
-                self._take(entry, prefix + entry.name, found)
-        return found
+            listing = list(islice(entries, self._entry_budget + 1))
+        if len(listing) > self._entry_budget:
+            scan.skipped[prefix + "..."] = TOO_MANY_ENTRIES
+        allowed = sorted(listing[: self._entry_budget], key=lambda entry: entry.name)
+        self._entry_budget -= len(allowed)
+        for entry in allowed:
+            if entry.name not in weight_names:
+                self._add_entry(entry, prefix + entry.name, scan)
+        return scan
 
-    def _take(self, entry: os.DirEntry[str], name: str, found: _Found) -> None:
+    def _add_entry(self, entry: os.DirEntry[str], name: str, scan: _ScanResult) -> None:
         if entry.is_dir(follow_symlinks=False):
-            self._take_folder(entry, name, found)
+            self._add_folder(entry, name, scan)
             return
-        why = _why_not(entry.name)
-        found.has_weights |= is_weights(entry.name)
+        reason = _get_skip_reason(entry.name)
+        scan.has_weights |= is_weight_file(entry.name)
         target = Path(entry.path)
-        if why is None and entry.is_symlink():
-            target, why = self._follow(target)
-        if why is None:
-            seen = target.lstat()
-            if not stat.S_ISREG(seen.st_mode):
-                why = STRANGE
-            elif seen.st_size > MAX_FILE_BYTES:
-                why = LARGE
+        if reason is None and entry.is_symlink():
+            target, reason = self._resolve_link(target)
+        if reason is None:
+            status = target.lstat()
+            if not stat.S_ISREG(status.st_mode):
+                reason = SPECIAL_FILE
+            elif status.st_size > MAX_FILE_BYTES:
+                reason = TOO_LARGE
             else:
-                found.files[name] = Companion(target, seen.st_size)
+                scan.files[name] = AuxFile(target, status.st_size)
                 return
-        found.left[name] = why or UNKNOWN
+        scan.skipped[name] = reason or UNKNOWN_TYPE
 
-    def _follow(self, link: Path) -> tuple[Path, str | None]:
-        """Where a link leads, and why that is not good enough."""
+    def _resolve_link(self, link: Path) -> tuple[Path, str | None]:
+        """Return a symlink's target, and the reason to skip it (None if it is safe to copy)."""
         try:
             target = link.resolve(strict=True)
         except (OSError, RuntimeError):
-            return link, LINK_NOWHERE
+            return link, BROKEN_LINK
         inside = next((target.relative_to(root) for root in self._roots if target.is_relative_to(root)), None)
         if inside is None:
-            return target, LINK_OUT
-        if any(part.startswith(".") for part in inside.parts):  # such as .git/config, with somebody's token
+            return target, EXTERNAL_LINK
+        if any(part.startswith(".") for part in inside.parts):  # For example, .git/config can contain an access token.
             return target, HIDDEN
-        return target, LINK_FOLDER if target.is_dir() else None
+        return target, FOLDER_LINK if target.is_dir() else None
 
-    def _take_folder(self, entry: os.DirEntry[str], name: str, found: _Found) -> None:
-        why = HIDDEN if entry.name.startswith(".") else STATE if entry.name in RECORDS else None
-        if why is None and name.count("/") >= MAX_DEPTH:
-            why = DEEP
-        if why is None:
+    def _add_folder(self, entry: os.DirEntry[str], name: str, scan: _ScanResult) -> None:
+        reason = HIDDEN if entry.name.startswith(".") else TRAINING_ARTIFACT if entry.name in LOG_FOLDERS else None
+        if reason is None and name.count("/") >= MAX_DEPTH:
+            reason = TOO_DEEP
+        if reason is None:
             try:
-                inner = self.look(Path(entry.path), name + "/")
+                inner = self.scan(Path(entry.path), name + "/")
             except PermissionError:
-                inner, why = _Found(), CLOSED
-            found.has_weights |= inner.has_weights
-            why = why or (OWN_WEIGHTS if inner.has_weights else None if inner.files else NOTHING)
-            if why is None:
-                found.files |= inner.files
-                found.left |= inner.left
+                inner, reason = _ScanResult(), UNREADABLE
+            scan.has_weights |= inner.has_weights
+            reason = reason or (NESTED_CHECKPOINT if inner.has_weights else None if inner.files else NO_USABLE_FILES)
+            if reason is None:
+                scan.files |= inner.files
+                scan.skipped |= inner.skipped
                 return
-        found.left[name + "/"] = why
+        scan.skipped[name + "/"] = reason
 
 
-def _blobs(root: Path) -> list[Path]:
-    """Where the files of a snapshot in the Hugging Face cache lie: `models--*/snapshots/*` links to `models--*/blobs`.
+def _find_cache_blobs(root: Path) -> list[Path]:
+    """Return the `blobs` folder if `root` is a snapshot in the Hugging Face cache, or else an empty list.
 
-    As a name under the root's real path: what is a link itself leads out of the cache.
+    Files in `models--*/snapshots/*` are symlinks into `models--*/blobs`. The returned path is deliberately not
+    resolved, so that a `blobs` folder that is itself a symlink counts as outside the cache.
     """
     return [
         folder.parent / "blobs"

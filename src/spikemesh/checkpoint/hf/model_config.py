@@ -1,7 +1,8 @@
-"""What `config.json` says of the tensors, made to agree with them.
+"""Update a Hugging Face `config.json` so that it matches the merged tensors.
 
-Loaders believe it: transformers rounds float32 weights to the bfloat16 of an old `dtype`, and ties a head that was
-merged by itself to the embedding. Only those words are changed; every other byte of the file stays.
+Loaders trust the config. With a stale `dtype`, transformers rounds float32 weights to bfloat16. With a stale
+`tie_word_embeddings`, it replaces a separately merged LM head with the embedding. The affected values are edited in
+place with regular expressions, so every other byte of the file is preserved.
 """
 
 from __future__ import annotations
@@ -12,37 +13,37 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from spikemesh.checkpoint.hf.auxiliary_files import Companion
+from spikemesh.checkpoint.hf.auxiliary_files import AuxFile
 from spikemesh.checkpoint.io.source import TensorInfo
 
 NAME = "config.json"
 MAX_BYTES = 4 << 20
-"""A configuration is a few kilobytes; a larger file stays as it is."""
+"""Real configs are a few kilobytes. A file above this size is left unchanged."""
 DTYPES = {"F64": b"float64", "F32": b"float32", "F16": b"float16", "BF16": b"bfloat16"}
 DTYPE = re.compile(rb'("(?:torch_)?dtype"\s*:\s*"(?:torch\.)?)(float64|float32|float16|bfloat16)(")')
 TIED = re.compile(rb'("tie_word_embeddings"\s*:\s*)(true|false)\b')
-START = re.compile(rb'\A(\s*\{\s*)(?=")')
+OBJECT_START = re.compile(rb'\A(\s*\{\s*)(?=")')
 VOCAB_SIZE = re.compile(rb'("vocab_size"\s*:\s*)([0-9]+)\b')
 HEAD = re.compile(r"(.*\.)?lm_head\.weight", re.DOTALL)
 CLASSIFIER = re.compile(r"(classifier(\.out_proj)?|score)\.weight")
 NUM_LABELS = re.compile(rb'("num_labels"\s*:\s*)[0-9]+\b')
 ADDED_LABELS = re.compile(rb'\A(\s*\{\s*)"num_labels": [0-9]+, ')
-USUAL_LABELS = 2
-"""What transformers takes where a configuration says nothing."""
+DEFAULT_NUM_LABELS = 2
+"""The number of labels that transformers assumes if the config does not specify one."""
 EMBEDDING = re.compile(r"(.*\.)?(embed_tokens|wte|embed_in|word_embeddings|shared)\.weight", re.DOTALL)
 
 
 @dataclass(frozen=True)
-class Change:
-    """A word of a configuration that would have been wrong."""
+class ConfigChange:
+    """A config value that was corrected."""
 
     key: str
     before: str
     after: str
 
 
-def read_config(files: Mapping[str, Companion]) -> bytes | None:
-    """The configuration among the files beside a checkpoint; None if there is none, or none that is JSON."""
+def read_config(files: Mapping[str, AuxFile]) -> bytes | None:
+    """Return the contents of `config.json`, or None if it is missing, too large or not a JSON object."""
     file = files.get(NAME)
     if file is None or file.size_bytes > MAX_BYTES:
         return None
@@ -53,31 +54,40 @@ def read_config(files: Mapping[str, Companion]) -> bytes | None:
         return None
 
 
-def has_labels(files: Mapping[str, Companion]) -> bool:
-    """Whether the configuration among these files says what a classifier's classes are."""
+def has_labels(files: Mapping[str, AuxFile]) -> bool:
+    """Return whether the `config.json` among `files` names a classifier's labels."""
     return b'"id2label"' in (read_config(files) or b"")
 
 
-def agree(
+def update_config(
     text: bytes,
     tensors: Sequence[TensorInfo],
     are_same: Callable[[str, str], bool],
-    others: Iterable[bytes | None] = (),
+    input_configs: Iterable[bytes | None] = (),
     num_rows: int | None = None,
-    moved: Collection[str] = (),
-) -> tuple[bytes, tuple[Change, ...]]:
-    """`text` as it is for a result of `tensors`, and what was changed.
+    added_or_removed: Collection[str] = (),
+) -> tuple[bytes, tuple[ConfigChange, ...]]:
+    """Correct `dtype`, `tie_word_embeddings`, `vocab_size` and `num_labels` in a config.
 
-    A type that no tensor has becomes the one of most bytes. Whether head and embedding are tied is what all `others`,
-    the inputs' configurations, say alike; no if the result has both and `are_same` says that they differ. `moved` are
-    tensors that were left out or added: without its head a model is tied, as a loader would draw one by chance.
-    With a classifier the number of its labels comes and goes. `num_rows` is the length of a matched vocabulary.
+    A dtype that no tensor has is replaced by the dtype that accounts for the most bytes. `num_labels` is updated only
+    if a classifier was added or removed.
+
+    Args:
+        text: The contents of `config.json`.
+        tensors: The tensors of the merged model.
+        are_same: Returns whether the two merged tensors with these names are bit-identical.
+        input_configs: The configs of the inputs, with None for an input that has none.
+        num_rows: The new vocabulary size, if embedding rows were aligned by token.
+        added_or_removed: Names of the tensors that the merge added or removed.
+
+    Returns:
+        The corrected config, and the changes that were made.
     """
-    changes: dict[Change, None] = {}
+    changes: dict[ConfigChange, None] = {}
 
     def change(key: str, match: re.Match[bytes], after: bytes) -> bytes:
         if match[2] != after:
-            changes[Change(key, match[2].decode(), after.decode())] = None
+            changes[ConfigChange(key, match[2].decode(), after.decode())] = None
         return match[1] + after + b"".join(match.groups()[2:])
 
     sizes: Counter[bytes] = Counter()
@@ -85,49 +95,57 @@ def agree(
         if tensor.element.name in DTYPES:
             sizes[DTYPES[tensor.element.name]] += max(1, tensor.size_bytes)
     if sizes:
-        most = min(sizes, key=lambda name: (-sizes[name], name))
-        text = DTYPE.sub(lambda m: change("dtype", m, m[2] if m[2] in sizes else most), text)
-    tied = _tied([tensor.name for tensor in tensors], are_same, others, moved)
+        dominant = min(sizes, key=lambda name: (-sizes[name], name))
+        text = DTYPE.sub(lambda m: change("dtype", m, m[2] if m[2] in sizes else dominant), text)
+    tied = _infer_tied([tensor.name for tensor in tensors], are_same, input_configs, added_or_removed)
     if tied is not None:
-        if any(map(HEAD.fullmatch, moved)) and TIED.search(text) is None:  # what that means differs from model to model
-            other = b"false" if tied == b"true" else b"true"
-            text = START.sub(rb'\1"tie_word_embeddings": ' + other + b", ", text)
+        # The default differs between architectures, so insert a missing key. The next step flips and reports it.
+        if any(map(HEAD.fullmatch, added_or_removed)) and TIED.search(text) is None:
+            opposite = b"false" if tied == b"true" else b"true"
+            text = OBJECT_START.sub(rb'\1"tie_word_embeddings": ' + opposite + b", ", text)
         text = TIED.sub(lambda m: change("tie_word_embeddings", m, tied), text)
     if num_rows is not None and len({match[2] for match in VOCAB_SIZE.finditer(text)}) == 1:
         text = VOCAB_SIZE.sub(lambda m: change("vocab_size", m, str(num_rows).encode()), text)
-    if any(map(CLASSIFIER.fullmatch, moved)):
-        before, text = _num_labels(text), _labelled(text, tensors)
-        if _num_labels(text) != before:
-            changes[Change("num_labels", before, _num_labels(text))] = None
+    if any(map(CLASSIFIER.fullmatch, added_or_removed)):
+        before, text = _read_num_labels(text), _set_num_labels(text, tensors)
+        if _read_num_labels(text) != before:
+            changes[ConfigChange("num_labels", before, _read_num_labels(text))] = None
     return text, tuple(changes)
 
 
-def _num_labels(text: bytes) -> str:
-    said = json.loads(text)
-    labels = said.get("id2label")
-    return str(said.get("num_labels", len(labels) if isinstance(labels, dict) else USUAL_LABELS))
+def _read_num_labels(text: bytes) -> str:
+    config = json.loads(text)
+    labels = config.get("id2label")
+    return str(config.get("num_labels", len(labels) if isinstance(labels, dict) else DEFAULT_NUM_LABELS))
 
 
-def _labelled(text: bytes, tensors: Sequence[TensorInfo]) -> bytes:
-    """With as many labels as the classifier has rows, or as before there was one."""
+def _set_num_labels(text: bytes, tensors: Sequence[TensorInfo]) -> bytes:
+    """Set `num_labels` to the classifier's row count. Without a classifier, undo an earlier insertion of the key."""
     text = ADDED_LABELS.sub(rb"\1", text)
     rows = next((t.shape[0] for t in tensors if CLASSIFIER.fullmatch(t.name) and t.shape), None)
-    if rows is None or str(rows) == _num_labels(text):
+    if rows is None or str(rows) == _read_num_labels(text):
         return text
     if "num_labels" in json.loads(text):
         return NUM_LABELS.sub(rb"\g<1>%d" % rows, text)
-    return START.sub(rb'\1"num_labels": %d, ' % rows, text)
+    return OBJECT_START.sub(rb'\1"num_labels": %d, ' % rows, text)
 
 
-def _tied(
-    names: Sequence[str], are_same: Callable[[str, str], bool], others: Iterable[bytes | None], moved: Iterable[str]
+def _infer_tied(
+    names: Sequence[str],
+    are_same: Callable[[str, str], bool],
+    input_configs: Iterable[bytes | None],
+    added_or_removed: Iterable[str],
 ) -> bytes | None:
-    """What a configuration has to say; None if that cannot be told."""
+    """Return the correct JSON value of `tie_word_embeddings`, or None if it cannot be determined.
+
+    It is false if the LM head differs from the embedding. It is true if the head was removed, because a loader would
+    otherwise initialize one at random. In other cases it is the value on which the input configs agree.
+    """
     heads = [name for name in names if HEAD.fullmatch(name)]
     embeddings = [name for name in names if EMBEDDING.fullmatch(name)]
     if heads and embeddings and not any(are_same(head, other) for head in heads for other in embeddings):
         return b"false"
-    if embeddings and not heads and any(map(HEAD.fullmatch, moved)):
+    if embeddings and not heads and any(map(HEAD.fullmatch, added_or_removed)):
         return b"true"
-    said = {match[2] for text in others if text is not None for match in TIED.finditer(text)}
-    return said.pop() if len(said) == 1 else None
+    values = {match[2] for text in input_configs if text is not None for match in TIED.finditer(text)}
+    return values.pop() if len(values) == 1 else None

@@ -1,8 +1,11 @@
-"""Names of tensors across checkpoints: patterns, and prefixes that wrappers put before the names of one model.
+"""Rename tensors so that checkpoints of the same model use the same names.
 
-torch's DataParallel writes `module.w`, torch.compile `_orig_mod.w`, a trainer nests the model under `state_dict`. Where
-inputs differ by nothing but that, they are one model: all get the spelling of the plainest. The same model without its
-head has no `bert.` before its names, and old files call a weight `gamma`: `met` brings those together.
+The names of one model can differ in three ways:
+
+- A *wrapper* adds a prefix. `DataParallel` adds `module.`, `torch.compile` adds `_orig_mod.`, and trainers nest the
+  model under keys such as `state_dict`. See `align_prefixes` and `strip_nested_wrappers`.
+- A model with a task head puts a prefix such as `bert.` before the names of its backbone. See `unify_names`.
+- Old files use legacy suffixes, such as `LayerNorm.gamma` for `LayerNorm.weight`. See `unify_names`.
 """
 
 from __future__ import annotations
@@ -16,241 +19,265 @@ from functools import reduce
 
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
 
-HARD = ("module.", "_orig_mod.", "state_dict.", "model_state_dict.", "model_state.")
-"""Never part of a model's own names."""
-SOFT = ("model.", "net.", "network.")
-"""May be a trainer's, or the model's own."""
-INSIDE = "_orig_mod."
-"""A compiled part of a model has it in the middle of its names."""
+WRAPPER_PREFIXES = ("module.", "_orig_mod.", "state_dict.", "model_state_dict.", "model_state.")
+"""Prefixes that are never part of a model's own names."""
+AMBIGUOUS_PREFIXES = ("model.", "net.", "network.")
+"""Prefixes that may come from a trainer or from the model itself."""
+COMPILE_MARKER = "_orig_mod."
+"""Appears in the middle of a name if only a submodule was compiled."""
 MAX_WRAPPERS, MAX_PARTS = 4, 16
-RENAMED = (
+"""Limits on the wrapper prefixes of one name, and on the separately wrapped parts of one checkpoint."""
+LEGACY_SUFFIXES = (
     (".LayerNorm.gamma", ".LayerNorm.weight"),
     (".LayerNorm.beta", ".LayerNorm.bias"),
     (".weight_g", ".parametrizations.weight.original0"),
     (".weight_v", ".parametrizations.weight.original1"),
 )
-"""Ends of names in old files, and what they are today: of BERT's first ones, and of torch's weight_norm before 2.0."""
+"""Pairs of (old suffix, current suffix), from early BERT checkpoints and from `weight_norm` before PyTorch 2.0."""
 
 HEADS = re.compile(
     r"(.*\.)?(lm_head|output|embed_out|output_layer|predictions|vocab_projector|(predictions|lm_head)\.decoder)\.weight"
 )
+"""Names of LM heads, which have one row per token."""
 EMBEDDINGS = re.compile(r"(.*\.)?(embed_tokens|wte|tok_embeddings|word_embeddings|embed_in|shared|embedding)\.weight")
-"""Tensors with a row for every token: what comes out, and what goes in."""
+"""Names of input embeddings, which have one row per token."""
 
 
-def weight_of(name: str) -> str:
-    """Of a bias the name of its weight; any other as it is."""
+def bias_to_weight_name(name: str) -> str:
+    """Map `x.bias` to `x.weight`, and return any other name unchanged."""
     return name.removesuffix(".bias") + ".weight" if name.endswith(".bias") else name
 
 
-def matcher(patterns: Iterable[str]) -> re.Pattern[str]:
-    """Matches the whole of a name if one of the patterns does; case counts."""
+def compile_patterns(patterns: Iterable[str]) -> re.Pattern[str]:
+    """Compile shell-style patterns into one case-sensitive regular expression that matches whole names."""
     return re.compile("|".join(map(translate, patterns)) or r"(?!)")
 
 
 @dataclass(frozen=True)
-class Respelling:
-    """What was changed in the names of a checkpoint: `old` at their start became `new`."""
+class Renaming:
+    """How a checkpoint's tensors were renamed: the prefix `old` became `new`. It is falsy if nothing changed."""
 
     old: str = ""
     new: str = ""
-    ends: tuple[tuple[str, str], ...] = ()
-    """Those of `RENAMED` that were found, and are what they are today."""
+    suffixes: tuple[tuple[str, str], ...] = ()
+    """The pairs from `LEGACY_SUFFIXES` that were applied."""
 
     def __bool__(self) -> bool:
-        return self.old != self.new or bool(self.ends)
+        return self.old != self.new or bool(self.suffixes)
 
 
 @dataclass(frozen=True)
-class Table:
-    """A checkpoint's tensors by the names that the merge knows them by."""
+class TensorTable:
+    """A checkpoint's tensors, keyed by the names that they have in the merge."""
 
     checkpoint: Checkpoint
     tensors: dict[str, Tensor]
-    respelling: Respelling = Respelling()
+    renaming: Renaming = Renaming()
 
 
-def as_they_are(checkpoint: Checkpoint) -> Table:
-    return Table(checkpoint, dict(checkpoint.tensors))
+def make_table(checkpoint: Checkpoint) -> TensorTable:
+    """Return a table with the checkpoint's original names."""
+    return TensorTable(checkpoint, dict(checkpoint.tensors))
 
 
-def aligned(checkpoints: Sequence[Checkpoint]) -> list[Table]:
-    """The inputs with the names of the one with the fewest wrappers, where that makes more of them meet."""
+def align_prefixes(checkpoints: Sequence[Checkpoint]) -> list[TensorTable]:
+    """Give all checkpoints the prefix of the least-wrapped one, wherever that makes more names match."""
     names = [checkpoint.tensors.keys() for checkpoint in checkpoints]
     if all(other == names[0] for other in names[1:]):
-        return [as_they_are(checkpoint) for checkpoint in checkpoints]
-    plainest = min((c for c in checkpoints if c.tensors), key=_plainness, default=checkpoints[0])
-    return [following(checkpoint, plainest.tensors.keys()) for checkpoint in checkpoints]
+        return [make_table(checkpoint) for checkpoint in checkpoints]
+    reference = min((c for c in checkpoints if c.tensors), key=_rank_as_reference, default=checkpoints[0])
+    return [rename_to_match(checkpoint, reference.tensors.keys()) for checkpoint in checkpoints]
 
 
-def following(checkpoint: Checkpoint, known: Collection[str], endings: Sequence[str] = ()) -> Table:
-    """A checkpoint with names respelled as in `known`, if more of them are known then. `endings` follow a name."""
-    table = as_they_are(checkpoint)
-    stems = {name: _without(name, endings) for name in table.tensors}
-    cores = {_core(name): name for name in known}
-    met = [stem for stem in stems.values() if _core(stem) in cores]
-    if not met or sum(stem in known for stem in stems.values()) >= len(met):
-        return table
-    old = _commonest(map(_wrappers, met))
-    new = _commonest(_wrappers(cores[_core(stem)]) for stem in met)
-    spelled = {name: _respelled(name, old, new, known) for name in table.tensors}
-    better = sum(_without(name, endings) in known for name in spelled.values())
-    if len(set(spelled.values())) < len(spelled) or better <= sum(stem in known for stem in stems.values()):
-        return table
-    tensors = {spelled[name]: tensor for name, tensor in table.tensors.items()}
-    return Table(checkpoint, tensors, Respelling(old, new) if old != new else Respelling(INSIDE, ""))
+def rename_to_match(checkpoint: Checkpoint, known: Collection[str], suffixes: Sequence[str] = ()) -> TensorTable:
+    """Replace a checkpoint's wrapper prefix if that makes more of its names match `known`.
 
-
-def unwrapped(tables: Sequence[Table], like: Sequence[Table]) -> list[Table]:
-    """The tables, where wrappers still keep a part of them apart, with its shortest names in some of them, `like`.
-
-    A trainer's file has several parts, each with wrappers of its own: `model.module.w`, `ema.w`, `optimizer.…`.
+    Args:
+        checkpoint: The checkpoint to rename.
+        known: The tensor names to match.
+        suffixes: Suffixes to ignore when comparing names, such as `_mask` in a mask file.
     """
-    if all(table.tensors.keys() == like[0].tensors.keys() for table in tables):
+    table = make_table(checkpoint)
+    stems = {name: _strip_suffix(name, suffixes) for name in table.tensors}
+    cores = {_strip_wrappers(name): name for name in known}
+    matching = [stem for stem in stems.values() if _strip_wrappers(stem) in cores]
+    if not matching or sum(stem in known for stem in stems.values()) >= len(matching):
+        return table
+    old = _find_most_common(map(_get_wrapper_prefix, matching))
+    new = _find_most_common(_get_wrapper_prefix(cores[_strip_wrappers(stem)]) for stem in matching)
+    new_names = {name: _replace_prefix(name, old, new, known) for name in table.tensors}
+    num_matches = sum(_strip_suffix(name, suffixes) in known for name in new_names.values())
+    if len(set(new_names.values())) < len(new_names) or num_matches <= sum(stem in known for stem in stems.values()):
+        return table
+    tensors = {new_names[name]: tensor for name, tensor in table.tensors.items()}
+    return TensorTable(checkpoint, tensors, Renaming(old, new) if old != new else Renaming(COMPILE_MARKER, ""))
+
+
+def strip_nested_wrappers(tables: Sequence[TensorTable], references: Sequence[TensorTable]) -> list[TensorTable]:
+    """Remove wrappers that remain inside names, by giving each tensor its shortest name in `references`.
+
+    One prefix per file is not always enough, because each part of a training checkpoint can have its own wrappers:
+    `model.module.w`, `ema.w`, `optimizer.state.0`.
+    """
+    if all(table.tensors.keys() == references[0].tensors.keys() for table in tables):
         return [*tables]
-    names = sorted({name for table in like for name in table.tensors}, key=lambda name: (-len(name), name))
-    twice = {bare for table in tables for bare, num in Counter(map(_bare, table.tensors)).items() if num > 1}
-    shortest = {bare: name for name in names if (bare := _bare(name)) not in twice}
-    spelled = [{name: _shortened(name, shortest) for name in table.tensors} for table in tables]
-    changes = [Counter(_starts(*pair) for pair in one.items() if pair[0] != pair[1]) for one in spelled]
-    wishes: dict[str, set[str]] = {}  # what only some have goes with its part, if it does so in all of them
-    for one, changed in zip(spelled, changes, strict=True):
+    names = sorted({name for table in references for name in table.tensors}, key=lambda name: (-len(name), name))
+    ambiguous = {
+        bare for table in tables for bare, num in Counter(map(_strip_all_wrappers, table.tensors)).items() if num > 1
+    }
+    shortest = {bare: name for name in names if (bare := _strip_all_wrappers(name)) not in ambiguous}
+    name_maps = [{name: _shorten(name, shortest) for name in table.tensors} for table in tables]
+    # For each table, count how often each (old prefix, new prefix) replacement occurs.
+    changes = [
+        Counter(_strip_common_suffix(*pair) for pair in name_map.items() if pair[0] != pair[1])
+        for name_map in name_maps
+    ]
+    # A tensor without a counterpart takes the new prefix of its part, but only if all tables agree on the result.
+    proposals: dict[str, set[str]] = {}
+    for name_map, changed in zip(name_maps, changes, strict=True):
         parts = [part for part, _ in changed.most_common(MAX_PARTS) if part[0]]
-        for name, other in one.items():
-            along = (new + name.removeprefix(old) for old, new in parts if name == other and name.startswith(old))
-            wishes.setdefault(other, set()).add(next(along, other))
-    agreed = {name: wished.pop() if len(wished) == 1 else name for name, wished in wishes.items()}
+        for name, other in name_map.items():
+            candidates = (new + name.removeprefix(old) for old, new in parts if name == other and name.startswith(old))
+            proposals.setdefault(other, set()).add(next(candidates, other))
+    final_names = {name: options.pop() if len(options) == 1 else name for name, options in proposals.items()}
 
-    def respelled(table: Table, one: Mapping[str, str], changed: Counter[tuple[str, str]]) -> Table:
-        tensors = {agreed[one[name]]: tensor for name, tensor in table.tensors.items()}
-        if not changed or len(tensors) < len(one):
+    def rename(table: TensorTable, name_map: Mapping[str, str], changed: Counter[tuple[str, str]]) -> TensorTable:
+        tensors = {final_names[name_map[name]]: tensor for name, tensor in table.tensors.items()}
+        if not changed or len(tensors) < len(name_map):
             return table
-        return Table(table.checkpoint, tensors, table.respelling or Respelling(*changed.most_common(1)[0][0]))
+        return TensorTable(table.checkpoint, tensors, table.renaming or Renaming(*changed.most_common(1)[0][0]))
 
-    return [*map(respelled, tables, spelled, changes)]
-
-
-def _shortened(name: str, shortest: Mapping[str, str]) -> str:
-    """`net.w` and `w` stay two: that is a part of the model's own, where other names meet without it."""
-    other = shortest.get(_bare(name), name)
-    return name if "".join(_starts(name, other)) in SOFT else other
+    return [*map(rename, tables, name_maps, changes)]
 
 
-def _bare(name: str) -> str:
-    return _core(name).replace(".module.", ".")
+def _shorten(name: str, shortest: Mapping[str, str]) -> str:
+    """Return the shortest equivalent name. `net.w` is not shortened to `w`, because `net` may be a real submodule."""
+    other = shortest.get(_strip_all_wrappers(name), name)
+    return name if "".join(_strip_common_suffix(name, other)) in AMBIGUOUS_PREFIXES else other
 
 
-def _starts(one: str, other: str) -> tuple[str, str]:
-    """Two names without the steps that both end in."""
-    mine, theirs = one.split("."), other.split(".")
-    while mine and theirs and mine[-1] == theirs[-1]:
-        del mine[-1], theirs[-1]
-    return ".".join([*mine, ""]), ".".join([*theirs, ""])
+def _strip_all_wrappers(name: str) -> str:
+    """Like `_strip_wrappers`, but also remove `module` components from the middle of the name."""
+    return _strip_wrappers(name).replace(".module.", ".")
 
 
-def met(tables: Sequence[Table], *, disjoint: bool = False) -> list[Table]:
-    """The tables with names under which more of them meet: of a model with its head, then of today.
+def _strip_common_suffix(one: str, other: str) -> tuple[str, str]:
+    """Return the prefixes that remain after removing the dotted components with which both names end."""
+    left, right = one.split("."), other.split(".")
+    while left and right and left[-1] == right[-1]:
+        del left[-1], right[-1]
+    return ".".join([*left, ""]), ".".join([*right, ""])
 
-    `disjoint` ones are put side by side, so none becomes a part of another.
+
+def unify_names(tables: Sequence[TensorTable], *, disjoint: bool = False) -> list[TensorTable]:
+    """Add missing backbone prefixes and update legacy suffixes, so that more names match across the tables.
+
+    Args:
+        tables: The tables of all inputs.
+        disjoint: Whether the inputs are meant to have different tensors. If so, no backbone prefix is added.
     """
     if all(table.tensors.keys() == tables[0].tensors.keys() for table in tables[1:]):
         return [*tables]
-    tables = tables if disjoint else _within_one(tables)
+    tables = tables if disjoint else _add_backbone_prefix(tables)
     known = {name for table in tables for name in table.tensors}
-    return [_renewed(table, known) for table in tables]
+    return [_update_legacy_suffixes(table, known) for table in tables]
 
 
-def _within_one(tables: Sequence[Table]) -> Sequence[Table]:
-    """All in the names of one that contains others under a prefix, the largest of those; the same in any order."""
-    kinds = sorted({frozenset(table.tensors) for table in tables}, key=lambda names: (-len(names), sorted(names)))
-    for whole in kinds:
-        prefixes = {part: _prefix_in(whole, part) for part in kinds}
+def _add_backbone_prefix(tables: Sequence[TensorTable]) -> Sequence[TensorTable]:
+    """Use the names of the largest table that contains others under a prefix. The input order does not matter."""
+    name_sets = sorted({frozenset(table.tensors) for table in tables}, key=lambda names: (-len(names), sorted(names)))
+    for whole in name_sets:
+        prefixes = {part: _find_backbone_prefix(whole, part) for part in name_sets}
         if any(prefixes.values()):
-            return [_put_before(table, prefixes[frozenset(table.tensors)]) for table in tables]
+            return [_add_prefix(table, prefixes[frozenset(table.tensors)]) for table in tables]
     return tables
 
 
-def _prefix_in(whole: frozenset[str], part: frozenset[str]) -> str:
-    """What `whole` puts before most names of `part`; nothing if that is not so, or most meet without."""
+def _find_backbone_prefix(whole: frozenset[str], part: frozenset[str]) -> str:
+    """Return the prefix under which `whole` has most names of `part`, or "" if none is needed or none is unique."""
     if 2 * len(whole & part) > len(part):
         return ""
-    found: Counter[str] = Counter()
+    counts: Counter[str] = Counter()
     for name in whole:
         prefix = ""
-        for step in name.split(".", MAX_WRAPPERS)[:-1]:
-            prefix += step + "."
-            found[prefix] += name[len(prefix) :] in part
-    (prefix, count), *others = [*found.most_common(2), ("", 0)]
+        for component in name.split(".", MAX_WRAPPERS)[:-1]:
+            prefix += component + "."
+            counts[prefix] += name[len(prefix) :] in part
+    (prefix, count), *others = [*counts.most_common(2), ("", 0)]
     return prefix if 2 * count > len(part) and count > others[0][1] else ""
 
 
-def _put_before(table: Table, prefix: str) -> Table:
+def _add_prefix(table: TensorTable, prefix: str) -> TensorTable:
     if not prefix:
         return table
     tensors = {prefix + name: tensor for name, tensor in table.tensors.items()}
-    return replace(table, tensors=tensors, respelling=replace(table.respelling, new=prefix + table.respelling.new))
+    return replace(table, tensors=tensors, renaming=replace(table.renaming, new=prefix + table.renaming.new))
 
 
-def _renewed(table: Table, known: Collection[str]) -> Table:
-    """With the ends of names that are in use today, all where one of them is `known`."""
+def _update_legacy_suffixes(table: TensorTable, known: Collection[str]) -> TensorTable:
+    """Replace a legacy suffix throughout the table if at least one of the resulting names is in `known`."""
 
-    def renewed(name: str, end: tuple[str, str]) -> str:
-        return name.removesuffix(end[0]) + end[1] if name.endswith(end[0]) else name
+    def rename(name: str, pair: tuple[str, str]) -> str:
+        return name.removesuffix(pair[0]) + pair[1] if name.endswith(pair[0]) else name
 
-    ends = tuple(end for end in RENAMED if any(renewed(n, end) in known for n in table.tensors if n.endswith(end[0])))
-    tensors = {reduce(renewed, ends, name): tensor for name, tensor in table.tensors.items()}
-    if not ends or len(tensors) < len(table.tensors):
+    pairs = tuple(
+        pair for pair in LEGACY_SUFFIXES if any(rename(n, pair) in known for n in table.tensors if n.endswith(pair[0]))
+    )
+    tensors = {reduce(rename, pairs, name): tensor for name, tensor in table.tensors.items()}
+    if not pairs or len(tensors) < len(table.tensors):
         return table
-    return replace(table, tensors=tensors, respelling=replace(table.respelling, ends=ends))
+    return replace(table, tensors=tensors, renaming=replace(table.renaming, suffixes=pairs))
 
 
 def guess_prefix(one: Iterable[str], other: Iterable[str]) -> str | None:
-    """What stands before the names of `one` or `other` and not before those of the other, if anything does."""
-    mine, theirs = sorted(one), sorted(other)
-    for longer, shorter in ((mine, theirs), (theirs, mine)):
-        ends = {name.rpartition(".")[2]: name for name in shorter}
+    """Return a prefix that one set of names has and the other lacks, or None. This is a hint for error messages."""
+    left, right = sorted(one), sorted(other)
+    for longer, shorter in ((left, right), (right, left)):
+        by_last_component = {name.rpartition(".")[2]: name for name in shorter}
         for name in longer:
-            tail = ends.get(name.rpartition(".")[2])
+            tail = by_last_component.get(name.rpartition(".")[2])
             if tail is not None and tail != name and name.endswith("." + tail):
                 return name.removesuffix(tail)
     return None
 
 
-def _plainness(checkpoint: Checkpoint) -> tuple[int, int, int, list[str]]:
-    """Smallest for the checkpoint whose spelling counts; nothing here depends on the order of the inputs."""
-    prefix = _commonest(map(_wrappers, checkpoint.tensors))
-    containers = tuple(container for container in checkpoint.containers if container in SOFT)
-    wrapped = sum(
-        any(wrapper in _wrappers(name) for wrapper in HARD) or INSIDE in name or name.startswith(containers)
+def _rank_as_reference(checkpoint: Checkpoint) -> tuple[int, int, int, list[str]]:
+    """Return a sort key that is smallest for the checkpoint whose names the others should adopt."""
+    prefix = _find_most_common(map(_get_wrapper_prefix, checkpoint.tensors))
+    containers = tuple(container for container in checkpoint.containers if container in AMBIGUOUS_PREFIXES)
+    num_wrapped = sum(
+        any(wrapper in _get_wrapper_prefix(name) for wrapper in WRAPPER_PREFIXES)
+        or COMPILE_MARKER in name
+        or name.startswith(containers)
         for name in checkpoint.tensors
     )
-    return wrapped > 0, -len(checkpoint.tensors), len(prefix), sorted(checkpoint.tensors)
+    return num_wrapped > 0, -len(checkpoint.tensors), len(prefix), sorted(checkpoint.tensors)
 
 
-def _commonest(prefixes: Iterable[str]) -> str:
+def _find_most_common(prefixes: Iterable[str]) -> str:
     counts = Counter(prefixes)
     return min(counts, key=lambda prefix: (-counts[prefix], len(prefix), prefix))
 
 
-def _wrappers(name: str) -> str:
+def _get_wrapper_prefix(name: str) -> str:
+    """Return the leading wrapper prefixes of `name`, such as `state_dict.module.`."""
     end = 0
     for _ in range(MAX_WRAPPERS):
-        found = next((wrapper for wrapper in (*HARD, *SOFT) if name.startswith(wrapper, end)), "")
-        end += len(found)
+        end += next((len(p) for p in (*WRAPPER_PREFIXES, *AMBIGUOUS_PREFIXES) if name.startswith(p, end)), 0)
     return name[:end]
 
 
-def _core(name: str) -> str:
-    return name[len(_wrappers(name)) :].replace(INSIDE, "")
+def _strip_wrappers(name: str) -> str:
+    return name[len(_get_wrapper_prefix(name)) :].replace(COMPILE_MARKER, "")
 
 
-def _respelled(name: str, old: str, new: str, known: Collection[str]) -> str:
+def _replace_prefix(name: str, old: str, new: str, known: Collection[str]) -> str:
     if not name.startswith(old) or (not old and name in known):
         return name
     rest = name[len(old) :]
-    whole, plain = new + rest, new + rest.replace(INSIDE, "")
+    whole, plain = new + rest, new + rest.replace(COMPILE_MARKER, "")
     return whole if whole in known else plain
 
 
-def _without(name: str, endings: Sequence[str]) -> str:
-    return next((name.removesuffix(ending) for ending in endings if name.endswith(ending)), name)
+def _strip_suffix(name: str, suffixes: Sequence[str]) -> str:
+    return next((name.removesuffix(suffix) for suffix in suffixes if name.endswith(suffix)), name)

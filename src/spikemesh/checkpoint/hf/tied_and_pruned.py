@@ -1,6 +1,7 @@
-"""One weight in several tensors, as torch saves it: twice where it is tied, and with a mask where it is pruned.
+"""Normalize tied and pruned weights, which PyTorch saves as several tensors.
 
-Both are told by names and bytes, never by the kind of file, so equal contents give equal results.
+A tied weight is saved once under each of its names. A pruned weight is saved as its values and a mask. Both cases are
+detected from tensor names and data, never from the file format, so equal contents always merge to equal results.
 """
 
 from __future__ import annotations
@@ -11,93 +12,96 @@ from functools import partial
 
 import numpy as np
 
-from spikemesh.checkpoint.full.elements import nonzero
-from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS, Table, weight_of
-from spikemesh.checkpoint.io.hashing import PIECE_BYTES
-from spikemesh.checkpoint.io.source import Tensor, View
-from spikemesh.checkpoint.io.tiles import Bytes, stretches
-from spikemesh.kernels import widen
+from spikemesh.checkpoint.full.elements import to_byte_mask
+from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS, TensorTable, bias_to_weight_name
+from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
+from spikemesh.checkpoint.io.source import Tensor, TensorView
+from spikemesh.checkpoint.io.tiles import Bytes, iter_tiles
+from spikemesh.kernels import upcast
 
-VALUES, MASK = "_orig", "_mask"
-"""What `torch.nn.utils.prune` puts behind a weight's name. The weight is their product."""
+VALUES_SUFFIX, MASK_SUFFIX = "_orig", "_mask"
+"""The suffixes that `torch.nn.utils.prune` appends to a weight's name. The weight is the product of the two tensors."""
 MAX_TIEABLE = 32
-"""Each is compared with each; where more have such names, they are layers."""
+"""Candidates are compared pairwise. If more tensors than this have such names, they are ordinary layers."""
 
 
-def with_tied(tables: Sequence[Table]) -> list[Table]:
-    """Each with all names of a tied weight: `torch.save` writes every one of them, safetensors only one."""
+def add_tied_aliases(tables: Sequence[TensorTable]) -> list[TensorTable]:
+    """Add the missing names of tied weights to each table. `torch.save` writes all names, but safetensors only one."""
     names = {name for table in tables for name in table.tensors}
-    tieable = sorted(name for name in names if EMBEDDINGS.fullmatch(name) or HEADS.fullmatch(weight_of(name)))
+    tieable = sorted(name for name in names if EMBEDDINGS.fullmatch(name) or HEADS.fullmatch(bias_to_weight_name(name)))
 
     def is_tied(name: str, other: str) -> bool:
         holders = [table.tensors for table in tables if name in table.tensors]
         return all(other in tensors and _is_same(tensors[name], tensors[other]) for tensors in holders)
 
-    def completed(table: Table) -> Table:
+    def add_aliases(table: TensorTable) -> TensorTable:
         tensors = dict(table.tensors)
-        for name in (name for name in tieable if name not in table.tensors and _has_part(table, name)):
+        for name in (name for name in tieable if name not in table.tensors and _has_submodel(table, name)):
             tied = [table.tensors[other] for other in tieable if other in table.tensors and is_tied(name, other)]
             if tied and all(_is_same(tied[0], other) for other in tied[1:]):
                 tensors[name] = tied[0]
         return replace(table, tensors=tensors)
 
-    return [*map(completed, tables)] if len(tieable) <= MAX_TIEABLE else [*tables]
+    return [*map(add_aliases, tables)] if len(tieable) <= MAX_TIEABLE else [*tables]
 
 
-def _has_part(table: Table, name: str) -> bool:
-    """Whether it has the part of a model that this layer is in. A teacher's embedding is not tied to a student's."""
-    part = ".".join([*name.split(".")[:-2], ""])
-    return any(other.startswith(part) for other in table.tensors)
+def _has_submodel(table: TensorTable, name: str) -> bool:
+    """Return whether the table has the submodel containing `name`, so a teacher is never tied to its student."""
+    prefix = ".".join([*name.split(".")[:-2], ""])
+    return any(other.startswith(prefix) for other in table.tensors)
 
 
-def pruned_in(table: Table) -> list[str]:
-    """Names of the weights that it holds as values and a mask."""
-    names = (name.removesuffix(VALUES) for name in table.tensors if name.endswith(VALUES))
-    pairs = {name: (table.tensors[name + VALUES], table.tensors.get(name + MASK)) for name in names}
+def find_pruned(table: TensorTable) -> list[str]:
+    """Return the names of the weights that the table stores as values and a binary mask."""
+    names = (name.removesuffix(VALUES_SUFFIX) for name in table.tensors if name.endswith(VALUES_SUFFIX))
+    pairs = {name: (table.tensors[name + VALUES_SUFFIX], table.tensors.get(name + MASK_SUFFIX)) for name in names}
     return [
         name
         for name, (values, mask) in pairs.items()
-        if mask is not None and mask.shape == values.shape and name not in table.tensors and _is_hard(mask)
+        if mask is not None and mask.shape == values.shape and name not in table.tensors and _is_binary(mask)
     ]
 
 
-def _is_hard(mask: Tensor) -> bool:
-    """Of zeros and ones, as far as its first piece tells. Other factors were learned, and are merged as any tensor."""
-    first = _part(mask, 0, min(mask.size_bytes, PIECE_BYTES))
-    return bool(np.isin(widen(first, mask.element) if mask.element.kind == "float" else first, (0, 1)).all())
+def _is_binary(mask: Tensor) -> bool:
+    """Return whether the mask's first chunk has only zeros and ones. Other masks are learned, and merged normally."""
+    first = _read_bytes(mask, 0, min(mask.size_bytes, CHUNK_BYTES))
+    return bool(np.isin(upcast(first, mask.element) if mask.element.kind == "float" else first, (0, 1)).all())
 
 
-def with_zeros(tables: Sequence[Table]) -> list[Table]:
-    """Each with zeros for what was pruned away. A weight that one of them holds plainly, all do, without a mask."""
+def apply_pruning_masks(tables: Sequence[TensorTable]) -> list[TensorTable]:
+    """Replace the pruned entries of each pruned weight with zeros.
+
+    If any table stores the weight under its plain name, all tables use that name and drop the mask.
+    """
     names = {name for table in tables for name in table.tensors}
 
-    def zeroed(table: Table) -> Table:
+    def apply_masks(table: TensorTable) -> TensorTable:
         tensors = dict(table.tensors)
-        for name in pruned_in(table):
-            values, mask = tensors.pop(name + VALUES), tensors.pop(name + MASK)
+        for name in find_pruned(table):
+            values, mask = tensors.pop(name + VALUES_SUFFIX), tensors.pop(name + MASK_SUFFIX)
             read = partial(_read_masked, values, mask)
-            weight = View(name=values.name, element=values.element, shape=values.shape, read=read)
-            tensors |= {name: weight} if name in names else {name + VALUES: weight, name + MASK: mask}
+            weight = TensorView(name=values.name, element=values.element, shape=values.shape, read=read)
+            tensors |= {name: weight} if name in names else {name + VALUES_SUFFIX: weight, name + MASK_SUFFIX: mask}
         return replace(table, tensors=tensors)
 
-    return [*map(zeroed, tables)]
+    return [*map(apply_masks, tables)]
 
 
 def _read_masked(values: Tensor, mask: Tensor, start: int, out: memoryview) -> None:
     values.read(start, out)
     width, mask_width = values.element.size_bytes, mask.element.size_bytes
-    kept = nonzero(_part(mask, start // width * mask_width, len(out) // width * mask_width), mask.element)
-    np.frombuffer(out, f"u{width}")[kept == 0] = 0
+    keep = to_byte_mask(_read_bytes(mask, start // width * mask_width, len(out) // width * mask_width), mask.element)
+    np.frombuffer(out, f"u{width}")[keep == 0] = 0
 
 
 def _is_same(one: Tensor, other: Tensor) -> bool:
     return one.describe() == other.describe() and all(
-        np.array_equal(_part(one, part.start, part.count), _part(other, part.start, part.count))
-        for part in stretches(one.size_bytes, PIECE_BYTES)
+        np.array_equal(_read_bytes(one, tile.start, tile.count), _read_bytes(other, tile.start, tile.count))
+        for tile in iter_tiles(one.size_bytes, CHUNK_BYTES)
     )
 
 
-def _part(tensor: Tensor, start: int, num_bytes: int) -> Bytes:
+def _read_bytes(tensor: Tensor, start: int, num_bytes: int) -> Bytes:
     data = np.empty(num_bytes, np.uint8)
     tensor.read(start, data.data)
     return data

@@ -1,9 +1,11 @@
-"""Rows of embeddings and heads brought together by the tokens that they stand for, read where they lie.
+"""Align the rows of embeddings and LM heads by token, for merging models with different vocabularies.
 
-The result has the rows of one vocabulary, the reference: the base's, else of the inputs' the one with the smallest
-hash, which depends on no order. In a union those of all others follow. A row that a checkpoint does not have takes no
-part. Rows beyond a tokenizer (padding) stand for nothing: those that have the reference's vocabulary keep them by
-place, the others leave theirs out.
+The output uses the token ids of one *reference* vocabulary. This is the base's vocabulary or, without a base, the input
+vocabulary with the smallest hash, so that the input order does not matter. In `union` mode, the other inputs' new
+tokens are appended. A checkpoint that lacks a token does not contribute to that token's row.
+
+Rows beyond the last token id are padding. Checkpoints with the reference vocabulary contribute their padding by row
+index, and the padding of the others is dropped. Rows are reordered as they are read, so no tensor is copied in full.
 """
 
 from __future__ import annotations
@@ -18,286 +20,306 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.checkpoint.hf.auxiliary_files import Companion
-from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS, Table, weight_of
-from spikemesh.checkpoint.hf.vocabulary import Vocabulary, extended
-from spikemesh.checkpoint.io.source import Tensor, View
-from spikemesh.checkpoint.io.tiles import Stretch
+from spikemesh.checkpoint.hf.auxiliary_files import AuxFile
+from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS, TensorTable, bias_to_weight_name
+from spikemesh.checkpoint.hf.vocabulary import Vocabulary, extend_tokenizer
+from spikemesh.checkpoint.io.source import Tensor, TensorView
+from spikemesh.checkpoint.io.tiles import Tile
 from spikemesh.checkpoint.recipe import FORMATS
 from spikemesh.errors import CheckpointError
 
-Rows = npt.NDArray[np.int64]
-"""By row of the result: the row of a checkpoint, `NONE` if it has none."""
-NONE = -1
-INNER = re.compile(r"(^|\.)\d+\.|pos|wpe")
-"""In names of numbered layers and of positions, whose length may be that of a vocabulary by chance."""
+RowMap = npt.NDArray[np.int64]
+"""For each output row, the corresponding row of a checkpoint, or `MISSING`."""
+MISSING = -1
+LAYER_OR_POSITION = re.compile(r"(^|\.)\d+\.|pos|wpe")
+"""Matches numbered layers and position embeddings, whose length can equal the vocabulary size by coincidence."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class MatchedTensor(View):
-    """A tensor's rows in the result's order, zeros where it has none."""
+class AlignedTensor(TensorView):
+    """A view of a tensor with its rows in output order. Rows that the tensor lacks read as zeros."""
 
-    held: npt.NDArray[np.bool_] = field(compare=False, repr=False)
-    """By row."""
+    has_row: npt.NDArray[np.bool_] = field(compare=False, repr=False)
+    """For each output row, whether the stored tensor has it."""
 
 
 @dataclass(frozen=True)
-class SharedRows:
-    """Elements of a stretch, in rows that the same sources have."""
+class RowRun:
+    """A range of consecutive elements whose rows are all present in the same source checkpoints."""
 
-    stretch: Stretch
-    holders: tuple[int, ...]
-    """Numbers among the sources, in their order."""
+    tile: Tile
+    sources: tuple[int, ...]
+    """The indices of those source checkpoints, in ascending order."""
     has_base: bool
 
 
 @dataclass(frozen=True, kw_only=True)
-class MatchedRows:
-    """What became of rows that stand for tokens."""
+class AlignmentReport:
+    """A summary of a vocabulary alignment, for the merge report."""
 
     tokenizer: Path
-    """Whose tokens come first, or alone."""
+    """The file of the reference vocabulary."""
     tensors: tuple[str, ...]
     num_rows: int
     num_tokens: int
-    """The other rows are padding, and kept where the vocabulary is this one."""
+    """The number of rows that have a token. The remaining rows are padding."""
     added: tuple[str, ...]
-    """Tokens of others that follow them, in a union."""
-    without_row: Mapping[str, tuple[str, ...]]
-    """By path: tokens that the result does not have."""
+    """The tokens appended to the reference vocabulary in `union` mode."""
+    dropped: Mapping[str, tuple[str, ...]]
+    """For each checkpoint path, its tokens that are absent from the output."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Matching:
-    """The vocabularies of a merge, one per input."""
+class VocabAlignment:
+    """The vocabularies of a merge's inputs and base, and the output vocabulary derived from them."""
 
-    whose: str = "base"
-    """One of `recipe.VOCABS`."""
+    mode: str = "base"
+    """`base` keeps only the reference vocabulary, and `union` keeps the tokens of all inputs."""
     inputs: Sequence[Vocabulary]
     base: Vocabulary | None = None
     version: int = FORMATS[-1]
 
     @cached_property
     def tokens(self) -> Mapping[str, int]:
-        """Of the result: new ones follow by their strings, whatever the order of the inputs."""
+        """The output's token ids. New tokens are appended in sorted order, so the input order does not matter."""
         own = self.reference.tokens
-        new = sorted({token for v in self.inputs for token in v.tokens} - own.keys()) if self.whose == "union" else []
-        return {**own, **{token: number for number, token in enumerate(new, self.reference.num_ids)}}
+        new = sorted({token for v in self.inputs for token in v.tokens} - own.keys()) if self.mode == "union" else []
+        return {**own, **{token: token_id for token_id, token in enumerate(new, self.reference.num_ids)}}
 
     @cached_property
     def reference(self) -> Vocabulary:
-        """Of a union one that has all tokens, if there is one: its ids, template and end of text then stay."""
+        """The reference vocabulary. A union prefers one with all tokens, to keep its ids, template and EOS token."""
         inputs = sorted(self.inputs, key=lambda vocabulary: (vocabulary.digest, str(vocabulary.path)))
         ranked = inputs if self.base is None else [self.base, *inputs]
-        if self.whose != "union" or self.version <= 4:
+        if self.mode != "union" or self.version <= 4:
             return ranked[0]
         num_tokens = len({token for vocabulary in ranked for token in vocabulary.tokens})
         return next((vocabulary for vocabulary in ranked if len(vocabulary.tokens) == num_tokens), ranked[0])
 
-    def require_alike(self) -> None:
-        """`CheckpointError` if the strings of one mean bytes and those of another do not."""
-        everything = [*self.inputs, self.base or self.reference]
-        if self.whose == "union" and (self.reference.splitting is None or len({v.splitting for v in everything}) > 1):
-            self._refuse_union(everything)
-        known = {v.is_byte_level: v for v in everything if v.is_byte_level is not None}
+    def require_compatible(self) -> None:
+        """Raise `CheckpointError` if the tokenizers are too different for their tokens to be matched by string."""
+        vocabularies = [*self.inputs, self.base or self.reference]
+        if self.mode == "union" and (
+            self.reference.pipeline_hash is None or len({v.pipeline_hash for v in vocabularies}) > 1
+        ):
+            self._reject_union(vocabularies)
+        known = {v.is_byte_level: v for v in vocabularies if v.is_byte_level is not None}
         if len(known) > 1:
             raise CheckpointError(
-                f"the tokens of {known[True].path} are written as bytes and those of {known[False].path} are not, so "
-                "the same string does not mean the same. Merge models of one kind of tokenizer."
+                f"{known[True].path} is a byte-level tokenizer and {known[False].path} is not, so equal token strings "
+                "have different meanings. Merge models that use the same kind of tokenizer."
             )
 
-    def tokenizer(self, beside: Mapping[str, Companion]) -> Mapping[str, bytes]:
-        """Texts of the result's tokenizer, where they are not those `beside` it that come from the reference."""
-        new = {token: number for token, number in self.tokens.items() if token not in self.reference.tokens}
-        return extended(beside, new, self.inputs)
+    def build_tokenizer_files(self, aux_files: Mapping[str, AuxFile]) -> Mapping[str, bytes]:
+        """Return the contents of the reference's tokenizer files (`aux_files`) with the new tokens added, by name."""
+        new = {token: token_id for token, token_id in self.tokens.items() if token not in self.reference.tokens}
+        return extend_tokenizer(aux_files, new, self.inputs)
 
     @property
-    def has_new(self) -> bool:
-        """The result has tokens that the reference has not."""
+    def has_new_tokens(self) -> bool:
+        """Whether the output has tokens that the reference vocabulary lacks."""
         return len(self.tokens) > len(self.reference.tokens)
 
-    def _refuse_union(self, everything: Sequence[Vocabulary]) -> None:
-        other = next((v for v in everything if v.splitting != self.reference.splitting), self.reference)
+    def _reject_union(self, vocabularies: Sequence[Vocabulary]) -> None:
+        other = next((v for v in vocabularies if v.pipeline_hash != self.reference.pipeline_hash), self.reference)
         raise CheckpointError(
-            f"a union needs one tokenizer, and {other.path} splits text in another way than {self.reference.path} "
-            "(only the same model with other added tokens adds up). Take the vocabulary of one: --vocab base."
+            f"--vocab union needs tokenizers that differ only in their added tokens, but {other.path} splits text "
+            f"differently from {self.reference.path}. Use --vocab base to keep a single vocabulary."
         )
 
-    def matched(
-        self, tables: Sequence[Table], base: Table | None, skips: Callable[[str], bool]
-    ) -> tuple[list[Table], Table | None, MatchedRows]:
-        """The tables with embeddings and heads as the result has them, and what is to be said of it; `skips` is true of
-        names that are left out. `CheckpointError` if there are none.
+    def align(
+        self, tables: Sequence[TensorTable], base: TensorTable | None, is_excluded: Callable[[str], bool]
+    ) -> tuple[list[TensorTable], TensorTable | None, AlignmentReport]:
+        """Reorder the rows of all embeddings and LM heads to match the output vocabulary.
+
+        Args:
+            tables: One table for each vocabulary in `inputs`.
+            base: The base's table, if the merge has a base.
+            is_excluded: Returns whether the tensor with this name is excluded from the merge.
+
+        Returns:
+            The aligned tables, the aligned base, and a report.
+
+        Raises:
+            CheckpointError: If there is no embedding or head, or one has too few rows for its tokenizer.
         """
         pairs = list(zip(tables, self.inputs, strict=True))
         if base is not None and self.base is not None:
             pairs.append((base, self.base))
-        names = {name for table, vocabulary in pairs for name in _of_vocabulary(table, vocabulary, skips)}
+        names = {name for table, vocabulary in pairs for name in _find_token_tensors(table, vocabulary, is_excluded)}
         if self.version > 4:
-            as_long = [(table, _as_long(table, vocabulary, names)) for table, vocabulary in pairs]
-            others = {name for table, some in as_long for name in table.tensors.keys() - some}
-            names |= {name for _, some in as_long for name in some if name not in others and not skips(name)}
+            candidates = [(table, _find_vocab_sized(table, vocabulary, names)) for table, vocabulary in pairs]
+            others = {name for table, sized in candidates for name in table.tensors.keys() - sized}
+            names |= {name for _, sized in candidates for name in sized if name not in others and not is_excluded(name)}
         if not names:
-            raise CheckpointError("none of the tensors is an embedding or a head, so --vocab has nothing to match.")
-        num_rows = self._num_rows(pairs, names)
-        found = [self._matched(table, vocabulary, names, num_rows) for table, vocabulary in pairs]
-        said = MatchedRows(
+            raise CheckpointError("--vocab has nothing to align: none of the tensors is an embedding or an LM head.")
+        num_rows = self._count_rows(pairs, names)
+        aligned = [self._align_table(table, vocabulary, names, num_rows) for table, vocabulary in pairs]
+        report = AlignmentReport(
             tokenizer=self.reference.path,
             tensors=tuple(sorted(names)),
             num_rows=num_rows,
             num_tokens=len(self.tokens),
             added=tuple(token for token in self.tokens if token not in self.reference.tokens),
-            without_row={
-                str(table.checkpoint.path): tuple(sorted(left))
+            dropped={
+                str(table.checkpoint.path): tuple(sorted(dropped))
                 for table, vocabulary in pairs
-                if (left := vocabulary.tokens.keys() - self.tokens.keys())
+                if (dropped := vocabulary.tokens.keys() - self.tokens.keys())
             },
         )
-        return found[: len(tables)], found[-1] if len(found) > len(tables) else base, said
+        return aligned[: len(tables)], aligned[-1] if len(aligned) > len(tables) else base, report
 
-    def tokens_of(self, rows: npt.NDArray[np.bool_]) -> list[str]:
-        """Those that these rows of the result stand for."""
-        return [token for token, number in self.tokens.items() if rows[number]] if rows.any() else []
+    def get_tokens(self, rows: npt.NDArray[np.bool_]) -> list[str]:
+        """Return the tokens of the output rows selected by the boolean mask `rows`."""
+        return [token for token, token_id in self.tokens.items() if rows[token_id]] if rows.any() else []
 
-    def _num_rows(self, pairs: Sequence[tuple[Table, Vocabulary]], names: set[str]) -> int:
-        """As many as the reference has, with its padding."""
+    def _count_rows(self, pairs: Sequence[tuple[TensorTable, Vocabulary]], names: set[str]) -> int:
+        """Return the reference's row count including padding, or more if the new tokens do not fit."""
         sizes = [
-            _height(table.tensors[name])
+            _get_height(table.tensors[name])
             for table, vocabulary in pairs
             for name in names & table.tensors.keys()
             if vocabulary.digest == self.reference.digest
             and (self.reference is not self.base or vocabulary is self.base)
         ]
-        return max(*sizes, *(number + 1 for number in self.tokens.values()))
+        return max(*sizes, *(token_id + 1 for token_id in self.tokens.values()))
 
-    def _matched(self, table: Table, vocabulary: Vocabulary, names: set[str], num_rows: int) -> Table:
+    def _align_table(self, table: TensorTable, vocabulary: Vocabulary, names: set[str], num_rows: int) -> TensorTable:
         tensors = dict(table.tensors)
         for name in names & table.tensors.keys():
             _require_rows(table, vocabulary, tensors[name])
-            tensors[name] = _in_order(tensors[name], self._rows(vocabulary, _height(tensors[name]), num_rows))
+            rows = self._build_row_map(vocabulary, _get_height(tensors[name]), num_rows)
+            tensors[name] = _reorder_rows(tensors[name], rows)
         return replace(table, tensors=tensors)
 
-    def _rows(self, vocabulary: Vocabulary, height: int, num_rows: int) -> Rows:
-        rows = np.full(num_rows, NONE, np.int64)
+    def _build_row_map(self, vocabulary: Vocabulary, height: int, num_rows: int) -> RowMap:
+        rows = np.full(num_rows, MISSING, np.int64)
         if vocabulary.digest == self.reference.digest:
             rows[: min(height, num_rows)] = np.arange(min(height, num_rows))
-            rows[self.reference.num_ids :][: len(self.tokens) - len(self.reference.tokens)] = NONE  # others' tokens
+            # New tokens take over these rows, so the padding that is stored there must not be merged into them.
+            rows[self.reference.num_ids :][: len(self.tokens) - len(self.reference.tokens)] = MISSING
             return rows
-        for token, number in self.tokens.items():
-            rows[number] = vocabulary.tokens.get(token, NONE)
+        for token, token_id in self.tokens.items():
+            rows[token_id] = vocabulary.tokens.get(token, MISSING)
         return rows
 
 
-def _of_vocabulary(table: Table, vocabulary: Vocabulary, skips: Callable[[str], bool]) -> Iterator[str]:
-    """Names of the tensors with a row for each token. An `output.weight` may be anything, an embedding may not."""
+def _find_token_tensors(
+    table: TensorTable, vocabulary: Vocabulary, is_excluded: Callable[[str], bool]
+) -> Iterator[str]:
+    """Yield the names of embeddings and LM heads. A name like `output.weight` counts only if it has enough rows."""
     for name, tensor in table.tensors.items():
-        if tensor.element.kind != "float" or not tensor.shape or skips(name):
+        if tensor.element.kind != "float" or not tensor.shape or is_excluded(name):
             continue
-        is_large = _height(tensor) >= vocabulary.num_ids
-        if EMBEDDINGS.fullmatch(name) or (is_large and HEADS.fullmatch(weight_of(name))):
+        is_large = _get_height(tensor) >= vocabulary.num_ids
+        if EMBEDDINGS.fullmatch(name) or (is_large and HEADS.fullmatch(bias_to_weight_name(name))):
             _require_rows(table, vocabulary, tensor)
             yield name
 
 
-def _as_long(table: Table, vocabulary: Vocabulary, known: set[str]) -> list[str]:
-    """Names of what is as long as an embedding or a head: their biases, and others of them by any name."""
+def _find_vocab_sized(table: TensorTable, vocabulary: Vocabulary, known: set[str]) -> list[str]:
+    """Return the names of tensors with as many rows as an embedding or LM head, such as their biases."""
     floats = {name: t for name, t in table.tensors.items() if t.element.kind == "float" and t.shape}
     matrices = [t for name, t in floats.items() if name in known or name.endswith(".embeddings.weight")]
     heights = {t.shape[0] for t in matrices if t.shape[0] >= vocabulary.num_ids}
-    heights -= {width for t in floats.values() if not _lies_flat(t) for width in t.shape[1:]}
-    return [name for name, tensor in floats.items() if _height(tensor) in heights and not INNER.search(name)]
+    # A size that is also the width of some layer could be a hidden size rather than a vocabulary size.
+    heights -= {width for t in floats.values() if not _is_row_vector(t) for width in t.shape[1:]}
+    return [
+        name for name, tensor in floats.items() if _get_height(tensor) in heights and not LAYER_OR_POSITION.search(name)
+    ]
 
 
-def _lies_flat(tensor: Tensor) -> bool:
-    """BART's `final_logits_bias` is [1, tokens]."""
+def _is_row_vector(tensor: Tensor) -> bool:
+    """Detect a bias of shape [1, vocab_size], such as BART's `final_logits_bias`."""
     return tensor.name.endswith("_bias") and tensor.shape[:-1] == (1,)
 
 
-def _height(tensor: Tensor) -> int:
-    return tensor.shape[-1 if _lies_flat(tensor) else 0]
+def _get_height(tensor: Tensor) -> int:
+    """Return the size of the dimension that is indexed by token id."""
+    return tensor.shape[-1 if _is_row_vector(tensor) else 0]
 
 
-def _require_rows(table: Table, vocabulary: Vocabulary, tensor: Tensor) -> None:
-    if tensor.element.kind != "float" or not tensor.shape or _height(tensor) < vocabulary.num_ids:
+def _require_rows(table: TensorTable, vocabulary: Vocabulary, tensor: Tensor) -> None:
+    if tensor.element.kind != "float" or not tensor.shape or _get_height(tensor) < vocabulary.num_ids:
         raise CheckpointError(
-            f"{tensor.name[:200]!r} in {table.checkpoint.path} is {tensor.describe()}, and {vocabulary.path} has ids "
-            f"up to {vocabulary.num_ids - 1}: it is not that model's tokenizer."
+            f"{tensor.name[:200]!r} in {table.checkpoint.path} is {tensor.describe()}, but {vocabulary.path} has token "
+            f"ids up to {vocabulary.num_ids - 1}. The tokenizer does not belong to this model."
         )
 
 
-def _in_order(tensor: Tensor, rows: Rows) -> Tensor:
-    if len(rows) == _height(tensor) and np.array_equal(rows, np.arange(len(rows))):
+def _reorder_rows(tensor: Tensor, rows: RowMap) -> Tensor:
+    if len(rows) == _get_height(tensor) and np.array_equal(rows, np.arange(len(rows))):
         return tensor
-    width = tensor.size_bytes // _height(tensor) if _height(tensor) else 0
-    return MatchedTensor(
+    width = tensor.size_bytes // _get_height(tensor) if _get_height(tensor) else 0
+    return AlignedTensor(
         name=tensor.name,
         element=tensor.element,
-        shape=(1, len(rows)) if _lies_flat(tensor) else (len(rows), *tensor.shape[1:]),
+        shape=(1, len(rows)) if _is_row_vector(tensor) else (len(rows), *tensor.shape[1:]),
         read=partial(_read, tensor, rows, width),
-        held=rows != NONE,
+        has_row=rows != MISSING,
     )
 
 
-def _read(tensor: Tensor, rows: Rows, width: int, start: int, out: memoryview) -> None:
-    """Rows that follow each other in the file with one call."""
+def _read(tensor: Tensor, rows: RowMap, width: int, start: int, out: memoryview) -> None:
+    """Read reordered rows of `width` bytes each, with one call per run of rows that are adjacent in the file."""
     end = start + len(out)
     first, last = start // width, -(-end // width)
     chosen = rows[first:last]
-    follows = np.where(chosen[:-1] == NONE, chosen[1:] == NONE, chosen[1:] == chosen[:-1] + 1)
-    bounds = [0, *(np.flatnonzero(~follows) + 1).tolist(), last - first]
+    is_contiguous = np.where(chosen[:-1] == MISSING, chosen[1:] == MISSING, chosen[1:] == chosen[:-1] + 1)
+    bounds = [0, *(np.flatnonzero(~is_contiguous) + 1).tolist(), last - first]
     for begin, stop in pairwise(bounds):
         low, high = max(start, (first + begin) * width), min(end, (first + stop) * width)
         part = out[low - start : high - start]
-        if chosen[begin] == NONE:
+        if chosen[begin] == MISSING:
             part[:] = bytes(len(part))
         else:
             tensor.read(int(chosen[begin]) * width + low - (first + begin) * width, part)
 
 
 @dataclass(frozen=True)
-class Holders:
-    """Who has which row of one tensor of the result."""
+class RowCoverage:
+    """Which rows of one output tensor are present in each source checkpoint and in the base, as boolean masks."""
 
     sources: Sequence[npt.NDArray[np.bool_]]
     base: npt.NDArray[np.bool_] | None
     row_elements: int
 
-    def runs(self, stretch: Stretch) -> Iterator[SharedRows]:
-        """A stretch, cut where other rows begin that other sources have."""
-        first, end = stretch.start // self.row_elements, stretch.start + stretch.count
+    def iter_runs(self, tile: Tile) -> Iterator[RowRun]:
+        """Split a tile wherever the set of checkpoints that have the current row changes."""
+        first, end = tile.start // self.row_elements, tile.start + tile.count
         last = -(-end // self.row_elements)
-        flags = np.array([held[first:last] for held in (*self.sources, *self._beside)])
+        flags = np.array([has_row[first:last] for has_row in (*self.sources, *self._base_masks)])
         bounds = [0, *(np.flatnonzero((flags[:, 1:] != flags[:, :-1]).any(axis=0)) + 1).tolist(), last - first]
         for begin, stop in pairwise(bounds):
-            low = max(stretch.start, (first + begin) * self.row_elements)
+            low = max(tile.start, (first + begin) * self.row_elements)
             high = min(end, (first + stop) * self.row_elements)
-            here = flags[: len(self.sources), begin]
-            holders = tuple(np.flatnonzero(here).tolist())
-            yield SharedRows(Stretch(low, high - low), holders, bool(self.base is not None and flags[-1, begin]))
+            present = flags[: len(self.sources), begin]
+            indices = tuple(np.flatnonzero(present).tolist())
+            yield RowRun(Tile(low, high - low), indices, bool(self.base is not None and flags[-1, begin]))
 
     @property
-    def _beside(self) -> Sequence[npt.NDArray[np.bool_]]:
+    def _base_masks(self) -> Sequence[npt.NDArray[np.bool_]]:
         return () if self.base is None else (self.base,)
 
     @property
-    def nowhere(self) -> npt.NDArray[np.bool_]:
-        """Rows that nobody has."""
-        somewhere: npt.NDArray[np.bool_] = np.logical_or.reduce([*self.sources, *self._beside])
-        return ~somewhere
+    def uncovered(self) -> npt.NDArray[np.bool_]:
+        """The mask of rows that no checkpoint has."""
+        covered: npt.NDArray[np.bool_] = np.logical_or.reduce([*self.sources, *self._base_masks])
+        return ~covered
 
 
-def holders_of(sources: Sequence[Tensor], base: Tensor | None) -> Holders | None:
-    """None if all have all rows, as everywhere but in matched tensors."""
-    beside = [] if base is None else [base]
-    if not any(isinstance(tensor, MatchedTensor) and not tensor.held.all() for tensor in (*sources, *beside)):
+def compute_row_coverage(sources: Sequence[Tensor], base: Tensor | None) -> RowCoverage | None:
+    """Return which tensors have which rows, or None in the usual case that all of them have every row."""
+    bases = [] if base is None else [base]
+    if not any(isinstance(tensor, AlignedTensor) and not tensor.has_row.all() for tensor in (*sources, *bases)):
         return None
-    first = sources[0] if sources else beside[0]
-    return Holders(
-        [_held(tensor) for tensor in sources],
-        None if base is None else _held(base),
-        first.num_elements // _height(first),
+    first = sources[0] if sources else bases[0]
+    return RowCoverage(
+        [_get_row_mask(tensor) for tensor in sources],
+        None if base is None else _get_row_mask(base),
+        first.num_elements // _get_height(first),
     )
 
 
-def _held(tensor: Tensor) -> npt.NDArray[np.bool_]:
-    return tensor.held if isinstance(tensor, MatchedTensor) else np.ones(_height(tensor), np.bool_)
+def _get_row_mask(tensor: Tensor) -> npt.NDArray[np.bool_]:
+    return tensor.has_row if isinstance(tensor, AlignedTensor) else np.ones(_get_height(tensor), np.bool_)

@@ -1,7 +1,7 @@
-"""Which token each row of an embedding stands for, as the tokenizer beside a checkpoint says.
+"""Read a checkpoint's vocabulary from its tokenizer files, and add tokens to those files.
 
-Two models whose tokenizers differ have rows that mean different things at one place; the tokens' own strings say which
-rows belong together.
+If two models have different tokenizers, the same embedding row can represent different tokens. The token strings
+identify which rows correspond.
 """
 
 from __future__ import annotations
@@ -16,175 +16,205 @@ from typing import Any
 import msgspec
 from blake3 import blake3
 
-from spikemesh.checkpoint.hf.auxiliary_files import Companion
+from spikemesh.checkpoint.hf.auxiliary_files import AuxFile
 from spikemesh.checkpoint.io.source import Checkpoint
 from spikemesh.errors import CheckpointError, InvalidData, SpikemeshError
 from spikemesh.files.os_errors import os_errors
 
-TOKENIZER, VOCABULARY, ADDED = "tokenizer.json", "vocab.json", "added_tokens.json"
-LINES = "vocab.txt"
-"""Of BERT's kind: a token a line, from id 0 on."""
-TEXTS = (TOKENIZER, VOCABULARY, ADDED, LINES)
-NO_TEXTS = (blake3(b"").digest(),) * len(TEXTS)
+TOKENIZER_JSON, VOCAB_JSON, ADDED_TOKENS_JSON = "tokenizer.json", "vocab.json", "added_tokens.json"
+VOCAB_TXT = "vocab.txt"
+"""The BERT format: one token per line, starting at id 0."""
+VOCAB_FILES = (TOKENIZER_JSON, VOCAB_JSON, ADDED_TOKENS_JSON, VOCAB_TXT)
+NO_FILES_HASH = (blake3(b"").digest(),) * len(VOCAB_FILES)
 TOKENIZER_CONFIG = "tokenizer_config.json"
-SPLITTING = ("normalizer", "pre_tokenizer", "model", "decoder")
+PIPELINE_KEYS = ("normalizer", "pre_tokenizer", "model", "decoder")
+"""The sections of `tokenizer.json` that determine how text is split into tokens."""
 MAX_BYTES = 128 << 20
 MAX_ID = 1 << 24
 
 
 @dataclass(frozen=True)
 class Vocabulary:
-    """The tokens of one tokenizer by their own strings."""
+    """The tokens of one tokenizer, and the file that they were read from."""
 
     path: Path
     tokens: Mapping[str, int]
-    """Ids, each once."""
+    """Maps each token string to its unique id."""
     is_byte_level: bool | None = None
-    """Strings stand for bytes, as GPT-2 writes them; None if that is not said."""
+    """Whether token strings encode bytes, as in GPT-2. None if the file format does not record this."""
 
-    splitting: str | None = None
-    """A hash of how text is split, apart from added tokens; None if that is not said."""
+    pipeline_hash: str | None = None
+    """A hash of the tokenization pipeline, excluding added tokens. None if the file format does not record it."""
     added: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    """What is said of added tokens."""
+    """The `added_tokens` entries of `tokenizer.json`, by token string."""
 
     @property
     def num_ids(self) -> int:
-        """Rows that an embedding needs for it."""
+        """The minimum number of rows of an embedding for this vocabulary."""
         return max(self.tokens.values(), default=-1) + 1
 
     @cached_property
     def digest(self) -> str:
-        """The same for two tokenizers that give the same strings the same ids."""
+        """A hash of the mapping from tokens to ids."""
         return blake3(msgspec.json.encode(sorted(self.tokens.items()))).hexdigest()
 
-    def is_like(self, other: Vocabulary) -> bool:
-        """Text becomes the same ids."""
-        return (self.digest, self.splitting) == (other.digest, other.splitting)
+    def is_equivalent(self, other: Vocabulary) -> bool:
+        """Return whether both tokenizers encode any text to the same ids."""
+        return (self.digest, self.pipeline_hash) == (other.digest, other.pipeline_hash)
 
 
-def vocabulary_of(copies: Sequence[Checkpoint]) -> Vocabulary:
-    """What stands beside one of these copies. `CheckpointError` if nothing does, or they differ."""
-    found = {v.digest: v for copy in copies for v in _beside(copy)}
-    if not found:
+def load_vocabulary(copies: Sequence[Checkpoint]) -> Vocabulary:
+    """Load the vocabulary of a checkpoint.
+
+    Args:
+        copies: One or more checkpoints with identical tensors. At least one must have a tokenizer in its folder.
+
+    Raises:
+        CheckpointError: If no copy has a tokenizer, or two copies have different vocabularies.
+    """
+    by_digest = {v.digest: v for copy in copies for v in _iter_vocabulary(copy)}
+    if not by_digest:
         raise CheckpointError(
-            f"there is no {TOKENIZER}, {VOCABULARY} or {LINES} beside {copies[0].path}, and --vocab matches rows by "
-            "the strings of tokens. Put its tokenizer there."
+            f"--vocab aligns rows by token, but there is no {TOKENIZER_JSON}, {VOCAB_JSON} or {VOCAB_TXT} next to "
+            f"{copies[0].path}. Copy the model's tokenizer there."
         )
-    if len(found) > 1:
-        first, second = sorted(str(vocabulary.path) for vocabulary in found.values())[:2]
-        raise CheckpointError(f"{first} and {second} stand beside the same tensors and differ. Leave one copy out.")
-    return next(iter(found.values()))
+    if len(by_digest) > 1:
+        first, second = sorted(str(vocabulary.path) for vocabulary in by_digest.values())[:2]
+        raise CheckpointError(
+            f"{first} and {second} differ but belong to identical checkpoints. Remove one of these inputs."
+        )
+    return next(iter(by_digest.values()))
 
 
 @dataclass(frozen=True, kw_only=True)
-class MixedRows:
-    """Rows that were merged by their place, and stand for another token in each input."""
+class TokenConflicts:
+    """Embedding rows that were merged by index although they represent different tokens in different inputs."""
 
     num_rows: int
-    first: int
+    first_row: int
     tokens: Mapping[str, str]
-    """Those of the first such row, by path."""
+    """The token of `first_row` in each checkpoint, by path."""
 
 
-def mixed_rows(checkpoints: Sequence[Checkpoint]) -> MixedRows | None:
-    """Where the tokenizers beside these differ; None if they do not, as far as they can be read."""
+def find_token_conflicts(checkpoints: Sequence[Checkpoint]) -> TokenConflicts | None:
+    """Find ids that map to different tokens. Return None if there are none, or if a tokenizer cannot be parsed."""
     folders = {one.files[0].path.parent for one in checkpoints if one.files}
-    said: dict[int, dict[str, str]] = {}
-    with contextlib.suppress(SpikemeshError, LookupError, TypeError, ValueError):  # no merge needs to understand them
-        if len({_texts_hash(folder) for folder in folders} - {NO_TEXTS}) < 2:
+    tokens_by_id: dict[int, dict[str, str]] = {}
+    # The result is only a warning, so an unreadable tokenizer must not stop the merge.
+    with contextlib.suppress(SpikemeshError, LookupError, TypeError, ValueError):
+        if len({_hash_vocab_files(folder) for folder in folders} - {NO_FILES_HASH}) < 2:
             return None
         for checkpoint in checkpoints:
-            for vocabulary in _beside(checkpoint):
-                for token, number in vocabulary.tokens.items():
-                    said.setdefault(number, {})[str(checkpoint.path)] = token
-    mixed = sorted(number for number, tokens in said.items() if len(set(tokens.values())) > 1)
-    return MixedRows(num_rows=len(mixed), first=mixed[0], tokens=said[mixed[0]]) if mixed else None
+            for vocabulary in _iter_vocabulary(checkpoint):
+                for token, token_id in vocabulary.tokens.items():
+                    tokens_by_id.setdefault(token_id, {})[str(checkpoint.path)] = token
+    conflicts = sorted(token_id for token_id, tokens in tokens_by_id.items() if len(set(tokens.values())) > 1)
+    return (
+        TokenConflicts(num_rows=len(conflicts), first_row=conflicts[0], tokens=tokens_by_id[conflicts[0]])
+        if conflicts
+        else None
+    )
 
 
-def _texts_hash(folder: Path) -> tuple[bytes, ...]:
-    """Of everything that `read_vocabulary` may look at: alike texts need not be understood."""
-    return tuple(blake3(_bytes(folder / name) or b"").digest() for name in TEXTS)
+def _hash_vocab_files(folder: Path) -> tuple[bytes, ...]:
+    """Hash every file that `read_vocabulary` can read, so that identical tokenizers need not be parsed."""
+    return tuple(blake3(_read_bytes(folder / name) or b"").digest() for name in VOCAB_FILES)
 
 
-def _beside(checkpoint: Checkpoint) -> Iterator[Vocabulary]:
-    if checkpoint.files:  # else it lies in memory
-        found = read_vocabulary(checkpoint.files[0].path.parent)
-        if found is not None:
-            yield found
+def _iter_vocabulary(checkpoint: Checkpoint) -> Iterator[Vocabulary]:
+    if checkpoint.files:  # An in-memory state dict has no folder.
+        vocabulary = read_vocabulary(checkpoint.files[0].path.parent)
+        if vocabulary is not None:
+            yield vocabulary
 
 
-def extended(
-    beside: Mapping[str, Companion], new: Mapping[str, int], others: Sequence[Vocabulary]
+def extend_tokenizer(
+    aux_files: Mapping[str, AuxFile], new_tokens: Mapping[str, int], vocabularies: Sequence[Vocabulary]
 ) -> Mapping[str, bytes]:
-    """The tokenizer `beside` a result with the tokens `new`, as the other of the smallest hash that has them says them.
+    """Add tokens to a tokenizer's JSON files.
 
-    By name, what is another text than before. `CheckpointError` if there is no such tokenizer.
+    Args:
+        aux_files: The output's auxiliary files, which must include `tokenizer.json`.
+        new_tokens: The ids of the tokens to add.
+        vocabularies: Where the new tokens are defined. If several define one, the smallest hash wins.
+
+    Returns:
+        The new contents of the tokenizer files, by name.
+
+    Raises:
+        CheckpointError: If `tokenizer.json` is missing, or a new token cannot be expressed as an added token.
     """
-    texts = {
-        name: _decoded(beside[name].path, beside[name].read())
-        for name in (TOKENIZER, TOKENIZER_CONFIG, ADDED)
-        if name in beside and beside[name].size_bytes <= MAX_BYTES
+    documents = {
+        name: _decode_json(aux_files[name].path, aux_files[name].read())
+        for name in (TOKENIZER_JSON, TOKENIZER_CONFIG, ADDED_TOKENS_JSON)
+        if name in aux_files and aux_files[name].size_bytes <= MAX_BYTES
     }
-    if TOKENIZER not in texts:
-        raise CheckpointError(f"a union writes a {TOKENIZER}, and there is none to take along. Use --vocab base.")
-    entries = _entries(new, others, dict(_tokens(texts[TOKENIZER]["model"])))
-    texts[TOKENIZER]["added_tokens"] = [*(texts[TOKENIZER].get("added_tokens") or ()), *entries]
-    decoder = texts.get(TOKENIZER_CONFIG, {}).get("added_tokens_decoder")
+    if TOKENIZER_JSON not in documents:
+        raise CheckpointError(
+            f"--vocab union needs a {TOKENIZER_JSON} to extend, but there is none to copy. Use --vocab base."
+        )
+    entries = _build_added_entries(
+        new_tokens, vocabularies, dict(_parse_model_tokens(documents[TOKENIZER_JSON]["model"]))
+    )
+    documents[TOKENIZER_JSON]["added_tokens"] = [*(documents[TOKENIZER_JSON].get("added_tokens") or ()), *entries]
+    decoder = documents.get(TOKENIZER_CONFIG, {}).get("added_tokens_decoder")
     if isinstance(decoder, dict):
-        decoder.update({str(one["id"]): {key: one[key] for key in one if key != "id"} for one in entries})
-    texts.get(ADDED, {}).update(new)
-    return {name: msgspec.json.format(msgspec.json.encode(text), indent=2) for name, text in texts.items()}
+        decoder.update({str(entry["id"]): {key: entry[key] for key in entry if key != "id"} for entry in entries})
+    documents.get(ADDED_TOKENS_JSON, {}).update(new_tokens)
+    return {name: msgspec.json.format(msgspec.json.encode(document), indent=2) for name, document in documents.items()}
 
 
-def _entries(
-    new: Mapping[str, int], others: Sequence[Vocabulary], model: Mapping[str, int]
+def _build_added_entries(
+    new_tokens: Mapping[str, int], vocabularies: Sequence[Vocabulary], model: Mapping[str, int]
 ) -> Sequence[Mapping[str, Any]]:
-    said: dict[str, Mapping[str, Any]] = {}
-    for other in sorted(others, key=lambda other: other.digest, reverse=True):
-        said.update(other.added)
-    replaced = next((token for token in new if token in model or token not in said), None)
+    definitions: dict[str, Mapping[str, Any]] = {}
+    for vocabulary in sorted(vocabularies, key=lambda vocabulary: vocabulary.digest, reverse=True):
+        definitions.update(vocabulary.added)
+    replaced = next((token for token in new_tokens if token in model or token not in definitions), None)
     if replaced is not None:
         raise CheckpointError(
-            f"one tokenizer has an added token in the place of {replaced[:50]!r}, which another still has, so no union "
-            "has both. Take the vocabulary of one: --vocab base."
+            f"One tokenizer replaced {replaced[:50]!r} with an added token while another still uses it, so a union "
+            "cannot contain both. Use --vocab base to keep a single vocabulary."
         )
-    return [{**said[token], "id": number} for token, number in new.items()]
+    return [{**definitions[token], "id": token_id} for token, token_id in new_tokens.items()]
 
 
 def read_vocabulary(folder: Path) -> Vocabulary | None:
-    """The tokens of the tokenizer in a folder; None if there is none that says them. `InvalidData` if it is damaged."""
-    path = folder / TOKENIZER
-    said = _read(path)
+    """Read the vocabulary in `folder`, or return None if there is none. Raise `InvalidData` if it is corrupt."""
+    path = folder / TOKENIZER_JSON
+    document = _read_json(path)
     try:
-        if said is not None:
+        if document is not None:
             return Vocabulary(
                 path,
-                _checked(_tokens(said["model"]), _added(said)),
-                is_byte_level=_is_byte_level(said),
-                splitting=blake3(msgspec.json.encode([said.get(name) for name in SPLITTING])).hexdigest(),
-                added={one["content"]: one for one in said.get("added_tokens") or ()},
+                _combine_tokens(_parse_model_tokens(document["model"]), _parse_added_tokens(document)),
+                is_byte_level=_is_byte_level(document),
+                pipeline_hash=blake3(msgspec.json.encode([document.get(name) for name in PIPELINE_KEYS])).hexdigest(),
+                added={entry["content"]: entry for entry in document.get("added_tokens") or ()},
             )
-        path = folder / VOCABULARY
-        said = _read(path)
-        if said is not None:
-            return Vocabulary(path, _checked(said.items(), (_read(folder / ADDED) or {}).items()))
-        path = folder / LINES
-        text = _bytes(path)
+        path = folder / VOCAB_JSON
+        document = _read_json(path)
+        if document is not None:
+            return Vocabulary(
+                path, _combine_tokens(document.items(), (_read_json(folder / ADDED_TOKENS_JSON) or {}).items())
+            )
+        path = folder / VOCAB_TXT
+        text = _read_bytes(path)
         if text is not None:
             lines = text.decode().removesuffix("\n").split("\n")
-            tokens = [(line.removesuffix("\r"), number) for number, line in enumerate(lines)]
-            return Vocabulary(path, _checked(tokens, (_read(folder / ADDED) or {}).items()))
+            tokens = [(line.removesuffix("\r"), token_id) for token_id, line in enumerate(lines)]
+            return Vocabulary(path, _combine_tokens(tokens, (_read_json(folder / ADDED_TOKENS_JSON) or {}).items()))
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise InvalidData(f"{path} is no vocabulary of a tokenizer: {error!r:.200}") from error
+        raise InvalidData(f"{path} is not a valid tokenizer vocabulary: {error!r:.200}") from error
     return None
 
 
-def _read(path: Path) -> dict[str, Any] | None:
-    data = _bytes(path)
-    return None if data is None else _decoded(path, data)
+def _read_json(path: Path) -> dict[str, Any] | None:
+    data = _read_bytes(path)
+    return None if data is None else _decode_json(path, data)
 
 
-def _bytes(path: Path) -> bytes | None:
+def _read_bytes(path: Path) -> bytes | None:
     with os_errors("reading", path):
         if not path.is_file():
             return None
@@ -193,48 +223,48 @@ def _bytes(path: Path) -> bytes | None:
         return path.read_bytes()
 
 
-def _decoded(path: Path, data: bytes) -> dict[str, Any]:
+def _decode_json(path: Path, data: bytes) -> dict[str, Any]:
     try:
         return msgspec.json.decode(data, type=dict[str, Any])
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise InvalidData(f"{path} is no vocabulary of a tokenizer: {error!s:.200}") from error
+        raise InvalidData(f"{path} is not a valid tokenizer vocabulary: {error!s:.200}") from error
 
 
-def _tokens(model: Mapping[str, Any]) -> Iterable[tuple[str, int]]:
-    """Of a model by words, of one by pieces with scores."""
+def _parse_model_tokens(model: Mapping[str, Any]) -> Iterable[tuple[str, int]]:
+    """Return (token, id) pairs from either a `{token: id}` mapping or a Unigram list of `[token, score]`."""
     vocab = model["vocab"]
-    return vocab.items() if isinstance(vocab, dict) else [(entry[0], number) for number, entry in enumerate(vocab)]
+    return vocab.items() if isinstance(vocab, dict) else [(entry[0], token_id) for token_id, entry in enumerate(vocab)]
 
 
-def _added(said: Mapping[str, Any]) -> Iterable[tuple[str, int]]:
-    return [(one["content"], one["id"]) for one in said.get("added_tokens") or ()]
+def _parse_added_tokens(document: Mapping[str, Any]) -> Iterable[tuple[str, int]]:
+    return [(entry["content"], entry["id"]) for entry in document.get("added_tokens") or ()]
 
 
-def _is_byte_level(said: Mapping[str, Any]) -> bool:
-    return b'"ByteLevel"' in msgspec.json.encode([said.get("pre_tokenizer"), said.get("decoder")])
+def _is_byte_level(document: Mapping[str, Any]) -> bool:
+    return b'"ByteLevel"' in msgspec.json.encode([document.get("pre_tokenizer"), document.get("decoder")])
 
 
-def _checked(model: Iterable[tuple[str, int]], added: Iterable[tuple[str, int]]) -> dict[str, int]:
-    """Every string has one id and every id one string. An added token may have taken the place of another."""
-    tokens = _each_once(model)
-    ids = {number: token for token, number in tokens.items()}
-    for token, number in _each_once(added).items():
-        if tokens.get(token, number) != number:
-            raise ValueError(f"the token {token[:100]!r} has the ids {tokens[token]} and {number}")
-        tokens.pop(ids.get(number, token), None)
-        tokens[token] = number
+def _combine_tokens(model: Iterable[tuple[str, int]], added: Iterable[tuple[str, int]]) -> dict[str, int]:
+    """Combine model tokens and added tokens one-to-one with ids. An added token replaces a token with the same id."""
+    tokens = _validate_tokens(model)
+    ids = {token_id: token for token, token_id in tokens.items()}
+    for token, token_id in _validate_tokens(added).items():
+        if tokens.get(token, token_id) != token_id:
+            raise ValueError(f"the token {token[:100]!r} has the ids {tokens[token]} and {token_id}")
+        tokens.pop(ids.get(token_id, token), None)
+        tokens[token] = token_id
     if not tokens:
         raise ValueError("it has no tokens")
     return tokens
 
 
-def _each_once(items: Iterable[tuple[str, int]]) -> dict[str, int]:
+def _validate_tokens(items: Iterable[tuple[str, int]]) -> dict[str, int]:
     tokens: dict[str, int] = {}
-    for token, number in items:
-        if not isinstance(token, str) or type(number) is not int or not 0 <= number < MAX_ID:
-            raise ValueError(f"expected a token and its id, got {token!r:.100} and {number!r:.100}")
-        if tokens.setdefault(token, number) != number:
-            raise ValueError(f"the token {token[:100]!r} has the ids {tokens[token]} and {number}")
+    for token, token_id in items:
+        if not isinstance(token, str) or type(token_id) is not int or not 0 <= token_id < MAX_ID:
+            raise ValueError(f"expected a token and its id, got {token!r:.100} and {token_id!r:.100}")
+        if tokens.setdefault(token, token_id) != token_id:
+            raise ValueError(f"the token {token[:100]!r} has the ids {tokens[token]} and {token_id}")
     if len(set(tokens.values())) < len(tokens):
         raise ValueError(f"two of {len(tokens)} tokens have the same id")
     return tokens

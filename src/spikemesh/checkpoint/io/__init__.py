@@ -1,1 +1,1 @@
-"""Subpackage."""
+"""Read and write checkpoint files (safetensors, PyTorch, sharded) without loading them into memory."""

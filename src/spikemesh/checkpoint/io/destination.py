@@ -1,4 +1,6 @@
-"""May the result come to its place? What stands there, beside it, and how much room there is."""
+"""Check that a merged checkpoint can be written to its output path without destroying other files or filling the
+disk.
+"""
 
 from __future__ import annotations
 
@@ -9,86 +11,116 @@ from collections.abc import Collection, Iterator
 from itertools import islice
 from pathlib import Path
 
-from spikemesh.checkpoint.hf.auxiliary_files import LICENCES, MAX_ENTRIES, TRAINING, is_companion
-from spikemesh.checkpoint.io.filenames import SHARD, STEMS, SUFFIX, index_name, is_index, require_name, stem_of
+from spikemesh.checkpoint.hf.auxiliary_files import LICENSES, MAX_ENTRIES, TRAINING_STATE, is_aux_file
+from spikemesh.checkpoint.io.filenames import (
+    SHARD,
+    STEMS,
+    SUFFIX,
+    check_output_suffix,
+    is_index,
+    make_index_name,
+    parse_stem,
+)
 from spikemesh.errors import CheckpointError, StoreFull
 from spikemesh.files.os_errors import os_errors
+from spikemesh.units import format_bytes
 
-OLD_SUFFIXES = frozenset((".safetensors", ".bin", ".pt", ".pth"))
-"""Of the files of weights that a merge may replace."""
-OLD_TEXTS = re.compile(
+REPLACEABLE_WEIGHT_SUFFIXES = frozenset((".safetensors", ".bin", ".pt", ".pth"))
+"""Suffixes of the weight files that `--force` may delete."""
+REPLACEABLE_TEXT_FILES = re.compile(
     r".*\.(model|jinja)|(.*[._-])?(vocab|merges|dict|tokens|labels|requirements)\.txt"
     r"|(.*(config|token|vocab|template|processor).*|params|modules|tekken|normalizer|model_index)\.json",
     re.DOTALL | re.IGNORECASE,
 )
-"""The files beside them that it may replace although it brings none of that name. Other texts are somebody's notes."""
-OF_ONE_MODEL = re.compile(
+"""Config and tokenizer files that `--force` may delete even if the output has no file of the same name. Other text
+files could be the user's notes.
+"""
+SAME_MODEL_STEMS = re.compile(
     rf"({'|'.join(STEMS)})(\.(fp16|bf16|fp32|f16|f32|non_ema|ema|\d\d))?"
     r"|open_clip_pytorch_model|openvino_model|(v|value|reward)_head|mm_projector|learned_embeds|gptq_model.*"
 )
-"""Stems of weights that lie side by side in a folder of one model: in other types and formats, and parts beside it."""
+"""Stems of weight files that can share one model's folder: other dtypes, other formats and extra heads."""
 SPARE_BYTES = 16 << 20
-"""What must stay free beside a result of that size or more; a smaller one wants no more than its own again."""
+"""Disk space that must remain free after writing. A smaller output only needs a margin of its own size."""
 
 
-def check_free(out: Path, *, force: bool, shard_bytes: int | None = None) -> None:
-    """`CheckpointError` if the result cannot come to `out`, as far as that can be told beforehand."""
+def check_destination(out: Path, *, force: bool, shard_bytes: int | None = None) -> None:
+    """Check, before any work starts, that the output can be written to `out`.
+
+    Args:
+        out: A `.safetensors` file or a folder.
+        force: Allow an existing checkpoint at `out` to be replaced.
+        shard_bytes: Maximum shard size, if the output will be sharded.
+
+    Raises:
+        CheckpointError: If the name is invalid, the parent folder is not writable, or existing files are in the way.
+    """
     if out.name in ("", ".."):
-        raise CheckpointError(f"{out} is no name for a result. Choose a name for a file or a folder.")
-    require_name(out)
-    if shard_bytes is not None and is_file_name(out):
-        raise CheckpointError(f"{out} is one file; shards go into a folder. Leave out {SUFFIX} or --shard-size.")
+        raise CheckpointError(f"{out} is not a valid output name. Choose a name for a file or a folder.")
+    check_output_suffix(out)
+    if shard_bytes is not None and is_single_file(out):
+        raise CheckpointError(f"{out} is a single file, but shards need a folder. Remove {SUFFIX} or --shard-size.")
     with os_errors("writing", out):
         if not out.parent.is_dir():
-            raise CheckpointError(
-                f"the folder {out.parent} is not there. Make it, or choose another place for the result."
-            )
+            raise CheckpointError(f"The folder {out.parent} does not exist. Create it, or choose another output path.")
         if not os.access(out.parent, os.W_OK | os.X_OK):
-            raise CheckpointError(f"nothing can be written into {out.parent}. Choose another place for the result.")
-        if is_there(out) and not force:
-            raise CheckpointError(f"{out} is already there. Choose another name, or replace it with --force.")
-        if is_file_name(out):
-            _require_alone(out)
-    check_replaced(out, None)
+            raise CheckpointError(f"{out.parent} is not writable. Choose another output path.")
+        if path_exists(out) and not force:
+            raise CheckpointError(f"{out} already exists. Choose another name, or replace it with --force.")
+        if is_single_file(out):
+            _require_no_conflicts(out)
+    check_replaceable(out, None)
 
 
-def check_replaced(out: Path, brings: Collection[str] | None) -> None:
-    """`CheckpointError` if a folder at `out` holds what `--force` may not remove; `brings` are the names of the files
-    of the result, None while they are not known yet.
+def check_replaceable(out: Path, new_names: Collection[str] | None) -> None:
+    """Check that replacing the folder `out` would delete nothing but a single checkpoint.
 
-    A slip of the keyboard may name any folder. What makes up a checkpoint may go: weights and the texts beside them;
-    of code, sub-folders and the rest only what comes again.
+    A typo can point `--force` at any folder. Weights, config files and tokenizer files may be deleted. Code, subfolders
+    and other files may be deleted only if the output has a file of the same name.
+
+    Args:
+        out: The output path. Anything other than a real folder passes the check.
+        new_names: Relative paths of the output's files, or None if they are not known yet.
+
+    Raises:
+        CheckpointError: If the folder contains anything that must not be deleted.
     """
     if not out.is_dir() or out.is_symlink():
         return
     with os_errors("reading", out):
-        names = list(islice(_names(out), MAX_ENTRIES))
-    if several := _several(names):
+        names = list(islice(_walk_names(out), MAX_ENTRIES))
+    if checkpoints := _find_distinct_checkpoints(names):
         raise CheckpointError(
-            f"{out} holds {len(several)} checkpoints, such as {several[0]} and {several[1]}, and --force would remove "
-            "them all for the result. Choose another name."
+            f"{out} contains {len(checkpoints)} checkpoints, such as {checkpoints[0]} and {checkpoints[1]}, and "
+            "--force would delete them all. Choose another name."
         )
-    strange = [name for name in names if not _may_go(name, brings)]
-    if strange or len(names) == MAX_ENTRIES or (names and not any(Path(name).suffix in OLD_SUFFIXES for name in names)):
+    protected = [name for name in names if not _can_remove(name, new_names)]
+    if (
+        protected
+        or len(names) == MAX_ENTRIES
+        or (names and not any(Path(name).suffix in REPLACEABLE_WEIGHT_SUFFIXES for name in names))
+    ):
         raise CheckpointError(
-            f"{out} holds other things than a checkpoint, such as {(strange or names)[0]}, which "
-            "--force would remove. Choose another name, or remove the folder yourself."
+            f"{out} contains files that are not part of a checkpoint, such as {(protected or names)[0]}, and "
+            "--force would delete them. Choose another name, or delete the folder yourself."
         )
-    if brings is not None:
-        _require_same_kind(out, names, brings)
+    if new_names is not None:
+        _require_same_kind(out, names, new_names)
 
 
-def _require_same_kind(out: Path, names: Collection[str], brings: Collection[str]) -> None:
-    """An adapter is no replacement for a model, nor a model for an adapter."""
-    is_adapter = any(map(_is_of_adapter, brings))
+def _require_same_kind(out: Path, names: Collection[str], new_names: Collection[str]) -> None:
+    """Refuse to replace a full model with an adapter, or an adapter with a full model."""
+    is_adapter = any(map(_is_adapter_file, new_names))
     for name in names:
-        if Path(name).suffix in OLD_SUFFIXES and _is_of_adapter(name) != is_adapter:
-            kind = "an adapter, as no --base was given" if is_adapter else "a whole model"
-            raise CheckpointError(f"--force would remove {out / name} for {kind}. Choose another name.")
+        if Path(name).suffix in REPLACEABLE_WEIGHT_SUFFIXES and _is_adapter_file(name) != is_adapter:
+            kind = "an adapter, because no --base was given" if is_adapter else "a full model"
+            raise CheckpointError(f"--force would replace {out / name} with {kind}. Choose another name.")
 
 
-def _names(folder: Path, prefix: str = "") -> Iterator[str]:
-    """Everything below a folder, without following links; folders that are empty with a slash."""
+def _walk_names(folder: Path, prefix: str = "") -> Iterator[str]:
+    """Yield every relative path under `folder`. Empty folders and links to folders end in a slash and are not
+    entered.
+    """
     with os.scandir(folder) as entries:
         for entry in sorted(islice(entries, MAX_ENTRIES), key=lambda entry: entry.name):
             if not entry.is_dir():
@@ -96,81 +128,75 @@ def _names(folder: Path, prefix: str = "") -> Iterator[str]:
             elif entry.is_symlink():
                 yield prefix + entry.name + "/"
             else:
-                inner = _names(Path(entry.path), f"{prefix}{entry.name}/")
+                inner = _walk_names(Path(entry.path), f"{prefix}{entry.name}/")
                 yield next(inner, f"{prefix}{entry.name}/")
                 yield from inner
 
 
-def _several(names: Collection[str]) -> list[str]:
-    """Files of weights that seem to be of different models, one of each; of one model's none."""
-    weights = sorted(name for name in names if _is_old(name) and Path(name).suffix in OLD_SUFFIXES)
-    usual = [name for name in weights if OF_ONE_MODEL.fullmatch(stem_of(name))]
-    own = {(stem_of(name), Path(name).suffix): name for name in reversed(weights) if name not in usual}
-    found = sorted(own.values()) + (usual[:1] if own else [])
-    return found if len(found) > 1 else []
+def _find_distinct_checkpoints(names: Collection[str]) -> list[str]:
+    """Return one weight file per model if `names` appears to contain several models, or else an empty list."""
+    weights = sorted(
+        name for name in names if _is_checkpoint_file(name) and Path(name).suffix in REPLACEABLE_WEIGHT_SUFFIXES
+    )
+    standard = [name for name in weights if SAME_MODEL_STEMS.fullmatch(parse_stem(name))]
+    custom = {(parse_stem(name), Path(name).suffix): name for name in reversed(weights) if name not in standard}
+    distinct = sorted(custom.values()) + (standard[:1] if custom else [])
+    return distinct if len(distinct) > 1 else []
 
 
-def _may_go(name: str, brings: Collection[str] | None) -> bool:
-    last = name.rsplit("/", 1)[-1]
-    if brings is None:
-        return bool(last) and (is_companion(last) or _is_old(name))
-    return name in brings or _is_old(name)
+def _can_remove(name: str, new_names: Collection[str] | None) -> bool:
+    basename = name.rsplit("/", 1)[-1]
+    if new_names is None:
+        return bool(basename) and (is_aux_file(basename) or _is_checkpoint_file(name))
+    return name in new_names or _is_checkpoint_file(name)
 
 
-def _is_of_adapter(name: str) -> bool:
-    return stem_of(name) == "adapter_model"
+def _is_adapter_file(name: str) -> bool:
+    return parse_stem(name) == "adapter_model"
 
 
-def _is_old(name: str) -> bool:
-    if "/" in name or TRAINING.fullmatch(name):
+def _is_checkpoint_file(name: str) -> bool:
+    """Return whether `name` is a top-level weight, index, config, tokenizer or license file."""
+    if "/" in name or TRAINING_STATE.fullmatch(name):
         return False
-    is_text = OLD_TEXTS.fullmatch(name) or LICENCES.fullmatch(name)
-    return is_index(name) or Path(name).suffix in OLD_SUFFIXES or is_text is not None
+    is_text = REPLACEABLE_TEXT_FILES.fullmatch(name) or LICENSES.fullmatch(name)
+    return is_index(name) or Path(name).suffix in REPLACEABLE_WEIGHT_SUFFIXES or is_text is not None
 
 
-def _require_alone(out: Path) -> None:
-    """Beside one file of weights, an index or shards of the same name would be taken for the model, or for its rest."""
-    stem = stem_of(out.name)
-    if _is_of_adapter(out.name) and is_there(out.with_name("adapter_config.json")):
-        raise CheckpointError(f"{out} is the place of an adapter's factors. Choose another name, or name a folder.")
-    index = out.with_name(index_name(stem))
-    beside = [index.name] if is_there(index) else []
+def _require_no_conflicts(out: Path) -> None:
+    """Refuse to write a single file next to an adapter config, index or shard that loaders would combine with it."""
+    stem = parse_stem(out.name)
+    if _is_adapter_file(out.name) and path_exists(out.with_name("adapter_config.json")):
+        raise CheckpointError(f"{out} is reserved for an adapter's weights. Choose another name, or write to a folder.")
+    index = out.with_name(make_index_name(stem))
+    conflicts = [index.name] if path_exists(index) else []
     with os.scandir(out.parent) as entries:
         shards = (entry.name for entry in entries if (shard := SHARD.fullmatch(entry.name)) and shard["stem"] == stem)
-        beside += sorted(shards)[:1]
-    if beside:
+        conflicts += sorted(shards)[:1]
+    if conflicts:
         raise CheckpointError(
-            f"{out} would stand beside {' and '.join(beside)}, parts of another checkpoint of that name, and loaders "
-            f"would mix them. Remove those, choose another name, or replace all of {out.parent}: -o FOLDER --force."
+            f"{out} would be next to {' and '.join(conflicts)} from another checkpoint of the same name, and loaders "
+            f"would mix them up. Delete those files, choose another name, or replace all of {out.parent} with "
+            "-o FOLDER --force."
         )
 
 
-def is_file_name(out: Path) -> bool:
+def is_single_file(out: Path) -> bool:
+    """Return whether the output path names one safetensors file rather than a folder."""
     return out.suffix == SUFFIX
 
 
-def is_there(path: Path) -> bool:
+def path_exists(path: Path) -> bool:
+    """Return whether `path` exists. A broken symlink counts as existing."""
     return path.exists() or path.is_symlink()
 
 
 def check_space(folder: Path, needed_bytes: int) -> None:
-    """`StoreFull` if the disk of `folder` has no room for so many bytes."""
+    """Raise `StoreFull` unless the disk that holds `folder` has room for `needed_bytes` plus a safety margin."""
     free = shutil.disk_usage(folder).free
     spare = min(SPARE_BYTES, needed_bytes)
     if free < needed_bytes + spare:
         raise StoreFull(
-            f"the result takes {size(needed_bytes)}, {size(spare)} are to stay free beside it, and the disk of "
-            f"{folder} has {size(free)} left. Free some, or write to another disk."
+            f"The output needs {format_bytes(needed_bytes)} plus a margin of {format_bytes(spare)}, but the disk of "
+            f"{folder} has only {format_bytes(free)} free. Free up space, or write to another disk."
         )
-
-
-def size(num_bytes: int) -> str:
-    """In a unit that fits: 17 bytes, 4.1 kB, 12.3 GB."""
-    if num_bytes < 1000:
-        return f"{num_bytes} bytes"
-    value, units = num_bytes / 1000, ("kB", "MB", "GB", "TB")
-    for unit in units:
-        if value < 999.95 or unit == units[-1]:
-            break
-        value /= 1000
-    return f"{value:.1f} {unit}"

@@ -1,4 +1,9 @@
-"""What files of weights are called: by which names loaders find them, and what that makes of a result."""
+"""Parse and build the file names that Hugging Face loaders expect for weights.
+
+The *stem* is the part that all files of one checkpoint share. It is `model` in `model.safetensors`,
+`model-00001-of-00002.safetensors` and `model.safetensors.index.json`. A stem may end in a *variant*, as in
+`model.fp16`.
+"""
 
 from __future__ import annotations
 
@@ -15,40 +20,43 @@ SUFFIX = ".safetensors"
 INDEX = re.compile(r"(?P<stem>.+)\.(?P<kind>safetensors|bin)\.index(\.(?P<variant>[^.]+))?\.json|.*\.index\.json", re.S)
 DEFAULT_STEM = "model"
 STEMS = ("model", "pytorch_model", "diffusion_pytorch_model", "adapter_model", "consolidated", "open_clip_model")
-"""By which loaders find weights, in the order in which one folder's are looked for."""
-KNOWN = re.compile(rf"({'|'.join(STEMS)})(\.[A-Za-z0-9_]+)?")
+"""The stems that loaders recognize, in the order in which a folder is searched."""
+STANDARD_STEM = re.compile(rf"({'|'.join(STEMS)})(\.[A-Za-z0-9_]+)?")
 VARIANT = re.compile(rf"(?P<stem>{'|'.join(STEMS)})\.(?P<variant>[A-Za-z_][A-Za-z0-9_]*)")
 SHARD = re.compile(r"(?P<stem>.+)-(\d{5})-of-(\d{5})\.(safetensors|bin|pth?)", re.S)
 
 
 def is_index(name: str) -> bool:
+    """Return whether `name` is the JSON index of a sharded checkpoint."""
     return INDEX.fullmatch(name) is not None
 
 
-def index_rank(name: str) -> tuple[int, bool, bool, str]:
-    """The index of the model itself comes before those of its variants, safetensors before PyTorch."""
-    found = INDEX.fullmatch(name)
-    stem = found["stem"] if found is not None else None
+def rank_index(name: str) -> tuple[int, bool, bool, str]:
+    """Return a sort key that prefers standard stems, then the main model over variants, then safetensors over
+    PyTorch.
+    """
+    match = INDEX.fullmatch(name)
+    stem = match["stem"] if match is not None else None
     rank = STEMS.index(stem) if stem in STEMS else len(STEMS)
-    return rank, found is None or found["variant"] is not None, "safetensors" not in name, name
+    return rank, match is None or match["variant"] is not None, "safetensors" not in name, name
 
 
-def single_names(stems: Sequence[str]) -> tuple[str, ...]:
-    """Of files that hold all weights: safetensors before PyTorch."""
+def list_single_file_names(stems: Sequence[str]) -> tuple[str, ...]:
+    """Return the names of unsharded weight files with these stems, safetensors first."""
     return tuple(stem + suffix for suffix in (SUFFIX, ".bin") for stem in stems)
 
 
-def require_name(out: Path) -> None:
-    """`CheckpointError` for a name that promises another format than the result has."""
+def check_output_suffix(out: Path) -> None:
+    """Raise `CheckpointError` if the suffix of `out` suggests a weight format other than safetensors."""
     if out.suffix != SUFFIX and out.suffix.lower() in WEIGHT_SUFFIXES:
         raise CheckpointError(
-            f"the result is written as safetensors, and {out} ends in {out.suffix}. Choose a name that ends in "
-            f"{SUFFIX} for one file, such as {out.with_suffix(SUFFIX)}, or one without {out.suffix} for a folder."
+            f"The output is written as safetensors, but {out} ends in {out.suffix}. For a single file, use a name that "
+            f"ends in {SUFFIX}, such as {out.with_suffix(SUFFIX)}. For a folder, use a name without {out.suffix}."
         )
 
 
-def stem_of(name: str) -> str:
-    """What names a checkpoint's files in common: `model` of `model.safetensors.index.json`, or of a shard."""
+def parse_stem(name: str) -> str:
+    """Return the stem of a weight file, shard or index. `pytorch_model` is normalized to `model`."""
     if (index := INDEX.fullmatch(name)) is not None:
         name = (index["stem"] or DEFAULT_STEM) + (f".{index['variant']}" if index["variant"] else "")
     elif (shard := SHARD.fullmatch(name)) is not None:
@@ -58,27 +66,32 @@ def stem_of(name: str) -> str:
     return name.replace("pytorch_model", DEFAULT_STEM, 1) if name.startswith("pytorch_model") else name
 
 
-def common_stem(names: Iterable[tuple[str, bool]]) -> str:
-    """The stem of a result of files called so, each with whether its folder was the input: kept where all agree, and
-    where a loader would look for it, or a folder named it.
+def choose_output_stem(names: Iterable[tuple[str, bool]]) -> str:
+    """Choose the stem for the output's files.
+
+    The inputs' stem is reused if they all have the same one, and either loaders recognize it or all inputs are folders.
+    Otherwise the stem is `model`.
+
+    Args:
+        names: For each input, the name of its weight file or index, and whether the input was given as a folder.
     """
-    stems = {(stem_of(name), is_folder) for name, is_folder in names}
-    agreed = {stem for stem, _ in stems}
-    if len(agreed) != 1:
+    stems = {(parse_stem(name), is_folder) for name, is_folder in names}
+    distinct = {stem for stem, _ in stems}
+    if len(distinct) != 1:
         return DEFAULT_STEM
-    (stem,) = agreed
-    return stem if KNOWN.fullmatch(stem) or all(is_folder for _, is_folder in stems) else DEFAULT_STEM
+    (stem,) = distinct
+    return stem if STANDARD_STEM.fullmatch(stem) or all(is_folder for _, is_folder in stems) else DEFAULT_STEM
 
 
-def file_names(stem: str, num_files: int) -> list[str]:
-    """Of one file, or of shards."""
+def make_file_names(stem: str, num_files: int) -> list[str]:
+    """Return the name of a single weight file, or the names of `num_files` numbered shards."""
     if num_files == 1:
         return [stem + SUFFIX]
-    return [f"{stem}-{number + 1:05}-of-{num_files:05}{SUFFIX}" for number in range(num_files)]
+    return [f"{stem}-{index + 1:05}-of-{num_files:05}{SUFFIX}" for index in range(num_files)]
 
 
-def index_name(stem: str) -> str:
-    """Of the index of shards. A variant such as `model.fp16` has its own way, that of transformers and diffusers."""
+def make_index_name(stem: str) -> str:
+    """Return the name of the shard index. As in transformers and diffusers, a variant goes after `.index`."""
     if (variant := VARIANT.fullmatch(stem)) is not None:
         return f"{variant['stem']}{SUFFIX}.index.{variant['variant']}.json"
     return f"{stem}{SUFFIX}.index.json"

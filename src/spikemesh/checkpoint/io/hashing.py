@@ -1,11 +1,13 @@
-"""Hashes of a checkpoint: equal for two files if they hold the same tensors, bit for bit, and else not.
+"""Hash the tensors of a checkpoint, independently of its file format.
 
-    piece    = hash of PIECE_BYTES of a tensor's bytes (the last one shorter)
-    tensor   = hash of its name, type and shape as JSON, then its pieces' hashes
-    whole    = hash of its tensors' hashes, in name order
+The hash is a tree with three levels:
 
-The container does not count: a PyTorch file and a sharded safetensors with the same tensors are one content. Pieces can
-be hashed in any order, by several threads, while they are being merged.
+    chunk      = hash(CHUNK_BYTES of a tensor's data; the last chunk may be shorter)
+    tensor     = hash(name, dtype and shape as JSON, followed by the chunk hashes)
+    checkpoint = hash(tensor hashes, sorted by name)
+
+A PyTorch file and a sharded safetensors checkpoint with bit-identical tensors therefore have the same hash. Chunks can
+be hashed in any order and on several threads, so a merge hashes its inputs while it reads them.
 """
 
 from __future__ import annotations
@@ -20,98 +22,111 @@ from blake3 import blake3
 from xxhash import xxh3_128_digest
 
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorInfo
-from spikemesh.checkpoint.io.tiles import Buffers, Stretch, for_each, stretches
+from spikemesh.checkpoint.io.tiles import Buffers, Tile, iter_tiles, parallel_for_each
 from spikemesh.progress import SILENT, Progress
 
 Bytes = npt.NDArray[np.uint8]
 
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 
-UNKNOWN = "0" * 64
-"""In the place of a hash that the long work will bring."""
+PLACEHOLDER_HASH = "0" * 64
+"""A placeholder for a content hash that will be known only after the tensors have been read."""
 
 
 @dataclass(frozen=True)
-class Kind:
-    """A hash of checkpoints: what it is called, and its function over bytes."""
+class HashKind:
+    """A named hash function for checkpoints."""
 
     name: str
     digest: Callable[[bytes | memoryview], bytes]
 
 
-CONTENT = Kind("content", lambda data: blake3(data).digest())
-"""The name of what is in a checkpoint, which nobody can give to something else."""
-CHECKSUM = Kind("checksum", xxh3_128_digest)
-"""Whether a merged file still is what was written. What a forger could do to it, he could do to the recipe beside it;
-and it costs a tenth of what blake3 does."""
+CONTENT = HashKind("content", lambda data: blake3(data).digest())
+"""The content hash, which identifies a checkpoint. It is cryptographic, so it cannot be forged."""
+CHECKSUM = HashKind("checksum", xxh3_128_digest)
+"""The checksum, which detects whether a merged file has changed since it was written. It costs a tenth as much as
+BLAKE3. It need not be cryptographic, because an attacker who can edit the tensors can also edit the stored
+recipe.
+"""
 
 
 class TreeHash:
-    """Collects the pieces of one checkpoint. Several threads may `add` different pieces at once."""
+    """Compute a checkpoint's hash incrementally. Several threads may `add` different chunks at the same time."""
 
-    def __init__(self, tensors: Mapping[str, TensorInfo], kind: Kind = CONTENT) -> None:
+    def __init__(self, tensors: Mapping[str, TensorInfo], kind: HashKind = CONTENT) -> None:
         self._tensors = tensors
         self._digest = kind.digest
-        self._width = len(kind.digest(b""))
-        self._pieces = {name: bytearray(self._width * num_pieces(tensor)) for name, tensor in tensors.items()}
+        self._digest_size = len(kind.digest(b""))
+        self._chunk_hashes = {
+            name: bytearray(self._digest_size * count_chunks(tensor)) for name, tensor in tensors.items()
+        }
 
     def add(self, name: str, start: int, data: Bytes) -> None:
-        """The bytes of a tensor from `start` on, which is where a piece starts; only the last piece may be short."""
-        pieces = self._pieces[name]
-        for offset in range(0, len(data), PIECE_BYTES):
-            at = (start + offset) // PIECE_BYTES * self._width
-            pieces[at : at + self._width] = self._digest(data[offset : offset + PIECE_BYTES].data)
+        """Hash part of a tensor.
+
+        Args:
+            name: The tensor that `data` belongs to.
+            start: Byte offset in the tensor. Must be a multiple of `CHUNK_BYTES`.
+            data: Whole chunks. Only the last chunk of the tensor may be shorter.
+        """
+        hashes = self._chunk_hashes[name]
+        for offset in range(0, len(data), CHUNK_BYTES):
+            position = (start + offset) // CHUNK_BYTES * self._digest_size
+            hashes[position : position + self._digest_size] = self._digest(data[offset : offset + CHUNK_BYTES].data)
 
     def hexdigest(self) -> str:
-        """The hash of the whole, once every piece has been added."""
-        return self._digest(b"".join(self._of(name) for name in sorted(self._tensors))).hex()
+        """Return the checkpoint's hash. Call this only after all chunks have been added."""
+        return self._digest(b"".join(self._hash_tensor(name) for name in sorted(self._tensors))).hex()
 
     def is_same(self, one: str, other: str) -> bool:
-        """Whether two of the tensors have the same elements, once every piece has been added."""
+        """Return whether two tensors are bit-identical. Call this only after all chunks have been added."""
         first, second = self._tensors[one], self._tensors[other]
-        return (first.element, first.shape, self._pieces[one]) == (second.element, second.shape, self._pieces[other])
+        return first.describe() == second.describe() and self._chunk_hashes[one] == self._chunk_hashes[other]
 
-    def _of(self, name: str) -> bytes:
+    def _hash_tensor(self, name: str) -> bytes:
         tensor = self._tensors[name]
-        head = msgspec.json.encode([name, tensor.element.name, list(tensor.shape)])
-        return self._digest(head + self._pieces[name])
+        header = msgspec.json.encode([name, tensor.element.name, list(tensor.shape)])
+        return self._digest(header + self._chunk_hashes[name])
 
 
-def num_pieces(tensor: TensorInfo) -> int:
-    return -(-tensor.size_bytes // PIECE_BYTES)
+def count_chunks(tensor: TensorInfo) -> int:
+    return -(-tensor.size_bytes // CHUNK_BYTES)
 
 
-def tree_hash(checkpoint: Checkpoint, kind: Kind = CONTENT, progress: Progress = SILENT) -> str:
-    """Read all of a checkpoint and hash it."""
+def hash_checkpoint(checkpoint: Checkpoint, kind: HashKind = CONTENT, progress: Progress = SILENT) -> str:
+    """Read every tensor of a checkpoint and return its hash in hexadecimal."""
     progress.begin(f"reading {checkpoint.path.name}", checkpoint.size_bytes)
-    collected = TreeHash(checkpoint.tensors, kind)
+    tree = TreeHash(checkpoint.tensors, kind)
 
-    def read(item: tuple[Tensor, Stretch], buffers: Buffers) -> None:
-        tensor, stretch = item
-        data = buffers(0, stretch.count)
-        tensor.read(stretch.start, data.data)
-        collected.add(tensor.name, stretch.start, data)
+    def read(item: tuple[Tensor, Tile], buffers: Buffers) -> None:
+        tensor, tile = item
+        data = buffers(0, tile.count)
+        tensor.read(tile.start, data.data)
+        tree.add(tensor.name, tile.start, data)
         progress.advance(len(data))
 
-    for_each(
-        ((tensor, s) for tensor in checkpoint.tensors.values() for s in stretches(tensor.size_bytes, PIECE_BYTES)), read
-    )
-    return collected.hexdigest()
+    items = ((t, tile) for t in checkpoint.tensors.values() for tile in iter_tiles(t.size_bytes, CHUNK_BYTES))
+    parallel_for_each(items, read)
+    return tree.hexdigest()
 
 
-SAMPLES = 64
+NUM_SAMPLED_TENSORS = 64
 SAMPLE_BYTES = 4096
 
 
-def sample_hash(checkpoint: Checkpoint) -> bytes:
-    """A hash of a little of each of the largest tensors: where two differ, the contents differ. Costs a few seeks."""
-    head = [[name, tensor.element.name, list(tensor.shape)] for name, tensor in checkpoint.tensors.items()]
-    sample = blake3(msgspec.json.encode(head))
-    largest = sorted(checkpoint.tensors.values(), key=lambda tensor: (-tensor.size_bytes, tensor.name))[:SAMPLES]
-    for tensor in largest:
+def hash_sample(checkpoint: Checkpoint) -> bytes:
+    """Hash the tensor headers and a few kilobytes from the middle of the largest tensors.
+
+    This costs only a few seeks. Different sample hashes prove that two checkpoints differ, but equal ones do not prove
+    that they are the same.
+    """
+    header = [[name, tensor.element.name, list(tensor.shape)] for name, tensor in checkpoint.tensors.items()]
+    hasher = blake3(msgspec.json.encode(header))
+    largest = sorted(checkpoint.tensors.values(), key=lambda tensor: (-tensor.size_bytes, tensor.name))
+    for tensor in largest[:NUM_SAMPLED_TENSORS]:
         size = min(SAMPLE_BYTES, tensor.size_bytes)
         start = (tensor.size_bytes - size) // 2 // 8 * 8
         buffer = bytearray(size)
         tensor.read(start, memoryview(buffer))
-        sample.update(buffer)
-    return sample.digest()
+        hasher.update(buffer)
+    return hasher.digest()

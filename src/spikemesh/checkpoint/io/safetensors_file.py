@@ -1,4 +1,7 @@
-"""A safetensors file as a checkpoint. The library checks the header: names, types, that the tensors fill the file."""
+"""Open a safetensors file as a `Checkpoint`.
+
+The safetensors library validates the header. Tensor data is then read directly from the file, on demand.
+"""
 
 from __future__ import annotations
 
@@ -9,60 +12,60 @@ from pathlib import Path
 
 from safetensors import SafetensorError, safe_open
 
-from spikemesh.checkpoint.io.source import Checkpoint, SeenFile, Tensor
+from spikemesh.checkpoint.io.source import Checkpoint, FileStamp, Tensor
 from spikemesh.errors import InvalidData
 from spikemesh.files.os_errors import os_errors
-from spikemesh.kernels import ELEMENTS
+from spikemesh.kernels import ALL_DTYPES
 
 LENGTH_BYTES = 8
 
 
 def open_safetensors(path: Path) -> Checkpoint:
-    """Open a safetensors file. `InvalidData` if it is not a whole one or has a type we cannot merge."""
+    """Open a safetensors file. Raise `InvalidData` if it is truncated, corrupt or has an unsupported dtype."""
     resources = ExitStack()
-    seen = SeenFile.see(path)
+    stamp = FileStamp.read(path)
     with os_errors("opening", path):
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     resources.callback(os.close, fd)
     try:
-        tensors, metadata = _read_table(path, fd)
+        tensors, metadata = _read_header(path, fd)
     except BaseException:
         resources.close()
         raise
-    return Checkpoint(path=path, tensors=tensors, metadata=metadata, files=(seen,), resources=resources)
+    return Checkpoint(path=path, tensors=tensors, metadata=metadata, files=(stamp,), resources=resources)
 
 
-def _read_table(path: Path, fd: int) -> tuple[dict[str, Tensor], dict[str, str]]:
+def _read_header(path: Path, fd: int) -> tuple[dict[str, Tensor], dict[str, str]]:
     try:
         with safe_open(path, framework="np") as file:
             metadata = dict(file.metadata() or {})
-            table = [(name, file.get_slice(name)) for name in file.offset_keys()]
-            entries = [(name, view.get_dtype(), tuple(view.get_shape())) for name, view in table]
+            slices = [(name, file.get_slice(name)) for name in file.offset_keys()]
+            entries = [(name, view.get_dtype(), tuple(view.get_shape())) for name, view in slices]
     except (SafetensorError, OSError) as error:
         raise InvalidData(
-            f"{path} is not a whole safetensors file ({error!s:.200}). Download or copy it again."
+            f"{path} is not a valid safetensors file ({error!s:.200}). Download or copy it again."
         ) from error
-    # The library has made sure that the tensors follow each other without a gap, from the header to the end.
+    # The library has verified that the tensors are stored back to back, from the end of the header to the end of file.
     offset = LENGTH_BYTES + int.from_bytes(os.pread(fd, LENGTH_BYTES, 0), "little")
     tensors = {}
     for name, dtype, shape in entries:
-        if dtype not in ELEMENTS:
+        if dtype not in ALL_DTYPES:
             raise InvalidData(
-                f"{path}: expected elements of {', '.join(ELEMENTS)} in tensor {name[:200]!r}, got {dtype}."
+                f"{path}: tensor {name[:200]!r} has the unsupported dtype {dtype}. Supported: {', '.join(ALL_DTYPES)}."
             )
         tensors[name] = Tensor(
-            name=name, element=ELEMENTS[dtype], shape=shape, read=partial(read_exactly, path, fd, offset)
+            name=name, element=ALL_DTYPES[dtype], shape=shape, read=partial(read_exactly, path, fd, offset)
         )
         offset += tensors[name].size_bytes
     return dict(sorted(tensors.items())), metadata
 
 
 def read_exactly(path: Path, fd: int, offset: int, start: int, out: memoryview) -> None:
-    """Fill `out` from byte `offset + start` of the file on. `InvalidData` if the file has become shorter."""
+    """Fill `out` with the file's bytes starting at `offset + start`. Raise `InvalidData` if the file ends first."""
     done = 0
     with os_errors("reading", path):
         while done < len(out):
             count = os.preadv(fd, [out[done:]], offset + start + done)
             if count == 0:
-                raise InvalidData(f"{path} ended at byte {offset + start + done}: it was cut off after it was opened.")
+                raise InvalidData(f"{path} was truncated after it was opened: it ends at byte {offset + start + done}.")
             done += count

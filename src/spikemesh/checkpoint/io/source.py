@@ -1,6 +1,7 @@
-"""What a merge reads: tensors by name, each a run of bytes that can be read from anywhere, by several threads.
+"""Define `Checkpoint` and `Tensor`, the format-independent interface through which merges read their inputs.
 
-Nothing is loaded when a checkpoint is opened: its memory is that of its table of tensors.
+Opening a checkpoint reads only the names, dtypes and shapes of its tensors. Their data is read on demand, from any byte
+offset and any thread.
 """
 
 from __future__ import annotations
@@ -13,18 +14,18 @@ from pathlib import Path
 
 from spikemesh.errors import StoreError
 from spikemesh.files.os_errors import os_errors
-from spikemesh.kernels import Element
+from spikemesh.kernels import DType
 
 Reader = Callable[[int, memoryview], None]
-"""`read(start_byte, out)` fills `out` with the tensor's bytes from `start_byte` on; any thread may call it."""
+"""`read(start, out)` fills `out` with a tensor's bytes, beginning at byte `start`. It must be thread-safe."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class TensorInfo:
-    """What a checkpoint's table says of one tensor: little-endian elements, row-major."""
+    """The name, dtype (`element`) and shape of a tensor. Its data is always little-endian and row-major."""
 
     name: str
-    element: Element
+    element: DType
     shape: tuple[int, ...]
 
     @property
@@ -36,25 +37,28 @@ class TensorInfo:
         return self.num_elements * self.element.size_bytes
 
     def describe(self) -> str:
-        """Type and shape, for messages: `F32 [2, 3]`."""
+        """Format the dtype and shape for a message, such as `F32 [2, 3]`."""
         return f"{self.element.name} {list(self.shape)}"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Tensor(TensorInfo):
-    """One tensor of an opened checkpoint."""
+    """A tensor of an open checkpoint, with a function that reads its data."""
 
     read: Reader = field(compare=False, repr=False)
 
 
 @dataclass(frozen=True, kw_only=True)
-class View(Tensor):
-    """A tensor as the merge sees it, where that is not as it lies. What is hashed is the tensor in the file."""
+class TensorView(Tensor):
+    """A tensor that is transformed as it is read, for example by applying a pruning mask or reordering its rows.
+
+    Content hashes cover the stored tensor, never the view.
+    """
 
 
 @dataclass(frozen=True)
-class SeenFile:
-    """A file as it was at one moment: what tells, without reading it, that nothing has been written there since."""
+class FileStamp:
+    """A file's size, timestamps and inode at one moment, used to detect later changes without reading the file."""
 
     path: Path
     size: int
@@ -63,35 +67,39 @@ class SeenFile:
     inode: int
 
     @classmethod
-    def see(cls, path: Path) -> SeenFile:
-        """Look now. `StoreError` if it is not there."""
+    def read(cls, path: Path) -> FileStamp:
+        """Record the current state of `path`. Raise `StoreError` if it does not exist."""
         with os_errors("opening", path):
             stat = path.stat()
         return cls(path, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_ino)
 
     @property
-    def is_untouched(self) -> bool:
+    def is_unchanged(self) -> bool:
         try:
-            return self.see(self.path) == self
+            return self.read(self.path) == self
         except StoreError:
             return False
 
 
 @dataclass(frozen=True, kw_only=True)
 class Checkpoint:
-    """An opened checkpoint. Close it when done: it holds files open."""
+    """An open checkpoint. It holds file descriptors, so close it when you are done."""
 
     path: Path
-    """What was asked for: a file, an index or a folder."""
+    """The file, shard index or folder that was passed to `open_checkpoint`."""
     tensors: Mapping[str, Tensor]
-    """In name order."""
+    """The tensors, sorted by name."""
     metadata: Mapping[str, str] = field(default_factory=dict)
-    left_out: tuple[str, ...] = ()
-    """Names of what is in the file and is not a tensor."""
+    ignored: tuple[str, ...] = ()
+    """Names of entries that were ignored: values that are not tensors, and tensors that the shard index does not
+    list.
+    """
     containers: tuple[str, ...] = ()
-    """Beginnings of names that are no part of a model's own: dictionaries of a file that holds several things."""
-    files: tuple[SeenFile, ...]
-    """The index, if there is one, and the files with the tensors' bytes, as they were just before they were opened."""
+    """Name prefixes that come from nested dictionaries in a PyTorch file (such as `model.`), not from the model
+    itself.
+    """
+    files: tuple[FileStamp, ...]
+    """The shard index (if any) and the weight files, as they were just before being opened."""
     resources: ExitStack = field(default_factory=ExitStack, compare=False, repr=False)
 
     @property

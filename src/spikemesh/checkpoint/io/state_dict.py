@@ -1,4 +1,4 @@
-"""State dicts in memory, as inputs of a merge and as its result: NumPy arrays or torch tensors by name."""
+"""Use in-memory state dicts of NumPy arrays or torch tensors as the inputs and output of a merge."""
 
 from __future__ import annotations
 
@@ -12,39 +12,45 @@ import numpy as np
 
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorInfo
 from spikemesh.checkpoint.io.tiles import Bytes
-from spikemesh.checkpoint.io.torch_file import tensor_of
+from spikemesh.checkpoint.io.torch_file import wrap_torch_tensor
 from spikemesh.errors import CheckpointError
-from spikemesh.kernels import ELEMENTS
+from spikemesh.kernels import ALL_DTYPES
 
 StateDict = Mapping[str, Any]
-"""By name: `numpy.ndarray` or `torch.Tensor`."""
+"""Maps each name to a `numpy.ndarray` or a `torch.Tensor`."""
 
-FROM_NUMPY = {element.numpy: element for element in ELEMENTS.values() if element.numpy}
+FROM_NUMPY = {element.numpy: element for element in ALL_DTYPES.values() if element.numpy}
 
 
-def is_torch(value: object) -> bool:
-    """torch is not loaded to find that out."""
+def is_torch_tensor(value: object) -> bool:
+    """Return whether `value` is a torch tensor, without importing torch."""
     torch = sys.modules.get("torch")
     return torch is not None and isinstance(value, torch.Tensor)
 
 
 def open_state_dict(tensors: StateDict, name: str) -> Checkpoint:
-    """A state dict as a checkpoint called `name`. It must not change while it is merged. `ValueError` for what is
-    neither an array nor a tensor of a known type.
+    """Wrap a state dict as a `Checkpoint`.
+
+    Args:
+        tensors: The state dict. It must not be modified during the merge.
+        name: The label that replaces the file path in reports and errors.
+
+    Raises:
+        ValueError: If a value is not an array or tensor with a supported dtype.
     """
-    found = {str(key): _tensor(str(key), value, name) for key, value in tensors.items()}
-    return Checkpoint(path=Path(name), tensors=dict(sorted(found.items())), files=())
+    wrapped = {str(key): _wrap_value(str(key), value, name) for key, value in tensors.items()}
+    return Checkpoint(path=Path(name), tensors=dict(sorted(wrapped.items())), files=())
 
 
-def _tensor(key: str, value: Any, name: str) -> Tensor:
-    if is_torch(value):
-        return tensor_of(Path(name), key, value if value.is_meta else value.cpu(), sys.maxsize)
+def _wrap_value(key: str, value: Any, name: str) -> Tensor:
+    if is_torch_tensor(value):
+        return wrap_torch_tensor(Path(name), key, value if value.is_meta else value.cpu(), sys.maxsize)
     array = np.asarray(value)
-    little = array.astype(array.dtype.newbyteorder("<"), copy=False)
-    element = FROM_NUMPY.get(little.dtype.str)
+    little_endian = array.astype(array.dtype.newbyteorder("<"), copy=False)
+    element = FROM_NUMPY.get(little_endian.dtype.str)
     if element is None:
-        raise ValueError(f"expected numbers of a type of checkpoints in {key[:200]!r}, got {array.dtype}")
-    data = np.ascontiguousarray(little).reshape(-1).view(np.uint8)
+        raise ValueError(f"expected an array with a supported numeric dtype in {key[:200]!r}, got {array.dtype}")
+    data = np.ascontiguousarray(little_endian).reshape(-1).view(np.uint8)
     return Tensor(name=key, element=element, shape=array.shape, read=partial(_copy, data))
 
 
@@ -53,22 +59,22 @@ def _copy(data: Bytes, start: int, out: memoryview) -> None:
 
 
 class MemorySink:
-    """Takes a result's bytes into memory."""
+    """Collect the output of a merge in memory. This is the counterpart of `CheckpointWriter` for state dicts."""
 
     def __init__(self, results: Sequence[TensorInfo]) -> None:
-        self._results = results
+        self._tensors = results
         self._data = {result.name: np.empty(result.size_bytes, np.uint8) for result in results}
 
-    def lie(self, name: str, start: int) -> int:
+    def get_page_offset(self, name: str, start: int) -> int:
         return 0
 
     def write(self, name: str, start: int, data: Bytes) -> None:
         self._data[name][start : start + len(data)] = data
 
     def state_dict(self, *, as_torch: bool) -> dict[str, Any]:
-        """The result, in name order. `CheckpointError` for types that NumPy does not have."""
+        """Return the output as torch tensors or NumPy arrays, sorted by name."""
         make = self._as_torch if as_torch else self._as_numpy
-        return {result.name: make(result) for result in sorted(self._results, key=lambda result: result.name)}
+        return {result.name: make(result) for result in sorted(self._tensors, key=lambda result: result.name)}
 
     def _as_numpy(self, result: TensorInfo) -> Any:
         return self._data[result.name].view(result.element.numpy).reshape(result.shape)
@@ -84,11 +90,11 @@ class MemorySink:
         return flat.reshape(result.shape)
 
 
-def require_numpy_has(results: Sequence[TensorInfo]) -> None:
-    """Before the long work: NumPy has no type for some."""
+def require_numpy_dtypes(results: Sequence[TensorInfo]) -> None:
+    """Raise `CheckpointError` if an output tensor has a dtype that NumPy lacks, such as bfloat16."""
     for result in results:
         if not result.element.numpy:
             raise CheckpointError(
-                f"NumPy has no {result.element.name}, which {result.name[:200]!r} is. Ask for another type, such as "
-                'dtype="f32", give torch tensors, or name a file for the result.'
+                f"{result.name[:200]!r} has dtype {result.element.name}, which NumPy does not support. Choose another "
+                'dtype, such as dtype="f32", pass torch tensors, or write the output to a file.'
             )

@@ -1,12 +1,11 @@
-"""Going through tensors stretch by stretch on all processors, with the memory of a few stretches.
+"""Process tensors tile by tile on all CPU cores, in bounded memory.
 
-Workers take the stretches in order, so that files are read and written almost in order. Reading, hashing, combining and
-writing all release Python's lock.
+A *tile* is a contiguous range of a flattened tensor. Worker threads take tiles in order, so file access is nearly
+sequential. Reading, hashing, merging and writing all release the GIL.
 """
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor, as_completed
@@ -16,6 +15,8 @@ from typing import TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from spikemesh.system import usable_cores
+
 Bytes = npt.NDArray[np.uint8]
 
 
@@ -23,60 +24,63 @@ Item = TypeVar("Item")
 
 
 @dataclass(frozen=True)
-class Stretch:
-    """Elements start..start+count of a tensor."""
+class Tile:
+    """The elements `[start, start + count)` of a flattened tensor."""
 
     start: int
     count: int
 
 
-def stretches(num_elements: int, at_most: int) -> Iterator[Stretch]:
-    """A tensor's elements in order, `at_most` so many at a time."""
-    for start in range(0, num_elements, at_most):
-        yield Stretch(start, min(at_most, num_elements - start))
+def iter_tiles(num_elements: int, tile_size: int) -> Iterator[Tile]:
+    """Split `num_elements` elements into consecutive tiles of at most `tile_size` elements."""
+    for start in range(0, num_elements, tile_size):
+        yield Tile(start, min(tile_size, num_elements - start))
 
 
 PAGE_BYTES = 4096
 
 
 class Buffers:
-    """One worker's scratch: `buffers(slot, size)` is valid until the same slot is asked for again."""
+    """Reusable scratch memory for one worker. A buffer stays valid until its slot is requested again."""
 
     def __init__(self) -> None:
         self._slots: dict[int, Bytes] = {}
 
-    def __call__(self, slot: int, size: int, *, lie: int = 0) -> Bytes:
-        """`size` bytes whose address is `lie` bytes after the start of a page."""
-        held = self._slots.get(slot)
-        if held is None or len(held) < size + 2 * PAGE_BYTES:
-            held = self._slots[slot] = np.empty(size + 2 * PAGE_BYTES, np.uint8)
-        start = -held.ctypes.data % PAGE_BYTES + lie
-        return held[start : start + size]
+    def __call__(self, slot: int, size: int, *, page_offset: int = 0) -> Bytes:
+        """Return `size` bytes that start `page_offset` bytes after a page boundary, as direct I/O requires."""
+        buffer = self._slots.get(slot)
+        if buffer is None or len(buffer) < size + 2 * PAGE_BYTES:
+            buffer = self._slots[slot] = np.empty(size + 2 * PAGE_BYTES, np.uint8)
+        start = -buffer.ctypes.data % PAGE_BYTES + page_offset
+        return buffer[start : start + size]
 
 
-def default_threads() -> int:
-    """Twice the processors that this process may use: half of the workers wait for the disk."""
-    return 2 * len(os.sched_getaffinity(0))
+def get_default_num_threads() -> int:
+    """Return twice the number of available cores, because about half of the workers are waiting for the disk."""
+    return 2 * usable_cores()
 
 
-def for_each(items: Iterable[Item], work: Callable[[Item, Buffers], None], *, num_threads: int | None = None) -> None:
-    """Run `work` on every item, on several threads. The first exception stops all of them and is raised here.
+def parallel_for_each(
+    items: Iterable[Item], work: Callable[[Item, Buffers], None], *, num_threads: int | None = None
+) -> None:
+    """Call `work(item, buffers)` for every item on a thread pool.
 
-    So does Ctrl-C: this returns, or raises, only when no worker touches anything any more.
+    The first exception, or Ctrl-C, stops all workers and is re-raised. No worker is still running when this function
+    returns or raises.
     """
-    waiting = iter(items)
+    pending = iter(items)
     lock, stop = threading.Lock(), threading.Event()
 
     def loop() -> None:
         buffers = Buffers()
         while not stop.is_set():
             with lock:
-                item = next(waiting, None)
+                item = next(pending, None)
             if item is None:
                 return
             work(item, buffers)
 
-    count = num_threads or default_threads()
+    count = num_threads or get_default_num_threads()
     with ThreadPoolExecutor(count) as pool:
         try:
             workers = [pool.submit(loop) for _ in range(count)]

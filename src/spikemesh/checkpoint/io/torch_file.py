@@ -1,7 +1,8 @@
-"""A PyTorch file (`.pt`, `.pth`, `.bin`) as a checkpoint: torch's restricted reader, mapped into memory, nested names.
+"""Open a PyTorch file (`.pt`, `.pth` or `.bin`) as a `Checkpoint`.
 
-What is nested gets dotted names: `{"model": {"w": t}, "optimizer": {"state": {0: {"exp_avg": m}}}}` holds `model.w`
-and `optimizer.state.0.exp_avg`. Everything that is not a tensor is left out and named.
+The file is memory-mapped and loaded with `weights_only=True`, so it cannot run code. Nested containers are flattened
+into dotted names: `{"model": {"w": t}, "optimizer": {"state": {0: {"exp_avg": m}}}}` becomes `model.w` and
+`optimizer.state.0.exp_avg`. Values that are not tensors are listed in `Checkpoint.ignored`.
 """
 
 from __future__ import annotations
@@ -15,12 +16,12 @@ from typing import Any
 
 import numpy as np
 
-from spikemesh.checkpoint.io.source import Checkpoint, SeenFile, Tensor
-from spikemesh.errors import InvalidData, require
-from spikemesh.kernels import ELEMENTS
+from spikemesh.checkpoint.io.source import Checkpoint, FileStamp, Tensor
+from spikemesh.errors import InvalidData, require_extras
+from spikemesh.kernels import ALL_DTYPES
 
 TorchTensor = Any
-"""A `torch.Tensor`. torch is imported where a file needs it, and nowhere for a name."""
+"""Stands for `torch.Tensor` in annotations, so that torch is imported only when a file needs it."""
 
 TYPES = {
     "torch.float64": "F64",
@@ -40,108 +41,113 @@ TYPES = {
     "torch.bool": "BOOL",
 }
 MAX_DEPTH = 32
-MAX_LEAVES = 1 << 20
+MAX_VALUES = 1 << 20
 RESERVED_NAME = "__metadata__"
-"""What safetensors calls the strings beside the tensors."""
+"""The header key that safetensors reserves for metadata."""
 
 
 def open_torch(path: Path) -> Checkpoint:
-    """Open what `torch.save` wrote. `InvalidData` if it holds Python objects, or tensors that we cannot merge."""
-    if path.suffix == ".safetensors":  # torch goes by that
-        raise InvalidData(f"{path} is a PyTorch file under the name of a safetensors file. Rename it to end in .pt.")
-    seen = SeenFile.see(path)
-    sizes = _record_sizes(path, seen.size)
-    return _opened(path, seen, _load(path, mmap=True), sizes)
+    """Open a file written by `torch.save`. Raise `InvalidData` if it has Python objects or unsupported tensors."""
+    if path.suffix == ".safetensors":  # torch.load would choose its reader by the suffix.
+        raise InvalidData(f"{path} is a PyTorch file with a .safetensors suffix. Rename it to end in .pt.")
+    stamp = FileStamp.read(path)
+    record_sizes = _read_record_sizes(path, stamp.size)
+    return _build_checkpoint(path, stamp, _load(path, mmap=True), record_sizes)
 
 
 def open_legacy_torch(path: Path) -> Checkpoint:
-    """Open what torch before 1.6 wrote: by the same restricted reader, all of it into memory."""
-    seen = SeenFile.see(path)
-    return _opened(path, seen, _load(path, mmap=False), None)
+    """Open a file written by PyTorch before 1.6. That format cannot be memory-mapped, so it is loaded in full."""
+    stamp = FileStamp.read(path)
+    return _build_checkpoint(path, stamp, _load(path, mmap=False), None)
 
 
 def _load(path: Path, *, mmap: bool) -> Any:
-    require("train", what=f"{path}, a PyTorch file,")
+    require_extras("train", what=f"{path}, a PyTorch file,")
     import torch
 
     try:
         return torch.load(path, map_location="cpu", weights_only=True, mmap=mmap)
-    except Exception as error:  # whatever a hostile file makes the reader raise
+    except Exception as error:  # A malicious file can make the unpickler raise any exception.
         raise InvalidData(
-            f"{path} cannot be read as tensors alone ({_reason(error)}). Load it where you trust it and save its "
-            "state_dict, or write it as safetensors."
+            f"{path} cannot be loaded safely ({_summarize_error(error)}). Load it in a trusted environment and save "
+            "only its state_dict, or convert it to safetensors."
         ) from error
 
 
-GLOBAL = re.compile(r"(?:GLOBAL|global|class|function|type)[: ]+([A-Za-z_][\w.]*\.[\w.]+)")
-"""How torch's reader names the Python object that it does not make."""
-ESCAPE = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
+REJECTED_OBJECT = re.compile(r"(?:GLOBAL|global|class|function|type)[: ]+([A-Za-z_][\w.]*\.[\w.]+)")
+"""Finds the name of the rejected Python object in an error from `torch.load`."""
+ANSI_ESCAPE = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 
 
-def _reason(error: Exception) -> str:
-    """What stopped torch's reader: the object, if it names one, without its advice."""
-    text = ESCAPE.sub("", str(error))
-    named = GLOBAL.search(text)
-    if named is not None:
-        return f"it holds a Python object: {named[1]:.200}"
-    _, marked, rest = text.partition("WeightsUnpickler error:")
-    return f"{(rest if marked else text).strip().partition(chr(10))[0] or type(error).__name__:.200}"
+def _summarize_error(error: Exception) -> str:
+    """Reduce an error from `torch.load` to its cause, without PyTorch's own advice."""
+    text = ANSI_ESCAPE.sub("", str(error))
+    match = REJECTED_OBJECT.search(text)
+    if match is not None:
+        return f"it contains a Python object: {match[1]:.200}"
+    _, marker, rest = text.partition("WeightsUnpickler error:")
+    return f"{(rest if marker else text).strip().partition(chr(10))[0] or type(error).__name__:.200}"
 
 
-def _opened(path: Path, seen: SeenFile, loaded: Any, sizes: frozenset[int] | None) -> Checkpoint:
-    """`sizes` of the records of a file that is mapped."""
+def _build_checkpoint(path: Path, stamp: FileStamp, loaded: Any, record_sizes: frozenset[int] | None) -> Checkpoint:
+    """Collect the tensors in `loaded`. `record_sizes` is None unless the file is a memory-mapped ZIP archive."""
     import torch
 
     tensors: dict[str, Tensor] = {}
-    left_out: set[str] = set()
-    for number, (name, value) in enumerate(_leaves(loaded, path)):
-        if number >= MAX_LEAVES:
-            raise InvalidData(f"{path} holds more than {MAX_LEAVES} values. Save its state_dict alone.")
+    ignored: set[str] = set()
+    for index, (name, value) in enumerate(_flatten(loaded, path)):
+        if index >= MAX_VALUES:
+            raise InvalidData(f"{path} contains more than {MAX_VALUES} values. Save only its state_dict.")
         if not isinstance(value, torch.Tensor):
-            left_out.add(name)
+            ignored.add(name)
         elif name in tensors:
-            raise InvalidData(f"{path} holds two tensors named {name[:200]!r} once nested names are joined by dots.")
+            raise InvalidData(f"{path} has two tensors named {name[:200]!r} after nested keys are joined with dots.")
         else:
-            tensors[name] = tensor_of(path, name, value, seen.size)
-            if sizes is not None and value.untyped_storage().nbytes() not in sizes:  # it would go on into what follows
-                raise InvalidData(f"{path} holds less than all of tensor {name[:200]!r}. Download or copy it again.")
+            tensors[name] = wrap_torch_tensor(path, name, value, stamp.size)
+            # A storage that is larger than its ZIP record would expose the bytes that follow the record.
+            if record_sizes is not None and value.untyped_storage().nbytes() not in record_sizes:
+                raise InvalidData(f"{path} contains only part of tensor {name[:200]!r}. Download or copy it again.")
     return Checkpoint(
         path=path,
         tensors=dict(sorted(tensors.items())),
-        left_out=tuple(sorted(left_out)),
-        containers=_containers(loaded),
-        files=(seen,),
+        ignored=tuple(sorted(ignored)),
+        containers=_find_containers(loaded),
+        files=(stamp,),
     )
 
 
-def _containers(loaded: Any) -> tuple[str, ...]:
-    """What a trainer wrote beside other things: dictionaries inside of the outermost one."""
+def _find_containers(loaded: Any) -> tuple[str, ...]:
+    """Return the prefixes of the second-level dictionaries, such as `model.` and `optimizer.` in a training
+    checkpoint.
+    """
     items = loaded.items() if isinstance(loaded, Mapping) else ()
     return tuple(f"{key}." for key, value in items if isinstance(value, Mapping))
 
 
-def _record_sizes(path: Path, size: int) -> frozenset[int]:
-    """Of the records in the container, among them one for each storage. torch compresses nothing: what is compressed
-    would become large only in memory.
+def _read_record_sizes(path: Path, size: int) -> frozenset[int]:
+    """Return the sizes of the ZIP records. The archive has one record for each tensor storage.
+
+    `torch.save` never compresses, so compressed records are rejected as possible ZIP bombs.
     """
     try:
-        with zipfile.ZipFile(path) as container:
-            records = container.infolist()
+        with zipfile.ZipFile(path) as archive:
+            records = archive.infolist()
     except (OSError, ValueError, NotImplementedError, zipfile.BadZipFile) as error:
-        raise InvalidData(f"{path} is not a whole PyTorch file ({error!s:.200}). Download or copy it again.") from error
+        raise InvalidData(f"{path} is not a valid PyTorch file ({error!s:.200}). Download or copy it again.") from error
     for record in records:
         if record.compress_type != zipfile.ZIP_STORED or record.file_size > size:
             raise InvalidData(
-                f"{path}: expected records as torch.save writes them, not compressed, got {record.filename[:200]!r} of "
-                f"{record.file_size} bytes in {record.compress_size}. Unpack it if it is an archive of checkpoints."
+                f"{path}: expected uncompressed records as written by torch.save, but {record.filename[:200]!r} "
+                f"expands from {record.compress_size} to {record.file_size} bytes. If this is a ZIP archive of "
+                "checkpoints, extract it first."
             )
     return frozenset(record.file_size for record in records) | {0}
 
 
-def _leaves(value: Any, path: Path, names: tuple[str, ...] = ()) -> Iterator[tuple[str, Any]]:
-    """Everything that is not a dictionary, list or tuple, with the path to it as a dotted name."""
+def _flatten(value: Any, path: Path, names: tuple[str, ...] = ()) -> Iterator[tuple[str, Any]]:
+    """Yield `(dotted name, value)` for every leaf of nested dictionaries, lists and tuples."""
     if len(names) > MAX_DEPTH:
-        raise InvalidData(f"{path} nests deeper than {MAX_DEPTH} levels.")
+        raise InvalidData(f"{path} is nested more than {MAX_DEPTH} levels deep.")
     if isinstance(value, Mapping):
         items: Iterator[tuple[Any, Any]] = iter(value.items())
     elif isinstance(value, list | tuple):
@@ -150,67 +156,84 @@ def _leaves(value: Any, path: Path, names: tuple[str, ...] = ()) -> Iterator[tup
         yield ".".join(names) or "tensor", value
         return
     for key, inner in items:
-        yield from _leaves(inner, path, (*names, str(key)))
+        yield from _flatten(inner, path, (*names, str(key)))
 
 
-def tensor_of(path: Path, name: str, tensor: TorchTensor, max_bytes: int) -> Tensor:
-    """One tensor, read where it lies. `InvalidData` for what has no place in a checkpoint."""
+def wrap_torch_tensor(path: Path, name: str, tensor: TorchTensor, max_bytes: int) -> Tensor:
+    """Wrap a torch tensor without copying it.
+
+    Args:
+        path: The source file, for error messages.
+        name: The tensor's name in the checkpoint.
+        tensor: A dense CPU tensor. It does not have to be contiguous.
+        max_bytes: Size limit. It stops a small file from expanding into a huge tensor through zero strides.
+
+    Raises:
+        InvalidData: If the tensor is too large, or cannot be stored in a safetensors file.
+    """
     import torch
 
     dtype = str(tensor.dtype)
     if dtype not in TYPES or tensor.layout != torch.strided or tensor.device.type != "cpu":
         raise InvalidData(
-            f"{path}: expected a dense tensor of {', '.join(TYPES)} in {name[:200]!r}, got {dtype}, {tensor.layout}, "
-            f"{tensor.device}. Save it without that tensor, or with it as a real and dense one."
+            f"{path}: tensor {name[:200]!r} is unsupported ({dtype}, {tensor.layout}, {tensor.device}). Remove it, or "
+            f"convert it to a dense CPU tensor with one of these dtypes: {', '.join(TYPES)}."
         )
-    if name == RESERVED_NAME or not _is_text(name):
-        raise InvalidData(f"{path}: {name[:200]!r} cannot be a tensor's name in a safetensors file. Rename it.")
+    if name == RESERVED_NAME or not _is_valid_utf8(name):
+        raise InvalidData(f"{path}: {name[:200]!r} is not a valid tensor name in a safetensors file. Rename it.")
     plain = tensor.detach().resolve_conj().resolve_neg()
-    found = Tensor(name=name, element=ELEMENTS[TYPES[dtype]], shape=tuple(plain.shape), read=partial(_read, plain))
-    if found.size_bytes > max_bytes:
+    wrapped = Tensor(name=name, element=ALL_DTYPES[TYPES[dtype]], shape=tuple(plain.shape), read=partial(_read, plain))
+    if wrapped.size_bytes > max_bytes:
         raise InvalidData(
-            f"{path} of {max_bytes} bytes expands tensor {name[:200]!r} to {found.size_bytes}. Save it as it is stored."
+            f"{path} has {max_bytes} bytes, but its tensor {name[:200]!r} expands to {wrapped.size_bytes} bytes. Save "
+            "the tensor without expanding it."
         )
-    return found
+    return wrapped
 
 
-def _is_text(name: str) -> bool:
+def _is_valid_utf8(name: str) -> bool:
     try:
         name.encode()
-    except UnicodeEncodeError:  # a pickle's strings may hold half of a surrogate pair
+    except UnicodeEncodeError:  # Pickled strings can contain unpaired surrogates.
         return False
     return True
 
 
 def _read(tensor: TorchTensor, start: int, out: memoryview) -> None:
-    """Copy bytes out of the mapped file, whole elements."""
+    """Copy the tensor's row-major bytes from `start` into `out`. The range must cover whole elements."""
     import torch
 
     size = tensor.element_size()
-    into = np.frombuffer(out, np.uint8)
+    target = np.frombuffer(out, np.uint8)
     done = 0
-    for part in _parts(tensor, start // size, len(out) // size):
+    for part in _iter_flat_slices(tensor, start // size, len(out) // size):
         dense = part if part.stride(0) == 1 else part.clone(memory_format=torch.contiguous_format)
         data = dense.view(torch.uint8).numpy()
-        into[done : done + len(data)] = data
+        target[done : done + len(data)] = data
         done += len(data)
 
 
-def _parts(tensor: TorchTensor, start: int, count: int) -> Iterator[TorchTensor]:
-    """Elements start..start+count of the row-major order, one-dimensional, a few pieces after each other.
+def _iter_flat_slices(tensor: TorchTensor, start: int, count: int) -> Iterator[TorchTensor]:
+    """Yield 1-D tensors that together hold the elements `[start, start + count)` in row-major order.
 
-    Transposed and sliced tensors are gathered from their rows without making more of them contiguous than is asked for.
+    For a transposed or sliced tensor, only the requested range is copied.
     """
     if count == 0:
         return
     if tensor.is_contiguous() or tensor.ndim <= 1:
         yield tensor.reshape(-1)[start : start + count]
         return
-    row = tensor[0].numel()
-    first, last = -(-start // row), (start + count) // row
-    if first > last:  # inside one row
-        yield from _parts(tensor[last], start - last * row, count)
+    row_size = tensor[0].numel()
+    first, last = -(-start // row_size), (start + count) // row_size
+    if first > last:  # The range lies within one row.
+        yield from _iter_flat_slices(tensor[last], start - last * row_size, count)
         return
-    yield from _parts(tensor[first - 1], start - (first - 1) * row, first * row - start) if first * row > start else ()
+    yield from (
+        _iter_flat_slices(tensor[first - 1], start - (first - 1) * row_size, first * row_size - start)
+        if first * row_size > start
+        else ()
+    )
     yield from (tensor[first:last].reshape(-1),) if last > first else ()
-    yield from _parts(tensor[last], 0, start + count - last * row) if start + count > last * row else ()
+    yield from (
+        _iter_flat_slices(tensor[last], 0, start + count - last * row_size) if start + count > last * row_size else ()
+    )

@@ -1,4 +1,4 @@
-"""`spikemesh inspect`: what is in a checkpoint."""
+"""`spikemesh inspect`: describe a checkpoint, or estimate the size of a preset's model."""
 
 from __future__ import annotations
 
@@ -8,41 +8,41 @@ from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 import typer
-from rich.filesize import decimal
 
-from spikemesh.cli.render.text import counted, encoded, shown
-from spikemesh.report.formatting import bytes_text, percent_text
-from spikemesh.report.progress import shown_progress
-from spikemesh.run.config.presets import PRESET_NAMES, find_preset
+from spikemesh.cli.render.text import encode_json_value, escape_name, format_count
+from spikemesh.report.formatting import format_percent
+from spikemesh.report.progress import show_progress
+from spikemesh.run.config.presets import PRESET_NAMES, load_preset
+from spikemesh.units import format_bytes
 
 if TYPE_CHECKING:
     from spikemesh.checkpoint import InspectReport, TensorReport
-    from spikemesh.run.size import Size
+    from spikemesh.run.size import SizeEstimate
 
-HEADINGS = ("tensor", "type", "shape", "not zero", "smallest", "largest", "NaN", "infinite")
-LEFT = 3
-"""So many columns are aligned to the left."""
+HEADINGS = ("tensor", "dtype", "shape", "nonzero", "min", "max", "NaN", "infinite")
+NUM_LEFT_ALIGNED = 3
 
 
 def inspect(
     path: Annotated[
-        Path | None, typer.Argument(help="A checkpoint: .safetensors, .pt, .bin, an index, or a folder.")
+        Path | None, typer.Argument(help="A checkpoint: .safetensors, .pt, .bin, a shard index or a folder.")
     ] = None,
     recipe: Annotated[
-        bool, typer.Option("--recipe", help="Print what it was merged from as TOML, for `merge --recipe`.")
+        bool, typer.Option("--recipe", help="Print a merged checkpoint's recipe as TOML, for `merge --recipe`.")
     ] = False,
     preset: Annotated[
         str | None,
-        typer.Option(help=f"Say how large a model would be instead: {', '.join(PRESET_NAMES)}, or a TOML file."),
+        typer.Option(help=f"Estimate the size of a preset's model instead: {', '.join(PRESET_NAMES)}, or a TOML file."),
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="For programs.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the report as JSON.")] = False,
 ) -> None:
-    """Say what is in a checkpoint, or what a preset comes to.
+    """Describe a checkpoint, or estimate a preset's size.
 
-    Tensors, types, densities, value ranges, what is not finite, and what it was merged from.
+    Lists each tensor's dtype, shape, density, value range and non-finite values. For a merged checkpoint, also lists
+    its sources.
     """
     if (path is None) == (preset is None) or (recipe and path is None):
-        raise typer.BadParameter("expected a checkpoint or --preset, and --recipe with a checkpoint alone")
+        raise typer.BadParameter("expected either a checkpoint or --preset. --recipe requires a checkpoint.")
     if path is None:
         _inspect_preset(str(preset), as_json=as_json)
         return
@@ -51,52 +51,55 @@ def inspect(
     if recipe:
         _print_recipe(path)
         return
-    with shown_progress(hidden=as_json) as progress:
+    with show_progress(hidden=as_json) as progress:
         report = run(path, progress=progress)
     if as_json:
-        print(msgspec.json.encode(_facts(report), enc_hook=encoded).decode())
+        print(msgspec.json.encode(_build_json(report), enc_hook=encode_json_value).decode())
     else:
-        _print(report)
+        _print_report(report)
 
 
 def _inspect_preset(preset: str, *, as_json: bool) -> None:
-    from spikemesh.cli.options import checked  # needs more than merging does, as does a model
-    from spikemesh.run.size import size_of
+    from spikemesh.cli.options import parse_option  # These imports are too heavy for inspecting a file.
+    from spikemesh.run.size import estimate_size
 
-    size = size_of(*checked(find_preset, preset))
+    size = estimate_size(*parse_option(load_preset, preset))
     if as_json:
         print(msgspec.json.encode({"preset": preset, **msgspec.to_builtins(size)}).decode())
         return
-    print(f"{shown(preset)}: {size.family}, {counted(size.num_blocks, 'block')}, {size.num_neurons:,} neurons")
-    for name, text in _size_rows(size):
-        print(f"  {name:<17}{text}")
+    print(
+        f"{escape_name(preset)}: {size.family}, {format_count(size.num_layers, 'layer')}, {size.num_neurons:,} neurons"
+    )
+    for name, text in _iter_size_rows(size):
+        print(f"  {name:<22}{text}")
 
 
-def _size_rows(size: Size) -> Iterator[tuple[str, str]]:
-    yield "places", f"{size.num_places:,}"
-    yield "synapses", f"{size.num_synapses:,}, {percent_text(size.num_synapses / size.num_places)} of the places"
-    yield "other numbers", f"{size.num_others:,}: tables, thresholds, leaks"
-    yield "trained", f"{size.num_trained:,} numbers"
-    yield "memory to train", f"{bytes_text(size.train_bytes)}, of a volunteer on a CPU"
-    yield "memory to run", f"{bytes_text(size.run_bytes)}; the model file has {bytes_text(size.file_bytes)}"
-    yield "a byte of text", f"{size.operations:,} operations, {size.synaptic_events:,} of them synaptic events"
-    yield "a contribution", bytes_text(size.contribution_bytes)
+def _iter_size_rows(size: SizeEstimate) -> Iterator[tuple[str, str]]:
+    density = format_percent(size.num_synapses / size.num_dense_weights)
+    yield "dense weights", f"{size.num_dense_weights:,}"
+    yield "synapses", f"{size.num_synapses:,} ({density} of the dense weights)"
+    yield "other parameters", f"{size.num_other_parameters:,} (embedding tables, thresholds, leaks)"
+    yield "trainable parameters", f"{size.num_parameters:,}"
+    yield "training memory", f"{format_bytes(size.train_bytes)} (one volunteer on a CPU)"
+    yield "inference memory", f"{format_bytes(size.inference_bytes)} (model file: {format_bytes(size.file_bytes)})"
+    yield "operations per byte", f"{size.operations:,} ({size.synaptic_events:,} synaptic events)"
+    yield "update size", f"{format_bytes(size.contribution_bytes)} per round"
 
 
 def _print_recipe(path: Path) -> None:
-    from spikemesh.checkpoint import recipe_of, seen_names, to_toml
+    from spikemesh.checkpoint import find_source_names, load_recipe, to_toml
 
-    recipe = recipe_of(path)
-    print(to_toml(recipe, seen_names(recipe)), end="")
+    recipe = load_recipe(path)
+    print(to_toml(recipe, find_source_names(recipe)), end="")
 
 
-def _facts(report: InspectReport) -> dict[str, object]:
+def _build_json(report: InspectReport) -> dict[str, object]:
     from spikemesh.checkpoint import MergeRecipe
 
     recipe = report.recipe
     return {
         "path": report.path,
-        "content": report.content,
+        "content_hash": report.content_hash,
         "checksum": report.checksum,
         "size_bytes": report.size_bytes,
         "num_elements": report.num_elements,
@@ -105,50 +108,52 @@ def _facts(report: InspectReport) -> dict[str, object]:
         "tensors": [
             {
                 "name": tensor.name,
-                "type": tensor.element,
+                "dtype": tensor.element,
                 "shape": tensor.shape,
                 "density": tensor.density,
                 "non_finite": tensor.num_non_finite,
                 "nan": tensor.num_nan,
                 "infinite": tensor.num_infinite,
-                "smallest": tensor.smallest,
-                "largest": tensor.largest,
+                "min": tensor.smallest,
+                "max": tensor.largest,
             }
             for tensor in report.tensors
         ],
-        "left_out": report.left_out,
+        "ignored": report.ignored,
         "merged": None
         if recipe is None
         else {
-            "rule": recipe.rule,
+            "method": recipe.method,
             "dtype": recipe.dtype,
             "base": recipe.base,
             "mask": recipe.mask,
-            **(recipe.options() if isinstance(recipe, MergeRecipe) else {}),
+            **(recipe.get_options() if isinstance(recipe, MergeRecipe) else {}),
             "unchanged": report.unchanged,
-            "leaves": [
-                {"content": leaf.content, "weight": leaf.weight, "path": report.found[leaf.content]}
-                for leaf in report.leaves
+            "sources": [
+                {"content_hash": s.content_hash, "weight": s.weight, "path": report.source_paths[s.content_hash]}
+                for s in report.sources
             ],
         },
     }
 
 
-def _table(report: InspectReport) -> Iterator[str]:
-    """As wide as it is: a terminal folds it, and 20,000 rows are no more work than their facts."""
-    rows = [HEADINGS, *map(_row, report.tensors)]
+def _format_table(report: InspectReport) -> Iterator[str]:
+    """Yield the lines of the tensor table. Plain padding keeps this fast even for 20,000 tensors."""
+    rows = [HEADINGS, *map(_format_row, report.tensors)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         padded = zip(row, widths, strict=True)
-        cells = [cell.ljust(width) if i < LEFT else cell.rjust(width) for i, (cell, width) in enumerate(padded)]
+        cells = [
+            cell.ljust(width) if i < NUM_LEFT_ALIGNED else cell.rjust(width) for i, (cell, width) in enumerate(padded)
+        ]
         yield "  ".join(cells).rstrip()
 
 
-def _row(tensor: TensorReport) -> tuple[str, ...]:
+def _format_row(tensor: TensorReport) -> tuple[str, ...]:
     return (
-        shown(tensor.name),
+        escape_name(tensor.name),
         tensor.element,
-        "x".join(map(str, tensor.shape)) or "one",
+        "x".join(map(str, tensor.shape)) or "scalar",
         f"{tensor.density:.2%}",
         f"{tensor.smallest:.4g}",
         f"{tensor.largest:.4g}",
@@ -157,27 +162,27 @@ def _row(tensor: TensorReport) -> tuple[str, ...]:
     )
 
 
-def _print(report: InspectReport) -> None:
+def _print_report(report: InspectReport) -> None:
     from spikemesh.checkpoint import MergeRecipe
 
-    for line in _table(report):
+    for line in _format_table(report):
         print(line)
     print(
-        f"{shown(report.path)}: {counted(len(report.tensors), 'tensor')}, {counted(report.num_elements, 'element')}, "
-        f"{decimal(report.size_bytes)}, {report.density:.2%} not zero, "
-        f"{report.num_non_finite} not finite; content {report.content}."
+        f"{escape_name(report.path)}: {format_count(len(report.tensors), 'tensor')}, "
+        f"{format_count(report.num_elements, 'element')}, {format_bytes(report.size_bytes)}, "
+        f"{report.density:.2%} nonzero, {report.num_non_finite} non-finite; content hash {report.content_hash}."
     )
-    if report.left_out:
-        print(f"Beside them {len(report.left_out)} values that are no tensors of the checkpoint.")
+    if report.ignored:
+        print(f"Ignored {format_count(len(report.ignored), 'value')} other than model tensors.")
     recipe = report.recipe
     if recipe is None:
         return
     print(
-        f"Merged by {recipe.rule} from {counted(len(recipe.leaves), 'checkpoint')}"
+        f"Merged by {recipe.method} from {format_count(len(recipe.sources), 'checkpoint')}"
         + (f" against the base {recipe.base[:16]}" if recipe.base else "")
-        + (", rows matched by tokens" if isinstance(recipe, MergeRecipe) and recipe.vocab else "")
-        + (":" if report.unchanged else ", and changed since then:")
+        + (", with rows aligned by token" if isinstance(recipe, MergeRecipe) and recipe.vocab else "")
+        + (":" if report.unchanged else ", and modified since:")
     )
-    for leaf in report.leaves:
-        where = shown(report.found[leaf.content] or "not seen on this machine")
-        print(f"  weight {leaf.weight}  content {leaf.content[:16]}  {where}")
+    for source in report.sources:
+        path = escape_name(report.source_paths[source.content_hash] or "not found on this machine")
+        print(f"  weight {source.weight}  hash {source.content_hash[:16]}  {path}")

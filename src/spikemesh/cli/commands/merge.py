@@ -1,4 +1,4 @@
-"""`spikemesh merge`: several checkpoints into one."""
+"""`spikemesh merge`: merge checkpoints or LoRA adapters into one."""
 
 from __future__ import annotations
 
@@ -9,25 +9,28 @@ from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from spikemesh.cli.render.dry_run import foresee, foresee_adapters
+from spikemesh.cli.render.dry_run import print_adapter_dry_run, print_dry_run
 from spikemesh.cli.render.lora import are_adapters, merge_adapters, repeat_adapters, require_base_for
-from spikemesh.cli.render.merge import say_merged
-from spikemesh.errors import CheckpointError, require
-from spikemesh.report.progress import shown_progress
+from spikemesh.cli.render.merge import print_merge_report
+from spikemesh.errors import CheckpointError, require_extras
+from spikemesh.report.progress import show_progress
 
 if TYPE_CHECKING:
-    from spikemesh.checkpoint import Choices
+    from spikemesh.checkpoint import MergeKwargs
     from spikemesh.checkpoint.full.options import OutputSpec
 
 UNITS = {"": 1, "B": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
 
+# Section headings in `--help`.
+OUTPUT, METHOD, TENSORS, REPLAY = "Output", "Merge method", "Individual tensors", "Previous merges"
+
 
 def parse_size(text: str) -> int:
-    """ "5GB" -> 5,000,000,000 bytes."""
+    """Parse a size with a decimal unit, such as "5GB", into bytes."""
     match = re.fullmatch(r"(\d{1,15}(?:\.\d{1,15})?)\s*([KMGT]?B)?", text.strip().upper())
     size = int(float(match[1]) * UNITS[match[2] or ""]) if match else 0
     if size <= 0:
@@ -35,177 +38,237 @@ def parse_size(text: str) -> int:
     return size
 
 
+def _option(section: str, text: str, *flags: str) -> Any:
+    """Declare an option with the help `text`, listed under the heading `section`."""
+    return typer.Option(*flags, help=text, rich_help_panel=section)
+
+
 def merge(
-    out: Annotated[Path, typer.Option("--out", "-o", help="Ends in .safetensors: a file. Else a folder.")],
     inputs: Annotated[
-        list[Path] | None, typer.Argument(help="Checkpoints: .safetensors, .pt, .bin, an index, or a folder.")
+        list[Path] | None,
+        typer.Argument(help="Checkpoints (.safetensors, .pt, .bin, a shard index or a folder), or LoRA adapters."),
     ] = None,
-    base: Annotated[Path | None, typer.Option(help="What all inputs started from: merge what they changed.")] = None,
-    weight: Annotated[
-        list[str] | None, typer.Option(help="One per input, in their order; relative, such as 0.7 and 0.3.")
+    *,
+    out: Annotated[
+        Path,
+        _option(OUTPUT, "Where to write: a single file if it ends in .safetensors, otherwise a folder.", "--out", "-o"),
+    ],
+    dtype: Annotated[str | None, _option(OUTPUT, "Output dtype: keep (default), bf16, f16 or f32.")] = None,
+    shard_size: Annotated[
+        str | None, _option(OUTPUT, "Split the output into shards of at most this size, such as 5GB.")
     ] = None,
-    rule: Annotated[
-        str | None,
-        typer.Option(
-            help="active-mean (default), mean, sum, trimmed-mean, sign-elect, max-magnitude, slerp or passthrough; of "
-            "adapters sum or mean."
+    aux_from: Annotated[
+        Path | None,
+        _option(
+            OUTPUT,
+            "Copy the config and tokenizer from this folder. By default they come from the base, or from the input "
+            "with the most layers.",
         ),
     ] = None,
-    dtype: Annotated[str | None, typer.Option(help="Type of the result: keep (default), bf16, f16 or f32.")] = None,
-    mask_from: Annotated[
-        Path | None, typer.Option(help="A file with masks: where they are not zero, a zero is held as well.")
+    keep_residual: Annotated[
+        bool,
+        _option(
+            OUTPUT,
+            "LoRA only: save the rounding residual, so that `unmerge` works without the base model.",
+            "--keep-residual",
+        ),
+    ] = False,
+    force: Annotated[bool, _option(OUTPUT, "Replace an existing checkpoint at --out.", "--force")] = False,
+    dry_run: Annotated[bool, _option(OUTPUT, "Print the merge plan without writing anything.", "--dry-run")] = False,
+    as_json: Annotated[bool, _option(OUTPUT, "Print the report as JSON.", "--json")] = False,
+    method: Annotated[
+        str | None,
+        _option(
+            METHOD,
+            "active-mean (default; the mean of the nonzero values), mean, sum, task-arithmetic (sum with --base), "
+            "trimmed-mean, sign-elect, max-magnitude, slerp or passthrough. For adapters: sum (default) or mean.",
+        ),
     ] = None,
-    companions_from: Annotated[
+    base: Annotated[
         Path | None,
-        typer.Option(help="The folder that configuration and tokenizer come from; else one that knows all layers."),
+        _option(METHOD, "The model that all inputs were fine-tuned from. Their differences from it are merged."),
     ] = None,
-    shard_size: Annotated[str | None, typer.Option(help="Cut the result into files of at most this, as 5GB.")] = None,
-    as_is: Annotated[
-        bool, typer.Option("--as-is", help="Take merged inputs as files, not as what they were merged from.")
-    ] = False,
-    by_leaves: Annotated[
-        bool, typer.Option("--by-leaves", help="A weight of a merged input is that of each file it was merged from.")
-    ] = False,
-    skip: Annotated[list[str] | None, typer.Option(help="PATTERN: leave out such tensors, as '*.mem'.")] = None,
+    weight: Annotated[
+        list[str] | None,
+        _option(
+            METHOD,
+            "Weight of an input, such as 0.7. Repeat it for each input, in order. Weights are relative, except with "
+            "sum.",
+        ),
+    ] = None,
+    mask_from: Annotated[
+        Path | None,
+        _option(METHOD, "A checkpoint of sparsity masks. Where a mask is nonzero, zeros count as real values."),
+    ] = None,
+    calibrate: Annotated[
+        Path | None,
+        _option(
+            METHOD,
+            "spikemesh models only: refit the neuron thresholds on this text to match the inputs' mean firing rates.",
+        ),
+    ] = None,
+    exclude: Annotated[
+        list[str] | None, _option(TENSORS, "Omit tensors whose names match this pattern, such as '*.mem'.")
+    ] = None,
     take: Annotated[
-        list[str] | None, typer.Option(help="PATTERN=INPUT: take such tensors from one input (or `base`) as they are.")
+        list[str] | None,
+        _option(TENSORS, "PATTERN=INPUT: copy the matching tensors unchanged from one input, or from `base`."),
     ] = None,
-    weight_of: Annotated[
-        list[str] | None, typer.Option(help="INPUT:PATTERN=0.7: another weight of one input in such tensors.")
+    tensor_weight: Annotated[
+        list[str] | None, _option(TENSORS, "INPUT:PATTERN=0.7: override one input's weight for the matching tensors.")
+    ] = None,
+    vocab: Annotated[
+        str | None,
+        _option(
+            TENSORS,
+            "Align embedding rows by token if the tokenizers differ: base keeps the base's tokens, union keeps all.",
+        ),
     ] = None,
     integers: Annotated[
         str | None,
-        typer.Option(
-            help="Integers that differ: counters (default: the larger of single numbers, else refuse), max, first "
-            "(by content hash) or refuse."
+        _option(
+            TENSORS,
+            "What to do with integer tensors that differ: counters (default; use the maximum for scalars and fail "
+            "otherwise), max, first (use the input with the smallest content hash) or refuse.",
         ),
     ] = None,
     allow_non_finite: Annotated[
-        bool, typer.Option("--allow-non-finite", help="Let NaN and infinity spread that not all inputs have.")
+        bool,
+        _option(
+            TENSORS, "Propagate NaN or infinity instead of failing if only some inputs have it.", "--allow-non-finite"
+        ),
     ] = False,
     disjoint: Annotated[
-        bool, typer.Option("--disjoint", help="Put inputs side by side that share no tensor's name.")
+        bool, _option(TENSORS, "Allow inputs that have no tensor name in common, and keep all tensors.", "--disjoint")
     ] = False,
-    vocab: Annotated[
-        str | None,
-        typer.Option(help="Match rows of embeddings by their tokens: base keeps the base's, union all of them."),
-    ] = None,
+    no_expand: Annotated[
+        bool,
+        _option(
+            REPLAY,
+            "Treat a previously merged input as one checkpoint. By default it is replaced by its source checkpoints.",
+            "--no-expand",
+        ),
+    ] = False,
+    weight_per_source: Annotated[
+        bool,
+        _option(
+            REPLAY,
+            "Apply a merged input's weight to each of its source checkpoints instead of dividing it among them.",
+            "--weight-per-source",
+        ),
+    ] = False,
     recipe: Annotated[
-        Path | None, typer.Option(help="A recipe in TOML, as `inspect --recipe` prints it: says all but the files.")
+        Path | None, _option(REPLAY, "Run the merge described by a TOML recipe, as printed by `inspect --recipe`.")
     ] = None,
-    again: Annotated[Path | None, typer.Option(help="A merged file, whose merge is to be repeated.")] = None,
-    from_folder: Annotated[
+    replay: Annotated[Path | None, _option(REPLAY, "Repeat the merge that produced this checkpoint.")] = None,
+    search_dir: Annotated[
         Path | None,
         typer.Option(
-            file_okay=False, help="Where the inputs of --recipe or --again are looked for, by what is in them."
+            file_okay=False,
+            rich_help_panel=REPLAY,
+            help="Search this folder for the inputs of --recipe or --replay. They are identified by content hash.",
         ),
     ] = None,
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Say what would be merged, kept and left out; write nothing.")
-    ] = False,
-    calibrate: Annotated[
-        Path | None,
-        typer.Option(help="Text on which to refit the thresholds of our own models to their parents' firing rates."),
-    ] = None,
-    keep_remainder: Annotated[
-        bool, typer.Option("--keep-remainder", help="Of adapters: keep what takes them out again without the base.")
-    ] = False,
-    force: Annotated[bool, typer.Option("--force", help="Replace what is at OUT.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="For programs.")] = False,
 ) -> None:
-    """Merge checkpoints or adapters, exactly.
+    """Merge checkpoints or LoRA adapters.
 
-    Any order, repetition and grouping of the same files gives the same bytes.
-    Zeros say nothing, so nothing that one input alone has is diluted. Every input is read once, in bounded memory.
-    LoRA adapters are added to their BASE, or, without one, to each other.
+    The output is byte-identical for any order, repetition or grouping of the same inputs. The default method ignores
+    zeros, so a weight that is nonzero in only one input keeps its value. Inputs are streamed in one pass, in bounded
+    memory.
+
+    LoRA adapters are merged into --base. Without --base, they are combined into a single adapter.
     """
-    end_as_interrupted()
+    treat_termination_as_interrupt()
     shard_bytes = None if shard_size is None else parse_size(shard_size)
     inputs = inputs or []
-    choices: Choices = {
-        "rule": rule,
+    options: MergeKwargs = {
+        "method": method,
         "dtype": dtype,
-        "as_is": as_is,
-        "by_leaves": by_leaves,
-        "skip": skip or (),
+        "no_expand": no_expand,
+        "weight_per_source": weight_per_source,
+        "exclude": exclude or (),
         "take": take or (),
-        "weight_of": weight_of or (),
+        "tensor_weights": tensor_weight or (),
         "integers": integers,
         "allow_non_finite": allow_non_finite,
         "disjoint": disjoint,
         "vocab": vocab,
     }
-    beside = {"mask_from": mask_from, "dry_run": dry_run, "calibrate": calibrate}
-    if recipe is not None or again is not None:
+    other_options = {"mask_from": mask_from, "dry_run": dry_run, "calibrate": calibrate}
+    if recipe is not None or replay is not None:
         from spikemesh.checkpoint.full.options import OutputSpec
 
-        if recipe is not None and again is not None:
-            raise typer.BadParameter("--recipe and --again each say what to merge: give one of them")
-        refuse(
-            {**choices, **beside, "base": base, "weight": weight, "keep_remainder": keep_remainder},
-            "a recipe says everything. Beside it give files or --from-folder, OUT and how it is written",
+        if recipe is not None and replay is not None:
+            raise typer.BadParameter("--recipe and --replay cannot be used together")
+        reject_options(
+            {**options, **other_options, "base": base, "weight": weight, "keep_residual": keep_residual},
+            "cannot be combined with a recipe, which already defines the merge. Pass only inputs or --search-dir, "
+            "--out, --aux-from, --shard-size and --force.",
         )
-        written = OutputSpec(out=out, companions_from=companions_from, shard_bytes=shard_bytes, force=force)
-        repeat(recipe, again, inputs, from_folder, written, as_json=as_json)
+        written = OutputSpec(out=out, aux_from=aux_from, shard_bytes=shard_bytes, force=force)
+        repeat(recipe, replay, inputs, search_dir, written, as_json=as_json)
         return
-    if from_folder is not None:
-        raise typer.BadParameter("--from-folder is for --recipe and --again; else name the inputs themselves")
-    from spikemesh.checkpoint import check_free
+    if search_dir is not None:
+        raise typer.BadParameter("--search-dir requires --recipe or --replay. Otherwise, pass the inputs directly.")
+    from spikemesh.checkpoint import check_destination
 
-    check_free(out, force=force or dry_run)
+    check_destination(out, force=force or dry_run)
     if are_adapters(inputs):
-        refuse(
-            {**choices, **beside, "companions_from": companions_from, "rule": None, "dtype": None, "dry_run": None},
-            "not for adapters. They take --base, --weight, --rule, --dtype, --shard-size and --keep-remainder",
+        reject_options(
+            {**options, **other_options, "aux_from": aux_from, "method": None, "dtype": None, "dry_run": None},
+            "not supported for adapters, which accept --base, --weight, --method, --dtype, --shard-size and "
+            "--keep-residual.",
         )
         if base is None:
-            require_base_for({"keep_remainder": keep_remainder, "dtype": dtype, "shard_size": shard_bytes})
+            require_base_for({"keep_residual": keep_residual, "dtype": dtype, "shard_size": shard_bytes})
         if dry_run:
-            foresee_adapters(inputs, out, base=base, weights=weight, rule=rule, dtype=dtype, as_json=as_json)
+            print_adapter_dry_run(inputs, out, base=base, weights=weight, method=method, dtype=dtype, as_json=as_json)
             return
         merge_adapters(
             inputs,
             out,
             base=base,
             weights=weight,
-            rule=rule,
+            method=method,
             dtype=dtype,
             shard_bytes=shard_bytes,
-            keep_remainder=keep_remainder,
+            keep_residual=keep_residual,
             force=force,
             as_json=as_json,
         )
         return
-    if keep_remainder:
-        raise typer.BadParameter("--keep-remainder is for adapters; whole checkpoints are merged again from the others")
-    if len(inputs) == 1 and base is not None and rule != "sum" and any(one.strip() != "1" for one in weight or ()):
+    if keep_residual:
         raise typer.BadParameter(
-            "a mean's weights count relative to each other, so one input's is all of it. --rule sum goes a part of the "
-            "way from --base",
+            "--keep-residual applies only to adapters. To remove an input from a full merge, merge the others again."
+        )
+    if len(inputs) == 1 and base is not None and method != "sum" and any(text.strip() != "1" for text in weight or ()):
+        raise typer.BadParameter(
+            "weights are relative for this method, so weighting a single input has no effect. To scale its difference "
+            "from --base, use --method sum.",
             param_hint="--weight",
         )
     if dry_run:
-        foresee(inputs, out, base, mask_from, weight, companions_from, choices, as_json=as_json)
+        print_dry_run(inputs, out, base, mask_from, weight, aux_from, options, as_json=as_json)
         return
     from spikemesh.checkpoint import merge as run
 
     if calibrate is not None:
         check_calibration(inputs, out, calibrate, dtype)
-    # What is still to be calibrated does not stand at OUT yet.
-    place = out if calibrate is None else out.with_name(f"{out.stem}.{os.getpid()}.uncalibrated.safetensors")
-    with shown_progress(hidden=as_json) as progress:
+    # The uncalibrated merge goes to a temporary file, so that only the finished model appears at `out`.
+    target = out if calibrate is None else out.with_name(f"{out.stem}.{os.getpid()}.uncalibrated.safetensors")
+    with show_progress(hidden=as_json) as progress:
         try:
             report = run(
                 inputs,
-                out=place,
+                out=target,
                 base=base,
                 mask_from=mask_from,
                 weights=weight,
-                companions_from=companions_from,
+                aux_from=aux_from,
                 shard_bytes=shard_bytes,
                 force=force,
                 progress=progress,
-                **choices,
+                **options,
             )
         except ValueError as error:
             raise typer.BadParameter(str(error)) from error
@@ -213,24 +276,25 @@ def merge(
     if calibrate is not None:
         from spikemesh.run.model_file import calibrate_model_file
 
-        weights = {report.leaves[leaf.content]: float(leaf.weight) for leaf in sorted(report.recipe.leaves)}
+        weights = {report.sources[s.content_hash]: float(s.weight) for s in sorted(report.recipe.sources)}
         try:
             if min(weights.values()) < 0:
-                raise typer.BadParameter("firing rates have no mean by negative weights: leave out --calibrate")
-            with shown_progress(hidden=as_json) as progress:
-                calibration = calibrate_model_file(place, weights, calibrate, progress)
-            place.replace(out)
+                raise typer.BadParameter("firing rates cannot be averaged with negative weights. Remove --calibrate.")
+            with show_progress(hidden=as_json) as progress:
+                calibration = calibrate_model_file(target, weights, calibrate, progress)
+            target.replace(out)
         finally:
-            place.unlink(missing_ok=True)
+            target.unlink(missing_ok=True)
         report = replace(report, out=out)
-    say_merged(report, calibration, as_json=as_json)
+    print_merge_report(report, calibration, as_json=as_json)
 
 
-def refuse(options: Mapping[str, object], why: str) -> None:
-    """An option that has no part in what is done is an error, not a silence."""
-    given = [f"--{name.replace('_', '-')}" for name, value in options.items() if value]
-    if given:
-        raise typer.BadParameter(f"{', '.join(given)}: {why}")
+def reject_options(options: Mapping[str, object], reason: str) -> None:
+    """Raise a usage error that names every option in `options` that is set, so that none is silently ignored."""
+    # The keys are Python keywords. Only `tensor_weights` differs from its flag, which is singular.
+    flags = [f"--{name.replace('_', '-').replace('-weights', '-weight')}" for name, value in options.items() if value]
+    if flags:
+        raise typer.BadParameter(f"{', '.join(flags)}: {reason}")
 
 
 def repeat(
@@ -243,58 +307,60 @@ def repeat(
     as_json: bool,
 ) -> None:
     """Merge as a recipe says, of a file or of a merged file."""
-    from spikemesh.checkpoint import MergeRecipe, merge_again, read_recipe_file, recipe_of
-    from spikemesh.run.model_file import calibrated_thresholds
+    from spikemesh.checkpoint import MergeRecipe, load_recipe, read_recipe_file, replay
+    from spikemesh.run.model_file import read_calibrated_names
 
-    if again is not None and calibrated_thresholds(again):
+    if again is not None and read_calibrated_names(again):
         raise CheckpointError(
-            f"{again} was calibrated on a text that its recipe does not name. Merge its inputs with --calibrate TEXT."
+            f"{again} was calibrated, and its recipe does not record the calibration text. Merge its inputs directly "
+            "with --calibrate TEXT."
         )
-    said = recipe_of(again) if again is not None else read_recipe_file(recipe or Path())
+    said = load_recipe(again) if again is not None else read_recipe_file(recipe or Path())
     if not isinstance(said, MergeRecipe):
-        refuse(
-            {"companions_from": place.companions_from},
-            "not for adapters. It is the base's, or that of the adapter of the largest weight",
+        reject_options(
+            {"aux_from": place.aux_from},
+            "not supported for adapters. Their auxiliary files come from the base, or from the adapter with the "
+            "largest weight.",
         )
         repeat_adapters(said, inputs, from_folder, place, as_json=as_json)
         return
-    with shown_progress(hidden=as_json) as progress:
-        report = merge_again(
+    with show_progress(hidden=as_json) as progress:
+        report = replay(
             said,
             inputs,
             out=place.out,
-            from_folder=from_folder,
-            companions_from=place.companions_from,
+            search_dirs=from_folder,
+            aux_from=place.aux_from,
             shard_bytes=place.shard_bytes,
             force=place.force,
             progress=progress,
         )
-    say_merged(report, as_json=as_json)
+    print_merge_report(report, as_json=as_json)
 
 
-def end_as_interrupted() -> None:
-    """Being told to end is as Ctrl-C: no half file stays behind."""
+def treat_termination_as_interrupt() -> None:
+    """Handle SIGTERM and SIGHUP like Ctrl-C, so that partial output is cleaned up."""
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, signal.default_int_handler)
 
 
 def check_calibration(inputs: list[Path], out: Path, data: Path, dtype: str | None) -> None:
-    """What can be known about `--calibrate` before the long work: that these are our models, and that there is text."""
-    require("train", what="--calibrate")
+    """Check before merging that `--calibrate` can work: it needs text, spikemesh models and one float32 output file."""
+    require_extras("train", what="--calibrate")
     from spikemesh.checkpoint import open_checkpoint
     from spikemesh.models import MODEL_KEY
     from spikemesh.train import Corpus
 
     if out.suffix != ".safetensors":
-        raise typer.BadParameter(f"expected OUT to end in .safetensors with --calibrate, got {out}")
+        raise typer.BadParameter(f"--calibrate needs an output file that ends in .safetensors, got {out}")
     Corpus.load(data)
     for path in inputs:
         with closing(open_checkpoint(path)) as checkpoint:
             if MODEL_KEY not in checkpoint.metadata:
                 raise CheckpointError(
-                    f"{path} is not one of our models, and --calibrate needs their neurons. Leave it out."
+                    f"{path} is not a spikemesh model, so it cannot be calibrated. Remove --calibrate."
                 )
-            types = {t.element.name.lower() for t in checkpoint.tensors.values() if t.element.kind == "float"}
-            if (types if dtype in (None, "keep") else {dtype}) != {"f32"}:
-                raise typer.BadParameter("thresholds are calibrated in float32: say --dtype f32 with --calibrate")
+            dtypes = {t.element.name.lower() for t in checkpoint.tensors.values() if t.element.kind == "float"}
+            if (dtypes if dtype in (None, "keep") else {dtype}) != {"f32"}:
+                raise typer.BadParameter("thresholds are calibrated in float32, so --calibrate needs --dtype f32")

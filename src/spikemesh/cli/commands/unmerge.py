@@ -1,4 +1,4 @@
-"""`spikemesh unmerge`: adapters out of a model again."""
+"""`spikemesh unmerge`: remove LoRA adapters from a merged model."""
 
 from __future__ import annotations
 
@@ -7,46 +7,56 @@ from typing import Annotated
 
 import typer
 
-from spikemesh.cli.commands.merge import end_as_interrupted, parse_size
-from spikemesh.cli.render.lora import say
-from spikemesh.memory import return_freed_memory
-from spikemesh.report.progress import shown_progress
+from spikemesh.cli.commands.merge import parse_size, treat_termination_as_interrupt
+from spikemesh.cli.render.lora import print_adapter_report
+from spikemesh.report.progress import show_progress
+from spikemesh.system import return_freed_memory
 
 
 def unmerge(
-    merged: Annotated[Path, typer.Argument(help="What adapters were merged into.")],
-    adapters: Annotated[list[Path], typer.Argument(help="The adapters to take out: folders as PEFT saves them.")],
-    out: Annotated[Path, typer.Option("--out", "-o", help="Ends in .safetensors: a file. Else a folder.")],
-    base: Annotated[Path | None, typer.Option(help="The base, if it is not where this machine saw it last.")] = None,
-    remainder: Annotated[
-        Path | None, typer.Option(help="What merge --keep-remainder wrote; without this, the file beside MERGED.")
+    merged: Annotated[Path, typer.Argument(help="The model that the adapters were merged into.")],
+    adapters: Annotated[list[Path], typer.Argument(help="The adapters to remove, as folders saved by PEFT.")],
+    out: Annotated[
+        Path,
+        typer.Option(
+            "--out", "-o", help="Where to write: a single file if it ends in .safetensors, otherwise a folder."
+        ),
+    ],
+    base: Annotated[Path | None, typer.Option(help="The base model, if it is not at its last known path.")] = None,
+    residual: Annotated[
+        Path | None, typer.Option(help="The file written by `merge --keep-residual`. Default: the one next to MERGED.")
     ] = None,
-    shard_size: Annotated[str | None, typer.Option(help="Cut the result into files of at most this, as 5GB.")] = None,
-    force: Annotated[bool, typer.Option("--force", help="Replace what is at OUT.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="For programs.")] = False,
+    shard_size: Annotated[
+        str | None, typer.Option(help="Split the output into shards of at most this size, such as 5GB.")
+    ] = None,
+    force: Annotated[bool, typer.Option("--force", help="Replace an existing checkpoint at --out.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the report as JSON.")] = False,
 ) -> None:
-    """Take adapters out of a model again, bit for bit.
+    """Remove LoRA adapters from a merged model, exactly.
 
-    What is left is the merge of the others with the weights that they had, or the base.
-    Needs the remainder of the merge, or else its sources: the base and the adapters that stay, found by content.
+    The output is bit-identical to merging only the remaining adapters with their original weights, or to the base model
+    if none remain.
+
+    This needs either the rounding residual saved by `merge --keep-residual`, or the base model and the remaining
+    adapters, which are located by content hash.
     """
-    end_as_interrupted()
+    treat_termination_as_interrupt()
     shard_bytes = None if shard_size is None else parse_size(shard_size)
     from spikemesh.checkpoint.lora import unmerge as run
 
     return_freed_memory()
-    with shown_progress(hidden=as_json) as progress:
+    with show_progress(hidden=as_json) as progress:
         try:
             report = run(
                 merged,
                 adapters,
                 out=out,
                 base=base,
-                remainder=remainder,
+                residual=residual,
                 shard_bytes=shard_bytes,
                 force=force,
                 progress=progress,
             )
         except ValueError as error:
             raise typer.BadParameter(str(error)) from error
-    say(report, as_json=as_json)
+    print_adapter_report(report, as_json=as_json)

@@ -1,4 +1,4 @@
-"""`spikemesh verify`: is a merged file what its inputs give, to the bit?"""
+"""`spikemesh verify`: check that a merged checkpoint matches its inputs bit for bit."""
 
 from __future__ import annotations
 
@@ -7,50 +7,52 @@ from typing import Annotated
 
 import msgspec
 import typer
-from rich.filesize import decimal
 
-from spikemesh.cli.render.text import counted, shown
+from spikemesh.cli.render.text import MAX_LISTED, escape_name, format_count
 from spikemesh.errors import Divergence
-from spikemesh.report.progress import shown_progress
-
-SHOWN = 5
+from spikemesh.report.progress import show_progress
+from spikemesh.units import format_bytes
 
 
 def verify(
     out: Annotated[Path, typer.Argument(help="The merged checkpoint.")],
     inputs: Annotated[
-        list[Path] | None, typer.Argument(help="What it was merged from; left out ones are looked for where they were.")
+        list[Path] | None,
+        typer.Argument(help="The inputs of the merge. Any that you omit are looked up at their last known paths."),
     ] = None,
-    base: Annotated[Path | None, typer.Option(help="The base, if there was one.")] = None,
-    mask_from: Annotated[Path | None, typer.Option(help="The file of masks, if there was one.")] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="For programs.")] = False,
+    base: Annotated[Path | None, typer.Option(help="The base model, if the merge used one.")] = None,
+    mask_from: Annotated[Path | None, typer.Option(help="The mask file, if the merge used one.")] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the report as JSON.")] = False,
 ) -> None:
-    """Merge again what OUT was merged from, and compare.
+    """Check that a merged checkpoint matches its inputs.
 
-    Every bit is compared, and nothing is written.
+    The merge is recomputed from the recipe stored in OUT and compared bit for bit. Nothing is written.
     """
     from spikemesh.checkpoint import verify as run
-    from spikemesh.run.model_file import calibrated_thresholds
+    from spikemesh.run.model_file import read_calibrated_names
 
-    with shown_progress(hidden=as_json) as progress:
+    with show_progress(hidden=as_json) as progress:
         report = run(out, inputs or [], base=base, mask_from=mask_from, progress=progress)
-    thresholds = calibrated_thresholds(out)
-    wrong = [d for d in report.differences if d.tensor not in thresholds]
+    # Calibration is not part of the recipe, so calibrated thresholds are expected to differ.
+    calibrated = read_calibrated_names(out)
+    differences = [d for d in report.differences if d.tensor not in calibrated]
     if as_json:
-        facts = {"equal": not wrong, "differences": wrong, "calibrated": sorted(thresholds)}
-        print(msgspec.json.encode(facts).decode())
-    elif not wrong:
-        apart = f", apart from {len(thresholds)} tensors of thresholds that were calibrated" if thresholds else ""
-        num = len(report.recipe.leaves)
+        result = {"equal": not differences, "differences": differences, "calibrated": sorted(calibrated)}
+        print(msgspec.json.encode(result).decode())
+    elif not differences:
+        exception = f", except for {format_count(len(calibrated), 'calibrated threshold tensor')}" if calibrated else ""
         print(
-            f"{shown(out)} is what its {counted(num, 'input')} {'gives' if num == 1 else 'give'} by "
-            f"{report.recipe.rule}: {counted(report.num_tensors, 'tensor')}, {decimal(report.num_bytes)}, "
-            f"every bit{apart}."
+            f"{escape_name(out)} matches the {report.recipe.method} of its "
+            f"{format_count(len(report.recipe.sources), 'input')} bit for bit "
+            f"({format_count(report.num_tensors, 'tensor')}, {format_bytes(report.num_bytes)}){exception}."
         )
-    if wrong:
-        found = "; ".join(
-            f"{d.tensor[:200]!r} from element {d.element} on (expected {d.expected[:200]!r}, found {d.seen[:200]!r})"
-            for d in wrong[:SHOWN]
+    if differences:
+        details = "; ".join(
+            f"{d.tensor[:200]!r} differs at element {d.element} "
+            f"(expected {d.expected[:200]!r}, found {d.actual[:200]!r})"
+            for d in differences[:MAX_LISTED]
         )
-        more = f", and {len(wrong) - SHOWN} more" if len(wrong) > SHOWN else ""
-        raise Divergence(f"{out} is not what its inputs give: {found}{more}. Merge again, and do not use this file.")
+        more = f", and {len(differences) - MAX_LISTED} more" if len(differences) > MAX_LISTED else ""
+        raise Divergence(
+            f"{out} does not match its inputs: {details}{more}. Do not use this file. Run the merge again."
+        )

@@ -1,1 +1,1 @@
-"""Subpackage."""
+"""Format the reports and events of subcommands as text or JSON."""

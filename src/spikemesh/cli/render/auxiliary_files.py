@@ -1,4 +1,4 @@
-"""What a merge says of the files beside the weights: where they come from, and what was left behind."""
+"""Report which auxiliary files (config, tokenizer and so on) a merge copied, updated or skipped."""
 
 from __future__ import annotations
 
@@ -6,46 +6,49 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from spikemesh.cli.render.text import shown, some
+from spikemesh.cli.render.text import escape_name, format_names
 
 if TYPE_CHECKING:
-    from spikemesh.checkpoint.hf.auxiliary_files import Carried
-    from spikemesh.checkpoint.hf.model_config import Change
+    from spikemesh.checkpoint.hf.auxiliary_files import AuxSelection
+    from spikemesh.checkpoint.hf.model_config import ConfigChange
 
 
-def carried_facts(carried: Carried | None, changes: Sequence[Change] = ()) -> dict[str, object]:
-    """For programs."""
-    assert carried is not None, "a file or a folder was written"
+def build_aux_json(selection: AuxSelection | None, changes: Sequence[ConfigChange] = ()) -> dict[str, object]:
+    """Return the `aux_files` entry of a JSON report."""
+    assert selection is not None, "only in-memory merges have no auxiliary files"
     return {
-        "companions": {
-            "from": None if carried.source is None else carried.source.folder,
-            "files": sorted(carried.files),
-            "changed": changes,
-            "left": {str(folder): names for folder, names in carried.left.items()},
-        },
-        "differing_companions": carried.differing,
+        "aux_files": {
+            "source": None if selection.source is None else selection.source.folder,
+            "files": sorted(selection.files),
+            "config_changes": changes,
+            "differing": selection.differing,
+            "skipped": {str(folder): names for folder, names in selection.skipped.items()},
+        }
     }
 
 
-def print_carried(carried: Carried | None, changes: Sequence[Change] = (), *, of_adapters: bool = False) -> None:
-    """For people."""
-    assert carried is not None, "a file or a folder was written"
-    if carried.source is not None and carried.files:
-        print(f"Configuration and tokenizer are of {shown(carried.source.folder)}: {some(sorted(carried.files))}.")
+def print_aux_files(
+    selection: AuxSelection | None, changes: Sequence[ConfigChange] = (), *, for_adapters: bool = False
+) -> None:
+    """Print where the auxiliary files come from, what was updated in the config, and what was skipped."""
+    assert selection is not None, "only in-memory merges have no auxiliary files"
+    if selection.source is not None and selection.files:
+        source = escape_name(selection.source.folder)
+        print(f"Config and tokenizer files come from {source}: {format_names(sorted(selection.files))}.")
     for change in changes:
-        print(f"In its config.json, {change.key} was {change.before} and is {change.after}, as the tensors are.")
-    if carried.differing:
-        way = "Copy an adapter's if it was trained with them" if of_adapters else "--companions-from takes them from it"
-        print(f"Another input has these differently: {some(carried.differing)}. {way}.")
-    for (why, names), folders in _alike(carried.left).items():
-        print(f"Left behind in {some(folders)}: {some(names)} ({shown(why)}).")
+        print(f"Changed {change.key} in config.json from {change.before} to {change.after} to match the tensors.")
+    if selection.differing:
+        advice = "If an adapter was trained with its own, copy those" if for_adapters else "Choose with --aux-from"
+        print(f"Another input has different versions of: {format_names(selection.differing)}. {advice}.")
+    for (reason, names), folders in _group_skipped(selection.skipped).items():
+        print(f"Not copied from {format_names(folders)}: {format_names(names)} ({escape_name(reason)}).")
 
 
-def _alike(left: Mapping[Path, Mapping[str, str]]) -> dict[tuple[str, tuple[str, ...]], list[str]]:
-    """Reasons, with the names that have it in one folder, and the folders where these are the same names."""
-    found: dict[tuple[str, tuple[str, ...]], list[str]] = {}
-    for folder, names in left.items():
-        for why in dict.fromkeys(names.values()):
-            alike = tuple(name for name in names if names[name] == why)
-            found.setdefault((why, alike), []).append(str(folder))
-    return found
+def _group_skipped(skipped: Mapping[Path, Mapping[str, str]]) -> dict[tuple[str, tuple[str, ...]], list[str]]:
+    """Map each (reason, file names) pair to the folders in which exactly those files were skipped for that reason."""
+    groups: dict[tuple[str, tuple[str, ...]], list[str]] = {}
+    for folder, names in skipped.items():
+        for reason in dict.fromkeys(names.values()):
+            group = tuple(name for name in names if names[name] == reason)
+            groups.setdefault((reason, group), []).append(str(folder))
+    return groups

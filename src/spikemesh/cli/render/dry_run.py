@@ -1,4 +1,4 @@
-"""`spikemesh merge --dry-run`: what a merge would do, before it is done."""
+"""Print the plan of a merge for `spikemesh merge --dry-run`."""
 
 from __future__ import annotations
 
@@ -11,129 +11,138 @@ from typing import TYPE_CHECKING
 
 import msgspec
 import typer
-from rich.filesize import decimal
 
-from spikemesh.cli.render.auxiliary_files import carried_facts, print_carried
-from spikemesh.cli.render.lora import print_stacked_companions
-from spikemesh.cli.render.text import counted, encoded, respelled, shown, some
-from spikemesh.cli.render.vocabulary import mixed_said, rows_said
+from spikemesh.cli.render.auxiliary_files import build_aux_json, print_aux_files
+from spikemesh.cli.render.lora import print_stack_aux_files
+from spikemesh.cli.render.text import (
+    describe_ignored,
+    describe_renaming,
+    encode_json_value,
+    escape_name,
+    format_count,
+    format_names,
+)
+from spikemesh.cli.render.vocabulary import describe_alignment, describe_conflicts
+from spikemesh.units import format_bytes
 
 if TYPE_CHECKING:
-    from spikemesh.checkpoint import Choices, PlannedTensor, Preview
+    from spikemesh.checkpoint import MergeKwargs, PlannedTensor, Preview
     from spikemesh.checkpoint.lora import AdapterPreview, StackPreview
 
 
-def foresee(
+def print_dry_run(
     inputs: list[Path],
     out: Path,
     base: Path | None,
     mask_from: Path | None,
     weights: list[str] | None,
-    companions_from: Path | None,
-    choices: Choices,
+    aux_from: Path | None,
+    options: MergeKwargs,
     *,
     as_json: bool,
 ) -> None:
-    """Print it; refused is what the merge would refuse, as far as tables of tensors tell."""
+    """Print the plan for merging full checkpoints. This raises the errors that can be found without reading tensor
+    data.
+    """
     from spikemesh.checkpoint import preview
 
     try:
-        found = preview(
+        plan = preview(
             inputs,
             out=out,
             base=base,
             mask_from=mask_from,
             weights=weights,
-            companions_from=companions_from,
-            **choices,
+            aux_from=aux_from,
+            **options,
         )
     except ValueError as error:
         raise typer.BadParameter(str(error)) from error
     if as_json:
-        facts = {field.name: getattr(found, field.name) for field in fields(found)} | carried_facts(found.companions)
-        print(msgspec.json.encode(facts, enc_hook=encoded).decode())
+        result = {field.name: getattr(plan, field.name) for field in fields(plan)} | build_aux_json(plan.aux_files)
+        print(msgspec.json.encode(result, enc_hook=encode_json_value).decode())
     else:
-        _print(found)
+        _print_plan(plan)
 
 
-def foresee_adapters(
+def print_adapter_dry_run(
     inputs: list[Path],
     out: Path,
     *,
     base: Path | None,
     weights: list[str] | None,
-    rule: str | None,
+    method: str | None,
     dtype: str | None,
     as_json: bool,
 ) -> None:
-    """The same of adapters, for their base or, without one, for each other."""
+    """Print the plan for merging adapters into `base`, or into a single adapter if `base` is None."""
     from spikemesh.checkpoint.lora import preview_adapters, preview_stack
 
-    found: AdapterPreview | StackPreview
+    plan: AdapterPreview | StackPreview
     try:
         if base is None:
-            found = preview_stack(inputs, out=out, weights=weights, rule=rule or "sum")
+            plan = preview_stack(inputs, out=out, weights=weights, rule=method or "sum")
         else:
-            found = preview_adapters(
-                inputs, base=base, out=out, weights=weights, rule=rule or "sum", dtype=dtype or "keep"
+            plan = preview_adapters(
+                inputs, base=base, out=out, weights=weights, rule=method or "sum", dtype=dtype or "keep"
             )
     except ValueError as error:
         raise typer.BadParameter(str(error)) from error
     if as_json:
-        facts = {field.name: getattr(found, field.name) for field in fields(found)} | carried_facts(found.companions)
-        print(msgspec.json.encode(facts, enc_hook=encoded).decode())
+        result = {field.name: getattr(plan, field.name) for field in fields(plan)} | build_aux_json(plan.aux_files)
+        print(msgspec.json.encode(result, enc_hook=encode_json_value).decode())
     else:
-        _print_adapters(found)
+        _print_adapter_plan(plan)
 
 
-def _print_adapters(found: AdapterPreview | StackPreview) -> None:
+def _print_adapter_plan(plan: AdapterPreview | StackPreview) -> None:
     from spikemesh.checkpoint.lora import StackPreview
 
-    if isinstance(found, StackPreview):
+    if isinstance(plan, StackPreview):
         print(
-            f"Would be one adapter of rank {found.rank} for {counted(found.num_modules, 'module')}, the sum of "
-            f"{counted(len(found.adapters), 'adapter')}, if it can be held exactly. Nothing was written."
+            f"Would sum {format_count(len(plan.adapters), 'adapter')} into one adapter of rank {plan.rank} for "
+            f"{format_count(plan.num_modules, 'module')}, if the sum can be stored exactly. Nothing was written."
         )
-        _print_inputs(found.adapters, found.copies)
-        print_stacked_companions(found.companions)
+        _print_inputs(plan.adapters, plan.copies)
+        print_stack_aux_files(plan.aux_files)
         return
     print(
-        f"Would be {counted(len(found.tensors), 'tensor')}, {decimal(found.result_bytes)}; {shown(found.base)} and "
-        f"{counted(len(found.adapters), 'adapter')}. Nothing was written."
+        f"Would write {format_count(len(plan.tensors), 'tensor')}, {format_bytes(plan.result_bytes)}; "
+        f"{escape_name(plan.base)} and {format_count(len(plan.adapters), 'adapter')}. Nothing was written."
     )
-    _print_inputs(found.adapters, found.copies)
-    _print_tensors(found.tensors)
-    print_carried(found.companions, of_adapters=True)
+    _print_inputs(plan.adapters, plan.copies)
+    _print_tensors(plan.tensors)
+    print_aux_files(plan.aux_files, for_adapters=True)
 
 
 def _print_inputs(weights: Mapping[str, Fraction], copies: Mapping[str, str]) -> None:
     for path, weight in weights.items():
-        print(f"  weight {weight}  {shown(path)}")
+        print(f"  weight {weight}  {escape_name(path)}")
     for path, original in copies.items():
-        print(f"{shown(path)} looks like a copy of {shown(original)}.")
+        print(f"{escape_name(path)} looks like a copy of {escape_name(original)}.")
 
 
 def _print_tensors(tensors: Sequence[PlannedTensor]) -> None:
-    for (how, sources), count in Counter((tensor.how, tensor.sources) for tensor in tensors).items():
-        names = [tensor.name for tensor in tensors if (tensor.how, tensor.sources) == (how, sources)]
-        print(f"{count} {how}, from {', '.join(map(shown, sources))}: {some(names)}.")
+    for (action, sources), count in Counter((tensor.action, tensor.sources) for tensor in tensors).items():
+        names = [tensor.name for tensor in tensors if (tensor.action, tensor.sources) == (action, sources)]
+        print(f"{count} {action}, from {', '.join(map(escape_name, sources))}: {format_names(names)}.")
 
 
-def _print(found: Preview) -> None:
+def _print_plan(plan: Preview) -> None:
     print(
-        f"Would be {counted(len(found.tensors), 'tensor')}, {decimal(found.result_bytes)}; {found.rule} of "
-        f"{counted(len(found.weights), 'checkpoint')}. Nothing was written."
+        f"Would write {format_count(len(plan.tensors), 'tensor')}, {format_bytes(plan.result_bytes)}; "
+        f"{plan.method} of {format_count(len(plan.weights), 'checkpoint')}. Nothing was written."
     )
-    _print_inputs(found.weights, found.copies)
-    for path, respelling in found.respelled.items():
-        print(f"Names in {shown(path)}: {respelled(respelling)}.")
-    _print_tensors(found.tensors)
-    if found.skipped:
-        print(f"{len(found.skipped)} left out, as was asked for: {some(found.skipped)}.")
-    for path, left in found.left_out.items():
-        print(f"Left out of {shown(path)}, as no tensor of the checkpoint: {some(left)}.")
-    if found.matched is not None:
-        print(*rows_said(found.matched), sep="\n")
-    if found.mixed is not None:
-        print(mixed_said(found.mixed))
-    print_carried(found.companions)
+    _print_inputs(plan.weights, plan.copies)
+    for path, renaming in plan.renamed.items():
+        print(f"Would rename tensors of {escape_name(path)}: {describe_renaming(renaming)}.")
+    _print_tensors(plan.tensors)
+    if plan.excluded:
+        print(f"Would exclude {format_count(len(plan.excluded), 'tensor')}: {format_names(plan.excluded)}.")
+    for path, names in plan.ignored.items():
+        print(describe_ignored(path, names))
+    if plan.alignment is not None:
+        print(*describe_alignment(plan.alignment), sep="\n")
+    if plan.token_conflicts is not None:
+        print(describe_conflicts(plan.token_conflicts))
+    print_aux_files(plan.aux_files)

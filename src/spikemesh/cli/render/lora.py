@@ -1,4 +1,4 @@
-"""What `merge` and `unmerge` of adapters say of their result."""
+"""Run adapter merges for `spikemesh merge`, and print the reports of adapter merges and `spikemesh unmerge`."""
 
 from __future__ import annotations
 
@@ -8,44 +8,45 @@ from typing import TYPE_CHECKING
 
 import msgspec
 import typer
-from rich.filesize import decimal
 
-from spikemesh.cli.render.auxiliary_files import carried_facts, print_carried
-from spikemesh.cli.render.text import counted, encoded, shown
+from spikemesh.cli.render.auxiliary_files import build_aux_json, print_aux_files
+from spikemesh.cli.render.text import describe_copy, encode_json_value, escape_name, format_count
 from spikemesh.errors import CheckpointError
-from spikemesh.files.hub import located
-from spikemesh.memory import return_freed_memory
-from spikemesh.report.progress import shown_progress
+from spikemesh.files.hub import resolve_model_path
+from spikemesh.report.progress import show_progress
+from spikemesh.system import return_freed_memory
+from spikemesh.units import format_bytes
 
 if TYPE_CHECKING:
     from spikemesh.checkpoint.full.options import OutputSpec
-    from spikemesh.checkpoint.hf.auxiliary_files import Carried
+    from spikemesh.checkpoint.hf.auxiliary_files import AuxSelection
     from spikemesh.checkpoint.lora import AdapterRecipe, AdapterReport, StackRecipe, StackReport
 
-NAMES = ("adapter_config.json", "adapter_model.safetensors", "adapter_model.bin")
+CONFIG_NAME = "adapter_config.json"
+WEIGHT_NAMES = ("adapter_model.safetensors", "adapter_model.bin")
 
 
 def are_adapters(inputs: list[Path]) -> bool:
-    """Whether the inputs are LoRA adapters. `CheckpointError` if some are and some are not."""
-    inputs = [*map(located, inputs)]
-    found = [(path.parent if path.name in NAMES[1:] else path).joinpath(NAMES[0]).is_file() for path in inputs]
-    if any(found) and not all(found):
-        other = inputs[found.index(False)]
+    """Return whether all inputs are LoRA adapters. Raise `CheckpointError` if only some are."""
+    inputs = [*map(resolve_model_path, inputs)]
+    is_adapter = [((path.parent if path.name in WEIGHT_NAMES else path) / CONFIG_NAME).is_file() for path in inputs]
+    if any(is_adapter) and not all(is_adapter):
+        other = inputs[is_adapter.index(False)]
         if not other.exists():
-            raise CheckpointError(f"{other} is not there. Expected an adapter: a folder with {NAMES[0]}.")
-        if any(path.is_file() for path in (other / NAMES[1], other / NAMES[2])):
-            raise CheckpointError(f"{other} has weights of an adapter and no {NAMES[0]}. Download or copy it again.")
+            raise CheckpointError(f"{other} does not exist. Expected an adapter, which is a folder with {CONFIG_NAME}.")
+        if any((other / name).is_file() for name in WEIGHT_NAMES):
+            raise CheckpointError(f"{other} has adapter weights but no {CONFIG_NAME}. Download or copy it again.")
         raise CheckpointError(
-            f"{inputs[found.index(True)]} is an adapter and {other} is not. Give the model that "
-            "adapters are merged into with --base."
+            f"{inputs[is_adapter.index(True)]} is an adapter and {other} is not. To merge adapters into a model, pass "
+            "the model with --base."
         )
-    return bool(found) and all(found)
+    return bool(is_adapter) and all(is_adapter)
 
 
 def require_base_for(options: Mapping[str, object]) -> None:
-    """What only a result that has a base in it can be asked for."""
+    """Raise a usage error if any of `options` is set. Call this when adapters are merged without a base."""
     if any(options.values()):
-        raise typer.BadParameter("adapters without --base stay one small adapter: leave out the other options")
+        raise typer.BadParameter("--dtype, --shard-size and --keep-residual need --base when the inputs are adapters")
 
 
 def merge_adapters(
@@ -54,40 +55,40 @@ def merge_adapters(
     *,
     base: Path | None,
     weights: list[str] | None,
-    rule: str | None,
+    method: str | None,
     dtype: str | None,
     shard_bytes: int | None,
-    keep_remainder: bool,
+    keep_residual: bool,
     force: bool,
     as_json: bool,
 ) -> None:
-    """Into their base, if there is one; else into one adapter."""
+    """Merge adapters into `base`, or into a single adapter if `base` is None, and print the report."""
     from spikemesh.checkpoint.lora import merge_adapters as onto_base
     from spikemesh.checkpoint.lora import stack_adapters
 
     return_freed_memory()
-    with shown_progress(hidden=as_json) as progress:
+    with show_progress(hidden=as_json) as progress:
         try:
             if base is not None:
-                say(
+                print_adapter_report(
                     onto_base(
                         inputs,
                         base=base,
                         out=out,
                         weights=weights,
-                        rule=rule or "sum",
+                        method=method or "sum",
                         dtype=dtype or "keep",
                         shard_bytes=shard_bytes,
-                        keep_remainder=keep_remainder,
+                        keep_residual=keep_residual,
                         force=force,
                         progress=progress,
                     ),
                     as_json=as_json,
                 )
             else:
-                say_stacked(
+                print_stack_report(
                     stack_adapters(
-                        inputs, out=out, weights=weights, rule=rule or "sum", force=force, progress=progress
+                        inputs, out=out, weights=weights, method=method or "sum", force=force, progress=progress
                     ),
                     as_json=as_json,
                 )
@@ -109,16 +110,16 @@ def repeat_adapters(
     return_freed_memory()
     if isinstance(recipe, StackRecipe):
         require_base_for({"shard_size": place.shard_bytes})
-        with shown_progress(hidden=as_json) as progress:
+        with show_progress(hidden=as_json) as progress:
             try:
                 stacked = stack_adapters_again(
                     recipe, inputs, out=place.out, from_folder=from_folder, force=place.force, progress=progress
                 )
             except ValueError as error:
                 raise typer.BadParameter(str(error)) from error
-        say_stacked(stacked, as_json=as_json)
+        print_stack_report(stacked, as_json=as_json)
         return
-    with shown_progress(hidden=as_json) as progress:
+    with show_progress(hidden=as_json) as progress:
         report = merge_adapters_again(
             recipe,
             inputs,
@@ -128,27 +129,27 @@ def repeat_adapters(
             force=place.force,
             progress=progress,
         )
-    say(report, as_json=as_json)
+    print_adapter_report(report, as_json=as_json)
 
 
-def say(report: AdapterReport, *, as_json: bool) -> None:
-    """One result that has a base in it."""
+def print_adapter_report(report: AdapterReport, *, as_json: bool) -> None:
+    """Print the report of merging adapters into a base model, or of removing them from it."""
     recipe = report.recipe
-    leaves = [] if recipe is None else sorted(recipe.leaves)
+    sources = [] if recipe is None else sorted(recipe.sources)
     if as_json:
-        facts = {
+        result = {
             "out": report.out,
             "checksum": report.checksum,
             "base": None if recipe is None else recipe.base,
             "dtype": None if recipe is None else recipe.dtype,
             "adapters": [
-                {"content": leaf.content, "weight": leaf.weight, "path": report.adapters[leaf.content]}
-                for leaf in leaves
+                {"content_hash": s.content_hash, "weight": s.weight, "path": report.adapters[s.content_hash]}
+                for s in sources
             ],
             "copies": report.copies,
-            **carried_facts(report.companions, report.config_changes),
-            "remainder": report.remainder,
-            "remainder_bytes": report.remainder_bytes,
+            **build_aux_json(report.aux_files, report.config_changes),
+            "residual": report.residual,
+            "residual_bytes": report.residual_bytes,
             "num_tensors": report.num_tensors,
             "num_changed": report.num_changed,
             "num_elements": report.num_elements,
@@ -157,48 +158,51 @@ def say(report: AdapterReport, *, as_json: bool) -> None:
             "bytes_written": report.bytes_written,
             "seconds": report.seconds,
         }
-        print(msgspec.json.encode(facts, enc_hook=encoded).decode())
+        print(msgspec.json.encode(result, enc_hook=encode_json_value).decode())
         return
-    what = f"the base and {counted(len(leaves), 'adapter')}" if leaves else "the base"
+    contents = f"the base and {format_count(len(sources), 'adapter')}" if sources else "the base"
     print(
-        f"{shown(report.out)}: {what}; {counted(report.num_tensors, 'tensor')}, {report.num_changed} of them changed, "
-        f"{decimal(report.bytes_written)}, in {report.seconds:.1f} s."
+        f"{escape_name(report.out)}: {contents}; {format_count(report.num_tensors, 'tensor')} "
+        f"({report.num_changed} changed), {format_bytes(report.bytes_written)}, in {report.seconds:.1f} s."
     )
-    for leaf in leaves:
-        print(f"  weight {leaf.weight}  content {leaf.content[:16]}  {shown(report.adapters[leaf.content])}")
-    for path, first in report.copies.items():
-        print(f"{shown(path)} is a copy of {shown(first)}, and counts once, or adds its weight if weights are given.")
-    print_carried(report.companions, report.config_changes, of_adapters=True)
-    if report.remainder_bytes:
-        print(f"What rounding lost is in {shown(report.remainder or '')}: {decimal(report.remainder_bytes)}.")
+    for source in sources:
+        adapter = escape_name(report.adapters[source.content_hash])
+        print(f"  weight {source.weight}  hash {source.content_hash[:16]}  {adapter}")
+    for path, original in report.copies.items():
+        print(describe_copy(path, original))
+    print_aux_files(report.aux_files, report.config_changes, for_adapters=True)
+    if report.residual_bytes:
+        print(f"Rounding residual: {escape_name(report.residual or '')} ({format_bytes(report.residual_bytes)}).")
 
 
-def print_stacked_companions(carried: Carried) -> None:
-    """What stands beside an adapter made of several."""
-    if carried.source is not None:
-        print(f"Its {NAMES[0]} is that of {shown(carried.source.folder)}, with the ranks, scales and modules of all.")
-    print_carried(carried, of_adapters=True)
+def print_stack_aux_files(selection: AuxSelection) -> None:
+    """Print where the config and other auxiliary files of a combined adapter come from."""
+    if selection.source is not None:
+        source = escape_name(selection.source.folder)
+        print(f"{CONFIG_NAME} comes from {source}, updated with the ranks, scales and modules of all adapters.")
+    print_aux_files(selection, for_adapters=True)
 
 
-def say_stacked(report: StackReport, *, as_json: bool) -> None:
-    """One adapter made of several."""
+def print_stack_report(report: StackReport, *, as_json: bool) -> None:
+    """Print the report of combining several adapters into one."""
     if as_json:
-        facts = {
+        result = {
             "out": report.out,
             "adapters": [{"path": path, "weight": weight} for path, weight in report.adapters.items()],
             "copies": report.copies,
-            **carried_facts(report.companions),
+            **build_aux_json(report.aux_files),
             "rank": report.rank,
             "num_modules": report.num_modules,
         }
-        print(msgspec.json.encode(facts, enc_hook=encoded).decode())
+        print(msgspec.json.encode(result, enc_hook=encode_json_value).decode())
         return
     print(
-        f"{shown(report.out)}: one adapter of rank {report.rank} for {counted(report.num_modules, 'module')}, "
-        f"the sum of {counted(len(report.adapters), 'adapter')}, exactly."
+        f"{escape_name(report.out)}: one adapter of rank {report.rank} for "
+        f"{format_count(report.num_modules, 'module')}, the exact sum of "
+        f"{format_count(len(report.adapters), 'adapter')}."
     )
     for path, weight in report.adapters.items():
-        print(f"  weight {weight}  {shown(path)}")
-    for path, first in report.copies.items():
-        print(f"{shown(path)} is a copy of {shown(first)}, and counts once, or adds its weight if weights are given.")
-    print_stacked_companions(report.companions)
+        print(f"  weight {weight}  {escape_name(path)}")
+    for path, original in report.copies.items():
+        print(describe_copy(path, original))
+    print_stack_aux_files(report.aux_files)

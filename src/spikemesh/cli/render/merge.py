@@ -1,4 +1,4 @@
-"""What `merge` of whole checkpoints says of its result."""
+"""Print the report of a merge of full checkpoints."""
 
 from __future__ import annotations
 
@@ -7,126 +7,136 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 import msgspec
-from rich.filesize import decimal
 
-from spikemesh.cli.render.auxiliary_files import carried_facts, print_carried
-from spikemesh.cli.render.text import counted, encoded, respelled, shown, some
-from spikemesh.cli.render.vocabulary import mixed_said, rows_said
+from spikemesh.cli.render.auxiliary_files import build_aux_json, print_aux_files
+from spikemesh.cli.render.text import (
+    describe_copy,
+    describe_ignored,
+    describe_renaming,
+    encode_json_value,
+    escape_name,
+    format_count,
+    format_names,
+)
+from spikemesh.cli.render.vocabulary import describe_alignment, describe_conflicts
+from spikemesh.units import format_bytes
 
 if TYPE_CHECKING:
     from spikemesh.checkpoint import MergeReport
     from spikemesh.train import CalibrationReport
 
 
-def say_merged(report: MergeReport, calibration: CalibrationReport | None = None, *, as_json: bool) -> None:
-    """For programs, or for people."""
+def print_merge_report(report: MergeReport, calibration: CalibrationReport | None = None, *, as_json: bool) -> None:
+    """Print a merge report, and the result of `--calibrate` if any, as text or JSON."""
     if as_json:
-        print(msgspec.json.encode(_facts(report, calibration), enc_hook=encoded).decode())
+        print(msgspec.json.encode(_build_json(report, calibration), enc_hook=encode_json_value).decode())
     else:
-        _print(report, calibration)
+        _print_summary(report, calibration)
 
 
-def _facts(report: MergeReport, calibration: CalibrationReport | None) -> dict[str, object]:
+def _build_json(report: MergeReport, calibration: CalibrationReport | None) -> dict[str, object]:
     return {
         "out": report.out,
         "checksum": report.checksum,
-        "rule": report.recipe.rule,
+        "method": report.recipe.method,
         "base": report.recipe.base,
         "mask": report.recipe.mask,
         "dtype": report.recipe.dtype,
-        "leaves": [
-            {"content": leaf.content, "weight": leaf.weight, "path": report.leaves[leaf.content]}
-            for leaf in sorted(report.recipe.leaves)
+        "sources": [
+            {"content_hash": source.content_hash, "weight": source.weight, "path": report.sources[source.content_hash]}
+            for source in sorted(report.recipe.sources)
         ],
-        **report.recipe.options(),
-        "matched": report.matched,
-        "mixed": report.mixed,
+        **report.recipe.get_options(),
+        "alignment": report.alignment,
+        "token_conflicts": report.token_conflicts,
         "weights_rounded": report.weights_rounded,
         "copies": report.copies,
-        "respelled": report.respelled,
+        "renamed": report.renamed,
         "num_tensors": report.num_tensors,
         "density": report.density,
-        "partly_held": report.partly_held,
+        "partial_tensors": report.partial_tensors,
         "from_base": report.from_base,
-        "without_base": report.without_base,
+        "missing_from_base": report.missing_from_base,
         "pruned": report.pruned,
-        "skipped": report.skipped,
-        "chosen_integers": report.chosen_integers,
+        "excluded": report.excluded,
+        "integer_conflicts": report.integer_conflicts,
         "non_finite": report.non_finite,
-        "left_out": report.left_out,
-        "vanished": report.vanished,
-        **carried_facts(report.companions, report.config_changes),
+        "ignored": report.ignored,
+        "underflows": report.underflows,
+        **build_aux_json(report.aux_files, report.config_changes),
         "bytes_read": report.bytes_read,
         "bytes_written": report.bytes_written,
         "seconds": report.seconds,
-        "calibration": None if calibration is None else [asdict(refit) for refit in calibration.refits],
+        "calibration": None if calibration is None else [asdict(refit) for refit in calibration.populations],
     }
 
 
-def _print(report: MergeReport, calibration: CalibrationReport | None) -> None:
-    rate = (report.bytes_read + report.bytes_written) / 1e9 / max(report.seconds, 1e-9)
+def _print_summary(report: MergeReport, calibration: CalibrationReport | None) -> None:
+    rate = (report.bytes_read + report.bytes_written) / max(report.seconds, 1e-9)
     print(
-        f"{shown(str(report.out))}: {counted(report.num_tensors, 'tensor')}, {decimal(report.bytes_written)}, "
-        f"{report.density:.1%} not zero; {report.recipe.rule} of {counted(len(report.leaves), 'checkpoint')} in "
-        f"{report.seconds:.1f} s ({rate:.1f} GB/s)."
+        f"{escape_name(str(report.out))}: {format_count(report.num_tensors, 'tensor')}, "
+        f"{format_bytes(report.bytes_written)}, {report.density:.1%} nonzero; {report.recipe.method} of "
+        f"{format_count(len(report.sources), 'checkpoint')} in {report.seconds:.1f} s ({format_bytes(rate)}/s)."
     )
-    for leaf in sorted(report.recipe.leaves):
-        print(f"  weight {leaf.weight}  content {leaf.content[:16]}  {shown(report.leaves[leaf.content])}")
-    for line in _remarks(report):
+    for source in sorted(report.recipe.sources):
+        path = escape_name(report.sources[source.content_hash])
+        print(f"  weight {source.weight}  hash {source.content_hash[:16]}  {path}")
+    for line in _iter_notes(report):
         print(line)
-    print_carried(report.companions, report.config_changes)
+    print_aux_files(report.aux_files, report.config_changes)
     if calibration is not None:
         print(
-            f"Calibrated: firing rates were up to {calibration.shift_before:.1%} from the inputs' mean, now "
-            f"{calibration.shift_after:.1%}."
+            "Calibrated the thresholds: the largest deviation from the inputs' mean firing rate went from "
+            f"{calibration.max_error_before:.1%} to {calibration.max_error_after:.1%}."
         )
-        if calibration.unreached:
-            print(f"No threshold reaches the mean rate in {some(calibration.unreached)}.")
+        if calibration.unconverged:
+            print(f"The target firing rate could not be reached in {format_names(calibration.unconverged)}.")
 
 
-def _remarks(report: MergeReport) -> Iterator[str]:
-    """What else its user should know, a line each."""
+def _iter_notes(report: MergeReport) -> Iterator[str]:
+    """Yield one line for each thing that the merge did other than combining matching tensors."""
     from spikemesh.checkpoint.recipe import BASE
 
     recipe = report.recipe
     for path, original in report.copies.items():
-        yield f"{shown(path)} is a copy of {shown(original)} and counts once (given weights add up)."
-    if recipe.base is not None and recipe.base in report.leaves:
-        yield f"{shown(report.leaves[recipe.base])} is the base itself, so no change comes from it."
-    for path, respelling in report.respelled.items():
-        yield f"Names in {shown(path)}: {respelled(respelling)}."
-    if report.matched is not None:
-        yield from rows_said(report.matched)
-    if report.mixed is not None:
-        yield mixed_said(report.mixed)
+        yield describe_copy(path, original)
+    if recipe.base is not None and recipe.base in report.sources:
+        yield f"{escape_name(report.sources[recipe.base])} is identical to the base, so it contributes no change."
+    for path, renaming in report.renamed.items():
+        yield f"Renamed tensors of {escape_name(path)}: {describe_renaming(renaming)}."
+    if report.alignment is not None:
+        yield from describe_alignment(report.alignment)
+    if report.token_conflicts is not None:
+        yield describe_conflicts(report.token_conflicts)
     if report.weights_rounded:
-        yield "The weights have more digits than fit together, and were rounded to those above."
-    if report.partly_held:
-        num, of = len(report.partly_held), report.num_tensors
-        yield f"Not in all inputs, and kept ({num} of {counted(of, 'tensor')}): {some(report.partly_held)}."
+        yield "The weights had too many digits for exact arithmetic and were rounded to the values above."
+    if partial := report.partial_tensors:
+        total = format_count(report.num_tensors, "tensor")
+        yield f"Kept although only some inputs have them ({len(partial)} of {total}): {format_names(partial)}."
     if report.from_base:
-        yield f"As in the base ({counted(len(report.from_base), 'tensor')}): {some(report.from_base)}."
-    if report.without_base:
-        yield f"Not in the base, so their values were merged and not their changes: {some(report.without_base)}."
+        yield f"Copied {format_count(len(report.from_base), 'tensor')} from the base: {format_names(report.from_base)}."
+    if report.missing_from_base:
+        yield f"Not in the base, so merged as values rather than deltas: {format_names(report.missing_from_base)}."
     if report.pruned:
-        yield f"What was pruned away counts as zero in {some(report.pruned)}."
-    paths = {BASE: "the base", **{content: str(path) for content, path in report.leaves.items()}}
+        yield f"Pruned entries were treated as zero in {format_names(report.pruned)}."
+    paths = {BASE: "the base", **{content_hash: str(path) for content_hash, path in report.sources.items()}}
     for take in recipe.take:
-        yield f"Taken as they are from {some([paths[content] for content in take.contents])}: {shown(take.pattern)}."
-    for weight in recipe.weight_of:
-        yield f"In {shown(weight.pattern)} the weight of {shown(paths[weight.content])} is {weight.weight}."
-    if report.skipped:
-        yield f"Left out, as was asked for ({counted(len(report.skipped), 'tensor')}): {some(report.skipped)}."
-    if report.chosen_integers:
-        chosen = {"first": "those of the input with the smallest content hash"}.get(recipe.integers, "the larger")
-        yield f"Integers that differ, of which {chosen} were taken: {some(report.chosen_integers)}."
-    for path, names in report.left_out.items():
-        yield f"Left out of {shown(path)}, as no tensor of the checkpoint: {some(names)}."
+        origins = format_names([paths[content_hash] for content_hash in take.content_hashes])
+        yield f"Taken unchanged from {origins}: {escape_name(take.pattern)}."
+    for override in recipe.tensor_weights:
+        path = escape_name(paths[override.content_hash])
+        yield f"{path} has weight {override.weight} in tensors matching {escape_name(override.pattern)}."
+    if report.excluded:
+        yield f"Excluded {format_count(len(report.excluded), 'tensor')}: {format_names(report.excluded)}."
+    if report.integer_conflicts:
+        choice = "the input with the smallest content hash" if recipe.integers == "first" else "the maximum"
+        yield f"Used {choice} for integer tensors that differ: {format_names(report.integer_conflicts)}."
+    for path, names in report.ignored.items():
+        yield describe_ignored(path, names)
     if report.non_finite:
-        total = sum(report.non_finite.values())
-        yield f"{total} values are NaN or infinite, in {some(report.non_finite)}."
-    if report.vanished:
-        total = sum(report.vanished.values())
-        yield f"{total} values were too small for {recipe.dtype} and became zero, in {some(report.vanished)}."
-    if recipe.rule == "slerp":
-        yield "slerp is a rule for two: what was merged by it cannot be regrouped, only repeated."
+        yield f"{sum(report.non_finite.values())} values are NaN or infinite, in {format_names(report.non_finite)}."
+    if report.underflows:
+        count = sum(report.underflows.values())
+        yield f"{count} values were too small for {recipe.dtype} and became zero, in {format_names(report.underflows)}."
+    if recipe.method == "slerp":
+        yield "slerp is defined for two inputs only, so this merge can be replayed but not regrouped with others."

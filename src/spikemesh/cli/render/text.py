@@ -1,4 +1,4 @@
-"""Names of files and tensors, which may hold anything, as a terminal and a program may be given them."""
+"""Format untrusted file and tensor names safely for terminals and JSON."""
 
 from __future__ import annotations
 
@@ -7,38 +7,48 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from spikemesh.files.hub import by_name
+from spikemesh.files.hub import shorten_cache_paths
 
 if TYPE_CHECKING:
-    from spikemesh.checkpoint.hf.tensor_names import Respelling
+    from spikemesh.checkpoint.hf.tensor_names import Renaming
 
-SHOWN = 5
-
-
-def shown(name: str | Path) -> str:
-    """The name, with whatever moves a cursor, hides or reorders other text, or is no text at all, escaped."""
-    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in by_name(str(name)))
+MAX_LISTED = 5
 
 
-def some(names: Collection[str]) -> str:
-    """The first few of them, and how many more there are."""
-    more = f" and {len(names) - SHOWN} more" if len(names) > SHOWN else ""
-    return ", ".join(map(shown, islice(names, SHOWN))) + more
+def escape_name(name: str | Path) -> str:
+    """Escape control characters and other unprintable ones, and shorten Hugging Face cache paths to model names."""
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in shorten_cache_paths(str(name)))
 
 
-def respelled(how: Respelling) -> str:
-    """What was changed in the names of a checkpoint."""
-    said = [f"{how.old!r} taken off"] if how.old and how.old != how.new else []
-    said += [f"{how.new!r} put before them"] if how.new and how.old != how.new else []
-    said += [f"{old!r} is {new!r} now" for old, new in how.ends]
-    return ", ".join(said)
+def format_names(names: Collection[str]) -> str:
+    """List the first few names and count the rest, as in `a, b, c, d, e and 3 more`."""
+    more = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
+    return ", ".join(map(escape_name, islice(names, MAX_LISTED))) + more
 
 
-def counted(number: int, what: str) -> str:
-    """1 tensor, 2 tensors."""
-    return f"{number} {what}" if number == 1 else f"{number} {what}s"
+def describe_renaming(renaming: Renaming) -> str:
+    """Describe how a checkpoint's tensors were renamed, as in `removed prefix 'module.'`."""
+    parts = [f"removed prefix {renaming.old!r}"] if renaming.old and renaming.old != renaming.new else []
+    parts += [f"added prefix {renaming.new!r}"] if renaming.new and renaming.old != renaming.new else []
+    parts += [f"replaced {old!r} with {new!r}" for old, new in renaming.suffixes]
+    return ", ".join(parts)
 
 
-def encoded(value: object) -> str:
-    """Paths and fractions for JSON; bytes of a file name that are no text become U+FFFD."""
+def describe_copy(path: str, original: str) -> str:
+    """Explain how an input that duplicates another is counted."""
+    return f"{escape_name(path)} is a copy of {escape_name(original)} and counts once (explicit weights add up)."
+
+
+def describe_ignored(path: str, names: Collection[str]) -> str:
+    """List the entries of an input that were not merged, such as `epoch` in a training checkpoint."""
+    return f"Ignored entries of {escape_name(path)} that are not model tensors: {format_names(names)}."
+
+
+def format_count(number: int, noun: str) -> str:
+    """Format a count with a singular or plural noun: `1 tensor`, `2 tensors`."""
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def encode_json_value(value: object) -> str:
+    """Convert a path or fraction to a JSON string. Bytes that are not valid UTF-8 become U+FFFD."""
     return str(value).encode(errors="surrogateescape").decode(errors="replace")

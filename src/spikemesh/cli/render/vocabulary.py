@@ -1,34 +1,37 @@
-"""What a merge says of rows that stand for tokens."""
+"""Describe how a merge treated the embedding rows of models with different vocabularies."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from spikemesh.cli.render.text import shown, some
+from spikemesh.cli.render.text import escape_name, format_count, format_names
 
 if TYPE_CHECKING:
-    from spikemesh.checkpoint.hf.vocab_alignment import MatchedRows
-    from spikemesh.checkpoint.hf.vocabulary import MixedRows
+    from spikemesh.checkpoint.hf.vocab_alignment import AlignmentReport
+    from spikemesh.checkpoint.hf.vocabulary import TokenConflicts
 
 
-def rows_said(matched: MatchedRows) -> Iterator[str]:
-    """Whose tokens the rows are, and which are not among them."""
-    padding = matched.num_rows - matched.num_tokens
+def describe_alignment(report: AlignmentReport) -> Iterator[str]:
+    """Yield lines that name the output vocabulary and the tokens that were added or dropped."""
+    padding = report.num_rows - report.num_tokens
     yield (
-        f"Rows of {some(matched.tensors)} are matched by tokens, and are those of {shown(matched.tokenizer)}: "
-        f"{matched.num_rows}{f', of which {padding} stand for no token' if padding else ''}."
+        f"Aligned {format_names(report.tensors)} by token to {escape_name(report.tokenizer)}: "
+        f"{format_count(report.num_rows, 'row')}{f', including {padding} of padding' if padding else ''}."
     )
-    if matched.added:
-        yield f"Tokens of others that follow those ({len(matched.added)}): {some(matched.added)}."
-    for path, tokens in matched.without_row.items():
-        yield f"Tokens of {shown(path)} that are not among them, left out ({len(tokens)}): {some(tokens)}."
+    if report.added:
+        yield f"Appended {format_count(len(report.added), 'token')} from other inputs: {format_names(report.added)}."
+    for path, tokens in report.dropped.items():
+        yield (
+            f"Dropped {format_count(len(tokens), 'token')} of {escape_name(path)} that the output vocabulary lacks: "
+            f"{format_names(tokens)}."
+        )
 
 
-def mixed_said(mixed: MixedRows) -> str:
-    """Rows that were not matched, although they stand for different tokens."""
-    tokens = " and ".join(f"{token[:50]!r} in {shown(path)}" for path, token in mixed.tokens.items())
+def describe_conflicts(conflicts: TokenConflicts) -> str:
+    """Return a warning about rows that were merged by index although they represent different tokens."""
+    tokens = " and ".join(f"{token[:50]!r} in {escape_name(path)}" for path, token in conflicts.tokens.items())
     return (
-        f"Rows for different tokens become one by their place ({mixed.num_rows}): row {mixed.first} is {tokens}. "
-        "--vocab base or --vocab union keeps them apart."
+        f"The tokenizers disagree on {format_count(conflicts.num_rows, 'row')}, so different tokens get merged: row "
+        f"{conflicts.first_row} is {tokens}. Use --vocab base or --vocab union to align rows by token."
     )

@@ -1,0 +1,107 @@
+"""Test merging the state dicts that training loops save, with tied weights, pruned weights and nested wrappers."""
+
+from __future__ import annotations
+
+from itertools import permutations
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch.nn.utils import prune
+
+from spikemesh.checkpoint import merge, verify
+
+
+def make_state_dict(value: float, *names: str) -> dict[str, Any]:
+    return {name: np.full(2, value, np.float32) for name in names}
+
+
+def merge_first_values(inputs: list[dict[str, Any]], **options: Any) -> dict[str, float]:
+    """Merge the inputs in every order, check that the results agree, and return each tensor's first value."""
+    merged = [merge([*order], out=None, **options).tensors or {} for order in permutations(inputs)]
+    actual = [{name: float(values[0]) for name, values in tensors.items()} for tensors in merged]
+    assert all(other == actual[0] for other in actual)
+    return actual[0]
+
+
+@pytest.mark.parametrize("model", ["model.module.", "state_dict.", "model._orig_mod."])
+@pytest.mark.parametrize("ema", ["ema.", "ema.module."])
+def test_wrapped_model_is_matched_next_to_unwrapped_optimizer_state(model: str, ema: str) -> None:
+    moments = [f"optimizer.state.0.{name}" for name in ("exp_avg", "exp_avg_sq", "step")]
+    plain, wrapped = ["model.w", "ema.w", *moments], [model + "w", ema + "w", *moments]
+    expected = dict.fromkeys(plain, 2.0) | {"model.head": 3.0}
+    assert merge_first_values([make_state_dict(1, *plain), make_state_dict(3, *wrapped, model + "head")]) == expected
+    changed = merge_first_values(
+        [make_state_dict(2, *plain), make_state_dict(3, *plain)], base=make_state_dict(1, *wrapped), method="sum"
+    )
+    assert changed == dict.fromkeys(plain, 4.0)
+
+
+def test_a_tied_weight_is_merged_under_all_its_names() -> None:
+    names = ["shared.weight", "encoder.w", "encoder.embed_tokens.weight", "lm_head.weight"]
+    biases = ["cls.predictions.bias", "cls.predictions.decoder.bias"]
+    inputs = [
+        make_state_dict(1, *names) | make_state_dict(5, *biases),
+        make_state_dict(3, *names[:2]) | make_state_dict(7, biases[0]),
+    ]
+    assert merge_first_values(inputs) == dict.fromkeys(names, 2.0) | dict.fromkeys(biases, 6.0)
+
+
+def test_lookalikes_of_tied_wrapped_or_pruned_weights_are_unchanged() -> None:
+    student, teacher = "student.embedding.weight", "teacher.embedding.weight"
+    assert (
+        merge_first_values(
+            [make_state_dict(2, student), make_state_dict(4, student)], base=make_state_dict(1, student, teacher)
+        )[teacher]
+        == 1
+    )
+    assert merge_first_values([make_state_dict(1, "x", "y", "w"), make_state_dict(3, "x", "y", "net.w")])["net.w"] == 3
+    assert (
+        merge_first_values([make_state_dict(1, "e.module.a", "e.module.b"), make_state_dict(3, "e.a", "e.module.b")])[
+            "e.module.b"
+        ]
+        == 2
+    )
+    assert (
+        merge_first_values([make_state_dict(0.25, "w_orig", "w_mask"), make_state_dict(0.75, "w_orig", "w_mask")])[
+            "w_mask"
+        ]
+        == 0.5
+    )
+
+
+def test_tensors_missing_from_base_are_reported() -> None:
+    report = merge(
+        [make_state_dict(2, "w", "ema"), make_state_dict(3, "w", "ema")],
+        base=make_state_dict(1, "w"),
+        method="sum",
+        out=None,
+    )
+    assert report.missing_from_base == ("ema",)
+
+
+def make_pruned_layer(seed: int) -> torch.nn.Linear:
+    torch.manual_seed(seed)
+    layer = torch.nn.Linear(700, 400, bias=False)  # Larger than one tile.
+    prune.random_unstructured(layer, "weight", 0.6)
+    return layer
+
+
+@pytest.mark.parametrize("method", ["active-mean", "mean", "sum", "slerp"])
+def test_pruned_layers_merge_like_their_effective_weights(folder: Path, method: str) -> None:
+    layers, paths = [make_pruned_layer(1), make_pruned_layer(2)], [folder / "a.pt", folder / "b.pt"]
+    for layer, path in zip(layers, paths, strict=True):
+        torch.save(layer.state_dict(), path)
+    expected = merge([{"weight": layer.weight} for layer in layers], out=None, method=method).tensors
+    actual = merge(paths, out=None, method=method).tensors
+    assert expected is not None and actual is not None
+    np.testing.assert_equal(actual["weight_orig"] * actual["weight_mask"], expected["weight"].numpy())
+    assert merge(paths, out=folder / "m.safetensors", method=method).pruned == ("weight",)
+    assert not verify(folder / "m.safetensors", paths).differences
+
+
+def test_pruned_weight_merges_with_a_plain_weight() -> None:
+    masked = make_state_dict(5, "w_orig") | {"w_mask": np.array([0, 1], np.float32)}
+    np.testing.assert_equal(merge([masked, make_state_dict(1, "w")], out=None).tensors, {"w": [1, 3]})
