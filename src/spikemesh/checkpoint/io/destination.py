@@ -1,6 +1,4 @@
-"""Check that a merged checkpoint can be written to its output path without destroying other files or filling the
-disk.
-"""
+"""Check that writing a merged checkpoint will not destroy other files or fill the disk."""
 
 from __future__ import annotations
 
@@ -32,8 +30,9 @@ REPLACEABLE_TEXT_FILES = re.compile(
     r"|(.*(config|token|vocab|template|processor).*|params|modules|tekken|normalizer|model_index)\.json",
     re.DOTALL | re.IGNORECASE,
 )
-"""Config and tokenizer files that `--force` may delete even if the output has no file of the same name. Other text
-files could be the user's notes.
+"""Config and tokenizer files that `--force` may delete even if the output has no file of the same name.
+
+Other text files could be the user's notes.
 """
 SAME_MODEL_STEMS = re.compile(
     rf"({'|'.join(STEMS)})(\.(fp16|bf16|fp32|f16|f32|non_ema|ema|\d\d))?"
@@ -118,9 +117,7 @@ def _require_same_kind(out: Path, names: Collection[str], new_names: Collection[
 
 
 def _walk_names(folder: Path, prefix: str = "") -> Iterator[str]:
-    """Yield every relative path under `folder`. Empty folders and links to folders end in a slash and are not
-    entered.
-    """
+    """Yield every relative path under `folder`. Empty folders and (unfollowed) links to folders end in a slash."""
     with os.scandir(folder) as entries:
         for entry in sorted(islice(entries, MAX_ENTRIES), key=lambda entry: entry.name):
             if not entry.is_dir():

@@ -32,9 +32,7 @@ def is_index(name: str) -> bool:
 
 
 def rank_index(name: str) -> tuple[int, bool, bool, str]:
-    """Return a sort key that prefers standard stems, then the main model over variants, then safetensors over
-    PyTorch.
-    """
+    """Return a sort key that prefers standard stems, then indexes without a variant, then safetensors."""
     match = INDEX.fullmatch(name)
     stem = match["stem"] if match is not None else None
     rank = STEMS.index(stem) if stem in STEMS else len(STEMS)

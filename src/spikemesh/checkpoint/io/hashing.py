@@ -44,9 +44,10 @@ class HashKind:
 CONTENT = HashKind("content", lambda data: blake3(data).digest())
 """The content hash, which identifies a checkpoint. It is cryptographic, so it cannot be forged."""
 CHECKSUM = HashKind("checksum", xxh3_128_digest)
-"""The checksum, which detects whether a merged file has changed since it was written. It costs a tenth as much as
-BLAKE3. It need not be cryptographic, because an attacker who can edit the tensors can also edit the stored
-recipe.
+"""The checksum, which detects whether a merged file has changed since it was written.
+
+It costs a tenth as much as BLAKE3. It need not be cryptographic, because an attacker who can edit the tensors can also
+edit the stored recipe.
 """
 
 

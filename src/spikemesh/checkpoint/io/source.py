@@ -91,13 +91,9 @@ class Checkpoint:
     """The tensors, sorted by name."""
     metadata: Mapping[str, str] = field(default_factory=dict)
     ignored: tuple[str, ...] = ()
-    """Names of entries that were ignored: values that are not tensors, and tensors that the shard index does not
-    list.
-    """
+    """Names of ignored entries: values that are not tensors, and tensors that the shard index does not list."""
     containers: tuple[str, ...] = ()
-    """Name prefixes that come from nested dictionaries in a PyTorch file (such as `model.`), not from the model
-    itself.
-    """
+    """Name prefixes, such as `model.`, that come from nested dictionaries in a PyTorch file."""
     files: tuple[FileStamp, ...]
     """The shard index (if any) and the weight files, as they were just before being opened."""
     resources: ExitStack = field(default_factory=ExitStack, compare=False, repr=False)

@@ -117,9 +117,7 @@ def _build_checkpoint(path: Path, stamp: FileStamp, loaded: Any, record_sizes: f
 
 
 def _find_containers(loaded: Any) -> tuple[str, ...]:
-    """Return the prefixes of the second-level dictionaries, such as `model.` and `optimizer.` in a training
-    checkpoint.
-    """
+    """Return the prefixes of nested dictionaries, such as `model.` and `optimizer.` in a training checkpoint."""
     items = loaded.items() if isinstance(loaded, Mapping) else ()
     return tuple(f"{key}." for key, value in items if isinstance(value, Mapping))
 

@@ -41,9 +41,7 @@ def print_dry_run(
     *,
     as_json: bool,
 ) -> None:
-    """Print the plan for merging full checkpoints. This raises the errors that can be found without reading tensor
-    data.
-    """
+    """Print the plan for merging full checkpoints, or raise any error that their headers already reveal."""
     from spikemesh.checkpoint import preview
 
     try:
