@@ -1,4 +1,4 @@
-"""An S3 server of one's own on loopback: real HTTP, nothing outside."""
+"""A local S3 server for tests, which uses real HTTP on the loopback interface."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from moto.server import ThreadedMotoServer
 
 @contextmanager
 def s3_server() -> Iterator[str]:
-    """Its URL. Port 0 is any."""
+    """Run the server on a free port and yield its URL."""
     server = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
     server.start()
     host, port = server.get_host_and_port()
@@ -23,7 +23,7 @@ def s3_server() -> Iterator[str]:
 
 
 def use_s3(monkeypatch: pytest.MonkeyPatch, endpoint: str) -> None:
-    """Set what S3's own tools look for, as a volunteer would."""
+    """Point S3 clients at `endpoint` through the standard environment variables, as a volunteer would."""
     for name, value in {
         "AWS_ENDPOINT_URL": endpoint,
         "AWS_ACCESS_KEY_ID": "test",
@@ -34,6 +34,6 @@ def use_s3(monkeypatch: pytest.MonkeyPatch, endpoint: str) -> None:
 
 
 def make_bucket(name: str) -> str:
-    """The URL of a new bucket on the server in use."""
+    """Create a bucket on the configured server and return the URL of a folder in it."""
     boto3.client("s3").create_bucket(Bucket=name)
     return f"s3://{name}/some/folder"

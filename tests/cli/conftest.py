@@ -13,25 +13,38 @@ from spikemesh.cli import main
 Run = Callable[..., tuple[int, str, str]]
 
 
+@pytest.fixture(autouse=True)
+def default_signals() -> Iterator[None]:
+    """Give subprocesses the default signal actions, and restore this process's handlers after the test.
+
+    `nohup` ignores SIGHUP and a background job ignores SIGINT, and children inherit both. A no-op handler protects this
+    process in the same way, but is reset to the default action in a child.
+    """
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    for number, handler in handlers.items():
+        if handler is signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)
+    yield
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
+
+
 @pytest.fixture
-def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Iterator[Run]:
-    """A command in this process: its exit code and what it wrote."""
+def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
+    """Return a function that runs the command line in this process and returns (exit code, stdout, stderr)."""
 
     def call(*arguments: str | Path) -> tuple[int, str, str]:
         monkeypatch.setattr(sys, "argv", ["spikemesh", *map(str, arguments)])
-        with pytest.raises(SystemExit) as ended:
+        with pytest.raises(SystemExit) as exit_info:
             main()
-        return int(ended.value.code or 0), *capsys.readouterr()
+        return int(exit_info.value.code or 0), *capsys.readouterr()
 
-    before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGHUP)}
-    yield call
-    for number, handler in before.items():
-        signal.signal(number, handler)
+    return call
 
 
 @pytest.fixture(scope="session")
 def text(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A few files of the standard library: enough to train on, quick to read."""
+    """Return a small dataset made of a few standard library files."""
     folder = tmp_path_factory.mktemp("text")
     for module in ("argparse", "ast", "asyncio.tasks", "calendar", "csv", "dataclasses", "difflib", "inspect"):
         source = Path(__import__(module, fromlist=["x"]).__file__ or "")

@@ -1,6 +1,6 @@
-"""Every verb that has to do with a model works for every family: from a new run to a merged file and its text.
+"""Tests that every model-related subcommand works for every model family, from `init` to merging and generating.
 
-The demo does in test_swarm.py, and what is simulated are nodes without a model.
+`demo` is covered in test_swarm.py, and `simulate` uses no model.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.demo.processes import Processes, VolunteerProcess, agree
+from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converged
 from spikemesh.models import FAMILIES
 from spikemesh.run.folder import RunFolder
 from tests.cli.conftest import Run
@@ -18,12 +18,12 @@ from tests.volunteers.crew import until
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_a_model_goes_through_all_verbs(
+def test_all_subcommands_support_family(
     run: Run, text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str
 ) -> None:
     monkeypatch.setenv("SPIKEMESH_CACHE", str(tmp_path / "cache"))
 
-    def done(*arguments: str | Path) -> str:
+    def run_ok(*arguments: str | Path) -> str:
         code, out, err = run(*arguments)
         assert code == 0, (arguments, err)
         return out
@@ -31,33 +31,33 @@ def test_a_model_goes_through_all_verbs(
     folders, models = [tmp_path / name for name in ("one", "two")], []
     for seed, folder in enumerate(folders):
         settings = ("--set", f"model.family={family}", "--rounds", "2", "--seed", str(seed))
-        done("init", folder, "--preset", "tiny", "--data", text, *settings)
-        with Processes([VolunteerProcess(RunFolder(folder), ["--data", str(text), "--bind", "127.0.0.1:0"])]) as alone:
+        run_ok("init", folder, "--preset", "tiny", "--data", text, *settings)
+        with LocalSwarm([VolunteerProcess(RunFolder(folder), ["--data", str(text), "--bind", "127.0.0.1:0"])]) as alone:
             (volunteer,) = alone
             volunteer.start(str(folder))
-            until(lambda alone=volunteer: agree([alone.statistics()]), [volunteer])
+            until(lambda alone=volunteer: have_converged([alone.statistics()]), [volunteer])
         models.append(folder / "model.safetensors")
-        assert "training this takes about" in done("doctor", folder, "--bind", "127.0.0.1:0")
-        assert json.loads(done("status", folder, "--json"))["volunteer"]["state"] == "done"
-        assert done("generate", folder, "--prompt", "def ", "--length", "9").startswith("def ")
+        assert "training needs about" in run_ok("doctor", folder, "--bind", "127.0.0.1:0")
+        assert json.loads(run_ok("status", folder, "--json"))["volunteer"]["state"] == "done"
+        assert run_ok("generate", folder, "--prompt", "def ", "--length", "9").startswith("def ")
 
-    picture = tmp_path / f"{family}.svg"
-    assert "from here on, the model writes" in done("watch", folders[0], "--length", "3")
-    assert str(picture) in done("watch", models[1], "--length", "3", "-o", picture)
-    assert run("watch", models[1], "-o", picture)[0] == 11 and picture.read_text().endswith("</svg>\n")
+    image = tmp_path / f"{family}.svg"
+    assert "from here on, the model writes" in run_ok("watch", folders[0], "--length", "3")
+    assert str(image) in run_ok("watch", models[1], "--length", "3", "-o", image)
+    assert run("watch", models[1], "-o", image)[0] == 11 and image.read_text().endswith("</svg>\n")
 
     exported, merged = tmp_path / "exported.safetensors", tmp_path / "merged.safetensors"
-    done("export", folders[0], "-o", exported)
-    done("merge", exported, models[1], "-o", merged)
-    done("verify", merged)
-    assert str(exported) in done("inspect", merged)
+    run_ok("export", folders[0], "-o", exported)
+    run_ok("merge", exported, models[1], "-o", merged)
+    run_ok("verify", merged)
+    assert str(exported) in run_ok("inspect", merged)
     calibrated = tmp_path / "calibrated.safetensors"
-    done("merge", exported, models[1], "-o", calibrated, "--calibrate", text)
+    run_ok("merge", exported, models[1], "-o", calibrated, "--calibrate", text)
     never = tmp_path / "never.safetensors"
-    for options in ("--dtype bf16", "--rule sum --weight 2 --weight -1"):
+    for options in ("--dtype bf16", "--method sum --weight 2 --weight -1"):
         assert run("merge", exported, models[1], "-o", never, "--calibrate", text, *options.split())[0] == 2
-    assert "was calibrated" in run("merge", "--again", calibrated, "-o", never)[2] and not [*tmp_path.glob("never*")]
-    texts = {done("generate", model, "--length", "40", "--temperature", "0") for model in (merged, calibrated)}
+    assert "was calibrated" in run("merge", "--replay", calibrated, "-o", never)[2] and not [*tmp_path.glob("never*")]
+    texts = {run_ok("generate", model, "--length", "40", "--temperature", "0") for model in (merged, calibrated)}
     assert all(len(written) > 20 for written in texts)
 
     nir = tmp_path / "model.nir"
@@ -65,4 +65,4 @@ def test_a_model_goes_through_all_verbs(
     assert nir.exists() == (code == 0)
     assert code == 0 or "NIR has no nodes for" in err
 
-    done("init", tmp_path / "next", "--from", folders[0])
+    run_ok("init", tmp_path / "next", "--from", folders[0])

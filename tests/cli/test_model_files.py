@@ -1,4 +1,4 @@
-"""Model files go through the commands without the folder of a run: written, merged, calibrated, and made to write."""
+"""Tests of generating from, merging and calibrating standalone model files."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import argparse
 import json
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,49 +16,36 @@ import torch
 
 import spikemesh
 from spikemesh import kernels, merge
-from spikemesh.cli import main
 from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
 from spikemesh.errors import DataError, InvalidData
 from spikemesh.inference import generate
 from spikemesh.kernels import native
-from spikemesh.models import ClassicConfig, Layout, dense_tensors, initialise, model_metadata, spike_rates
+from spikemesh.models import ClassicConfig, build_model_metadata, initialize, measure_spike_rates, to_dense_tensors
+from spikemesh.outer import Layout
 from spikemesh.run.model_file import calibrate_model_file, load_model_file
-from spikemesh.train import calibration_tokens
+from spikemesh.train import take_calibration_tokens
+from spikemesh.units import nats_to_bits
+from tests.cli.conftest import Run
 from tests.hang import HANG_S
 
 TEXT = Path(argparse.__file__)
-CONFIG = ClassicConfig(width=32, hidden=64, num_blocks=1, density=0.25)
-
-Run = Callable[..., tuple[int, str, str]]
-
-
-@pytest.fixture
-def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
-    """A command in this process: its exit code and what it wrote."""
-
-    def call(*arguments: str | Path) -> tuple[int, str, str]:
-        monkeypatch.setattr(sys, "argv", ["spikemesh", *map(str, arguments)])
-        with pytest.raises(SystemExit) as ended:
-            main()
-        return int(ended.value.code or 0), *capsys.readouterr()
-
-    return call
+CONFIG = ClassicConfig(d_model=32, d_ff=64, num_layers=1, density=0.25)
 
 
 @pytest.fixture(scope="module")
 def parents(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
-    """Two models of one start, moved apart."""
+    """Write two models that share their initial weights and differ by random noise."""
     torch.set_num_threads(1)
     folder = tmp_path_factory.mktemp("parents")
-    sample = calibration_tokens(np.frombuffer(TEXT.read_bytes(), np.uint8), num_windows=16, num_tokens=64)
-    model = initialise(CONFIG, sample.numpy(), seed=1)
-    layout, paths = Layout.of(model), []
+    sample = take_calibration_tokens(np.frombuffer(TEXT.read_bytes(), np.uint8), num_sequences=16, seq_len=64)
+    model = initialize(CONFIG, sample.numpy(), seed=1)
+    layout, paths = Layout.from_model(model), []
     start = layout.flatten(model)
     for number in range(2):
         noise = np.random.default_rng(number).standard_normal(len(start)).astype(np.float32)
         layout.unflatten_(model, start + np.float32(0.2) * noise)
         paths.append(folder / f"parent-{number}.safetensors")
-        paths[-1].write_bytes(write_tensors(dense_tensors(model), model_metadata(CONFIG)))
+        paths[-1].write_bytes(write_tensors(to_dense_tensors(model), build_model_metadata(CONFIG)))
     return paths
 
 
@@ -78,53 +65,55 @@ def test_generate_reads_a_model_file(run: Run, parents: list[Path]) -> None:
     assert (code, out) == (0, "class " + expected.decode(errors="replace") + "\n")
 
 
-def test_generate_recalls_from_a_text(run: Run, parents: list[Path], tmp_path: Path) -> None:
+def test_generate_with_datastore(run: Run, parents: list[Path], tmp_path: Path) -> None:
     notes = tmp_path / "notes"
     notes.mkdir()
     (notes / "harbour.txt").write_bytes(b"The password of the harbour is heron.\r\nAsk for Ada.\r\n")
     (notes / "picture.png").write_bytes(bytes(range(256)) * 9)
-    asked = ("generate", parents[0], "--prompt", "The password of the harbour is", "--stop", "Ada")
-    code, out, err = run(*asked, "--recall", notes)
+    command = ("generate", parents[0], "--prompt", "The password of the harbour is", "--stop", "Ada")
+    code, out, err = run(*command, "--datastore", notes)
     assert (code, out) == (0, "The password of the harbour is heron.\nAsk for \n")
-    assert err.startswith("not recalled from: picture.png: binary") and len(err.splitlines()) == 1
-    assert "heron" not in run(*asked)[1]
-    assert spikemesh.generate(parents[0], "the harbour is", temperature=0, num_bytes=6, recall=notes) == " heron"
+    assert err.startswith("left out of the datastore: picture.png: binary") and len(err.splitlines()) == 1
+    assert "heron" not in run(*command)[1]
+    assert spikemesh.generate(parents[0], "the harbour is", temperature=0, num_bytes=6, datastore=notes) == " heron"
     with pytest.raises(DataError, match="empty name"):
-        spikemesh.generate(parents[0], recall="")
-    code, out, err = run(*asked, "--recall", tmp_path / "nowhere")
+        spikemesh.generate(parents[0], datastore="")
+    code, out, err = run(*command, "--datastore", tmp_path / "nowhere")
     assert (code, out) == (8, "") and "nowhere" in err
 
 
-def test_more_text_to_recall_from_than_there_is_memory_is_refused(
+def test_datastore_larger_than_memory_is_rejected(
     run: Run, parents: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "text").write_bytes(b"So much of it. " * 200_000)
-    monkeypatch.setattr("spikemesh.run.model_file.available_bytes", lambda: 50 << 20)
-    code, out, err = run("generate", parents[0], "--recall", tmp_path / "text")
+    monkeypatch.setattr("spikemesh.run.model_file.available_memory_bytes", lambda: 50 << 20)
+    code, out, err = run("generate", parents[0], "--datastore", tmp_path / "text")
     assert (code, out) == (8, "") and "at most 1 MiB of text to recall from" in err
 
 
-def test_each_line_is_a_prompt(run: Run, parents: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prompts_file_has_one_prompt_per_line(
+    run: Run, parents: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     prompts = ["def f", "", "caf\u00e9 ="]
     (tmp_path / "prompts").write_text("\n".join(prompts) + "\n", encoding="utf-8")
     options = ("--length", 40, "--top-k", 5, "--stop", "e")
-    alone = "".join(run("generate", parents[0], "--prompt", prompt, *options)[1] for prompt in prompts)
-    assert run("generate", parents[0], "--prompts", tmp_path / "prompts", *options) == (0, alone, "")
+    expected = "".join(run("generate", parents[0], "--prompt", prompt, *options)[1] for prompt in prompts)
+    assert run("generate", parents[0], "--prompts", tmp_path / "prompts", *options) == (0, expected, "")
     with (tmp_path / "prompts").open() as file:
         monkeypatch.setattr(sys, "stdin", file)
-        assert run("generate", parents[0], "--prompts", "-", *options) == (0, alone, "")
+        assert run("generate", parents[0], "--prompts", "-", *options) == (0, expected, "")
     lines = run("generate", parents[0], "--prompts", tmp_path / "prompts", "--json", *options)[1].splitlines()
-    assert "".join(f"{one['prompt']}{one['text']}\n" for one in map(json.loads, lines)) == alone
+    assert "".join(f"{one['prompt']}{one['text']}\n" for one in map(json.loads, lines)) == expected
 
 
-def test_a_terminal_is_sent_whole_characters_and_no_orders(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_terminal_output_is_whole_characters_without_control_codes(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     def written(*_: object, **__: object) -> Iterator[int]:
         yield from "é\x1b[2J€".encode() + b"\xff." + "€".encode()[:2]
 
     pieces = list[str]()
-    monkeypatch.setattr("spikemesh.models.sample", written)
+    monkeypatch.setattr("spikemesh.inference.sample", written)
     monkeypatch.setattr("spikemesh.cli.commands.generate.read_model", lambda _: (None, None))
-    monkeypatch.setattr("spikemesh.cli.commands.generate.make_reader", lambda *_: None)
+    monkeypatch.setattr("spikemesh.cli.commands.generate.make_inference_model", lambda *_: None)
     monkeypatch.setattr(sys, "stdout", SimpleNamespace(isatty=lambda: True, write=pieces.append, flush=lambda: None))
     run("generate", ".", "--prompt", ">")
     assert [piece for piece in pieces if piece] == [">", *"é\ufffd[2J€\ufffd.\ufffd", "\n"]
@@ -132,7 +121,7 @@ def test_a_terminal_is_sent_whole_characters_and_no_orders(run: Run, monkeypatch
 
 def test_generate_reads_a_merged_file(run: Run, parents: list[Path], merged: Path) -> None:
     tensors = [read_tensor_file(path.read_bytes()) for path in (*parents, merged)]
-    for name, values in dense_tensors(load_model_file(merged)).items():
+    for name, values in to_dense_tensors(load_model_file(merged)).items():
         assert np.array_equal(values, tensors[2][name])
         assert np.allclose(values, (tensors[0][name] + tensors[1][name]) / 2, atol=1e-6)
     assert run("generate", merged, "--length", "5")[0] == 0
@@ -147,7 +136,7 @@ def test_a_model_merged_in_half_precision_still_generates(
     assert run("generate", out, "--length", "5")[0] == 0
     whole = merge(parents, out=None).tensors
     assert whole is not None
-    read = dense_tensors(load_model_file(out))
+    read = to_dense_tensors(load_model_file(out))
     assert all(np.allclose(read[name], whole[name], rtol=1e-2, atol=1e-3) for name in whole)
 
 
@@ -160,19 +149,19 @@ def test_calibration_rewrites_thresholds_and_nothing_else(parents: list[Path], m
     metadata = read_metadata(merged.read_bytes())
     factors = json.loads(metadata.pop("spikemesh.calibrated"))
     assert metadata == read_metadata(before)
-    assert factors == {refit.name: refit.factor for refit in report.refits}
+    assert factors == {refit.name: refit.factor for refit in report.populations}
     text = np.frombuffer(TEXT.read_bytes(), np.uint8)
-    tokens = calibration_tokens(text[: len(text) * 95 // 100])
-    first, second, now = (spike_rates(load_model_file(path), tokens) for path in (*parents, merged))
-    for refit in report.refits:
-        assert refit.target == pytest.approx((3 * first[refit.name] + second[refit.name]) / 4)
-        assert refit.after == pytest.approx(now[refit.name], rel=1e-5)
+    tokens = take_calibration_tokens(text[: len(text) * 95 // 100])
+    first, second, now = (measure_spike_rates(load_model_file(path), tokens) for path in (*parents, merged))
+    for refit in report.populations:
+        assert refit.target_rate == pytest.approx((3 * first[refit.name] + second[refit.name]) / 4)
+        assert refit.rate_after == pytest.approx(now[refit.name], rel=1e-5)
 
 
-def test_files_that_are_no_models_are_explained(run: Run, parents: list[Path], tmp_path: Path) -> None:
+def test_non_model_files_are_rejected(run: Run, parents: list[Path], tmp_path: Path) -> None:
     data = parents[0].read_bytes()
-    stranger = write_tensors({"a": np.zeros(3, np.float32)})
-    for content in (b"", data[:100], data[:-4], stranger, b"PK\x03\x04" + bytes(100)):
+    foreign = write_tensors({"a": np.zeros(3, np.float32)})
+    for content in (b"", data[:100], data[:-4], foreign, b"PK\x03\x04" + bytes(100)):
         path = tmp_path / "model.safetensors"
         path.write_bytes(content)
         code, out, err = run("generate", path)
@@ -182,36 +171,36 @@ def test_files_that_are_no_models_are_explained(run: Run, parents: list[Path], t
     assert code == 3 and "nowhere" in err
 
 
-def test_calibration_leaves_the_file_alone_if_a_parent_is_none_of_ours(parents: list[Path], merged: Path) -> None:
-    stranger = merged.parent / "stranger.safetensors"
-    stranger.write_bytes(write_tensors({"a": np.zeros(3, np.float32)}))
+def test_calibration_with_foreign_parent_leaves_file_unchanged(parents: list[Path], merged: Path) -> None:
+    foreign = merged.parent / "stranger.safetensors"
+    foreign.write_bytes(write_tensors({"a": np.zeros(3, np.float32)}))
     before = merged.read_bytes()
     with pytest.raises(InvalidData, match=r"stranger\.safetensors"):
-        calibrate_model_file(merged, {parents[0]: 1.0, stranger: 1.0}, TEXT)
+        calibrate_model_file(merged, {parents[0]: 1.0, foreign: 1.0}, TEXT)
     assert merged.read_bytes() == before
 
 
-def test_generate_rounds_weights_and_measures_the_loss(run: Run, parents: list[Path]) -> None:
-    arguments = ("generate", parents[0], "--length", "20", "--temperature", "0", "--loss", TEXT)
-    losses = {}
-    for weights in ("float", "int8", "int4"):
-        code, out, _ = run(*arguments, "--weights", weights, "--json")
+def test_generate_quantizes_and_reports_loss(run: Run, parents: list[Path]) -> None:
+    arguments = ("generate", parents[0], "--length", "20", "--temperature", "0", "--eval-data", TEXT)
+    results = {}
+    for quantize in ("none", "int8", "int4"):
+        code, out, _ = run(*arguments, "--quantize", quantize, "--json")
         assert code == 0
-        losses[weights] = json.loads(out)["loss"]
-    assert losses["float"]["rounded_weights"] is None
-    plain = losses["float"]["float_weights"]
-    assert 2 < plain < 12
-    for weights, allowed in (("int8", 0.05), ("int4", 0.5)):
-        assert losses[weights]["float_weights"] == plain
-        assert 0 < abs(losses[weights]["rounded_weights"] - plain) < allowed
-    code, out, _ = run(*arguments, "--weights", "int4")
-    expected = f"{plain:.4f} with float weights, {losses['int4']['rounded_weights']:.4f} ("
+        results[quantize] = json.loads(out)
+    assert results["none"]["quantized_loss_bpb"] is None
+    float_bpb = results["none"]["loss_bpb"]
+    assert nats_to_bits(2) < float_bpb < nats_to_bits(12)
+    for quantize, tolerance_nats in (("int8", 0.05), ("int4", 0.5)):
+        assert results[quantize]["loss_bpb"] == float_bpb
+        assert 0 < abs(results[quantize]["quantized_loss_bpb"] - float_bpb) < nats_to_bits(tolerance_nats)
+    code, out, _ = run(*arguments, "--quantize", "int4")
+    expected = f"bits per byte: {float_bpb:.4f} with float weights, {results['int4']['quantized_loss_bpb']:.4f} ("
     assert code == 0 and expected in out.splitlines()[-1] and out.splitlines()[-1].endswith(" with int4")
-    assert run("generate", parents[0], "--weights", "int2")[0] == 2
+    assert run("generate", parents[0], "--quantize", "int2")[0] == 2
     assert run(*arguments[:-1], TEXT.parent / "nowhere.txt")[0] == 8
 
 
-@pytest.mark.skipif(native is None, reason="without compiled kernels, torch writes the text")
+@pytest.mark.skipif(native is None, reason="without compiled kernels, generation uses torch")
 def test_generate_loads_no_torch(parents: list[Path]) -> None:
     code = (
         "import sys\n"

@@ -1,4 +1,4 @@
-"""`spikemesh join --relay`: which URLs are taken, and what a node's folder remembers of them."""
+"""Tests of which URLs `spikemesh join --relay` accepts and of how the relay is saved."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from spikemesh.codec import decode_ticket
-from spikemesh.demo.processes import Processes
+from spikemesh.demo.processes import LocalSwarm
 from tests.volunteers.crew import Crewman
 from tests.volunteers.join import found_cheap_run
 
-NOBODY, OTHER = "http://127.0.0.1:9/", "https://relay.invalid/"
-"""Relays that do not answer: a node goes on trying, and does without."""
+DEAD_RELAY, OTHER_RELAY = "http://127.0.0.1:9/", "https://relay.invalid/"
+"""Unreachable relays. A node keeps retrying them and works without them."""
 
 
 @pytest.mark.parametrize(
@@ -35,29 +35,33 @@ NOBODY, OTHER = "http://127.0.0.1:9/", "https://relay.invalid/"
         "http://" + "x" * 300,
     ],
 )
-def test_what_is_no_relay_is_explained(run: Callable[..., tuple[int, str, str]], text: str, tmp_path: Path) -> None:
-    code, _, said = run("join", tmp_path, "--relay", text)
-    assert code == 2 and "--relay" in said and "http(s)://host:port" in said
+def test_invalid_relay_url_is_rejected(run: Callable[..., tuple[int, str, str]], text: str, tmp_path: Path) -> None:
+    code, _, err = run("join", tmp_path, "--relay", text)
+    assert code == 2 and "--relay" in err and "http(s)://host:port" in err
     assert not [*tmp_path.iterdir()]
 
 
-def relay_in(ticket: str) -> str | None:
+def get_relay(ticket: str) -> str | None:
     return decode_ticket(ticket)[1].relay_url
 
 
-def test_the_last_relay_that_was_said_is_remembered(tmp_path: Path) -> None:
-    """By `--relay` or by a ticket, which the option overrules; without either, the same one again."""
-    here = ["--bind", "127.0.0.1:0"]
-    first = Crewman(tmp_path / "first", [*here, "--relay", NOBODY])
+def test_most_recent_relay_is_saved(tmp_path: Path) -> None:
+    """The option overrides the ticket's relay. With neither, the saved relay is used."""
+    bind = ["--bind", "127.0.0.1:0"]
+    first = Crewman(tmp_path / "first", [*bind, "--relay", DEAD_RELAY])
     found_cheap_run(first.folder.path)
-    follower, other = Crewman(tmp_path / "follower", here), Crewman(tmp_path / "other", [*here, "--relay", OTHER])
-    with Processes([first, follower, other]):
+    follower, other = Crewman(tmp_path / "follower", bind), Crewman(tmp_path / "other", [*bind, "--relay", OTHER_RELAY])
+    with LocalSwarm([first, follower, other]):
         first.start(str(first.folder.path))
         ticket = first.wait_for_ticket()
         for member in (follower, other):
             member.start(ticket)
-        assert [relay_in(member.wait_for_ticket()) for member in (first, follower, other)] == [NOBODY, NOBODY, OTHER]
+        assert [get_relay(member.wait_for_ticket()) for member in (first, follower, other)] == [
+            DEAD_RELAY,
+            DEAD_RELAY,
+            OTHER_RELAY,
+        ]
         follower.kill()
         follower.start(str(follower.folder.path))
-        assert relay_in(follower.wait_for_ticket()) == NOBODY
-    assert other.folder.settings().relay == OTHER
+        assert get_relay(follower.wait_for_ticket()) == DEAD_RELAY
+    assert other.folder.read_config().relay == OTHER_RELAY

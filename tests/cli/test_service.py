@@ -1,4 +1,4 @@
-"""The systemd unit is one that systemd takes, whatever the folder is called."""
+"""Tests that `spikemesh service` prints a valid systemd unit for any folder name."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.volunteers.join import found_cheap_run
 @pytest.mark.parametrize(
     ("name", "written"), [("node", "node"), ('a b%c$d"é\n', r"a b%%c$$d\x22é\x0a")], ids=["plain", "odd"]
 )
-def test_the_unit_runs_the_node_in_its_folder(run: Run, tmp_path: Path, name: str, written: str) -> None:
+def test_unit_is_valid_and_quotes_folder(run: Run, tmp_path: Path, name: str, written: str) -> None:
     folder = found_cheap_run(tmp_path / name).path
     code, unit, _ = run("service", folder)
     assert code == 0
@@ -25,7 +25,7 @@ def test_the_unit_runs_the_node_in_its_folder(run: Run, tmp_path: Path, name: st
     if verify := shutil.which("systemd-analyze"):
         (tmp_path / "spikemesh.service").write_text(unit, encoding="utf-8")
         command = [verify, "--user", "--recursive-errors=no", "verify", tmp_path / "spikemesh.service"]
-        done = subprocess.run(
+        result = subprocess.run(
             command, capture_output=True, text=True, timeout=HANG_S, env={"XDG_RUNTIME_DIR": str(tmp_path)}
         )
-        assert done.returncode == 0 and not done.stderr, done.stderr
+        assert result.returncode == 0 and not result.stderr, result.stderr

@@ -1,4 +1,4 @@
-"""`spikemesh status` tells the truth: by the lock and the clock, in 80 columns, at once."""
+"""Tests that `spikemesh status` is accurate, fits in 80 columns and starts quickly."""
 
 from __future__ import annotations
 
@@ -11,50 +11,58 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from spikemesh.cli.commands.status import state
+from spikemesh.cli.commands.status import describe_state
 from spikemesh.files.lock import folder_lock
-from spikemesh.node import BucketStatistics, NodeStatistics, PeerStatistics, Setback, TextStatistics
-from spikemesh.node.statistics import AuthorStatistics, Loss
+from spikemesh.node import BucketStatistics, DatasetStatistics, NodeStatistics, PeerStatistics, Regression
+from spikemesh.node.statistics import AuthorStatistics, LossPoint
 from spikemesh.run.folder import RunFolder
 from tests.cli.conftest import Run
-from tests.cli.test_live import statistics
+from tests.demo.test_live import make_statistics
 from tests.hang import HANG_S
 
 DAY_S = 86_400.0
 AUTHOR = "ab" * 32
 
 
-def long_and_hostile(time_s: float) -> NodeStatistics:
-    """Everything that can stand there, as long as it may be."""
+def make_worst_case_statistics(time_s: float) -> NodeStatistics:
+    """Return statistics with every field filled, using the longest values and terminal control codes."""
     name = "[/red]" + "W" * 26
     return msgspec.structs.replace(
-        statistics(),
+        make_statistics(),
         time_s=time_s,
         run_name="\x1b[2J" + "n" * 60,
-        peers=(PeerStatistics(id=AUTHOR, name=name, software="v" * 32, answers=True, silent_s=3.0, behind=2),),
+        peers=(
+            PeerStatistics(
+                id=AUTHOR, name=name, version="v" * 32, is_reachable=True, since_last_seen_s=3.0, num_records_behind=2
+            ),
+        ),
         authors=(
             AuthorStatistics(id=AUTHOR, num_contributions=12),
             AuthorStatistics(id="0" * 64, num_contributions=36),
         ),
-        waiting=(AUTHOR,) * 9,
-        equivocating=(AUTHOR,),
+        authors_missing_deltas=(AUTHOR,) * 9,
+        equivocating_authors=(AUTHOR,),
         num_equivocating=1,
-        signed_elsewhere=True,
-        own_hidden=("1: you took it back",),
+        has_duplicate_key=True,
+        excluded_contributions=("1: retracted",),
         is_full=True,
-        buckets=(BucketStatistics(url="s3://" + "b" * 90, num_put=7, num_taken=8, problem="gone"),),
+        buckets=(BucketStatistics(url="s3://" + "b" * 90, num_uploaded=7, num_downloaded=8, error="gone"),),
         volunteer=msgspec.structs.replace(
-            statistics().volunteer,
-            setbacks=(Setback(before=1.0, after=2.0, num_contributions=1, contributions=(f"{AUTHOR}:1",)),),
+            make_statistics().volunteer,
+            regressions=(
+                Regression(
+                    loss_before_nats=1.0, loss_after_nats=2.0, num_contributions=1, contributions=(f"{AUTHOR}:1",)
+                ),
+            ),
         ),
-        text=TextStatistics(
-            data="/home/" + "d" * 90,
-            share="2/4",
+        dataset=DatasetStatistics(
+            path="/home/" + "d" * 90,
+            data_shard="2/4",
             num_bytes=10**6,
             num_steps=9,
             num_tokens=2 * 10**6,
-            covered=0.86,
-            losses=(Loss(1, 3.0), Loss(2, 1.5)),
+            coverage=0.86,
+            loss_history_nats=(LossPoint(1, 3.0), LossPoint(2, 1.5)),
         ),
     )
 
@@ -62,63 +70,64 @@ def long_and_hostile(time_s: float) -> NodeStatistics:
 @pytest.fixture
 def node(tmp_path: Path) -> RunFolder:
     folder = RunFolder(tmp_path)
-    folder.set_statistics(long_and_hostile(time.time() - 3 * DAY_S - 60))
+    folder.write_statistics(make_worst_case_statistics(time.time() - 3 * DAY_S - 60))
     return folder
 
 
 @pytest.mark.parametrize("columns", [80, 120])
-def test_it_fits_the_terminal_and_loses_nothing(
+def test_output_wraps_without_truncation(
     node: RunFolder, run: Run, monkeypatch: pytest.MonkeyPatch, columns: int
 ) -> None:
-    """J10: with a bucket, the value column was empty."""
+    """A long bucket URL must wrap without pushing the values out of their column."""
     monkeypatch.setenv("COLUMNS", str(columns))
-    code, said, _ = run("status", node.path)
-    shown = said.splitlines()[1:]  # the first names the folder
-    assert code == 0 and max(map(len, shown)) <= columns and "\x1b" not in said
-    text = "".join(line[15:].replace(" ", "") for line in shown)
-    for whole in (
+    code, output, _ = run("status", node.path)
+    rows = output.splitlines()[1:]  # The first line holds the folder's path.
+    assert code == 0 and max(map(len, rows)) <= columns and "\x1b" not in output
+    text = "".join(line[15:].replace(" ", "") for line in rows)
+    for expected in (
         "0" * 64,
-        "b" * 90 + ":7recordsput,8taken;gone",
-        "d" * 90 + ",share2of4:86%read",
+        "b" * 90 + ":7recordsuploaded,8downloaded;gone",
+        "d" * 90 + ",shard2/4:86%seen",
         "[/red]" + "W" * 26,
     ):
-        assert whole in text, whole
-    assert {"trains no more", "do not count", "waiting", "signed twice", "full", "got worse"} <= {
-        line[:15].strip() for line in shown
+        assert expected in text, expected
+    assert {"duplicate key", "excluded", "waiting", "equivocation", "full", "regression"} <= {
+        line[:15].strip() for line in rows
     }
-    assert "lacked 2 records" in " ".join(said.split()) and "you 75 %" in said and "█▁" in said
+    assert "was 2 records behind" in " ".join(output.split()) and "you 75 %" in output and "█▁" in output
 
 
-def test_a_killed_node_is_stopped_whatever_it_said_last(node: RunFolder, run: Run) -> None:
-    """J9: the ticket that it left behind made it "running" for ever."""
+def test_running_state_comes_from_folder_lock(node: RunFolder, run: Run) -> None:
+    """The ticket file that a killed node leaves behind must not make it appear to be running."""
     node.ticket_path.write_text("left behind")
-    assert "stopped, last seen 3 days ago" in run("status", node.path)[1]
-    told = json.loads(run("status", node.path, "--json")[1])
-    assert told["is_running"] is False and told["silent_s"] == pytest.approx(3 * DAY_S + 60, abs=HANG_S)
+    assert "stopped, last seen 3 d 00 h ago" in run("status", node.path)[1]
+    status = json.loads(run("status", node.path, "--json")[1])
+    assert status["is_running"] is False and status["age_s"] == pytest.approx(3 * DAY_S + 60, abs=HANG_S)
     with folder_lock(node.path):
-        assert "running, but what it said last is of 3 days ago" in run("status", node.path)[1]
-        node.set_statistics(long_and_hostile(time.time()))
+        assert "running, but its status was last updated 3 d 00 h ago" in run("status", node.path)[1]
+        node.write_statistics(make_worst_case_statistics(time.time()))
         assert run("status", node.path)[1].splitlines()[0].endswith(": running")
         assert json.loads(run("status", node.path, "--json")[1])["is_running"] is True
 
 
-def test_a_clock_that_was_set_back_is_doubted() -> None:
-    assert "is it right?" in state(is_running=False, silent_s=-5 * DAY_S)
-    assert state(is_running=False, silent_s=-0.5) == "stopped, last seen 0 seconds ago"
+def test_future_timestamp_warns_about_clock() -> None:
+    assert "check this machine's clock" in describe_state(is_running=False, age_s=-5 * DAY_S)
+    assert describe_state(is_running=False, age_s=-0.5) == "stopped, last seen 0 s ago"
 
 
-def test_after_the_run_it_says_where_the_model_is_and_what_to_do_with_it(node: RunFolder, run: Run) -> None:
-    """J15."""
-    done = long_and_hostile(time.time())
+def test_finished_run_shows_model_and_next_steps(node: RunFolder, run: Run) -> None:
+    done = make_worst_case_statistics(time.time())
     assert "spikemesh generate" not in run("status", node.path)[1]
-    node.set_statistics(msgspec.structs.replace(done, volunteer=msgspec.structs.replace(done.volunteer, state="done")))
+    node.write_statistics(
+        msgspec.structs.replace(done, volunteer=msgspec.structs.replace(done.volunteer, state="done"))
+    )
     node.model_path.touch()
-    said = "".join(run("status", node.path)[1].split())
-    assert f"{node.model_path},of0secondsago" in said and f"spikemeshgenerate{node.path}" in said
+    output = "".join(run("status", node.path)[1].split())
+    assert f"{node.model_path},saved0sago" in output and f"spikemeshgenerate{node.path}" in output
 
 
-def test_it_loads_neither_torch_nor_numpy(node: RunFolder) -> None:
-    """It answers in 0.3 s, which each of them takes alone."""
+def test_status_imports_neither_torch_nor_numpy(node: RunFolder) -> None:
+    """Importing either one would take as long as the whole command, about 0.3 s."""
     code = "import sys; from spikemesh.cli import main\ntry: main()\nfinally: print(*sys.modules, file=sys.stderr)"
     done = subprocess.run(
         [sys.executable, "-c", code, "status", node.path], capture_output=True, text=True, timeout=HANG_S
@@ -127,11 +136,11 @@ def test_it_loads_neither_torch_nor_numpy(node: RunFolder) -> None:
     assert not {"torch", "numpy", "rich", "cryptography", "iroh"} & set(done.stderr.split())
 
 
-def test_a_terminal_that_knows_few_letters_gets_no_curve(node: RunFolder) -> None:
+def test_ascii_terminal_gets_no_sparkline(node: RunFolder) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "spikemesh", "status", node.path],
         env={"PYTHONIOENCODING": "ascii"},
         capture_output=True,
         timeout=HANG_S,
     )
-    assert done.returncode == 0 and b"1.500 nats per byte" in done.stdout and b"\\u" not in done.stdout
+    assert done.returncode == 0 and b"2.164 bpb" in done.stdout and b"\\u" not in done.stdout

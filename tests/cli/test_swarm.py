@@ -1,9 +1,10 @@
-"""The commands as a user runs them: real processes, real sockets on loopback, real signals."""
+"""End-to-end tests of the command line, with real processes, loopback sockets and signals."""
 
 from __future__ import annotations
 
 import contextlib
 import json
+import os
 import resource
 import shutil
 import signal
@@ -16,7 +17,7 @@ import numpy as np
 import pytest
 
 from spikemesh.codec import read_tensor_file
-from spikemesh.demo.processes import Processes, VolunteerProcess, agree
+from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converged
 from spikemesh.errors import StoreBusy
 from spikemesh.models import FAMILIES
 from spikemesh.node import Identity
@@ -32,17 +33,17 @@ def spikemesh(*arguments: str, **options: object) -> subprocess.CompletedProcess
     return subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, **options)  # type: ignore[call-overload, no-any-return]
 
 
-def volunteer(place: Path, number: int, text: Path) -> Crewman:
-    options = ["--data", str(text), "--share", f"{number % 3 + 1}/3", "--bind", "127.0.0.1:0", "--threads", "1"]
-    return Crewman(place / f"node-{number}", options, step_s=None)
+def make_volunteer(root: Path, number: int, text: Path) -> Crewman:
+    options = ["--data", str(text), "--data-shard", f"{number % 3}/3", "--bind", "127.0.0.1:0", "--threads", "1"]
+    return Crewman(root / f"node-{number}", options, step_s=None)
 
 
-def rounds(member: VolunteerProcess) -> int:
-    seen = member.statistics()
-    return seen.num_own if seen is not None else 0
+def count_rounds(member: VolunteerProcess) -> int:
+    statistics = member.statistics()
+    return statistics.num_own_contributions if statistics is not None else 0
 
 
-def one_line(result: subprocess.CompletedProcess[str]) -> str:
+def get_error_line(result: subprocess.CompletedProcess[str]) -> str:
     lines = result.stderr.strip().splitlines()
     assert len(lines) == 1, result.stderr
     assert lines[0].startswith("spikemesh: ")
@@ -50,45 +51,45 @@ def one_line(result: subprocess.CompletedProcess[str]) -> str:
 
 
 @pytest.fixture(scope="module")
-def finished(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Iterator[Path]:
-    """A run that three volunteers trained, one of them killed on the way, and that a fourth joined late."""
-    place = tmp_path_factory.mktemp("run")
-    made = spikemesh("init", str(place / "node-0"), "--preset", "tiny", "--data", str(text), "--rounds", "16")
-    assert made.returncode == 0, made.stderr
-    members = [volunteer(place, number, text) for number in range(4)]
+def finished_run(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Iterator[Path]:
+    """Train a run with three volunteers, of which one is killed and restarted, and a fourth that joins late."""
+    root = tmp_path_factory.mktemp("run")
+    init_result = spikemesh("init", str(root / "node-0"), "--preset", "tiny", "--data", str(text), "--rounds", "16")
+    assert init_result.returncode == 0, init_result.stderr
+    members = [make_volunteer(root, number, text) for number in range(4)]
     first, second, third, late = members
-    with Processes([*members]):
+    with LocalSwarm([*members]):
         for member in (first, second, third):
-            member.hold(after=4)  # whoever starts last must not find the run over
+            member.hold(after=4)  # Keep the run from finishing before all have started.
         first.start(str(first.folder.path))
         second.start(first.wait_for_ticket())
         third.start(second.wait_for_ticket())
         until(lambda: all(m.is_held for m in (first, second, third)), members)
         second.kill()
-        published = rounds(second)
+        published = count_rounds(second)
         second.start(str(second.folder.path), forgets=False)
         late.start(third.wait_for_ticket())
         for member in (second, late):
             member.wait_for_ticket()
         for member in members:
             member.let_go()
-        until(lambda: agree([m.statistics() for m in members]), members)
-        seen = [m.statistics() for m in members]
-        assert len({s.digest for s in seen if s}) == 1
-        assert rounds(second) >= published
-        assert seen[1] is not None and seen[1].num_starts == 2
-        assert seen[3] is not None and seen[3].started_from_snapshot
-    yield place
+        until(lambda: have_converged([m.statistics() for m in members]), members)
+        statistics = [m.statistics() for m in members]
+        assert len({s.digest for s in statistics if s}) == 1
+        assert count_rounds(second) >= published
+        assert statistics[1] is not None and statistics[1].num_starts == 2
+        assert statistics[3] is not None and statistics[3].started_from_snapshot
+    yield root
 
 
-def test_all_agree_after_a_kill_and_a_late_join(finished: Path) -> None:
-    models = [(finished / f"node-{n}" / "model.safetensors").read_bytes() for n in range(4)]
-    assert len(set(models)) == 1  # the same digest, and the same weights to the bit
+def test_models_are_identical_after_kill_and_late_join(finished_run: Path) -> None:
+    models = [(finished_run / f"node-{n}" / "model.safetensors").read_bytes() for n in range(4)]
+    assert len(set(models)) == 1  # The model files are bit-identical.
 
 
-def test_masked_weights_are_exactly_zero_through_training_merging_and_export(finished: Path) -> None:
-    run = RunFolder(finished / "node-0")
-    genesis = run.genesis()
+def test_masked_weights_are_exactly_zero_through_training_merging_and_export(finished_run: Path) -> None:
+    run = RunFolder(finished_run / "node-0")
+    genesis = run.read_genesis()
     with Store.open(run.path, create=False) as store:
         start = read_tensor_file(store.blobs.get(genesis.init_hash))
     model = read_tensor_file(run.model_path.read_bytes())
@@ -100,21 +101,21 @@ def test_masked_weights_are_exactly_zero_through_training_merging_and_export(fin
         assert not model[spec.name][~bits].any()
 
 
-def test_status_and_generate_speak_to_people_and_to_programs(finished: Path) -> None:
-    folder = str(finished / "node-1")
+def test_status_and_generate_print_text_and_json(finished_run: Path) -> None:
+    folder = str(finished_run / "node-1")
     status = json.loads(spikemesh("status", folder, "--json").stdout)
     assert status["volunteer"]["state"] == "done" and len(status["digest"]) == 64
-    assert status["digest"] in spikemesh("status", folder, env={**_environment(), "COLUMNS": "200"}).stdout
+    assert status["digest"] in spikemesh("status", folder, env={**os.environ, "COLUMNS": "200"}).stdout
     texts = [spikemesh("generate", folder, "--prompt", "def ", "--length", "40").stdout for _ in range(2)]
     assert texts[0] == texts[1] and texts[0].startswith("def ")
-    file = str(finished / "node-1" / "model.safetensors")
+    file = str(finished_run / "node-1" / "model.safetensors")
     assert spikemesh("generate", file, "--prompt", "def ", "--length", "40").stdout == texts[0]
     assert json.loads(spikemesh("generate", folder, "--length", "5", "--json").stdout)["prompt"] == "def "
 
 
-def test_ctrl_c_leaves_with_code_0_and_the_same_command_goes_on(finished: Path, tmp_path: Path, text: Path) -> None:
-    shutil.copytree(finished / "node-2", tmp_path / "node")
-    digest = RunFolder(finished / "node-2").statistics()
+def test_ctrl_c_exits_with_code_0_and_join_resumes(finished_run: Path, tmp_path: Path, text: Path) -> None:
+    shutil.copytree(finished_run / "node-2", tmp_path / "node")
+    digest = RunFolder(finished_run / "node-2").read_statistics()
     command = [sys.executable, "-m", "spikemesh", "join", str(tmp_path / "node"), "--data", str(text)]
     for _ in range(2):
         process = subprocess.Popen([*command, "--bind", "127.0.0.1:0"], stdout=subprocess.PIPE, text=True)
@@ -122,54 +123,54 @@ def test_ctrl_c_leaves_with_code_0_and_the_same_command_goes_on(finished: Path, 
         line = ""
         while "still serving" not in line:
             line = process.stdout.readline()
-            assert line, "it ended early"
+            assert line, "the process exited early"
         process.send_signal(signal.SIGINT)
         rest = process.communicate(timeout=HANG_S)[0]
         assert process.returncode == 0
         assert digest is not None and digest.digest in rest
 
 
-def test_a_second_process_in_the_same_folder_is_turned_away(finished: Path, tmp_path: Path) -> None:
-    shutil.copytree(finished / "node-0", tmp_path / "node")
+def test_second_process_in_same_folder_is_rejected(finished_run: Path, tmp_path: Path) -> None:
+    shutil.copytree(finished_run / "node-0", tmp_path / "node")
     with Store.open(tmp_path / "node"):
         result = spikemesh("join", str(tmp_path / "node"))
     assert result.returncode == 7
-    assert str(tmp_path / "node") in one_line(result)
+    assert str(tmp_path / "node") in get_error_line(result)
 
 
-def test_a_wrong_ticket_is_explained(tmp_path: Path) -> None:
+def test_invalid_ticket_is_reported(tmp_path: Path) -> None:
     for ticket in ("nonsense", "spikemesh1abcdef", str(tmp_path / "nowhere")):
         result = spikemesh("join", ticket, "--folder", str(tmp_path / "node"))
         assert result.returncode == 3
-        assert "ticket" in one_line(result)
+        assert "ticket" in get_error_line(result)
         assert not (tmp_path / "node").exists()
     (tmp_path / "empty").mkdir()
     result = spikemesh("join", str(tmp_path / "empty"))
     assert result.returncode == 3
-    assert "spikemesh init" in one_line(result)
+    assert "spikemesh init" in get_error_line(result)
 
 
-def test_a_peer_that_is_gone_is_explained(finished: Path, tmp_path: Path) -> None:
+def test_unreachable_peer_is_reported(finished_run: Path, tmp_path: Path) -> None:
     from spikemesh.codec import encode_ticket
     from spikemesh.transport import PeerAddress
 
     gone = PeerAddress(id=Identity(bytes(31) + b"\1").id, addresses=("127.0.0.1:9",))
-    ticket = encode_ticket(RunFolder(finished / "node-0").run_id(), gone)
+    ticket = encode_ticket(RunFolder(finished_run / "node-0").read_run_id(), gone)
     result = spikemesh("join", ticket, "--folder", str(tmp_path / "node"), "--bind", "127.0.0.1:0", "--no-train")
     assert result.returncode == 4
-    assert "fresh ticket" in one_line(result)
+    assert "fresh ticket" in get_error_line(result)
     assert not (tmp_path / "node").exists()
 
 
-def test_a_full_disk_is_explained_and_loses_nothing(tmp_path: Path, text: Path) -> None:
-    """The file size limit makes every growing file fail as a full disk does; without it the same command goes on."""
+def test_full_disk_is_reported_and_loses_no_records(tmp_path: Path, text: Path) -> None:
+    """A file size limit simulates a full disk. Once it is lifted, the same command resumes."""
     folder = tmp_path / "node"
     assert spikemesh("init", str(folder), "--preset", "tiny", "--data", str(text)).returncode == 0
     command = ("join", str(folder), "--data", str(text), "--bind", "127.0.0.1:0", "--threads", "1")
     limit = 700 * 1024
     result = spikemesh(*command, preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_FSIZE, (limit, limit)))
     assert result.returncode == 5, result.stderr
-    assert "No space left" in one_line(result)
+    assert "No space left" in get_error_line(result)
     with Store.open(folder, create=False) as store:
         before = {row.id for row in store.records()}
     assert before
@@ -185,31 +186,31 @@ def test_a_full_disk_is_explained_and_loses_nothing(tmp_path: Path, text: Path) 
 
 
 def await_demo(process: subprocess.Popen[str], condition: Callable[[], bool]) -> None:
-    hang.until(lambda: condition() or process.poll() is not None, lambda: "the demo goes on")
+    hang.wait_until(lambda: condition() or process.poll() is not None, lambda: "the demo to make progress")
     assert process.poll() is None, process.communicate()
 
 
-def _damage_a_record(folder: Path) -> None:
+def _corrupt_record(folder: Path) -> None:
     with Store.open(folder, create=False) as store:
         wire = next(store.records()).wire
     _flip(folder / "node.sqlite", wire)
 
 
-def _damage_the_start(folder: Path) -> None:
-    name = RunFolder(folder).genesis().init_hash.hex()
+def _corrupt_initial_weights(folder: Path) -> None:
+    name = RunFolder(folder).read_genesis().init_hash.hex()
     _flip(folder / "blobs" / name[:2] / name)
 
 
-def _damage_the_genesis(folder: Path) -> None:
+def _corrupt_genesis(folder: Path) -> None:
     _flip(folder / "genesis.msgpack")
 
 
-def _cut_the_key(folder: Path) -> None:
+def _truncate_key(folder: Path) -> None:
     (folder / "identity.key").write_bytes((folder / "identity.key").read_bytes()[:-1])
 
 
 def _flip(path: Path, within: bytes | None = None) -> None:
-    """Invert 16 bytes in the middle of a file, or of a part of it."""
+    """Invert 16 bytes in the middle of a file, or in the middle of the first 64 bytes of `within`."""
     data = bytearray(path.read_bytes())
     start, length = (0, len(data)) if within is None else (data.index(within[:64]), 64)
     middle = start + length // 2
@@ -217,69 +218,65 @@ def _flip(path: Path, within: bytes | None = None) -> None:
     path.write_bytes(data)
 
 
-@pytest.mark.parametrize("damage", [_damage_a_record, _damage_the_start, _damage_the_genesis, _cut_the_key])
-def test_a_corrupted_store_is_explained(finished: Path, tmp_path: Path, damage: Callable[[Path], None]) -> None:
+@pytest.mark.parametrize("damage", [_corrupt_record, _corrupt_initial_weights, _corrupt_genesis, _truncate_key])
+def test_corrupt_store_is_reported(finished_run: Path, tmp_path: Path, damage: Callable[[Path], None]) -> None:
     folder = tmp_path / "node"
-    shutil.copytree(finished / "node-1", folder)
+    shutil.copytree(finished_run / "node-1", folder)
     damage(folder)
     before = {path: path.read_bytes() for path in folder.rglob("*.safetensors")}
     result = spikemesh("join", str(folder), "--bind", "127.0.0.1:0")
     assert result.returncode == 6, (result.returncode, result.stderr)
-    one_line(result)
+    get_error_line(result)
     assert before == {path: path.read_bytes() for path in folder.rglob("*.safetensors")}
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("family", FAMILIES)
-def test_the_demo_stops_in_order_and_goes_on(tmp_path: Path, text: Path, family: str) -> None:
+def test_demo_stops_cleanly_and_resumes(tmp_path: Path, text: Path, family: str) -> None:
     preset = tmp_path / "preset.toml"
     preset.write_text(spikemesh("init", "--show", "tiny", "--set", f"model.family={family}").stdout)
     command = [sys.executable, "-m", "spikemesh", "demo", "--preset", str(preset), "--data", str(text), "--folder"]
     process = subprocess.Popen([*command, str(tmp_path / "demo")], stdout=subprocess.PIPE, text=True)
     first = RunFolder(tmp_path / "demo" / "volunteer-1")
-    await_demo(process, lambda: (seen := first.statistics()) is not None and seen.num_own >= 2)
+    await_demo(
+        process, lambda: (statistics := first.read_statistics()) is not None and statistics.num_own_contributions >= 2
+    )
     process.send_signal(signal.SIGINT)
     out = process.communicate(timeout=HANG_S)[0]
     assert process.returncode == 130
-    assert "same command goes on" in out
+    assert "Run the same command to resume" in out
     again = subprocess.run([*command, str(tmp_path / "demo")], capture_output=True, text=True, timeout=HANG_S)
     assert again.returncode == 0, again.stderr
     report = json.loads((tmp_path / "demo" / "report.json").read_text())
-    assert report["digests_equal"] and len(report["nodes"]) == 5 and first.genesis().family == family
+    assert report["digests_equal"] and len(report["nodes"]) == 5 and first.read_genesis().family == family
     assert {len(node["digest"]) for node in report["nodes"]} == {64}
     for key in ("density", "spike_rate", "train_seconds", "peak_rss_bytes"):
         assert report[key]
     assert (tmp_path / "demo" / "report.html").stat().st_size > 10_000
 
 
-def test_volunteers_leave_when_the_demo_is_killed(tmp_path: Path, text: Path) -> None:
-    """SIGKILL gives the demo no chance to stop them; they must not go on alone and hold their folders."""
+def test_volunteers_exit_when_demo_is_killed(tmp_path: Path, text: Path) -> None:
+    """After SIGKILL the demo cannot stop its volunteers, so they must exit on their own and release their folders."""
     command = [sys.executable, "-m", "spikemesh", "demo", "--preset", "tiny", "--data", str(text), "--folder"]
     process = subprocess.Popen([*command, str(tmp_path / "demo")], stdout=subprocess.DEVNULL)
     folders = [RunFolder(tmp_path / "demo" / f"volunteer-{number}") for number in (1, 2, 3, 4)]
-    await_demo(process, lambda: None not in [folder.statistics() for folder in folders])  # all are up
+    await_demo(process, lambda: None not in [folder.read_statistics() for folder in folders])  # All have started.
     process.kill()
     process.wait()
-    held = {folder.path for folder in folders}
+    locked = {folder.path for folder in folders}
 
-    def all_left() -> bool:
-        for path in list(held):
+    def all_exited() -> bool:
+        for path in list(locked):
             with contextlib.suppress(StoreBusy), Store.open(path, create=False):
-                held.remove(path)
-        return not held
+                locked.remove(path)
+        return not locked
 
-    hang.until(all_left, lambda: held)
+    hang.wait_until(all_exited, lambda: locked)
 
 
-def test_help_answers_without_torch() -> None:
-    """Neither is there in a worker that trains a baseline, until it has said how torch is to wait."""
+def test_help_works_and_baselines_import_no_torch() -> None:
+    """A baseline worker must also start without torch, so that it can set the OpenMP wait policy first."""
     code = "import sys, spikemesh.demo.baselines; sys.exit(bool({'torch', 'matplotlib'} & set(sys.modules)))"
     assert subprocess.run([sys.executable, "-c", code], timeout=HANG_S).returncode == 0
     result = spikemesh("--help")
     assert result.returncode == 0 and "Exit codes" in result.stdout
-
-
-def _environment() -> dict[str, str]:
-    import os
-
-    return dict(os.environ)

@@ -1,4 +1,4 @@
-"""`spikemesh watch`: what cannot be watched or drawn is refused before a model is read."""
+"""Tests that `spikemesh watch` rejects bad arguments before it loads a model."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from tests.cli.conftest import Run
 @pytest.mark.parametrize(
     ("options", "code", "reason"),
     [
-        (("-o", "x.pdf"), 2, "expected a name that ends in .svg or .png, got x.pdf"),
-        (("-o", "there.svg"), 11, "there.svg is already there"),
+        (("-o", "x.pdf"), 2, "expected a file name that ends in .svg or .png, got x.pdf"),
+        (("-o", "there.svg"), 11, "there.svg already exists"),
         ((), 3, "there is no model file and no run's folder gone"),
     ],
 )
-def test_how_it_fails(
+def test_invalid_arguments_are_rejected(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...], code: int, reason: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "there.svg").touch()
-    got, _, said = run("watch", "gone", *options)
-    assert got == code and reason in said
+    actual_code, _, err = run("watch", "gone", *options)
+    assert actual_code == code and reason in err
     assert [path.name for path in tmp_path.iterdir()] == ["there.svg"]

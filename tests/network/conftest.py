@@ -1,4 +1,4 @@
-"""A machine that cannot make network namespaces skips this folder and says what it lacks; CI must not lack it."""
+"""Fixtures for the network lab. Without network namespaces these tests are skipped, except in CI, where they fail."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.machine import cannot
-from tests.network.lab import Lab, missing
+from tests.machine import skip_unsupported
+from tests.network.lab import Lab, find_missing_requirement
 
 
 @pytest.fixture(scope="session")
 def lab_works() -> None:
-    if (lack := missing()) is not None:
-        cannot(lack)
+    if (reason := find_missing_requirement()) is not None:
+        skip_unsupported(reason)
 
 
 @pytest.fixture
 def lab(lab_works: None) -> Iterator[Lab]:
-    with Lab() as made:
-        yield made
+    with Lab() as network:
+        yield network

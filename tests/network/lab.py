@@ -1,15 +1,14 @@
-"""Hosts of their own in one machine: Linux network namespaces behind a router, with NAT, loss, delay and cuts.
+"""A virtual network on one machine: Linux network namespaces behind a router, with NAT, loss, delay and partitions.
 
     middle ──── internet ──── gateway ──── left         a public host, and one behind NAT
     198.18.1.2                198.18.2.2   192.168.1.2
 
-Everything is the kernel's own: routing, conntrack, masquerading, and nftables' `numgen` for loss. Only delay is made
-by a process of ours, `long_line.py`: the router sends each packet through its TUN device, and gets it back later.
-That way the lab also works on kernels that are built without `sch_netem`.
+The kernel provides routing, connection tracking, masquerading and packet loss (`numgen` in nftables). Only delay is
+added in user space: the router sends each packet through the TUN device of `delay_line.py`, which returns it later. The
+lab therefore also works on kernels built without `sch_netem`.
 
-All homes behind NAT use the same private addresses, as real ones do: to dial what a stranger behind another NAT calls
-its address reaches somebody at home, or nobody. Their NAT picks another port for each destination and lets nothing in
-that was not asked for.
+All NAT networks use the same private addresses, as real ones do. Dialing the private address of a host behind another
+NAT thus reaches a local host or nothing. Each NAT picks a different port per destination and drops unsolicited packets.
 """
 
 from __future__ import annotations
@@ -42,9 +41,9 @@ table ip nat {
 """
 
 _FILTER = """
-table ip weather {{}}
-delete table ip weather
-table ip weather {{
+table ip faults {{}}
+delete table ip faults
+table ip faults {{
   chain through {{
     type filter hook forward priority filter; policy accept;
     oifname "{line}" accept
@@ -55,15 +54,17 @@ table ip weather {{
 
 
 def run(*command: str, stdin: str | None = None) -> str:
-    """What a command prints; `RuntimeError` with what it says when it fails."""
-    done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=HANG_S)
-    if done.returncode:
-        raise RuntimeError(f"{' '.join(command)} ended with {done.returncode}: {(done.stderr or done.stdout).strip()}")
-    return done.stdout
+    """Run a command and return its stdout. Raise `RuntimeError` with its output if it fails."""
+    result = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=HANG_S)
+    if result.returncode:
+        raise RuntimeError(
+            f"{' '.join(command)} exited with {result.returncode}: {(result.stderr or result.stdout).strip()}"
+        )
+    return result.stdout
 
 
-def missing() -> str | None:
-    """What this machine lacks to run a lab, in words; None if nothing."""
+def find_missing_requirement() -> str | None:
+    """Return what this machine lacks to run a lab, or None if it has everything."""
     if sys.platform != "linux":
         return "needs Linux"
     for tool, package in (("ip", "iproute2"), ("nft", "nftables")):
@@ -74,7 +75,7 @@ def missing() -> str | None:
     try:
         with Lab() as lab:
             lab.host("probe", nat=True)
-            lab.weather(loss=0.5, delay_s=0.01)
+            lab.set_faults(loss=0.5, delay_s=0.01)
     except (RuntimeError, OSError) as error:
         return f"cannot make network namespaces: {error}"
     return None
@@ -82,7 +83,7 @@ def missing() -> str | None:
 
 @dataclass
 class Host:
-    """A machine of the lab. `public` is the address that others see its packets come from."""
+    """A virtual machine in the lab. `public` is the source address that other hosts see."""
 
     name: str
     namespace: str
@@ -93,7 +94,7 @@ class Host:
 
     @property
     def prefix(self) -> list[str]:
-        """What to put before a command that is to run on this host."""
+        """The command prefix that runs a program on this host."""
         return ["ip", "netns", "exec", self.namespace]
 
     @property
@@ -103,48 +104,48 @@ class Host:
 
 @dataclass
 class Lab:
-    """Use it in a `with` block: on the way out every namespace is gone, with whatever still runs in it."""
+    """The virtual network. On exit from the `with` block, all its namespaces and their processes are removed."""
 
     hosts: dict[str, Host] = field(default_factory=dict)
     _num_labs: int = 0
 
     def __enter__(self) -> Lab:
-        _sweep()
+        _delete_stale_namespaces()
         Lab._num_labs += 1
         self._name = f"spikemesh-{os.getpid()}-{Lab._num_labs}"
-        self._made = ExitStack()
+        self._cleanup = ExitStack()
         try:
-            self._router = self._namespace("internet", forwards=True)
-            self._line = subprocess.Popen(
-                ["ip", "netns", "exec", self._router, sys.executable, Path(__file__).with_name("long_line.py"), LINE],
+            self._router = self._add_namespace("internet", forwards=True)
+            self._delay_line = subprocess.Popen(
+                ["ip", "netns", "exec", self._router, sys.executable, Path(__file__).with_name("delay_line.py"), LINE],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
             )
-            self._made.callback(self._end_line)
-            assert self._line.stdout is not None
-            if self._line.stdout.readline() != "ready\n":
-                raise RuntimeError("the long line cannot open its TUN device")
+            self._cleanup.callback(self._stop_delay_line)
+            assert self._delay_line.stdout is not None
+            if self._delay_line.stdout.readline() != "ready\n":
+                raise RuntimeError("the delay line cannot open its TUN device")
             run("ip", "-n", self._router, "link", "set", LINE, "up")
             run("ip", "-n", self._router, "route", "add", "default", "dev", LINE, "table", LINE_TABLE)
         except BaseException:
-            self._made.close()
+            self._cleanup.close()
             raise
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._made.close()
+        self._cleanup.close()
 
     def host(self, name: str, *, nat: bool = False) -> Host:
-        """A new host: with a public address, or behind a NAT gateway of its own."""
+        """Add a host, either with a public address or behind its own NAT gateway."""
         number = len(self.hosts) + 1
         public = f"198.18.{number}.2"
-        namespace = self._namespace(name)
+        namespace = self._add_namespace(name)
         edge = namespace
         if nat:
-            edge = self._namespace(f"{name}-gw", forwards=True)
+            edge = self._add_namespace(f"{name}-gw", forwards=True)
             _link(edge, "lan", "192.168.1.1", namespace, "lan", "192.168.1.2")
             run("ip", "-n", namespace, "route", "add", "default", "via", "192.168.1.1")
             run("ip", "netns", "exec", edge, "nft", "-f", "-", stdin=_NAT)
@@ -154,26 +155,26 @@ class Lab:
         self.hosts[name] = host
         return host
 
-    def weather(self, *, loss: float = 0.0, delay_s: float = 0.0, cut: Collection[tuple[Host, Host]] = ()) -> None:
-        """From now on: the share of packets lost, the delay of each direction, and (from, to) pairs that are cut."""
+    def set_faults(self, *, loss: float = 0.0, delay_s: float = 0.0, cut: Collection[tuple[Host, Host]] = ()) -> None:
+        """Set the packet loss rate, the one-way delay and the blocked (source, destination) pairs."""
         rules = [f"    ip saddr {a.public} ip daddr {b.public} counter drop" for a, b in cut]
         if loss:
             rules.append(f"    numgen random mod 1000 < {round(loss * 1000)} counter drop")
         text = _FILTER.format(line=LINE, rules="\n".join(rules))
         run("ip", "netns", "exec", self._router, "nft", "-f", "-", stdin=text)
-        assert self._line.stdin is not None and self._line.stdout is not None
-        self._line.stdin.write(f"{delay_s}\n")
-        self._line.stdin.flush()
-        assert self._line.stdout.readline() == f"{delay_s}\n", "the long line ended"
+        assert self._delay_line.stdin is not None and self._delay_line.stdout is not None
+        self._delay_line.stdin.write(f"{delay_s}\n")
+        self._delay_line.stdin.flush()
+        assert self._delay_line.stdout.readline() == f"{delay_s}\n", "the delay line exited"
         rules_now = run("ip", "-n", self._router, "rule", "show")
         for number in range(1, len(self.hosts) + 1):
-            held = f"iif to{number} " in rules_now
-            if held != (delay_s > 0):
-                verb = "del" if held else "add"
-                run("ip", "-n", self._router, "rule", verb, "iif", f"to{number}", "lookup", LINE_TABLE)
+            is_routed = f"iif to{number} " in rules_now
+            if is_routed != (delay_s > 0):
+                action = "del" if is_routed else "add"
+                run("ip", "-n", self._router, "rule", action, "iif", f"to{number}", "lookup", LINE_TABLE)
 
     def num_delayed(self) -> int:
-        """Packets that the long line has taken so far."""
+        """Return the number of packets that have entered the delay line."""
         counter = f"/sys/class/net/{LINE}/statistics/tx_packets"
         return int(run("ip", "netns", "exec", self._router, "cat", counter))
 
@@ -181,7 +182,7 @@ class Lab:
         return [line.split()[0] for line in run("ip", "netns", "list").splitlines() if line.startswith(self._name)]
 
     def change_address(self, host: Host) -> None:
-        """As if the machine were carried to another network: other addresses, and its gateway's memory is gone."""
+        """Give `host` new addresses and drop its NAT mappings, as if it had moved to another network."""
         host.changes += 1
         if host.gateway:
             local = f"192.168.1.{2 + host.changes}"
@@ -196,10 +197,10 @@ class Lab:
         host.public = public
         host.local = host.local if host.gateway else public
 
-    def _namespace(self, name: str, *, forwards: bool = False) -> str:
+    def _add_namespace(self, name: str, *, forwards: bool = False) -> str:
         namespace = f"{self._name}-{name}"
         run("ip", "netns", "add", namespace)
-        self._made.callback(_delete_namespace, namespace)
+        self._cleanup.callback(_delete_namespace, namespace)
         run("ip", "-n", namespace, "link", "set", "lo", "up")
         inside = ("ip", "netns", "exec", namespace, "sysctl", "-q", "-w")
         run(*inside, "net.ipv4.conf.all.rp_filter=0", "net.ipv4.conf.default.rp_filter=0")
@@ -207,16 +208,16 @@ class Lab:
             run(*inside, "net.ipv4.ip_forward=1")
         return namespace
 
-    def _end_line(self) -> None:
-        self._line.kill()
-        self._line.wait()
-        for pipe in (self._line.stdin, self._line.stdout):
+    def _stop_delay_line(self) -> None:
+        self._delay_line.kill()
+        self._delay_line.wait()
+        for pipe in (self._delay_line.stdin, self._delay_line.stdout):
             assert pipe is not None
             pipe.close()
 
 
 def both_ways(one: Iterable[Host], other: Iterable[Host]) -> list[tuple[Host, Host]]:
-    """The pairs that a partition cuts."""
+    """Return the host pairs to block for a full partition between two groups."""
     return [pair for a in one for b in other for pair in ((a, b), (b, a))]
 
 
@@ -232,8 +233,8 @@ def _readdress(namespace: str, interface: str, old: str, new: str) -> None:
     run("ip", "-n", namespace, "address", "add", f"{new}/24", "dev", interface)
 
 
-def _sweep() -> None:
-    """Remove what a killed test process left: its number is in the names."""
+def _delete_stale_namespaces() -> None:
+    """Delete the namespaces left by killed test processes. Each name contains its owner's process ID."""
     for line in run("ip", "netns", "list").splitlines():
         name = line.split()[0]
         if name.startswith("spikemesh-") and not Path("/proc", name.split("-")[1]).exists():
@@ -241,7 +242,7 @@ def _sweep() -> None:
 
 
 def _delete_namespace(namespace: str) -> None:
-    """First what still runs there: a process would keep it alive without a name."""
+    """Kill the namespace's processes, which would otherwise keep it alive, and delete it."""
     for pid in run("ip", "netns", "pids", namespace).split():
         subprocess.run(["kill", "-9", pid], capture_output=True)
     run("ip", "netns", "del", namespace)

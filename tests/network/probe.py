@@ -1,6 +1,9 @@
-"""One end of a measurement over UDP: `probe.py answer PORT` repeats what comes, with the address it came from;
-`probe.py ask ADDRESS PORT COUNT` prints how many of COUNT answers came, the fastest round trip in seconds, and the
-addresses the other side saw."""
+"""A UDP echo probe for measuring the lab.
+
+`probe.py answer PORT` echoes each packet along with its source address. `probe.py ask ADDRESS PORT COUNT` sends COUNT
+packets, then prints the number of replies, the fastest round trip in seconds, and the source addresses that the server
+saw.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ import socket
 import sys
 import time
 
-GAP_S, PATIENCE_S = 0.002, 3.0
+GAP_S, TIMEOUT_S = 0.002, 3.0
 
 
 def answer(port: int) -> None:
@@ -22,22 +25,22 @@ def answer(port: int) -> None:
 
 def ask(address: str, port: int, count: int) -> None:
     round_trips_s: list[float] = []
-    seen: set[str] = set()
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
-        asking.settimeout(GAP_S)
+    sources: set[str] = set()
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+        client.settimeout(GAP_S)
         sent_s: dict[int, float] = {}
         last_s = time.monotonic()
-        while len(sent_s) < count or (len(round_trips_s) < count and time.monotonic() < last_s + PATIENCE_S):
+        while len(sent_s) < count or (len(round_trips_s) < count and time.monotonic() < last_s + TIMEOUT_S):
             if len(sent_s) < count:
                 last_s = sent_s[len(sent_s)] = time.monotonic()
-                asking.sendto(b"%d" % (len(sent_s) - 1), (address, port))
+                client.sendto(b"%d" % (len(sent_s) - 1), (address, port))
             try:
-                number, source = asking.recv(2048).split()
-            except OSError:  # nothing came, or the system says that the other end is not there
+                number, source = client.recv(2048).split()
+            except OSError:  # A timeout, or an ICMP error for an unreachable host.
                 continue
             round_trips_s.append(time.monotonic() - sent_s[int(number)])
-            seen.add(source.decode())
-    print(len(round_trips_s), min(round_trips_s, default=0.0), *sorted(seen))  # noqa: T201
+            sources.add(source.decode())
+    print(len(round_trips_s), min(round_trips_s, default=0.0), *sorted(sources))  # noqa: T201
 
 
 if __name__ == "__main__":

@@ -1,14 +1,17 @@
-"""A relay for tests: `python -m tests.network.relay HOST:PORT` passes sealed datagrams between those who dialled it.
+"""A minimal iroh relay for tests, which forwards encrypted datagrams between its clients.
 
-It speaks what iroh 1 speaks to a relay, over plain HTTP and with no limits: nobody's network should hang on it. A
-client opens a websocket on /relay and proves its key; a frame is its kind, then mostly a key and what is for it:
+`python -m tests.network.relay HOST:PORT` starts it and prints its URL. Port 0 picks a free port. It implements the
+relay protocol of iroh 1 over plain HTTP and has no limits, so do not use it in production.
 
-    0 challenge   16 random bytes, which the client signs      4, 5 one or several datagrams to a key
-    1 proof       key, 64, signature                           6, 7 the same, from a key
-    2 welcome                                                  8 a key that sent something is gone
-    9, 10 ping and pong, 8 bytes
+A client opens a WebSocket on /relay and proves that it holds its key. Each frame starts with a type byte:
 
-With port 0 it takes any. It prints its URL.
+    0      challenge: 16 random bytes for the client to sign
+    1      proof: key, 64, signature
+    2      welcome
+    4, 5   one or several datagrams to a key
+    6, 7   one or several datagrams from a key
+    8      a key that had sent datagrams has disconnected
+    9, 10  ping and pong, 8 bytes each
 """
 
 from __future__ import annotations
@@ -27,14 +30,14 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 VERSIONS = ("iroh-relay-v2", "iroh-relay-v1")
-SIGNED_AS = "iroh-relay handshake v1 challenge signature"
+SIGNATURE_CONTEXT = "iroh-relay handshake v1 challenge signature"
 KEY_BYTES, SIGNATURE_BYTES = 32, 64
 MAX_FRAME_BYTES = 1 << 20
 MAX_WAITING = 512
-"""Frames for one client; what comes beyond is lost, as at any router."""
+"""The number of frames queued per client. Further frames are dropped, as in a router."""
 
 
-class Kind(IntEnum):
+class FrameType(IntEnum):
     CHALLENGE = 0
     PROOF = 1
     WELCOME = 2
@@ -47,27 +50,27 @@ class Kind(IntEnum):
     PONG = 10
 
 
-PASSED_ON_AS = {Kind.TO_PEER: Kind.FROM_PEER, Kind.BATCH_TO_PEER: Kind.BATCH_FROM_PEER}
+FORWARDED_AS = {FrameType.TO_PEER: FrameType.FROM_PEER, FrameType.BATCH_TO_PEER: FrameType.BATCH_FROM_PEER}
 
 
 @dataclass(eq=False)
 class Client:
-    """Who is connected, what waits for it, and to whom it has sent."""
+    """A connected client, its queue of outgoing frames, and the keys to which it has sent."""
 
     key: bytes
     waiting: asyncio.Queue[bytes] = field(default_factory=lambda: asyncio.Queue(MAX_WAITING))
     sent_to: set[bytes] = field(default_factory=set)
 
-    def give(self, kind: Kind, body: bytes) -> None:
+    def enqueue(self, kind: FrameType, body: bytes) -> None:
         with contextlib.suppress(asyncio.QueueFull):
             self.waiting.put_nowait(bytes([kind]) + body)
 
 
 class Relay:
-    """`num_passed_on` counts the frames that went from one client to another."""
+    """The relay server. `num_forwarded` counts the frames passed from one client to another."""
 
     def __init__(self) -> None:
-        self.num_passed_on = 0
+        self.num_forwarded = 0
         self._clients: dict[bytes, Client] = {}
 
     @property
@@ -75,15 +78,15 @@ class Relay:
         return len(self._clients)
 
     def application(self) -> web.Application:
-        made = web.Application()
-        made.router.add_get("/relay", self._take_in)
-        made.router.add_get("/ping", _nothing_to_say)  # how far away it is
-        made.router.add_get("/generate_204", _nothing_to_say)  # whether somebody stands between
-        return made
+        app = web.Application()
+        app.router.add_get("/relay", self._serve_client)
+        app.router.add_get("/ping", _no_content)  # Latency probe.
+        app.router.add_get("/generate_204", _no_content)  # Captive portal check.
+        return app
 
     @contextlib.asynccontextmanager
     async def listening(self, host: str, port: int) -> AsyncIterator[str]:
-        """Its URL, while it runs."""
+        """Run the server for the duration of the block and yield its URL."""
         runner = web.AppRunner(self.application(), shutdown_timeout=0.1)
         await runner.setup()
         try:
@@ -92,57 +95,57 @@ class Relay:
         finally:
             await runner.cleanup()
 
-    async def _take_in(self, request: web.Request) -> web.WebSocketResponse:
+    async def _serve_client(self, request: web.Request) -> web.WebSocketResponse:
         socket = web.WebSocketResponse(protocols=VERSIONS, max_msg_size=MAX_FRAME_BYTES)
         await socket.prepare(request)
-        key = await _proven_key(socket)
+        key = await _authenticate(socket)
         if key is None:
             await socket.close()
             return socket
-        client = self._clients[key] = Client(key)  # the newest of a key is the living one
-        client.give(Kind.WELCOME, b"")
+        client = self._clients[key] = Client(key)  # A new connection replaces an older one with the same key.
+        client.enqueue(FrameType.WELCOME, b"")
         sending = asyncio.ensure_future(_send(socket, client))
         try:
             async for message in socket:
                 if message.type == WSMsgType.BINARY and message.data:
-                    self._take(client, message.data[0], message.data[1:])
+                    self._handle_frame(client, message.data[0], message.data[1:])
         finally:
             sending.cancel()
-            self._let_go(client)
+            self._disconnect(client)
         return socket
 
-    def _take(self, client: Client, kind: int, body: bytes) -> None:
-        if kind == Kind.PING:
-            client.give(Kind.PONG, body)
-        elif kind in PASSED_ON_AS:
+    def _handle_frame(self, client: Client, kind: int, body: bytes) -> None:
+        if kind == FrameType.PING:
+            client.enqueue(FrameType.PONG, body)
+        elif kind in FORWARDED_AS:
             key = body[:KEY_BYTES]
             client.sent_to.add(key)
             if (peer := self._clients.get(key)) is not None:
-                peer.give(PASSED_ON_AS[Kind(kind)], client.key + body[KEY_BYTES:])
-                self.num_passed_on += 1
+                peer.enqueue(FORWARDED_AS[FrameType(kind)], client.key + body[KEY_BYTES:])
+                self.num_forwarded += 1
 
-    def _let_go(self, client: Client) -> None:
+    def _disconnect(self, client: Client) -> None:
         if self._clients.get(client.key) is not client:
             return
         del self._clients[client.key]
         for key in client.sent_to & self._clients.keys():
-            self._clients[key].give(Kind.GONE, client.key)
+            self._clients[key].enqueue(FrameType.GONE, client.key)
 
 
-async def _nothing_to_say(_request: web.Request) -> web.Response:
+async def _no_content(_request: web.Request) -> web.Response:
     return web.Response(status=204)
 
 
-async def _proven_key(socket: web.WebSocketResponse) -> bytes | None:
-    """The key that the client has shown to hold; None for one that has not."""
+async def _authenticate(socket: web.WebSocketResponse) -> bytes | None:
+    """Challenge the client, and return its key if the signature is valid or None otherwise."""
     challenge = os.urandom(16)
-    await socket.send_bytes(bytes([Kind.CHALLENGE]) + challenge)
+    await socket.send_bytes(bytes([FrameType.CHALLENGE]) + challenge)
     message = await socket.receive()
     if message.type != WSMsgType.BINARY or len(message.data) != 2 + KEY_BYTES + SIGNATURE_BYTES:
         return None
     key, signature = message.data[1 : 1 + KEY_BYTES], message.data[-SIGNATURE_BYTES:]
     try:
-        signed = blake3(challenge, derive_key_context=SIGNED_AS).digest()
+        signed = blake3(challenge, derive_key_context=SIGNATURE_CONTEXT).digest()
         Ed25519PublicKey.from_public_bytes(key).verify(signature, signed)
     except (ValueError, InvalidSignature):
         return None

@@ -1,7 +1,6 @@
-"""A peer that accepts everything and never answers: `silent_peer.py BIND RUN_ID [TICKET]`.
+"""A peer that accepts connections and requests but never replies: `silent_peer.py BIND RUN_ID [TICKET]`.
 
-It takes connections, streams and requests as a real node does, and that is all. With a ticket it greets that node
-first, so that it is known to the swarm. It prints its own ticket.
+Given a ticket, it first sends `Hello` to that node, so that the swarm learns its address. It prints its own ticket.
 """
 
 from __future__ import annotations
@@ -10,24 +9,24 @@ import asyncio
 import sys
 
 from spikemesh.codec import Hello, PeerInfo, Welcome, decode_ticket, encode_ticket
-from spikemesh.node import address_of
-from spikemesh.node.rpc import ask
+from spikemesh.node import to_peer_address
+from spikemesh.node.rpc import call_peer
 from spikemesh.transport import Limits
 from spikemesh.transport.p2p import P2PTransport
 
 
-async def never(_peer: bytes, _request: bytes) -> bytes:
+async def never_reply(_peer: bytes, _request: bytes) -> bytes:
     await asyncio.Event().wait()
     return b""
 
 
 async def main(bind: str, run_id: bytes, ticket: str | None) -> None:
-    transport = P2PTransport(secret_key=b"silent".ljust(32, b"."), bind=bind, limits=Limits(answer_timeout_s=1e9))
-    await transport.start(never)
+    transport = P2PTransport(secret_key=b"silent".ljust(32, b"."), bind=bind, limits=Limits(handler_timeout_s=1e9))
+    await transport.start(never_reply)
     own = transport.address
     if ticket is not None:
         hello = Hello(run_id=run_id, address=PeerInfo(id=own.id, addresses=own.addresses, relay_url=None))
-        await ask(transport, address_of(decode_ticket(ticket)[1]), hello, Welcome)
+        await call_peer(transport, to_peer_address(decode_ticket(ticket)[1]), hello, Welcome)
     print(encode_ticket(run_id, own), flush=True)  # noqa: T201
     await asyncio.Event().wait()
 

@@ -1,4 +1,4 @@
-"""What the doctor says on hosts whose network has one fault each."""
+"""Tests of `spikemesh doctor` on hosts that each have one network fault."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from spikemesh.demo.processes import Processes
+from spikemesh.demo.processes import LocalSwarm
 from tests.hang import HANG_S
 from tests.network.lab import PUBLIC_PORT, Host, Lab, both_ways, run
 from tests.volunteers.crew import Crewman
@@ -17,34 +17,34 @@ from tests.volunteers.join import found_cheap_run
 NO_UDP_OUT = "table ip wall { chain out { type filter hook output priority filter; meta l4proto udp drop; }\n}\n"
 
 
-def look(host: Host, ticket: str, folder: Path) -> tuple[int, dict[str, dict[str, Any]]]:
+def run_doctor(host: Host, ticket: str, folder: Path) -> tuple[int, dict[str, dict[str, Any]]]:
     command = [*host.prefix, sys.executable, "-m", "spikemesh", "doctor", ticket, "--folder", str(folder), "--json"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S)
-    return done.returncode, {finding["name"]: finding for finding in json.loads(done.stdout)["findings"]}
+    result = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S)
+    return result.returncode, {finding["name"]: finding for finding in json.loads(result.stdout)["findings"]}
 
 
-def test_it_tells_nat_from_a_cut_from_a_firewall_from_no_route(lab: Lab, tmp_path: Path) -> None:
+def test_doctor_distinguishes_nat_partition_firewall_and_no_route(lab: Lab, tmp_path: Path) -> None:
     outside, home = lab.host("outside"), lab.host("home", nat=True)
     member = Crewman(tmp_path / "volunteer", ["--bind", f"0.0.0.0:{PUBLIC_PORT}"], prefix=outside.prefix)
     found_cheap_run(member.folder.path)
-    with Processes([member]):
+    with LocalSwarm([member]):
         member.start(str(member.folder.path))
         ticket = member.wait_for_ticket()
-        code, found = look(home, ticket, tmp_path / "new")
-        assert code == 0 and found["peers"]["state"] == "ok"
-        assert found["reachable"]["state"] == "note" and "behind NAT" in found["reachable"]["seen"]
+        code, findings = run_doctor(home, ticket, tmp_path / "new")
+        assert code == 0 and findings["peers"]["state"] == "ok"
+        assert findings["reachable"]["state"] == "note" and "behind NAT" in findings["reachable"]["message"]
 
-        def trouble() -> str:
-            code, found = look(home, ticket, tmp_path / "new")
-            assert code == 4 and found["peers"]["state"] == "wrong"
-            (peer,) = (finding for name, finding in found.items() if name.startswith("peer "))
-            return str(peer["seen"])
+        def diagnose() -> str:
+            code, findings = run_doctor(home, ticket, tmp_path / "new")
+            assert code == 4 and findings["peers"]["state"] == "error"
+            (peer,) = (finding for name, finding in findings.items() if name.startswith("peer "))
+            return str(peer["message"])
 
-        lab.weather(cut=both_ways([home], [outside]))
-        assert "no answer" in trouble()
-        lab.weather()
+        lab.set_faults(cut=both_ways([home], [outside]))
+        assert "no reply" in diagnose()
+        lab.set_faults()
         run("ip", "netns", "exec", home.namespace, "nft", "-f", "-", stdin=NO_UDP_OUT)
-        assert "a firewall on this machine forbids UDP" in trouble()
+        assert "a firewall on this machine blocks UDP" in diagnose()
         run("ip", "netns", "exec", home.namespace, "nft", "flush", "ruleset")
         run("ip", "-n", home.namespace, "route", "del", "default")
-        assert "no route" in trouble()
+        assert "no route" in diagnose()

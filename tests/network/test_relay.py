@@ -1,4 +1,4 @@
-"""Two volunteers, each behind a NAT of its own, and a public host on which nothing runs but a relay."""
+"""Tests with two volunteers behind separate NATs and a public host that runs only a relay."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from pathlib import Path
 import pytest
 
 from spikemesh.codec import decode_ticket
-from spikemesh.demo.processes import Processes
+from spikemesh.demo.processes import LocalSwarm
 from tests.network.lab import Host, Lab
-from tests.network.test_cases import crew_on, equal, start
-from tests.network.test_doctor import look
+from tests.network.test_doctor import run_doctor
+from tests.network.test_faults import make_volunteers, start_and_connect, wait_converged
 from tests.volunteers.crew import ROOT, Crewman, more_rounds
 
 PORT = 3340
 
 
 class RelayProcess:
-    """A relay on a host of the lab."""
+    """A relay process on a lab host."""
 
     def __init__(self, host: Host) -> None:
         self._command = [*host.prefix, sys.executable, "-m", "tests.network.relay", f"{host.public}:{PORT}"]
@@ -29,7 +29,7 @@ class RelayProcess:
         self._process = subprocess.Popen(self._command, cwd=ROOT, stdout=subprocess.PIPE, text=True)
         assert self._process.stdout is not None
         self.url = self._process.stdout.readline().strip()
-        assert self.url, "the relay ended before it listened"
+        assert self.url, "the relay exited before it was listening"
 
     def kill(self) -> None:
         self._process.kill()
@@ -48,48 +48,48 @@ def relay(lab: Lab) -> Iterator[RelayProcess]:
 
 @pytest.fixture
 def crew(lab: Lab, relay: RelayProcess, tmp_path: Path) -> Iterator[list[Crewman]]:
-    """Only the first is told of the relay."""
+    """Create two volunteers, of which only the first is configured with the relay."""
     homes = [lab.host("left", nat=True), lab.host("right", nat=True)]
-    crew = crew_on(tmp_path, homes, first=["--relay", relay.url])
-    with Processes(list(crew)):
+    crew = make_volunteers(tmp_path, homes, first=["--relay", relay.url])
+    with LocalSwarm(list(crew)):
         yield crew
 
 
-def test_a_ticket_brings_both_to_the_relay(relay: RelayProcess, crew: list[Crewman]) -> None:
-    ticket = start(crew)
+def test_relay_is_passed_on_by_ticket(relay: RelayProcess, crew: list[Crewman]) -> None:
+    ticket = start_and_connect(crew)
     assert decode_ticket(ticket)[1].relay_url == relay.url
-    equal(crew)
+    wait_converged(crew)
     crew[1].kill()
     more_rounds(crew[:1])
-    crew[1].start(str(crew[1].folder.path))  # the same command goes on: the relay is remembered
+    crew[1].start(str(crew[1].folder.path))  # The relay is saved in the node's folder.
     crew[1].wait_for_ticket()
     more_rounds(crew)
-    equal(crew)
+    wait_converged(crew)
 
 
-def test_a_relay_dies_and_comes_back(
+def test_swarm_converges_after_relay_restart(
     relay: RelayProcess, crew: list[Crewman], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    start(crew)
-    equal(crew)
+    start_and_connect(crew)
+    wait_converged(crew)
     relay.kill()
     more_rounds(crew, 10)
-    assert len({member.statistics().digest for member in crew}) == 2, "there was another way"  # type: ignore[union-attr]
+    assert len({member.statistics().digest for member in crew}) == 2, "the nodes synchronized without the relay"  # type: ignore[union-attr]
     relay.start()
-    took_s = equal(crew, None)  # iroh tries a relay again after pauses that grow
+    took_s = wait_converged(crew, None)  # No deadline, because iroh reconnects with exponential backoff.
     with capsys.disabled():
         print(f"\n{took_s:.1f} s to equal digests after a relay came back")  # noqa: T201
 
 
-def test_the_doctor_looks_through_a_relay(lab: Lab, relay: RelayProcess, crew: list[Crewman], tmp_path: Path) -> None:
-    """Nothing else reaches a volunteer at another home."""
+def test_doctor_probes_through_relay(lab: Lab, relay: RelayProcess, crew: list[Crewman], tmp_path: Path) -> None:
+    """The relay is the only route to a volunteer behind another NAT."""
     visitor = lab.host("visitor", nat=True)
     crew[0].start(str(crew[0].folder.path))
     ticket = crew[0].wait_for_ticket()
-    code, found = look(visitor, ticket, tmp_path / "new")
-    assert code == 0 and found["relay"]["state"] == found["peers"]["state"] == "ok"
+    code, findings = run_doctor(visitor, ticket, tmp_path / "new")
+    assert code == 0 and findings["relay"]["state"] == findings["peers"]["state"] == "ok"
     relay.kill()
-    code, found = look(visitor, ticket, tmp_path / "new")
-    assert code == 4 and found["relay"]["state"] == "note" and "did not take this node in" in found["relay"]["seen"]
-    (peer,) = (finding for name, finding in found.items() if name.startswith("peer "))
-    assert "neither at its addresses nor through the relay" in peer["seen"]
+    code, findings = run_doctor(visitor, ticket, tmp_path / "new")
+    assert code == 4 and findings["relay"]["state"] == "note" and "could not connect to" in findings["relay"]["message"]
+    (peer,) = (finding for name, finding in findings.items() if name.startswith("peer "))
+    assert "either directly or through the relay" in peer["message"]

@@ -1,4 +1,4 @@
-"""One world per kind of transport; every test of the conformance suite runs in each. In memory, time is virtual."""
+"""Fixtures that run a test once per kind of transport. The in-memory transport runs in virtual time."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ import pytest
 from tests.hang import HANG_S
 from tests.transport.memory import MemoryNetwork, MemoryTransport
 
-from spikemesh.sim import run_virtually
+from spikemesh.sim import run_in_virtual_time
 from spikemesh.transport import (
     Handler,
     Limits,
-    Metered,
+    MeteredTransport,
     PeerAddress,
     Transport,
 )
@@ -31,22 +31,22 @@ async def echo(_peer: bytes, request: bytes) -> bytes:
     return request
 
 
-class Process:
-    """A peer in another process."""
+class PeerProcess:
+    """An echo peer in a subprocess."""
 
     def __init__(self, process: asyncio.subprocess.Process, address: PeerAddress) -> None:
         self.process = process
         self.address = address
 
     @classmethod
-    async def spawn(cls, key: bytes, port: int = 0) -> Process:
+    async def spawn(cls, key: bytes, port: int = 0) -> PeerProcess:
         pipe = asyncio.subprocess.PIPE
         process = await asyncio.create_subprocess_exec(
             sys.executable, str(ECHO_PEER), key.hex(), str(port), stdin=pipe, stdout=pipe, stderr=pipe
         )
         assert process.stdout is not None
         line = (await asyncio.wait_for(process.stdout.readline(), HANG_S)).decode().split()
-        assert line, "the peer process ended before it said its address"
+        assert line, "the peer process exited before printing its address"
         return cls(process, PeerAddress(id=bytes.fromhex(line[0]), addresses=tuple(line[1:])))
 
     @property
@@ -60,7 +60,7 @@ class Process:
 
 
 class World:
-    """Makes nodes of one kind that can reach each other, and ends them."""
+    """Creates transports of one kind that can reach each other, and closes them afterward."""
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
@@ -68,40 +68,40 @@ class World:
         self.network = MemoryNetwork()
         self.rng = random.Random(7)
         self._made: list[Transport] = []
-        self._processes: list[Process] = []
+        self._processes: list[PeerProcess] = []
 
-    def key(self) -> bytes:
+    def make_key(self) -> bytes:
         return self.rng.randbytes(32)
 
-    def bare(self, key: bytes | None = None, limits: Limits | None = None, **options: Any) -> Transport:
-        key = key or self.key()
+    def make_transport(self, key: bytes | None = None, limits: Limits | None = None, **options: Any) -> Transport:
+        key = key or self.make_key()
         if self.base == "memory":
             return MemoryTransport(self.network, id=hashlib.sha256(key).digest(), limits=limits)
         options = {"bind": "127.0.0.1:0", "dial_timeout_s": HANG_S} | options
         return P2PTransport(secret_key=key, limits=limits, **options)
 
     def wrap(self, inner: Transport) -> Transport:
-        return Metered(inner) if self.wrapping == "meter" else inner
+        return MeteredTransport(inner) if self.wrapping == "meter" else inner
 
-    async def node(
+    async def start_node(
         self, handler: Handler = echo, key: bytes | None = None, limits: Limits | None = None, **options: Any
     ) -> Transport:
-        transport = self.wrap(self.bare(key, limits, **options))
+        transport = self.wrap(self.make_transport(key, limits, **options))
         await transport.start(handler)
         self._made.append(transport)
         return transport
 
-    async def doomed(self, key: bytes, port: int = 0) -> tuple[PeerAddress, Callable[[], Awaitable[None]]]:
-        """An echo peer that answers ``hang`` never, and how to kill it. A process where there is a real network."""
+    async def start_killable_peer(self, key: bytes, port: int = 0) -> tuple[PeerAddress, Callable[[], Awaitable[None]]]:
+        """Start an echo peer that never replies to `hang`, and return its address and a function that kills it."""
         if self.base == "p2p":
-            process = await Process.spawn(key, port)
+            process = await PeerProcess.spawn(key, port)
             self._processes.append(process)
             return process.address, process.kill
 
         async def handler(peer: bytes, request: bytes) -> bytes:
-            return await (silent(peer, request) if request == b"hang" else echo(peer, request))
+            return await (never_reply(peer, request) if request == b"hang" else echo(peer, request))
 
-        transport = await self.node(handler, key)
+        transport = await self.start_node(handler, key)
         return transport.address, transport.close
 
     async def close(self) -> None:
@@ -110,33 +110,33 @@ class World:
         await asyncio.gather(*(transport.close() for transport in self._made))
 
 
-async def silent(_peer: bytes, _request: bytes) -> bytes:
+async def never_reply(_peer: bytes, _request: bytes) -> bytes:
     await asyncio.Event().wait()
     return b""
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    """Waits for what another task or process brings about; fails when it hangs."""
+async def wait_until(condition: Callable[[], bool]) -> None:
+    """Wait until `condition` holds, and fail if that takes too long."""
     async with asyncio.timeout(HANG_S):
         while not condition():
             await asyncio.sleep(0.002)
 
 
 def run_in(world: World, scenario: Callable[[World], Awaitable[None]]) -> None:
-    """Runs the scenario, closes everything, and sees that no task is left."""
+    """Run `scenario`, close all transports, and check that no task is left."""
 
-    async def whole() -> None:
+    async def run_and_close() -> None:
         try:
             async with asyncio.timeout(HANG_S):
                 await scenario(world)
         finally:
             await asyncio.wait_for(world.close(), HANG_S)
-        await until(lambda: len(asyncio.all_tasks()) == 1)
+        await wait_until(lambda: len(asyncio.all_tasks()) == 1)
 
     if world.base == "memory":
-        run_virtually(whole())
+        run_in_virtual_time(run_and_close())
     else:
-        asyncio.run(whole())
+        asyncio.run(run_and_close())
 
 
 KINDS = ["memory", "p2p", "memory+meter", "p2p+meter"]
@@ -159,9 +159,9 @@ def run() -> Callable[[World, Callable[[World], Awaitable[None]]], None]:
 
 @pytest.fixture(scope="session")
 def eventually() -> Callable[..., Awaitable[None]]:
-    return until
+    return wait_until
 
 
 @pytest.fixture(scope="session")
-def spawn() -> Callable[..., Awaitable[Process]]:
-    return Process.spawn
+def spawn() -> Callable[..., Awaitable[PeerProcess]]:
+    return PeerProcess.spawn

@@ -1,4 +1,4 @@
-"""A peer in a process of its own, to be killed: ``echo_peer.py KEY_HEX PORT`` prints its id and addresses."""
+"""An echo peer that tests can kill. Run as `echo_peer.py KEY_HEX PORT`, it prints its ID and addresses."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""A network inside one process: deterministic, for tests and simulations of thousands of nodes.
+"""A deterministic in-process network for tests, which scales to thousands of nodes.
 
-Time is the event loop's, so a loop with a virtual clock runs it without waiting.
+It uses the event loop's clock, so it runs without real waiting on a loop with virtual time.
 """
 
 from __future__ import annotations
@@ -12,36 +12,36 @@ from collections.abc import Callable
 from spikemesh.errors import PeerUnreachable
 from spikemesh.transport.base import (
     HEADER,
+    FrameKind,
     Handler,
-    Kind,
     Limits,
     PeerAddress,
     TransportStatistics,
     check_reply,
     check_request,
 )
-from spikemesh.transport.inflight import InFlight
-from spikemesh.transport.serving import Desk
+from spikemesh.transport.inflight import InFlightRequests
+from spikemesh.transport.serving import Dispatcher
 
 Link = Callable[[bytes, bytes, random.Random], float | None]
-"""``link(sender_id, receiver_id, rng)``: seconds until this message arrives, or None when it is lost."""
+"""`link(sender_id, receiver_id, rng)` returns a message's delay in seconds, or None if the message is lost."""
 
 
 def perfect_link(_sender: bytes, _receiver: bytes, _rng: random.Random) -> float | None:
-    """Every message arrives at once."""
+    """Deliver every message immediately."""
     return 0.0
 
 
 class MemoryNetwork:
-    """What ``MemoryTransport``s share: who is there, and a link that decides on every message."""
+    """The registry of `MemoryTransport` nodes, and the link that delays or drops each message."""
 
     def __init__(self, *, link: Link = perfect_link, rng: random.Random | None = None) -> None:
         self.link = link
         self.rng = rng or random.Random(0)
         self.nodes: dict[bytes, MemoryTransport] = {}
 
-    async def carry(self, sender: bytes, receiver: bytes) -> None:
-        """Returns when one message has arrived. A lost one never does: the requester's timeout speaks."""
+    async def deliver(self, sender: bytes, receiver: bytes) -> None:
+        """Return when a message arrives. For a lost message, wait forever so that the request times out."""
         delay_s = self.link(sender, receiver, self.rng)
         if delay_s is None:
             await asyncio.get_running_loop().create_future()
@@ -50,8 +50,10 @@ class MemoryNetwork:
 
 
 class MemoryTransport:
-    """One node of a ``MemoryNetwork``. A name is free again after ``close``. With ``addresses``, only who knows one of
-    them finds it."""
+    """One node of a `MemoryNetwork`. Its ID can be reused after `close`.
+
+    If it has `addresses`, only peers that know one of them can reach it.
+    """
 
     def __init__(
         self, network: MemoryNetwork, *, id: bytes, addresses: tuple[str, ...] = (), limits: Limits | None = None
@@ -59,10 +61,10 @@ class MemoryTransport:
         self._network = network
         self._address = PeerAddress(id=id, addresses=addresses)
         self._limits = limits or Limits()
-        self._desk: Desk | None = None
+        self._dispatcher: Dispatcher | None = None
         self._closed = False
-        self._requests = InFlight()
-        self._answers = InFlight()
+        self._requests = InFlightRequests()
+        self._answers = InFlightRequests()
         self._sent_bytes = 0
         self._received_bytes = 0
 
@@ -71,62 +73,65 @@ class MemoryTransport:
         return self._address
 
     async def start(self, handler: Handler) -> None:
-        if self._desk is not None or self._closed:
-            raise ValueError("a transport starts once")
+        if self._dispatcher is not None or self._closed:
+            raise ValueError("a transport can be started only once")
         if self._address.id in self._network.nodes:
-            raise ValueError(f"peer {self._address} is in this network already")
-        self._desk = Desk(handler, self._limits)
+            raise ValueError(f"peer {self._address} is already in this network")
+        self._dispatcher = Dispatcher(handler, self._limits)
         self._network.nodes[self._address.id] = self
 
     async def request(self, peer: PeerAddress, message: bytes, *, timeout_s: float, max_reply_bytes: int) -> bytes:
         check_request(message, timeout_s, max_reply_bytes)
-        if self._desk is None or self._closed:
-            raise PeerUnreachable(f"peer {peer} was not asked: this node's transport is not open")
+        if self._dispatcher is None or self._closed:
+            raise PeerUnreachable(f"cannot send to peer {peer}: this node's transport is not open")
         return await self._requests.run(
             self._exchange(peer, message, max_reply_bytes),
             timeout_s=timeout_s,
-            late=f"peer {peer} did not answer within {timeout_s:g} s",
-            closed=f"peer {peer} had not answered when this node's transport was closed",
+            timeout_message=f"peer {peer} did not reply within {timeout_s:g} s",
+            closed_message=f"peer {peer} had not replied when this node's transport was closed",
         )
 
     async def _exchange(self, peer: PeerAddress, message: bytes, max_reply_bytes: int) -> bytes:
-        mine = self._address.id
+        own_id = self._address.id
         node = self._network.nodes.get(peer.id)
         if node is None or node is self:
             raise PeerUnreachable(f"peer {peer} is not another node of this network")
         if node._address.addresses and not {*node._address.addresses} & {*peer.addresses}:
-            raise PeerUnreachable(f"peer {peer} is not there")
+            raise PeerUnreachable(f"peer {peer} is not at that address")
         self._sent_bytes += HEADER.size + len(message)
-        await self._network.carry(mine, peer.id)
+        await self._network.deliver(own_id, peer.id)
         kind, reply = await node._answers.run(
-            node._serve(mine, message), timeout_s=None, late="", closed=f"peer {peer} closed before it answered"
+            node._serve(own_id, message),
+            timeout_s=None,
+            timeout_message="",
+            closed_message=f"peer {peer} closed before replying",
         )
-        await self._network.carry(peer.id, mine)
-        announced = node._limits.max_request_bytes if kind is Kind.TOO_LARGE else len(reply)
+        await self._network.deliver(peer.id, own_id)
+        announced = node._limits.max_request_bytes if kind is FrameKind.TOO_LARGE else len(reply)
         check_reply(peer, kind, announced, max_reply_bytes)
         self._received_bytes += HEADER.size + len(reply)
         return reply
 
-    async def _serve(self, sender: bytes, message: bytes) -> tuple[Kind, bytes]:
-        if self._desk is None or self._closed:
+    async def _serve(self, sender: bytes, message: bytes) -> tuple[FrameKind, bytes]:
+        if self._dispatcher is None or self._closed:
             raise PeerUnreachable(f"peer {self._address} is closed")
         if len(message) > self._limits.max_request_bytes:
-            return Kind.TOO_LARGE, b""
-        async with self._desk.answering.slot(sender):
+            return FrameKind.TOO_LARGE, b""
+        async with self._dispatcher.handler_slots.slot(sender):
             self._received_bytes += HEADER.size + len(message)
-            kind, reply = await self._desk.answer(sender, message)
+            kind, reply = await self._dispatcher.dispatch(sender, message)
             self._sent_bytes += HEADER.size + len(reply)
             return kind, reply
 
     def statistics(self) -> TransportStatistics:
         return TransportStatistics(
-            num_requests_open=self._desk.answering.num_taken if self._desk else 0,
+            num_requests_open=self._dispatcher.handler_slots.num_taken if self._dispatcher else 0,
             wire_sent_bytes=self._sent_bytes,
             wire_received_bytes=self._received_bytes,
         )
 
     async def is_relayed(self, *, timeout_s: float) -> bool:
-        """As `P2PTransport.is_relayed`: here is no relay."""
+        """Return False, because this network has no relay."""
         return False
 
     async def close(self) -> None:

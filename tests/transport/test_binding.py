@@ -1,4 +1,4 @@
-"""The one function of iroh's binding that is replaced."""
+"""Tests of the speed patch for iroh's Python binding."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ FEW_LINES = 200
 
 
 def slow_write(self, value):
-    """``_UniffiRustBufferBuilder.write`` as iroh 1.2 generates it."""
+    """Copy byte by byte, like `_UniffiRustBufferBuilder.write` in iroh 1.2."""
     with self._reserve(len(value)):
         for i, byte in enumerate(value):
             self.rbuf.data[self.rbuf.len + i] = byte
 
 
 def lower(data):
-    """What every send does first: hand the bytes to Rust."""
+    """Pass `data` to Rust, which is the first step of every send."""
     iroh_ffi._UniffiFfiConverterBytes.lower(data).free()
 
 
-def num_lines(work, *arguments):
-    """Lines of Python that run: what makes the difference between memory speed and a few megabytes a second."""
+def count_lines(work, *arguments):
+    """Count the Python lines that `work` executes, as a deterministic measure of its speed."""
     lines = 0
 
     def trace(_frame, event, _argument):
@@ -48,31 +48,31 @@ def num_lines(work, *arguments):
     return lines
 
 
-def test_eight_megabytes_go_out_in_a_few_moves(monkeypatch):
+def test_patched_write_has_no_per_byte_loop(monkeypatch):
     assert binding.speed_up_writes()
     data = os.urandom(8 * MEGABYTE)
-    assert num_lines(lower, data) < FEW_LINES
+    assert count_lines(lower, data) < FEW_LINES
     monkeypatch.setattr(iroh_ffi._UniffiRustBufferBuilder, "write", slow_write)
-    assert num_lines(lower, data[:10_000]) > 10_000
+    assert count_lines(lower, data[:10_000]) > 10_000
 
 
-def test_reading_needs_no_help():
+def test_read_has_no_per_byte_loop():
     data = os.urandom(8 * MEGABYTE)
     buffer = iroh_ffi._UniffiFfiConverterBytes.lower(data)
     lifted = []
-    assert num_lines(lambda: lifted.append(iroh_ffi._UniffiFfiConverterBytes.lift(buffer))) < FEW_LINES
+    assert count_lines(lambda: lifted.append(iroh_ffi._UniffiFfiConverterBytes.lift(buffer))) < FEW_LINES
     assert lifted == [data]
 
 
 @pytest.mark.parametrize("part", [b"", b"x", bytes(range(256)) * 100, bytearray(b"abc"), memoryview(b"abcdef")[1:4]])
-def test_writes_the_same_bytes(part):
-    assert binding._written(iroh_ffi, lambda b, v: slow_write(b, part)) == binding._written(
-        iroh_ffi, lambda b, v: binding.write_in_one_move(b, part)
+def test_patched_write_matches_original(part):
+    assert binding._probe_write(iroh_ffi, lambda b, v: slow_write(b, part)) == binding._probe_write(
+        iroh_ffi, lambda b, v: binding.write_with_memmove(b, part)
     )
 
 
-def module_with(write=slow_write, fields=iroh_ffi._UniffiRustBuffer._fields_):
-    """A binding of another version."""
+def make_binding(write=slow_write, fields=iroh_ffi._UniffiRustBuffer._fields_):
+    """Build a fake binding with a different write method or different buffer fields."""
 
     class Buffer(ctypes.Structure):
         _fields_ = fields
@@ -81,33 +81,33 @@ def module_with(write=slow_write, fields=iroh_ffi._UniffiRustBuffer._fields_):
     return types.SimpleNamespace(_UniffiRustBufferBuilder=builder, _UniffiRustBuffer=Buffer)
 
 
-def test_the_known_module_is_patched():
-    module = module_with()
+def test_known_binding_is_patched():
+    module = make_binding()
     assert binding.speed_up_writes(module)
-    assert module._UniffiRustBufferBuilder.write is binding.write_in_one_move
+    assert module._UniffiRustBufferBuilder.write is binding.write_with_memmove
     assert binding.speed_up_writes(module)
 
 
-def upside_down(self, value):
+def inverting_write(self, value):
     with self._reserve(len(value)):
         for i, byte in enumerate(value):
             self.rbuf.data[self.rbuf.len + i] = 255 - byte
 
 
-def in_one_call(self, value):
+def extending_write(self, value):
     self.rbuf.extend(value)
 
 
 @pytest.mark.parametrize(
     ("module", "reason"),
     [
-        (types.SimpleNamespace(), "its buffer classes are gone"),
-        (module_with(write=in_one_call), "no longer a loop"),
-        (module_with(write=upside_down), "does not write the same bytes"),
-        (module_with(fields=[("len", ctypes.c_uint64), ("data", ctypes.c_void_p)]), "fields of its buffer changed"),
+        (types.SimpleNamespace(), "its buffer classes are missing"),
+        (make_binding(write=extending_write), "no longer a loop"),
+        (make_binding(write=inverting_write), "does not write the same bytes"),
+        (make_binding(fields=[("len", ctypes.c_uint64), ("data", ctypes.c_void_p)]), "buffer fields have changed"),
     ],
 )
-def test_a_changed_module_is_left_alone_with_one_warning(module, reason):
+def test_unknown_binding_warns_once_and_is_not_patched(module, reason):
     before = getattr(getattr(module, "_UniffiRustBufferBuilder", None), "write", None)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -116,14 +116,14 @@ def test_a_changed_module_is_left_alone_with_one_warning(module, reason):
     assert getattr(getattr(module, "_UniffiRustBufferBuilder", None), "write", None) is before
 
 
-def test_no_error_waits_for_a_backtrace():
-    """Whoever dials and gives up causes an error in the event loop, and a backtrace takes it a third of a second."""
+def test_iroh_errors_capture_no_backtrace():
+    """An abandoned dial raises an error on the event loop, and capturing a backtrace would block it for 0.3 s."""
     code = (
-        "from spikemesh.transport.binding import FOREIGN_ERRORS, iroh_ffi\n"
+        "from spikemesh.transport.binding import IROH_ERRORS, iroh_ffi\n"
         "try: iroh_ffi.RelayMode.custom_from_urls(['::'])\n"
-        "except FOREIGN_ERRORS as error: print(repr(error))"
+        "except IROH_ERRORS as error: print(repr(error))"
     )
     env = {**os.environ, "RUST_BACKTRACE": "1"}
     env.pop("RUST_LIB_BACKTRACE", None)
-    told = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True).stdout
-    assert "IrohError" in told and "backtrace" not in told
+    output = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True).stdout
+    assert "IrohError" in output and "backtrace" not in output

@@ -1,4 +1,4 @@
-"""What every transport promises, wrapped or not."""
+"""Tests of the `Transport` contract, run against every implementation with and without `MeteredTransport`."""
 
 from __future__ import annotations
 
@@ -14,30 +14,30 @@ from spikemesh.transport import Limits, PeerAddress
 BIG_BYTES = 10 << 20
 
 
-async def silent(_peer, _request):
+async def never_reply(_peer, _request):
     await asyncio.Event().wait()
 
 
 def now_s():
-    """Virtual in memory, and then exact. On a real network nobody looks at it: both wait in the same lines of code."""
+    """Return the loop's time. Only virtual time is exact, so timing is asserted only for the in-memory transport."""
     return asyncio.get_running_loop().time()
 
 
-def test_echo_names_the_requester(world, run):
+def test_handler_receives_requester_id(world, run):
     async def scenario(world):
         async def handler(peer, request):
             return peer + request
 
-        a, b = await world.node(), await world.node(handler)
+        a, b = await world.start_node(), await world.start_node(handler)
         reply = await a.request(b.address, b"hello", timeout_s=HANG_S, max_reply_bytes=100)
         assert reply == a.address.id + b"hello"
 
     run(world, scenario)
 
 
-def test_messages_of_no_bytes(world, run):
+def test_empty_messages(world, run):
     async def scenario(world):
-        a, b = await world.node(), await world.node()
+        a, b = await world.start_node(), await world.start_node()
         assert await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0) == b""
 
     run(world, scenario)
@@ -45,14 +45,14 @@ def test_messages_of_no_bytes(world, run):
 
 def test_ten_megabytes_both_ways(world, run):
     async def scenario(world):
-        a, b = await world.node(), await world.node()
+        a, b = await world.start_node(), await world.start_node()
         message = world.rng.randbytes(BIG_BYTES)
         assert await a.request(b.address, message, timeout_s=HANG_S, max_reply_bytes=BIG_BYTES) == message
 
     run(world, scenario)
 
 
-def test_requests_to_several_peers_run_together(world, run):
+def test_requests_to_several_peers_run_concurrently(world, run):
     async def scenario(world):
         waiting = 0
         all_here = asyncio.Event()
@@ -65,43 +65,43 @@ def test_requests_to_several_peers_run_together(world, run):
             await all_here.wait()
             return request
 
-        a = await world.node()
-        others = [await world.node(handler) for _ in range(3)]
-        asked = [
+        a = await world.start_node()
+        others = [await world.start_node(handler) for _ in range(3)]
+        requests = [
             a.request(other.address, bytes([n]), timeout_s=HANG_S, max_reply_bytes=1)
             for n in range(2)
             for other in others
         ]
-        assert await asyncio.gather(*asked) == [bytes([n]) for n in range(2) for _ in others]
+        assert await asyncio.gather(*requests) == [bytes([n]) for n in range(2) for _ in others]
 
     run(world, scenario)
 
 
-def test_hundreds_of_requests_at_once_keep_their_replies(world, run):
+def test_concurrent_requests_get_matching_replies(world, run):
     async def scenario(world):
-        a, b = await world.node(), await world.node()
+        a, b = await world.start_node(), await world.start_node()
         messages = [world.rng.randbytes(n) for n in range(300)]
-        asked = [a.request(b.address, message, timeout_s=HANG_S, max_reply_bytes=300) for message in messages]
-        assert await asyncio.gather(*asked) == messages
+        requests = [a.request(b.address, message, timeout_s=HANG_S, max_reply_bytes=300) for message in messages]
+        assert await asyncio.gather(*requests) == messages
 
     run(world, scenario)
 
 
 def test_both_sides_dial_at_once(world, run):
     async def scenario(world):
-        a, b = await world.node(), await world.node()
-        asked = [
+        a, b = await world.start_node(), await world.start_node()
+        requests = [
             x.request(y.address, x.address.id, timeout_s=HANG_S, max_reply_bytes=32) for x, y in [(a, b), (b, a)] * 10
         ]
-        assert await asyncio.gather(*asked) == [a.address.id, b.address.id] * 10
+        assert await asyncio.gather(*requests) == [a.address.id, b.address.id] * 10
 
     run(world, scenario)
 
 
-def test_reply_above_the_bound_is_refused_and_the_next_one_works(world, run):
+def test_oversized_reply_is_rejected_and_next_request_succeeds(world, run):
     async def scenario(world):
-        a, b = await world.node(), await world.node()
-        with pytest.raises(PeerUnreachable, match="wants to send 1000 bytes where at most 999 are taken"):
+        a, b = await world.start_node(), await world.start_node()
+        with pytest.raises(PeerUnreachable, match="a reply of 1000 bytes, but the limit is 999"):
             await a.request(b.address, bytes(1000), timeout_s=HANG_S, max_reply_bytes=999)
         assert await a.request(b.address, bytes(1000), timeout_s=HANG_S, max_reply_bytes=1000) == bytes(1000)
 
@@ -109,32 +109,32 @@ def test_reply_above_the_bound_is_refused_and_the_next_one_works(world, run):
 
 
 @pytest.mark.parametrize("excess_bytes", [1, BIG_BYTES])
-def test_request_above_the_bound_never_reaches_the_handler(world, run, excess_bytes):
+def test_oversized_request_never_reaches_handler(world, run, excess_bytes):
     async def scenario(world):
-        seen = []
+        request_sizes = []
 
         async def handler(_peer, request):
-            seen.append(len(request))
+            request_sizes.append(len(request))
             return b"ok"
 
-        a, b = await world.node(), await world.node(handler, limits=Limits(max_request_bytes=1000))
-        with pytest.raises(PeerUnreachable, match="takes requests of at most 1000 bytes"):
+        a, b = await world.start_node(), await world.start_node(handler, limits=Limits(max_request_bytes=1000))
+        with pytest.raises(PeerUnreachable, match="accepts at most 1000 bytes"):
             await a.request(b.address, bytes(1000 + excess_bytes), timeout_s=HANG_S, max_reply_bytes=9)
         assert await a.request(b.address, bytes(1000), timeout_s=HANG_S, max_reply_bytes=9) == b"ok"
-        assert seen == [1000]
+        assert request_sizes == [1000]
 
     run(world, scenario)
 
 
-def test_handler_error_is_told_without_its_cause(world, run, caplog):
+def test_handler_error_is_not_leaked_to_peer(world, run, caplog):
     async def scenario(world):
         async def handler(_peer, request):
             if request == b"bad":
                 raise RuntimeError("secret path /home/someone")
             return request
 
-        a, b = await world.node(), await world.node(handler)
-        with pytest.raises(PeerUnreachable, match="could not answer this request") as raised:
+        a, b = await world.start_node(), await world.start_node(handler)
+        with pytest.raises(PeerUnreachable, match="failed to handle the request") as raised:
             await a.request(b.address, b"bad", timeout_s=HANG_S, max_reply_bytes=9)
         assert "secret" not in str(raised.value)
         assert await a.request(b.address, b"good", timeout_s=HANG_S, max_reply_bytes=9) == b"good"
@@ -143,14 +143,14 @@ def test_handler_error_is_told_without_its_cause(world, run, caplog):
     assert "secret path" in caplog.text
 
 
-def test_silent_peer_costs_the_timeout_and_no_more(world, run, eventually):
+def test_request_to_silent_peer_times_out_on_time(world, run, eventually):
     async def scenario(world):
-        a, b = await world.node(), await world.node(silent)
+        a, b = await world.start_node(), await world.start_node(never_reply)
         start_s = now_s()
-        for _ in range(10):  # a machine that stalls for a third of the timeout makes the link itself seem dead
+        for _ in range(10):  # Retry, because a stall of a third of the timeout makes the connection look dead.
             with pytest.raises(PeerUnreachable) as raised:
                 await a.request(b.address, b"anyone?", timeout_s=0.3, max_reply_bytes=9)
-            if "fell silent" not in str(raised.value):
+            if "stopped responding" not in str(raised.value):
                 break
         raised.match(r"within 0\.3 s")
         assert now_s() - start_s == pytest.approx(0.3) or world.base == "p2p"
@@ -161,7 +161,7 @@ def test_silent_peer_costs_the_timeout_and_no_more(world, run, eventually):
 
 def test_unknown_peer(world, run):
     async def scenario(world):
-        a, gone = await world.node(), await world.node()
+        a, gone = await world.start_node(), await world.start_node()
         address = gone.address
         await gone.close()
         for peer in (address, PeerAddress(id=bytes([2] * 32), addresses=("127.0.0.1:9",)), PeerAddress(id=address.id)):
@@ -174,9 +174,9 @@ def test_unknown_peer(world, run):
 
 
 @pytest.mark.parametrize("peer_id", [b"\xff" * 32, b"\x02" + bytes(31)])
-def test_addresses_that_are_none(world, run, peer_id):
+def test_invalid_addresses_are_unreachable(world, run, peer_id):
     async def scenario(world):
-        a = await world.node()
+        a = await world.start_node()
         with pytest.raises(PeerUnreachable):
             await a.request(
                 PeerAddress(id=peer_id, addresses=("no:where", "1.2.3.4:99999")),
@@ -190,50 +190,52 @@ def test_addresses_that_are_none(world, run, peer_id):
     run(world, scenario)
 
 
-def test_killed_peer_comes_back_on_the_same_key(world, run):
+def test_killed_peer_is_reachable_after_restart(world, run):
     async def scenario(world):
-        key = world.key()
-        a = await world.node()
-        address, kill = await world.doomed(key)
+        key = world.make_key()
+        a = await world.start_node()
+        address, kill = await world.start_killable_peer(key)
         assert await a.request(address, b"1", timeout_s=HANG_S, max_reply_bytes=9) == b"1"
         await kill()
         with pytest.raises(PeerUnreachable):
             await a.request(address, b"2", timeout_s=1, max_reply_bytes=9)
-        again, _ = await world.doomed(key)
+        again, _ = await world.start_killable_peer(key)
         assert again.id == address.id
         assert await a.request(again, b"3", timeout_s=HANG_S, max_reply_bytes=9) == b"3"
 
     run(world, scenario)
 
 
-def test_peer_killed_while_it_answers(world, run):
+def test_request_fails_if_peer_is_killed_while_handling_it(world, run):
     async def scenario(world):
-        a = await world.node()
-        address, kill = await world.doomed(world.key())
+        a = await world.start_node()
+        address, kill = await world.start_killable_peer(world.make_key())
         assert await a.request(address, b"1", timeout_s=HANG_S, max_reply_bytes=9) == b"1"
-        asked = asyncio.ensure_future(a.request(address, b"hang", timeout_s=3, max_reply_bytes=9))
-        done, _ = await asyncio.wait({asked}, timeout=0.05)
+        requests = asyncio.ensure_future(a.request(address, b"hang", timeout_s=3, max_reply_bytes=9))
+        done, _ = await asyncio.wait({requests}, timeout=0.05)
         assert not done
         await kill()
         with pytest.raises(PeerUnreachable):
-            await asyncio.wait_for(asked, HANG_S)
+            await asyncio.wait_for(requests, HANG_S)
 
     run(world, scenario)
 
 
-def test_close_ends_what_is_in_flight_on_both_sides(world, run, eventually):
+def test_close_fails_pending_requests_on_both_sides(world, run, eventually):
     async def scenario(world):
-        a, b, c = await world.node(), await world.node(silent), await world.node()
-        asked = [asyncio.ensure_future(x.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=9)) for x in (a, c)]
+        a, b, c = await world.start_node(), await world.start_node(never_reply), await world.start_node()
+        requests = [
+            asyncio.ensure_future(x.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=9)) for x in (a, c)
+        ]
         await eventually(lambda: b.statistics().num_requests_open == 2)
         await a.close()
         with pytest.raises(PeerUnreachable, match="transport was closed"):
-            await asked[0]
+            await requests[0]
         await eventually(lambda: b.statistics().num_requests_open == 1)
         await b.close()
         with pytest.raises(PeerUnreachable) as raised:
-            await asked[1]
-        assert "did not answer within" not in str(raised.value)  # it was told
+            await requests[1]
+        assert "did not reply within" not in str(raised.value)  # The peer announced the close, so it is no timeout.
         with pytest.raises(PeerUnreachable, match="not open"):
             await a.request(b.address, b"", timeout_s=1, max_reply_bytes=9)
         await a.close()
@@ -241,85 +243,87 @@ def test_close_ends_what_is_in_flight_on_both_sides(world, run, eventually):
     run(world, scenario)
 
 
-def test_cancelled_request_leaves_nothing_behind(world, run, eventually):
+def test_canceled_request_leaks_no_tasks(world, run, eventually):
     async def scenario(world):
         cancelled = 0
 
         async def handler(peer, request):
             nonlocal cancelled
             try:
-                return await silent(peer, request)
+                return await never_reply(peer, request)
             except asyncio.CancelledError:
                 cancelled += 1
                 raise
 
-        a, b = await world.node(), await world.node(handler)
+        a, b = await world.start_node(), await world.start_node(handler)
         first = asyncio.ensure_future(a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=9))
-        await eventually(lambda: b.statistics().num_requests_open == 1)  # the connection stands
+        await eventually(lambda: b.statistics().num_requests_open == 1)  # The connection is established.
         first.cancel()
         await asyncio.gather(first, return_exceptions=True)
         await eventually(lambda: cancelled == 1 and b.statistics().num_requests_open == 0)
         num_tasks = len(asyncio.all_tasks())
-        asked = [
+        requests = [
             asyncio.ensure_future(a.request(b.address, b"x", timeout_s=HANG_S, max_reply_bytes=9)) for _ in range(8)
         ]
         await eventually(lambda: b.statistics().num_requests_open == 8)
-        for one in asked:
+        for one in requests:
             one.cancel()
-        assert all(isinstance(e, asyncio.CancelledError) for e in await asyncio.gather(*asked, return_exceptions=True))
+        assert all(
+            isinstance(e, asyncio.CancelledError) for e in await asyncio.gather(*requests, return_exceptions=True)
+        )
         await eventually(lambda: cancelled == 9 and b.statistics().num_requests_open == 0)
         await eventually(lambda: len(asyncio.all_tasks()) <= num_tasks)
 
     run(world, scenario)
 
 
-def test_requests_of_one_peer_and_of_all_are_bounded(world, run, eventually):
+def test_concurrency_is_limited_per_peer_and_in_total(world, run, eventually):
     async def scenario(world):
-        now = most = 0
+        now = peak = 0
         gate = asyncio.Event()
 
         async def handler(_peer, request):
-            nonlocal now, most
+            nonlocal now, peak
             now += 1
-            most = max(most, now)
+            peak = max(peak, now)
             await gate.wait()
             now -= 1
             return request
 
-        limits = Limits(max_requests=4, max_requests_per_peer=2)  # one is kept for those whose work counts
-        b = await world.node(handler, limits=limits)
-        a, c = await world.node(), await world.node()
-        asked = [
+        limits = Limits(max_requests=4, max_requests_per_peer=2)  # One slot is reserved for contributors.
+        b = await world.start_node(handler, limits=limits)
+        a, c = await world.start_node(), await world.start_node()
+        requests = [
             asyncio.ensure_future(a.request(b.address, b"a", timeout_s=HANG_S, max_reply_bytes=9)) for _ in range(6)
         ]
         await eventually(lambda: now == 2)
-        asked += [
+        requests += [
             asyncio.ensure_future(c.request(b.address, b"c", timeout_s=HANG_S, max_reply_bytes=9)) for _ in range(6)
         ]
         await eventually(lambda: now == 3)
         gate.set()
-        assert await asyncio.gather(*asked) == [b"a"] * 6 + [b"c"] * 6
-        assert most == 3
+        assert await asyncio.gather(*requests) == [b"a"] * 6 + [b"c"] * 6
+        assert peak == 3
 
     run(world, scenario)
 
 
-def test_handler_that_never_ends_is_ended(world, run):
+def test_hanging_handler_times_out(world, run):
     async def scenario(world):
-        a, b = await world.node(), await world.node(silent, limits=Limits(answer_timeout_s=0.1))
-        with pytest.raises(PeerUnreachable, match="could not answer"):
+        a, b = await world.start_node(), await world.start_node(never_reply, limits=Limits(handler_timeout_s=0.1))
+        with pytest.raises(PeerUnreachable, match="failed to handle"):
             await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=9)
 
     run(world, scenario)
 
 
-def test_statistics_only_grow(world, run):
+def test_counters_are_monotonic(world, run):
     async def scenario(world):
         def numbers(value):
             pairs = [(f.name, getattr(value, f.name)) for f in fields(value)]
             return {n: v for n, v in pairs if isinstance(v, int) and n not in ("num_connections", "num_requests_open")}
 
-        a, b = await world.node(), await world.node()
+        a, b = await world.start_node(), await world.start_node()
         before = [x.statistics() for x in (a, b)]
         for n in range(5):
             await a.request(b.address, bytes(1000 * n), timeout_s=HANG_S, max_reply_bytes=10_000)
@@ -338,15 +342,15 @@ def test_statistics_only_grow(world, run):
     run(world, scenario)
 
 
-def test_misuse_is_a_value_error(world, run):
+def test_invalid_arguments_raise_value_error(world, run):
     async def scenario(world):
-        a, b = await world.node(), await world.node()
+        a, b = await world.start_node(), await world.start_node()
         for options in ({"timeout_s": 0, "max_reply_bytes": 1}, {"timeout_s": 1, "max_reply_bytes": -1}):
             with pytest.raises(ValueError):
                 await a.request(b.address, b"", **options)
-        with pytest.raises(ValueError, match="starts once"):
-            await a.start(silent)
-        with pytest.raises(ValueError, match="32 bytes"):
+        with pytest.raises(ValueError, match="started only once"):
+            await a.start(never_reply)
+        with pytest.raises(ValueError, match="32-byte"):
             PeerAddress(id=b"short")
         with pytest.raises(ValueError, match="max_requests"):
             Limits(max_requests=0)

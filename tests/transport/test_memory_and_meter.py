@@ -1,4 +1,4 @@
-"""What the meter adds, and what the network in memory does to messages."""
+"""Tests of `MeteredTransport` and of the in-memory network's delay and loss."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import pytest
 from tests.transport.memory import MemoryNetwork, MemoryTransport
 
 from spikemesh.errors import PeerUnreachable
-from spikemesh.sim import run_virtually
-from spikemesh.transport import Metered, PeerStatistics
+from spikemesh.sim import run_in_virtual_time
+from spikemesh.transport import MeteredTransport, PeerStatistics
 from spikemesh.transport.base import HEADER
 
 
@@ -18,7 +18,7 @@ async def echo(_peer, request):
     return request
 
 
-async def pair(wrap, handler=echo, link=None):
+async def start_pair(wrap, handler=echo, link=None):
     network = MemoryNetwork(**({"link": link} if link else {}))
     a, b = (wrap(MemoryTransport(network, id=bytes([n] * 32))) for n in (1, 2))
     await a.start(handler)
@@ -26,9 +26,9 @@ async def pair(wrap, handler=echo, link=None):
     return a, b
 
 
-def test_meter_counts_frames_per_peer_and_in_all():
+def test_meter_counts_frames_per_peer_and_in_total():
     async def scenario():
-        a, b = await pair(Metered)
+        a, b = await start_pair(MeteredTransport)
         await a.request(b.address, b"12345", timeout_s=1, max_reply_bytes=5)
         with pytest.raises(PeerUnreachable):
             await a.request(b.address, b"12345", timeout_s=1, max_reply_bytes=4)
@@ -41,26 +41,26 @@ def test_meter_counts_frames_per_peer_and_in_all():
         expected = PeerStatistics(num_requests_received=2, sent_bytes=2 * frame_bytes, received_bytes=2 * frame_bytes)
         assert b.statistics().peers == {a.address.id: expected}
 
-    run_virtually(scenario())
+    run_in_virtual_time(scenario())
 
 
-def test_meter_forgets_strangers_but_not_the_total():
+def test_meter_evicts_old_peers_but_keeps_total():
     async def scenario():
         network = MemoryNetwork()
-        a = Metered(MemoryTransport(network, id=bytes(32)), max_peers=2)
+        a = MeteredTransport(MemoryTransport(network, id=bytes(32)), max_peers=2)
         await a.start(echo)
         for n in range(1, 5):
-            stranger = MemoryTransport(network, id=bytes([n] * 32))
-            await stranger.start(echo)
-            await stranger.request(a.address, b"", timeout_s=1, max_reply_bytes=0)
+            peer = MemoryTransport(network, id=bytes([n] * 32))
+            await peer.start(echo)
+            await peer.request(a.address, b"", timeout_s=1, max_reply_bytes=0)
         assert set(a.statistics().peers) == {bytes([3] * 32), bytes([4] * 32)}
         assert a.statistics().total.num_requests_received == 4
 
-    run_virtually(scenario())
+    run_in_virtual_time(scenario())
 
 
-def test_memory_link_decides_on_every_message_and_repeats_with_its_seed():
-    async def fates(seed):
+def test_memory_network_loss_is_reproducible():
+    async def run_requests(seed):
         drops = []
 
         def link(_sender, _receiver, rng):
@@ -81,13 +81,13 @@ def test_memory_link_decides_on_every_message_and_repeats_with_its_seed():
         assert outcomes.count(False) == drops.count(True) > 0
         return outcomes
 
-    first, second, third = (run_virtually(fates(seed)) for seed in (1, 1, 2))
+    first, second, third = (run_in_virtual_time(run_requests(seed)) for seed in (1, 1, 2))
     assert first == second != third
 
 
-def test_memory_latency_is_paid_each_way():
+def test_memory_network_delays_both_directions():
     async def scenario():
-        a, b = await pair(lambda inner: inner, link=lambda _s, _r, _rng: 0.05)
+        a, b = await start_pair(lambda inner: inner, link=lambda _s, _r, _rng: 0.05)
         loop = asyncio.get_running_loop()
         start_s = loop.time()
         await a.request(b.address, b"", timeout_s=5, max_reply_bytes=0)
@@ -95,4 +95,4 @@ def test_memory_latency_is_paid_each_way():
         with pytest.raises(PeerUnreachable):
             await a.request(b.address, b"", timeout_s=0.07, max_reply_bytes=0)
 
-    run_virtually(scenario())
+    run_in_virtual_time(scenario())

@@ -1,4 +1,4 @@
-"""What only a real network shows: processes that die, connections, wire bytes, hostile peers."""
+"""Tests of `P2PTransport` on real sockets: dying processes, connection reuse, wire bytes and ports."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.hang import HANG_S
 
 from spikemesh.codec import encode_ticket
 from spikemesh.errors import PeerUnreachable, TransportError
-from spikemesh.node import info_of
+from spikemesh.node import to_peer_info
 from spikemesh.transport import Limits
 from spikemesh.transport.p2p import P2PTransport
 
@@ -27,20 +27,20 @@ async def echo(_peer, request):
     return request
 
 
-async def reach(transport, address):
-    """Until the peer has answered: a busy machine may need longer for a handshake than a dial is given."""
+async def wait_until_reachable(transport, address):
+    """Retry until the peer replies, because a handshake on a busy machine can exceed the dial timeout."""
     while True:
         with suppress(PeerUnreachable):
             return await transport.request(address, b"", timeout_s=HANG_S, max_reply_bytes=0)
 
 
 @pytest.mark.parametrize("same_port", [True, False])
-def test_request_on_a_dead_cached_connection_goes_over_a_fresh_one(p2p_world, run, spawn, same_port):
+def test_request_on_dead_connection_is_retried_on_new_one(p2p_world, run, spawn, same_port):
     """Without closing the dead connection first, iroh tries a known peer's old port for 30 s."""
 
     async def scenario(world):
-        key = world.key()
-        a = await world.node()
+        key = world.make_key()
+        a = await world.start_node()
         first = await spawn(key)
         second = None
         try:
@@ -48,12 +48,12 @@ def test_request_on_a_dead_cached_connection_goes_over_a_fresh_one(p2p_world, ru
             await first.kill()
             second = await spawn(key, first.port if same_port else 0)
             assert (second.port == first.port) is same_port
-            held = []
+            open_at_dial = []
             dial = a._pool.dial
-            a._pool.dial = lambda peer, timeout_s: held.append(a._pool.newest(peer.id)) or dial(peer, timeout_s)
-            asked = [a.request(second.address, b"2", timeout_s=HANG_S, max_reply_bytes=9) for _ in range(20)]
-            assert await asyncio.gather(*asked) == [b"2"] * 20
-            assert held and set(held) == {None}
+            a._pool.dial = lambda peer, timeout_s: open_at_dial.append(a._pool.newest(peer.id)) or dial(peer, timeout_s)
+            requests = [a.request(second.address, b"2", timeout_s=HANG_S, max_reply_bytes=9) for _ in range(20)]
+            assert await asyncio.gather(*requests) == [b"2"] * 20
+            assert open_at_dial and set(open_at_dial) == {None}
             assert a.statistics().num_connections == 1
         finally:
             for process in (first, second):
@@ -63,84 +63,84 @@ def test_request_on_a_dead_cached_connection_goes_over_a_fresh_one(p2p_world, ru
     run(p2p_world, scenario)
 
 
-def test_restarted_peer_that_speaks_first_is_heard_at_once(p2p_world, run):
+def test_connection_from_restarted_peer_is_reused(p2p_world, run):
     async def scenario(world):
-        key = world.key()
-        a, b = await world.node(), await world.node(key=key)
+        key = world.make_key()
+        a, b = await world.start_node(), await world.start_node(key=key)
         await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
         await b.close()
-        again = await world.node(key=key)
+        again = await world.start_node(key=key)
         await again.request(a.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
         num_opened = a.statistics().num_connections_opened
         await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
-        assert a.statistics().num_connections_opened == num_opened  # it went over the one that the peer opened
+        assert a.statistics().num_connections_opened == num_opened  # The peer's connection was reused.
 
     run(p2p_world, scenario)
 
 
-def test_copies_of_one_node_are_asked_in_turn(p2p_world, run):
-    """Someone copied a folder and runs both: they share a key, and what only one of them has must be had."""
+def test_requests_alternate_between_nodes_with_same_key(p2p_world, run):
+    """Two copies of a folder run with the same key, and each may hold data that the other lacks."""
 
     async def scenario(world):
-        key, asked = world.key(), []
+        key, requests = world.make_key(), []
 
         def named(name):
             async def answer(_peer, _request):
-                asked.append(name)
+                requests.append(name)
                 return b""
 
             return answer
 
         a, *copies = (
-            await world.node(),
-            await world.node(named("one"), key=key),
-            await world.node(named("two"), key=key),
+            await world.start_node(),
+            await world.start_node(named("one"), key=key),
+            await world.start_node(named("two"), key=key),
         )
         for _ in range(3):
             for copy in copies:
                 await copy.request(a.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
         for _ in range(4):
             await a.request(copies[0].address, b"", timeout_s=HANG_S, max_reply_bytes=0)
-        assert sorted(asked) == ["one", "one", "two", "two"]
+        assert sorted(requests) == ["one", "one", "two", "two"]
 
     run(p2p_world, scenario)
 
 
-def test_stopped_process_is_noticed_long_before_a_long_timeout(p2p_world, run, spawn):
+def test_stopped_peer_is_detected_before_timeout(p2p_world, run, spawn):
     async def scenario(world):
-        a = await world.node(dial_timeout_s=DIAL_S)
-        process = await spawn(world.key())
+        a = await world.start_node(dial_timeout_s=DIAL_S)
+        process = await spawn(world.make_key())
         try:
-            await reach(a, process.address)
+            await wait_until_reachable(a, process.address)
             process.process.send_signal(signal.SIGSTOP)
             os.waitid(os.P_PID, process.process.pid, os.WSTOPPED | os.WNOWAIT)
-            with pytest.raises(PeerUnreachable, match="did not take a connection within 2 s"):
+            with pytest.raises(PeerUnreachable, match="did not accept a connection within 2 s"):
                 await a.request(process.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
             process.process.send_signal(signal.SIGCONT)
-            await reach(a, process.address)
+            await wait_until_reachable(a, process.address)
         finally:
             await process.kill()
 
     run(p2p_world, scenario)
 
 
-def test_peer_that_dies_while_it_answers_is_noticed_before_a_long_timeout(p2p_world, run, spawn):
+def test_peer_killed_during_request_is_detected_before_timeout(p2p_world, run, spawn):
     async def scenario(world):
-        a = await world.node(dial_timeout_s=DIAL_S)
-        process = await spawn(world.key())
-        await reach(a, process.address)
-        asked = asyncio.ensure_future(a.request(process.address, b"hang", timeout_s=HANG_S, max_reply_bytes=9))
-        await asyncio.wait({asked}, timeout=0.05)
+        a = await world.start_node(dial_timeout_s=DIAL_S)
+        process = await spawn(world.make_key())
+        await wait_until_reachable(a, process.address)
+        requests = asyncio.ensure_future(a.request(process.address, b"hang", timeout_s=HANG_S, max_reply_bytes=9))
+        await asyncio.wait({requests}, timeout=0.05)
         await process.kill()
         with pytest.raises(PeerUnreachable) as raised:
-            await asked
-        assert "did not answer within" not in str(raised.value)
+            await requests
+        assert "did not reply within" not in str(raised.value)
 
     run(p2p_world, scenario)
 
 
-def test_a_slow_handler_is_not_taken_for_a_dead_peer(p2p_world, run, eventually):
-    """Nor is one whose places are all taken, so that the last requests are not even sent for a while."""
+def test_slow_handler_is_not_mistaken_for_dead_peer(p2p_world, run, eventually):
+    """This also holds when all request slots are taken, so that later requests wait before being sent."""
 
     async def scenario(world):
         num_calls = 0
@@ -151,17 +151,17 @@ def test_a_slow_handler_is_not_taken_for_a_dead_peer(p2p_world, run, eventually)
             await asyncio.sleep(1.5 if request else 0)
             return b"done"
 
-        a, b = await world.node(), await world.node(slow)
+        a, b = await world.start_node(), await world.start_node(slow)
         await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=9)
-        asked = [
+        requests = [
             asyncio.ensure_future(a.request(b.address, b"slow", timeout_s=HANG_S, max_reply_bytes=9)) for _ in range(8)
         ]
         await eventually(lambda: num_calls == 9)
-        await asyncio.sleep(0.1)  # for the last acknowledgement: from here on the connection is quiet
-        asked += [
+        await asyncio.sleep(0.1)  # Wait for the last acknowledgment. After it, the connection is quiet.
+        requests += [
             asyncio.ensure_future(a.request(b.address, b"late", timeout_s=HANG_S, max_reply_bytes=9)) for _ in "1234"
         ]
-        assert await asyncio.gather(*asked) == [b"done"] * 12
+        assert await asyncio.gather(*requests) == [b"done"] * 12
         assert num_calls == 13
         assert a.statistics().num_connections_opened == 1
 
@@ -170,7 +170,7 @@ def test_a_slow_handler_is_not_taken_for_a_dead_peer(p2p_world, run, eventually)
 
 def test_one_connection_serves_both_directions(p2p_world, run):
     async def scenario(world):
-        a, b = await world.node(), await world.node()
+        a, b = await world.start_node(), await world.start_node()
         for _ in range(3):
             await a.request(b.address, b"x", timeout_s=HANG_S, max_reply_bytes=9)
             await b.request(a.address, b"x", timeout_s=HANG_S, max_reply_bytes=9)
@@ -181,7 +181,7 @@ def test_one_connection_serves_both_directions(p2p_world, run):
 
 def test_idle_connections_are_closed_and_opened_again(p2p_world, run, eventually):
     async def scenario(world):
-        a, b = await world.node(limits=Limits(idle_timeout_s=1.0)), await world.node()
+        a, b = await world.start_node(limits=Limits(idle_timeout_s=1.0)), await world.start_node()
         await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
         await eventually(lambda: a.statistics().num_connections == b.statistics().num_connections == 0)
         await a.request(b.address, b"", timeout_s=HANG_S, max_reply_bytes=0)
@@ -192,13 +192,13 @@ def test_idle_connections_are_closed_and_opened_again(p2p_world, run, eventually
 
 def test_wire_bytes_cover_messages_handshakes_and_closed_connections(p2p_world, run, eventually):
     async def scenario(world):
-        a, b = await world.node(limits=Limits(idle_timeout_s=1.0)), await world.node()
+        a, b = await world.start_node(limits=Limits(idle_timeout_s=1.0)), await world.start_node()
         assert a.statistics().wire_sent_bytes == 0
         await a.request(b.address, bytes(1_000_000), timeout_s=HANG_S, max_reply_bytes=1_000_000)
         await eventually(lambda: a.statistics().num_connections == 0)
         closed = a.statistics()
         for count in (closed.wire_sent_bytes, closed.wire_received_bytes, *a._pool.wire_bytes()):
-            assert 1_000_000 < count < 1_800_000  # once, with what was lost on the way and repeated
+            assert 1_000_000 < count < 1_800_000  # The message is counted once, plus retransmissions.
         await a.request(b.address, bytes(1_000_000), timeout_s=HANG_S, max_reply_bytes=1_000_000)
         assert a.statistics().wire_sent_bytes > closed.wire_sent_bytes + 1_000_000
         other = b.statistics()
@@ -207,21 +207,21 @@ def test_wire_bytes_cover_messages_handshakes_and_closed_connections(p2p_world, 
     run(p2p_world, scenario)
 
 
-def test_a_port_that_was_asked_for_is_taken_or_an_error(p2p_world, run):
+def test_busy_requested_port_is_an_error(p2p_world, run):
     async def scenario(world):
-        a = await world.node()
+        a = await world.start_node()
         taken = a.address.addresses[0]
-        with pytest.raises(TransportError, match="port that no other program has"):
-            await P2PTransport(secret_key=world.key(), bind=taken).start(echo)
+        with pytest.raises(TransportError, match="a free port instead of"):
+            await P2PTransport(secret_key=world.make_key(), bind=taken).start(echo)
 
     run(p2p_world, scenario)
 
 
-def test_the_last_port_is_taken_again_and_another_one_if_it_is_in_use(p2p_world, run):
+def test_busy_last_port_falls_back_to_free_port(p2p_world, run):
     async def scenario(world):
-        a = await world.node()
+        a = await world.start_node()
         taken = a.address.addresses[0]
-        b = P2PTransport(secret_key=world.key(), bind="127.0.0.1:0", last_port=int(taken.rpartition(":")[2]))
+        b = P2PTransport(secret_key=world.make_key(), bind="127.0.0.1:0", last_port=int(taken.rpartition(":")[2]))
         await b.start(echo)
         try:
             assert b.address.addresses[0] != taken
@@ -233,9 +233,9 @@ def test_the_last_port_is_taken_again_and_another_one_if_it_is_in_use(p2p_world,
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0:0", "[::1]:0"])
-def test_the_address_is_one_that_can_be_dialled(p2p_world, run, bind):
+def test_advertised_address_is_reachable(p2p_world, run, bind):
     async def scenario(world):
-        a, b = (P2PTransport(secret_key=world.key(), bind=bind) for _ in range(2))
+        a, b = (P2PTransport(secret_key=world.make_key(), bind=bind) for _ in range(2))
         await a.start(echo)
         await b.start(echo)
         try:
@@ -246,8 +246,8 @@ def test_the_address_is_one_that_can_be_dialled(p2p_world, run, bind):
     run(p2p_world, scenario)
 
 
-def test_of_a_machine_with_many_networks_no_more_is_told_than_others_take():
-    """Else nobody would read its greeting."""
+def test_advertised_addresses_are_capped_and_prefer_public():
+    """Peers would reject a `Hello` message with more addresses."""
     local, public = [f"172.{n}.0.1:7" for n in range(16, 32)], ["192.0.2.2:7", "8.8.8.8:7"]
     transport = P2PTransport(secret_key=bytes(32))
     transport._endpoint = Mock()
@@ -255,31 +255,31 @@ def test_of_a_machine_with_many_networks_no_more_is_told_than_others_take():
     transport._endpoint.addr().direct_addresses.return_value = [*local, *public]
     transport._endpoint.id().to_bytes.return_value = bytes(32)
     assert transport.address.addresses == (*local[:15], "8.8.8.8:7")
-    encode_ticket(bytes(32), info_of(transport.address))
+    encode_ticket(bytes(32), to_peer_info(transport.address))
 
 
-def test_bad_options_have_one_clear_sentence():
-    with pytest.raises(ValueError, match="32 bytes"):
+def test_invalid_options_are_reported():
+    with pytest.raises(ValueError, match="32-byte"):
         P2PTransport(secret_key=b"short")
-    with pytest.raises(ValueError, match="known after start"):
+    with pytest.raises(ValueError, match="not available before start"):
         _ = P2PTransport(secret_key=bytes(32)).address
     with pytest.raises(ValueError, match="ip:port"):
         asyncio.run(P2PTransport(secret_key=bytes(32), bind="localhost").start(echo))
-    with pytest.raises(TransportError, match="no socket can be opened on 192"):
+    with pytest.raises(TransportError, match="cannot open a socket on 192"):
         asyncio.run(P2PTransport(secret_key=bytes(32), bind="192.0.2.77:0").start(echo))
 
 
-def test_works_in_a_loop_of_another_thread(p2p_world, run):
+def test_works_outside_main_thread(p2p_world, run):
     failures = []
 
     async def scenario(world):
-        a, b = await world.node(), await world.node()
+        a, b = await world.start_node(), await world.start_node()
         await a.request(b.address, b"x", timeout_s=HANG_S, max_reply_bytes=9)
 
     def body():
         try:
             run(p2p_world, scenario)
-        except BaseException as error:  # noqa: BLE001 - carried to the main thread
+        except BaseException as error:  # noqa: BLE001 - reported by the main thread
             failures.append(error)
 
     thread = threading.Thread(target=body)
@@ -290,13 +290,14 @@ def test_works_in_a_loop_of_another_thread(p2p_world, run):
 
 
 @pytest.mark.parametrize("ending", ["close", "return", "interrupt"])
-def test_a_process_ends_at_once_and_without_noise(ending):
-    """Also when the program forgets to close, or is interrupted in the middle of requests."""
+def test_process_exits_promptly_without_warnings(ending):
+    """This must also hold if the program never closes the transport or is interrupted during a request."""
     code = f"""
-import asyncio, os, sys
+import asyncio, os, signal, sys
 from spikemesh.transport.p2p import P2PTransport
+signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job inherits an ignored SIGINT.
 async def main():
-    asyncio.get_running_loop().slow_callback_duration = 1e9  # -X dev would tell of a slow machine
+    asyncio.get_running_loop().slow_callback_duration = 1e9  # Otherwise -X dev warns on a slow machine.
     never = asyncio.Event()
     async def handler(peer, request):
         if request: await never.wait()
@@ -323,7 +324,7 @@ except KeyboardInterrupt:
         assert process.stdout.readline() == b"ready\n"
         if ending == "interrupt":
             process.send_signal(signal.SIGINT)
-        _, errors = process.communicate(timeout=HANG_S)  # the request that is open would wait for longer
+        _, errors = process.communicate(timeout=HANG_S)  # Shorter than the pending request's timeout.
         assert errors == b""
         assert process.returncode == 0
     finally:

@@ -49,7 +49,7 @@ COLUMN_HELP = "Column that holds the text in .jsonl and .parquet files."
 FOLDER_ARGUMENT: Any = typer.Argument(help="The node's folder.")
 MODEL_ARGUMENT: Any = typer.Argument(help="A node's folder (to use the run's merged model) or a model file.")
 JSON_OPTION = typer.Option("--json", help="Print the result as JSON.")
-PROMPT_OPTION = typer.Option(help="Text for the model to continue.", show_default='"def "')
+PROMPT_OPTION = typer.Option(help='Text for the model to continue. Default: "def ".', show_default=False)
 TEMPERATURE_HELP = "Sampling temperature. 0 always picks the most likely byte."
 TEMPERATURE_OPTION = typer.Option(min=0.0, help=TEMPERATURE_HELP)
 SEED_OPTION = typer.Option(min=0, max=MAX_SEED, help="Sampling seed. The same seed gives the same text.")

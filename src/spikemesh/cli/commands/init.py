@@ -47,7 +47,7 @@ def init(
             "So is a run's training configuration, unless you pass --preset.",
         ),
     ] = None,
-    preset: Annotated[str | None, typer.Option(help=PRESET_HELP, show_default=DEFAULT_PRESET)] = None,
+    preset: Annotated[str | None, typer.Option(help=f"{PRESET_HELP} Default: {DEFAULT_PRESET}.")] = None,
     assignments: Annotated[
         list[str] | None,
         typer.Option(
@@ -147,7 +147,9 @@ def _create_from_scratch(
             progress=progress,
         )
     if actual_config != config:
-        actual, expected = (sum(one.num_coordinates for one in each.graph.table()) for each in (actual_config, config))
+        actual, expected = (
+            sum(one.num_coordinates for one in each.graph.tensor_specs()) for each in (actual_config, config)
+        )
         print(
             f"the dataset is not ASCII, so all 256 byte values get synapses: {actual:,} trainable parameters instead "
             f"of {expected:,}"

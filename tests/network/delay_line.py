@@ -1,7 +1,7 @@
-"""A line on which every packet takes its time: a TUN device that gives each packet back after a delay.
+"""A delay line: a TUN device that returns each packet after a configurable delay.
 
-Run in the router's namespace with the device's name. It prints "ready", then takes the delay in seconds, one number a
-line, on its standard input, and repeats it when it holds; a packet keeps the delay of its arrival.
+Run it in the router's namespace with the device name as its argument. It prints "ready", then reads delays in seconds
+from stdin, one per line, and echoes each once it applies. A packet keeps the delay that applied when it arrived.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections import deque
 TUNSETIFF = 0x400454CA
 IFF_TUN, IFF_NO_PI = 0x0001, 0x1000
 MAX_PACKETS = 20_000
-"""Waiting at most, as a router's buffer; what comes beyond is lost."""
+"""The queue limit. Further packets are dropped, as in a router's buffer."""
 
 
 def main(name: str) -> None:

@@ -1,4 +1,4 @@
-"""A node is told to leave: by every way there is, in every moment, once and twice."""
+"""Tests of graceful shutdown: each kind of signal, at different moments, sent once or twice."""
 
 from __future__ import annotations
 
@@ -25,42 +25,42 @@ from tests.volunteers.crew import ROOT, Crewman, until
 from tests.volunteers.join import found_cheap_run
 
 BIND = ["--bind", "127.0.0.1:0"]
-Told = Callable[[subprocess.Popen[bytes]], None]
+StopRequest = Callable[[subprocess.Popen[bytes]], None]
 
 
-def by(number: signal.Signals) -> Told:
+def send_signal(number: signal.Signals) -> StopRequest:
     return lambda process: process.send_signal(number)
 
 
-def by_end_of_input(process: subprocess.Popen[bytes]) -> None:
+def close_stdin(process: subprocess.Popen[bytes]) -> None:
     assert process.stdin is not None
     process.stdin.close()
 
 
 @pytest.mark.parametrize(
-    "tell",
-    [by(signal.SIGINT), by(signal.SIGTERM), by(signal.SIGHUP), by_end_of_input],
+    "request_stop",
+    [send_signal(signal.SIGINT), send_signal(signal.SIGTERM), send_signal(signal.SIGHUP), close_stdin],
     ids=["ctrl-c", "sigterm", "sighup", "end of input"],
 )
-def test_a_volunteer_leaves_in_order(tmp_path: Path, text: Path, tell: Told) -> None:
+def test_volunteer_shuts_down_gracefully(tmp_path: Path, text: Path, request_stop: StopRequest) -> None:
     member = Crewman(found_cheap_run(tmp_path / "node").path, [*BIND, "--data", str(text)], step_s=0.005)
     member.start(str(member.folder.path))
     until(lambda: len(member.acknowledged()) >= 2, [member])
     process = member._process
     assert process is not None
-    tell(process)
+    request_stop(process)
     assert process.wait(HANG_S) == 0
-    said = member.log_path.read_text()
-    assert said.index("leaving…") < said.index("left with")
+    log = member.log_path.read_text()
+    assert log.index("shutting down…") < log.index("left with")
     assert not member.folder.ticket_path.exists()
     with Store.open(member.folder.path, create=False) as store:
         last = max(row.seq for row in store.records())
         assert {row.id for row in store.records()} >= set(member.acknowledged())
-    assert (member.folder.path / "author" / f"{last}.safetensors").exists()
+    assert (member.folder.path / "optimizer" / f"{last}.safetensors").exists()
 
 
-def started(code: str, *arguments: str, **options: object) -> subprocess.Popen[str]:
-    """`spikemesh join` in another process, after some lines of Python."""
+def start_join(code: str, *arguments: str, **options: object) -> subprocess.Popen[str]:
+    """Start `spikemesh join` in a subprocess that first runs the Python source `code`."""
     program = f"import sys, time\nfrom spikemesh.run import volunteer\n{code}\nfrom spikemesh.cli import main\nmain()"
     command = [sys.executable, "-c", program, "join", *arguments, *BIND]
     pipes: dict[str, object] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "cwd": ROOT, "text": True}
@@ -70,91 +70,100 @@ def started(code: str, *arguments: str, **options: object) -> subprocess.Popen[s
 def read_until(process: subprocess.Popen[str], words: str) -> None:
     assert process.stdout is not None
     while words not in (line := process.stdout.readline()):
-        assert line, "it ended early"
+        assert line, "the process exited early"
 
 
 HANGS = "(lambda *_: print('now', flush=True) or time.sleep(3600))"
-"""As torch on a slow disk."""
+"""Source code of a function that blocks, like importing torch from a slow disk."""
 
 
-def test_what_is_still_loaded_is_not_waited_for(tmp_path: Path, text: Path) -> None:
+def test_shutdown_does_not_wait_for_slow_startup(tmp_path: Path, text: Path) -> None:
     folder = found_cheap_run(tmp_path / "node").path
-    process = started(
+    process = start_join(
         f"volunteer.export_model = lambda opened: None; volunteer.make_volunteer = {HANGS}",
         *(str(folder), "--data", str(text)),
     )
     read_until(process, "now")
     process.send_signal(signal.SIGINT)
     out, _ = process.communicate(timeout=HANG_S)
-    assert process.returncode == 0 and "leaving…" in out and "left with" in out
+    assert process.returncode == 0 and "shutting down…" in out and "left with" in out
 
 
-def test_the_second_time_it_leaves_at_once(tmp_path: Path, text: Path) -> None:
+def test_second_signal_exits_immediately(tmp_path: Path, text: Path) -> None:
     folder = found_cheap_run(tmp_path / "node").path
-    process = started(
+    process = start_join(
         f"volunteer.make_volunteer = lambda *_: time.sleep(3600); volunteer.export_model = {HANGS}",
         *(str(folder), "--data", str(text)),
     )
     read_until(process, "ticket")
     process.send_signal(signal.SIGTERM)
     read_until(process, "now")
-    hang.until(lambda: process.poll() is not None, lambda: "it ends", lambda: process.send_signal(signal.SIGTERM))
+    hang.wait_until(
+        lambda: process.poll() is not None, lambda: "the process to exit", lambda: process.send_signal(signal.SIGTERM)
+    )
     process.communicate()
     assert process.returncode == 130
     with Store.open(folder, create=False):
         pass
 
 
-def test_a_newcomer_who_leaves_before_anybody_answered_leaves_nothing(tmp_path: Path) -> None:
+def test_interrupted_join_leaves_no_folder(tmp_path: Path) -> None:
     silent = PeerAddress(id=Identity(bytes(31) + b"\1").id, addresses=("127.0.0.1:9",))
     ticket = encode_ticket(bytes(32), silent)
-    process = started("", ticket, "--no-train", "--folder", str(tmp_path / "runs" / "node"))
+    process = start_join("", ticket, "--no-train", "--folder", str(tmp_path / "runs" / "node"))
     read_until(process, "asking")
     process.send_signal(signal.SIGINT)
     out, _ = process.communicate(timeout=HANG_S)
-    assert process.returncode == 0 and "leaving…" in out
+    assert process.returncode == 0 and "shutting down…" in out
     assert not (tmp_path / "runs").exists()
 
 
-def test_a_terminal_that_closes_ends_it_in_order(tmp_path: Path) -> None:
-    """Nothing can be written there any more, which must not be what ends it."""
+def test_closed_terminal_causes_graceful_shutdown(tmp_path: Path) -> None:
+    """Writes to the closed terminal fail, and that must not crash the node."""
     folder = found_cheap_run(tmp_path / "node").path
-    ours, theirs = os.openpty()
-    process = started(
+    controller, terminal = os.openpty()
+    process = start_join(
         *("", str(folder), "--no-train"),
-        stdin=theirs,
-        stdout=theirs,
-        stderr=theirs,
+        stdin=terminal,
+        stdout=terminal,
+        stderr=terminal,
         start_new_session=True,
         preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0),
     )
-    os.close(theirs)
-    hang.until((folder / "ticket").exists, lambda: "it listens")
-    hang.until(lambda: b"alone" in os.read(ours, 4096), lambda: "it says so")
-    os.close(ours)
+    os.close(terminal)
+    hang.wait_until((folder / "ticket").exists, lambda: "the node to listen")
+    hang.wait_until(lambda: b"alone" in os.read(controller, 4096), lambda: "the node to print its state")
+    os.close(controller)
     assert process.wait(HANG_S) == 0
-    assert '"event":"left"' in (folder / "events.jsonl").read_text()
+    assert '"event":"nodestopped"' in (folder / "events.jsonl").read_text()
 
 
-def test_what_is_passed_on_twice_means_it_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A terminal that closes tells a program itself and by its shell; `timeout` tells its program and the group."""
-    ended: list[int] = []
+def test_duplicate_signals_count_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A closing terminal signals a program directly and through its shell. `timeout` signals its child and group."""
+    exit_codes: list[int] = []
     now_s = 100.0
     monkeypatch.setattr(shutdown.time, "monotonic", lambda: now_s)
-    monkeypatch.setattr(os, "_exit", ended.append)
-    told = shutdown.Leaving()
+    monkeypatch.setattr(os, "_exit", exit_codes.append)
+    handler = shutdown.GracefulShutdown()
     with pytest.raises(SystemExit):
-        told.tell(signal.SIGHUP, None)
-    told.tell(signal.SIGTERM, None)
+        handler.handle_signal(signal.SIGHUP, None)
+    handler.handle_signal(signal.SIGTERM, None)
     now_s += 1
-    for number in (signal.SIGHUP, shutdown.END_OF_INPUT):
-        told.tell(number, None)
-    assert not ended
-    told.tell(signal.SIGINT, None)
-    assert ended == [130]
+    for number in (signal.SIGHUP, shutdown.EOF_SIGNAL):
+        handler.handle_signal(number, None)
+    assert not exit_codes
+    handler.handle_signal(signal.SIGINT, None)
+    assert exit_codes == [130]
 
 
-def test_a_folder_or_bucket_that_is_not_there_is_explained(tmp_path: Path, run: Callable[..., object]) -> None:
+def test_ignored_sighup_stays_ignored() -> None:
+    """`nohup` ignores SIGHUP so that the node survives its terminal."""
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # The default_signals fixture restores the handler.
+    with shutdown.graceful_shutdown(on_eof=False):
+        assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+
+
+def test_missing_folder_or_bucket_is_reported(tmp_path: Path, run: Callable[..., object]) -> None:
     found_cheap_run(tmp_path / "mine")
     nowhere = encode_ticket(bytes(32), PeerAddress(id=Identity(bytes(31) + b"\1").id))
     new = tmp_path / "runs" / "new"
@@ -168,8 +177,8 @@ def test_a_folder_or_bucket_that_is_not_there_is_explained(tmp_path: Path, run: 
         ),
     }
     for words, (code, hint) in cases.items():
-        seen, _, err = run("join", *words)
-        assert (seen, hint in " ".join(err.split())) == (code, True), err
+        actual_code, _, err = run("join", *words)
+        assert (actual_code, hint in " ".join(err.split())) == (code, True), err
         assert not new.parent.exists() and not (tmp_path / "no").exists()
     assert run("status", tmp_path / "mien")[0] == 3
-    assert RunFolder.existing(tmp_path / "mine").has_genesis
+    assert RunFolder.open_existing(tmp_path / "mine").has_genesis
