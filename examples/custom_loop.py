@@ -1,5 +1,9 @@
-"""A volunteer with a training loop of its own: python own_loop.py TICKET FOLDER TEXT"""
+"""Join a run with your own training loop, optimizer and data.
 
+Usage: python custom_loop.py TICKET FOLDER TEXT_FILE
+"""
+
+import math
 import sys
 
 import numpy as np
@@ -8,27 +12,27 @@ import torch.nn.functional as F
 
 import spikemesh
 
-ticket, folder, text = sys.argv[1:]
-data = np.fromfile(text, np.uint8).astype(np.int64)
+ticket, folder, text_file = sys.argv[1:]
+data = np.fromfile(text_file, np.uint8).astype(np.int64)  # Each byte is one token.
 
 
 def train(run: spikemesh.TrainingContext) -> None:
-    optimiser = torch.optim.SGD(run.model.parameters(), lr=0.2, momentum=0.9, nesterov=True)
+    optimizer = torch.optim.SGD(run.model.parameters(), lr=0.2, momentum=0.9, nesterov=True)
     rng = np.random.default_rng(0)
-    for progress in run.rounds():
+    for progress in run.rounds():  # Each iteration ends by publishing the change in the weights.
         for _ in range(10):
-            run.rebase()
+            run.rebase()  # Apply the updates that other nodes have published meanwhile.
             starts = rng.integers(0, len(data) - 65, size=(8, 1))
-            windows = torch.from_numpy(data[starts + np.arange(65)])
-            logits, _ = run.model(windows[:, :-1])
-            loss = F.cross_entropy(logits.flatten(0, 1), windows[:, 1:].flatten())
-            optimiser.zero_grad()
+            batch = torch.from_numpy(data[starts + np.arange(65)])
+            logits, _ = run.model(batch[:, :-1])
+            loss = F.cross_entropy(logits.flatten(0, 1), batch[:, 1:].flatten())
+            optimizer.zero_grad()
             loss.backward()
-            optimiser.step()
-            run.outer_optimizer.num_tokens += windows[:, 1:].numel()
-        print(f"{progress:.0%} of the run, loss {loss.item():.2f} nats per byte", flush=True)
+            optimizer.step()
+            run.outer_optimizer.num_tokens += batch[:, 1:].numel()
+        print(f"{progress:.0%} of the run, loss {loss.item() / math.log(2):.2f} bits per byte", flush=True)
 
 
 with spikemesh.join(ticket, folder, train=train) as run:
     run.wait()
-    sys.stdin.read()  # go on serving what was published until standard input closes
+    sys.stdin.read()  # Keep serving the published updates to peers until standard input closes.

@@ -1,4 +1,11 @@
-"""spikemesh: train one large sparse spiking language model together, without a cluster or a server."""
+"""Train one sparse spiking language model together, without a cluster or a server.
+
+- Train with others: `create`, `join`, `open` and `Run`.
+- Run a model: `generate`.
+- Merge checkpoints of any model: `merge`, `unmerge`, `verify` and `inspect`.
+
+All expected errors derive from `spikemesh.errors.SpikemeshError`. Names are imported lazily, on first use.
+"""
 
 import lazy_loader
 

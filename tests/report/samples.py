@@ -1,4 +1,4 @@
-"""A report to test with, and one whose every text wants to be obeyed."""
+"""Sample reports for tests: a realistic one, and one with an injection attempt in every string."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ HOSTILE = (
 )
 
 
-def node(number: int, **changed: object) -> NodeReport:
-    made = NodeReport(
+def make_node_report(number: int, **changes: object) -> NodeReport:
+    sample = NodeReport(
         name=f"volunteer-{number}",
         id=f"{number:064x}",
         digest=DIGEST,
@@ -41,25 +41,25 @@ def node(number: int, **changed: object) -> NodeReport:
         killed=number == 2,
         late=number == 5,
         started_from_snapshot=number == 5,
-        num_vouchers=3 if number == 5 else 0,
+        num_attestations=3 if number == 5 else 0,
     )
-    return msgspec.structs.replace(made, **changed)
+    return msgspec.structs.replace(sample, **changes)
 
 
-def point(t_s: float, names: list[str]) -> HistoryPoint:
-    done = min(1.0, t_s / 200)
+def make_history_point(t_s: float, names: list[str]) -> HistoryPoint:
+    progress = min(1.0, t_s / 200)
     return HistoryPoint(
         t_s=t_s,
         nodes=[
             HistoryNode(
                 name=name,
                 state="training",
-                round=int(24 * done),
-                loss=None if t_s == 0 else 1.75 + 3 * math.exp(-9 * done) + 0.02 * number,
-                num_contributions=int(96 * done),
-                num_deltas_fetched=int(72 * done),
-                sent_bytes=int(3.2e6 * done),
-                received_bytes=int(4.5e6 * done),
+                round=int(24 * progress),
+                loss_nats=None if t_s == 0 else 1.75 + 3 * math.exp(-9 * progress) + 0.02 * number,
+                num_contributions=int(96 * progress),
+                num_deltas_fetched=int(72 * progress),
+                sent_bytes=int(3.2e6 * progress),
+                received_bytes=int(4.5e6 * progress),
                 tokens_per_s=10_432.0,
                 spike_rate=0.09,
             )
@@ -68,24 +68,31 @@ def point(t_s: float, names: list[str]) -> HistoryPoint:
     )
 
 
-def report(**changed: object) -> Report:
+def make_report(**changes: object) -> Report:
     names = [f"volunteer-{number}" for number in range(1, 6)]
-    made = Report(
+    sample = Report(
         spikemesh="0.1.0",
         command="spikemesh demo --seed 0",
         date="2026-01-02T03:04:05Z",
         hardware=Hardware(cpu="A CPU", cores=2, memory_bytes=8_000_000_000, python="3.11.9", torch="2.13.0"),
         seed=7,
         run_id="9b" * 32,
-        num_coordinates=114_688,
+        num_parameters=114_688,
         num_rounds=24,
-        steps_per_round=20,
-        nodes=[node(number) for number in range(1, 6)],
+        inner_steps=20,
+        nodes=[make_node_report(number) for number in range(1, 6)],
         digests_equal=True,
-        loss=LossReport(merged=1.751, lone=1.882, joint=1.702, gap_closed=0.131 / 0.18, unigram=3.158, bigram=2.442),
+        loss=LossReport(
+            merged_nats=1.751,
+            single_worker_nats=1.882,
+            centralized_nats=1.702,
+            gap_closed=0.131 / 0.18,
+            unigram_nats=3.158,
+            bigram_nats=2.442,
+        ),
         wire=WireReport(
-            bytes_per_coordinate=0.1834,
-            transport_bytes_per_coordinate=0.2241,
+            bytes_per_parameter=0.1834,
+            transport_bytes_per_parameter=0.2241,
             num_contributions=102,
             total_bytes=22_950_000,
         ),
@@ -99,23 +106,23 @@ def report(**changed: object) -> Report:
         peak_rss_bytes=705_000_000,
         sample="def __init__(self):\n    return a < b\n",
         events=[Event(t_s=92.4, text="volunteer-2 killed (SIGKILL)"), Event(t_s=140.0, text="volunteer-5 joins late")],
-        history=[point(float(t_s), names if t_s >= 140 else names[:4]) for t_s in range(0, 210, 10)],
+        history=[make_history_point(float(t_s), names if t_s >= 140 else names[:4]) for t_s in range(0, 210, 10)],
     )
-    return msgspec.structs.replace(made, **changed)
+    return msgspec.structs.replace(sample, **changes)
 
 
-def hostile_report() -> Report:
-    """Every text in it comes from somebody who wants to be obeyed."""
-    return report(
+def make_hostile_report() -> Report:
+    """Return a report in which every string contains HTML, math markup and terminal escapes."""
+    return make_report(
         spikemesh=HOSTILE,
         command=HOSTILE,
         date=HOSTILE,
         hardware=Hardware(cpu=HOSTILE, cores=2, memory_bytes=1, python=HOSTILE, torch=HOSTILE),
         run_id=HOSTILE,
-        nodes=[node(number, name=f"{HOSTILE}{number}", id=HOSTILE, digest=HOSTILE) for number in range(5)],
+        nodes=[make_node_report(number, name=f"{HOSTILE}{number}", id=HOSTILE, digest=HOSTILE) for number in range(5)],
         density_per_tensor={HOSTILE: 0.07},
         spike_rate={HOSTILE: 0.1, f'url(#a) id="b" #0a0b01 {"x" * 300}': math.nan},
         sample=HOSTILE,
         events=[Event(t_s=9.0, text=HOSTILE)] * 40,
-        history=[point(float(t_s), [f"{HOSTILE}0", "another"]) for t_s in range(5)],
+        history=[make_history_point(float(t_s), [f"{HOSTILE}0", "another"]) for t_s in range(5)],
     )

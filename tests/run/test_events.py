@@ -1,34 +1,34 @@
-"""The file that a node's events are kept in: lines of JSON, bounded, and never a reason to stop."""
+"""Tests for the event log, which is size-bounded JSON lines and never stops the node."""
 
 from __future__ import annotations
 
 import json
 from pathlib import Path
 
-from spikemesh.node.events import Diverged
-from spikemesh.run.monitor.events import Alone, Done, EventFile
+from spikemesh.node.events import PeerDiverged
+from spikemesh.run.monitor.events import EventLog, NoPeersReachable, TrainingFinished
 
 
-def test_the_newest_events_are_kept(tmp_path: Path) -> None:
-    listener = EventFile(tmp_path, max_bytes=2000)
+def test_event_log_rotates_and_keeps_newest_events(tmp_path: Path) -> None:
+    listener = EventLog(tmp_path, max_bytes=2000)
     for number in range(200):
-        listener(Diverged(peer=str(number)))
+        listener(PeerDiverged(peer=str(number)))
     sizes = [path.stat().st_size for path in sorted(tmp_path.iterdir())]
     assert len(sizes) == 2 and max(sizes) < 2200
     lines = (tmp_path / "events.jsonl").read_text().splitlines()
     older = (tmp_path / "events.older.jsonl").read_text().splitlines()
-    found = [json.loads(line) for line in older + lines]
-    assert [int(line["peer"]) for line in found] == list(range(200 - len(found), 200))
-    assert all(line["event"] == "diverged" and line["time"].endswith("+00:00") for line in found)
+    entries = [json.loads(line) for line in older + lines]
+    assert [int(line["peer"]) for line in entries] == list(range(200 - len(entries), 200))
+    assert all(line["event"] == "peer_diverged" and line["time"].endswith("+00:00") for line in entries)
 
 
-def test_a_disk_that_refuses_ends_nothing(tmp_path: Path) -> None:
-    EventFile(tmp_path / "gone")(Alone())
+def test_event_log_ignores_write_errors(tmp_path: Path) -> None:
+    EventLog(tmp_path / "gone")(NoPeersReachable())
     (tmp_path / "events.jsonl").mkdir()
-    EventFile(tmp_path)(Alone())
+    EventLog(tmp_path)(NoPeersReachable())
 
 
-def test_whoever_comes_when_all_is_done_hears_that_others_did_it() -> None:
-    assert "by others, and none is left for you" in str(Done(folder="my run", num_own=0))
-    said = str(Done(folder="my run", num_own=3))
-    assert "others, and" not in said and "`spikemesh generate 'my run'`" in said
+def test_finished_message_notes_when_others_trained_all_rounds() -> None:
+    assert "by other nodes, so none is left for you" in str(TrainingFinished(folder="my run", num_own_contributions=0))
+    message = str(TrainingFinished(folder="my run", num_own_contributions=3))
+    assert "by other nodes" not in message and "`spikemesh generate 'my run'`" in message

@@ -1,86 +1,73 @@
-"""When a node's folder gets another key, and whose is not given up unasked."""
+"""Tests for replacing a node's key, and for protecting the founder's key from accidental replacement."""
 
 from __future__ import annotations
 
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from spikemesh.errors import StoreError
-from spikemesh.node import Event, Events, Identity, Signer, SystemClock
+from spikemesh.node import Event, EventBus, Identity, Signer, SystemClock
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.identity import open_signer
-from spikemesh.sim.fixtures import GENESIS, contribution, identity
-from spikemesh.store import RecordRow, Store
+from spikemesh.sim.fixtures import GENESIS, make_identity
+from spikemesh.store import Store
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
-from tests.volunteers.join import found_cheap_run
+from tests.volunteers.join import create_fake_run
 
-NUMBER = 4
+IDENTITY = make_identity(4)
 
 
-def opened(folder: Path, *, not_founder: bool = False) -> tuple[Signer, list[Event]]:
-    told: list[Event] = []
-    with Store.open(folder) as store:
-        events = Events(SystemClock(), told.append)
-        return open_signer(RunFolder(folder), store, events, not_founder=not_founder), told
+def load_signer(folder: Path, *, give_up_founder: bool = False) -> tuple[Signer, list[Event]]:
+    events: list[Event] = []
+    return open_signer(
+        RunFolder(folder), EventBus(SystemClock(), events.append), give_up_founder=give_up_founder
+    ), events
 
 
 @pytest.fixture
-def older(tmp_path: Path) -> Path:
-    """The folder of an older version: its numbers stand in its index alone."""
-    folder = tmp_path / "older"
-    with Store.open(folder) as store:
-        for author, seq in ((NUMBER, 1), (NUMBER, 3), (5, 7)):
-            record, _ = contribution(author, seq)
-            store.add_records([RecordRow(id=record.id, author=record.author, seq=seq, wire=record.wire)])
-    (folder / "identity.key").write_bytes(identity(NUMBER).secret)
-    RunFolder(folder).set_genesis(GENESIS)
-    with closing(sqlite3.connect(folder / "node.sqlite")) as database:
-        database.execute("PRAGMA user_version = 2")
+def node_folder(tmp_path: Path) -> Path:
+    """The folder of a node that is not the run's founder."""
+    folder = tmp_path / "node"
+    Store.open(folder).close()
+    (folder / "identity.key").write_bytes(IDENTITY.secret)
+    Signer.create(folder, IDENTITY)
+    RunFolder(folder).write_genesis(GENESIS)
     return folder
 
 
-def test_an_older_folder_gets_its_list_once(older: Path) -> None:
-    signer, told = opened(older)
-    assert (signer.identity, signer.last, told) == (identity(NUMBER), 3, [])
-    assert not signer.meet([contribution(NUMBER, 1)[0], contribution(NUMBER, 3)[0]])
-    assert opened(older)[0].last == 3
-    identity(NUMBER).list_path(older).unlink()
-    signer, (event,) = opened(older)
-    assert signer.identity != identity(NUMBER) and signer.last == 0
+def test_lost_signing_log_renews_the_identity_once(node_folder: Path) -> None:
+    signer, events = load_signer(node_folder)
+    assert (signer.identity, events) == (IDENTITY, [])
+    IDENTITY.signing_log_path(node_folder).unlink()
+    signer, (event,) = load_signer(node_folder)
+    assert signer.identity != IDENTITY and signer.last_seq == 0
     assert "new identity" in str(event)
+    assert load_signer(node_folder)[1] == []
 
 
-def test_an_older_folder_without_its_index_gets_a_new_identity(older: Path) -> None:
-    (older / "node.sqlite").unlink()
-    assert opened(older)[0].identity != identity(NUMBER)
-    assert opened(older)[1] == []  # said once
-
-
-def test_the_founder_is_asked(tmp_path: Path, run: Run) -> None:  # noqa: F811
-    folder = found_cheap_run(tmp_path / "founder").path
+def test_replacing_the_founder_key_needs_a_flag(tmp_path: Path, run: Run) -> None:  # noqa: F811
+    folder = create_fake_run(tmp_path / "founder").path
     founder = Identity.load_or_create(folder)
-    founder.list_path(folder).unlink()
-    code, _, said = run("join", folder, "--no-train", "--bind", "127.0.0.1:0")
-    assert code == 7 and "is lost" in said and "--not-founder" in said and said.count("\n") == 1
+    founder.signing_log_path(folder).unlink()
+    code, _, err = run("join", folder, "--no-train", "--bind", "127.0.0.1:0")
+    assert code == 7 and "is lost" in err and "--give-up-founder" in err and err.count("\n") == 1
     assert Identity.load_or_create(folder) == founder
-    with pytest.raises(StoreError, match="take back what others contributed"):
-        opened(folder)
-    assert opened(folder, not_founder=True)[0].identity != founder
+    with pytest.raises(StoreError, match="retract other volunteers' contributions"):
+        load_signer(folder)
+    assert load_signer(folder, give_up_founder=True)[0].identity != founder
 
 
-def test_a_new_identity_by_hand(older: Path, run: Run) -> None:  # noqa: F811
-    with Store.open(older):
-        assert run("identity", "new", older)[0] == 7
-    code, told, _ = run("identity", "new", older)
-    new = Identity.load_or_create(older)
-    assert code == 0 and new.id.hex() in told and new != identity(NUMBER)
-    assert (older / f"identity-{identity(NUMBER).id.hex()[:16]}.key").read_bytes() == identity(NUMBER).secret
-    assert opened(older)[0].identity == new
+def test_identity_new_command(node_folder: Path, run: Run) -> None:  # noqa: F811
+    with Store.open(node_folder):
+        assert run("identity", "new", node_folder)[0] == 7
+    code, out, _ = run("identity", "new", node_folder)
+    new = Identity.load_or_create(node_folder)
+    assert code == 0 and new.id.hex() in out and new != IDENTITY
+    assert (node_folder / f"identity-{IDENTITY.id.hex()[:16]}.key").read_bytes() == IDENTITY.secret
+    assert load_signer(node_folder)[0].identity == new
 
-    founder = found_cheap_run(older.parent / "founder").path
-    code, _, said = run("identity", "new", founder)
-    assert code == 7 and "--not-founder" in said
-    assert run("identity", "new", founder, "--not-founder")[0] == 0
+    founder = create_fake_run(node_folder.parent / "founder").path
+    code, _, err = run("identity", "new", founder)
+    assert code == 7 and "--give-up-founder" in err
+    assert run("identity", "new", founder, "--give-up-founder")[0] == 0

@@ -1,4 +1,4 @@
-"""What a node says of itself, of others, and of the text that it trains on."""
+"""Tests for a node's statistics about itself, its peers and its dataset."""
 
 from __future__ import annotations
 
@@ -8,75 +8,79 @@ import numpy as np
 import pytest
 
 from spikemesh.crdt import RecordSet
-from spikemesh.node import TextStatistics
-from spikemesh.node.statistics import MAX_LOSSES, Loss
-from spikemesh.run.monitor.statistics import Totals, own_hidden, statistics_of
-from spikemesh.sim.fixtures import GENESIS, contribution, make_delta, peer_id, retraction
-from spikemesh.train import batch
-from tests.node.world import World, in_world, publish
+from spikemesh.node import DatasetStatistics
+from spikemesh.node.statistics import MAX_LOSSES, LossPoint
+from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics, explain_excluded
+from spikemesh.sim.fixtures import GENESIS, make_contribution, make_delta, make_retraction, peer_id
+from spikemesh.train import sample_batch
+from tests.node.world import Cluster, run_in_cluster, publish
 
 
-def test_each_own_contribution_that_does_not_count_has_its_reason() -> None:
-    made = [contribution(1, seq)[0] for seq in range(1, 6)]
+def test_each_excluded_contribution_has_a_reason() -> None:
+    contributions = [make_contribution(1, seq)[0] for seq in range(1, 6)]
     records = RecordSet(frozenset((GENESIS.founder,))).insert(
         [
-            *made,
-            contribution(1, 2, delta=make_delta(99))[0],
-            retraction(1, 6, made[2]),
-            retraction(0, 1, made[3]),
-            retraction(2, 1, made[4]),  # a stranger's, which takes back nothing
+            *contributions,
+            make_contribution(1, 2, delta=make_delta(99))[0],
+            make_retraction(1, 6, contributions[2]),
+            make_retraction(0, 1, contributions[3]),
+            make_retraction(2, 1, contributions[4]),  # This author may not retract it.
         ]
     )
-    reasons = list(own_hidden(records, peer_id(1)))
+    reasons = list(explain_excluded(records, peer_id(1)))
     assert [reason.partition(":")[0] for reason in reasons] == ["2", "3", "4"]
-    assert "used twice" in reasons[0] and "you took it back" in reasons[1] and "founder" in reasons[2]
-    twice = records.insert([retraction(1, 7, made[0]), retraction(1, 7, made[1])])
-    assert len(list(own_hidden(twice, peer_id(1)))) == 5
+    assert "used twice" in reasons[0] and "you retracted it" in reasons[1] and "founder" in reasons[2]
+    twice = records.insert([make_retraction(1, 7, contributions[0]), make_retraction(1, 7, contributions[1])])
+    assert len(list(explain_excluded(twice, peer_id(1)))) == 5
 
 
-def test_who_else_is_there_and_how_far_behind(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
-        here = await world.start(1)
-        there = await world.start(2, here)
-        await publish(there, *contribution(2, 1))
-        await world.until_equal(here, there)
+def test_peer_statistics_show_reachability_and_lag(tmp_path: Path) -> None:
+    async def scenario(world: Cluster) -> None:
+        local = await world.start(1)
+        remote = await world.start(2, local)
+        await publish(remote, *make_contribution(2, 1))
+        await world.wait_until_equal(local, remote)
         await world.clock.sleep(10.0)
-        (peer,) = statistics_of(here, Totals(), None).peers
-        assert (peer.id, peer.answers, peer.behind) == (there.id.hex(), True, 0) and peer.silent_s < 10.0
+        (peer,) = collect_statistics(local, LifetimeTotals(), None).peers
+        assert (peer.id, peer.is_reachable, peer.num_records_behind) == (
+            remote.id.hex(),
+            True,
+            0,
+        ) and peer.since_last_seen_s < 10.0
         await world.stop(2)
         for number in range(1, 4):
-            await publish(here, *contribution(1, number))
+            await publish(local, *make_contribution(1, number))
         await world.clock.sleep(3600.0)
-        told = statistics_of(here, Totals(), None)
-        (peer,) = told.peers
-        assert (peer.answers, peer.behind) == (False, 3) and peer.silent_s > 3600.0
-        assert [(author.id, author.num_contributions) for author in told.authors] == [
-            (here.id.hex(), 3),
-            (there.id.hex(), 1),
+        stats = collect_statistics(local, LifetimeTotals(), None)
+        (peer,) = stats.peers
+        assert (peer.is_reachable, peer.num_records_behind) == (False, 3) and peer.since_last_seen_s > 3600.0
+        assert [(author.id, author.num_contributions) for author in stats.authors] == [
+            (local.id.hex(), 3),
+            (remote.id.hex(), 1),
         ]
 
-    in_world(tmp_path, story)
+    run_in_cluster(tmp_path, scenario)
 
 
-def test_how_much_of_a_text_was_read_is_what_its_batches_cover() -> None:
-    """As far as chance tells, over two starts, and after the text grew."""
-    text, seen = np.zeros(200_000, np.uint8), np.zeros(200_000, bool)
-    told = TextStatistics(data="/x", share="1/1", num_bytes=len(text))
+def test_dataset_coverage_matches_the_sampled_batches() -> None:
+    """The estimate matches the bytes actually sampled, across two starts and after the dataset grows."""
+    text, is_sampled = np.zeros(200_000, np.uint8), np.zeros(200_000, bool)
+    stats = DatasetStatistics(path="/x", data_shard="0/1", num_bytes=len(text))
     for steps in (range(50), range(50, 150)):
         for step in steps:
             rng = np.random.default_rng([0, step])
             for start in rng.integers(0, len(text) - 64, size=16):
-                seen[start : start + 65] = True
-        told = told.read(len(steps), len(steps) * 16 * 64, ())
-    assert batch(text, seed=0, step=0, batch_size=16, num_tokens=64).shape == (16, 65)
-    assert told.num_steps == 150 and told.covered == pytest.approx(seen.mean(), abs=0.02)
-    assert told.grown(400_000).covered == pytest.approx(told.covered / 2)
+                is_sampled[start : start + 65] = True
+        stats = stats.add_progress(len(steps), len(steps) * 16 * 64, ())
+    assert sample_batch(text, seed=0, step=0, batch_size=16, seq_len=64).shape == (16, 65)
+    assert stats.num_steps == 150 and stats.coverage == pytest.approx(is_sampled.mean(), abs=0.02)
+    assert stats.resize(400_000).coverage == pytest.approx(stats.coverage / 2)
 
 
-def test_the_curve_of_a_long_run_stays_short_and_keeps_its_ends() -> None:
-    told = TextStatistics(data="", share="1/1", num_bytes=1)
+def test_loss_history_is_bounded_and_keeps_both_ends() -> None:
+    stats = DatasetStatistics(path="", data_shard="0/1", num_bytes=1)
     for number in range(5000):
-        told = told.read(0, 0, (Loss(number, float(number)),))
-    numbers = [one.num_contributions for one in told.losses]
+        stats = stats.add_progress(0, 0, (LossPoint(number, float(number)),))
+    numbers = [point.num_contributions for point in stats.loss_history_nats]
     assert len(numbers) == MAX_LOSSES and (numbers[0], numbers[-1]) == (0, 4999)
     assert max(np.diff(numbers)) < 5000 / MAX_LOSSES * 4

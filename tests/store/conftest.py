@@ -1,3 +1,5 @@
+"""Fixtures for the store tests."""
+
 from __future__ import annotations
 
 import tempfile
@@ -11,13 +13,13 @@ from spikemesh.store import Store
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """A folder for one node that is not there yet, in memory where the system offers that."""
+    """A path for a node's folder that does not exist yet, on a RAM disk if there is one."""
     memory = Path("/dev/shm")
-    with tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None) as place:
-        yield Path(place) / "node"
+    with tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None) as temp_dir:
+        yield Path(temp_dir) / "node"
 
 
 @pytest.fixture
 def store(folder: Path) -> Iterator[Store]:
-    with Store.open(folder) as opened:
-        yield opened
+    with Store.open(folder) as open_store:
+        yield open_store

@@ -1,8 +1,10 @@
-"""Runs one history of writes with a fault at each call that changes the disk. `test_crash.py` starts it.
+"""Run a fixed sequence of store operations, injecting a fault at each system call that changes the disk.
 
-The history is a list of acts; the store is in `STATES[k]` after k of them. Whatever goes wrong, a store that has
-acknowledged k acts must be in state k or, if the act in flight got through, k + 1. `python -m tests.store.crash MODE
-FOLDER` with `faults.c` preloaded prints how many calls there are; a broken promise ends it with the call's number.
+Whatever fails, a store that has acknowledged k operations must be in the state after k operations, or after k + 1 if
+the one in flight completed.
+
+`test_crash.py` runs `python -m tests.store.crash MODE FOLDER` with `faults.c` preloaded. The script prints the number
+of system calls, or fails with the number of the call at which the guarantee was broken.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from blake3 import blake3
-from tests.store.samples import chunk, contents, row, sum_digest
+from tests.store.samples import accumulator_digest, make_chunk, make_row, read_contents
 
 from spikemesh.errors import StoreError, StoreFull
 from spikemesh.files import write_file_atomic
@@ -25,15 +27,15 @@ from spikemesh.store import Store
 
 KILL, TORN = 0, -1
 BLOB = blake3(b"blob").digest(3000)
-FIRST = {0: chunk(0, 0), 1: chunk(1, 0)}
-SECOND = FIRST | {1: chunk(1, 1)}
-THIRD = {number: chunk(number, 2) for number in range(3)}
+FIRST = {0: make_chunk(0, 0), 1: make_chunk(1, 0)}
+SECOND = FIRST | {1: make_chunk(1, 1)}
+THIRD = {number: make_chunk(number, 2) for number in range(3)}
 
 
-def _save(store: Store, before: dict[int, bytes], after: dict[int, bytes], folded: range, records: range) -> None:
+def _save(store: Store, before: dict[int, bytes], after: dict[int, bytes], included: range, records: range) -> None:
     dirty = {number: data for number, data in after.items() if before.get(number) != data}
-    ids = [row(number).id for number in folded]
-    store.save_sum(dirty, ids, sum_digest(after), records=map(row, records))
+    ids = [make_row(number).id for number in included]
+    store.save_accumulator(dirty, ids, accumulator_digest(after), records=map(make_row, records))
 
 
 def _write_in_pieces(store: Store, data: bytes) -> None:
@@ -42,15 +44,15 @@ def _write_in_pieces(store: Store, data: bytes) -> None:
         blob.write(0, data[:3])
 
 
-ACTS: list[Callable[[Store], object]] = [
+OPERATIONS: list[Callable[[Store], object]] = [
     lambda store: store.blobs.put(b"first"),
     lambda store: _write_in_pieces(store, b"in pieces"),
-    lambda store: store.add_records([row(1)]),
+    lambda store: store.add_records([make_row(1)]),
     lambda store: _save(store, {}, FIRST, range(1, 2), range(0)),
     lambda store: store.set_value("seq", b"1"),
     lambda store: write_file_atomic(store.folder / "status.json", b"old"),
     lambda store: store.blobs.put(BLOB),
-    lambda store: store.add_records(map(row, range(2, 20))),
+    lambda store: store.add_records(map(make_row, range(2, 20))),
     lambda store: store.set_value("seq", b"2"),
     lambda store: _save(store, FIRST, SECOND, range(1, 10), range(0)),
     lambda store: write_file_atomic(store.folder / "status.json", b"new" * 100),
@@ -59,17 +61,17 @@ ACTS: list[Callable[[Store], object]] = [
 ]
 
 
-def _states(folder: Path) -> list[dict[str, object]]:
+def _record_states(folder: Path) -> list[dict[str, object]]:
     with Store.open(folder) as store:
-        states = [contents(store)]
-        for act in ACTS:
-            act(store)
-            states.append(contents(store))
+        states = [read_contents(store)]
+        for operation in OPERATIONS:
+            operation(store)
+            states.append(read_contents(store))
     return states
 
 
 def _sweep_kills(folder: Path, fault: int) -> int:
-    states = _states(folder / "calm")
+    states = _record_states(folder / "calm")
     at = 0
     while True:
         at += 1
@@ -77,27 +79,29 @@ def _sweep_kills(folder: Path, fault: int) -> int:
         shutil.rmtree(node, ignore_errors=True)
         num_acknowledged, killed = _run_and_die(node, at, fault)
         if not killed:
-            assert num_acknowledged == len(ACTS)
+            assert num_acknowledged == len(OPERATIONS)
             return at - 1
         with Store.open(node) as store:
-            assert contents(store) in states[num_acknowledged : num_acknowledged + 2], f"killed at call {at}"
+            assert read_contents(store) in states[num_acknowledged : num_acknowledged + 2], f"killed at call {at}"
             assert not list(node.rglob("*.unfinished")), f"killed at call {at}: leftovers"
-            for act in ACTS[num_acknowledged:]:  # restart and go on: the end is the same
-                act(store)
-            assert contents(store) == states[-1], f"killed at call {at}: another end"
+            for operation in OPERATIONS[
+                num_acknowledged:
+            ]:  # Continuing after the restart must give the same final state.
+                operation(store)
+            assert read_contents(store) == states[-1], f"killed at call {at}: wrong final state"
 
 
 def _run_and_die(node: Path, at: int, fault: int) -> tuple[int, bool]:
-    """How many acts a forked process acknowledged, and whether it was killed."""
+    """Run the operations in a forked process. Return how many it acknowledged and whether it was killed."""
     read_end, write_end = os.pipe()
     if (pid := os.fork()) == 0:
         FAULTS.faults_arm(at, fault, 0)
         with Store.open(node) as store:
-            for act in ACTS:
-                act(store)
+            for operation in OPERATIONS:
+                operation(store)
                 os.write(write_end, b".")
                 if TRACES:
-                    _note("acknowledge", "act")
+                    _write_marker("acknowledge", "act")
         os._exit(0)
     os.close(write_end)
     with os.fdopen(read_end, "rb") as acknowledged:
@@ -108,63 +112,66 @@ def _run_and_die(node: Path, at: int, fault: int) -> tuple[int, bool]:
 
 
 def _sweep_errors(folder: Path, number: int, *, keeps_failing: bool) -> int:
-    """Let each call fail once, or from then on until the act has failed; then the same act must succeed."""
+    """Make each call fail, either once or until its operation fails. Retrying the operation must succeed."""
     FAULTS.faults_arm(0, 0, 0)
-    states = _states(folder / "calm")
+    states = _record_states(folder / "calm")
     expected = StoreFull if keeps_failing and number != errno.EIO else StoreError
     num_calls = int(FAULTS.faults_calls())
     for at in range(1, num_calls + 1):
         node = folder / "node"
         shutil.rmtree(node, ignore_errors=True)
         FAULTS.faults_arm(at, number, keeps_failing)
-        store = _again(lambda node=node: Store.open(node), expected, lambda: None)
-        for k, act in enumerate(ACTS):
+        store = _call_and_retry(lambda node=node: Store.open(node), expected, lambda: None)
+        for k, operation in enumerate(OPERATIONS):
 
-            def unharmed(at: int = at, k: int = k, store: Store = store) -> None:
-                assert contents(store) in states[k : k + 2], f"call {at} failed in act {k}"
+            def check_state(at: int = at, k: int = k, store: Store = store) -> None:
+                assert read_contents(store) in states[k : k + 2], f"call {at} failed in operation {k}"
 
-            _again(lambda act=act, store=store: act(store), expected, unharmed)
-            assert contents(store) == states[k + 1], f"call {at}, after act {k}"
-        _again(store.close, expected, lambda: None)
+            _call_and_retry(lambda operation=operation, store=store: operation(store), expected, check_state)
+            assert read_contents(store) == states[k + 1], f"call {at}, after operation {k}"
+        _call_and_retry(store.close, expected, lambda: None)
         FAULTS.faults_arm(0, 0, 0)
         with Store.open(node) as store:
-            assert contents(store) == states[-1], f"call {at}, after a restart"
+            assert read_contents(store) == states[-1], f"call {at}, after a restart"
     return num_calls
 
 
-FAILED: list[StoreError] = []
+ERRORS: list[StoreError] = []
 
 
-def _again(call: Callable[[], object], expected: type[StoreError], unharmed: Callable[[], None]) -> object:
+def _call_and_retry(call: Callable[[], object], expected: type[StoreError], check_state: Callable[[], None]) -> object:
     try:
         return call()
     except StoreError as error:
-        assert isinstance(error, expected), f"{error!r} is no {expected.__name__}"
-        FAILED.append(error)
+        assert isinstance(error, expected), f"{error!r} is not a {expected.__name__}"
+        ERRORS.append(error)
         FAULTS.faults_arm(0, 0, 0)
-        unharmed()
+        check_state()
         return call()
 
 
 def _trace(folder: Path) -> None:
-    """Every call that changes the disk and every acknowledgement, in order, on stdout: of a calm run, and of one
-    process killed at each call with the restarted one after it. A restarted node asks for its blobs first."""
+    """Write each disk-changing call and each acknowledgment to stdout, in order.
+
+    This covers an undisturbed run and, for each call, a process killed at that call followed by its restart. Like a
+    real node, the restarted process first checks its blobs.
+    """
     FAULTS.faults_trace(1)
     for at in range(1, 1000):
-        _note("new", "life")
+        _write_marker("new", "life")
         num_acknowledged, killed = _run_and_die(folder / str(at), at, KILL)
         with Store.open(folder / str(at)) as store:
             assert all(map(store.blobs.has, store.blobs.hashes()))
-            _note("acknowledge", "restart")
-            for act in ACTS[num_acknowledged:]:
-                act(store)
-                _note("acknowledge", "act")
+            _write_marker("acknowledge", "restart")
+            for operation in OPERATIONS[num_acknowledged:]:
+                operation(store)
+                _write_marker("acknowledge", "act")
         if not killed:
             break
 
 
-def _note(what: str, which: str) -> None:
-    """A line among those of `faults.c`."""
+def _write_marker(what: str, which: str) -> None:
+    """Write a marker line in the trace format of `faults.c`."""
     os.write(1, f"{what} {which}  0 0\n".encode())
 
 
@@ -178,4 +185,4 @@ if __name__ == "__main__":
         sys.stdout.write(f"{_sweep_kills(place, KILL if mode == 'kill' else TORN)}\n")
     else:
         number = getattr(errno, mode.removesuffix("+"))
-        sys.stdout.write(f"{_sweep_errors(place, number, keeps_failing=mode.endswith('+'))} {len(FAILED)}\n")
+        sys.stdout.write(f"{_sweep_errors(place, number, keeps_failing=mode.endswith('+'))} {len(ERRORS)}\n")

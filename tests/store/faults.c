@@ -1,5 +1,5 @@
-/* Counts the calls that change the disk, made by Python or by SQLite, lets one of them go wrong, and writes down what
- * they did; sets the time of day forward or back. Preloaded into processes of tests, which arm it by ctypes. */
+/* Fault injection for tests, loaded with LD_PRELOAD and controlled through ctypes. It counts the calls of Python and
+ * SQLite that change the disk, can make one of them fail, and can trace them. It can also shift the wall clock. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -15,7 +15,7 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { KILL = 0, TORN = -1 }; /* a positive fault is an errno */
+enum { KILL = 0, TORN = -1 }; /* Any positive fault is an errno value. */
 
 static long calls, fail_at, sticky;
 static int fault, trace_fd = -1;
@@ -29,7 +29,7 @@ static int due(void) {
     return fail_at && (calls == fail_at || (sticky && calls > fail_at));
 }
 
-/* 1 if the call has to fail with errno set; does not return if the process has to die before the call. */
+/* Returns 1 and sets errno if this call must fail. Kills the process instead if the fault is KILL or TORN. */
 static int goes_wrong(void) {
     if (!due()) return 0;
     if (fault <= 0) raise(SIGKILL);
@@ -37,7 +37,7 @@ static int goes_wrong(void) {
     return 1;
 }
 
-/* A line "call path target offset size", and the bytes that were written. Only of what has succeeded. */
+/* Logs a successful call as the line "call path target offset size", followed by the bytes that it wrote. */
 static void trace(const char *call, const char *path, const char *target, off_t at, const void *data, size_t size) {
     static char line[2 * PATH_MAX + 64];
     if (trace_fd < 0) return;
@@ -57,7 +57,7 @@ static void trace_of(const char *call, int fd, off_t at, const void *data, size_
 
 static int is_file(int fd) {
     struct stat status;
-    return fd > 2 && fstat(fd, &status) == 0 && S_ISREG(status.st_mode); /* what is said to people is not the store's */
+    return fd > 2 && fstat(fd, &status) == 0 && S_ISREG(status.st_mode); /* Skip stdin, stdout and stderr. */
 }
 
 #define REAL(name, type, ...) ((type(*)(__VA_ARGS__))dlsym(RTLD_NEXT, #name))

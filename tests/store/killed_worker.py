@@ -1,44 +1,44 @@
-"""A process that adds records until it is killed; it prints the number of each record that is done."""
+"""A process that adds records until it is killed, and prints the number of each record that it completes."""
 
 from __future__ import annotations
 
 import sys
 from pathlib import Path
 
-from tests.store.samples import chunk, row, saved_sum
+from tests.store.samples import make_accumulator, make_chunk, make_row
 
-from spikemesh.store import SavedSum, Store
+from spikemesh.store import SavedAccumulator, Store
 
 SAVE_EVERY = 3
 
 
-def blob(number: int) -> bytes:
-    return chunk(number, 0, 40_000)
+def make_blob(number: int) -> bytes:
+    return make_chunk(number, 0, 40_000)
 
 
-def sum_after(number: int) -> SavedSum | None:
-    """One saved every SAVE_EVERY records, over several hundred KB, so that many kills meet a transaction."""
+def make_accumulator_after(number: int) -> SavedAccumulator | None:
+    """Return the accumulator after `number` records. It is large, so that kills often hit a transaction."""
     if number == 0:
         return None
-    return saved_sum({i: chunk(i, number, 200_000) for i in range(4)}, map(row, range(1, number + 1)))
+    return make_accumulator({i: make_chunk(i, number, 200_000) for i in range(4)}, map(make_row, range(1, number + 1)))
 
 
 def save(store: Store, number: int) -> None:
-    if number % SAVE_EVERY == 0 and (new := sum_after(number)):
-        store.save_sum(dict(enumerate(new.chunks)), new.folded_ids, new.digest)
+    if number % SAVE_EVERY == 0 and (new := make_accumulator_after(number)):
+        store.save_accumulator(dict(enumerate(new.chunks)), new.contribution_ids, new.digest)
 
 
 def main(folder: Path) -> None:
     with Store.open(folder) as store:
         number = len(list(store.records()))
-        save(store, number)  # it may have been killed right before
+        save(store, number)  # The previous process may have been killed just before this save.
         sys.stdout.write("0\n")
         sys.stdout.flush()
         while True:
             number += 1
             store.set_value("seq", str(number).encode())
-            store.blobs.put(blob(number))
-            store.add_records([row(number)])
+            store.blobs.put(make_blob(number))
+            store.add_records([make_row(number)])
             save(store, number)
             sys.stdout.write(f"{number}\n")
             sys.stdout.flush()

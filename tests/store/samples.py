@@ -1,4 +1,4 @@
-"""Small stand-ins for what the node keeps: records, blobs and sums, all from a number."""
+"""Small deterministic records, chunks and accumulators for the store tests."""
 
 from __future__ import annotations
 
@@ -6,39 +6,39 @@ from collections.abc import Iterable, Mapping
 
 from blake3 import blake3
 
-from spikemesh.coordinates import root
-from spikemesh.store import RecordRow, SavedSum, Store
+from spikemesh.coordinates import compute_merkle_root
+from spikemesh.store import RecordRow, SavedAccumulator, Store
 
 
-def row(number: int) -> RecordRow:
+def make_row(number: int) -> RecordRow:
     name = number.to_bytes(4, "little")
     return RecordRow(
         id=blake3(name).digest(), author=blake3(b"author" + name[:1]).digest(), seq=number, wire=b"wire" * 40 + name
     )
 
 
-def chunk(number: int, version: int, num_bytes: int = 6000) -> bytes:
+def make_chunk(number: int, version: int, num_bytes: int = 6000) -> bytes:
     return blake3(f"{number} {version}".encode()).digest(num_bytes)
 
 
-def sum_digest(chunks: Mapping[int, bytes]) -> bytes:
-    """As `spikemesh.crdt.IntegerSum.digest` defines it."""
-    return root([blake3(chunks[number]).digest() for number in sorted(chunks)]) if chunks else bytes(32)
+def accumulator_digest(chunks: Mapping[int, bytes]) -> bytes:
+    """Compute the digest as `spikemesh.crdt.Accumulator.digest` defines it."""
+    return compute_merkle_root([blake3(chunks[number]).digest() for number in sorted(chunks)]) if chunks else bytes(32)
 
 
-def saved_sum(chunks: Mapping[int, bytes], folded: Iterable[RecordRow]) -> SavedSum:
-    return SavedSum(
+def make_accumulator(chunks: Mapping[int, bytes], included: Iterable[RecordRow]) -> SavedAccumulator:
+    return SavedAccumulator(
         chunks=tuple(chunks[number] for number in sorted(chunks)),
-        folded_ids=frozenset(r.id for r in folded),
-        digest=sum_digest(chunks),
+        contribution_ids=frozenset(r.id for r in included),
+        digest=accumulator_digest(chunks),
     )
 
 
-def contents(store: Store) -> dict[str, object]:
-    """Everything that the store holds, read back through its checks."""
+def read_contents(store: Store) -> dict[str, object]:
+    """Read back everything in the store, which verifies all its checksums."""
     return {
         "records": list(store.records()),
-        "sum": store.load_sum(),
+        "accumulator": store.load_accumulator(),
         "seq": store.get_value("seq"),
         "blobs": {digest: store.blobs.get(digest) for digest in store.blobs.hashes()},
         "blob_bytes": store.blobs.total_bytes,

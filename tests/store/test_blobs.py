@@ -1,3 +1,5 @@
+"""Tests for the blob store, for opening a store, and for atomic file writes."""
+
 from __future__ import annotations
 
 import subprocess
@@ -19,18 +21,18 @@ def blob_file(store: Store) -> Path:
     return store.folder / "blobs" / HASH.hex()[:2] / HASH.hex()
 
 
-def test_a_blob_lies_where_the_design_says(store: Store) -> None:
+def test_blob_path_matches_the_documented_layout(store: Store) -> None:
     assert store.blobs.put(DATA) == HASH
     assert blob_file(store).read_bytes() == DATA
 
 
-def test_put_verified_refuses_another_hash(store: Store) -> None:
+def test_put_verified_rejects_a_wrong_hash(store: Store) -> None:
     with pytest.raises(ValueError, match="do not have the hash"):
         store.blobs.put_verified(HASH, b"other")
     assert not store.blobs.has(HASH)
 
 
-def test_a_blob_can_be_written_piece_by_piece(store: Store) -> None:
+def test_write_blob_in_pieces(store: Store) -> None:
     with store.blobs.writing(len(DATA)) as blob:
         blob.write(5, DATA[5:])
         blob.write(0, DATA[:5])
@@ -44,22 +46,22 @@ def test_a_blob_can_be_written_piece_by_piece(store: Store) -> None:
     assert store.blobs.get(zeros.digest) == bytes(3)
 
 
-def test_a_blob_that_is_not_finished_leaves_nothing(store: Store) -> None:
+def test_interrupted_write_leaves_no_file(store: Store) -> None:
     with pytest.raises(KeyboardInterrupt), store.blobs.writing(9) as blob:
         blob.write(0, b"half")
         raise KeyboardInterrupt
     assert not [path for path in (store.folder / "blobs").rglob("*") if path.is_file()]
 
 
-def test_what_a_killed_writer_left_is_removed(tmp_path: Path) -> None:
+def test_open_removes_a_killed_writers_temp_file(tmp_path: Path) -> None:
     with Store.open(tmp_path / "node") as store:
-        left = store.folder / "blobs" / "blob.12345678.unfinished"
-    left.write_bytes(b"half")
+        leftover = store.folder / "blobs" / "blob.12345678.unfinished"
+    leftover.write_bytes(b"half")
     with Store.open(tmp_path / "node"):
-        assert not left.exists()
+        assert not leftover.exists()
 
 
-def test_a_missing_blob(store: Store) -> None:
+def test_missing_blob_raises(store: Store) -> None:
     for read in (store.blobs.get, store.blobs.size, lambda digest: store.blobs.read_range(digest, 0, 1)):
         with pytest.raises(BlobMissing, match=HASH.hex()):
             read(HASH)
@@ -68,7 +70,7 @@ def test_a_missing_blob(store: Store) -> None:
         store.blobs.has(b"short")
 
 
-def test_ranges(store: Store) -> None:
+def test_read_range(store: Store) -> None:
     store.blobs.put(DATA)
     assert store.blobs.read_range(HASH, 5, 3) == DATA[5:8]
     assert store.blobs.read_range(HASH, 5, 300) == DATA[5:]
@@ -78,7 +80,7 @@ def test_ranges(store: Store) -> None:
 
 
 @pytest.mark.parametrize("damaged", [b"some dElta", b"", DATA + b"!"])
-def test_a_damaged_blob_is_set_aside_and_can_be_fetched_again(store: Store, damaged: bytes) -> None:
+def test_damaged_blob_is_quarantined_and_can_be_replaced(store: Store, damaged: bytes) -> None:
     store.blobs.put(DATA)
     blob_file(store).write_bytes(damaged)
     with pytest.raises(StoreCorrupt, match="Fetch it from a peer"):
@@ -89,21 +91,21 @@ def test_a_damaged_blob_is_set_aside_and_can_be_fetched_again(store: Store, dama
     assert store.blobs.get(HASH) == DATA
 
 
-def test_a_read_that_went_wrong_once_takes_nothing_away(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As when another thread has put the blob anew since, or memory flipped a bit."""
+def test_transient_bad_read_does_not_quarantine(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This happens when another thread has just rewritten the blob, or when a bit flips in memory."""
     store.blobs.put(DATA)
-    honest, reads = Path.read_bytes, []
+    real_read_bytes, reads = Path.read_bytes, []
 
     def damaged_once(path: Path) -> bytes:
         reads.append(path)
-        return honest(path) if len(reads) > 1 else b"?" * len(DATA)
+        return real_read_bytes(path) if len(reads) > 1 else b"?" * len(DATA)
 
     monkeypatch.setattr(Path, "read_bytes", damaged_once)
     assert store.blobs.get(HASH) == DATA
     assert store.blobs.has(HASH)
 
 
-def test_a_blob_of_the_wrong_length_is_written_anew(store: Store) -> None:
+def test_blob_of_wrong_size_is_rewritten(store: Store) -> None:
     store.blobs.put(DATA)
     blob_file(store).write_bytes(DATA[:3])
     store.blobs.put(DATA)
@@ -125,23 +127,23 @@ def test_open_removes_leftovers_and_leaves_other_files(folder: Path) -> None:
     assert all(path.exists() for path in others)
 
 
-def test_another_process_is_told_that_the_folder_is_busy(store: Store) -> None:
+def test_second_process_gets_store_busy(store: Store) -> None:
     code = "import sys; from pathlib import Path; from spikemesh.store import Store; Store.open(Path(sys.argv[1]))"
-    done = subprocess.run([sys.executable, "-c", code, store.folder], capture_output=True, text=True)
-    assert done.returncode == 1
-    assert f"StoreBusy: Another spikemesh process is using {store.folder}" in done.stderr
+    result = subprocess.run([sys.executable, "-c", code, store.folder], capture_output=True, text=True)
+    assert result.returncode == 1
+    assert f"StoreBusy: Another spikemesh process is using {store.folder}" in result.stderr
 
 
-def test_a_store_is_busy_until_it_is_closed_or_failed_to_open(folder: Path) -> None:
+def test_lock_is_released_on_close_and_on_failed_open(folder: Path) -> None:
     with Store.open(folder), pytest.raises(StoreBusy):
         Store.open(folder)
     (folder / "node.sqlite").write_bytes(b"not a database" * 100)
     for _ in range(2):
-        with pytest.raises(StoreCorrupt, match="Move it away and start this node again"):
+        with pytest.raises(StoreCorrupt, match="Move it elsewhere and restart this node"):
             Store.open(folder)
 
 
-def test_open_without_create_wants_a_node(folder: Path) -> None:
+def test_open_without_create_requires_a_store(folder: Path) -> None:
     with pytest.raises(StoreError, match="holds no spikemesh node"):
         Store.open(folder, create=False)
     assert not folder.exists()
@@ -149,13 +151,13 @@ def test_open_without_create_wants_a_node(folder: Path) -> None:
     Store.open(folder, create=False).close()
 
 
-def test_a_folder_that_cannot_be_one(folder: Path) -> None:
+def test_open_rejects_a_regular_file(folder: Path) -> None:
     folder.write_bytes(b"a file")
     with pytest.raises(StoreError, match=str(folder)):
         Store.open(folder)
 
 
-def test_whole_files_are_replaced_with_their_mode(folder: Path) -> None:
+def test_atomic_write_replaces_file_and_sets_mode(folder: Path) -> None:
     folder.mkdir()
     path = folder / "identity.key"
     write_file_atomic(path, b"old", mode=0o600)
@@ -165,7 +167,7 @@ def test_whole_files_are_replaced_with_their_mode(folder: Path) -> None:
     assert list(folder.iterdir()) == [path]
 
 
-def test_a_whole_file_that_cannot_be_written(folder: Path) -> None:
+def test_failed_atomic_write_leaves_no_temp_file(folder: Path) -> None:
     with pytest.raises(StoreError, match=r"writing .*status\.json"):
         write_file_atomic(folder / "status.json", b"new")
     folder.mkdir()

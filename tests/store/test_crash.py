@@ -1,4 +1,4 @@
-"""Killed at any call, out of space at any call: what was acknowledged is there, and the same calls go on."""
+"""Tests that acknowledged writes survive a kill or an I/O error at any system call, and that retries succeed."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from blake3 import blake3
 from tests.hang import HANG_S
 from tests.machine import faults_library
 from tests.store import killed_worker
-from tests.store.samples import row
-from tests.store.trace import calls
+from tests.store.samples import make_row
+from tests.store.trace import parse_calls
 
 from spikemesh.store import Store
 
@@ -30,37 +30,34 @@ def faults(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def run_crash(faults: Path, mode: str, folder: Path) -> bytes:
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "tests.store.crash", mode, folder.parent],
         cwd=ROOT,
         env=os.environ | {"LD_PRELOAD": str(faults)},
         capture_output=True,
         timeout=HANG_S,
     )
-    assert done.returncode == 0, done.stderr.decode()
-    return done.stdout
+    assert result.returncode == 0, result.stderr.decode()
+    return result.stdout
 
 
 @pytest.mark.parametrize("mode", ["kill", "torn"])
-def test_killed_at_any_call_nothing_acknowledged_is_lost(faults: Path, mode: str, folder: Path) -> None:
+def test_kill_at_any_call_loses_no_acknowledged_write(faults: Path, mode: str, folder: Path) -> None:
     assert int(run_crash(faults, mode, folder)) > 100
 
 
 @pytest.mark.parametrize("mode", ["EIO", "ENOSPC", "EIO+", "ENOSPC+", "EDQUOT+", "EFBIG+"])
-def test_an_error_at_any_call_changes_nothing_and_the_same_call_succeeds_later(
-    faults: Path, mode: str, folder: Path
-) -> None:
+def test_error_at_any_call_changes_nothing_and_retry_succeeds(faults: Path, mode: str, folder: Path) -> None:
     num_calls, num_failed = map(int, run_crash(faults, mode, folder).split())
     assert num_calls > 100
-    assert num_failed > 0.8 * num_calls  # the rest failed where SQLite may ignore it, as in a checkpoint
+    assert num_failed > 0.8 * num_calls  # SQLite may ignore the other errors, as in a WAL checkpoint.
 
 
-def test_everything_written_is_synced_before_it_is_acknowledged(faults: Path, folder: Path) -> None:
-    """What a power cut would show, also soon after a kill and a restart: no unsynced bytes behind a name, no unsynced
-    name behind an acknowledgement."""
+def test_writes_are_synced_before_acknowledgment(faults: Path, folder: Path) -> None:
+    """Files are synced before a rename, and renames before an acknowledgment, also just after a kill and restart."""
     unsynced: set[str] = set()
     num_acknowledged = num_runs = 0
-    for call in calls(run_crash(faults, "trace", folder)):
+    for call in parse_calls(run_crash(faults, "trace", folder)):
         path, parent = call.path, str(Path(call.path).parent)
         if call.name == "new":
             unsynced.clear()
@@ -69,38 +66,38 @@ def test_everything_written_is_synced_before_it_is_acknowledged(faults: Path, fo
             unsynced.add(path)
         elif call.name == "sync":
             unsynced.discard(path)
-        elif call.name in ("create", "mkdir") and not path.endswith(".unfinished"):  # such a name may well be lost
+        elif call.name in ("create", "mkdir") and not path.endswith(".unfinished"):  # Temporary files may be lost.
             unsynced.add(parent)
         elif call.name == "unlink":
             unsynced.discard(path)
             assert path.removesuffix("-wal").removesuffix("-journal") not in unsynced, f"{path} is still needed"
         elif call.name == "rename":
-            assert path not in unsynced, f"{path} is renamed, and its bytes may still be missing"
+            assert path not in unsynced, f"{path} is renamed, but its data is not synced"
             unsynced.add(str(Path(call.target).parent))
         elif call.name == "acknowledge":
             num_acknowledged += 1
-            missing = {name for name in unsynced if not name.endswith("node.sqlite")}  # SQLite's logs stand for that
+            missing = {name for name in unsynced if not name.endswith("node.sqlite")}  # SQLite's logs cover this file.
             assert not missing, f"run {num_runs}, {path}: acknowledged before {missing} is synced"
     assert num_runs > 100
     assert num_acknowledged >= 13 * num_runs
 
 
-def test_killed_at_random_moments_and_restarted(folder: Path) -> None:
-    """A separate process works on; SIGKILL comes some records later, whenever it comes. Seeds 0..7 choose when."""
+def test_store_survives_kills_at_random_times(folder: Path) -> None:
+    """Send SIGKILL to a worker process after a few records and a random delay, eight times."""
     num_done = 0
     for seed in range(8):
         worker = subprocess.Popen(
             [sys.executable, "-m", "tests.store.killed_worker", folder], cwd=ROOT, stdout=subprocess.PIPE
         )
         assert worker.stdout is not None
-        worker.stdout.readline()  # it has opened the store
+        worker.stdout.readline()  # The worker has opened the store.
         rng = random.Random(seed)
-        said = [worker.stdout.readline() for _ in range(rng.randint(0, 5))]
+        output = [worker.stdout.readline() for _ in range(rng.randint(0, 5))]
         time.sleep(rng.uniform(0.0, 0.02))
         worker.kill()
         with contextlib.closing(worker.stdout) as lines:
-            said += lines.read().splitlines(keepends=True)
-        num_done = max([num_done, *(int(line) for line in said if line.endswith(b"\n"))])
+            output += lines.read().splitlines(keepends=True)
+        num_done = max([num_done, *(int(line) for line in output if line.endswith(b"\n"))])
         worker.wait()
         num_done = check_after_kill(folder, num_done)
     assert num_done > 8
@@ -110,12 +107,12 @@ def check_after_kill(folder: Path, num_acknowledged: int) -> int:
     with Store.open(folder) as store:
         num_records = len(list(store.records()))
         assert num_records in (num_acknowledged, num_acknowledged + 1)
-        assert list(store.records()) == [row(number) for number in range(1, num_records + 1)]
+        assert list(store.records()) == [make_row(number) for number in range(1, num_records + 1)]
         for number in range(1, num_records + 1):
-            store.blobs.get(blake3(killed_worker.blob(number)).digest())
-        saved = store.load_sum()
-        num_folded = len(saved.folded_ids) if saved else 0
-        assert num_records - num_folded <= killed_worker.SAVE_EVERY
-        assert saved == killed_worker.sum_after(num_folded)
+            store.blobs.get(blake3(killed_worker.make_blob(number)).digest())
+        saved = store.load_accumulator()
+        num_included = len(saved.contribution_ids) if saved else 0
+        assert num_records - num_included <= killed_worker.SAVE_EVERY
+        assert saved == killed_worker.make_accumulator_after(num_included)
         assert int(store.get_value("seq") or b"0") in (num_records, num_records + 1)
         return num_records

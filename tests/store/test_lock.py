@@ -1,4 +1,4 @@
-"""One process for one folder, also on a disk that others reach; or it is said that nobody can know."""
+"""Tests for detecting file systems on which the folder lock is unreliable or unsupported."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from spikemesh.errors import StoreError
-from spikemesh.files.lock import shared_without_locks
+from spikemesh.files.lock import parse_unsafe_filesystem
 from spikemesh.store import Store
 
 MOUNTS = """\
@@ -28,14 +28,14 @@ MOUNTS = """\
     ("device", "expected"),
     [((8, 1), None), ((0, 40), None), ((0, 41), "nfs"), ((0, 42), None), ((0, 43), "cifs"), ((0, 44), "fuse.sshfs")],
 )
-def test_disks_whose_locks_stay_on_this_machine(device: tuple[int, int], expected: str | None) -> None:
-    assert shared_without_locks(MOUNTS, *device) == expected
+def test_file_systems_with_local_only_locks_are_detected(device: tuple[int, int], expected: str | None) -> None:
+    assert parse_unsafe_filesystem(MOUNTS, *device) == expected
 
 
-def test_a_disk_without_locks_is_refused_in_a_sentence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_system_without_locks_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def no_locks(*_: Any) -> None:
         raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
 
     monkeypatch.setattr(fcntl, "flock", no_locks)
-    with pytest.raises(StoreError, match="files cannot be locked"):
+    with pytest.raises(StoreError, match="does not support locks"):
         Store.open(tmp_path)

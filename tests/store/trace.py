@@ -1,8 +1,8 @@
-"""What `faults.c` writes down of the calls that changed the disk, and what a power cut could have left of them.
+"""Parse the system call trace that `faults.c` writes, and simulate what a power cut would leave on disk.
 
-A disk holds what was synced. Of what was written since, any 512 bytes may be there or not; of names that were given,
-changed or taken since their folder was synced, each may be as it was at any moment since. No file system keeps less,
-and each of them does some of it.
+Synced data always survives. Each 512-byte sector written since the last sync may or may not survive. Each directory
+entry that changed since its folder was synced may have any of the values that it had since then. Real file systems
+guarantee at least this much, and each shows some of these losses.
 """
 
 from __future__ import annotations
@@ -13,14 +13,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 SECTOR_BYTES = 512
-LUCK = (0.0, 0.5, 1.0)
-"""How likely it is that something unsynced is there. One of them for each file and folder, so that all and nothing
-are as frequent as a bit of everything."""
+SURVIVAL_PROBABILITIES = (0.0, 0.5, 1.0)
+"""The probabilities that unsynced data survives. Each file and folder draws one, so that "all" and "nothing" are
+common.
+"""
 
 
 @dataclass(frozen=True)
 class Call:
-    """`at` is an offset, or the new length of a file that was truncated; `end` is where the trace goes on after it."""
+    """One traced call. `at` is a write's offset or a truncation's length, and `end` is the next call's trace offset."""
 
     name: str
     path: str
@@ -30,7 +31,7 @@ class Call:
     end: int
 
 
-def calls(trace: bytes) -> Iterator[Call]:
+def parse_calls(trace: bytes) -> Iterator[Call]:
     start = 0
     while start < len(trace):
         line_end = trace.index(b"\n", start)
@@ -45,18 +46,18 @@ class File:
     unsynced: list[Call] = field(default_factory=list)
 
     def content(self, rng: random.Random | None = None) -> bytes:
-        """As programs see it; with `rng`, as a power cut leaves it."""
-        data, luck = bytearray(self.synced), 1.0 if rng is None else rng.choice(LUCK)
+        """Return the bytes that a program would read or, with `rng`, the bytes that survive a power cut."""
+        data, probability = bytearray(self.synced), 1.0 if rng is None else rng.choice(SURVIVAL_PROBABILITIES)
         for call in self.unsynced:
             if call.name == "truncate":
-                if _is_there(rng, luck):
+                if _survives(rng, probability):
                     del data[call.at :]
                     data.extend(bytes(call.at - len(data)))
                 continue
             start, end = call.at, call.at + len(call.data)
             while start < end:
                 stop = min(end, (start // SECTOR_BYTES + 1) * SECTOR_BYTES)
-                if _is_there(rng, luck):
+                if _survives(rng, probability):
                     data.extend(bytes(max(0, start - len(data))))
                     data[start:stop] = call.data[start - call.at : stop - call.at]
                 start = stop
@@ -74,16 +75,18 @@ class Folder:
     entries: dict[str, File | Folder] = field(default_factory=dict)
     synced: dict[str, File | Folder] = field(default_factory=dict)
     unsynced: dict[str, list[File | Folder | None]] = field(default_factory=dict)
-    """What each name stood for since the last sync, in order; None for nothing."""
+    """The successive values of each name since the last sync. None means that the name was removed."""
 
     @classmethod
     def read(cls, path: Path) -> Folder:
-        """All that is there, synced."""
-        entries = {one.name: cls.read(one) if one.is_dir() else File(one.read_bytes()) for one in path.iterdir()}
+        """Load a real folder, and treat all of it as synced."""
+        entries = {
+            child.name: cls.read(child) if child.is_dir() else File(child.read_bytes()) for child in path.iterdir()
+        }
         return cls(entries, dict(entries))
 
     def write(self, path: Path) -> None:
-        """Make `path`, which is not there, look like this."""
+        """Create this folder's contents at `path`, which must not exist."""
         path.mkdir()
         for name, entry in self.entries.items():
             if isinstance(entry, Folder):
@@ -92,8 +95,8 @@ class Folder:
                 (path / name).write_bytes(entry.content())
 
     def is_equal(self, path: Path) -> bool:
-        """Whether `path` looks like this."""
-        if {one.name for one in path.iterdir()} != self.entries.keys():
+        """Return whether the real folder at `path` has the same contents."""
+        if {child.name for child in path.iterdir()} != self.entries.keys():
             return False
         return all(
             entry.is_equal(path / name) if isinstance(entry, Folder) else entry.content() == (path / name).read_bytes()
@@ -101,18 +104,18 @@ class Folder:
         )
 
     def apply(self, call: Call, root: Path) -> None:
-        """What `call` did somewhere below `root`, which this folder is."""
-        folder, name = self._place(call.path, root)
+        """Apply a traced call to this folder, whose real path is `root`."""
+        folder, name = self._locate(call.path, root)
         entry = folder.entries.get(name) if name else folder
         match call.name:
             case "write" | "truncate":
-                assert isinstance(entry, File), f"{call.path} is no file"
+                assert isinstance(entry, File), f"{call.path} is not a file"
                 entry.unsynced.append(call)
             case "sync":
-                assert entry is not None, f"{call.path} is not there"
+                assert entry is not None, f"{call.path} does not exist"
                 entry.sync()
             case "rename":
-                target, new_name = self._place(call.target, root)
+                target, new_name = self._locate(call.target, root)
                 target.set(new_name, entry)
                 folder.set(name, None)
             case "create" | "mkdir":
@@ -121,7 +124,7 @@ class Folder:
                 folder.set(name, None)
 
     def set(self, name: str, entry: File | Folder | None) -> None:
-        """Let `name` stand for `entry` from now on; None for nothing."""
+        """Point `name` at `entry`, or remove the name if `entry` is None."""
         self.entries.pop(name, None)
         if entry is not None:
             self.entries[name] = entry
@@ -131,27 +134,27 @@ class Folder:
         self.synced, self.unsynced = dict(self.entries), {}
 
     def after_a_power_cut(self, rng: random.Random) -> Folder:
-        left, luck = dict(self.synced), rng.choice(LUCK)
+        survivors, probability = dict(self.synced), rng.choice(SURVIVAL_PROBABILITIES)
         for name, changes in self.unsynced.items():
             for entry in changes:
-                if not _is_there(rng, luck):
+                if not _survives(rng, probability):
                     break
-                left.pop(name, None)
+                survivors.pop(name, None)
                 if entry is not None:
-                    left[name] = entry
-        entries = {name: entry.after_a_power_cut(rng) for name, entry in left.items()}
+                    survivors[name] = entry
+        entries = {name: entry.after_a_power_cut(rng) for name, entry in survivors.items()}
         return Folder(entries, dict(entries))
 
-    def _place(self, path: str, root: Path) -> tuple[Folder, str]:
-        """The folder that `path` lies in, and its name there; this one and no name for `root` itself."""
+    def _locate(self, path: str, root: Path) -> tuple[Folder, str]:
+        """Return the parent folder and the name of `path`. For `root` itself, return this folder and ""."""
         *names, name = path.removeprefix(f"{root}").removeprefix("/").split("/")
         folder = self
-        for each in names:
-            inner = folder.entries[each]
-            assert isinstance(inner, Folder), f"{path}: {each} is no folder"
+        for part in names:
+            inner = folder.entries[part]
+            assert isinstance(inner, Folder), f"{path}: {part} is not a folder"
             folder = inner
         return folder, name
 
 
-def _is_there(rng: random.Random | None, luck: float) -> bool:
-    return rng is None or rng.random() < luck
+def _survives(rng: random.Random | None, probability: float) -> bool:
+    return rng is None or rng.random() < probability

@@ -1,6 +1,6 @@
-"""Figures of matplotlib as SVG with the colours of the page (`style.py`), so that they follow light and dark.
+"""Render matplotlib figures as SVG that follows the page's light or dark theme (see `style.py`).
 
-Colours are drawn as marks, which become CSS variables.
+Figures are drawn with the placeholder colors below, which are then replaced with CSS variables in the SVG text.
 """
 
 from __future__ import annotations
@@ -20,10 +20,11 @@ COLORS = {
     "bad": "#0a0b06",
 }
 SERIES = tuple(f"#0a0b1{number}" for number in range(8))
-"""One for each volunteer, in the order of the report; the page defines --series-0 to --series-7."""
+"""One placeholder per volunteer. They map to the CSS variables `--series-0` to `--series-7`."""
 
 
-def make_figure_style(key: str) -> Any:  # matplotlib spells out the type of each of its 300 names
+def make_figure_style(key: str) -> Any:  # A precise type would have to list matplotlib's 300 parameter names.
+    """Return the rcParams for all figures. `key` seeds the SVG element IDs, which makes them reproducible."""
     ink, muted, line = COLORS["ink"], COLORS["muted"], COLORS["line"]
     return {
         "svg.fonttype": "none",
@@ -49,7 +50,7 @@ def make_figure_style(key: str) -> Any:  # matplotlib spells out the type of eac
 
 
 def render_inline_svg(figure: Figure, key: str) -> str:
-    """The figure as an `<svg>` that can stand in a page beside others: own ids, the page's colours, no metadata."""
+    """Render an `<svg>` element for embedding in HTML. Its IDs are prefixed with `key` to be unique."""
     buffer = io.StringIO()
     no_metadata = dict.fromkeys(("Date", "Creator", "Format", "Type"))
     figure.savefig(buffer, format="svg", transparent=True, metadata=no_metadata)

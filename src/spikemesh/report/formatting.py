@@ -1,4 +1,4 @@
-"""Numbers, digests and outside text the way people read them. The report and the live display share these."""
+"""Format numbers, digests and untrusted text for the terminal and the report. See also `spikemesh.units`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import unicodedata
 import zlib
 from collections.abc import Iterable, Sequence
 
+from spikemesh.units import nats_to_bits
+
 NO_VALUE = "–"
 NUM_COLORS = 12
 BARS = "▁▂▃▄▅▆▇█"
@@ -14,7 +16,7 @@ REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
 
 
 def format_count(count: float) -> str:
-    """Three digits and a letter for large counts: 999, 1.23k, 45.6M."""
+    """Format a count with at most three digits and a suffix: `999`, `1.23k`, `45.6M`."""
     value, suffixes = float(count), ["", "k", "M", "G", "T"]
     while value >= 999.5 and len(suffixes) > 1:
         value, suffixes = value / 1000, suffixes[1:]
@@ -22,18 +24,23 @@ def format_count(count: float) -> str:
 
 
 def format_minutes(seconds: float) -> str:
-    """3:07 minutes."""
+    """Format seconds as a clock reading in minutes, such as `3:07`."""
     whole = max(0, int(seconds))
     return f"{whole // 60}:{whole % 60:02}"
 
 
 def format_log_time(seconds: float) -> str:
-    """[  3:07], what a line of a log begins with."""
+    """Format the elapsed time that starts a log line, such as `[  3:07]`."""
     return f"[{format_minutes(seconds):>6}]"
 
 
 def format_decimal(value: float | None, decimals: int = 3) -> str:
     return NO_VALUE if value is None else f"{value:.{decimals}f}"
+
+
+def format_bpb(loss_nats: float) -> str:
+    """Format a loss in nats per byte as bits per byte, without the unit."""
+    return f"{nats_to_bits(loss_nats):.3f}"
 
 
 def format_percent(fraction: float | None, decimals: int = 1) -> str:
@@ -45,22 +52,22 @@ def format_three_digits(value: float) -> str:
 
 
 def draw_sparkline(values: Sequence[float]) -> str:
-    """A character for each value, from the lowest to the highest of them: █▆▄▂▁."""
+    """Draw one bar per value, scaled from the minimum to the maximum: `█▆▄▂▁`."""
     low, high = min(values), max(values)
     scale = (len(BARS) - 1) / (high - low) if high > low else 0.0
     return "".join(BARS[round((value - low) * scale)] for value in values)
 
 
 def sanitize_text(text: str) -> str:
-    """`text` without anything that moves a cursor, hides or reorders other text. Line ends and tabs stay.
+    """Replace characters that could move the cursor, hide text or reorder it. Newlines and tabs are kept.
 
-    A model's sample is arbitrary bytes, and a terminal obeys what it is sent.
+    A model can generate arbitrary bytes, including escape sequences that a terminal would execute.
     """
     return "".join(char if _is_harmless(char) else REPLACEMENT for char in text.replace("\r\n", "\n"))
 
 
 def sanitize_line(text: str, limit: int = 60) -> str:
-    """`printable` on a single line of at most `limit` characters."""
+    """Sanitize `text`, collapse it to one line, and truncate it to `limit` characters."""
     flat = " ".join(sanitize_text(text).split())
     return flat if len(flat) <= limit else flat[: limit - 1] + "…"
 
@@ -70,9 +77,9 @@ def _is_harmless(char: str) -> bool:
 
 
 def assign_digest_colors(digests: Iterable[str]) -> dict[str, int]:
-    """A colour number 0..11 for each digest. Equal digests share one; up to twelve different ones never do.
+    """Assign each digest a color index below `NUM_COLORS`. Indices are distinct as long as there are enough of them.
 
-    A digest keeps its number from one call to the next unless another one claims the same.
+    The index is derived from the digest, so it is stable across calls unless two digests collide.
     """
     colors: dict[str, int] = {}
     for digest in sorted(set(digests)):

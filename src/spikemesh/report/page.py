@@ -1,6 +1,7 @@
-"""`report.html`: one self-contained page. No script, nothing loaded, and every text from outside escaped.
+"""Render the demo's `report.html`: one self-contained page, with no scripts and no external resources.
 
-Text from outside passes through `_text` (one line) or, for the sample, `_escape(printable(...))`; nothing else does.
+All untrusted text is escaped. It passes through `_escape_line`, or through `_escape(sanitize_text(...))` for the
+multi-line sample.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from html import escape as _escape
 from spikemesh.report.figures import SERIES
 from spikemesh.report.formatting import (
     assign_digest_colors,
+    format_bpb,
     format_count,
     format_decimal,
     format_percent,
@@ -36,7 +38,7 @@ NUMBER_WORDS = ("No", "One", "Two", "Three", "Four", "Five", "Six", "Seven", "Ei
 
 
 def render_page(report: Report) -> str:
-    """The whole page."""
+    """Return the complete HTML document."""
     parts = (
         _render_header(report),
         *([] if report.shortened else [_render_tiles(report)]),
@@ -63,8 +65,9 @@ def _escape_line(value: object, limit: int = 80) -> str:
 
 
 def _format_title(report: Report) -> str:
-    models = len({node.digest for node in report.nodes})
-    return f"{_spell_number(len(report.nodes))} volunteers, {_spell_number(models).lower()} model{'' if models == 1 else 's'}"
+    num_models = len({node.digest for node in report.nodes})
+    models = f"{_spell_number(num_models).lower()} model{'' if num_models == 1 else 's'}"
+    return f"{_spell_number(len(report.nodes))} volunteers, {models}"
 
 
 def _spell_number(count: int) -> str:
@@ -74,8 +77,8 @@ def _spell_number(count: int) -> str:
 def _render_header(report: Report) -> str:
     failed = sum(check.is_required and not check.holds for check in run_checks(report))
     required = sum(check.is_required for check in run_checks(report))
-    verdict = f"{failed} of {required} bars not met" if failed else f"All {required} bars met"
-    verdict += " (those of any length)" if report.shortened else ""
+    verdict = f"{failed} of {required} targets not met" if failed else f"All {required} targets met"
+    verdict += " (only those that apply to a shortened run)" if report.shortened else ""
     return (
         f"<header><h1>{_format_title(report)}</h1>\n<p>{_describe_run(report)}</p>\n{_render_shortened_note(report)}"
         f'<p class="verdict {"bad" if failed else "good"}">{"✗" if failed else "✓"} {verdict}</p></header>'
@@ -92,18 +95,16 @@ def _describe_run(report: Report) -> str:
     killed = sum(node.killed for node in report.nodes)
     late = sum(node.late for node in report.nodes)
     sentences = [
-        f"A spiking language model with {report.num_parameters:,} alive weights, trained by gossip and without a "
-        f"server: {report.num_rounds} rounds of {report.inner_steps} steps."
+        f"A spiking language model with {report.num_parameters:,} trainable parameters, trained peer to peer without "
+        f"a server: {report.num_rounds} rounds of {report.inner_steps} steps."
     ]
     if killed:
-        sentences.append(
-            f"{_spell_number(killed)} {'was' if killed == 1 else 'were'} killed mid-way and started again."
-        )
+        sentences.append(f"{_spell_number(killed)} {'was' if killed == 1 else 'were'} killed midway and restarted.")
     if late:
         snapshot = " from a peer's snapshot" if any(node.started_from_snapshot for node in report.nodes) else ""
         sentences.append(f"{_spell_number(late)} joined late{snapshot}.")
     same = run_checks(report)[0].holds
-    sentences.append("All ended with the same weights, to the bit." if same else "They ended with different weights.")
+    sentences.append("All ended with bit-identical weights." if same else "They ended with different weights.")
     return " ".join(sentences)
 
 
@@ -112,31 +113,21 @@ def _render_tiles(report: Report) -> str:
     letters = list(assign_group_letters({node.name: node.digest for node in nodes}).values())
     rates = list(report.spike_rate.values())
     tiles = (
+        ("held-out loss, merged", format_bpb(loss.merged_nats), "bpb", f"{format_gain(loss.gain_nats)} single-worker"),
         (
-            "held-out loss, merged",
-            f"{loss.merged_nats:.3f}",
-            "nats/byte",
-            f"{format_gain(loss.single_worker_nats - loss.merged_nats)} a lone volunteer",
-        ),
-        (
-            "gap to the joint run",
+            "gap to centralized",
             format_percent(loss.gap_closed, 0),
             "closed",
-            f"lone {loss.single_worker_nats:.3f}, joint {loss.centralized_nats:.3f}",
+            f"single-worker {format_bpb(loss.single_worker_nats)}, centralized {format_bpb(loss.centralized_nats)}",
         ),
-        ("same digest", f"{letters.count('A')} of {len(nodes)}", "", "compared to the bit"),
+        ("same digest", f"{letters.count('A')} of {len(nodes)}", "", "compared bit for bit"),
         (
             "smaller than fp32",
             f"{format_ratio(wire.fp32_bytes_per_parameter, wire.bytes_per_parameter).removesuffix(' times')}×",
             "",
-            f"{wire.bytes_per_parameter:.3f} bytes per coordinate and contribution",
+            f"{wire.bytes_per_parameter:.3f} bytes per parameter and contribution",
         ),
-        (
-            "weights alive",
-            format_percent(report.density),
-            "",
-            f"{report.num_parameters:,} alive coordinates",
-        ),
+        ("weight density", format_percent(report.density), "", f"{report.num_parameters:,} trainable parameters"),
         (
             "spike rate",
             format_decimal(sum(rates) / len(rates) if rates else None),
@@ -145,7 +136,7 @@ def _render_tiles(report: Report) -> str:
         ),
         ("peak memory of a volunteer", format_bytes(report.peak_rss_bytes), "", "largest resident size"),
         (
-            "time in all",
+            "total time",
             format_duration(report.wall_seconds),
             "",
             f"training {format_duration(report.train_seconds)}, baselines {format_duration(report.baseline_seconds)}",
@@ -153,7 +144,7 @@ def _render_tiles(report: Report) -> str:
     )
     items = (
         f'<div><dt>{label}</dt><dd class="value">{value}{f" <small>{unit}</small>" if unit else ""}</dd>'
-        f'<dd class="beside">{detail}</dd></div>'
+        f'<dd class="detail">{detail}</dd></div>'
         for label, value, unit, detail in tiles
     )
     return f'<dl class="tiles">{"".join(items)}</dl>'
@@ -169,20 +160,19 @@ def _render_figure(plot: Plot, caption: str) -> str:
 
 def _render_quality(report: Report) -> str:
     loss = report.loss
-    scale = [
-        f"{name} {value:.3f}" for name, value in (("unigram", loss.unigram_nats), ("bigram", loss.bigram_nats)) if value
-    ]
-    reference = f" For scale, on the same files: {', '.join(scale)}." if scale else ""
+    ngrams = (("unigram", loss.unigram_nats), ("bigram", loss.bigram_nats))
+    references = [f"{name} {format_bpb(nats)}" for name, nats in ngrams if nats]
+    reference = f" N-gram models on the same files: {', '.join(references)}." if references else ""
     gap = _render_figure(
         plot_gap(report),
-        "Held-out loss in nats per byte, lower is better. Lone: one volunteer on its share of the text for the same "
-        f"number of steps. Joint: one run with four times the batch.{reference}",
+        "Held-out loss in bits per byte; lower is better. Single-worker: one volunteer alone on its data shard for the "
+        f"same number of steps. Centralized: one process with four times the batch size.{reference}",
     )
     if not report.history:
         return f"<section><h2>How good is the merged model?</h2>\n{gap}</section>"
     curves = _render_figure(
         plot_loss(report),
-        "Curves: each volunteer's running mean on its own text. Horizontal lines: held-out losses at the end.",
+        "Curves: each volunteer's running mean of its training loss. Horizontal lines: final held-out losses.",
     )
     return (
         f"<section><h2>How good is the merged model?</h2>\n{gap}\n"
@@ -203,7 +193,7 @@ def _render_legend(report: Report) -> str:
 
 
 def _render_events(report: Report) -> str:
-    """The list that the numbers on top of the plots refer to."""
+    """Render the numbered list of events that the markers above the plots refer to."""
     items = []
     for number, event in enumerate(report.events, 1):
         mark = number if number <= MAX_EVENTS else "·"
@@ -220,14 +210,9 @@ def _render_digests(report: Report) -> str:
     for node in report.nodes:
         color, letter = f"--hue: {30 * colors[node.digest]}", letters[node.name]
         chip = f'<span class="chip" style="{color}"><b>{letter}</b>{_escape_line(node.digest, 64)}</span>'
-        rows.append(
-            [
-                _render_row_header(node.name),
-                _render_cell("", chip, "whole"),
-                _render_cell("", _describe_node(node), "whole"),
-            ]
-        )
-    caption = "Digest of the merged weights at each volunteer. Equal letter and colour: equal to the bit."
+        cells = (_render_cell("", content, "whole") for content in (chip, _describe_node(node)))
+        rows.append([_render_row_header(node.name), *cells])
+    caption = "Digest of each volunteer's merged weights. The same letter and color mean bit-identical weights."
     return f"<section><h2>Do they agree?</h2>\n{_render_table(caption, ('volunteer', 'digest', ''), rows)}</section>"
 
 
@@ -240,42 +225,45 @@ def _describe_node(node: NodeReport) -> str:
     if node.late:
         notes.append("joined late")
     if node.started_from_snapshot:
-        notes.append(f"snapshot, {node.num_attestations} vouching")
+        notes.append(f"snapshot attested by {node.num_attestations}")
     return ", ".join(notes)
 
 
 def _render_traffic(report: Report) -> str:
     wire = report.wire
-    fp32 = wire.fp32_bytes_per_parameter
-    paragraph = (
-        f"<p>A contribution costs <b>{wire.bytes_per_parameter:.3f} bytes</b> per alive coordinate, delta and signed "
-        f"record together: {format_ratio(fp32, wire.bytes_per_parameter)} less than fp32 ({fp32:g} bytes). With gossip, "
-        f"repeats and handshakes counted at the transport it is <b>{wire.transport_bytes_per_parameter:.3f} bytes</b> "
-        f"for each receiver, {format_ratio(fp32, wire.transport_bytes_per_parameter)} less. "
-        f"{wire.num_contributions} contributions, {format_bytes(wire.total_bytes)} received in all.</p>"
+    fp32, encoded, transport = (
+        wire.fp32_bytes_per_parameter,
+        wire.bytes_per_parameter,
+        wire.transport_bytes_per_parameter,
     )
-    if not report.history:
-        return f"<section><h2>What does it cost to talk?</h2>\n{paragraph}</section>"
-    caption = (
-        "Bytes received by all volunteers together, everything included, against the same deltas sent as fp32. "
-        "Numbers on top are the events listed above."
+    body = (
+        f"<p>A contribution (an update and its signed record) costs <b>{encoded:.3f} bytes</b> per parameter, "
+        f"{format_ratio(fp32, encoded)} less than fp32 ({fp32:g} bytes). Including gossip, retransmissions and "
+        f"handshakes, it costs <b>{transport:.3f} bytes</b> per receiver, {format_ratio(fp32, transport)} less. "
+        f"In total, {wire.num_contributions} contributions were published and {format_bytes(wire.total_bytes)} "
+        "received.</p>"
     )
-    return f"<section><h2>What does it cost to talk?</h2>\n{paragraph}\n{_render_figure(plot_traffic(report), caption)}</section>"
+    if report.history:
+        caption = (
+            "Bytes received by all volunteers, including overhead, compared with sending the same updates as fp32. "
+            "The numbers at the top refer to the events listed above."
+        )
+        body += f"\n{_render_figure(plot_traffic(report), caption)}"
+    return f"<section><h2>How much traffic does it take?</h2>\n{body}</section>"
 
 
 def _render_spikes(report: Report) -> str:
     tensors = "".join(
-        f'<tr><th scope="row" class="mono">{_escape_line(name)}</th><td class="number">{format_percent(density, 2)}</td></tr>'
+        f'<tr><th scope="row" class="mono">{_escape_line(name)}</th>'
+        f'<td class="number">{format_percent(density, 2)}</td></tr>'
         for name, density in report.density_per_tensor.items()
     )
     details = (
         f"<details><summary>Density of each of {len(report.density_per_tensor)} weight matrices</summary>"
-        f'<table><thead><tr><th scope="col">tensor</th><th scope="col" class="number">may be non-zero</th></tr></thead>'
+        f'<table><thead><tr><th scope="col">tensor</th><th scope="col" class="number">density</th></tr></thead>'
         f"<tbody>{tensors}</tbody></table></details>"
     )
-    caption = (
-        f"Share of neurons that spike in a step, on held-out text. Weight density is {format_percent(report.density)}."
-    )
+    caption = f"Spikes per neuron and token on held-out text. The weight density is {format_percent(report.density)}."
     return (
         f"<section><h2>How sparse is it?</h2>\n{_render_figure(plot_spike_rates(report), caption)}\n"
         f"{details if tensors else ''}</section>"
@@ -284,34 +272,34 @@ def _render_spikes(report: Report) -> str:
 
 def _render_sample(report: Report) -> str:
     sample = _escape(sanitize_text(report.sample).strip("\n"))
-    note = '<p class="note">A sample from the merged model, drawn byte by byte.</p>'
-    return f"<section><h2>What does it write?</h2>\n{note}\n<pre>{sample}</pre></section>"
+    note = '<p class="note">A sample from the merged model, generated byte by byte.</p>'
+    return f"<section><h2>What does it generate?</h2>\n{note}\n<pre>{sample}</pre></section>"
 
 
 def _render_targets(report: Report) -> str:
     rows = []
     for check in run_checks(report):
         mark = f'<span class="{"good" if check.holds else "bad"}">{"✓ yes" if check.holds else "✗ no"}</span>'
-        cells = (("value", format_check_value(check)), ("bar", format_target(check)), ("met", mark))
+        cells = (("value", format_check_value(check)), ("target", format_target(check)), ("met", mark))
         rows.append(
             [_render_row_header(check.name), *(_render_cell(label, content, "number") for label, content in cells)]
         )
-    heads = ("fact", "#value", "#bar", "#met")
-    return f"<section><h2>Bars</h2>\n{_render_table('What this demonstration is held against.', heads, rows)}</section>"
+    table = _render_table(
+        "The targets that this demo is checked against.", ("metric", "#value", "#target", "#met"), rows
+    )
+    return f"<section><h2>Targets</h2>\n{table}</section>"
 
 
 def _render_volunteers(report: Report) -> str:
     labels = ("published", "fetched", "tokens", "tokens/s", "sent", "received", "peak memory", "starts")
     rows = []
     for node in report.nodes:
-        cells = (
-            _render_cell(label, amount, "number")
-            for label, amount in zip(labels, _format_node_values(node), strict=True)
-        )
+        values = zip(labels, _format_node_values(node), strict=True)
+        cells = (_render_cell(label, value, "number") for label, value in values)
         rows.append([_render_row_header(node.name), *cells])
-    caption = "Published and fetched count contributions. Bytes are the transport’s, over all starts."
-    heads = ("volunteer", *(f"#{label}" for label in labels))
-    return f"<section><h2>Each volunteer</h2>\n{_render_table(caption, heads, rows)}</section>"
+    caption = "Published and fetched are numbers of contributions. Traffic includes overhead and all restarts."
+    headers = ("volunteer", *(f"#{label}" for label in labels))
+    return f"<section><h2>Each volunteer</h2>\n{_render_table(caption, headers, rows)}</section>"
 
 
 def _format_node_values(node: NodeReport) -> tuple[str, ...]:
@@ -336,7 +324,7 @@ def _render_cell(label: str, content: str, kind: str) -> str:
 
 
 def _render_table(caption: str, headers: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """A table that turns into cards on a phone. A head that starts with # stands over numbers."""
+    """Render a table that becomes cards on a phone. A header that starts with # marks a numeric column."""
     top = "".join(
         f'<th scope="col"{" class=number" if head.startswith("#") else ""}>{head.removeprefix("#")}</th>'
         for head in headers
@@ -349,16 +337,14 @@ def _render_table(caption: str, headers: Sequence[str], rows: Iterable[Sequence[
 
 def _render_footer(report: Report) -> str:
     machine = report.hardware
+    versions = f"spikemesh {report.spikemesh}", f"Python {machine.python}", f"torch {machine.torch}"
     facts = (
         ("command", f'<span class="mono">{_escape_line(report.command, 400)}</span>'),
         ("run", f'<span class="mono">{_escape_line(report.run_id)}</span>'),
         ("seed", str(report.seed)),
         ("date", _escape_line(report.date)),
         ("machine", f"{_escape_line(machine.cpu)}, {machine.cores} cores, {format_bytes(machine.memory_bytes)}"),
-        (
-            "versions",
-            f"spikemesh {_escape_line(report.spikemesh)}, Python {_escape_line(machine.python)}, torch {_escape_line(machine.torch)}",
-        ),
-        ("numbers", "report.json beside this page"),
+        ("versions", ", ".join(map(_escape_line, versions))),
+        ("raw data", "report.json, next to this page"),
     )
     return f"<footer><dl>{''.join(f'<dt>{name}</dt><dd>{value}</dd>' for name, value in facts)}</dl></footer>"

@@ -1,6 +1,6 @@
-"""The plots of the report page: matplotlib SVG, each drawn for a wide and for a narrow screen.
+"""The plots of the demo's report page. Each is drawn as SVG twice, for a wide and for a narrow screen.
 
-Text from outside stays out of the plots, but for layer names, which are reduced to ASCII and never read as formulas.
+The only untrusted text in the plots is layer names, which are reduced to ASCII and never parsed as math.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from matplotlib.ticker import MaxNLocator
 from spikemesh.report.figures import COLORS, SERIES, make_figure_style, render_inline_svg
 from spikemesh.report.formatting import format_decimal, sanitize_line
 from spikemesh.report.schema import MIN_GAP_CLOSED, Report
-from spikemesh.units import format_bytes, format_duration
+from spikemesh.units import format_bytes, format_duration, nats_to_bits
 
 MAX_POINTS = 240
 MAX_EVENTS = 12
@@ -27,7 +27,7 @@ Row = TypeVar("Row")
 
 
 class Plot(NamedTuple):
-    """One plot, twice. `alt` says in words what it shows."""
+    """A plot's wide and narrow SVG, with a description (`alt`) for screen readers."""
 
     name: str
     alt: str
@@ -36,51 +36,49 @@ class Plot(NamedTuple):
 
 
 def list_series_names(report: Report) -> list[str]:
-    """Every volunteer that is drawn, in the order of its colours."""
+    """Return the names of all plotted volunteers, in the order of their colors."""
     names = [node.name for node in report.nodes]
     names += [node.name for point in report.history for node in point.nodes]
     return list(dict.fromkeys(names))
 
 
 def plot_gap(report: Report) -> Plot:
+    """Plot the merged model's held-out loss on a number line, between the two baselines."""
     loss = report.loss
-    alt = (
-        f"Held-out loss on a line: joint {loss.centralized_nats:.3f}, merged {loss.merged_nats:.3f}, lone {loss.single_worker_nats:.3f} nats per "
-        "byte."
-    )
+    alt = f"Held-out loss in bits per byte, on a number line: {_describe_final_losses(report)}."
     if loss.gap_closed is not None:
         alt += f" The merged model closes {100 * loss.gap_closed:.0f} percent of the gap."
     return _render_plot("gap", alt, report, _draw_gap, (9.2, 1.1), (4.6, 1.1))
 
 
 def plot_loss(report: Report) -> Plot:
-    loss = report.loss
-    ends = ", ".join(
-        f"{name} {value:.2f}" for name in list_series_names(report) if (value := _get_last_loss(report, name))
-    )
+    """Plot each volunteer's training loss over time."""
+    names = list_series_names(report)
+    ends = ", ".join(f"{name} {value:.2f}" for name in names if (value := _get_last_loss(report, name)))
     alt = (
-        f"Training loss of each volunteer over {format_duration(_get_end_s(report))}, nats per byte, ending at "
-        f"{ends or 'nothing'}; horizontal lines at the held-out losses lone {loss.single_worker_nats:.3f}, merged {loss.merged_nats:.3f}, "
-        f"joint {loss.centralized_nats:.3f}."
+        f"Training loss of each volunteer over {format_duration(_get_end_s(report))}, in bits per byte, ending at "
+        f"{ends or 'no value'}. Horizontal lines mark the held-out losses: {_describe_final_losses(report)}."
     )
     return _render_plot("loss", alt, report, _draw_loss)
 
 
 def plot_traffic(report: Report) -> Plot:
+    """Plot the bytes received over time, compared with uncompressed fp32 updates."""
     _, received, fp32 = compute_traffic(report)
     alt = (
         f"Bytes received by all volunteers over time: {format_bytes(received[-1] if received else 0)} at the end, "
-        f"where the same deltas in fp32 would have been {format_bytes(fp32[-1] if fp32 else 0)}."
+        f"compared with {format_bytes(fp32[-1] if fp32 else 0)} for the same updates in fp32."
     )
     return _render_plot("traffic", alt, report, _draw_traffic)
 
 
 def plot_spike_rates(report: Report) -> Plot:
+    """Plot each layer's spike rate as a bar."""
     rates = ", ".join(f"{name} {format_decimal(rate)}" for name, rate in report.spike_rate.items())
     height = 0.7 + 0.34 * max(1, len(report.spike_rate))
     return _render_plot(
         "spikes",
-        f"Spikes per neuron and step by layer: {rates or 'none reported'}.",
+        f"Spikes per neuron and token by layer: {rates or 'none reported'}.",
         report,
         _draw_spikes,
         (9.2, height),
@@ -89,18 +87,29 @@ def plot_spike_rates(report: Report) -> Plot:
 
 
 def compute_traffic(report: Report) -> tuple[list[float], list[float], list[float]]:
-    """Seconds, bytes received by all, and bytes that the deltas they fetched would have been in fp32."""
+    """Return three series: seconds, total bytes received, and the size of the fetched updates in fp32."""
     fp32_delta = report.wire.fp32_bytes_per_parameter * report.num_parameters
     received: dict[str, float] = {}
     fetched: dict[str, float] = {}
     rows = []
     for point in report.history:
-        for node in point.nodes:  # a volunteer that is down keeps what it had
+        for node in point.nodes:  # A volunteer that is down reports zeros, so keep its last totals.
             received[node.name] = max(received.get(node.name, 0), node.received_bytes)
             fetched[node.name] = max(fetched.get(node.name, 0), node.num_deltas_fetched)
         rows.append((point.t_s, sum(received.values()), sum(fetched.values()) * fp32_delta))
     rows = _downsample(rows)
     return [row[0] for row in rows], [row[1] for row in rows], [row[2] for row in rows]
+
+
+def _get_final_losses(report: Report) -> dict[str, float]:
+    """Return the held-out losses in bits per byte, by their label in the plots."""
+    loss = report.loss
+    nats = {"centralized": loss.centralized_nats, "merged": loss.merged_nats, "single-worker": loss.single_worker_nats}
+    return {name: nats_to_bits(value) for name, value in nats.items()}
+
+
+def _describe_final_losses(report: Report) -> str:
+    return ", ".join(f"{name} {value:.3f}" for name, value in _get_final_losses(report).items())
 
 
 def _render_plot(
@@ -122,45 +131,35 @@ def _render_plot(
 
 
 def _draw_gap(axes: Axes, report: Report, narrow: bool) -> None:
-    loss = report.loss
+    losses = _get_final_losses(report)
     axes.axis("off")
-    values = _keep_finite((loss.centralized_nats, loss.merged_nats, loss.single_worker_nats))
+    values = _keep_finite(losses.values())
     if len(values) < 3:
         return
     low, high = min(values), max(values)
     pad = 0.16 * (high - low) or 0.1
     axes.set_xlim(low - pad, high + pad)
     axes.set_ylim(-1, 1)
-    target = loss.single_worker_nats - MIN_GAP_CLOSED * (loss.single_worker_nats - loss.centralized_nats)
-    axes.plot(
-        (loss.centralized_nats, loss.single_worker_nats),
-        (0, 0),
-        color=COLORS["line"],
-        linewidth=9,
-        solid_capstyle="round",
-    )
-    gain = COLORS["accent" if loss.merged_nats <= loss.single_worker_nats else "bad"]
-    axes.plot((loss.merged_nats, loss.single_worker_nats), (0, 0), color=gain, linewidth=9, solid_capstyle="round")
+    centralized, merged, single_worker = values
+    target = single_worker - MIN_GAP_CLOSED * (single_worker - centralized)
+    axes.plot((centralized, single_worker), (0, 0), color=COLORS["line"], linewidth=9, solid_capstyle="round")
+    gain_color = COLORS["accent" if merged <= single_worker else "bad"]
+    axes.plot((merged, single_worker), (0, 0), color=gain_color, linewidth=9, solid_capstyle="round")
     if not report.shortened:
         axes.plot((target, target), (-0.34, 0.34), color=COLORS["muted"], linewidth=1.4, linestyle=(0, (2, 2)))
-        axes.text(
-            target, 0.42, f"needed: {100 * MIN_GAP_CLOSED:.0f} %", ha="center", va="bottom", color=COLORS["muted"]
-        )
-    for name, value, size in (
-        ("joint", loss.centralized_nats, 7),
-        ("lone", loss.single_worker_nats, 7),
-        ("merged", loss.merged_nats, 12),
-    ):
-        color = gain if name == "merged" else COLORS["muted"]
+        label = f"target: {100 * MIN_GAP_CLOSED:.0f} %"
+        axes.text(target, 0.42, label, ha="center", va="bottom", color=COLORS["muted"])
+    muted = COLORS["muted"]
+    for value, color, size in ((centralized, muted, 7), (single_worker, muted, 7), (merged, gain_color, 12)):
         axes.plot(value, 0, "o", color=color, markersize=size, markeredgecolor=COLORS["paper"], markeredgewidth=2)
-    positions = spread_labels(values, 0.17 * (high - low + 2 * pad) * (1.75 if narrow else 1))
-    for name, value, position in zip(("joint", "merged", "lone"), values, positions, strict=True):
+    positions = spread_labels(values, 0.2 * (high - low + 2 * pad) * (1.75 if narrow else 1))
+    for (name, value), position in zip(losses.items(), positions, strict=True):
         weight = "bold" if name == "merged" else "normal"
         axes.text(position, -0.36, f"{name} {value:.3f}", ha="center", va="top", fontweight=weight)
 
 
 def _draw_loss(axes: Axes, report: Report, narrow: bool) -> None:
-    axes.set_ylabel("nats per byte")
+    axes.set_ylabel("bits per byte")
     for number, name in enumerate(list_series_names(report)):
         late = any(node.late for node in report.nodes if node.name == name)
         times, losses = _get_loss_series(report, name)
@@ -169,10 +168,8 @@ def _draw_loss(axes: Axes, report: Report, narrow: bool) -> None:
     axes.set_ylim(low, high)
     _draw_time_axis(axes, report)
     _draw_event_marks(axes, report)
-    loss = report.loss
-    ends = {"lone": loss.single_worker_nats, "merged": loss.merged_nats, "joint": loss.centralized_nats}
-    ends = {name: value for name, value in ends.items() if low < value < high}
-    strokes = {"lone": (0, (5, 2)), "merged": "-", "joint": (0, (1, 1.5))}
+    ends = {name: value for name, value in _get_final_losses(report).items() if low < value < high}
+    strokes = {"single-worker": (0, (5, 2)), "merged": "-", "centralized": (0, (1, 1.5))}
     for name, value in ends.items():
         color = COLORS["accent" if name == "merged" else "muted"]
         axes.axhline(value, color=color, linestyle=strokes[name], linewidth=1.6, zorder=1.5)
@@ -184,9 +181,8 @@ def _draw_loss(axes: Axes, report: Report, narrow: bool) -> None:
 def _draw_traffic(axes: Axes, report: Report, narrow: bool) -> None:
     times, received, fp32 = compute_traffic(report)
     top = max([1.0, *received, *fp32])
-    unit, unit_name = next(
-        (size, name) for size, name in ((1e9, "GB"), (1e6, "MB"), (1e3, "kB"), (1, "B")) if top >= size
-    )
+    units = ((1e9, "GB"), (1e6, "MB"), (1e3, "kB"), (1, "B"))
+    unit, unit_name = next((size, name) for size, name in units if top >= size)
     axes.set_ylabel(unit_name)
     lines = (("as fp32", fp32, "muted"), ("received", received, "accent"))
     for _, values, color in lines:
@@ -219,16 +215,16 @@ def _draw_spikes(axes: Axes, report: Report, narrow: bool) -> None:
     axes.set_xlim(0, 1.2 * max([0.01, *rates]))
     axes.grid(False, axis="y")
     axes.xaxis.set_major_locator(MaxNLocator(4 if narrow else 8))
-    axes.set_xlabel("spikes per neuron and step")
+    axes.set_xlabel("spikes per neuron and token")
 
 
 def _draw_time_axis(axes: Axes, report: Report) -> None:
     axes.set_xlim(0, max(1.0, _get_end_s(report)))
-    axes.set_xlabel("seconds since the start of the swarm")
+    axes.set_xlabel("seconds since the volunteers started")
 
 
 def _draw_event_marks(axes: Axes, report: Report) -> None:
-    """A line at each event, with its number in the page's list on top."""
+    """Draw a vertical line at each event, labeled with its number in the page's event list."""
     end = max(1.0, _get_end_s(report))
     events = report.events[:MAX_EVENTS]
     positions = spread_labels([min(max(event.t_s, 0.0), end) for event in events], 0.05 * end)
@@ -261,8 +257,9 @@ def _draw_end_label(axes: Axes, text: str, y: float, color: str) -> None:
 
 
 def _get_loss_series(report: Report, name: str) -> tuple[list[float], list[float]]:
+    """Return a volunteer's times and training losses in bits per byte, with NaN while it was down."""
     rows = [
-        (point.t_s, NAN if node.loss_nats is None or node.state == "down" else node.loss_nats)
+        (point.t_s, NAN if node.loss_nats is None or node.state == "down" else nats_to_bits(node.loss_nats))
         for point in report.history
         for node in point.nodes
         if node.name == name
@@ -277,9 +274,8 @@ def _get_last_loss(report: Report, name: str) -> float | None:
 
 
 def _compute_loss_limits(report: Report) -> tuple[float, float]:
-    """From a little under the best to where learning starts to show: the first steps would squeeze all the rest."""
-    loss = report.loss
-    final_losses = _keep_finite((loss.merged_nats, loss.single_worker_nats, loss.centralized_nats)) or [2.0]
+    """Return the y range, leaving out the high losses of the first steps, which would flatten the rest."""
+    final_losses = _keep_finite(_get_final_losses(report).values()) or [nats_to_bits(2.0)]
     curves = [value for name in list_series_names(report) for value in _keep_finite(_get_loss_series(report, name)[1])]
     ceiling = 1.5 * max(final_losses)
     low, high = min(final_losses + curves), max([*final_losses, *(value for value in curves if value <= ceiling)])
@@ -295,13 +291,13 @@ def _keep_finite(values: Iterable[float]) -> list[float]:
 
 
 def _downsample(rows: Sequence[Row]) -> list[Row]:
-    """At most `MAX_POINTS` of the rows, evenly, the last one among them."""
+    """Return at most `MAX_POINTS` evenly spaced rows, including the last one."""
     step = -(-len(rows) // MAX_POINTS) or 1
     return list(reversed(rows[::-1][::step]))
 
 
 def spread_labels(values: Sequence[float], min_distance: float) -> list[float]:
-    """`values` moved as little as needed to stand at least `apart` from each other; the order stays."""
+    """Move label positions as little as possible so that they are `min_distance` apart, in the same order."""
     order = sorted(range(len(values)), key=lambda index: values[index])
     groups: list[list[int]] = []
     positions: dict[int, float] = {}

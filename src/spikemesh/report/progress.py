@@ -1,4 +1,4 @@
-"""Work that takes long, shown while it runs: bars on a terminal, a plain line now and then in a log. Both on stderr."""
+"""Show the progress of long tasks on stderr: as a bar on a terminal, and as periodic lines otherwise."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ if TYPE_CHECKING:
 Clock: TypeAlias = Callable[[], float]
 
 FIRST_LINE_DELAY_S = 3.0
-"""Work that is over by then needs no words."""
+"""Tasks that finish within this time print nothing."""
 
 LINE_PERIOD_S = 10.0
 TICK_S = 0.5
 
 
 class LineProgress:
-    """`Progress` as lines: the first after three seconds, then one every ten, whether or not the work gets on.
+    """A `Progress` that writes a line after three seconds and then every ten, even if the task has not advanced.
 
-    `clock` is in seconds; `tick` prints what is due, and is to be called often. Both it and `advance` are thread-safe.
+    Call `tick` often to write the lines that are due. `tick` and `advance` are thread-safe. `clock` returns seconds.
     """
 
     def __init__(self, write: Callable[[str], None], clock: Clock = time.monotonic) -> None:
@@ -40,7 +40,7 @@ class LineProgress:
         self._label, self._total, self._done, self._unit = "", 0, 0, ""
 
     def begin(self, label: str, total: int, unit: str = "bytes") -> None:
-        """Other work from here on; what came before is done."""
+        """Start a new task, which ends the previous one."""
         self.tick()
         with self._lock:
             self._label, self._total, self._done, self._unit = sanitize_line(label), total, 0, unit
@@ -62,16 +62,15 @@ class LineProgress:
 
 
 def format_progress(label: str, done: int, total: int, unit: str, elapsed_s: float) -> str:
-    """`calibrating: 3 of 12 layers, about 27 s left`. Without the time where nothing is done yet."""
+    """Format a line such as `calibrating: 3 of 12 layers, about 27 s left`, omitting unknown parts."""
     amount = format_amount(done, total, unit)
     remaining_s = elapsed_s * (total - done) / done if 0 < done < total else None
-    return f"{label}{f': {amount}' if amount else ''}" + (
-        f", about {format_duration(remaining_s)} left" if remaining_s else ""
-    )
+    eta = f", about {format_duration(remaining_s)} left" if remaining_s else ""
+    return f"{label}{f': {amount}' if amount else ''}{eta}"
 
 
 def format_amount(done: int, total: int, unit: str) -> str:
-    """`1.20 GB of 3.40 GB`, `3 of 12 layers`; nothing where nobody knows how much there is."""
+    """Format `1.20 GB of 3.40 GB` or `3 of 12 layers`. Return "" if `total` is 0, which means unknown."""
     if not total:
         return ""
     if unit == "bytes":
@@ -82,14 +81,14 @@ def format_amount(done: int, total: int, unit: str) -> str:
 
 
 class BarProgress:
-    """`Progress` as a bar for the work at hand."""
+    """A `Progress` that shows the current task as a progress bar."""
 
     def __init__(self, display: RichProgress) -> None:
         self._display = display
         self._task: TaskID | None = None
 
     def begin(self, label: str, total: int, unit: str = "bytes") -> None:
-        """Start another bar in place of the one before, which is done."""
+        """Start a new task, whose bar replaces the previous one."""
         if self._task is not None:
             self._display.remove_task(self._task)
         self._task = self._display.add_task(sanitize_line(label), total=total or None, unit=unit)
@@ -101,7 +100,7 @@ class BarProgress:
 
 @contextmanager
 def show_progress(*, hidden: bool = False) -> Iterator[Progress]:
-    """Bars or lines while the block runs, or nothing if `hidden`."""
+    """Show progress during the block: a bar on a terminal, lines otherwise, or nothing if `hidden`."""
     if hidden:
         yield SILENT
     elif sys.stderr.isatty():
@@ -116,15 +115,15 @@ def show_progress(*, hidden: bool = False) -> Iterator[Progress]:
 
 @contextmanager
 def show_progress_lines() -> Iterator[LineProgress]:
-    """Lines on stderr while the block runs, whoever reads them."""
-    lines = LineProgress(lambda line: print(line, file=sys.stderr, flush=True))  # noqa: T201 - this is where it is shown
+    """Show progress as lines on stderr during the block, even on a terminal."""
+    lines = LineProgress(lambda line: print(line, file=sys.stderr, flush=True))  # noqa: T201
     with _tick_in_background(lines):
         yield lines
 
 
 @contextmanager
 def show_progress_bars(console: Console, clock: Clock = time.monotonic) -> Iterator[Progress]:
-    """Bars on `console` while the block runs; nothing of them is left when it ends."""
+    """Show progress bars on `console` during the block, and erase them afterward."""
     import rich.progress as rich_bars
     from rich.table import Column
     from rich.text import Text
@@ -141,7 +140,7 @@ def show_progress_bars(console: Console, clock: Clock = time.monotonic) -> Itera
         rich_bars.TextColumn("left"),
         rich_bars.TimeRemainingColumn(table_column=Column(min_width=7)),
     )
-    redirect = sys.stdout.isatty()  # what a command prints into a pipe goes there and not to the terminal
+    redirect = sys.stdout.isatty()  # Piped output must stay in its pipe instead of appearing above the bar.
     display = rich_bars.Progress(*columns, console=console, transient=True, redirect_stdout=redirect, get_time=clock)
     with display:
         yield BarProgress(display)
@@ -149,7 +148,7 @@ def show_progress_bars(console: Console, clock: Clock = time.monotonic) -> Itera
 
 @contextmanager
 def _tick_in_background(lines: LineProgress) -> Iterator[None]:
-    """Lines come on time even when the work between two of them takes minutes."""
+    """Call `tick` from a thread, so that lines appear on time even if one step takes minutes."""
     stop = threading.Event()
 
     def tick() -> None:

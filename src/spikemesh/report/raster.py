@@ -1,55 +1,64 @@
-"""A watched model in a terminal: a line for each byte, in it the spikes of every population."""
+"""Draw a spike raster in the terminal for `spikemesh watch`.
+
+Each line is one byte of text. It shows the spikes of each population (layer of neurons) and, for models with a copy
+head, the earlier position that the head copied from most.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from spikemesh.inference.watch import Watched
+from spikemesh.inference.watch import SpikeTrace
 
 BLOCKS, ASCII = " ░▓█", " .o#"
-"""For 0 to 3 spikes."""
+"""The glyphs for 0 to 3 spikes, in Unicode and in ASCII."""
 
 LABEL_COLUMNS = 5
 MIN_COLUMNS = 4
-"""Of a population. Where there are too many for that, those next to the output are shown."""
+"""The minimum width of a population. If not all fit, those closest to the output are shown."""
 CONTEXT_BEFORE, CONTEXT_AFTER = 7, 4
-"""Bytes shown around one that is recalled."""
+"""The number of bytes shown before and after a copied byte."""
 COPY_COLUMNS = 10 + CONTEXT_BEFORE + CONTEXT_AFTER + 3
 
 
-def render_raster(trace: Watched, columns: int, *, plain: bool) -> Iterator[str]:
-    """The text from top to bottom, at most `columns` wide; `plain` for terminals that know few letters.
+def render_raster(trace: SpikeTrace, columns: int, *, plain: bool) -> Iterator[str]:
+    """Yield the lines of the raster.
 
-    A character is a neuron, or several where there are more than columns: it then tells how much they fire, in
-    multiples of what their population does on average.
+    Each character is one neuron. If a population has more neurons than columns, a character is a group of neurons, and
+    shows the group's activity as a multiple of the population's mean rate.
+
+    Args:
+        trace: The recorded spikes.
+        columns: The maximum line width.
+        plain: Whether to use only ASCII glyphs.
     """
-    available = columns - LABEL_COLUMNS - (0 if trace.recalled is None else COPY_COLUMNS)
+    available = columns - LABEL_COLUMNS - (0 if trace.copy_logits is None else COPY_COLUMNS)
     names = [*trace.spikes][-max(1, available // (MIN_COLUMNS + 1)) :]
     width = max(MIN_COLUMNS, available // len(names) - 1)
     rasters = {name: _render_population(trace, name, width, ASCII if plain else BLOCKS) for name in names}
     titles = [name.removeprefix("blocks.")[:width].ljust(len(rows[0])) for name, rows in rasters.items()]
-    copy_title = "" if trace.recalled is None else " recalled"
+    copy_title = "" if trace.copy_logits is None else " copied from"
     rates = [f"{trace.rates[name]:.2f}".ljust(len(rows[0])) for name, rows in rasters.items()]
     yield (" " * LABEL_COLUMNS + " ".join(titles) + copy_title).rstrip()
     yield ("rate".ljust(LABEL_COLUMNS) + " ".join(rates)).rstrip()
     for position, byte in enumerate(trace.text):
-        if position == trace.num_given:
-            yield "from here on, the model writes"
+        if position == trace.prompt_length:
+            yield "generated text starts here"
         line = _escape_byte(byte).ljust(LABEL_COLUMNS) + " ".join(rows[position] for rows in rasters.values())
         yield (line + _format_copy_source(trace, position)).rstrip()
 
 
-def _render_population(trace: Watched, name: str, columns: int, glyphs: str) -> Sequence[str]:
-    """A string for each byte."""
-    bins = trace.binned(name, columns)
+def _render_population(trace: SpikeTrace, name: str, columns: int, glyphs: str) -> Sequence[str]:
+    """Return one row of glyphs per byte of text."""
+    bins = trace.bin_spikes(name, columns)
     is_single = bins.shape[1] == trace.spikes[name].shape[1]
     unit = 1.0 if is_single else trace.rates[name] or 1.0
     return ["".join(glyphs[min(3, round(spikes / unit))] for spikes in row) for row in bins.tolist()]
 
 
-def _format_copy_source(trace: Watched, position: int) -> str:
-    """12 %  31 elf.na[m]e ="""
-    for source, weight in trace.most_recalled(position, 1):
+def _format_copy_source(trace: SpikeTrace, position: int) -> str:
+    """Format the copy head's strongest source as weight, position and context: `12 %  31 elf.na[m]e =`."""
+    for source, weight in trace.top_copy_sources(position, 1):
         before = "".join(map(_to_char, trace.text[max(0, source - CONTEXT_BEFORE) : source]))
         after = "".join(map(_to_char, trace.text[source + 1 : min(position, source + 1 + CONTEXT_AFTER)]))
         return f" {100 * weight:3.0f} % {source:3} {before:>{CONTEXT_BEFORE}}[{_to_char(trace.text[source])}]{after}"
@@ -57,16 +66,16 @@ def _format_copy_source(trace: Watched, position: int) -> str:
 
 
 def _escape_byte(byte: int) -> str:
-    r"""As in Python's source: a, \n, \xc3."""
+    r"""Escape a byte as in a Python literal: a, \n, \xc3."""
     return repr(chr(byte))[1:-1] if byte < 127 else f"\\x{byte:02x}"
 
 
 def _to_char(byte: int) -> str:
-    """One column wide."""
+    """Return the byte as a printable ASCII character, or a dot."""
     return chr(byte) if 32 <= byte < 127 else "."
 
 
 def format_legend(*, plain: bool) -> str:
-    """What the characters mean."""
+    """Return a sentence that explains the raster's glyphs."""
     glyphs = ASCII if plain else BLOCKS
-    return f"{glyphs[1:]} are 1, 2 and 3 spikes; where neurons share a column, so many times the rate."
+    return f"{glyphs[1:]} mean 1, 2 and 3 spikes, or that multiple of the mean rate if neurons share a column."

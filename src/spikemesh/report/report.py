@@ -1,4 +1,4 @@
-"""The report of a finished run: `report.json` for programs, `report.html` for people, one printed line per fact."""
+"""Write the demo's report as `report.json` and `report.html`, and print its summary in the terminal."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rich.text import Text
 
 from spikemesh.errors import InvalidData, StoreError
 from spikemesh.files import write_file_atomic
-from spikemesh.report.formatting import format_decimal, format_percent, sanitize_line, sanitize_text
+from spikemesh.report.formatting import format_bpb, format_decimal, format_percent, sanitize_line, sanitize_text
 from spikemesh.report.schema import (
     DIGESTS,
     ENCODED,
@@ -68,28 +68,31 @@ SAMPLE_PREFIX = "│ "
 
 
 def write_report(folder: Path, report: Report) -> tuple[Path, Path]:
-    """Write `report.json` and then `report.html` into `folder`, each whole or not at all; returns both paths.
+    """Write `report.json` and then `report.html` into `folder`, each atomically, and return both paths.
 
-    `StoreFull` or `StoreError` when the disk refuses. A sample with half characters is stored with them replaced.
+    Unpaired surrogates in the sample and the command are replaced, because they cannot be encoded as UTF-8.
+
+    Raises:
+        StoreError: If a file cannot be written. A full disk raises its subclass `StoreFull`.
     """
     report = msgspec.structs.replace(
         report, sample=_replace_surrogates(report.sample), command=_replace_surrogates(report.command)
     )
     data = msgspec.json.format(msgspec.json.encode(report), indent=1)
     write_file_atomic(folder / JSON_NAME, data + b"\n")
-    from spikemesh.report.page import render_page  # matplotlib takes a second to import
+    from spikemesh.report.page import render_page  # Imported late, because matplotlib takes a second to load.
 
     write_file_atomic(folder / PAGE_NAME, render_page(report).encode("utf-8", "replace"))
     return folder / JSON_NAME, folder / PAGE_NAME
 
 
 def read_report(folder: Path) -> Report:
-    """The report in `folder`. `StoreError` when there is none, `InvalidData` when it is not one of this version."""
+    """Read the report in `folder`. Raise `StoreError` if it is missing and `InvalidData` if it is invalid."""
     path = folder / JSON_NAME
     try:
         data = path.read_bytes()
     except OSError as error:
-        raise StoreError(f"There is no report at {path} ({error.strerror}). Run the demo to its end first.") from error
+        raise StoreError(f"There is no report at {path} ({error.strerror}). Let the demo finish first.") from error
     try:
         return msgspec.json.decode(data, type=Report)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -103,21 +106,22 @@ def _replace_surrogates(text: str) -> str:
 
 
 def format_summary_lines(report: Report) -> list[str]:
-    """The report as plain lines, one for each fact, the bars beside the facts they belong to."""
+    """Format the summary as plain text, with one result and its target per line."""
     return [f"{label:<{LABEL_WIDTH}}{text}" for label, text in _make_rows(report)]
 
 
 def show_report(folder: Path, report: Report, console: Console | None = None) -> None:
-    """Print the summary, whether the bars hold, and where the report in `folder` is."""
+    """Print the summary, whether all targets are met, and the path of the HTML report in `folder`."""
     output = console or Console()
     output.print(render_summary(report))
     failed = [check.name for check in run_checks(report) if check.is_required and not check.holds]
-    output.print(f"{'bars':<{LABEL_WIDTH}}" + (f"not met: {', '.join(failed)}" if failed else "all met"), markup=False)
+    verdict = f"not met: {', '.join(failed)}" if failed else "all met"
+    output.print(f"{'targets':<{LABEL_WIDTH}}{verdict}", markup=False)
     output.print(f"{'report':<{LABEL_WIDTH}}{folder / PAGE_NAME}", markup=False, highlight=False, soft_wrap=True)
 
 
 def render_summary(report: Report) -> RenderableType:
-    """`summary_lines` in colour, folded beside their labels."""
+    """Render the summary as a colored two-column table, in which long lines wrap next to their label."""
     table = Table.grid(padding=(0, 1))
     table.add_column(style="bold", no_wrap=True)
     table.add_column(overflow="fold")
@@ -130,24 +134,21 @@ def _highlight(text: str) -> Text:
     line = Text(text)
     if text.startswith(SAMPLE_PREFIX):
         return line
-    line.highlight_regex(r"bar: [^✓✗]*", "dim")
+    line.highlight_regex(r"target: [^✓✗]*", "dim")
     line.highlight_words(["✓"], "bold green")
     line.highlight_words(["✗"], "bold red")
     return line
 
 
 def _make_rows(report: Report) -> list[tuple[str, str]]:
-    """(label, text) by line. A continued fact has an empty label."""
+    """Return the summary's (label, text) rows. A continuation row has an empty label."""
     return [
-        (
-            "run",
-            f"{sanitize_line(report.run_id, 64)} · seed {report.seed} · {report.num_parameters:,} alive coordinates",
-        ),
+        ("run", f"{sanitize_line(report.run_id, 64)} · seed {report.seed} · {report.num_parameters:,} parameters"),
         *([("length", describe_shortening(report.length))] if report.length and report.shortened else []),
         *_make_digest_rows(report),
         *_make_loss_rows(report),
         *_make_wire_rows(report),
-        ("density", f"{format_percent(report.density)} of the weights behind masks may be non-zero"),
+        ("density", f"{format_percent(report.density)} of the entries of the sparse weight matrices are trainable"),
         *_make_spike_rows(report),
         *_make_cost_rows(report),
         *_make_sample_rows(report.sample),
@@ -156,14 +157,14 @@ def _make_rows(report: Report) -> list[tuple[str, str]]:
 
 def _make_digest_rows(report: Report) -> list[tuple[str, str]]:
     digest_check = next(check for check in run_checks(report) if check.name == DIGESTS)
-    number = len({node.digest for node in report.nodes})
-    verdict = "all equal" if digest_check.holds else f"{number} different ones"
+    num_digests = len({node.digest for node in report.nodes})
+    verdict = "all equal" if digest_check.holds else f"{num_digests} distinct digests"
     lines = [("digests", f"{len(report.nodes)} volunteers, {verdict} · {format_check(digest_check)}")]
     for node in report.nodes:
         notes = [
             *(["killed and restarted"] if node.killed else []),
             *(["joined late"] if node.late else []),
-            *([f"from a snapshot, {node.num_attestations} vouching"] if node.started_from_snapshot else []),
+            *([f"from a snapshot, attested by {node.num_attestations}"] if node.started_from_snapshot else []),
         ]
         name = sanitize_line(node.name, LABEL_WIDTH - 3)
         lines.append((f"  {name}", sanitize_line(node.digest, 64) + (f" · {', '.join(notes)}" if notes else "")))
@@ -172,64 +173,58 @@ def _make_digest_rows(report: Report) -> list[tuple[str, str]]:
 
 def _make_loss_rows(report: Report) -> list[tuple[str, str]]:
     loss = report.loss
-    gap = "" if loss.gap_closed is None else f"{format_percent(loss.gap_closed)} of the way from lone to joint"
-    scale = [
-        *([f"unigram {loss.unigram_nats:.3f}"] if loss.unigram_nats is not None else []),
-        *([f"bigram {loss.bigram_nats:.3f}"] if loss.bigram_nats is not None else []),
-    ]
+    gap = "" if loss.gap_closed is None else f"{format_percent(loss.gap_closed)} from single-worker to centralized"
+    ngrams = (("unigram", loss.unigram_nats), ("bigram", loss.bigram_nats))
+    references = [f"{name} {format_bpb(nats)}" for name, nats in ngrams if nats is not None]
+    gain = f"merged is {format_gain(loss.gain_nats)}{format_check_suffix(report, GAIN)}"
     return [
-        ("held-out loss", f"{loss.merged_nats:.3f} nats/byte, merged model{format_check_suffix(report, MERGED)}"),
-        (
-            "  lone",
-            f"{loss.single_worker_nats:.3f} nats/byte, one volunteer alone; merged is {format_gain(loss.single_worker_nats - loss.merged_nats)}"
-            f"{format_check_suffix(report, GAIN)}",
-        ),
-        ("  joint", f"{loss.centralized_nats:.3f} nats/byte, one run with four times the batch"),
+        ("held-out loss", f"{format_bpb(loss.merged_nats)} bpb, merged model{format_check_suffix(report, MERGED)}"),
+        ("  single-worker", f"{format_bpb(loss.single_worker_nats)} bpb, one volunteer alone; {gain}"),
+        ("  centralized", f"{format_bpb(loss.centralized_nats)} bpb, one process with four times the batch size"),
         *([("  gap closed", f"{gap}{format_check_suffix(report, GAP)}")] if gap else []),
-        *([("  for scale", ", ".join(scale))] if scale else []),
+        *([("  n-gram models", ", ".join(references))] if references else []),
     ]
 
 
 def _make_wire_rows(report: Report) -> list[tuple[str, str]]:
     wire = report.wire
-    fp32 = wire.fp32_bytes_per_parameter
+    fp32, encoded, transport = (
+        wire.fp32_bytes_per_parameter,
+        wire.bytes_per_parameter,
+        wire.transport_bytes_per_parameter,
+    )
     return [
         (
-            "wire",
-            f"{wire.bytes_per_parameter:.3f} bytes per coordinate and contribution, "
-            f"{format_ratio(fp32, wire.bytes_per_parameter)} under fp32 ({fp32:g}){format_check_suffix(report, ENCODED)}",
+            "update size",
+            f"{encoded:.3f} bytes per parameter and contribution, "
+            f"{format_ratio(fp32, encoded)} smaller than fp32 ({fp32:g}){format_check_suffix(report, ENCODED)}",
         ),
         (
             "  transport",
-            f"{wire.transport_bytes_per_parameter:.3f} bytes with everything counted, per receiver, "
-            f"{format_ratio(fp32, wire.transport_bytes_per_parameter)} under fp32{format_check_suffix(report, TRANSPORT)}",
+            f"{transport:.3f} bytes per receiver with all overhead, "
+            f"{format_ratio(fp32, transport)} smaller than fp32{format_check_suffix(report, TRANSPORT)}",
         ),
-        ("  in all", f"{format_bytes(wire.total_bytes)} received, {wire.num_contributions} contributions"),
+        ("  total", f"{format_bytes(wire.total_bytes)} received, {wire.num_contributions} contributions"),
     ]
 
 
 def _make_spike_rows(report: Report) -> list[tuple[str, str]]:
-    """Rates per neuron and step, one line for each layer."""
+    """Return one row per layer."""
     rates = [(sanitize_line(name, 32), format_decimal(rate)) for name, rate in report.spike_rate.items()]
     width = max((len(name) for name, _ in rates), default=0)
-    lines = [f"{name:<{width}}  {rate} spikes per neuron and step" for name, rate in rates]
+    lines = [f"{name:<{width}}  {rate} spikes per neuron and token" for name, rate in rates]
     return [("spike rate" if number == 0 else "", line) for number, line in enumerate(lines)]
 
 
 def _make_cost_rows(report: Report) -> list[tuple[str, str]]:
+    memory, train_time = format_bytes(report.peak_rss_bytes), format_duration(report.train_seconds)
     return [
-        (
-            "memory",
-            f"{format_bytes(report.peak_rss_bytes)} peak in the largest volunteer{format_check_suffix(report, MEMORY)}",
-        ),
-        (
-            "time",
-            f"{format_duration(report.train_seconds)} training, baselines included{format_check_suffix(report, TIME)}",
-        ),
+        ("memory", f"{memory} peak in the largest volunteer{format_check_suffix(report, MEMORY)}"),
+        ("time", f"{train_time} training, baselines included{format_check_suffix(report, TIME)}"),
         (
             "",
-            f"{format_duration(report.swarm_seconds)} the swarm from start to end, "
-            f"{format_duration(report.baseline_seconds)} both baselines, {format_duration(report.wall_seconds)} in all",
+            f"{format_duration(report.swarm_seconds)} for the volunteers, {format_duration(report.baseline_seconds)} "
+            f"for both baselines, {format_duration(report.wall_seconds)} in total",
         ),
     ]
 

@@ -1,6 +1,8 @@
-"""What a finished run is reported as: the structs behind `report.json`, and the bars that it is held against.
+"""The schema of the demo's `report.json`, and the targets that a demo run is checked against.
 
-Units are in the names. Losses are nats per byte on the held-out files unless a field says otherwise.
+The demo trains a model with several volunteers and compares it with two baselines. The *single-worker* baseline is one
+volunteer that trains alone for the same number of steps. The *centralized* baseline is one process with four times the
+batch size. Losses are stored in nats per byte and shown in bits per byte (bpb).
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import msgspec
 
 from spikemesh.node.statistics import NodeStatistics
 from spikemesh.run.hardware import Hardware
+from spikemesh.units import nats_to_bits
 
 MAX_MERGED_LOSS_NATS = 2.0
 MIN_GAIN_NATS = 0.08
@@ -23,10 +26,17 @@ MAX_TRAIN_S = 360.0
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
-    """One volunteer at the end. Bytes are the transport's, everything included, over all its starts.
+    """One volunteer's totals at the end of the demo, over all its starts. Traffic includes all protocol overhead.
 
-    `num_contributions` is what it published itself, `num_tokens` what it trained on, `num_deltas_fetched` what it
-    took from others. `num_vouchers` counts the peers that confirmed the snapshot it started from.
+    Attributes:
+        digest: The hash of its accumulator (the sum of all updates). Equal digests mean identical models.
+        set_digest: The hash of its set of records.
+        num_contributions: The number of updates that it published.
+        num_tokens: The number of tokens that it trained on.
+        num_deltas_fetched: The number of updates that it downloaded from others.
+        killed: Whether the demo killed and restarted it.
+        late: Whether it joined after training had begun.
+        num_attestations: The number of peers that confirmed the snapshot it started from.
     """
 
     name: str
@@ -48,10 +58,10 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LossReport(msgspec.Struct, frozen=True, kw_only=True):
-    """Held-out nats per byte: the merged model, one volunteer alone for the same steps, one run with 4 times the batch.
+    """The held-out losses of the merged model, the two baselines and two n-gram models.
 
-    `gap_closed` = (lone - merged) / (lone - joint), a fraction; over 1 when merged beats joint. None where the run was
-    shortened: it is a figure of a whole run.
+    `gap_closed` is (single-worker - merged) / (single-worker - centralized). It exceeds 1 if the merged model beats the
+    centralized baseline. It is None for a shortened run, because it is meaningful only for a full one.
     """
 
     merged_nats: float
@@ -61,13 +71,19 @@ class LossReport(msgspec.Struct, frozen=True, kw_only=True):
     unigram_nats: float | None = None
     bigram_nats: float | None = None
 
+    @property
+    def gain_nats(self) -> float:
+        """How much lower the merged model's loss is than the single-worker baseline's."""
+        return self.single_worker_nats - self.merged_nats
+
 
 class WireReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What the exchange cost. A coordinate here is an alive one.
+    """The network cost of the run.
 
-    `bytes_per_coordinate` is encoded delta plus record, per coordinate and contribution.
-    `transport_bytes_per_coordinate` is everything counted at the transport, per coordinate, contribution and receiver.
-    `total_bytes` is everything that all volunteers received.
+    Attributes:
+        bytes_per_parameter: The size of an encoded update and its signed record, per trainable parameter.
+        transport_bytes_per_parameter: All transport traffic, per trainable parameter, contribution and receiver.
+        total_bytes: The bytes received by all volunteers together.
     """
 
     bytes_per_parameter: float
@@ -78,9 +94,14 @@ class WireReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RunLength(msgspec.Struct, frozen=True, kw_only=True):
-    """How long the run was made: `num_rounds` of the preset's `whole_rounds`, from `step_s`, one step on one core.
+    """The number of rounds that the demo chose for this machine's speed.
 
-    `expected_s` is what this run was expected to take, baselines included, `whole_s` what all rounds would have taken.
+    Attributes:
+        step_s: The measured time of one training step on one core.
+        num_rounds: The number of rounds that the demo trains.
+        full_rounds: The preset's number of rounds.
+        expected_s: The estimated duration of `num_rounds`, including the baselines.
+        full_s: The estimated duration of `full_rounds`, including the baselines.
     """
 
     step_s: float
@@ -95,14 +116,18 @@ class RunLength(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that happened to the swarm, `t_s` seconds after its start."""
+    """An entry in the demo's timeline, `t_s` seconds after the volunteers were started."""
 
     t_s: float
     text: str
 
 
 class HistoryNode(msgspec.Struct, frozen=True, kw_only=True):
-    """A volunteer at one moment. It knows `num_contributions`; `loss` is a running mean on its own text."""
+    """One volunteer's state at one moment.
+
+    `num_contributions` counts all contributions that it has, from any author. `loss_nats` is a running mean of its
+    training loss.
+    """
 
     name: str
     state: str
@@ -117,7 +142,7 @@ class HistoryNode(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def from_statistics(cls, name: str, stats: NodeStatistics | None) -> HistoryNode:
-        """From a volunteer's statistics; one that has none is down."""
+        """Summarize a volunteer's statistics. None means that the volunteer is down."""
         if stats is None:
             return cls(name=name, state="down")
         training = stats.volunteer
@@ -136,18 +161,25 @@ class HistoryNode(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HistoryPoint(msgspec.Struct, frozen=True, kw_only=True):
-    """All volunteers at one moment, `t_s` seconds after the start of the swarm."""
+    """The state of all volunteers, `t_s` seconds after they were started."""
 
     t_s: float
     nodes: Sequence[HistoryNode]
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """The whole of `report.json`.
+    """The contents of `report.json`.
 
-    `density` is the share of weights that may be non-zero; `spike_rate` is spikes per neuron and step, by layer.
-    `train_seconds` is all training, baselines included; `swarm_seconds` the swarm with start-up, kill and late join;
-    `baseline_seconds` lone and joint, `wall_seconds` all of it. `peak_rss_bytes` is the largest volunteer's.
+    Attributes:
+        spikemesh: The package version.
+        density: The fraction of weights that the sparsity masks keep.
+        spike_rate: Spikes per neuron and token, by layer.
+        train_seconds: All training time, including the baselines.
+        swarm_seconds: The time that the volunteers ran, including startup, the restart and the late join.
+        baseline_seconds: The time taken by both baselines.
+        wall_seconds: The duration of the whole demo.
+        peak_rss_bytes: The highest peak memory of any volunteer.
+        sample: Text generated by the merged model.
     """
 
     spikemesh: str
@@ -178,24 +210,24 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def shortened(self) -> bool:
-        """Whether rounds were left out because the machine is slow: then nothing is quoted that a whole run is for."""
+        """Whether the demo ran fewer rounds on a slow machine. Full-run targets are then omitted."""
         return self.length is not None and self.length.shortened
 
 
-DIGESTS = "different digests at the end"
+DIGESTS = "distinct digests at the end"
 MERGED = "held-out loss of the merged model"
-GAIN = "gain over the lone volunteer"
-GAP = "share of the gap to joint closed"
-ENCODED = "encoded bytes per coordinate and contribution"
-TRANSPORT = "transport bytes per coordinate, contribution and receiver"
+GAIN = "gain over the single-worker baseline"
+GAP = "gap closed to the centralized baseline"
+ENCODED = "encoded bytes per parameter and contribution"
+TRANSPORT = "transport bytes per parameter, contribution and receiver"
 MEMORY = "peak memory of one volunteer"
 TIME = "training time, baselines included"
 
 
 class Check(msgspec.Struct, frozen=True, kw_only=True):
-    """A number held against a bar. `limit` is "at most", "at least" or "below".
+    """A measured value compared with its target. `comparison` is "at most", "at least" or "below".
 
-    One that does not decide is shown for information: `passed` leaves it out.
+    A check that is not required is only informational, and `meets_targets` ignores it.
     """
 
     name: str
@@ -208,7 +240,7 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def run_checks(report: Report) -> list[Check]:
-    """The bars of a demonstration run, in the order in which they are told; of a shortened one, those of any length."""
+    """Check a report against all targets, in display order. A shortened run skips the loss and time targets."""
     wire, num_digests = report.wire, len({node.digest for node in report.nodes})
     digest_check = _make_check(DIGESTS, num_digests, "at most", 1, "")
     return [
@@ -224,14 +256,14 @@ def run_checks(report: Report) -> list[Check]:
 def _check_quality(loss: LossReport) -> list[Check]:
     gap_closed = math.nan if loss.gap_closed is None else loss.gap_closed
     return [
-        _make_check(MERGED, loss.merged_nats, "below", MAX_MERGED_LOSS_NATS, "nats/byte"),
-        _make_check(GAIN, loss.single_worker_nats - loss.merged_nats, "at least", MIN_GAIN_NATS, "nats/byte"),
+        _make_check(MERGED, nats_to_bits(loss.merged_nats), "below", nats_to_bits(MAX_MERGED_LOSS_NATS), "bpb"),
+        _make_check(GAIN, nats_to_bits(loss.gain_nats), "at least", nats_to_bits(MIN_GAIN_NATS), "bpb"),
         _make_check(GAP, gap_closed, "at least", MIN_GAP_CLOSED, "fraction"),
     ]
 
 
 def meets_targets(report: Report) -> bool:
-    """Whether all deciding checks hold."""
+    """Return whether all required checks hold."""
     return all(check.holds for check in run_checks(report) if check.is_required)
 
 
@@ -245,7 +277,7 @@ def _make_check(
 
 
 def assign_group_letters(digests: Mapping[str, str]) -> dict[str, str]:
-    """By name: A for the digest that most hold, B for the next one, and so on. Equal letters mean equal digests."""
+    """Map each node's name to a letter: A for the most common digest, B for the next, and so on."""
     values = list(digests.values())
     ordered = sorted(set(values), key=lambda digest: (-values.count(digest), digest))
     return {name: _to_letter(ordered.index(digest)) for name, digest in digests.items()}

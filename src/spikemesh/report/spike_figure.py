@@ -1,6 +1,7 @@
-"""A watched model as a picture: its text, arcs to what it recalled, and below a raster of each population.
+"""Draw the figure of `spikemesh watch` as SVG or PNG.
 
-Lengths are points, from the top left corner.
+The text runs from left to right. Arcs above it show which earlier byte the copy head copied from. Below it is a spike
+raster for each population (layer of neurons). All lengths are in points, measured from the top left corner.
 """
 
 from __future__ import annotations
@@ -16,33 +17,33 @@ from matplotlib.figure import Figure
 from matplotlib.patches import PathPatch
 from matplotlib.path import Path
 
-from spikemesh.inference.watch import Watched
+from spikemesh.inference.watch import SpikeTrace
 from spikemesh.report.figures import COLORS, make_figure_style, render_inline_svg
 from spikemesh.report.style import THEME
 
 FORMATS = (".svg", ".png")
-"""What a picture can be, by the end of its file's name."""
+"""The supported file suffixes."""
 
 MARGIN, LABEL_WIDTH, RATE_WIDTH = 16.0, 106.0, 52.0
 COLUMN_WIDTH, FONT_SIZE = 7.4, 10.5
-"""Width of a byte, and the size of its letter."""
+"""The width of one byte's column, and the font size of its character."""
 MAX_ROWS, ROW_HEIGHT = 40, 2.2
-"""Neurons drawn of a population, evenly chosen, and the height of each."""
+"""The maximum number of neurons drawn per population (sampled evenly), and the height of each."""
 GAP = 17.0
 MAX_ARC_HEIGHT, MIN_ARC_AREA_HEIGHT = 110.0, 26.0
-"""The height of one over the whole text, and what all have together at least: two lines beside them."""
+"""The height of an arc that spans the whole text, and the room that the arcs' two-line label needs."""
 MIN_ARC_WEIGHT = 0.05
-"""What was recalled less is not drawn."""
+"""Sources with a smaller fraction of the copy head's weight get no arc."""
 SHADES = (0.35, 0.65, 1.0)
-"""Of one, two and three spikes, where neurons burst."""
-TITLE = "The neurons of a spiking language model while it read a text and went on with it"
+"""The opacity for one, two and three spikes of a burst neuron."""
+TITLE = "The spikes of a spiking language model as it reads a prompt and continues it"
 WHITESPACE_GLYPHS = {" ": "·", "\n": "↵"}
 
 Colors = Mapping[str, str]
 
 
 class Arc(NamedTuple):
-    """Between two positions in the text."""
+    """An arc from the position that was copied to the position that it predicted."""
 
     start: int
     end: int
@@ -50,21 +51,21 @@ class Arc(NamedTuple):
     height: float
 
 
-def render_spike_figure(trace: Watched, suffix: str) -> bytes:
-    """The file's bytes; `form` is one of `FORMATS`. An SVG follows light and dark, a PNG is light."""
-    with matplotlib.rc_context(make_figure_style("watched")):
+def render_spike_figure(trace: SpikeTrace, suffix: str) -> bytes:
+    """Return an image file in one of `FORMATS`. An SVG follows the viewer's theme; a PNG is light."""
+    with matplotlib.rc_context(make_figure_style("spikes")):
         if suffix == ".svg":
             return _render_standalone_svg(_build_figure(trace, COLORS)).encode()
-        light = dict(reversed(re.findall(r"--([\w-]+): (#\w+)", THEME)))
+        light = dict(reversed(re.findall(r"--([\w-]+): (#\w+)", THEME)))  # The light colors come first and win.
         data = io.BytesIO()
         _build_figure(trace, light).savefig(data, format="png", dpi=200, facecolor=light["paper"])
         return data.getvalue()
 
 
 def _render_standalone_svg(figure: Figure) -> str:
-    """With its own colours and paper, since nobody knows what it will lie on, and words for who cannot see it."""
+    """Render an SVG with its own theme and background, and a title for screen readers."""
     width, height = (72 * inches for inches in figure.get_size_inches())
-    svg = render_inline_svg(figure, "watched")
+    svg = render_inline_svg(figure, "spikes")
     inside = svg[svg.index(">") + 1 :]
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" xmlns:xlink="http://www.w3.org/1999/xlink" role="img" '
@@ -73,13 +74,13 @@ def _render_standalone_svg(figure: Figure) -> str:
     )
 
 
-def _build_figure(trace: Watched, colors: Colors) -> Figure:
+def _build_figure(trace: SpikeTrace, colors: Colors) -> Figure:
     steps = {name: -(-spikes.shape[1] // MAX_ROWS) for name, spikes in trace.spikes.items()}
     heights = {name: ROW_HEIGHT * len(range(0, trace.spikes[name].shape[1], step)) for name, step in steps.items()}
     arcs = [*_find_arcs(trace)]
     text_y = MARGIN + FONT_SIZE + (2 + max(MIN_ARC_AREA_HEIGHT, *(arc.height for arc in arcs)) if arcs else 0.0)
     width = _get_column_x(len(trace.text)) + RATE_WIDTH
-    height = text_y + sum(GAP + one for one in heights.values()) + MARGIN
+    height = text_y + sum(GAP + raster_height for raster_height in heights.values()) + MARGIN
     figure = Figure(figsize=(width / 72, height / 72))
     axes = figure.add_axes((0, 0, 1, 1))
     axes.set_xlim(0, width)
@@ -97,11 +98,11 @@ def _build_figure(trace: Watched, colors: Colors) -> Figure:
 
 
 def _get_column_x(position: int) -> float:
-    """Where a byte's column begins."""
+    """Return the left edge of the column for the byte at `position`."""
     return MARGIN + LABEL_WIDTH + COLUMN_WIDTH * position
 
 
-def _draw_text(axes: Axes, trace: Watched, y: float, colors: Colors) -> None:
+def _draw_text(axes: Axes, trace: SpikeTrace, y: float, colors: Colors) -> None:
     for position, byte in enumerate(trace.text):
         glyph = WHITESPACE_GLYPHS.get(chr(byte)) or (None if 32 < byte < 127 else "·")
         axes.text(
@@ -111,21 +112,21 @@ def _draw_text(axes: Axes, trace: Watched, y: float, colors: Colors) -> None:
             ha="center",
             family="monospace",
             fontsize=FONT_SIZE,
-            fontweight="normal" if position < trace.num_given else "bold",
+            fontweight="normal" if position < trace.prompt_length else "bold",
             color=colors["muted" if glyph else "ink"],
         )
     axes.text(_get_column_x(len(trace.text)) + 10, y, "rate", color=colors["muted"], fontsize=9)
 
 
-def _find_arcs(trace: Watched) -> Iterator[Arc]:
-    """From the byte that was recalled most before each one came, where that was much of it."""
+def _find_arcs(trace: SpikeTrace) -> Iterator[Arc]:
+    """Yield an arc to each position from the copy head's strongest source, if that is strong enough."""
     for position in range(len(trace.text)):
-        for source, weight in trace.most_recalled(position, 1):
+        for source, weight in trace.top_copy_sources(position, 1):
             if weight >= MIN_ARC_WEIGHT:
                 yield Arc(source, position, weight, MAX_ARC_HEIGHT * ((position - source) / len(trace.text)) ** 0.6)
 
 
-def _draw_arcs(axes: Axes, trace: Watched, arcs: Sequence[Arc], y: float, colors: Colors) -> None:
+def _draw_arcs(axes: Axes, trace: SpikeTrace, arcs: Sequence[Arc], y: float, colors: Colors) -> None:
     for arc in arcs:
         start, end = (_get_column_x(position) + COLUMN_WIDTH / 2 for position in (arc.start, arc.end))
         top = y - 4 / 3 * arc.height
@@ -142,10 +143,10 @@ def _draw_arcs(axes: Axes, trace: Watched, arcs: Sequence[Arc], y: float, colors
                 zorder=2 if is_correct else 1,
             )
         )
-    _draw_label(axes, y - 14, "recalled", "orange: it came again", colors)
+    _draw_label(axes, y - 14, "copy head", "orange: correct copy", colors)
 
 
-def _draw_spikes(axes: Axes, trace: Watched, name: str, step: int, top: float, colors: Colors) -> None:
+def _draw_spikes(axes: Axes, trace: SpikeTrace, name: str, step: int, top: float, colors: Colors) -> None:
     spikes = trace.spikes[name][:, ::step]
     max_count = int(trace.spikes[name].max())
     for count in range(1, max_count + 1):
@@ -163,7 +164,7 @@ def _draw_spikes(axes: Axes, trace: Watched, name: str, step: int, top: float, c
             )
 
 
-def _draw_labels(axes: Axes, trace: Watched, name: str, step: int, y: float, colors: Colors) -> None:
+def _draw_labels(axes: Axes, trace: SpikeTrace, name: str, step: int, y: float, colors: Colors) -> None:
     size = trace.spikes[name].shape[1]
     prefix = f"{len(range(0, size, step))} of " if step > 1 else ""
     _draw_label(axes, y, name.removeprefix("blocks."), f"{prefix}{size:,} neurons", colors)

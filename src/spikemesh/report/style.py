@@ -1,4 +1,4 @@
-"""The look of the report page: one sheet, light and dark, from a phone's width up. Nothing is loaded from elsewhere."""
+"""The report page's inline style sheet. It has a light and a dark theme, and adapts to phone screens."""
 
 THEME = """
 :root {
@@ -20,7 +20,7 @@ THEME = """
   }
 }
 """
-"""Colours by name, first for light, then for dark. Pictures that stand alone have them too."""
+"""The named colors, first for the light theme and then for the dark one. Standalone SVG figures embed them too."""
 
 STYLE = (
     THEME
@@ -50,7 +50,7 @@ p { margin: .4rem 0; max-width: 44rem; overflow-wrap: anywhere; }
 .tiles .value { font-size: 1.75rem; font-weight: 650; letter-spacing: -.02em; line-height: 1.3;
   font-variant-numeric: tabular-nums; }
 .tiles .value small { font-size: .95rem; font-weight: 500; letter-spacing: 0; color: var(--muted); }
-.tiles .beside { font-size: .86rem; color: var(--muted); }
+.tiles .detail { font-size: .86rem; color: var(--muted); }
 
 figure { margin: .8rem 0 0; } figcaption { margin-top: .6rem; max-width: 44rem; }
 .plot svg { display: block; width: 100%; height: auto; overflow: visible; stroke-linejoin: round; }

@@ -1,16 +1,27 @@
-"""Composition: what a run is on this machine, from making one to taking part in it. `import spikemesh` offers it.
+"""Assembles storage, networking and training into a working node. `api` is the public interface.
 
-folder      a node's folder                   open        a running node, from its folder
-create      a new run: its start, its genesis start       the same two, as a newcomer gets them
-join        taking part, from start to end    volunteer   the training side
-model       the merged model as a file        statistics  what a node tells about itself
-events      what happens, kept and told       places      addresses and names that people give
-presets     models and recipes by name        hardware    what a result was measured on
-settings    what a volunteer said once        text        knowing a text again
-status      what a node said of itself last   identity    whose key a folder has
-pause       when training pauses              idle        whether others use the machine
-times       hours and lengths of time         relay       whether the node's relay answers
-news        what the statistics have to tell  attach      a training loop that is not ours
-watch       every spike while a model writes  size        what a preset comes to before it is made
-library     all of it for those who write Python
+Creating and joining a run:
+    api: The functions that `import spikemesh` exports.
+    create: Writes the genesis and the initial weights of a new run.
+    join: Resolves a ticket or a folder, then runs a node until it stops.
+    session: Opens and closes the components of one running node.
+    bootstrap: Downloads the genesis and the initial weights for a joining node.
+
+Training:
+    volunteer: Loads the dataset, builds the trainer and exports the merged model.
+    custom_loop: Runs a training loop that the user supplies.
+    dataset: Recognizes a dataset across restarts.
+    pause: Decides when training is paused.
+    idle: Detects whether other programs are using the CPU.
+
+Files and configuration:
+    folder: Reads and writes the files in a node's folder.
+    identity: Loads or replaces the node's signing key.
+    model_file: Saves and loads the merged model.
+    config: Presets and the node's saved options.
+
+Reporting:
+    monitor: Events, alerts and statistics of a running node.
+    size: Estimates a model's size and cost without building it.
+    hardware: Describes the machine that a result was measured on.
 """

@@ -1,4 +1,14 @@
-"""All of it for those who write Python: `import spikemesh` offers what is public here."""
+"""The Python API for collaborative training and text generation, available as `import spikemesh`.
+
+A *run* is one model that several volunteers train together. Each volunteer runs a *node*, which trains locally,
+publishes its update after every *round* of steps, and merges the updates of the other nodes. A node keeps all its state
+in one folder. Others join with a *ticket*, a string that identifies the run and says how to reach it.
+
+- `create` starts a new run in a folder.
+- `join` starts a node, from a ticket or from an existing folder.
+- `open` inspects a folder without starting a node.
+- `generate` samples text from the merged model.
+"""
 
 from __future__ import annotations
 
@@ -29,14 +39,17 @@ if TYPE_CHECKING:
 
 
 class Run:
-    """One run, as a folder of this machine holds it. What `join` returned also has its node running, in this process.
+    """A handle to a run's folder on this machine, returned by `create`, `open` and `join`.
 
-    Leave it by `leave()` or at the end of a `with` block; what the folder says can be read before, during and after.
+    A handle from `join` also owns a node that runs in a background thread of this process. Stop that node with
+    `leave()`, or use the handle as a context manager. The properties and `statistics()` read the folder, so they can be
+    used before, while and after a node runs.
 
-    >>> import spikemesh
-    >>> run = spikemesh.open("runs/mine")
-    >>> run.name, run.statistics().num_contributions
-    ('mine', 0)
+    Example:
+        >>> import spikemesh
+        >>> run = spikemesh.open("runs/mine")
+        >>> run.name, run.statistics().num_contributions
+        ('mine', 0)
     """
 
     def __init__(self, folder: RunFolder, node: _NodeThread | None = None) -> None:
@@ -47,54 +60,81 @@ class Run:
 
     @property
     def path(self) -> Path:
-        """The folder: identity, records, the merged model."""
+        """The node's folder, which holds its identity, the run's records and the merged model."""
         return self._folder.path
 
     @property
     def id(self) -> str:
-        """The run's name, which no other run has: 64 hex digits."""
+        """The run's unique ID: the hash of its genesis (its immutable description), as 64 hex digits."""
         return self._folder.read_run_id().hex()
 
     @property
     def name(self) -> str:
-        """What people call it."""
+        """The human-readable name that was passed to `create`. It need not be unique."""
         return self._folder.read_genesis().name
 
     @property
     def ticket(self) -> str:
-        """What others join with. `TicketError` while no node runs in this folder and no bucket has the run."""
+        """The ticket that other volunteers pass to `join`.
+
+        Raises:
+            TicketError: If no node is running in this folder and the run has no bucket, so the ticket would lead
+                nowhere.
+        """
         from spikemesh.run.session import get_current_ticket
 
         return get_current_ticket(self._folder)
 
     @property
     def model_path(self) -> Path:
-        """The merged model as a file; it is there once a volunteer trains here, and at most a minute old."""
+        """The path of the merged model, a safetensors file.
+
+        The file appears once a node trains in this folder. That node refreshes it every minute and when it stops.
+        """
         return self._folder.model_path
 
     def statistics(self) -> NodeStatistics | None:
-        """What the node said of itself last, at most half a second ago while it runs; None before its first start."""
+        """Return the node's latest statistics, such as its peers, contributions, traffic and loss.
+
+        Returns:
+            The statistics, which are at most half a second old while the node runs, or None if it has never run.
+        """
         return self._folder.read_statistics()
 
     def wait(self, timeout_s: float | None = None) -> None:
-        """Until the run's rounds are done here; the node then goes on serving others. `TimeoutError` after `timeout_s`.
+        """Block until this node has finished the run's training rounds.
 
-        Raises what ended the node, if something did.
+        The node keeps serving its peers afterward, until you call `leave()`. If an exception stopped the node, it is
+        raised here.
+
+        Args:
+            timeout_s: The longest time to wait, in seconds. None waits indefinitely.
+
+        Raises:
+            TimeoutError: If training has not finished within `timeout_s`.
+            ValueError: If this handle does not come from `join`.
         """
         if self._node is None:
-            raise ValueError(f"nothing to wait for: {self.path} was opened, not joined")
+            raise ValueError(f"there is no node to wait for: {self.path} was opened, not joined. Call join() first")
         self._node.done.result(timeout_s)
 
     def pause(self, for_s: float | None = None) -> None:
-        """Train no more until `resume`, or for so long; the node goes on serving others. It lasts over restarts."""
+        """Pause training. The node keeps serving its peers, and the pause persists across restarts.
+
+        Args:
+            for_s: The length of the pause, in seconds. None pauses until `resume()` is called.
+        """
         self._folder.write_pause(Pause(since_s=time.time(), for_s=for_s))
 
     def resume(self) -> None:
-        """Go on training after `pause`."""
+        """Resume training after `pause()`."""
         self._folder.write_pause(None)
 
     def leave(self) -> None:
-        """Stop the node in order; the work so far is kept, and `join` goes on with it. Again does nothing."""
+        """Shut the node down cleanly and wait until it has stopped.
+
+        Progress is saved, and a later `join` on the same folder continues from it. Calling this again has no effect.
+        """
         if self._node is not None:
             self._node.leave()
 
@@ -120,19 +160,41 @@ def create(
     rounds: int | None = None,
     buckets: Sequence[str | Path] = (),
 ) -> Run:
-    """A new run: its model, its rules and its start, in a new folder. You are its founder.
+    """Create a new run in `folder`, with you as its founder.
 
-    `data` is text to calibrate the start on, and to train on when you `join`: a file or a folder, or None for Python's
-    standard library; `column` holds it in rows of a .jsonl or .parquet. `preset` is a model with its training recipe,
-    by name or as a TOML file (None: "nano"). With `model`, a run or a model file, the start is that model as it is
-    trained, with its settings; of a run also the recipe, unless `preset` names another.
-    `settings` replace single ones of it, such as {"model.d_model": 256}; `rounds`, how many contributions one volunteer
-    makes, is short for "train.num_rounds". In `buckets`, folders or URLs that others reach too, the run can be joined
-    with no node running. `TicketError` if the folder holds a run.
+    This builds the initial weights and fixes the model and the training hyperparameters for all volunteers. It does not
+    start training: pass the result to `join` for that.
 
-    >>> import spikemesh
-    >>> spikemesh.create("runs/mine", preset="tiny", name="mine").name
-    'mine'
+    Args:
+        folder: The folder for the founder's node. It is created if necessary.
+        data: A text file or a folder of text. It calibrates the initial weights, and your node trains on it when you
+            `join`. None uses the source code of Python's standard library.
+        column: The field that holds the text in `.jsonl` and `.parquet` files.
+        name: A human-readable name for the run.
+        init_from: A run or a model file to continue from. The new run starts with its weights and model config. A run
+            also supplies its training config, unless `preset` is given. This cannot be combined with `data`.
+        preset: The model and training config, as the name of a built-in preset or the path of a TOML file. The default
+            is `"nano"`.
+        overrides: Config values that replace the preset's, such as `{"model.d_model": 256}`.
+        seed: The random seed of the initial weights.
+        rounds: The number of rounds that each volunteer trains. This is shorthand for the override
+            `"train.num_rounds"`.
+        buckets: Shared folders or object storage URLs to upload the run to. Volunteers can join through a bucket even
+            when no node is running.
+
+    Returns:
+        A handle to the new run, with no node running.
+
+    Raises:
+        TicketError: If `folder` already contains a run.
+        DataError: If `data` cannot be read as text.
+        ValueError: If the preset or an override is invalid, or if both `data` and `init_from` are given.
+
+    Example:
+        >>> import spikemesh
+        >>> run = spikemesh.create("runs/mine", preset="tiny", name="mine")
+        >>> run.name
+        'mine'
     """
     require_extras("node", "train")
     from spikemesh.run.create import PretrainedModel, create_run, create_run_from_model, upload_to_buckets
@@ -141,7 +203,7 @@ def create(
     run_folder, urls, name = RunFolder(Path(folder)), normalize_bucket_urls(buckets), check_run_name(name)
     overrides = with_rounds(overrides, rounds)
     if init_from is not None and data is not None:
-        raise ValueError("expected data to calibrate a start on, or a model that is trained, got both")
+        raise ValueError("pass either data (to calibrate new weights) or init_from (to reuse trained ones), not both")
     if init_from is not None:
         source = init_from.path if isinstance(init_from, Run) else Path(init_from)
         create_run_from_model(run_folder, PretrainedModel.read(source, preset, overrides), name=name)
@@ -161,11 +223,20 @@ def create(
 
 
 def open(folder: str | Path) -> Run:
-    """The run whose node lives in `folder`, to look at. `TicketError` if none does.
+    """Open the run in `folder` for inspection, without starting a node.
 
-    >>> import spikemesh
-    >>> len(spikemesh.open("runs/mine").id)
-    64
+    This also works while another process runs the node, for example to read its statistics or to pause it.
+
+    Args:
+        folder: A folder that was set up by `create` or `join`.
+
+    Raises:
+        TicketError: If `folder` does not contain a run.
+
+    Example:
+        >>> import spikemesh
+        >>> len(spikemesh.open("runs/mine").id)
+        64
     """
     return Run(RunFolder.open_existing(Path(folder)))
 
@@ -187,27 +258,65 @@ def join(
     name: str | None = None,
     keep_bytes: int | None = None,
     options: Mapping[str, object] = {},
-    not_founder: bool = False,
+    give_up_founder: bool = False,
     on_event: Callable[[Event], None] | None = None,
 ) -> Run:
-    """Take part in a run; returns once the node listens. It runs in a thread, trains unless told not to, and goes on
-    where it left when joined again. Its folder remembers what it is told here: None is what was said before.
+    """Start a node in a background thread and take part in a run.
 
-    `run` is a ticket, or the folder of a run made or joined before. `share` is the part of the text to train on, from
-    0, and how many there are; `threads` those of the processor (0: torch decides). The rest is as for `spikemesh join`;
-    `settings` are what else `spikemesh settings` shows, by the names there, such as {"hours": "22-7"}.
-    Training keeps freed memory in this process, so join before other threads start.
+    The call returns as soon as the node is listening. Use `Run.wait` to wait for training to finish and `Run.leave` to
+    stop the node. Joining the same folder again resumes where the node stopped.
 
-    `train` may be a training loop of your own, with any optimiser and data: a function that is called with the run's
-    model and its rounds (`Attached`). See src/spikemesh/examples/custom_loop.py.
+    Options are saved in the folder's `config.toml`. An argument that is None keeps its saved value, or the default
+    given below if none was saved.
 
-    `on_event` is called with what happens, as it happens, in the node's threads: be quick there, and do not raise.
-    `str(event)` is a sentence, `type(event).__name__` its kind; the folder's events.jsonl has the same.
+    A node that trains configures the process's memory allocator to reuse freed memory, so call `join` before starting
+    other threads.
 
-    >>> import spikemesh
-    >>> with spikemesh.join("runs/mine", bind="127.0.0.1:0") as run:
-    ...     run.ticket[:10]
-    'spikemesh3'
+    Args:
+        run: A ticket, or a run that you created or joined before (its `Run` or its folder).
+        folder: The folder for the node when `run` is a ticket. The default is `runs/` plus the start of the run's ID.
+        data: A text file or a folder of text to train on. The default is the source code of Python's standard library.
+        column: The field that holds the text in `.jsonl` and `.parquet` files. The default is `"text"`.
+        data_shard: A pair `(i, n)` to train on shard `i` of `n` equal parts of the dataset. `i` counts from 0, like a
+            torch rank. The default is the whole dataset.
+        seed: The random seed for the order of the training data. The default is 0.
+        train: True (the default) uses the built-in training loop. False only stores and forwards the updates of others.
+            A function is called with a `TrainingContext` and trains with its own optimizer and data, as in
+            `examples/custom_loop.py`.
+        threads: The number of CPU threads for training. The default, 0, lets torch decide.
+        device: `"cpu"` (the default) or `"cuda"`.
+        bind: The `ip:port` to listen on. Port 0 picks a free port. The default is `"0.0.0.0:0"`.
+        buckets: Shared folders or object storage URLs to exchange updates through. They are added to the saved ones.
+        relay: The URL of a relay server, for peers that cannot connect directly. The default is the ticket's relay.
+        name: The name that other volunteers see for this node.
+        keep_bytes: The amount of recent updates to keep on disk for peers that fell behind. The default is 4 GB.
+        options: Any other option, under the name that `spikemesh config` shows, such as `{"hours": "22-7"}`.
+        give_up_founder: Whether to continue under a new identity if this node has the founder's key and can no longer sign
+            with it. This gives up the founder's rights for good.
+        on_event: A function that receives each event as it happens. It is called in the node's threads, so it must be
+            quick and must not raise. `str(event)` is the log line, and the event's class gives its type. The same
+            events are written to `events.jsonl` in the folder.
+
+    Returns:
+        A handle that owns the running node.
+
+    Raises:
+        TicketError: If `run` is neither a valid ticket nor a run's folder.
+        DataError: If the dataset is missing or too small, or if a saved path now holds a different dataset.
+        StoreBusy: If a node is already running in the folder.
+        PeerUnreachable: If the run cannot be downloaded from the ticket's peer or buckets.
+        ValueError: If an option is unknown or invalid.
+
+    Example:
+        >>> import spikemesh
+        >>> with spikemesh.join("runs/mine", bind="127.0.0.1:0") as run:
+        ...     run.ticket[:10]
+        'spikemesh3'
+
+        Another volunteer trains on the second half of their data with that ticket:
+
+        >>> with spikemesh.join(ticket, "runs/theirs", data="books/", data_shard=(1, 2)) as run:  # doctest: +SKIP
+        ...     run.wait()
     """
     from spikemesh.run.join import prepare_join
     from spikemesh.system import keep_freed_memory
@@ -231,7 +340,7 @@ def join(
         _to_path(folder),
         {name: value for name, value in arguments.items() if value is not None} | dict(options),
         loop=train if callable(train) else None,
-        not_founder=not_founder,
+        give_up_founder=give_up_founder,
     )
     if plan.training is not None:
         keep_freed_memory()
@@ -251,36 +360,51 @@ def generate(
     quantize: Literal["int8", "int4"] | None = None,
     datastore: str | Path | Datastore | None = None,
 ) -> str:
-    """Text that goes on from `prompt`, by the merged model of a run, or by a model file. No torch is loaded.
+    """Generate a continuation of `prompt` from a run's merged model or from a model file.
 
-    Each byte is drawn from the `top_k` likeliest (0: all), and of these from the fewest that are together as probable
-    as `top_p`; the text ends before `stop`, or the first of several. `weights` may round each weight to 8 or 4 bits.
-    The same seed gives the same text; bytes that are no UTF-8 are replaced.
+    The model predicts one byte at a time. With the compiled kernels installed, generation does not import torch.
 
-    With `recall`, a file or folder of text, the model also goes by what follows there where it has the same words.
-    Sorting it takes a while: for more than one call give `spikemesh.models.Datastore(text)`, of bytes. The temperature
-    is 0.7 unless given, and 0.2 if the model recalls.
+    Args:
+        source: A `Run`, a run's folder, or a model file in safetensors format.
+        prompt: The text to continue.
+        num_bytes: The maximum number of bytes to generate.
+        temperature: The sampling temperature, where 0 is greedy decoding. The default is 0.7, or 0.2 with a datastore.
+        top_k: Sample only from the `top_k` most likely bytes. 0 allows all bytes.
+        top_p: Of those bytes, sample only from the smallest set whose total probability reaches `top_p`.
+        stop: One or more strings. The output ends before the first one that is generated.
+        seed: The random seed. The same seed gives the same text.
+        quantize: `"int8"` or `"int4"` to round the weights to 8 or 4 bits. None keeps them in float32.
+        datastore: A text file or a folder of text to retrieve from. Where it contains the most recent bytes, what
+            follows them there becomes more likely. Indexing it takes a while, so for repeated calls build a
+            `spikemesh.inference.Datastore(text_bytes)` once and pass that.
 
-    >>> import spikemesh
-    >>> text = spikemesh.generate("runs/mine", "def ", num_bytes=20)
-    >>> text == spikemesh.generate("runs/mine/model.safetensors", "def ", num_bytes=20)
-    True
+    Returns:
+        The generated text, without the prompt. Invalid UTF-8 is replaced with U+FFFD.
+
+    Raises:
+        TicketError: If `source` does not exist, or the run has not written a model yet.
+        InvalidData: If the file does not contain a spikemesh model.
+
+    Example:
+        >>> import spikemesh
+        >>> text = spikemesh.generate("runs/mine", "def ", num_bytes=20)
+        >>> text == spikemesh.generate("runs/mine/model.safetensors", "def ", num_bytes=20)
+        True
     """
     from spikemesh.inference import sample
     from spikemesh.run.model_file import build_datastore, get_default_temperature, make_inference_model, read_model
     from spikemesh.train import Corpus
 
-    model = make_inference_model(
-        *read_model(source.path if isinstance(source, Run) else Path(source)), quantize or "float"
-    )
+    path = source.path if isinstance(source, Run) else Path(source)
+    model = make_inference_model(*read_model(path), quantize or "float")
+    if temperature is None:
+        temperature = get_default_temperature(has_datastore=datastore is not None)
     prompt_bytes = prompt.encode() if isinstance(prompt, str) else prompt
     output = sample(
         model,
         prompt_bytes,
         num_bytes=num_bytes,
-        temperature=get_default_temperature(has_datastore=datastore is not None)
-        if temperature is None
-        else temperature,
+        temperature=temperature,
         seed=seed,
         top_k=top_k,
         top_p=top_p,
@@ -291,10 +415,10 @@ def generate(
 
 
 class _NodeThread:
-    """A node in a thread of its own, with an event loop of its own."""
+    """Runs a node in a background thread with its own event loop."""
 
     def __init__(self, plan: JoinPlan, on_event: Callable[[Event], None] | None) -> None:
-        """Returns once the node listens; raises what kept it from that."""
+        """Start the thread and block until the node is listening. Re-raise any startup error."""
         self._listeners = [self._handle_event] if on_event is None else [on_event, self._handle_event]
         self._plan = plan
         self._started: Future[None] = Future()
@@ -307,7 +431,7 @@ class _NodeThread:
 
     def leave(self) -> None:
         if not self._ended.done():
-            with contextlib.suppress(RuntimeError):  # it ended by itself just now
+            with contextlib.suppress(RuntimeError):  # The event loop may have closed since the check above.
                 self._request_stop()
         self._ended.result()
 
@@ -318,14 +442,14 @@ class _NodeThread:
         error: BaseException | None = None
         try:
             asyncio.run(work)
-        except BaseException as caught:  # noqa: BLE001  whoever waits for this node gets it, below
+        except BaseException as caught:  # noqa: BLE001 - passed on to the waiting threads below
             error = caught
             while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
-                error = error.exceptions[0]  # a loop of one's own raised it, and whoever waits may expect it
+                error = error.exceptions[0]  # Unwrap it, so that callers can catch errors from their own loop.
             error = first_expected_error(error) or error
         for future in (self._started, self.done):
             if not future.done():
-                future.set_exception(error or SpikemeshError("the node left before the run's rounds were done"))
+                future.set_exception(error or SpikemeshError("the node stopped before training finished"))
         if error is None:
             self._ended.set_result(None)
         else:

@@ -1,4 +1,8 @@
-"""What a newcomer needs before it has a node: the run's genesis, and the weights that it started with."""
+"""Load or download the two things that a node needs before it can start: the genesis and the initial weights.
+
+The *genesis* is the run's immutable description. The run's ID is its hash, and it contains the hash of the initial
+weights, so both can be verified whoever supplies them.
+"""
 
 from __future__ import annotations
 
@@ -33,15 +37,15 @@ from spikemesh.transport import PeerAddress, Transport
 Tensors = Mapping[str, npt.NDArray[Any]]
 
 Contact = tuple[bytes, PeerAddress]
-"""(run id, where to find one of its nodes)."""
+"""The run ID and the peer address from a ticket."""
 
-T = TypeVar("Got")
+T = TypeVar("T")
 
 
 async def load_or_fetch_genesis(
     folder: RunFolder, transport: Transport, buckets: Sequence[BucketClient], contact: Contact | None
 ) -> Genesis:
-    """The folder's, or that of the run that the contact names, kept in the folder from then on."""
+    """Return the folder's genesis. If there is none, download it from a bucket or the contact and save it."""
     if folder.has_genesis or contact is None:
         return folder.read_genesis()
     run_id, peer = contact
@@ -60,8 +64,8 @@ async def _fetch_genesis_from_peer(transport: Transport, peer: PeerAddress, run_
         raise
     except PeerUnreachable as error:
         raise PeerUnreachable(
-            f"{error}. Its node may have stopped or moved: ask for a fresh ticket. Where a node runs, "
-            "`spikemesh ticket FOLDER` prints it."
+            f"{error}. That node may have stopped or changed its address. Ask for a fresh ticket, which "
+            "`spikemesh ticket FOLDER` prints for a running node."
         ) from error
 
 
@@ -73,12 +77,18 @@ async def load_or_fetch_initial_weights(
     contact: Contact | None,
     events: EventBus,
 ) -> Tensors:
-    """The tensors that the run began with, from the store, a bucket or peers; then the store has them."""
+    """Return the run's initial weights, first downloading them from a bucket or from peers if the store lacks them.
+
+    Raises:
+        InvalidData: If the size that the genesis declares for the weights does not match its own tensor shapes.
+        StoreCorrupt: If the weights are missing and there is neither a bucket nor a contact.
+        TransportError: If the download fails.
+    """
     expected_bytes = TensorFileLayout.from_shapes(get_initial_shapes(genesis.tensors)).num_bytes
     if genesis.init_bytes != expected_bytes:
         raise InvalidData(
-            f"This run says that its start has {genesis.init_bytes} bytes; that of a model with its tensors has "
-            f"{expected_bytes}. Nothing was fetched. Ask whoever gave you the ticket for that of another run."
+            f"This run is invalid: it declares {genesis.init_bytes} bytes of initial weights, but its tensors need "
+            f"{expected_bytes}. Nothing was downloaded. Ask whoever gave you the ticket for a ticket to a valid run."
         )
     parts = DiskPartCache(store.pieces, run_in_thread, 2 * genesis.init_bytes)
     if not store.blobs.has(genesis.init_hash):
@@ -88,7 +98,7 @@ async def load_or_fetch_initial_weights(
             sources.append(partial(_fetch_weights_from_peers, transport, contact, *blob_ref, parts))
         if not sources:
             raise StoreCorrupt(
-                f"{store.folder} lacks the weights that the run started with. Join again with a ticket: they come back."
+                f"The initial weights are missing from {store.folder}. Join again with a ticket to download them."
             )
         events.emit(DownloadingInitialWeights(num_bytes=genesis.init_bytes))
         await run_in_thread(store.blobs.put_verified, genesis.init_hash, await _try_in_order(*sources))
@@ -101,7 +111,7 @@ async def load_or_fetch_initial_weights(
 async def _fetch_weights_from_peers(
     transport: Transport, contact: Contact, digest: bytes, num_bytes: int, parts: DiskPartCache
 ) -> bytes:
-    """From the contact and whom it knows, in parts; whoever is interrupted goes on with those that came."""
+    """Download the blob in parts from the contact and its peers. `parts` lets a download resume."""
     run_id, peer = contact
     others: list[PeerAddress] = []
     with contextlib.suppress(PeerUnreachable, InvalidData):
@@ -111,7 +121,7 @@ async def _fetch_weights_from_peers(
 
 
 async def _try_in_order(*sources: Callable[[], Awaitable[T]]) -> T:
-    """What the first source gives that gives anything; if none does, the error of the only one, or what all say."""
+    """Return the result of the first source that succeeds. If all fail, raise their combined error."""
     errors: list[TransportError | InvalidData] = []
     for source in sources:
         try:

@@ -1,4 +1,8 @@
-"""A new run: its start, and the folder of its founder's node."""
+"""Create a new run: build its initial weights and write the folder of its founder's node.
+
+The *genesis* is the run's immutable description: the model config, the training config, the founder's public key and
+the hash of the initial weights.
+"""
 
 from __future__ import annotations
 
@@ -15,25 +19,26 @@ import numpy.typing as npt
 from spikemesh.codec import TensorFileLayout
 from spikemesh.coordinates import get_initial_shapes
 from spikemesh.crdt import Genesis
-from spikemesh.models import ModelConfig, write_start, write_start_from
+from spikemesh.models import ModelConfig, write_initial_weights, write_pretrained_weights
 from spikemesh.node import Identity, Signer
+from spikemesh.outer import OuterConfig
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.config.node_config import decode_path
 from spikemesh.run.config.parsing import check_separate_folders
-from spikemesh.run.config.presets import DEFAULT_PRESET, FAMILY, find_preset, read_settings
+from spikemesh.run.config.presets import DEFAULT_PRESET, build_preset, flatten_sections, load_preset
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.model_file import Tensors, read_model
 from spikemesh.run.session import make_ticket, open_bucket
 from spikemesh.store import Store
 from spikemesh.store.writer import BlobWriter
 from spikemesh.system import usable_cores
-from spikemesh.train import Corpus, TrainConfig, spread_windows
+from spikemesh.train import Corpus, TrainConfig, take_spaced_sequences
 from spikemesh.transport import PeerAddress
 
 CALIBRATION_SEQUENCES = 16
-"""Training windows on which the start is calibrated."""
+"""The number of training sequences on which the initial weights are calibrated."""
 VOCABULARY_SEQUENCES = 1024
-"""Of these it is told which bytes a text is written with."""
+"""The number of training sequences that determine which byte values the dataset uses."""
 
 
 def create_run(
@@ -47,29 +52,41 @@ def create_run(
     node_options: Mapping[str, object] = {},
     progress: Progress = SILENT,
 ) -> ModelConfig:
-    """Write a complete node folder for a new run. The genesis comes last: with it, the run exists.
+    """Create a run with newly initialized weights in `folder`.
 
-    Returns its model: the preset's, as it suits the text.
+    Args:
+        folder: The folder of the founder's node.
+        data: The dataset that calibrates the initial weights, or its path. None uses Python's standard library.
+        name: The run's human-readable name.
+        preset: The name of a built-in preset, or the path of a TOML file.
+        seed: The random seed of the initial weights.
+        overrides: Values that replace the preset's, by keys such as `model.d_model`.
+        node_options: Options to save in the `config.toml` of the founder's node.
+        progress: Receives progress updates.
 
-    `data` is the text to calibrate the start on, or where it lies; `settings` replace those of the preset, by names
-    such as model.d_model. What is `said` the founder's node goes by when it joins (`run.settings`). `ValueError` for what
-    is no preset or setting, `TicketError` if the folder holds a run already.
+    Returns:
+        The preset's model config, adapted to the byte values that occur in the dataset.
+
+    Raises:
+        ValueError: If the preset or an override is invalid.
+        TicketError: If the folder already holds a run.
     """
     folder.require_new()
     if data_path := folder.read_config().with_options(node_options).data:
         check_separate_folders(folder.path, decode_path(data_path))
-    config, recipe = find_preset(preset, overrides)
+    config, train_config, outer_config = load_preset(preset, overrides)
     text = (data if isinstance(data, Corpus) else Corpus.load(data)).train_text
     vocabulary_sample, sample = (
-        spread_windows(text, num_windows=number, num_tokens=recipe.seq_len)
+        take_spaced_sequences(text, num_sequences=number, seq_len=train_config.seq_len)
         for number in (VOCABULARY_SEQUENCES, CALIBRATION_SEQUENCES)
     )
-    config = config.suited_to(vocabulary_sample)
+    config = config.adapt_to_data(vocabulary_sample)
     _write_run_folder(
         folder,
         name,
         config,
-        recipe,
+        train_config,
+        outer_config,
         partial(store_initial_weights, sample=sample, seed=seed, progress=progress),
         node_options,
     )
@@ -78,45 +95,48 @@ def create_run(
 
 @dataclass(frozen=True)
 class PretrainedModel:
-    """A model to go on from in a new run: what it is, how it is trained from now on, and its weights."""
+    """The trained weights that a new run starts from, with the model and training configs of that run."""
 
     config: ModelConfig
-    recipe: TrainConfig
+    train_config: TrainConfig
+    outer_config: OuterConfig
     tensors: Tensors
 
     @classmethod
     def read(
         cls, source: Path, preset: str | Path | None = None, overrides: Mapping[str, object] = {}
     ) -> PretrainedModel:
-        """The merged model of a run's folder, or that of a model file, with `settings` in the place of its own.
+        """Read a trained model and resolve the configs for continuing its training.
 
-        The recipe is that of `preset`; if that is None, the run's, or the usual one for a file. `ValueError` for
-        settings that do not fit the weights, `TicketError` or `InvalidData` if there is no model.
+        Args:
+            source: A run's folder or a model file.
+            preset: The preset that supplies the training config. None uses the source run's config, or the default one
+                if `source` is a file.
+            overrides: Config values to replace. They must not change the model's tensor layout.
+
+        Raises:
+            ValueError: If the overrides do not fit the weights.
+            TicketError: If `source` has no model.
+            InvalidData: If the file does not contain a spikemesh model.
         """
         config, tensors = read_model(source)
-        source_values: dict[str, object] = {
-            FAMILY: config.family,
-            **{f"model.{name}": value for name, value in config.to_dict().items()},
-        }
-        if preset is not None:
-            begun: Mapping[str, object] = find_preset(preset)[1].to_dict()
+        source_values = flatten_sections({"model": {"family": config.family, **config.to_dict()}})
+        if preset is None and source.is_dir():
+            genesis = RunFolder(source).read_genesis()
+            source_values |= flatten_sections({"train": genesis.train, "outer": genesis.outer})
         else:
-            begun = RunFolder(source).read_genesis().recipe if source.is_dir() else _usual_recipe(config.family)
-        source_values |= {f"recipe.{name}": value for name, value in begun.items()}
-        new_config, recipe = read_settings({**source_values, **overrides})
+            base = load_preset(DEFAULT_PRESET if preset is None else preset)
+            # The default preset's hyperparameters suit only its own family. Other families get the config defaults.
+            if preset is not None or base.model.family == config.family:
+                source_values |= flatten_sections({"train": base.train.to_dict(), "outer": base.outer.to_dict()})
+        new_config, train_config, outer_config = build_preset({**source_values, **overrides})
         if _get_layout_key(new_config) != _get_layout_key(config):
             new = {name: value for name, value in overrides.items() if source_values.get(name, value) != value}
             old = {name: source_values[name] for name in new}
             raise ValueError(
                 f"the weights of {source} are for {_format_values(old)} and do not fit {_format_values(new)}"
             )
-        return cls(new_config, recipe, tensors)
-
-
-def _usual_recipe(family: str) -> Mapping[str, object]:
-    """That of a new run, if its model is of this family; else only what is the default of every recipe."""
-    config, recipe = find_preset(DEFAULT_PRESET)
-    return recipe.to_dict() if config.family == family else {}
+        return cls(new_config, train_config, outer_config, tensors)
 
 
 def _format_values(values: Mapping[str, object]) -> str:
@@ -124,18 +144,19 @@ def _format_values(values: Mapping[str, object]) -> str:
 
 
 def _get_layout_key(config: ModelConfig) -> tuple[object, ...]:
-    """What decides where a model has weights."""
-    return config.family, config.graph.mask_seed, config.graph.table(), config.graph.rare_bytes
+    """Return the parts of a config that determine the model's tensor shapes and sparsity masks."""
+    return config.family, config.graph.mask_seed, config.graph.tensor_specs(), config.graph.rare_bytes
 
 
 def create_run_from_model(folder: RunFolder, model: PretrainedModel, *, name: str, progress: Progress = SILENT) -> None:
-    """As `create_run`, for a run that starts with the weights of `model`."""
+    """Create a run in `folder` that starts from the weights of `model`. See `create_run`."""
     folder.require_new()
     _write_run_folder(
         folder,
         name,
         model.config,
-        model.recipe,
+        model.train_config,
+        model.outer_config,
         partial(_store_pretrained_weights, tensors=model.tensors, progress=progress),
     )
 
@@ -144,13 +165,15 @@ def _write_run_folder(
     folder: RunFolder,
     name: str,
     config: ModelConfig,
-    recipe: TrainConfig,
+    train_config: TrainConfig,
+    outer_config: OuterConfig,
     store_weights: Callable[[Store, ModelConfig], bytes],
     node_options: Mapping[str, object] = {},
 ) -> None:
+    """Write the identity, weights and options, and the genesis last, because it marks the run as complete."""
     with FolderCleanup(folder), Store.open(folder.path) as store:
         identity = Identity.load_or_create(folder.path)
-        Signer.create(folder.path, identity)  # also a key from elsewhere has signed nothing of a run that is not there
+        Signer.create(folder.path, identity)  # Even an imported key has signed nothing in a run that is new.
         init_hash = store_weights(store, config)
         folder.write_config(folder.read_config().with_options(node_options))
         folder.write_genesis(
@@ -158,9 +181,10 @@ def _write_run_folder(
                 name=name,
                 founder=identity.id,
                 family=config.family,
-                model=config.stored(),
-                recipe=recipe.stored(),
-                tensors=config.graph.table(),
+                model=config.to_dict(),
+                train=train_config.to_dict(),
+                outer=outer_config.to_dict(),
+                tensors=config.graph.tensor_specs(),
                 init_hash=init_hash,
                 init_bytes=store.blobs.size(init_hash),
             )
@@ -176,23 +200,34 @@ def store_initial_weights(
     progress: Progress = SILENT,
     num_threads: int | None = None,
 ) -> bytes:
-    """Make a run's start, settled on `sample` [B, L], and keep it as a blob; returns its hash.
+    """Initialize a model and stream its weights into a blob of the store.
 
-    It goes to the disk as it is made. The same bytes on any machine and any number of threads (None: all cores).
+    The result is bit-identical on every machine and for any number of threads.
+
+    Args:
+        store: The store that receives the blob.
+        config: The model config.
+        sample: Calibration tokens of shape [batch, length].
+        seed: The random seed of the weights.
+        progress: Receives progress updates.
+        num_threads: The number of threads. None uses all cores.
+
+    Returns:
+        The hash of the blob.
     """
     return _write_weights_blob(
-        store, config, partial(write_start, config, sample, seed=seed, progress=progress), num_threads
+        store, config, partial(write_initial_weights, config, sample, seed=seed, progress=progress), num_threads
     )
 
 
 def _store_pretrained_weights(store: Store, config: ModelConfig, *, tensors: Tensors, progress: Progress) -> bytes:
-    return _write_weights_blob(store, config, partial(write_start_from, config, tensors, progress=progress))
+    return _write_weights_blob(store, config, partial(write_pretrained_weights, config, tensors, progress=progress))
 
 
 def _write_weights_blob(
     store: Store, config: ModelConfig, write: Callable[..., None], num_threads: int | None = None
 ) -> bytes:
-    file = TensorFileLayout.from_shapes(get_initial_shapes(config.graph.table()))
+    file = TensorFileLayout.from_shapes(get_initial_shapes(config.graph.tensor_specs()))
     with store.blobs.writing(file.num_bytes) as blob:
         blob.write(0, file.header)
         write(sink=_BlobSink(blob, file.offsets), num_threads=num_threads or usable_cores())
@@ -201,7 +236,7 @@ def _write_weights_blob(
 
 @dataclass(frozen=True)
 class _BlobSink:
-    """Tensors that come piece by piece, at their places in a blob."""
+    """Writes pieces of tensors at their byte offsets in a blob."""
 
     blob: BlobWriter
     offsets: Mapping[str, int]
@@ -211,7 +246,7 @@ class _BlobSink:
 
 
 def upload_to_buckets(folder: RunFolder, buckets: Sequence[str]) -> str:
-    """Put the run's description and start where others can get them with no node running; returns their ticket."""
+    """Upload the genesis and the initial weights, and return a ticket that works with no node running."""
     folder.write_config(folder.read_config().with_options({"bucket": [*buckets]}))
     return asyncio.run(_upload_to_buckets(folder))
 

@@ -1,4 +1,8 @@
-"""A training loop that is not ours: it has the model, an optimiser and data of its own; the run has the rounds."""
+"""Support for `spikemesh.join(train=function)`, which replaces the built-in training loop with the user's.
+
+The user's loop supplies the optimizer and the data. The node supplies the model, and publishes an update after each
+round. See `examples/custom_loop.py`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,21 @@ if TYPE_CHECKING:
 
 
 class TrainingContext:
-    """What a loop sees of its run. Use it in the thread in which the loop was called."""
+    """The argument of a custom training loop, which gives it the model and the run's rounds.
+
+    Use it only in the thread that called the loop.
+
+    Example:
+        ```python
+        def train(run: spikemesh.TrainingContext) -> None:
+            optimizer = torch.optim.SGD(run.model.parameters(), lr=0.2)
+            for _ in run.rounds():
+                for tokens in next_batches():
+                    run.rebase()
+                    take_step(run.model, optimizer, tokens)
+                    run.outer_optimizer.num_tokens += tokens.numel()
+        ```
+    """
 
     def __init__(
         self,
@@ -28,19 +46,22 @@ class TrainingContext:
         wait_for_resume: Callable[[], bool],
     ) -> None:
         self.outer_optimizer = outer_optimizer
-        """Add to its `num_tokens` how many bytes you trained on."""
+        """Computes each round's update. Add the number of tokens you train on to its `num_tokens`."""
         self._model, self._rounds, self._publish, self._wait_for_resume = model, rounds, publish, wait_for_resume
         self.num_tokens = 0
-        """In all rounds that were published."""
+        """The total number of tokens in all published rounds."""
 
     @property
     def model(self) -> SpikingLM:
-        """With the weights that you train, a torch module: `model(tokens [B, L])` gives (logits [B, L, 256], state)."""
+        """The torch module to train. It maps tokens [batch, length] to (logits [batch, length, 256], state)."""
         return self._model
 
     def rounds(self) -> Iterator[float]:
-        """One turn for each round that is left, with how far the run is, 0..1. What happened to the weights in a turn
-        is published at its end; they are the merged ones again then."""
+        """Iterate over the remaining rounds, yielding the run's progress from 0 to 1.
+
+        At the end of each iteration, the change in the model's weights is published and the model is reset to the
+        merged weights.
+        """
         while not self._rounds.is_finished:
             self.rebase()
             yield self._rounds.progress
@@ -49,10 +70,10 @@ class TrainingContext:
                 return
 
     def rebase(self) -> None:
-        """Take in what others published meanwhile, on top of which your steps stay. Call it between two steps.
+        """Apply the updates that other nodes have published, keeping your local changes. Call this between steps.
 
-        While training pauses (`spikemesh pause`), it waits. When the node leaves, this ends the loop with an exception,
-        to be let through; the round goes on at its return.
+        The call blocks while training is paused. When the node stops, it raises an exception that your loop must not
+        catch. The interrupted round continues when the node is started again.
         """
         if self._rounds.get_pause_reason():
             self._wait_for_resume()
@@ -63,37 +84,40 @@ TrainingLoop = Callable[[TrainingContext], None]
 
 
 class CustomLoopVolunteer:
-    """Runs a loop in a thread that gives way to the node's own work."""
+    """Runs a custom training loop in a low-priority thread, so that the node stays responsive."""
 
-    text = None
-    """The loop's own, and nothing is known of it."""
+    dataset = None
+    """A custom loop loads its own data, so there are no dataset statistics."""
 
     def __init__(self, session: NodeSession, loop: TrainingLoop, *, pauses: PausePolicy, niceness: int) -> None:
-        from spikemesh.outer import OuterOptimizer
+        from spikemesh.outer import OuterConfig, OuterOptimizer
         from spikemesh.train import TrainConfig
 
         genesis = session.node.ledger.genesis
-        recipe = TrainConfig.from_dict(genesis.recipe)
+        train_config = TrainConfig.from_dict(genesis.train)
         model = build_model(genesis, session.initial_weights)
-        outer_optimizer = OuterOptimizer(model, recipe, fixed_point_exponent=genesis.fixed_point_exponent)
+        outer_optimizer = OuterOptimizer(
+            model,
+            OuterConfig.from_dict(genesis.outer),
+            fixed_point_exponent=genesis.fixed_point_exponent,
+            embedding_tables={table.name for table in model.graph.ngrams},
+        )
         self._rounds = RoundManager(
             node=session.node,
             signer=session.signer,
             optimizer=outer_optimizer,
-            num_rounds=recipe.num_rounds,
+            num_rounds=train_config.num_rounds,
             folder=session.folder.path,
             get_pause_reason=pauses.get_reason,
         )
-        self._context, self._loop = (
-            TrainingContext(model, outer_optimizer, self._rounds, self._publish, self._wait_for_resume),
-            loop,
-        )
+        self._context = TrainingContext(model, outer_optimizer, self._rounds, self._publish, self._wait_for_resume)
+        self._loop = loop
         self._executor = make_low_priority_offload(niceness)
         self._clock, self._throughput, self._state = SystemClock(), ThroughputMeter(), "starting"
         self._round_start_s, self._tokens_before_round = 0.0, 0
 
     async def run(self) -> None:
-        """Until the loop returns."""
+        """Run the custom loop until it returns."""
         self._rounds.start()
         self._event_loop = asyncio.get_running_loop()
         self._state, self._round_start_s = "training", self._clock.monotonic_s()
@@ -114,11 +138,11 @@ class CustomLoopVolunteer:
         )
 
     def _wait_for_resume(self) -> bool:
-        """Called where training pauses, by the loop's thread."""
+        """Block the training thread until the pause ends."""
         return asyncio.run_coroutine_threadsafe(self._rounds.wait_until_ready(), self._event_loop).result()
 
     def _publish(self) -> bool:
-        """Called at the end of each round, by the loop's thread."""
+        """Publish the finished round from the training thread, and return whether to continue."""
         now_s, num_tokens = self._clock.monotonic_s(), self._context.num_tokens
         self._throughput.record_round(num_tokens - self._tokens_before_round, now_s - self._round_start_s)
         self._round_start_s, self._tokens_before_round = now_s, num_tokens

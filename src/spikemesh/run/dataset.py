@@ -1,6 +1,7 @@
-"""Knowing a text again: a volunteer names it once, and it grows, changes or goes while the node is away.
+"""Recognize a dataset across restarts, although it may grow, change or disappear while the node is stopped.
 
-A document is the same one as long as it begins as it did: people add to theirs, and correct them.
+A fingerprint stores hashes of the first bytes of some documents. A document counts as unchanged while its beginning is
+the same, because people append to their files and correct them.
 """
 
 from __future__ import annotations
@@ -17,44 +18,43 @@ if TYPE_CHECKING:
     from spikemesh.train.data.documents import Source
 
 MAX_SAMPLED_DOCUMENTS = 256
-"""Documents that are looked at, spread over the text by name."""
+"""The maximum number of documents in a fingerprint. They are sampled evenly across the dataset."""
 
 PREFIX_BYTES = 4096
 
 RESTORE_DATASET_HINT = (
-    "This node was told to train on it, and trains on nothing else: put it back, or say with --data what to train on."
+    "This node is configured to train on that dataset and will not use another. Restore it, or choose one with --data."
 )
 
 
 class DatasetFingerprint(msgspec.Struct, frozen=True):
-    """A text as it was when a node last trained on it."""
+    """A compact description of the dataset that a node last trained on."""
 
     data: str
-    """Where it lay, as in the settings."""
+    """The dataset's path, as in `NodeConfig.data`."""
     num_bytes: int
     prefix_hashes: Mapping[str, tuple[int, str]]
-    """By document: how many of its first bytes were looked at, and their hash."""
+    """The length and hash of each sampled document's first bytes, by document name."""
 
     @classmethod
     def from_corpus(cls, data: str, corpus: Corpus) -> DatasetFingerprint:
-        """The text as it is now."""
+        """Compute the fingerprint of `corpus`, which was loaded from the path `data`."""
         documents = _index_documents(corpus)
         sampled = islice(documents.items(), 0, None, -(-len(documents) // MAX_SAMPLED_DOCUMENTS))
         prefixes = {name: bytes(text[:PREFIX_BYTES]) for name, text in sampled}
-        return cls(
-            data, count_bytes(corpus), {name: (len(text), _hash_prefix(text)) for name, text in prefixes.items()}
-        )
+        hashes = {name: (len(prefix), _hash_prefix(prefix)) for name, prefix in prefixes.items()}
+        return cls(data, count_bytes(corpus), hashes)
 
     def has_same_content(self, other: DatasetFingerprint | None) -> bool:
-        """Wherever the two lie."""
+        """Return whether both fingerprints are equal apart from their paths."""
         return other is not None and (self.num_bytes, self.prefix_hashes) == (other.num_bytes, other.prefix_hashes)
 
     def matches(self, corpus: Corpus) -> bool:
-        """Whether at least half of it is there: the rest may have been changed."""
+        """Return whether at least half of the sampled documents are unchanged in `corpus`."""
         return 2 * len(self.find_changed(corpus)) <= len(self.prefix_hashes)
 
     def find_changed(self, corpus: Corpus) -> list[str]:
-        """Which documents are not there any more, or begin otherwise."""
+        """Return the sampled documents that are missing from `corpus` or begin differently."""
         documents = _index_documents(corpus)
         return [
             name
@@ -64,7 +64,7 @@ class DatasetFingerprint(msgspec.Struct, frozen=True):
 
 
 def _index_documents(corpus: Corpus) -> dict[str, Source]:
-    """By readable name. Of one that is cut, the part that it begins with."""
+    """Map document names to their text. A document split for the held-out set maps to its first part."""
     return {sanitize_name(document.name): document.text for document in (*corpus.held_out, *corpus.train)}
 
 
@@ -73,9 +73,10 @@ def _hash_prefix(text: bytes) -> str:
 
 
 def count_bytes(corpus: Corpus) -> int:
+    """Return the size of the whole dataset, including its held-out part."""
     return sum(len(document.text) for document in (*corpus.train, *corpus.held_out))
 
 
 def sanitize_name(name: str) -> str:
-    """The name of a document, whose bytes may be no text."""
+    """Replace the bytes of a document's name that are not valid UTF-8."""
     return name.encode(errors="surrogateescape").decode(errors="replace")

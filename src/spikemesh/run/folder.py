@@ -1,19 +1,20 @@
-"""A node's folder: what a run is to the person who takes part in it.
+"""Read and write the files in a node's folder.
 
-genesis.msgpack     the run's immutable description; its hash is the run's id
-identity.key        this volunteer's secret key
-identity-*.signed   what that key has signed, by its id; a key without it signs no more
-identity-*.key      earlier keys, which no node uses
-node.sqlite blobs/  the store
-author/             what trains here: its own state, per published round
-peers.json          where other nodes were last seen
-pause.json          that it is told to train no more for now; not there while it may
-settings.toml       what the volunteer said once; for people to read and change
-text.json           how the text began that was trained on last, by which it is known again
-ticket              what others join with, while the node runs
-status.json         the node's statistics, twice a second
-events.jsonl        what happened to the node, 8 MB; as much of what was before in events.older.jsonl
-model.safetensors   the merged model, renewed every minute and at the end
+genesis.msgpack     The run's immutable description. Its hash is the run's ID.
+config.toml         The node's saved options, which users may edit.
+identity.key        The node's secret signing key.
+identity-*.signed   The signing log of each key. A key without its log can no longer sign.
+identity-*.key      Retired keys.
+node.sqlite blobs/  The store (see `spikemesh.store`).
+optimizer/          The local training state, saved with each published round.
+dataset.json        The fingerprint of the dataset that the node last trained on.
+peers.json          The last known addresses of other nodes.
+port                The port that the node last listened on.
+pause.json          Exists while a pause has been requested.
+ticket              The node's ticket. Exists while the node is running.
+status.json         The node's statistics, updated twice a second.
+events.jsonl        The event log, rotated to events.older.jsonl at 8 MiB.
+model.safetensors   The merged model, refreshed every minute and at shutdown.
 """
 
 from __future__ import annotations
@@ -49,32 +50,35 @@ class _StoredPeer(msgspec.Struct, frozen=True):
 
 
 class RunFolder:
+    """The folder that holds one node's state. Creating this object does not touch the disk."""
+
     def __init__(self, path: Path) -> None:
         self.path = path
 
     @classmethod
     def open_existing(cls, path: Path) -> RunFolder:
-        """`TicketError` unless `path` is a node's folder, of a run that this version takes part in."""
+        """Return the folder at `path`. Raise `TicketError` unless it holds a run in a supported format."""
         folder = cls(path)
         if not path.exists():
             raise TicketError(
-                f"there is no folder {path}{suggest_run_folder(path)}. Make a run there with `spikemesh init {quote_path(path)}`."
+                f"there is no folder {path}{suggest_run_folder(path)}. Create a run there with "
+                f"`spikemesh init {quote_path(path)}`."
             )
         if not folder.has_genesis:
             raise TicketError(
-                f"{path} is not a run's folder: it has no genesis.msgpack. Make a run with "
-                f"`spikemesh init {quote_path(path)}`, or join one with the ticket that a volunteer gave you."
+                f"{path} is not a run's folder: it has no genesis.msgpack. Create a run with "
+                f"`spikemesh init {quote_path(path)}`, or join one with a ticket from another volunteer."
             )
-        with contextlib.suppress(StoreCorrupt):  # whoever needs a damaged one says so
+        with contextlib.suppress(StoreCorrupt):  # Damage is reported later, by the code that needs the genesis.
             folder.read_genesis()
         return folder
 
     def require_new(self) -> None:
-        """`TicketError` if there is a run in the folder already."""
+        """Raise `TicketError` if the folder already holds a run."""
         if self.has_genesis:
             raise TicketError(
-                f"{self.path} already holds a run. Start its node with `spikemesh join {quote_path(self.path)}`, or choose "
-                "another folder."
+                f"{self.path} already holds a run. Start its node with `spikemesh join {quote_path(self.path)}`, or "
+                "choose another folder."
             )
 
     @property
@@ -99,11 +103,11 @@ class RunFolder:
 
     @property
     def is_running(self) -> bool:
-        """Whether a node, or another program that needs the folder for itself, runs here now."""
+        """Whether a node, or another command that needs exclusive access, holds the folder's lock."""
         return is_locked(self.path)
 
     def read_genesis(self) -> Genesis:
-        """`TicketError` if another version has made it, `StoreCorrupt` if it is damaged."""
+        """Read the genesis. Raise `TicketError` for an unsupported format and `StoreCorrupt` for damage."""
         with os_errors("reading", self.genesis_path):
             data = self.genesis_path.read_bytes()
         try:
@@ -122,7 +126,7 @@ class RunFolder:
         return compute_run_id(self.read_genesis())
 
     def read_peers(self) -> tuple[PeerAddress, ...]:
-        """Where others were last seen. Only hints, so a damaged file is no peers."""
+        """Return the last known peer addresses. They are only hints, so a damaged file counts as empty."""
         with contextlib.suppress(OSError, msgspec.DecodeError, ValueError):
             stored = msgspec.json.decode((self.path / "peers.json").read_bytes(), type=list[_StoredPeer])
             return tuple(
@@ -136,30 +140,30 @@ class RunFolder:
         write_file_atomic(self.path / "peers.json", msgspec.json.encode(stored))
 
     def read_config(self) -> NodeConfig:
-        """What was said to this node. `StoreError` if somebody wrote what cannot be."""
+        """Return the node's saved options. Raise `StoreError` if `config.toml` is invalid."""
         return read_node_config(self.path)
 
     def write_config(self, config: NodeConfig) -> None:
         write_node_config(self.path, config)
 
     def read_pause(self) -> Pause | None:
-        """What the node was told that it is to train no more for now; None if it may."""
+        """Return the requested pause that is in effect now, or None."""
         return read_pause(self.path, time.time())
 
     def write_pause(self, pause: Pause | None) -> None:
         write_pause(self.path, pause)
 
     def read_fingerprint(self) -> DatasetFingerprint | None:
-        """What was trained on last; None for nothing, or where that is damaged."""
+        """Return the fingerprint of the last dataset, or None if it is missing or damaged."""
         with contextlib.suppress(OSError, msgspec.DecodeError):
-            return msgspec.json.decode((self.path / "text.json").read_bytes(), type=DatasetFingerprint)
+            return msgspec.json.decode((self.path / "dataset.json").read_bytes(), type=DatasetFingerprint)
         return None
 
     def write_fingerprint(self, fingerprint: DatasetFingerprint) -> None:
-        write_file_atomic(self.path / "text.json", msgspec.json.encode(fingerprint))
+        write_file_atomic(self.path / "dataset.json", msgspec.json.encode(fingerprint))
 
     def read_port(self) -> int:
-        """The port that this node had the last time, which others remember; 0 for none."""
+        """Return the port of the last start, which peers may still remember, or 0 if it is unknown."""
         with contextlib.suppress(OSError, ValueError):
             last = int((self.path / "port").read_text())
             return last if 0 < last < 1 << 16 else 0
@@ -170,7 +174,7 @@ class RunFolder:
         write_file_atomic(self.path / "port", port.encode())
 
     def read_statistics(self) -> NodeStatistics | None:
-        """The last statistics that the node wrote here; None before it ran."""
+        """Return the node's latest statistics, or None if it has never run."""
         return read_statistics(self.path)
 
     def write_statistics(self, statistics: NodeStatistics) -> None:
@@ -178,7 +182,11 @@ class RunFolder:
 
 
 class FolderCleanup:
-    """Of looking for a run, in a folder that was empty or not there. It is so again after it if none was found."""
+    """A context manager that undoes a failed attempt to create or join a run.
+
+    If the folder was empty or missing when this object was created, and has no genesis on exit, it is restored to that
+    state.
+    """
 
     def __init__(self, folder: RunFolder) -> None:
         self._folder = folder

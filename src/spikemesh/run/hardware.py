@@ -1,4 +1,4 @@
-"""What a result was measured on."""
+"""Describe the machine and the software versions that a result was measured on."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from spikemesh.system import read_proc
 
 
 class Hardware(msgspec.Struct, frozen=True, kw_only=True):
-    """What the run ran on. `memory_bytes` is the machine's, `python` and `torch` are versions."""
+    """A machine's CPU model, core count and total memory, with its Python and torch versions."""
 
     cpu: str
     cores: int
@@ -22,7 +22,7 @@ class Hardware(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def detect_hardware() -> Hardware:
-    """This machine and the versions that numbers depend on."""
+    """Return a description of this machine."""
     return Hardware(
         cpu=_read_cpu_name(),
         cores=os.cpu_count() or 1,

@@ -1,4 +1,8 @@
-"""Whose key a node's folder has, and when it gets another one."""
+"""Load a node's signing key, and replace it when it can no longer be used safely.
+
+Each key has a *signing log* of the sequence numbers that it has used. Without the log, the node could sign a number
+twice, which excludes both contributions from the model. A key whose log is lost is therefore retired.
+"""
 
 from __future__ import annotations
 
@@ -11,51 +15,57 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.store import Store
 
 FOUNDER_WARNING = (
-    "Only the founder's key can take back what others contributed and settle alone whose sum is right, and nobody can "
-    "do that in this run any more once it is given up. Say --not-founder to go on as a new volunteer; the old key is "
-    "kept beside the new one."
+    "Only the founder's key can retract other volunteers' contributions and vouch for a snapshot on its own. Once it "
+    "is replaced, nobody in this run can do either. Pass --give-up-founder to continue as a new volunteer; the old key "
+    "file is kept next to the new one."
 )
 
 
 class IdentityRenewed(Event, frozen=True):
-    """The volunteer has a new identity, since nobody knows which numbers the old one has signed."""
+    """The node has a new key, because the signing log of its old key was lost."""
 
     is_important: ClassVar[bool] = True
     old_key_file: str
 
     def __str__(self) -> str:
         return (
-            "this volunteer has a new identity, because the list of what its old key had signed is lost; what others "
-            f"hold of it counts as before, and the key is kept as {self.old_key_file}"
+            "this node has a new identity, because the signing log of its old key was lost. Its earlier contributions "
+            f"on other nodes remain valid, and the old key is saved as {self.old_key_file}"
         )
 
 
-def open_signer(folder: RunFolder, events: EventBus, *, not_founder: bool) -> Signer:
-    """Who signs for this node: the folder's key or, where its list is lost, a new one.
+def open_signer(folder: RunFolder, events: EventBus, *, give_up_founder: bool) -> Signer:
+    """Return a signer for the folder's key, or for a new key if the signing log is lost.
 
-    `StoreError` if that would give up the founder's key, or one that may be it, and nobody said `not_founder`.
+    Raises:
+        StoreError: If this would replace a key that is, or may be, the founder's, and `give_up_founder` is false.
     """
     identity = Identity.load_or_create(folder.path)
     signer = Signer.open(folder.path, identity)
     if signer is None:
-        reason = f"The list of what {folder.path / 'identity.key'} has signed is lost, so that key signs no more."
-        old_key_path, identity = _replace_identity(folder, identity, reason, not_founder=not_founder)
+        reason = f"The signing log of {folder.path / 'identity.key'} is lost, so that key can no longer sign."
+        old_key_path, identity = _replace_identity(folder, identity, reason, give_up_founder=give_up_founder)
         events.emit(IdentityRenewed(old_key_file=old_key_path.name))
         signer = Signer.create(folder.path, identity)
     return signer
 
 
-def renew_identity(folder: RunFolder, *, not_founder: bool = False) -> tuple[Path, Identity]:
-    """Give the node of this folder a new identity; returns where the old key is kept, and the new one.
+def renew_identity(folder: RunFolder, *, give_up_founder: bool = False) -> tuple[Path, Identity]:
+    """Replace the key of the node in `folder`.
 
-    `StoreBusy` while the node runs, `StoreError` for the founder's key if nobody said `not_founder`.
+    Returns:
+        The path where the old key was saved, and the new identity.
+
+    Raises:
+        StoreBusy: If the node is running.
+        StoreError: If the key is the founder's and `give_up_founder` is false.
     """
     with Store.open(folder.path, create=False):
-        return _replace_identity(folder, Identity.load_or_create(folder.path), "", not_founder=not_founder)
+        return _replace_identity(folder, Identity.load_or_create(folder.path), "", give_up_founder=give_up_founder)
 
 
-def _replace_identity(folder: RunFolder, old: Identity, reason: str, *, not_founder: bool) -> tuple[Path, Identity]:
-    if not not_founder and (not folder.has_genesis or folder.read_genesis().founder == old.id):
-        whose = "It is the key" if folder.has_genesis else "It may be the key"
-        raise StoreError(f"{reason} {whose} of this run's founder. {FOUNDER_WARNING}".strip())
+def _replace_identity(folder: RunFolder, old: Identity, reason: str, *, give_up_founder: bool) -> tuple[Path, Identity]:
+    if not give_up_founder and (not folder.has_genesis or folder.read_genesis().founder == old.id):
+        verb = "is" if folder.has_genesis else "may be"
+        raise StoreError(f"{reason} This {verb} the key of the run's founder. {FOUNDER_WARNING}".strip())
     return old.back_up(folder.path), Identity.create(folder.path)

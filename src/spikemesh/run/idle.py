@@ -1,8 +1,8 @@
-"""Whether others use this machine, as far as its processors tell.
+"""Detect whether other programs are using the CPU, for `--only-idle`. This works only on Linux.
 
-Linux says how long its processors have worked for whom. What is taken off that is this program's own work, and all that
-gives way to others (nice): a backup, or another volunteer's node. A mouse that moves or a film that the graphics card
-plays cost the processors next to nothing, and are not seen.
+The load is the total CPU time in `/proc/stat`, minus that of this process and of low-priority (niced) processes such as
+a backup or another volunteer's node. Activity that needs almost no CPU, such as moving the mouse or playing a video on
+the GPU, is not detected.
 """
 
 from __future__ import annotations
@@ -16,40 +16,38 @@ from pathlib import Path
 from spikemesh.node import Clock
 
 SAMPLE_PERIOD_S = 10.0
-"""Of which the mean is taken."""
+"""The interval over which the load is averaged."""
 
 BUSY_CORES = 0.25
-"""More than that, and somebody uses the machine. What a desktop does by itself takes a tenth of a processor."""
+"""The load, in cores, above which the machine is busy. An unused desktop takes about 0.1 cores."""
 
 QUIET_S = 60.0
-"""So long nobody has used it before it counts as idle."""
+"""How long the load must stay low before the machine counts as idle again."""
 
 STAT, TASKS = Path("/proc/stat"), Path("/proc/self/task")
 
 
 def check_idle_supported(only_idle: bool) -> bool:
-    """`is_wanted` itself. `ValueError` where nobody can tell whether the machine is idle."""
+    """Return `only_idle`, or raise `ValueError` if it is true on a system without idle detection."""
     if only_idle and not STAT.is_file():
-        raise ValueError(
-            "this system does not say what its processors do (/proc/stat, which only Linux has), so nobody knows when "
-            "it is idle. Name --hours instead"
-        )
+        raise ValueError("idle detection needs /proc/stat, which only Linux provides. Use --hours instead")
     return only_idle
 
 
 def read_other_cpu_s() -> float:
-    """Processor seconds since the machine started that went to other programs, but for those that give way."""
+    """Return the CPU seconds that other programs have used since boot, excluding niced user time."""
     user, _nice, system, _idle, _waiting, irq, soft_irq, *_ = map(int, STAT.read_text().split("\n", 1)[0].split()[1:])
     own = 0
     for task in TASKS.iterdir():
-        with suppress(OSError):  # a thread may end just now
+        with suppress(OSError):  # The thread may have exited since it was listed.
             fields = (task / "stat").read_text().rpartition(")")[2].split()
+            # Fields 11, 12 and 16 are utime, stime and nice. The user time of niced threads is not part of `user`.
             own += int(fields[12]) + (int(fields[11]) if int(fields[16]) <= 0 else 0)
     return (user + system + irq + soft_irq - own) / os.sysconf("SC_CLK_TCK")
 
 
 class IdleDetector:
-    """Looks at most every ten seconds, however often it is asked."""
+    """Samples the CPU load at most once per `SAMPLE_PERIOD_S`, however often it is queried."""
 
     def __init__(self, clock: Clock, read_cpu_s: Callable[[], float] = read_other_cpu_s) -> None:
         self._clock, self._read_cpu_s = clock, read_cpu_s
@@ -57,7 +55,7 @@ class IdleDetector:
         self._busy_until_s = -math.inf
 
     def is_busy(self) -> bool:
-        """Whether others use the machine, or did a minute ago. Nobody knows before the first ten seconds are over."""
+        """Return whether the machine was busy within the last `QUIET_S`. False until the first sample."""
         now_s = self._clock.monotonic_s()
         if (elapsed_s := now_s - self._sampled_at_s) >= SAMPLE_PERIOD_S:
             cpu_s = self._read_cpu_s()

@@ -1,4 +1,4 @@
-"""Taking part in a run: where a ticket or a folder leads, and what a node does from its start to its end."""
+"""Join a run in two steps: `prepare_join` validates the inputs, then `run_node` runs the node until it stops."""
 
 from __future__ import annotations
 
@@ -24,16 +24,18 @@ from spikemesh.run.volunteer import TrainingSetup, load_dataset
 
 @dataclass(frozen=True, kw_only=True)
 class JoinPlan:
-    """Where a node lives, how it takes part, and whom it asks first: nobody where it goes on with what it has."""
+    """Everything that `run_node` needs, validated by `prepare_join`."""
 
     folder: RunFolder
     config: NodeConfig
     contact: Contact | None
+    """The run ID and the peer from the ticket. None when resuming from an existing folder."""
     training: TrainingSetup | None
-    not_founder: bool = False
-    """The founder's key may give way to a new one, if it has to."""
+    """None if the node does not train."""
+    give_up_founder: bool = False
+    """Whether the founder's key may be replaced if it can no longer sign."""
     cleanup: FolderCleanup | None = None
-    """Of a newcomer, to be removed where no run is found."""
+    """Removes the files of a joining node if the run cannot be found."""
 
 
 def prepare_join(
@@ -42,17 +44,26 @@ def prepare_join(
     options: Mapping[str, object],
     *,
     loop: TrainingLoop | None = None,
-    not_founder: bool = False,
+    give_up_founder: bool = False,
     progress: Progress = SILENT,
 ) -> JoinPlan:
-    """From a ticket, or the folder of a run made or joined before. `TicketError` if it is neither.
+    """Resolve the node's folder and options and load its dataset, without writing files or using the network.
 
-    What is `said` goes before what the ticket says, and that before what the folder remembers (`Settings`). The text is
-    looked at: `DataError`. Nothing is written or dialled. Without `folder`, a ticket leads to runs/ and the run's id.
+    Args:
+        run: A ticket, or the folder of a run that was created or joined before.
+        folder: The node's folder when `run` is a ticket. None means `runs/` plus the start of the run's ID.
+        options: Values by their name in `config.toml`. They take precedence over the ticket's relay, which takes
+            precedence over the saved options.
+        loop: A custom training loop to use instead of the built-in one.
+        give_up_founder: Whether the founder's key may be replaced if it can no longer sign.
+        progress: Receives the progress of loading the dataset.
+
+    Raises:
+        TicketError: If `run` is neither a usable ticket nor a run's folder.
+        DataError: If the dataset cannot be used.
     """
-    if missing_packages(
-        "node"
-    ):  # then nobody can look what the folder says, so whoever may need more is told all at once
+    if missing_packages("node"):
+        # The saved options cannot be read without these packages, so list every extra that might be needed.
         require_extras("node", *(["train"] if options.get("train", True) else []))
     contact = cleanup = None
     if (path := find_folder(run)) is not None:
@@ -62,34 +73,32 @@ def prepare_join(
         run_id, peer, ticket_buckets = decode_ticket(str(check_ticket_prefix(run)))
         contact, run_folder = (run_id, to_peer_address(peer)), RunFolder(folder or Path("runs") / run_id.hex()[:12])
         if run_folder.has_genesis and run_folder.read_run_id() != run_id:
-            raise TicketError(f"{run_folder.path} belongs to another run than this ticket. Choose another --folder.")
+            raise TicketError(f"{run_folder.path} holds a different run than the ticket's. Choose another --folder.")
         relay = check_relay(peer.relay_url)
-        config = run_folder.read_config().with_options(
-            {"bucket": ticket_buckets, **({"relay": relay} if relay else {})}
-        )
+        ticket_options = {"bucket": ticket_buckets, **({"relay": relay} if relay else {})}
+        config = run_folder.read_config().with_options(ticket_options)
         cleanup = FolderCleanup(run_folder)
     config = config.with_options(options)
     if contact is not None and not (contact[1].addresses or config.relay or config.bucket):
         raise TicketError(
-            "this ticket names nobody to ask: its run lies in a bucket that everybody names for themselves, "
-            "such as a folder on a shared disk. Ask where it is, and join with --bucket and its path or URL."
+            "this ticket contains no address: its run is in a bucket whose path differs between machines, such as a "
+            "folder on a shared disk. Ask where the bucket is, and pass its path or URL with --bucket."
         )
     training = None
     if config.train or loop is not None:
         require_extras("train")
         if config.data:
             check_separate_folders(run_folder.path, decode_path(config.data))
-        fingerprint = run_folder.read_fingerprint()
-        training = load_dataset(
-            TrainingSetup(config=config, loop=loop, fingerprint=fingerprint, is_data_explicit="data" in options),
-            progress,
+        setup = TrainingSetup(
+            config=config, loop=loop, fingerprint=run_folder.read_fingerprint(), is_data_explicit="data" in options
         )
+        training = load_dataset(setup, progress)
     return JoinPlan(
         folder=run_folder,
         config=config,
         contact=contact,
         training=training,
-        not_founder=not_founder,
+        give_up_founder=give_up_founder,
         cleanup=cleanup,
     )
 
@@ -100,10 +109,14 @@ async def run_node(
     until: Callable[[Coroutine[None, None, None]], Awaitable[None]],
     listeners: Sequence[Listener] = (),
 ) -> None:
-    """Run the node, and train if it was told to. Whatever the disk raises ends it; peers cannot.
+    """Run a node until it is stopped, then export the merged model if it trained, and shut down cleanly.
 
-    `until` runs the work that it is given, cancels it when it is time to leave, and returns; then the node leaves in
-    order, with the merged model written. What happens meanwhile is told to `listeners`.
+    A disk error stops the node and is raised. Nothing that a peer does can stop it.
+
+    Args:
+        plan: The result of `prepare_join`.
+        until: A function that runs the node's main coroutine. To stop the node, it cancels that coroutine and returns.
+        listeners: Callbacks that receive the node's events.
     """
     contact, training = plan.contact, plan.training
     async with open_node(
@@ -111,7 +124,7 @@ async def run_node(
         plan.config,
         contact=contact,
         listeners=listeners,
-        not_founder=plan.not_founder,
+        give_up_founder=plan.give_up_founder,
         cleanup=plan.cleanup,
     ) as session:
         await until(_run_tasks(session, contact, training))
@@ -124,7 +137,7 @@ async def run_node(
 
 
 class _TimeLimit(Exception):
-    """The node has taken part for as long as it was told."""
+    """Raised to cancel the node's tasks when the `--for` duration has passed."""
 
 
 async def _enforce_time_limit(session: NodeSession) -> None:
@@ -151,12 +164,8 @@ async def _run_tasks(session: NodeSession, contact: Contact | None, training: Tr
                 await volunteer.run()
                 await asyncio.to_thread(training_side.export_model, session)
                 if session.signer.foreign_seq is None:
-                    session.node.events.emit(
-                        TrainingFinished(
-                            folder=str(session.folder.path),
-                            num_own_contributions=session.statistics().num_own_contributions,
-                        )
-                    )
-            await asyncio.Event().wait()
+                    folder, num_own = str(session.folder.path), session.statistics().num_own_contributions
+                    session.node.events.emit(TrainingFinished(folder=folder, num_own_contributions=num_own))
+            await asyncio.Event().wait()  # Keep serving peers until canceled.
     except* _TimeLimit:
         session.node.events.emit(TimeLimitReached(duration=session.config.duration))

@@ -1,6 +1,7 @@
-"""The merged model as a file: plain safetensors with every weight in full, zeros where there is no synapse.
+"""Save and load the merged model as a plain safetensors file.
 
-The file says what model it is, so it can be read back, merged with others or not, without the run's folder.
+Weight matrices are stored densely, with zeros where the sparsity mask removes a weight. The metadata contains the
+model's config, so the file can be loaded without the run's folder, even after merging it with other such files.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import json
 from collections.abc import Mapping
 from contextlib import closing
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -30,6 +32,7 @@ from spikemesh.files import write_file_atomic
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.config.parsing import suggest_run_folder
 from spikemesh.system import available_memory_bytes
+from spikemesh.units import format_bytes
 
 if TYPE_CHECKING:
     from spikemesh.inference import Datastore, EventEngine
@@ -39,36 +42,42 @@ if TYPE_CHECKING:
 Tensors = Mapping[str, npt.NDArray[Any]]
 
 DIGEST_KEY = "digest"
+NOT_EXPORTED_YET = "does not exist yet. It appears within a minute after a node starts training in this folder."
 CALIBRATED_KEY = "spikemesh.calibrated"
-"""In a file's metadata: the factor on the thresholds of each population, as JSON."""
+"""The metadata key for a JSON object with the factor that calibration applied to each population's thresholds."""
 
 
 def read_model_config(genesis: Genesis) -> ModelConfig:
-    """What model the run trains. `InvalidData` if this version has none of its family, or lays it out otherwise."""
-    from spikemesh.models import read_config
+    """Return a run's model config. Raise `InvalidData` if its family or its layout is not supported."""
+    from spikemesh.models import parse_model_config
 
-    config = read_config(genesis.family, genesis.model)
-    if config.graph.table() != genesis.tensors:
-        raise InvalidData("the run's layout is not that of its model: the genesis was made by another version")
+    config = parse_model_config(genesis.family, genesis.model)
+    if config.graph.tensor_specs() != genesis.tensors:
+        raise InvalidData("the run's tensor layout does not match its model config; another version created the run")
     return config
 
 
 def build_model(genesis: Genesis, initial_weights: Tensors) -> SpikingLM:
-    """The run's model with the weights it started with. `InvalidData` if start and genesis do not fit together."""
-    from spikemesh.models import model_from_tensors
+    """Build the run's model with its initial weights. Raise `InvalidData` if they do not fit the genesis."""
+    from spikemesh.models import model_from_flat_tensors
     from spikemesh.snn import prefers_sparse
 
-    return model_from_tensors(read_model_config(genesis), initial_weights, sparse=prefers_sparse())
+    return model_from_flat_tensors(read_model_config(genesis), initial_weights, sparse=prefers_sparse())
 
 
 def save_model(
     path: Path, genesis: Genesis, initial_weights: Tensors, theta: npt.NDArray[np.float32], digest: bytes
 ) -> None:
-    """Write the merged weights `theta` [A] as a model file, with the digest of the sum it was made from.
+    """Write a model file atomically. Tensors are expanded as they are written, so little extra memory is needed.
 
-    Each tensor is written in full as it is made, so this takes little memory beside `theta`.
+    Args:
+        path: The file to write.
+        genesis: The run's description, which defines the tensors.
+        initial_weights: The run's initial tensors, which include the sparsity masks.
+        theta: The merged weights as a flat vector of all trainable parameters.
+        digest: The digest of the accumulator that `theta` was computed from. It is stored in the metadata.
     """
-    from spikemesh.models import model_metadata
+    from spikemesh.models import build_model_metadata
 
     ends = np.cumsum([tensor.num_coordinates for tensor in genesis.tensors])
     tensors = dict[str, npt.NDArray[np.float32] | LazyTensor]()
@@ -78,12 +87,12 @@ def save_model(
             tensors[tensor.name] = LazyTensor(theta.dtype, tensor.shape, make)
         else:
             tensors[tensor.name] = values.reshape(tensor.shape)
-    metadata = {DIGEST_KEY: digest.hex(), **model_metadata(read_model_config(genesis))}
+    metadata = {DIGEST_KEY: digest.hex(), **build_model_metadata(read_model_config(genesis))}
     write_file_atomic(path, iter_tensor_file_parts(tensors, metadata))
 
 
 def read_saved_digest(path: Path) -> str | None:
-    """Of the sum that the model file there was made from; None if there is none that can be read."""
+    """Return the accumulator digest stored in a model file, or None if it cannot be read."""
     from spikemesh.checkpoint import open_checkpoint
 
     try:
@@ -94,116 +103,131 @@ def read_saved_digest(path: Path) -> str | None:
 
 
 def read_model(source: Path) -> tuple[ModelConfig, Tensors]:
-    """The model of a run's folder, or of any file that describes it: `save_model`'s, or a merge of such. No torch.
+    """Read a model's config and dense tensors without importing torch.
 
-    `TicketError` if there is none, `InvalidData` if a file holds something else.
+    Args:
+        source: A run's folder, a file written by `save_model`, or a merge of such files.
+
+    Raises:
+        TicketError: If `source` does not exist, or the run has not exported a model yet.
+        InvalidData: If the file does not contain a spikemesh model.
     """
     from spikemesh.models import config_from_file
 
     if not source.exists():
-        raise TicketError(f"there is no model file and no run's folder {source}{suggest_run_folder(source)}.")
+        raise TicketError(f"there is no model file or run folder at {source}{suggest_run_folder(source)}.")
     if not source.is_file():
-        from spikemesh.run.folder import RunFolder  # loads the network's rooms
+        from spikemesh.run.folder import RunFolder  # Imported late, because it loads the networking code.
 
         run = RunFolder.open_existing(source)
         if not run.model_path.is_file():
-            raise TicketError(
-                f"{run.model_path} is not there yet: it appears a minute after a volunteer has started in this folder."
-            )
+            raise TicketError(f"{run.model_path} {NOT_EXPORTED_YET}")
         return read_model_config(run.read_genesis()), read_tensor_file(run.model_path.read_bytes())
     data = source.read_bytes()
     try:
         tensors = read_weights(data)
         config = config_from_file(tensors, read_metadata(data))
-        config.graph.check(tensors)
+        config.graph.validate_tensors(tensors)
     except InvalidData as error:
-        raise InvalidData(f"{source} holds no model that can be used: {error}") from error
+        raise InvalidData(f"{source} does not contain a usable model: {error}") from error
     return config, tensors
 
 
 def make_inference_model(
     config: ModelConfig, tensors: Tensors, weights: Literal["float", "int8", "int4"] = "float"
 ) -> SpikingLM | EventEngine:
-    """What writes text: event by event where the kernels are compiled or weights are to be rounded, else torch."""
+    """Return the event-driven engine, or the torch module for float weights without compiled kernels."""
     from spikemesh.kernels import native
 
     if native is None and weights == "float":
         require_extras("train")
-        from spikemesh.models import model_from_dense
+        from spikemesh.models import model_from_dense_tensors
 
-        return model_from_dense(config, tensors)
+        return model_from_dense_tensors(config, tensors)
     from spikemesh.inference import EventEngine
 
     return EventEngine(config, tensors, weights=weights)
 
 
 def get_default_temperature(*, has_datastore: bool) -> float:
-    """For text that is drawn. What a datastore says is heard above what a model might say only if that is lower."""
+    """Return the default sampling temperature. Retrieved text prevails only at a low temperature."""
     return 0.2 if has_datastore else 0.7
 
 
 def build_datastore(corpus: Corpus, progress: Progress = SILENT) -> Datastore:
-    """All of a text for a model to recall from, with line ends as models write them. `DataError` if it is too long."""
+    """Index a whole dataset for retrieval during generation. Line endings are normalized to LF, which models generate.
+
+    Raises:
+        DataError: If the index would not fit in the available memory.
+    """
     from spikemesh.inference import Datastore
 
-    texts = [document.text for document in sorted((*corpus.train, *corpus.held_out), key=lambda one: one.name)]
+    texts = [document.text for document in sorted((*corpus.train, *corpus.held_out), key=attrgetter("name"))]
     num_bytes = sum(map(len, texts))
-    max_bytes = min(Datastore.MOST_BYTES, available_memory_bytes() // Datastore.BYTES_EACH)
+    max_bytes = min(Datastore.MAX_BYTES, available_memory_bytes() // Datastore.PEAK_MEMORY_PER_BYTE)
     if num_bytes > max_bytes:
         raise DataError(
-            f"expected at most {max_bytes >> 20} MiB of text to recall from, by the memory that is free, got "
-            f"{num_bytes >> 20}; give a part of it"
+            f"the datastore text is {format_bytes(num_bytes)}, but the available memory allows at most "
+            f"{format_bytes(max_bytes)}; use a smaller part of it"
         )
-    progress.begin("sorting the text to recall from", 0)
+    progress.begin("indexing the datastore", 0)
     return Datastore(b"".join(map(bytes, texts)).replace(b"\r\n", b"\n"))
 
 
 def load_model(path: Path, genesis: Genesis) -> SpikingLM:
-    """The model that `save_model` wrote."""
-    from spikemesh.models import model_from_dense
+    """Load a run's exported model as a torch module."""
+    from spikemesh.models import model_from_dense_tensors
     from spikemesh.snn import prefers_sparse
 
     if not path.is_file():
-        raise TicketError(f"{path} is not there yet: it appears a minute after a volunteer has started in this folder.")
+        raise TicketError(f"{path} {NOT_EXPORTED_YET}")
     tensors = read_tensor_file(path.read_bytes())
-    return model_from_dense(read_model_config(genesis), tensors, sparse=prefers_sparse())
+    return model_from_dense_tensors(read_model_config(genesis), tensors, sparse=prefers_sparse())
 
 
 def load_model_file(path: Path) -> SpikingLM:
-    """The model of `read_model`, as a module."""
-    from spikemesh.models import model_from_dense
+    """Load a model file or a run's folder as a torch module. See `read_model`."""
+    from spikemesh.models import model_from_dense_tensors
     from spikemesh.snn import prefers_sparse
 
-    return model_from_dense(*read_model(path), sparse=prefers_sparse())
+    return model_from_dense_tensors(*read_model(path), sparse=prefers_sparse())
 
 
 def calibrate_model_file(
     path: Path, parents: Mapping[Path, float], data: Path | None, progress: Progress = SILENT
 ) -> CalibrationReport:
-    """Refit the thresholds in the merged model file `path`: to its parents' mean firing rates, by their weights, on
-    training text of `data` (None: the standard library). Everything else in the file keeps its bits.
+    """Rescale the firing thresholds in a merged model file, so that its spike rates match those of its source models.
 
-    Models are read one after the other. `InvalidData` if one of the files holds none of ours; `path` is then as it was.
+    All other tensors stay bit-identical. The source models are loaded one at a time.
+
+    Args:
+        path: The merged model file, which is replaced atomically.
+        parents: The merge weight of each source model file. The target rates are the weighted mean of their rates.
+        data: The dataset on whose training part the rates are measured. None uses Python's standard library.
+        progress: Receives progress updates.
+
+    Raises:
+        InvalidData: If a file does not contain a spikemesh model. `path` is then left unchanged.
     """
-    from spikemesh.models import dense_tensors, spike_rates
-    from spikemesh.train import Corpus, calibrate, calibration_tokens, mean_rates
+    from spikemesh.models import measure_spike_rates, to_dense_tensors
+    from spikemesh.train import Corpus, average_rates, calibrate, take_calibration_tokens
 
-    tokens = calibration_tokens(Corpus.load(data).train_text)
+    tokens = take_calibration_tokens(Corpus.load(data).train_text)
     progress.begin("measuring firing rates", len(parents), "models")
     rates = []
     for parent in parents:
-        rates.append(spike_rates(load_model_file(parent), tokens))
+        rates.append(measure_spike_rates(load_model_file(parent), tokens))
         progress.advance(1)
     model = load_model_file(path)
-    report = calibrate(model, mean_rates(rates, list(parents.values())), tokens, progress=progress)
-    factors = json.dumps({refit.name: refit.factor for refit in report.refits})
+    report = calibrate(model, average_rates(rates, list(parents.values())), tokens, progress=progress)
+    factors = json.dumps({refit.name: refit.factor for refit in report.populations})
     metadata = read_metadata(path.read_bytes()) | {CALIBRATED_KEY: factors}
-    write_file_atomic(path, write_tensors(dense_tensors(model), metadata))
+    write_file_atomic(path, write_tensors(to_dense_tensors(model), metadata))
     return report
 
 
 def read_calibrated_names(path: Path) -> frozenset[str]:
-    """The tensors of a checkpoint that `calibrate_model_file` has refitted; none if it was not calibrated."""
+    """Return the names of the tensors that `calibrate_model_file` changed in a checkpoint, if any."""
     from spikemesh.checkpoint import open_checkpoint
 
     with closing(open_checkpoint(path)) as checkpoint:

@@ -1,7 +1,7 @@
-"""When a volunteer's node does not train: it was told to pause, its hours are over, or others use the machine.
+"""Decide when training is paused: on request, outside the configured hours, or while the machine is busy.
 
-It goes on serving others. What it was told is a file in its folder, which any program may write at any time, and which
-is there when the node comes back.
+A paused node keeps serving its peers. A requested pause is stored as `pause.json` in the node's folder, so any process
+can set it at any time and it survives restarts.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ YEAR_3000_S = 32_503_680_000
 
 
 class Pause(msgspec.Struct, frozen=True):
-    """Since when, in seconds since 1970, and for how long; None is until somebody says otherwise."""
+    """A requested pause that starts at Unix time `since_s` and lasts `for_s` seconds, or until resumed if None."""
 
     since_s: Annotated[float, Meta(ge=0, lt=YEAR_3000_S)]
     for_s: Annotated[float, Meta(gt=0, le=MAX_DURATION_S)] | None = None
 
     def is_expired(self, now_s: float) -> bool:
-        """A clock that was set back by years must not make it last for years: it is over when nobody can tell."""
+        """Return whether the pause is over. Setting the clock far back also ends it, instead of prolonging it."""
         return self.for_s is not None and abs(now_s - self.since_s) >= self.for_s
 
     def describe(self, now_s: float) -> str:
-        """As it goes on after "paused"."""
+        """Return a phrase that follows the word "paused", such as `since 14:02 until 16:02`."""
         until = "" if self.for_s is None else f" until {format_timestamp(self.since_s + self.for_s, now_s)}"
         return f"since {format_timestamp(self.since_s, now_s)}{until}"
 
 
 def read_pause(folder: Path, now_s: float) -> Pause | None:
-    """What the node of this folder was told; None if it may train."""
+    """Return the pause that is in effect for the node in `folder`, or None."""
     with contextlib.suppress(OSError, msgspec.DecodeError):
         pause = msgspec.json.decode((folder / FILE_NAME).read_bytes(), type=Pause)
         return None if pause.is_expired(now_s) else pause
@@ -51,7 +51,7 @@ def read_pause(folder: Path, now_s: float) -> Pause | None:
 
 
 def write_pause(folder: Path, pause: Pause | None) -> None:
-    """None ends it."""
+    """Save a pause for the node in `folder`, or end the current one if `pause` is None."""
     path = folder / FILE_NAME
     if pause is not None:
         write_file_atomic(path, msgspec.json.encode(pause))
@@ -61,7 +61,7 @@ def write_pause(folder: Path, pause: Pause | None) -> None:
 
 
 class PausePolicy:
-    """All reasons of one node."""
+    """Combines the three reasons for pausing a node's training."""
 
     def __init__(
         self, folder: Path, hours: str = "", idle: IdleDetector | None = None, now_s: Callable[[], float] = time.time
@@ -69,10 +69,10 @@ class PausePolicy:
         self._folder, self._hours, self._idle, self._now_s = folder, parse_hours(hours) if hours else (), idle, now_s
 
     def get_reason(self) -> str:
-        """Why training pauses now, as it goes on after "paused"; empty while it does not. To be asked between steps."""
+        """Return a phrase that follows the word "paused", or "" if training may run. Call it between steps."""
         now_s = self._now_s()
         if (pause := read_pause(self._folder, now_s)) is not None:
             return pause.describe(now_s)
         if self._hours and (start := find_next_start(self._hours, now_s)) is not None:
             return f"until {start}"
-        return "while others use this machine" if self._idle is not None and self._idle.is_busy() else ""
+        return "while the machine is busy" if self._idle is not None and self._idle.is_busy() else ""

@@ -1,4 +1,4 @@
-"""One running node, from its folder: opens everything that a node is handed, and closes it in order."""
+"""Open a node from its folder: set up its store, identity, transport and ledger, and close them in order."""
 
 from __future__ import annotations
 
@@ -55,19 +55,19 @@ from spikemesh.transport import MeteredTransport, PeerAddress, RateLimiter
 STATUS_PERIOD_S = 0.5
 
 LONG_OFFLINE_S = 3600.0
-"""Who was away for less knows it."""
+"""The node logs how long it was offline only if that was longer than this."""
 
 BUCKET_THREADS = 4
-"""Of a bucket's own, so that one that hangs takes no thread from the node's disk."""
+"""Each bucket has its own thread pool, so that a hanging bucket cannot block the node's disk I/O."""
 
 SHARED_FOLDER_POLLING = BucketConfig(period_s=1.0, max_period_s=5.0)
 REMOTE_POLLING = BucketConfig(period_s=5.0, max_period_s=60.0)
-"""Looks into a remote bucket cost money: one listing per author and a few more."""
+"""Remote buckets are polled less often because requests cost money: a poll lists each author's folder."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class NodeSession:
-    """A node with what it was opened from. `start` holds the tensors the run began with."""
+    """A running node together with its folder, its config and the run's initial weights."""
 
     folder: RunFolder
     config: NodeConfig
@@ -77,9 +77,9 @@ class NodeSession:
     totals: LifetimeTotals
     relay: RelayMonitor
     deadline_s: float | None
-    """When it was told to leave, as `Clock.passed_s` counts."""
+    """The time at which the node stops, on the scale of `Clock.boottime_s`. None means no time limit."""
     export_lock: threading.Lock = field(default_factory=threading.Lock)
-    """Held while the merged model is written: a thread that is late must not replace a newer one."""
+    """Held while exporting the merged model, so that a slow export cannot overwrite a newer one."""
 
     @property
     def ticket(self) -> str:
@@ -88,18 +88,18 @@ class NodeSession:
     def statistics(self, volunteer: VolunteerLike | None = None) -> NodeStatistics:
         return msgspec.structs.replace(
             collect_statistics(self.node, self.totals, volunteer),
-            leaves_s=self.exit_in_s,
+            exit_in_s=self.exit_in_s,
             max_mbit=self.config.max_mbit,
-            relay_gone=self.relay.unreachable_url,
+            unreachable_relay=self.relay.unreachable_url,
         )
 
     @property
     def exit_in_s(self) -> float | None:
-        """How long it still takes part; None where nobody said."""
+        """The seconds until the time limit, or None if there is no limit."""
         return None if self.deadline_s is None else max(0.0, self.deadline_s - self.node.clock.boottime_s())
 
     async def write_status_forever(self, volunteer: VolunteerLike | None) -> None:
-        """Keep `status.json` and `peers.json` up to date, and leave the last word in them. What is new is an event."""
+        """Call `write_status` periodically and once more on exit, and emit any new alerts."""
         alerts = AlertMonitor(self.folder.path)
         try:
             while True:
@@ -108,9 +108,10 @@ class NodeSession:
                     self.node.events.emit(event)
                 await asyncio.sleep(STATUS_PERIOD_S)
         finally:
-            self.tell(volunteer)
+            self.write_status(volunteer)
 
     def write_status(self, volunteer: VolunteerLike | None) -> NodeStatistics:
+        """Update `status.json` and `peers.json`, and return the statistics that were written."""
         self.folder.write_statistics(stats := self.statistics(volunteer))
         if (addresses := self.node.peers.addresses()) and addresses != self.folder.read_peers():
             self.folder.write_peers(addresses)
@@ -118,27 +119,28 @@ class NodeSession:
 
 
 def make_ticket(folder: RunFolder, peer: PeerAddress) -> str:
-    """A ticket of this run, with those of its buckets that mean the same on another machine."""
+    """Encode a ticket for `peer`. It includes only the buckets whose URLs also work on other machines."""
     return encode_ticket(folder.read_run_id(), peer, tuple(filter(is_portable_url, folder.read_config().bucket)))
 
 
 def get_current_ticket(folder: RunFolder) -> str:
-    """What others join with now: that of the running node, else one that leads to the run's buckets.
+    """Return the ticket of the running node or, if no node is running, a ticket that points to the run's buckets.
 
-    `TicketError` if neither is there to answer.
+    Raises:
+        TicketError: If there is neither a running node nor a bucket.
     """
     if folder.is_running and folder.ticket_path.is_file():
         return folder.ticket_path.read_text().strip()
     if folder.read_config().bucket:
         return make_ticket(folder, PeerAddress(id=Identity.load_or_create(folder.path).id))
     raise TicketError(
-        f"no node runs in {folder.path}, so nobody could answer a ticket. Start it with "
+        f"no node is running in {folder.path}, so a ticket would lead nowhere. Start the node with "
         f"`spikemesh join {quote_path(folder.path)}`."
     )
 
 
 def open_bucket(url: str, run_id: bytes, rate_limiter: RateLimiter | None = None) -> BucketClient:
-    """The folder of one run in a bucket, with threads of its own."""
+    """Return a client, with its own thread pool, for the run's folder inside the bucket at `url`."""
     from spikemesh.transport.bucket import Bucket
 
     threads = ThreadPoolExecutor(BUCKET_THREADS, thread_name_prefix="bucket")
@@ -153,15 +155,20 @@ async def open_node(
     *,
     contact: Contact | None,
     listeners: Sequence[Listener] = (),
-    not_founder: bool = False,
+    give_up_founder: bool = False,
     cleanup: FolderCleanup | None = None,
 ) -> AsyncIterator[NodeSession]:
-    """Open the node of `folder`; with a contact (run id, address), first get from it what is not here yet.
+    """Open the node in `folder` for the duration of an `async with` block.
 
-    The folder keeps the settings. The node's events go to `listeners`, and into its folder. On the way out the sum is
-    saved, so that nothing has to be folded again.
-    Only with `not_founder` a founder's key that may sign no more gives way to a new one. `traces` go where
-    no run was found.
+    On exit, the accumulator (the sum of all updates) is saved, so that the next start does not have to recompute it.
+
+    Args:
+        folder: The node's folder, which is locked while the node is open.
+        config: The node's options. They are saved in the folder once the node is listening.
+        contact: Where to download the genesis and the initial weights if the folder lacks them.
+        listeners: Callbacks that receive the node's events, in addition to the folder's event log.
+        give_up_founder: Whether the founder's key may be replaced if it can no longer sign.
+        cleanup: Restores the folder to its earlier state if the run cannot be found.
     """
     from spikemesh.transport.p2p import P2PTransport
 
@@ -177,7 +184,7 @@ async def open_node(
         if contact is not None and not folder.has_genesis:
             has_address = contact[1].addresses or contact[1].relay_url
             events.emit(RequestingRun(peer=", ".join((*config.bucket, *([str(contact[1])] if has_address else [])))))
-        signer = open_signer(folder, events, not_founder=not_founder)
+        signer = open_signer(folder, events, give_up_founder=give_up_founder)
         identity = signer.identity
         gate, rate_limiter = DeferredHandler(), RateLimiter.from_mbit(config.max_mbit)
         network = P2PTransport(
@@ -190,7 +197,7 @@ async def open_node(
         )
         transport = MeteredTransport(network)
         await transport.start(gate)
-        folder.write_config(config)  # not before: an address that cannot be listened on would stay
+        folder.write_config(config)  # Saved only now, so that an unusable --bind address is not remembered.
         folder.write_port(transport.address)
         try:
             expected_run_id = folder.read_run_id() if contact is None else contact[0]
@@ -248,20 +255,24 @@ async def open_node(
                 await asyncio.to_thread(ledger.save)
         finally:
             await transport.close()
-            with contextlib.suppress(OSError):  # a full or read-only disk is what ends it, and said already
+            with contextlib.suppress(OSError):  # Do not mask the original error if the disk is full or read-only.
                 folder.ticket_path.unlink(missing_ok=True)
 
 
 async def connect_to_run(session: NodeSession, contact: Contact | None) -> int:
-    """Greet the contact and whoever was known before; `PeerUnreachable` if a newcomer finds nobody."""
+    """Connect to the contact and to all previously known peers, and return how many responded.
+
+    Raises:
+        PeerUnreachable: If a joining node has no records yet and nothing responds.
+    """
     contacts = {peer.id: peer for peer in session.folder.read_peers()}
     if contact is not None:
         contacts[contact[1].id] = contact[1]
-    session.folder.write_peers(tuple(contacts.values()))  # before anything can go wrong
+    session.folder.write_peers(tuple(contacts.values()))  # Save the contact first, in case connecting fails.
     num_reached = await session.node.bootstrap(tuple(contacts.values()))
     if contact is not None and not num_reached and not len(session.node.ledger.replica.records):
         raise PeerUnreachable(
-            f"nobody of {len(contacts)} known peers answers, and no bucket. Ask for a fresh ticket of a running node, "
-            "or name a bucket with --bucket."
+            f"none of the {len(contacts)} known peers responded, and no bucket is reachable. Ask for a fresh ticket "
+            "from a running node, or pass a bucket with --bucket."
         )
     return num_reached

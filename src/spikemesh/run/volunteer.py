@@ -1,4 +1,7 @@
-"""The training side of a node: what a volunteer says of it, and what comes of that. Torch is loaded when it is made."""
+"""Set up the training side of a node: load the dataset, build the trainer, and export the merged model.
+
+A *volunteer* is a node that trains. Importing this module does not import torch.
+"""
 
 from __future__ import annotations
 
@@ -29,22 +32,22 @@ if TYPE_CHECKING:
 EXPORT_PERIOD_S = 60.0
 
 MIN_SHARD_BYTES = 1000
-"""A few windows of a training step."""
+"""The smallest usable data shard, enough for a few training sequences."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingSetup:
-    """What a volunteer trains on, and with how much of the machine."""
+    """The dataset and the options that a volunteer trains with."""
 
     config: NodeConfig
     loop: TrainingLoop | None = None
-    """Trains instead of ours, with what it wants: of the settings only those of the machine are looked at."""
+    """A custom training loop. It loads its own data, so the dataset options in `config` are ignored."""
     corpus: Corpus | None = None
-    """The text, once `with_text` has looked at it."""
+    """The dataset, once `load_dataset` has loaded it."""
     fingerprint: DatasetFingerprint | None = None
-    """The text that this node trained on last."""
+    """The fingerprint of the dataset that this node last trained on."""
     is_data_explicit: bool = True
-    """The volunteer names the text now, so whatever lies there is meant. Else it was named once, for what lay there."""
+    """Whether the path was given at this start. A saved path must still hold the same dataset."""
 
     @property
     def data(self) -> Path | None:
@@ -52,9 +55,12 @@ class TrainingSetup:
 
 
 def load_dataset(training: TrainingSetup, progress: Progress = SILENT) -> TrainingSetup:
-    """The same with its text, which costs little and needs no torch: ask for it before anything is written or dialled.
+    """Return a copy of `training` with its dataset loaded and validated.
 
-    `DataError` if there is not enough, or if it is not the text that was named before.
+    This is cheap and does not need torch. Call it before writing files or contacting peers, so that errors come early.
+
+    Raises:
+        DataError: If the data shard is too small, or a saved path no longer holds the same dataset.
     """
     if training.loop is not None:
         return training
@@ -68,33 +74,34 @@ def load_dataset(training: TrainingSetup, progress: Progress = SILENT) -> Traini
         if training.is_data_explicit or training.data is None:
             raise
         raise DataError(f"{error}. {RESTORE_DATASET_HINT}") from error
-    num_bytes = len(corpus.share(*parse_data_shard(config.data_shard)))
+    num_bytes = len(corpus.get_shard(*parse_data_shard(config.data_shard)))
     if num_bytes < MIN_SHARD_BYTES:
         raise DataError(
-            f"expected at least {MIN_SHARD_BYTES} bytes of text to train on, got {num_bytes}; give more with --data"
+            f"expected at least {MIN_SHARD_BYTES} bytes of text to train on, got {num_bytes}; pass more with --data"
         )
     if fingerprint is None or training.data is None or fingerprint.data != config.data:
-        return replace(training, corpus=corpus, known=None)
+        return replace(training, corpus=corpus, fingerprint=None)
     if fingerprint.matches(corpus):
         return replace(training, corpus=corpus)
     if not training.is_data_explicit:
-        raise DataError(f"{training.data} holds another text than the one that it held before. {RESTORE_DATASET_HINT}")
-    return replace(training, corpus=corpus, known=None)
+        raise DataError(f"{training.data} now holds a different dataset than before. {RESTORE_DATASET_HINT}")
+    return replace(training, corpus=corpus, fingerprint=None)
 
 
 def check_device(name: str) -> None:
-    """`SpikemeshError` for a GPU that torch does not see."""
+    """Raise `SpikemeshError` if `name` is "cuda" and torch finds no GPU."""
     if name == "cuda":
         import torch
 
         if not torch.cuda.is_available():
-            raise SpikemeshError("torch sees no GPU here; say --device cpu to train on the processor")
+            raise SpikemeshError("torch found no GPU; pass --device cpu to train on the CPU")
 
 
 def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer | CustomLoopVolunteer:
-    """Builds the model from the run's start."""
+    """Build the model from the run's initial weights, and return the volunteer that trains it."""
     import torch
 
+    from spikemesh.outer import OuterConfig
     from spikemesh.train import TrainConfig, Trainer
 
     config = training.config
@@ -105,8 +112,8 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer |
     if training.loop is not None:
         return CustomLoopVolunteer(session, training.loop, pauses=pauses, niceness=config.nice)
     genesis, corpus = session.node.ledger.genesis, training.corpus
-    assert corpus is not None, "only a loop of one's own has none"
-    recipe, text = TrainConfig.from_dict(genesis.recipe), corpus.share(*parse_data_shard(config.data_shard))
+    assert corpus is not None, "load_dataset must be called first"
+    train_config, text = TrainConfig.from_dict(genesis.train), corpus.get_shard(*parse_data_shard(config.data_shard))
     session.node.events.emit(DatasetLoaded.from_corpus(corpus))
     session.node.events.emit(TrainingStarted.from_corpus(training.config, len(text), corpus, training.fingerprint))
     fingerprint = DatasetFingerprint.from_corpus(config.data, corpus)
@@ -115,7 +122,8 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer |
         session.node.events.emit(DuplicateDataShard(folder=str(folder)))
     trainer = Trainer(
         read_model_config(genesis),
-        recipe,
+        train_config,
+        OuterConfig.from_dict(genesis.outer),
         session.initial_weights,
         text,
         seed=config.seed,
@@ -127,7 +135,7 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer |
         node=session.node,
         signer=session.signer,
         trainer=trainer,
-        plan=TrainingPlan(num_rounds=recipe.num_rounds, inner_steps=recipe.inner_steps),
+        plan=TrainingPlan(num_rounds=train_config.num_rounds, inner_steps=train_config.inner_steps),
         folder=session.folder.path,
         clock=clock,
         training_offload=make_low_priority_offload(config.nice),
@@ -137,42 +145,38 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer |
 
 
 def _find_duplicate_shards(session: NodeSession, fingerprint: DatasetFingerprint, data_shard: str) -> Iterator[Path]:
-    """Folders beside this node's whose nodes train now on the same part of an equal text, for the same run."""
-    here = session.folder.path.absolute()
-    for path in here.parent.glob("*/text.json"):
+    """Yield the sibling folders whose nodes are training this run on the same shard of the same data."""
+    here, run_id = session.folder.path.absolute(), session.node.ledger.run_id.hex()
+    for path in here.parent.glob("*/dataset.json"):
         other = RunFolder(path.parent)
         if path.parent == here or not other.is_running or not fingerprint.has_same_content(other.read_fingerprint()):
             continue
         stats = other.read_statistics()
-        if (
-            stats
-            and stats.dataset
-            and (stats.run_id, stats.dataset.data_shard) == (session.node.ledger.run_id.hex(), data_shard)
-        ):
+        if stats and stats.dataset and (stats.run_id, stats.dataset.data_shard) == (run_id, data_shard):
             yield other.path
 
 
 def _resume_dataset_statistics(
     previous: DatasetStatistics | None, config: NodeConfig, num_bytes: int
 ) -> DatasetStatistics:
-    """From the node's last start on, if it trained on the same part of the same text."""
+    """Continue the statistics of the last start if the path and the shard are unchanged."""
     if previous is not None and (previous.path, previous.data_shard) == (config.data, config.data_shard):
         return previous.resize(num_bytes)
     return DatasetStatistics(path=config.data, data_shard=config.data_shard, num_bytes=num_bytes)
 
 
 async def export_forever(session: NodeSession) -> None:
+    """Export the merged model every `EXPORT_PERIOD_S` until canceled."""
     while True:
         await asyncio.to_thread(export_model, session)
         await asyncio.sleep(EXPORT_PERIOD_S)
 
 
 def export_model(session: NodeSession) -> None:
-    """Have the merged model as it is now in the node's folder. Written only if it is another one than there."""
+    """Write the current merged model to the node's folder, unless the file there is up to date."""
     ledger, path = session.node.ledger, session.folder.model_path
     with session.export_lock:
         replica = ledger.replica
-        if read_saved_digest(path) != replica.accumulator.digest.hex():
-            save_model(
-                path, ledger.genesis, session.initial_weights, ledger.materialize(replica), replica.accumulator.digest
-            )
+        digest = replica.accumulator.digest
+        if read_saved_digest(path) != digest.hex():
+            save_model(path, ledger.genesis, session.initial_weights, ledger.materialize(replica), digest)

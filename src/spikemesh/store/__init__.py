@@ -1,6 +1,7 @@
-"""What this node holds on disk: blobs by hash, signed records, the exact sum with the set it stands for.
+"""A node's durable storage: content-addressed blobs, signed records, and the saved accumulator.
 
-The invariants, and the write order that follows from them, are in `docs/design/store.md`.
+The store treats all of these as opaque bytes. `docs/design/store.md` lists its invariants and the order of writes that
+keeps them true across a crash.
 """
 
 from spikemesh.store.blobs import BlobStore

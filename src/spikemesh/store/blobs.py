@@ -1,4 +1,4 @@
-"""Blobs: immutable bytes by their BLAKE3 hash, one file each, `blobs/ab/abcd...` (64 hex digits)."""
+"""Content-addressed storage. Each blob is an immutable file named by its BLAKE3 hash: `blobs/ab/abcd...`."""
 
 from __future__ import annotations
 
@@ -19,13 +19,19 @@ HASH_BYTES = 32
 
 
 class BlobStore:
-    """The blobs of one node folder. Any thread may call any method.
+    """A folder of blobs. All methods are thread-safe.
 
-    A blob that `has` reports is durable. Two threads may write at once; names change under one lock.
+    A blob is durable (synced to disk) by the time `has` reports it. Threads write to temporary files concurrently, and
+    one lock serializes the renames.
     """
 
     def __init__(self, folder: Path, corrupt_folder: Path) -> None:
-        """Open `folder`, which this process must hold alone: leftovers of a crash are removed."""
+        """Open `folder` and delete the temporary files that a crash left there.
+
+        Args:
+            folder: The blobs' folder. The caller must ensure that no other process uses it.
+            corrupt_folder: Where damaged blobs are moved.
+        """
         self._folder, self._corrupt_folder = folder, corrupt_folder
         self._lock = threading.Lock()
         self._total_bytes = 0
@@ -33,7 +39,7 @@ class BlobStore:
             make_folder(folder)
             remove_temp_files(folder)
             self._subfolders = {path.name for path in folder.iterdir() if _is_hex(path.name, 2) and path.is_dir()}
-            self._unsynced = self._subfolders.copy()  # a killed process may not have lived to sync there
+            self._unsynced = self._subfolders.copy()  # An earlier process may have been killed before its fsync.
             for subfolder in self._subfolders:
                 remove_temp_files(folder / subfolder)
                 self._total_bytes += sum(entry.stat().st_size for entry in _scan_blobs(folder / subfolder))
@@ -41,26 +47,27 @@ class BlobStore:
 
     @property
     def total_bytes(self) -> int:
-        """Bytes of all blobs held."""
+        """The combined size of all stored blobs."""
         return self._total_bytes
 
     def put(self, data: bytes) -> bytes:
-        """Keep `data`, durable on return; returns its hash. `StoreFull` changes nothing."""
+        """Store `data` durably and return its hash. If the disk is full, raise `StoreFull` and change nothing."""
         digest: bytes = blake3(data).digest()
         self._write(digest, data)
         return digest
 
     def put_verified(self, digest: bytes, data: bytes) -> None:
-        """Keep `data` that must have the hash `digest`; `ValueError` if it has not."""
+        """Store `data` durably. Raise `ValueError` if its hash is not `digest`."""
         if blake3(data).digest() != digest:
             raise ValueError(f"{len(data)} bytes do not have the hash {digest.hex()}")
         self._write(digest, data)
 
     @contextlib.contextmanager
     def writing(self, num_bytes: int) -> Iterator[BlobWriter]:
-        """Write a blob of so many bytes piece by piece: durable when the block ends, and its `digest` is known then.
+        """Write a blob of `num_bytes` piece by piece inside a `with` block.
 
-        Nothing is kept if the block raises, or if the process dies in it.
+        When the block ends, the blob is durable and the writer's `digest` is set. Nothing is stored if the block raises
+        or the process dies inside it.
         """
         with open_temp_blob(self._folder / "blob", num_bytes) as (writer, temp_path):
             yield writer
@@ -76,10 +83,12 @@ class BlobStore:
         writer.digest = digest
 
     def get(self, digest: bytes) -> bytes:
-        """The blob, checked against its hash. `BlobMissing` if it is not held.
+        """Read a blob and verify its hash.
 
-        `StoreCorrupt` if the bytes on disk are others: the file is moved to `corrupt/`, so the blob is missing from
-        now on and can be put again.
+        Raises:
+            BlobMissing: If the blob is not in the store.
+            StoreCorrupt: If the file is damaged. It is moved to the corrupt folder, so that the blob can be stored
+                again.
         """
         path = self._path(digest)
         with _reading(path, digest):
@@ -87,18 +96,19 @@ class BlobStore:
         return data if blake3(data).digest() == digest else self._reread_or_quarantine(digest)
 
     def has(self, digest: bytes) -> bool:
+        """Return whether the blob is stored durably. Its content is not verified."""
         path = self._path(digest)
-        with os_errors("looking at", path), self._lock:
+        with os_errors("checking", path), self._lock:
             return self._get_durable_size(path) is not None
 
     def size(self, digest: bytes) -> int:
-        """Bytes of the blob; `BlobMissing` if it is not held."""
+        """Return a blob's size in bytes. Raise `BlobMissing` if it is not in the store."""
         path = self._path(digest)
         with _reading(path, digest):
             return path.stat().st_size
 
     def read_range(self, digest: bytes, offset: int, length: int) -> bytes:
-        """Up to `length` bytes from `offset`; fewer at the end. Not checked: who has all parts checks the hash."""
+        """Read up to `length` bytes at `offset`. The caller must verify the hash once it has all parts."""
         if offset < 0 or length < 0:
             raise ValueError(f"offset and length must not be negative: {offset}, {length}")
         path = self._path(digest)
@@ -107,7 +117,7 @@ class BlobStore:
             return file.read(length)
 
     def delete(self, digest: bytes) -> None:
-        """Forget the blob, if held. The caller knows that no record still needs it."""
+        """Delete a blob if it exists. The caller must ensure that no record still needs it."""
         path = self._path(digest)
         with os_errors("deleting", path), self._lock, contextlib.suppress(FileNotFoundError):
             num_bytes = path.stat().st_size
@@ -115,7 +125,7 @@ class BlobStore:
             self._total_bytes -= num_bytes
 
     def hashes(self) -> Iterator[bytes]:
-        """The hash of every blob held when its folder is reached, in ascending order."""
+        """Yield the hashes of all blobs in ascending order. Concurrent changes may or may not be included."""
         for subfolder in sorted(self._subfolders.copy()):
             with os_errors("listing", self._folder / subfolder):
                 names = sorted(entry.name for entry in _scan_blobs(self._folder / subfolder))
@@ -131,9 +141,8 @@ class BlobStore:
         path = self._path(digest)
         with os_errors("writing", path):
             with self._lock:
-                if self._get_durable_size(path) == len(
-                    data
-                ):  # another length is damage, written anew; see `get` for the rest
+                # A file of the wrong size is damaged and gets rewritten. `get` detects other kinds of damage.
+                if self._get_durable_size(path) == len(data):
                     return
                 self._make_subfolder(path.parent)
             temp_path = write_temp_file(path, data)
@@ -141,7 +150,7 @@ class BlobStore:
                 self._publish(temp_path, path, len(data))
 
     def _get_durable_size(self, path: Path) -> int | None:
-        """Bytes of a blob whose name is durable; None if it is not held."""
+        """Return a blob's size after syncing its directory entry, or None if it does not exist."""
         try:
             num_bytes = path.stat().st_size
         except FileNotFoundError:
@@ -162,9 +171,10 @@ class BlobStore:
             self._subfolders.add(subfolder.name)
 
     def _publish(self, temp_path: Path, path: Path, num_bytes: int) -> None:
-        """Give the synced file its name."""
+        """Rename a synced temporary file to the blob's final path, and sync the directory."""
         try:
-            replaced_bytes = path.stat().st_size if path.exists() else 0  # by another thread, or damaged
+            # The file may already exist, either because another thread wrote it or because it is damaged.
+            replaced_bytes = path.stat().st_size if path.exists() else 0
             temp_path.replace(path)
         except OSError:
             discard(temp_path)
@@ -174,7 +184,7 @@ class BlobStore:
         self._sync_subfolder(path.parent)
 
     def _reread_or_quarantine(self, digest: bytes) -> bytes:
-        """Under the lock, since another thread may have put the blob anew: the good bytes, or set the file aside."""
+        """Retry under the lock, in case another thread repaired the blob. Else move it away."""
         path = self._path(digest)
         with self._lock, _reading(path, digest):
             data = path.read_bytes()
@@ -194,7 +204,7 @@ def _reading(path: Path, digest: bytes) -> Iterator[None]:
         try:
             yield
         except FileNotFoundError as error:
-            raise BlobMissing(f"The blob {digest.hex()} is not held here. Ask a peer for it.") from error
+            raise BlobMissing(f"The blob {digest.hex()} is not in this store. Fetch it from a peer.") from error
 
 
 def _scan_blobs(subfolder: Path) -> Iterator[os.DirEntry[str]]:

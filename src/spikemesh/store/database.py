@@ -1,4 +1,7 @@
-"""One SQLite file, one connection, one lock: transactions for any thread of the process that holds the folder."""
+"""The store's SQLite database. All threads share one connection, guarded by one lock.
+
+SQLite does not detect damage inside a value, so each row carries a BLAKE3 hash that is verified when it is read.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +17,8 @@ from spikemesh.errors import StoreError
 from spikemesh.files.atomic import fsync_path
 from spikemesh.files.os_errors import corruption_error, os_errors, sqlite_errors
 
-FORMAT = 3
-"""`user_version` of the file. A reader refuses every other number but the one before."""
+FORMAT = 4
+"""The schema version, stored as SQLite's `user_version`. Any other version is refused."""
 
 SCHEMA = """
 CREATE TABLE record (
@@ -24,38 +27,38 @@ CREATE TABLE record (
     author BLOB NOT NULL,
     seq INTEGER NOT NULL,
     wire BLOB NOT NULL,
-    seal BLOB NOT NULL             -- over the columns before it, as in every table
+    checksum BLOB NOT NULL         -- of the preceding columns, here and in the tables below
 );
-CREATE TABLE chunk (
+CREATE TABLE chunk (               -- the accumulator's data
     number INTEGER PRIMARY KEY,
-    hash BLOB NOT NULL,            -- before data: read without touching the 512 KiB behind it
+    hash BLOB NOT NULL,            -- precedes data, so that it can be read without touching those 512 KiB
     data BLOB NOT NULL
 );
-CREATE TABLE folded (              -- at most one row: what the chunks stand for
+CREATE TABLE accumulator (         -- at most one row
     only INTEGER PRIMARY KEY CHECK (only = 1),
-    digest BLOB NOT NULL,          -- the root over the hashes of all chunks
-    ids BLOB NOT NULL,             -- 32 bytes each
-    seal BLOB NOT NULL
+    digest BLOB NOT NULL,          -- Merkle root of the chunks' hashes
+    ids BLOB NOT NULL,             -- IDs of the included contributions, 32 bytes each
+    checksum BLOB NOT NULL
 );
 CREATE TABLE value (
     key BLOB PRIMARY KEY,
     value BLOB NOT NULL,
-    seal BLOB NOT NULL
+    checksum BLOB NOT NULL
 );
 """
 
 
 class Database:
-    """`<folder>/node.sqlite`. Raises only errors of our tree, and `ValueError` once closed."""
+    """The `node.sqlite` file. Failures raise a `StoreError`, and any use after `close` raises `ValueError`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._lock = threading.RLock()
         self._is_open = True
-        log = path.with_name(path.name + "-wal")
+        wal_path = path.with_name(path.name + "-wal")
         with os_errors("opening", path):
-            if log.exists():
-                fsync_path(log)  # SQLite counts what a killed process wrote there as committed, synced or not
+            if wal_path.exists():
+                fsync_path(wal_path)  # SQLite treats a killed process's commits as durable, even if never synced.
         with sqlite_errors("opening", path):
             self._connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=0)
             try:
@@ -66,15 +69,15 @@ class Database:
 
     def _prepare(self) -> None:
         connection = self._connection
-        connection.text_factory = bytes  # damage may turn a BLOB into TEXT: its seal is to find that, not a decoder
-        connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # so WAL needs no shared memory file
+        connection.text_factory = bytes  # Damage can turn a BLOB into TEXT. Let the checksum catch it, not a decoder.
+        connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # With this, WAL mode needs no shared-memory file.
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("PRAGMA synchronous = FULL")
         (version,) = connection.execute("PRAGMA user_version").fetchone()
         if version not in (0, FORMAT):
             raise StoreError(
-                f"{self.path} has format {version}, this spikemesh reads format {FORMAT}. Install the version that "
-                "wrote it, or join in a new folder."
+                f"{self.path} has format {version}, but this spikemesh reads format {FORMAT}. Install the version "
+                "that wrote it, or join in a new folder."
             )
         problem = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
         if problem != b"ok":
@@ -82,24 +85,28 @@ class Database:
         if version == 0:
             connection.executescript(f"BEGIN IMMEDIATE; {SCHEMA} PRAGMA user_version = {FORMAT}; COMMIT;")
         if _read_schema(connection) != _build_expected_schema():
-            raise corruption_error(self.path, "its tables are not those that were created")
+            raise corruption_error(self.path, "its schema differs from the expected one")
 
     @contextlib.contextmanager
     def transaction(self, action: str) -> Iterator[sqlite3.Connection]:
-        """All of the block or nothing; durable when the block is left. An error inside leaves everything as it was."""
+        """Run the `with` block as one transaction, which is durable on exit and rolled back on any error.
+
+        Args:
+            action: A phrase that precedes the file's path in error messages, such as "adding records to".
+        """
         with self._acquire(action) as connection:
             connection.execute("BEGIN IMMEDIATE")
             try:
                 yield connection
                 connection.execute("COMMIT")
             except BaseException:
-                with contextlib.suppress(sqlite3.Error):  # SQLite may have rolled back by itself
+                with contextlib.suppress(sqlite3.Error):  # SQLite may have rolled back already.
                     connection.execute("ROLLBACK")
                 raise
 
     @contextlib.contextmanager
     def reading(self, action: str) -> Iterator[sqlite3.Connection]:
-        """One consistent view for the length of the block, which must not be left open: it holds the lock."""
+        """Provide a consistent view for the `with` block. Keep the block short, because it holds the lock."""
         with self._acquire(action) as connection:
             yield connection
 
@@ -116,9 +123,9 @@ class Database:
             self._connection.close()
 
     def verify_checksum(self, description: str, checksum: object, *columns: object) -> None:
-        """Raise `StoreCorrupt` unless `seal` is that of the columns."""
+        """Raise `StoreCorrupt` unless `checksum` matches the columns. `description` names the row."""
         if checksum != compute_checksum(*columns):
-            raise corruption_error(self.path, f"{description} is not what was written")
+            raise corruption_error(self.path, f"{description} does not match its checksum")
 
 
 def _read_schema(connection: sqlite3.Connection) -> list[tuple[bytes, bytes, bytes]]:
@@ -126,7 +133,11 @@ def _read_schema(connection: sqlite3.Connection) -> list[tuple[bytes, bytes, byt
 
 
 def _build_expected_schema() -> list[tuple[bytes, bytes, bytes]]:
-    """A changed letter in a CREATE TABLE can make SQLite read another column; no check of its own sees that."""
+    """Return the schema as SQLite stores it in a new database.
+
+    One damaged letter in a stored CREATE TABLE can make SQLite read the wrong column, and its integrity check does not
+    notice.
+    """
     with contextlib.closing(sqlite3.connect(":memory:")) as connection:
         connection.text_factory = bytes
         connection.executescript(SCHEMA)
@@ -134,7 +145,7 @@ def _build_expected_schema() -> list[tuple[bytes, bytes, bytes]]:
 
 
 def compute_checksum(*columns: object) -> bytes:
-    """BLAKE3 over the columns of a row, each with its type and length."""
+    """Hash a row's columns with BLAKE3, prefixing each with its type and length."""
     state = blake3()
     for column in columns:
         data = column if isinstance(column, bytes) else repr(column).encode()

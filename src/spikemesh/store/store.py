@@ -1,4 +1,11 @@
-"""The store: one folder, held by one process, with its blobs, its records, its sum and its small values."""
+"""The store: everything that a node must keep across restarts, in one folder that one process locks.
+
+- *Blobs* are large immutable byte strings named by their hash, such as weight updates.
+- *Records* are the signed statements that add an update to the model (contributions) or remove one.
+- The *accumulator* is the exact sum of the updates. It is saved in chunks, together with the IDs of the contributions
+  that it includes.
+- *Values* are small byte strings stored under a key.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +29,12 @@ from spikemesh.store.database import Database, compute_checksum
 ID_BYTES = 32
 MAX_INTEGER = (1 << 63) - 1
 PAGE_ROWS = 1024
-"""Records read at once; the lock is free between two pages."""
+"""The number of records read per query. The database lock is released between queries."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RecordRow:
-    """A record as the store sees it: `wire` is opaque, `id` and `author` have 32 bytes."""
+    """A stored record: its ID, its author's key, its sequence number, and its encoded bytes (`wire`)."""
 
     id: bytes
     author: bytes
@@ -37,14 +44,14 @@ class RecordRow:
     def __post_init__(self) -> None:
         if len(self.id) != ID_BYTES or len(self.author) != ID_BYTES or not 0 <= self.seq <= MAX_INTEGER:
             raise ValueError(
-                f"a record has an id and an author of {ID_BYTES} bytes and a seq of 0..{MAX_INTEGER}, got "
-                f"{len(self.id)}, {len(self.author)} and {self.seq}"
+                f"expected an id and an author of {ID_BYTES} bytes each and a seq in 0..{MAX_INTEGER}, got "
+                f"{len(self.id)} bytes, {len(self.author)} bytes and {self.seq}"
             )
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class SavedAccumulator:
-    """The exact sum as it was saved: the bytes of all chunks, and the ids of the contributions it counts."""
+    """The accumulator's chunks, the IDs of the contributions it includes, and the chunks' Merkle root."""
 
     chunks: tuple[bytes, ...]
     contribution_ids: frozenset[bytes]
@@ -52,9 +59,15 @@ class SavedAccumulator:
 
 
 class Store:
-    """Get one from `Store.open`. Any thread may call any method; each of them is durable when it returns.
+    """A node's storage. Create it with `Store.open`.
 
-    An error changes nothing: after `StoreFull` and freeing space, the same call succeeds.
+    All methods are thread-safe, and every write is durable when it returns. A failed call changes nothing: after
+    `StoreFull`, the same call succeeds once space has been freed.
+
+    Attributes:
+        folder: The node's folder.
+        blobs: The updates and the initial weights.
+        pieces: Parts of downloads that are still in progress.
     """
 
     def __init__(
@@ -62,22 +75,28 @@ class Store:
     ) -> None:
         self.folder, self.blobs, self.pieces = folder, blobs, pieces
         self._database, self._resources = database, resources
-        self._verified_ids: frozenset[bytes] = frozenset()  # ids of the last saved set, seen among the records
+        self._verified_ids: frozenset[bytes] = frozenset()  # IDs whose records the last save found to exist.
 
     @classmethod
     def open(cls, folder: Path, *, create: bool = True) -> Store:
-        """Open the store in `folder`, and remove what a crash left unfinished there.
+        """Lock and open the store in `folder`, and delete the temporary files that a crash left there.
 
-        `StoreBusy` if another process holds it, `StoreCorrupt` if the index is damaged, `StoreError` if it cannot
-        be used, or is not there and `create` is false.
+        Args:
+            folder: The node's folder.
+            create: Whether to create the store if it does not exist.
+
+        Raises:
+            StoreBusy: If another process has the store open.
+            StoreCorrupt: If the database is damaged.
+            StoreError: If the store cannot be used, or does not exist and `create` is false.
         """
         path = folder / "node.sqlite"
         with os_errors("opening", folder):
             if not create and not path.is_file():
                 raise StoreError(f"{folder} holds no spikemesh node. Check the path, or join a run there first.")
             make_folder(folder)
-            if not path.exists():  # also for a process that was killed between making the folder and syncing that
-                with contextlib.suppress(PermissionError):  # a parent that is not ours to read
+            if not path.exists():  # An earlier process may have created the folder and died before syncing it.
+                with contextlib.suppress(PermissionError):  # The parent folder may not be readable.
                     fsync_path(folder.parent)
         with contextlib.ExitStack() as resources:
             resources.enter_context(folder_lock(folder))
@@ -90,7 +109,7 @@ class Store:
             return cls(folder, blobs, pieces, database, resources.pop_all())
 
     def close(self) -> None:
-        """Let go of the folder. Closing again does nothing."""
+        """Close the database and unlock the folder. Calling this again has no effect."""
         self._resources.close()
 
     def __enter__(self) -> Store:
@@ -101,19 +120,19 @@ class Store:
     ) -> None:
         self.close()
 
-    # --- records
+    # --- Records
 
     def add_records(self, rows: Iterable[RecordRow]) -> None:
-        """Keep all `rows` or, on an error, none. A row whose id is held already is left as it is.
+        """Store all `rows` in one transaction, skipping those whose ID is already stored.
 
-        The blobs that they name must be in `blobs` before this, unless the sum already stands for them.
+        The blobs that the records refer to must be stored first, unless the saved accumulator already includes them.
         """
         rows = list(rows)
         with self._database.transaction("adding records to") as connection:
             _insert(connection, rows)
 
     def records(self) -> Iterator[RecordRow]:
-        """Every record, in order of arrival. `StoreCorrupt` at the first that is not what was written."""
+        """Yield all records in order of arrival. Raise `StoreCorrupt` at the first damaged one."""
         after = 0
         while page := self._read_page(after):
             for position, record_id, author, seq, wire, checksum in page:
@@ -122,11 +141,13 @@ class Store:
             after = page[-1][0]
 
     def _read_page(self, after: int) -> list[tuple[int, bytes, bytes, int, bytes, bytes]]:
-        query = "SELECT position, id, author, seq, wire, seal FROM record WHERE position > ? ORDER BY position LIMIT ?"
-        with self._database.reading("reading records of") as connection:
+        query = (
+            "SELECT position, id, author, seq, wire, checksum FROM record WHERE position > ? ORDER BY position LIMIT ?"
+        )
+        with self._database.reading("reading records from") as connection:
             return connection.execute(query, (after, PAGE_ROWS)).fetchall()
 
-    # --- the sum and the set it stands for
+    # --- Accumulator
 
     def save_accumulator(
         self,
@@ -137,61 +158,66 @@ class Store:
         records: Iterable[RecordRow] = (),
         removed: Iterable[bytes] = (),
     ) -> None:
-        """Replace the saved sum and the set it stands for, add `records` and take away those with the ids `removed`, in
-        one transaction.
+        """Replace the saved accumulator, and add and remove records, all in one transaction.
 
-        `dirty_chunks` are those that differ from the last successful save, by number from 0; `contribution_ids` is the
-        whole set, not a difference, and all of it must be among the records; `digest` is the root over the BLAKE3
-        hashes of all chunks in order. `ValueError`, and nothing changed, if these do not fit together.
+        Args:
+            dirty_chunks: The chunks that changed since the last successful save, by index from 0.
+            contribution_ids: The IDs of all contributions that the accumulator includes, not only the new ones. Each
+                must belong to a stored record or to one of `records`.
+            digest: The Merkle root of the BLAKE3 hashes of all chunks, in order.
+            records: Records to add.
+            removed: The IDs of records to delete.
+
+        Raises:
+            ValueError: If the arguments are inconsistent with each other or with the store. Nothing is changed.
         """
         rows, included, removed_ids = list(records), frozenset(contribution_ids), frozenset(removed)
         ids = b"".join(included)
-        with self._database.transaction("saving the sum to") as connection:
+        with self._database.transaction("saving the accumulator to") as connection:
             _insert(connection, rows)
             connection.executemany("DELETE FROM record WHERE id = ?", ((record_id,) for record_id in removed_ids))
-            if not all(
-                _has_record(connection, record_id) for record_id in included - (self._verified_ids - removed_ids)
-            ):
-                raise ValueError("the sum may only stand for records of this store: add them first, or with it")
+            unverified_ids = included - (self._verified_ids - removed_ids)
+            if not all(_has_record(connection, record_id) for record_id in unverified_ids):
+                raise ValueError("the accumulator includes records that are not stored; add them first or in this call")
             connection.executemany(
                 "INSERT OR REPLACE INTO chunk (number, hash, data) VALUES (?, ?, ?)",
                 ((number, blake3(data).digest(), data) for number, data in dirty_chunks.items()),
             )
             hashes = connection.execute("SELECT number, hash FROM chunk ORDER BY number").fetchall()
             if [number for number, _ in hashes] != list(range(len(hashes))):
-                raise ValueError("chunks are numbered from 0 without gaps; the first save must have all of them")
+                raise ValueError("chunks must be numbered from 0 without gaps, and the first save must include all")
             if not hashes or compute_merkle_root([data for _, data in hashes]) != digest:
-                raise ValueError("the digest is not that of the chunks: is a changed chunk missing?")
+                raise ValueError("the digest does not match the chunks; is a changed chunk missing from dirty_chunks?")
             connection.execute(
-                "INSERT OR REPLACE INTO folded (only, digest, ids, seal) VALUES (1, ?, ?, ?)",
+                "INSERT OR REPLACE INTO accumulator (only, digest, ids, checksum) VALUES (1, ?, ?, ?)",
                 (digest, ids, compute_checksum(digest, ids)),
             )
         self._verified_ids = included
 
     def load_accumulator(self) -> SavedAccumulator | None:
-        """The sum as last saved, checked: `StoreCorrupt` if any byte of it is not what was saved. None before that."""
-        with self._database.reading("loading the sum of") as connection:
-            row = connection.execute("SELECT digest, ids, seal FROM folded").fetchone()
+        """Return the saved accumulator, or None if there is none. Raise `StoreCorrupt` on any damage."""
+        with self._database.reading("loading the accumulator from") as connection:
+            row = connection.execute("SELECT digest, ids, checksum FROM accumulator").fetchone()
             if row is None:
                 return None
             chunks = tuple(data for (data,) in connection.execute("SELECT data FROM chunk ORDER BY number"))
             record_ids = {record_id for (record_id,) in connection.execute("SELECT id FROM record")}
         digest, ids, checksum = row
-        self._database.verify_checksum("the list of folded records", checksum, digest, ids)
+        self._database.verify_checksum("the accumulator's list of contributions", checksum, digest, ids)
         if not all(isinstance(chunk, bytes) for chunk in chunks) or _compute_digest(chunks) != digest:
-            raise corruption_error(self._database.path, "the saved sum is not what was written")
+            raise corruption_error(self._database.path, "the saved accumulator does not match its digest")
         contribution_ids = frozenset(ids[start : start + ID_BYTES] for start in range(0, len(ids), ID_BYTES))
         if not contribution_ids <= record_ids:
-            raise corruption_error(self._database.path, "the saved sum stands for records that are missing")
+            raise corruption_error(self._database.path, "the saved accumulator includes records that are missing")
         return SavedAccumulator(chunks=chunks, contribution_ids=contribution_ids, digest=digest)
 
-    # --- small values
+    # --- Key-value pairs
 
     def get_value(self, key: str) -> bytes | None:
-        """The value last set under `key`; None if there is none. `StoreCorrupt` if it is not what was written."""
+        """Return the value stored under `key`, or None. Raise `StoreCorrupt` if it is damaged."""
         name = key.encode()
-        with self._database.reading("reading a value of") as connection:
-            row = connection.execute("SELECT value, seal FROM value WHERE key = ?", (name,)).fetchone()
+        with self._database.reading("reading a value from") as connection:
+            row = connection.execute("SELECT value, checksum FROM value WHERE key = ?", (name,)).fetchone()
         if row is None:
             return None
         value: bytes = row[0]
@@ -199,17 +225,18 @@ class Store:
         return value
 
     def set_value(self, key: str, value: bytes) -> None:
+        """Store `value` under `key`, replacing any previous value."""
         name = key.encode()
         with self._database.transaction("setting a value in") as connection:
             connection.execute(
-                "INSERT OR REPLACE INTO value (key, value, seal) VALUES (?, ?, ?)",
+                "INSERT OR REPLACE INTO value (key, value, checksum) VALUES (?, ?, ?)",
                 (name, value, compute_checksum(name, value)),
             )
 
 
 def _insert(connection: sqlite3.Connection, rows: list[RecordRow]) -> None:
     connection.executemany(
-        "INSERT OR IGNORE INTO record (id, author, seq, wire, seal) VALUES (?, ?, ?, ?, ?)",
+        "INSERT OR IGNORE INTO record (id, author, seq, wire, checksum) VALUES (?, ?, ?, ?, ?)",
         ((r.id, r.author, r.seq, r.wire, compute_checksum(r.id, r.author, r.seq, r.wire)) for r in rows),
     )
 

@@ -1,4 +1,4 @@
-"""A blob that is written piece by piece, when it is too large to be made in memory first."""
+"""Write a blob piece by piece, for blobs that are too large to build in memory."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ READ_BYTES = 1 << 20
 
 
 class BlobWriter:
-    """The pieces of one blob: `write` them in any order; what nobody writes is zeros."""
+    """Writes the pieces of one fixed-size blob in any order. Unwritten ranges read as zeros."""
 
     def __init__(self, path: Path, fd: int, num_bytes: int) -> None:
         self._path, self._fd, self._num_bytes = path, fd, num_bytes
         self.digest = b""
-        """The blob's hash, once it is kept."""
+        """The blob's hash. It is set once the blob has been stored."""
 
     def write(self, offset: int, data: bytes | memoryview) -> None:
-        """Put `data` at `offset`. `StoreFull` if the disk is; `ValueError` beyond the size that was said."""
+        """Write `data` at `offset`. Raise `ValueError` if it exceeds the blob, or `StoreFull` on a full disk."""
         rest = memoryview(data).cast("B")
         if offset < 0 or offset + len(rest) > self._num_bytes:
-            raise ValueError(f"expected bytes in 0..{self._num_bytes}, got {len(rest)} from {offset} on")
+            raise ValueError(f"expected bytes in 0..{self._num_bytes}, got {len(rest)} bytes at offset {offset}")
         with os_errors("writing", self._path):
             while rest:
                 written = os.pwrite(self._fd, rest, offset)
                 rest, offset = rest[written:], offset + written
 
     def compute_digest(self) -> bytes:
-        """The hash of what has been written, read back: pieces do not come in order."""
+        """Hash the blob by reading it back, because its pieces may have been written out of order."""
         digest, offset = blake3(), 0
         with os_errors("reading", self._path):
             while piece := os.pread(self._fd, READ_BYTES, offset):
@@ -45,7 +45,10 @@ class BlobWriter:
 
 @contextlib.contextmanager
 def open_temp_blob(sibling: Path, num_bytes: int) -> Iterator[tuple[BlobWriter, Path]]:
-    """A writer, and where its file lies, durable when the block ends; removed if the block raises."""
+    """Create a temporary file next to `sibling`, and yield a writer for it together with its path.
+
+    The file is synced when the block ends, or deleted if the block raises.
+    """
     path = temp_path(sibling)
     with os_errors("writing", path):
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)

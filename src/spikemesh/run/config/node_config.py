@@ -1,7 +1,7 @@
-"""What a volunteer said once: one file in the node's folder, used until something else is said.
+"""A node's saved options, stored as `config.toml` in its folder.
 
-Each setting is a line of `Settings`, called as the option of `spikemesh join` that says it (`cli/commands/join.py`). What is not
-said stands in the file too, behind a #, with what happens without it.
+Each field of `NodeConfig` corresponds to the `spikemesh join` flag of the same name. A value stays in effect until it
+is changed or reset. Options that have their default value appear in the file as comments.
 """
 
 from __future__ import annotations
@@ -37,62 +37,74 @@ from spikemesh.transport.rate_limit import check_max_mbit
 VERSION = 1
 FILE_NAME = "config.toml"
 HEADER = """\
-# What `spikemesh join` was told, and goes by until it is told something else.
-# A line behind a # was not said, and shows what happens without.
+# Saved options of `spikemesh join`. They apply at every start until you change them.
+# Lines that start with # show the default value.
 """
 
 MAX_KEEP_GB = 1e6
-"""A thousand times the largest disk."""
+"""A sanity limit, far above the size of any disk."""
 
 MAX_NICENESS = 19
-"""There is none above it."""
+"""The highest nice value that the operating system allows."""
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
-    """How a node takes part. An empty text says nothing."""
+    """The options that control how a node takes part in a run. An empty string means "not set"."""
 
-    data: Annotated[str, Meta(description="text to train on; without, Python's own standard library")] = ""
-    column: Annotated[str, Meta(description="what holds the text in rows of a .jsonl or .parquet")] = "text"
+    data: Annotated[str, Meta(description="dataset to train on; default: Python's standard library")] = ""
+    column: Annotated[str, Meta(description="text field of .jsonl and .parquet files")] = "text"
     data_shard: Annotated[str, Meta(description="part of the dataset to train on: 0/4 is the first quarter")] = "0/1"
-    seed: Annotated[int, Meta(description="order of the training text", ge=0)] = 0
-    train: Annotated[bool, Meta(description="false only keeps and passes on")] = True
-    threads: Annotated[int, Meta(description="processor threads for training; 0 leaves it to torch", ge=0)] = 0
+    seed: Annotated[int, Meta(description="random seed for the order of the training data", ge=0)] = 0
+    train: Annotated[bool, Meta(description="false: only store and forward the updates of others")] = True
+    threads: Annotated[int, Meta(description="CPU threads for training; 0 lets torch decide", ge=0)] = 0
     device: Annotated[str, Meta(description="cpu, or cuda for a GPU", pattern="^(cpu|cuda)$")] = "cpu"
-    hours: Annotated[str, Meta(description="when to train, by the local clock, as 22-7; without, always")] = ""
-    only_idle: Annotated[bool, Meta(description="true trains only while others do not use the machine")] = False
-    nice: Annotated[int, Meta(description="how far training gives way", ge=0, le=MAX_NICENESS)] = NICENESS
-    duration: Annotated[str, Meta(description="how long to take part at each start, as 2h")] = field(
-        default="", name="for"
-    )
-    bind: Annotated[str, Meta(description="ip:port to listen on; port 0 takes any")] = "0.0.0.0:0"
-    bucket: Annotated[tuple[str, ...], Meta(description="folders that others can reach too")] = ()
-    relay: Annotated[str, Meta(description="where those meet who cannot dial each other")] = ""
-    max_mbit: Annotated[float, Meta(description="sent in a second at most; 0 is no limit", ge=0)] = 0.0
-    name: Annotated[str, Meta(description="what others see you as")] = ""
-    keep_gb: Annotated[float, Meta(description="of the newest deltas, for others", ge=0, le=MAX_KEEP_GB)] = 4.0
+    hours: Annotated[str, Meta(description="local hours to train in, such as 22-7; default: always")] = ""
+    only_idle: Annotated[bool, Meta(description="true: train only while the machine is otherwise idle")] = False
+    nice: Annotated[int, Meta(description="nice value of the training thread", ge=0, le=MAX_NICENESS)] = NICENESS
+    duration: Annotated[str, Meta(description="time limit per start, such as 2h")] = field(default="", name="for")
+    bind: Annotated[str, Meta(description="ip:port to listen on; port 0 picks a free port")] = "0.0.0.0:0"
+    bucket: Annotated[tuple[str, ...], Meta(description="shared folders or URLs to exchange updates through")] = ()
+    relay: Annotated[str, Meta(description="relay server for peers that cannot connect directly")] = ""
+    max_mbit: Annotated[float, Meta(description="upload limit in Mbit/s; 0 is unlimited", ge=0)] = 0.0
+    name: Annotated[str, Meta(description="name that other volunteers see")] = ""
+    keep_gb: Annotated[float, Meta(description="GB of recent updates to keep for peers", ge=0, le=MAX_KEEP_GB)] = 4.0
 
     def with_options(self, options: Mapping[str, object]) -> NodeConfig:
-        """With what is said now. Buckets come to those that are there; `ValueError` names what cannot be."""
+        """Return a copy with `options` applied. New buckets are added to the existing ones.
+
+        Args:
+            options: Values by their name in `config.toml`, such as `{"data-shard": "0/4"}`.
+
+        Raises:
+            ValueError: If an option is unknown or its value is invalid.
+        """
         values = msgspec.to_builtins(self) | _validate_options(options)
         return msgspec.convert(values | {"bucket": [*dict.fromkeys((*self.bucket, *values["bucket"]))]}, NodeConfig)
 
     def without_option(self, name: str) -> NodeConfig:
-        """As if that had never been said: a setting, or one of several as bucket=URL. `ValueError` if it was not."""
+        """Return a copy with one option reset to its default.
+
+        Args:
+            name: An option's name, or `bucket=URL` to remove a single bucket.
+
+        Raises:
+            ValueError: If that option or value is not set.
+        """
         name, _, value = name.partition("=")
         values = msgspec.to_builtins(self)
         if values.get(name) == _DEFAULTS.get(name) or (value and value not in _as_list(values[name])):
-            raise ValueError(f"expected something that was said, which {name}{value and f'={value}'} was not")
-        remaining = [one for one in _as_list(values[name]) if one != value] if value else _DEFAULTS[name]
+            raise ValueError(f"cannot reset {name}{value and f'={value}'}: it is not set")
+        remaining = [item for item in _as_list(values[name]) if item != value] if value else _DEFAULTS[name]
         return msgspec.convert(values | {name: remaining}, NodeConfig)
 
 
-_FIELDS = {one.encode_name: one for one in msgspec.structs.fields(NodeConfig)}
+_FIELDS = {info.encode_name: info for info in msgspec.structs.fields(NodeConfig)}
 _DEFAULTS: dict[str, Any] = msgspec.to_builtins(NodeConfig())
 
 
 def _check_absolute(location: str) -> None:
     if "://" not in location and not Path(location).is_absolute():
-        raise ValueError("expected a path from / on, since the node may be started from anywhere")
+        raise ValueError("expected an absolute path, because the node may be started from any directory")
 
 
 def _check_buckets(urls: tuple[str, ...]) -> None:
@@ -113,13 +125,13 @@ _VALIDATORS: Mapping[str, Callable[[Any], object]] = {
     "max-mbit": check_max_mbit,
     "name": check_name,
 }
-"""Beyond what the types say. None sees an empty value."""
+"""Checks that go beyond an option's type. They are skipped for empty values."""
 
 
 def _validate_options(options: Mapping[str, object]) -> dict[str, Any]:
     for name, value in options.items():
         if name not in _FIELDS:
-            raise ValueError(f"there is no setting {name!r}; expected one of {', '.join(_FIELDS)}")
+            raise ValueError(f"unknown option {name!r}; expected one of {', '.join(_FIELDS)}")
         try:
             converted = msgspec.convert(value, _FIELDS[name].type)
             if converted and name in _VALIDATORS:
@@ -134,7 +146,7 @@ def _as_list(value: object) -> list[object]:
 
 
 def encode_path(path: Path) -> str:
-    """A path as the file has it: TOML holds text, so one that is no text becomes a file:// URL."""
+    """Convert a path to an absolute string for TOML. A path that is not valid UTF-8 becomes a file:// URL."""
     path = path.absolute()
     try:
         str(path).encode()
@@ -144,21 +156,21 @@ def encode_path(path: Path) -> str:
 
 
 def make_dataset_options(data: Path | None, column: str) -> Mapping[str, object]:
-    """What a founder calibrated on, as the settings by which the first node trains on it."""
-    if data is None or data.absolute().is_relative_to("/dev"):  # what comes from a pipe comes once
+    """Return the options that make the founder's node train on the dataset used to create the run."""
+    if data is None or data.absolute().is_relative_to("/dev"):  # A pipe can be read only once.
         return {}
     return {"data": encode_path(data), "column": column}
 
 
 def decode_path(text: str) -> Path:
-    """The path again."""
+    """Convert the result of `encode_path` back to a path."""
     if text.startswith("file://"):
         return Path(os.fsdecode(unquote_to_bytes(text.removeprefix("file://"))))
     return Path(text)
 
 
 def to_toml(config: NodeConfig) -> str:
-    """The whole file."""
+    """Render the contents of `config.toml`, with a comment per option and with default values commented out."""
     lines = [HEADER, f"version = {VERSION}\n"]
     for name, value in msgspec.to_builtins(config).items():
         entry = tomli_w.dumps({name: value}).rstrip()
@@ -169,7 +181,11 @@ def to_toml(config: NodeConfig) -> str:
 
 
 def read_node_config(folder: Path) -> NodeConfig:
-    """What was said to the node of this folder. `StoreError` names the line that cannot be."""
+    """Read `config.toml` from a node's folder, or return the defaults if there is no such file.
+
+    Raises:
+        StoreError: If the file is invalid. The message names the offending line or option.
+    """
     path = folder / FILE_NAME
     with os_errors("reading", path):
         try:
@@ -179,14 +195,14 @@ def read_node_config(folder: Path) -> NodeConfig:
     try:
         options = tomllib.loads(text)
         if (version := options.pop("version", VERSION)) != VERSION:
-            raise ValueError(f"version = {version!r}, and this spikemesh reads {VERSION}; install a newer one")
+            raise ValueError(f"version = {version!r}, but this spikemesh reads {VERSION}; install a newer one")
         return NodeConfig().with_options(options)
     except (ValueError, RecursionError) as error:
-        raise StoreError(f"{path} cannot be used: {error}. Correct that line, or put a # before it.") from error
+        raise StoreError(f"{path} is invalid: {error}. Correct that line or comment it out with #.") from error
 
 
 def write_node_config(folder: Path, config: NodeConfig) -> None:
-    """Nothing is written where the file says the same already: it may have been edited, with comments."""
+    """Write `config.toml`, unless it already has these values. This preserves the user's own comments."""
     path = folder / FILE_NAME
     if path.exists() and read_node_config(folder) == config:
         return

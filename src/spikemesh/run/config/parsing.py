@@ -1,4 +1,8 @@
-"""Where nodes and buckets can be, as people write it. `ValueError` says what was expected."""
+"""Parse and validate the values that users type: folders, tickets, addresses, names, data shards and times.
+
+The `check_*` functions for option values return their argument unchanged. They and the `parse_*` functions raise
+`ValueError` with the expected format, unless their docstring names another error.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +19,10 @@ from urllib.parse import urlsplit
 from spikemesh.errors import DataError, TicketError, check_is_list
 
 MAX_QUOTED_CHARS = 200
-"""Of what somebody gave in place of a ticket or a folder."""
+"""The maximum length of an invalid ticket or folder name that an error message quotes."""
 
 MAX_RELAY_CHARS = 200
-"""What iroh makes of it must fit into the 256 of a ticket."""
+"""Leaves room for iroh to normalize the URL, which must then fit the 256 characters of a ticket field."""
 
 SECONDS_PER_UNIT = {"d": 86_400, "h": 3600, "m": 60}
 MAX_DURATION_S = 366 * 86_400
@@ -28,18 +32,18 @@ _DURATION_PART = re.compile(r"([0-9]{1,9})([dhm])")
 _HOUR_RANGE = re.compile(r"([0-9]{1,2})(?::([0-5][0-9]))?-([0-9]{1,2})(?::([0-5][0-9]))?")
 
 Hours = Sequence[tuple[int, int]]
-"""Parts of the day, from a minute since midnight to another. One that ends before it begins goes past midnight."""
+"""Daily (start, end) ranges in minutes since midnight. A range with end < start runs past midnight."""
 
 
 def find_folder(run: str | Path) -> Path | None:
-    """The folder that `run` names; None for anything else. A ticket may be longer than the name of a file."""
+    """Return `run` as a path if it is an existing folder, else None (even if it is too long for a file name)."""
     with contextlib.suppress(OSError, ValueError):
         return Path(run) if Path(run).is_dir() else None
     return None
 
 
 def suggest_run_folder(path: Path) -> str:
-    """For whoever mistyped `path`: the folder of a run beside it with a name like its own, as a question."""
+    """Return " (did you mean ...?)" if a run's folder next to `path` has a similar name, else ""."""
     with contextlib.suppress(OSError):
         runs = [genesis_path.parent.name for genesis_path in path.parent.glob("*/genesis.msgpack")]
         if matches := difflib.get_close_matches(path.name, runs, n=1):
@@ -48,31 +52,32 @@ def suggest_run_folder(path: Path) -> str:
 
 
 def quote_path(path: Path | str) -> str:
-    """A folder as it stands behind a command that somebody may copy: quoted where a shell needs it."""
+    """Quote a path for use in a shell command that the user may copy."""
     return shlex.quote(str(path))
 
 
 def check_separate_folders(folder: Path, dataset_path: Path) -> None:
-    """`DataError` if a node is to live in the very folder of its text."""
+    """Raise `DataError` if the node's folder is the dataset's folder."""
     if dataset_path.is_dir() and folder.resolve() == dataset_path.resolve():
         raise DataError(
-            f"{folder} is the folder of the text itself, and nobody trains on a folder that holds a node's key. Choose "
-            f"another one for the node, such as {folder / 'run'}."
+            f"{folder} is the dataset's folder, and a folder that contains a node's secret key is never used as "
+            f"training data. Choose another folder for the node, such as {folder / 'run'}."
         )
 
 
 def check_ticket_prefix(run: str | Path) -> str | Path:
-    """`run` itself if it is meant as a ticket: `TicketError` for what can only be a folder that is not there."""
+    """Check that `run` starts like a ticket. Otherwise raise `TicketError` about a missing folder."""
     if not "".join(str(run)[:MAX_QUOTED_CHARS].split()).lower().startswith("spikemesh"):
         raise TicketError(
-            f"there is no folder {str(run)[:MAX_QUOTED_CHARS]!r} here{suggest_run_folder(Path(run))}, and this is no ticket: that "
-            "is one long word that starts with spikemesh. Where a node runs, `spikemesh ticket FOLDER` prints it."
+            f"there is no folder {str(run)[:MAX_QUOTED_CHARS]!r} here{suggest_run_folder(Path(run))}, and it is not a "
+            "ticket either. A ticket is one long word that starts with spikemesh; `spikemesh ticket FOLDER` prints it "
+            "for a running node."
         )
     return run
 
 
 def check_bind(text: str) -> str:
-    """`text` itself if it is an address to listen on, ip:port."""
+    """Check that `text` is an `ip:port` address to listen on."""
     host, _, port = text.rpartition(":")
     try:
         ipaddress.ip_address(host.removeprefix("[").removesuffix("]"))
@@ -84,9 +89,9 @@ def check_bind(text: str) -> str:
 
 
 def check_relay(text: str | None) -> str | None:
-    """`text` itself if it is where a relay can be, http(s)://host or with a port; None stays None.
+    """Check that `text` is None or a relay URL of the form `http(s)://host[:port]`.
 
-    Nothing else may be in it: it goes into tickets, so it must not hold a key.
+    Credentials, paths and queries are rejected, because the URL is copied into tickets and must not leak a secret.
     """
     if text is None:
         return None
@@ -102,14 +107,14 @@ def check_relay(text: str | None) -> str | None:
         or set("?# ") & set(text)
     ):
         raise ValueError(
-            f"expected a relay as http(s)://host or http(s)://host:port, with nothing behind it, got {text!r}"
+            f"expected a relay as http(s)://host or http(s)://host:port, with no path or credentials, got {text!r}"
         )
     return text
 
 
 def check_name(text: str) -> str:
-    """`text` itself if it can be what a volunteer is called."""
-    from spikemesh.codec import MAX_LABEL_CHARS  # loads NumPy, which `status` does without
+    """Check that `text` is a valid volunteer name."""
+    from spikemesh.codec import MAX_LABEL_CHARS  # Imported late, so that `spikemesh status` does not load NumPy.
 
     if len(text) > MAX_LABEL_CHARS or not text.isprintable():
         raise ValueError(f"expected a name of at most {MAX_LABEL_CHARS} printable characters, got {text!r:.80}")
@@ -117,7 +122,7 @@ def check_name(text: str) -> str:
 
 
 def check_run_name(text: str) -> str:
-    """`text` itself if it can be what people call a run."""
+    """Check that `text` is a valid run name."""
     from spikemesh.codec import MAX_NAME_CHARS
 
     if not text or len(text) > MAX_NAME_CHARS or not text.isprintable():
@@ -126,7 +131,7 @@ def check_run_name(text: str) -> str:
 
 
 def normalize_bucket_urls(locations: Sequence[str | Path]) -> tuple[str, ...]:
-    """The buckets as they are kept: paths made absolute."""
+    """Validate bucket locations and make local paths absolute."""
     check_is_list(locations, "buckets")
     if not locations:
         return ()
@@ -147,32 +152,33 @@ def parse_data_shard(text: str) -> tuple[int, int]:
 
 
 def parse_duration(text: str) -> float:
-    """ "1h30m" -> 5400.0 seconds."""
+    """Parse a duration such as `1h30m` into seconds."""
     parts = _DURATION_PART.findall(text)
     duration_s = sum(int(number) * SECONDS_PER_UNIT[unit] for number, unit in parts)
     if "".join(map("".join, parts)) != text or not 0 < duration_s <= MAX_DURATION_S:
-        raise ValueError(f"expected a time such as 2h, 90m or 1h30m, of at most a year (366d), got {text!r:.80}")
+        raise ValueError(f"expected a duration such as 2h, 90m or 1h30m, of at most a year (366d), got {text!r:.80}")
     return float(duration_s)
 
 
 def parse_hours(text: str) -> Hours:
-    """ "22-7,12:30-13" -> ((1320, 420), (750, 780))."""
+    """Parse daily hours into minute ranges: `22-7,12:30-13` gives `((1320, 420), (750, 780))`."""
     hours = []
     for part in text.split(","):
         match = _HOUR_RANGE.fullmatch(part)
         start, end = (60 * int(match[i]) + int(match[i + 1] or 0) for i in (1, 3)) if match else (0, 0)
         if start == end or start >= MINUTES_PER_DAY or end > MINUTES_PER_DAY:
             raise ValueError(
-                "expected hours of the day such as 22-7 or 12:30-13, several with a comma between them, each ending at "
-                f"another time than it begins; got {text!r:.80}"
+                "expected hours of the day such as 22-7 or 12:30-13 (separate several ranges with commas; the start "
+                f"and end of a range must differ), got {text!r:.80}"
             )
         hours.append((start, end))
     return tuple(hours)
 
 
 def find_next_start(hours: Hours, now_s: float) -> str | None:
-    """When the next of these hours begins, such as 22:00; None while it is one of them. In this machine's local time,
-    looked at anew each time: a clock that was set and a laptop that slept change nothing.
+    """Return the local time at which the next range starts, such as `22:00`, or None if `now_s` is inside a range.
+
+    The result depends only on `now_s`, so it stays correct after a clock change or a suspend.
     """
     local = time.localtime(now_s)
     minute = 60 * local.tm_hour + local.tm_min
@@ -183,6 +189,6 @@ def find_next_start(hours: Hours, now_s: float) -> str | None:
 
 
 def format_timestamp(time_s: float, now_s: float) -> str:
-    """14:02, or 21 Dec 14:02 if that is another day."""
+    """Format a Unix time as `14:02`, or as `21 Dec 14:02` if it is not on the same day as `now_s`."""
     then, now = time.localtime(time_s), time.localtime(now_s)
     return time.strftime("%H:%M" if then[:3] == now[:3] else "%d %b %H:%M", then)

@@ -1,1 +1,1 @@
-"""Subpackage."""
+"""Monitoring of a running node: lifecycle events, alerts, statistics and the status file."""

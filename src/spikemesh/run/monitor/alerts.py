@@ -1,4 +1,4 @@
-"""What a node's statistics have to tell: how it gets on, now and then, and what has gone wrong since the last look."""
+"""Turn changes in a node's statistics into events: warnings, pauses and a periodic progress line."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from typing import ClassVar
 from spikemesh.node import Event, NodeStatistics
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.pause import read_pause
-from spikemesh.units import format_bytes, format_duration
+from spikemesh.units import format_bytes, format_duration, nats_to_bits
 
 MIN_SPIKE_RATE = 0.01
-"""Spikes per neuron and token. A start has 0.2; where hardly anything fires, hardly anything learns."""
+"""In spikes per neuron and token. A new model fires at 0.2, and nearly silent neurons barely learn."""
 
 MIN_FREE_BYTES = 1_000_000_000
 
 POLLS_PER_PROGRESS_UPDATE = 120
-"""A node looks twice a second, and says once a minute how it gets on."""
+"""The node polls twice a second, so this gives one progress line per minute."""
 
 
 class ProgressUpdate(Event, frozen=True):
-    """How the node gets on."""
+    """A periodic summary of training progress and network activity."""
 
     is_important: ClassVar[bool] = True
     parts: tuple[str, ...]
-    """What matters most comes first."""
+    """The phrases of the summary, most important first."""
 
     @classmethod
     def from_statistics(cls, stats: NodeStatistics) -> ProgressUpdate:
@@ -36,72 +36,72 @@ class ProgressUpdate(Event, frozen=True):
 
 
 class TrainingPaused(Event, frozen=True):
-    """Training pauses; the node goes on serving others."""
+    """Training was paused. The node keeps serving its peers."""
 
     is_important: ClassVar[bool] = True
     reason: str
     folder: str
-    """Of a node that was told to; empty where it pauses and goes on by itself."""
+    """The node's folder if the user requested the pause. Empty if training resumes automatically."""
 
     def __str__(self) -> str:
-        then = f"; `spikemesh resume {quote_path(self.folder)}` goes on" if self.folder else ""
-        return f"training is paused {self.reason}{then}. Others are served meanwhile"
+        hint = f"; run `spikemesh resume {quote_path(self.folder)}` to continue" if self.folder else ""
+        return f"training is paused {self.reason}{hint}. The node keeps serving its peers"
 
 
 class TrainingResumed(Event, frozen=True):
-    """Training goes on after a pause."""
+    """Training resumed after a pause."""
 
     is_important: ClassVar[bool] = True
 
     def __str__(self) -> str:
-        return "training goes on"
+        return "training resumed"
 
 
 class ContributionExcluded(Event, frozen=True):
-    """An own contribution that counts for nothing."""
+    """One of this node's contributions is excluded from the merged model."""
 
     is_important: ClassVar[bool] = True
     description: str
 
     def __str__(self) -> str:
         seq, _, reason = self.description.partition(": ")
-        return f"your contribution {seq} does not count: {reason}"
+        return f"your contribution {seq} is excluded from the model: {reason}"
 
 
 class EquivocationDetected(Event, frozen=True):
-    """An author gave one number to two contributions."""
+    """An author signed two different contributions with the same sequence number."""
 
     is_important: ClassVar[bool] = True
 
     def __str__(self) -> str:
-        return f"{self.peer[:10]} signed two contributions under one number: neither counts, here or anywhere"
+        return f"{self.peer[:10]} signed two contributions with the same sequence number; every node excludes both"
 
 
 class LowSpikeRate(Event, frozen=True):
-    """Neurons hardly fire any more."""
+    """The model's neurons have almost stopped firing."""
 
     is_important: ClassVar[bool] = True
     rate: float
 
     def __str__(self) -> str:
         return (
-            f"spikes die out: {self.rate:.4f} per neuron and token, and what does not fire does not learn. A lower "
-            "train.learning_rate in a new run helps, which can go on from this one (`spikemesh init --from`)"
+            f"the spike rate has dropped to {self.rate:.4f} per neuron and token, and silent neurons do not learn. "
+            "Continue in a new run (`spikemesh init --from`) with a lower train.learning_rate"
         )
 
 
 class LowDiskSpace(Event, frozen=True):
-    """The disk of the node's folder."""
+    """The disk that holds the node's folder is nearly full."""
 
     is_important: ClassVar[bool] = True
     free_bytes: int
 
     def __str__(self) -> str:
-        return f"the disk is nearly full: {format_bytes(self.free_bytes)} are left. Free some, or keep less (--keep-gb)"
+        return f"the disk is nearly full: {format_bytes(self.free_bytes)} left. Free some space or lower --keep-gb"
 
 
 class AlertMonitor:
-    """Compares each look with the one before, of the node in `folder`."""
+    """Compares successive statistics of the node in `folder`, and reports each new condition once."""
 
     def __init__(self, folder: Path) -> None:
         self._folder, self._pause_reason = folder, ""
@@ -110,21 +110,11 @@ class AlertMonitor:
         self._num_polls = 0
 
     def poll(self, stats: NodeStatistics, free_bytes: int) -> Iterator[Event]:
-        """What is new, with `free_bytes` left on the disk."""
-        yield from (
-            ContributionExcluded(description=what)
-            for what in stats.excluded_contributions
-            if what not in self._excluded
-        )
-        yield from (
-            EquivocationDetected(peer=author)
-            for author in stats.equivocating_authors
-            if author not in self._equivocating
-        )
-        self._excluded, self._equivocating = (
-            frozenset(stats.excluded_contributions),
-            frozenset(stats.equivocating_authors),
-        )
+        """Yield an event for each change since the previous call. `free_bytes` is the free disk space."""
+        excluded, equivocating = stats.excluded_contributions, stats.equivocating_authors
+        yield from (ContributionExcluded(description=item) for item in excluded if item not in self._excluded)
+        yield from (EquivocationDetected(peer=author) for author in equivocating if author not in self._equivocating)
+        self._excluded, self._equivocating = frozenset(excluded), frozenset(equivocating)
         reason, previous_reason = stats.volunteer.pause_reason if stats.volunteer else "", self._pause_reason
         self._pause_reason = reason
         if reason and not previous_reason:
@@ -133,10 +123,8 @@ class AlertMonitor:
         elif previous_reason and not reason:
             yield TrainingResumed()
         rate = stats.volunteer.spike_rate if stats.volunteer else None
-        had_low_spike_rate, self._has_low_spike_rate = (
-            self._has_low_spike_rate,
-            rate is not None and rate < MIN_SPIKE_RATE,
-        )
+        had_low_spike_rate = self._has_low_spike_rate
+        self._has_low_spike_rate = rate is not None and rate < MIN_SPIKE_RATE
         if rate is not None and self._has_low_spike_rate and not had_low_spike_rate:
             yield LowSpikeRate(rate=rate)
         had_low_disk_space, self._has_low_disk_space = self._has_low_disk_space, free_bytes < MIN_FREE_BYTES
@@ -149,20 +137,17 @@ class AlertMonitor:
 
 def _describe_progress(stats: NodeStatistics) -> Iterator[str]:
     if (volunteer := stats.volunteer) is not None:
-        yield (
-            f"round {volunteer.round + 1} of {volunteer.num_rounds}"
-            if volunteer.state == "training"
-            else f"{volunteer.state} {volunteer.pause_reason}".strip()
-        )
+        state = f"{volunteer.state} {volunteer.pause_reason}".strip()
+        yield f"round {volunteer.round + 1} of {volunteer.num_rounds}" if volunteer.state == "training" else state
         if volunteer.state == "training" and volunteer.eta_s is not None:
             yield f"{format_duration(volunteer.eta_s)} left"
     if stats.exit_in_s is not None:
-        yield f"leaves in {format_duration(stats.exit_in_s)}"
+        yield f"stopping in {format_duration(stats.exit_in_s)}"
     if volunteer is not None:
         if volunteer.loss_nats is not None:
-            yield f"loss {volunteer.loss_nats:.3f}" + (
-                f" (merged {volunteer.merged_loss_nats:.3f})" if volunteer.merged_loss_nats is not None else ""
-            )
+            merged_nats = volunteer.merged_loss_nats
+            merged = "" if merged_nats is None else f" (merged {nats_to_bits(merged_nats):.3f})"
+            yield f"loss {nats_to_bits(volunteer.loss_nats):.3f} bpb{merged}"
         if volunteer.state == "training" and volunteer.tokens_per_s:
             yield f"{volunteer.tokens_per_s:.0f} tokens/s"
     yield "1 peer" if stats.num_peers == 1 else f"{stats.num_peers} peers"

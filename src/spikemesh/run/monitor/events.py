@@ -1,4 +1,7 @@
-"""What happens to a node from its start to its end, in the same stream as what happens between it and others."""
+"""Lifecycle events of a node, from startup to shutdown, and the log file that stores all events.
+
+These events share one stream with the network events of `spikemesh.node.events`. `str(event)` is the log line.
+"""
 
 from __future__ import annotations
 
@@ -23,30 +26,30 @@ SMALL_DATASET_BYTES = 100_000
 MAX_LISTED = 5
 
 MAX_LOG_BYTES = 8 << 20
-"""Of each of the two files that the events of a node are kept in."""
+"""The size at which the event log is rotated."""
 
 
 class RequestingRun(Event, frozen=True):
-    """A newcomer asks its contact for the run."""
+    """A joining node is requesting the run's genesis from the ticket's peer or buckets."""
 
     is_important: ClassVar[bool] = True
 
     def __str__(self) -> str:
-        return f"asking {self.peer} for the run"
+        return f"requesting the run from {self.peer}"
 
 
 class DownloadingInitialWeights(Event, frozen=True):
-    """The weights that the run started with are on their way."""
+    """The node is downloading the run's initial weights."""
 
     is_important: ClassVar[bool] = True
     num_bytes: int
 
     def __str__(self) -> str:
-        return f"fetching the weights that the run started with: {format_bytes(self.num_bytes)}"
+        return f"downloading the initial weights ({format_bytes(self.num_bytes)})"
 
 
 class NodeStarted(Event, frozen=True):
-    """The node listens. Others join with its ticket."""
+    """The node is listening, and others can join with its ticket."""
 
     is_important: ClassVar[bool] = True
     run: str
@@ -60,7 +63,7 @@ class NodeStarted(Event, frozen=True):
 
 
 class LimitsActive(Event, frozen=True):
-    """What the node was told to spare this machine and its line, perhaps long ago."""
+    """A reminder of the saved options that limit the node's use of the machine and the network."""
 
     is_important: ClassVar[bool] = True
     limits: Sequence[str]
@@ -68,31 +71,31 @@ class LimitsActive(Event, frozen=True):
 
     @classmethod
     def describe_limits(cls, config: NodeConfig) -> Sequence[str]:
-        """Empty where nothing was said."""
+        """Return one phrase for each limit that `config` sets."""
         limits = (
-            (config.train and config.hours, f"trains in these hours only: {config.hours}"),
-            (config.train and config.only_idle, "trains only while others do not use this machine"),
+            (config.train and config.hours, f"trains only during the hours {config.hours}"),
+            (config.train and config.only_idle, "trains only while the machine is otherwise idle"),
             (config.max_mbit, f"sends at most {config.max_mbit:g} Mbit/s"),
-            (config.duration, f"leaves after {config.duration}"),
+            (config.duration, f"stops after {config.duration}"),
         )
-        return [text for is_so, text in limits if is_so]
+        return [phrase for is_set, phrase in limits if is_set]
 
     def __str__(self) -> str:
-        return f"as it was told, this node {'; '.join(self.limits)} (`spikemesh settings {quote_path(self.folder)}`)"
+        return f"this node {'; '.join(self.limits)} (see `spikemesh config {quote_path(self.folder)}`)"
 
 
 class TimeLimitReached(Event, frozen=True):
-    """The node was told to take part for so long."""
+    """The node has run for the duration given with `--for`."""
 
     is_important: ClassVar[bool] = True
     duration: str
 
     def __str__(self) -> str:
-        return f"{self.duration} are over, as it was told (--for): leaving"
+        return f"reached the time limit of {self.duration} (--for); stopping"
 
 
 class DatasetLoaded(Event, frozen=True):
-    """What a volunteer trains on, and what lies beside it and is not used."""
+    """The dataset was loaded. The event gives its size and the files that were skipped."""
 
     is_important: ClassVar[bool] = True
     num_bytes: int
@@ -100,53 +103,51 @@ class DatasetLoaded(Event, frozen=True):
     num_documents: int
     num_skipped: int
     skipped: Mapping[str, Sequence[str]]
-    """By the reason: the first of each, and the first reasons."""
+    """Examples of skipped files, grouped by reason. Both the reasons and the files are truncated."""
 
     @classmethod
     def from_corpus(cls, corpus: Corpus) -> DatasetLoaded:
         reasons: dict[str, list[str]] = {}
-        for name, reason in corpus.left_out.items():
+        for name, reason in corpus.skipped.items():
             reasons.setdefault(reason, []).append(sanitize_name(name))
         return cls(
             num_bytes=sum(len(document.text) for document in corpus.train),
             num_held_out_bytes=sum(len(document.text) for document in corpus.held_out),
             num_documents=len({document.name for document in (*corpus.train, *corpus.held_out)}),
-            num_skipped=len(corpus.left_out),
+            num_skipped=len(corpus.skipped),
             skipped={reason: names[:MAX_LISTED] for reason, names in islice(reasons.items(), MAX_LISTED)},
         )
 
     def __str__(self) -> str:
-        total, held_out = self.num_bytes + self.num_held_out_bytes, self.num_held_out_bytes
-        lines = [
-            f"text   {format_bytes(total)}, of which {format_bytes(held_out)} are held out; documents: {self.num_documents}"
-        ]
+        total, held_out = format_bytes(self.num_bytes + self.num_held_out_bytes), format_bytes(self.num_held_out_bytes)
+        lines = [f"data   {total}, of which {held_out} held out; documents: {self.num_documents}"]
         if self.num_bytes < SMALL_DATASET_BYTES:
-            lines.append("       That is little: a model soon knows it by heart. Give more with --data.")
+            lines.append("       This dataset is small, so the model will soon memorize it. Pass more with --data.")
         if self.num_skipped:
-            lines.append(f"       {self.num_skipped} left out, such as")
-        lines += [f"       {', '.join(names)}: {why}" for why, names in self.skipped.items()]
+            lines.append(f"       {self.num_skipped} skipped, such as")
+        lines += [f"       {', '.join(names)}: {reason}" for reason, names in self.skipped.items()]
         return "\n".join(lines)
 
 
 class TrainingStarted(Event, frozen=True):
-    """Training begins, on this part of this text."""
+    """Training is starting on one shard of the dataset."""
 
     is_important: ClassVar[bool] = True
     data: str
-    """Where it lies; empty for Python's own standard library."""
+    """The dataset's path. Empty for Python's standard library."""
     data_shard: str
     num_bytes: int
     num_dataset_bytes: int
     num_new_bytes: int
-    """More than the last time."""
+    """The growth of the dataset since the node last trained on it."""
     changed_documents: Sequence[str]
-    """The first documents that are gone or begin otherwise."""
+    """Examples of documents that were removed since then, or whose beginning changed."""
 
     @classmethod
     def from_corpus(
         cls, config: NodeConfig, num_bytes: int, corpus: Corpus, previous: DatasetFingerprint | None
     ) -> TrainingStarted:
-        """The share of the text has so many bytes; `known` is what the same text was like the last time."""
+        """Build the event for a shard of `num_bytes`. `previous` describes the dataset at the last start."""
         num_dataset_bytes = count_bytes(corpus)
         return cls(
             data=config.data,
@@ -158,103 +159,98 @@ class TrainingStarted(Event, frozen=True):
         )
 
     def __str__(self) -> str:
-        source = self.data or "Python's own standard library"
-        message = f"training on {format_bytes(self.num_bytes)} of {format_bytes(self.num_dataset_bytes)} of {source}, shard {self.data_shard}"
+        size = f"{format_bytes(self.num_bytes)} of {format_bytes(self.num_dataset_bytes)}"
+        source = self.data or "Python's standard library"
+        message = f"training on {size} from {source}, shard {self.data_shard}"
         if self.num_new_bytes:
-            message += f"; {format_bytes(self.num_new_bytes)} are new since the last time"
+            message += f"; {format_bytes(self.num_new_bytes)} added since the last start"
         if self.changed_documents:
-            message += f"; since then gone or begun anew: {', '.join(self.changed_documents)}"
+            message += f"; removed or rewritten since the last start: {', '.join(self.changed_documents)}"
         return message
 
 
 class DuplicateDataShard(Event, frozen=True):
-    """Another node on this machine trains on the same part of the same text."""
+    """Another node on this machine trains on the same shard of the same dataset."""
 
     is_important: ClassVar[bool] = True
     folder: str
 
     def __str__(self) -> str:
         return (
-            f"the node in {self.folder} trains on the same text. Give each node its own part: --share 1/2 and 2/2, or "
-            "of three 1/3, 2/3 and 3/3"
+            f"the node in {self.folder} trains on the same data. Give each node its own shard, such as "
+            "--data-shard 0/2 and --data-shard 1/2"
         )
 
 
 class UnreliableLocks(Event, frozen=True):
-    """Another machine could run a node in this folder, and neither would know."""
+    """The folder is on a file system whose locks may not keep out a node on another machine."""
 
     is_important: ClassVar[bool] = True
     filesystem: str
 
     def __str__(self) -> str:
         return (
-            f"this folder lies on a disk ({self.filesystem}) whose locks other machines may not see. Make sure that no node "
-            "runs in it elsewhere: both would sign the same numbers, and what is signed twice counts nowhere"
+            f"this folder is on a file system ({self.filesystem}) whose locks other machines may not see. Do not run a "
+            "second node in it: both would sign the same sequence numbers, and those contributions would be excluded"
         )
 
 
 class NodeReturned(Event, frozen=True):
-    """The node was away, and goes on."""
+    """The node is starting again after a long time offline."""
 
     is_important: ClassVar[bool] = True
     offline_s: float
 
     def __str__(self) -> str:
-        return f"this node was away for {format_duration(self.offline_s)}"
+        return f"this node was offline for {format_duration(self.offline_s)}"
 
 
 class NoPeersReachable(Event, frozen=True):
-    """Nobody that this node knew answers."""
+    """None of the node's known peers responded at startup."""
 
     is_important: ClassVar[bool] = True
 
     def __str__(self) -> str:
-        return "nobody else answers yet; going on alone and listening"
+        return "no peers are reachable yet; continuing alone and listening for connections"
 
 
 class TrainingFinished(Event, frozen=True):
-    """The run's rounds are trained."""
+    """All of the run's rounds are complete."""
 
     is_important: ClassVar[bool] = True
     folder: str
     num_own_contributions: int
-    """Rounds that this node has contributed."""
+    """The number of rounds that this node contributed."""
 
     def __str__(self) -> str:
-        others = (
-            ""
-            if self.num_own_contributions
-            else " by others, and none is left for you (init --from goes on in a new run)"
-        )
+        note = " by other nodes, so none is left for you (`spikemesh init --from` continues in a new run)"
         return (
-            f"the run's rounds are done{others}; still serving others, Ctrl-C to leave\n"
-            f"its model is {self.folder}/model.safetensors: try `spikemesh generate {quote_path(self.folder)}`"
+            f"all rounds have been trained{'' if self.num_own_contributions else note}; still serving peers, press "
+            f"Ctrl-C to stop\nthe model is in {self.folder}/model.safetensors: try "
+            f"`spikemesh generate {quote_path(self.folder)}`"
         )
 
 
 class NodeStopped(Event, frozen=True):
-    """The node has stopped in order."""
+    """The node has shut down cleanly."""
 
     is_important: ClassVar[bool] = True
     num_contributions: int
     digest: str
 
     def __str__(self) -> str:
-        return f"left with {self.num_contributions} contributions, digest {self.digest}"
+        return f"stopped with {self.num_contributions} contributions, digest {self.digest}"
 
 
 class EventLog:
-    """A listener that keeps events as lines of JSON: the newest in `events.jsonl`, up to as many older ones beside it.
+    """An event listener that appends JSON lines to `events.jsonl` and rotates it to `events.older.jsonl`.
 
-    A disk that refuses costs the line and nothing else: the node has more important things to write.
+    Write errors are ignored, because losing a log line should not stop the node.
     """
 
     def __init__(self, folder: Path, max_bytes: int = MAX_LOG_BYTES) -> None:
-        self._path, self._rotated_path, self._max_bytes = (
-            folder / "events.jsonl",
-            folder / "events.older.jsonl",
-            max_bytes,
-        )
+        self._path, self._rotated_path = folder / "events.jsonl", folder / "events.older.jsonl"
+        self._max_bytes = max_bytes
 
     def __call__(self, event: Event) -> None:
         try:
@@ -267,6 +263,6 @@ class EventLog:
 
 
 def encode_event(event: Event) -> bytes:
-    """One line of JSON: the time, in UTC, and the event's fields."""
+    """Encode an event as one line of JSON, with the current time in UTC added."""
     now = datetime.datetime.now(datetime.UTC).isoformat(timespec="milliseconds")
     return msgspec.json.encode({"time": now, **msgspec.to_builtins(event)}) + b"\n"

@@ -1,4 +1,4 @@
-"""Whether this node's relay is there. iroh goes on trying one that is not, and says nothing of it."""
+"""Report when the node's relay server is unreachable. The iroh library itself retries silently."""
 
 from __future__ import annotations
 
@@ -9,45 +9,46 @@ from spikemesh.node import Clock, Event, EventBus
 
 PERIOD_S = 30.0
 TIMEOUT_S = 10.0
-"""At the start iroh measures for 3 s where it is."""
+"""Must exceed the 3 s that iroh spends probing the network at startup."""
 
 
 class RelayUnreachable(Event, frozen=True):
-    """The node's relay does not take it in."""
+    """The node cannot connect to its relay."""
 
     is_important: ClassVar[bool] = True
 
     def __str__(self) -> str:
         return (
-            f"the relay {self.peer} does not answer: who cannot dial you cannot reach you. It is tried again; if it "
-            "stays away, look whether its URL is right, or join with another --relay"
+            f"the relay {self.peer} is unreachable, so only peers with a direct connection can reach you. Retrying; if "
+            "this persists, check the URL or join with another --relay"
         )
 
 
 class RelayReconnected(Event, frozen=True):
-    """The node's relay takes it in again."""
+    """The node is connected to its relay again."""
 
     is_important: ClassVar[bool] = True
 
     def __str__(self) -> str:
-        return f"the relay {self.peer} is back"
+        return f"reconnected to the relay {self.peer}"
 
 
 class RelayProbe(Protocol):
-    """As `P2PTransport.is_relayed`."""
+    """The signature of `P2PTransport.is_relayed`."""
 
     def __call__(self, *, timeout_s: float) -> Awaitable[bool]: ...
 
 
 class RelayMonitor:
-    """Looks after the relay with this URL, if there is one."""
+    """Probes the relay at `url` periodically and emits an event when its reachability changes."""
 
     def __init__(self, url: str | None, is_relayed: RelayProbe, clock: Clock, events: EventBus) -> None:
         self._url, self._is_relayed, self._clock, self._events = url, is_relayed, clock, events
         self.unreachable_url = ""
-        """Its URL while it does not answer."""
+        """The relay's URL while it is unreachable, and empty otherwise."""
 
     async def run(self) -> None:
+        """Probe the relay until canceled. Return immediately if the node has no relay."""
         while self._url is not None:
             if not await self._is_relayed(timeout_s=TIMEOUT_S):
                 if not self.unreachable_url:

@@ -1,4 +1,4 @@
-"""What a node tells about itself, over all its starts."""
+"""Collect the statistics of a running node, including totals that carry over from earlier starts."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from spikemesh.node.statistics import AuthorStatistics
 from spikemesh.system import peak_rss_bytes
 
 MAX_LISTED = 16
-"""Peers, and authors."""
+"""The maximum number of peers, and of authors, that are listed individually."""
 
 MAX_PROBLEMS = 64
-"""Of a kind of thing that is wrong: enough to see it, and a bound on what others can make the statistics hold."""
+"""The maximum length of each list of problems, so that peers cannot make the statistics grow unboundedly."""
 
 
 class VolunteerLike(Protocol):
-    """The training side of a node."""
+    """The interface shared by the built-in volunteer and the one that runs a custom loop."""
 
     def statistics(self) -> VolunteerStatistics: ...
     @property
@@ -32,7 +32,7 @@ class VolunteerLike(Protocol):
 
 
 class LifetimeTotals(msgspec.Struct, frozen=True):
-    """What the node's earlier starts counted."""
+    """The fields of `NodeStatistics` that carry over from the node's earlier starts."""
 
     num_starts: int = 0
     sent_bytes: int = 0
@@ -48,7 +48,7 @@ class LifetimeTotals(msgspec.Struct, frozen=True):
 
 
 def collect_statistics(node: Node, totals: LifetimeTotals, volunteer: VolunteerLike | None) -> NodeStatistics:
-    """A snapshot of a running node, on top of what its earlier starts counted."""
+    """Return the node's current statistics, with `totals` from its earlier starts added."""
     replica, traffic = node.ledger.replica, node.transport.statistics()
     return NodeStatistics(
         time_s=time.time(),
@@ -105,22 +105,26 @@ def _rank_authors(num_visible: Mapping[bytes, int]) -> tuple[AuthorStatistics, .
 
 
 def explain_excluded(records: RecordSet, author: bytes) -> Iterator[str]:
-    """Which of the own contributions do not count, and why."""
+    """Yield `"SEQ: reason"` for each contribution by `author` that is excluded from the merged model."""
     for seq, same_seq in sorted(records.logs.get(author, {}).items()):
-        excluded = [one.id for one in same_seq if isinstance(one.body, Contribution) and one.id not in records.visible]
+        excluded = [
+            record.id
+            for record in same_seq
+            if isinstance(record.body, Contribution) and record.id not in records.visible
+        ]
         if excluded:
             retracted_by = records.retracted_by.get(excluded[0], frozenset())
             if len(same_seq) > 1:
-                reason = "its number was used twice: is this key in use elsewhere?"
+                reason = "its sequence number was used twice. Is this key in use on another node?"
             elif author in retracted_by:
-                reason = "you took it back"
+                reason = "you retracted it"
             elif retracted_by & records.retractors:
-                reason = "the founder took it back"
+                reason = "the founder retracted it"
             else:
-                reason = "two retractions bear one number: is this key in use elsewhere?"
+                reason = "two retractions have the same sequence number. Is this key in use on another node?"
             yield f"{seq}: {reason}"
 
 
 def _format_ids(authors: Iterable[bytes]) -> tuple[str, ...]:
-    """In hex digits, each once."""
+    """Return the distinct author IDs in hex, up to `MAX_PROBLEMS` of them."""
     return tuple(author.hex() for author in islice(dict.fromkeys(authors), MAX_PROBLEMS))

@@ -1,4 +1,7 @@
-"""What a node said last of itself, and how long ago. Read in no time: no numpy is loaded, and no torch."""
+"""Read and write `status.json`, the file in which a node saves its latest statistics.
+
+This is separate from `statistics.py` so that `spikemesh status` starts quickly, without importing NumPy or torch.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ FILE_NAME = "status.json"
 
 
 def read_statistics(folder: Path) -> NodeStatistics | None:
-    """The last statistics that the node wrote in this folder; None before it ran."""
+    """Return the statistics last saved in `folder`, or None if the file is missing or invalid."""
     path = folder / FILE_NAME
     with os_errors("reading", path), contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
         return msgspec.json.decode(path.read_bytes(), type=NodeStatistics)

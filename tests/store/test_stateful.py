@@ -1,4 +1,4 @@
-"""The store against a model of plain dictionaries, through restarts and damage."""
+"""A stateful property test that compares the store with plain dictionaries, across restarts and damage."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from blake3 import blake3
 from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
-from tests.store.samples import contents, row, saved_sum, sum_digest
+from tests.store.samples import accumulator_digest, make_accumulator, make_row, read_contents
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.store import RecordRow, Store
@@ -25,13 +25,13 @@ class StoreMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         memory = Path("/dev/shm")
-        self.place = tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None)
-        self.folder = Path(self.place.name) / "node"
+        self.temp_dir = tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None)
+        self.folder = Path(self.temp_dir.name) / "node"
         self.store = Store.open(self.folder)
         self.blobs: dict[bytes, bytes] = {}
         self.records: dict[bytes, RecordRow] = {}
         self.chunks: dict[int, bytes] = {}
-        self.folded: set[int] | None = None
+        self.included: set[int] | None = None
         self.seq: bytes | None = None
 
     @rule(data=blobs)
@@ -73,25 +73,25 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(new=st.lists(numbers))
     def add_records(self, new: list[int]) -> None:
-        self.store.add_records(map(row, new))
+        self.store.add_records(map(make_row, new))
         self._add(new)
 
     def _add(self, new: list[int]) -> None:
-        for r in map(row, new):
+        for r in map(make_row, new):
             self.records.setdefault(r.id, r)
 
-    @rule(dirty=st.dictionaries(st.integers(0, 5), chunk_bytes), folded=st.sets(numbers), new=st.lists(numbers))
-    def save_sum(self, dirty: dict[int, bytes], folded: set[int], new: list[int]) -> None:
-        """Also what must be refused, and then change nothing."""
-        chunks = self.chunks | dirty
+    @rule(dirty=st.dictionaries(st.integers(0, 5), chunk_bytes), included=st.sets(numbers), new=st.lists(numbers))
+    def save_accumulator(self, dirty: dict[int, bytes], included: set[int], new: list[int]) -> None:
+        """Try valid and invalid saves. An invalid one must raise and change nothing."""
+        chunks, ids = self.chunks | dirty, [make_row(number).id for number in included]
         without_gaps = sorted(chunks) == list(range(len(chunks)))
-        recorded = {row(number).id for number in folded} <= self.records.keys() | {row(number).id for number in new}
-        allowed = bool(chunks) and without_gaps and recorded
-        with contextlib.nullcontext() if allowed else pytest.raises(ValueError):
-            self.store.save_sum(dirty, [row(n).id for n in folded], sum_digest(chunks), records=map(row, new))
-        if allowed:
+        has_records = set(ids) <= self.records.keys() | {make_row(number).id for number in new}
+        is_valid = bool(chunks) and without_gaps and has_records
+        with contextlib.nullcontext() if is_valid else pytest.raises(ValueError):
+            self.store.save_accumulator(dirty, ids, accumulator_digest(chunks), records=map(make_row, new))
+        if is_valid:
             self._add(new)
-            self.chunks, self.folded = chunks, folded
+            self.chunks, self.included = chunks, included
 
     @rule(value=st.binary(max_size=20))
     def set_value(self, value: bytes) -> None:
@@ -104,10 +104,12 @@ class StoreMachine(RuleBasedStateMachine):
         self.store = Store.open(self.folder, create=False)
 
     @invariant()
-    def holds_what_the_model_holds(self) -> None:
-        assert contents(self.store) == {
+    def matches_reference(self) -> None:
+        assert read_contents(self.store) == {
             "records": list(self.records.values()),
-            "sum": None if self.folded is None else saved_sum(self.chunks, map(row, self.folded)),
+            "accumulator": None
+            if self.included is None
+            else make_accumulator(self.chunks, map(make_row, self.included)),
             "seq": self.seq,
             "blobs": self.blobs,
             "blob_bytes": sum(map(len, self.blobs.values())),
@@ -116,7 +118,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         self.store.close()
-        self.place.cleanup()
+        self.temp_dir.cleanup()
 
 
 TestStore = StoreMachine.TestCase

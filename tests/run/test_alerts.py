@@ -1,0 +1,106 @@
+"""Tests for the alerts and progress lines that a running node logs."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from spikemesh.cli.render.node import CLEAR_LINE, StatusLine
+from spikemesh.node import EventBus, VolunteerStatistics
+from spikemesh.run.monitor.alerts import (
+    POLLS_PER_PROGRESS_UPDATE,
+    AlertMonitor,
+    ContributionExcluded,
+    EquivocationDetected,
+    LowDiskSpace,
+    LowSpikeRate,
+    ProgressUpdate,
+)
+from spikemesh.run.monitor.relay import PERIOD_S, RelayMonitor
+from spikemesh.sim import VirtualClock, run_in_virtual_time
+
+AMPLE_FREE_BYTES, MISSING_FOLDER = 10**12, Path("nowhere")
+
+
+def make_statistics(*, spike_rate: float = 0.2, **changes: object) -> Any:
+    """Return fake statistics of a training node, with the fields that `AlertMonitor` reads."""
+    volunteer = VolunteerStatistics(
+        state="training",
+        round=11,
+        num_rounds=60,
+        num_tokens=1000,
+        tokens_per_s=512.0,
+        progress=0.2,
+        loss_nats=2.1311,
+        merged_loss_nats=2.054,
+        eta_s=720.0,
+        spike_rate=spike_rate,
+    )
+    traffic = {"exit_in_s": None, "num_peers": 3, "num_contributions": 120, "sent_bytes": 2e6, "received_bytes": 1e6}
+    return SimpleNamespace(
+        **{"volunteer": volunteer, "excluded_contributions": (), "equivocating_authors": (), **traffic, **changes}
+    )
+
+
+def test_alerts_fire_once_and_again_on_recurrence() -> None:
+    healthy, monitor = make_statistics(), AlertMonitor(MISSING_FOLDER)
+    unhealthy = make_statistics(
+        spike_rate=0.001, excluded_contributions=("3: you retracted it",), equivocating_authors=("ab",)
+    )
+    emitted = [
+        [type(event) for event in monitor.poll(*args)]
+        for args in ((healthy, AMPLE_FREE_BYTES), (unhealthy, 10), (unhealthy, 10))
+    ]
+    assert emitted == [[], [ContributionExcluded, EquivocationDetected, LowSpikeRate, LowDiskSpace], []]
+    assert not [*monitor.poll(healthy, AMPLE_FREE_BYTES)] and len([*monitor.poll(unhealthy, 10)]) == 4
+
+
+def test_progress_update_once_a_minute() -> None:
+    monitor = AlertMonitor(MISSING_FOLDER)
+    emitted = [
+        event
+        for _ in range(3 * POLLS_PER_PROGRESS_UPDATE)
+        for event in monitor.poll(make_statistics(), AMPLE_FREE_BYTES)
+    ]
+    assert [type(event) for event in emitted] == [ProgressUpdate] * 3
+    expected = (
+        "round 12 of 60, 12 min 00 s left, loss 3.075 bpb (merged 2.963), 512 tokens/s, 3 peers, 120 contributions, "
+    )
+    assert str(emitted[0]).startswith(expected)
+
+
+def test_status_line_fits_the_terminal_and_stays_last() -> None:
+    output = list[str]()
+    line = StatusLine(output.append, lambda: 20)
+    line.show(("round 12 of 60", "much too long for this", "3 p"))
+    line.print("hello")
+    line.show(())
+    assert output == [f"{CLEAR_LINE}round 12 of 60, 3 p", f"{CLEAR_LINE}hello\nround 12 of 60, 3 p", CLEAR_LINE]
+
+
+def test_relay_outage_and_recovery_are_reported_once() -> None:
+    async def scenario() -> None:
+        clock, emitted, is_reachable = VirtualClock(), list[str](), False
+
+        async def is_relayed(*, timeout_s: float) -> bool:
+            return is_reachable
+
+        events = EventBus(clock, lambda event: emitted.append(str(event)))
+        monitor = RelayMonitor("http://relay/", is_relayed, clock, events)
+        task = asyncio.ensure_future(monitor.run())
+        await clock.sleep(4 * PERIOD_S)
+        assert len(emitted) == 1 and "the relay http://relay/ is unreachable" in emitted[0] and monitor.unreachable_url
+        is_reachable = True
+        await clock.sleep(4 * PERIOD_S)
+        assert emitted[1:] == ["reconnected to the relay http://relay/"] and not monitor.unreachable_url
+        task.cancel()
+
+    run_in_virtual_time(scenario())
+
+
+def test_progress_update_shows_the_time_limit() -> None:
+    assert "12 min 00 s left, stopping in 1 h 30 min, loss" in str(
+        ProgressUpdate.from_statistics(make_statistics(exit_in_s=5400.0))
+    )

@@ -1,0 +1,209 @@
+"""End-to-end tests of the Python API, including the examples in its docstrings."""
+
+from __future__ import annotations
+
+import argparse
+import doctest
+import multiprocessing
+import os
+import runpy
+import sys
+import threading
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import numpy as np
+import pytest
+import torch
+
+import spikemesh
+from spikemesh.codec import decode_ticket
+from spikemesh.demo.processes import LocalSwarm
+from spikemesh.node import Identity, Signer
+from spikemesh.sim.fixtures import make_contribution
+from tests import hang
+from tests.volunteers.crew import ControlledVolunteer, start_all, wait_for
+
+EXAMPLE = Path(__file__).parents[2] / "examples" / "custom_loop.py"
+OPTIONS: dict[str, Any] = {"bind": "127.0.0.1:0", "threads": 1}
+
+
+def run_volunteer(run: str, folder: Path, number: int, ticket: Any, stop: Any) -> None:
+    with spikemesh.join(run, folder, data_shard=(number, 3), seed=number, **OPTIONS) as node:
+        ticket.put(node.ticket)
+        node.wait()
+        stop.wait()
+
+
+def run_example(ticket: str, folder: Path, listening: Any, stop: Any) -> None:
+    """Run the example script as a user would, but on loopback and only until the test ends."""
+    real_join = spikemesh.join
+
+    def join(*args: Any, **kwargs: Any) -> spikemesh.Run:
+        node = real_join(*args, **kwargs, **OPTIONS)
+        listening.set()
+        return node
+
+    spikemesh.join = join  # type: ignore[assignment]
+    sys.argv, sys.stdin = ["", ticket, str(folder), argparse.__file__], SimpleNamespace(read=stop.wait)  # type: ignore[assignment]
+    runpy.run_path(str(EXAMPLE), run_name="__main__")
+
+
+def has_trained(folder: Path) -> bool:
+    stats = spikemesh.open(folder).statistics()
+    return stats is not None and stats.volunteer is not None and stats.volunteer.num_tokens > 0
+
+
+def have_converged(stats: list[Any]) -> bool:
+    done = all(s is not None and s.volunteer is not None and s.volunteer.state == "done" for s in stats)
+    return done and len({s.digest for s in stats}) == 1
+
+
+def test_three_processes_train_one_model(tmp_path: Path) -> None:
+    """Create a run, join it three times, and wait for one digest."""
+    run = spikemesh.create(tmp_path / "0", preset="tiny", rounds=3)
+    spawn = multiprocessing.get_context("spawn")
+    ticket, stop = spawn.Queue(), spawn.Event()
+    target, nodes = str(run.path), []
+    for number in range(3):
+        folder = tmp_path / str(number)
+        nodes.append(spawn.Process(target=run_volunteer, args=(target, folder, number, ticket, stop), daemon=True))
+        nodes[-1].start()
+        target = ticket.get(timeout=hang.HANG_S)
+
+    def stats() -> list[Any]:
+        return [spikemesh.open(tmp_path / str(number)).statistics() for number in range(3)]
+
+    hang.wait_until(lambda: have_converged(stats()), stats)
+    stop.set()
+    for node in nodes:
+        node.join()
+    assert [node.exitcode for node in nodes] == [0, 0, 0]
+    assert len({spikemesh.generate(tmp_path / str(number), temperature=0) for number in range(3)}) == 1
+
+
+def test_custom_loop_converges_with_two_builtin_volunteers(tmp_path: Path) -> None:
+    spikemesh.create(tmp_path / "0", preset="tiny", rounds=3)
+    options = ["--bind", OPTIONS["bind"], "--threads", "1"]
+    crew = [ControlledVolunteer(tmp_path / str(number), options, step_s=None) for number in range(2)]
+    with LocalSwarm([*crew]):
+        for member in crew:
+            member.hold()
+        spawn = multiprocessing.get_context("spawn")
+        listening, stop = spawn.Event(), spawn.Event()
+        args = (start_all(crew), tmp_path / "2", listening, stop)
+        example = spawn.Process(target=run_example, args=args, daemon=True)
+        wait_for(lambda: all(member.is_held for member in crew), crew)  # Otherwise they would join a run in progress.
+        example.start()
+        assert listening.wait(hang.HANG_S)
+        # The example starts at round 1, because no other node has trained yet.
+        hang.wait_until(lambda: has_trained(tmp_path / "2"), lambda: None)
+        for member in crew:
+            member.release()
+
+        def stats() -> list[Any]:
+            return [spikemesh.open(tmp_path / str(number)).statistics() for number in range(3)]
+
+        hang.wait_until(
+            lambda: have_converged(stats()) and [s.num_own_contributions for s in stats()] == [3, 3, 3], stats
+        )
+        stop.set()
+        example.join()
+        assert example.exitcode == 0
+
+
+def test_custom_loop_resumes_an_interrupted_round(tmp_path: Path) -> None:
+    spikemesh.create(tmp_path, preset="tiny", rounds=2)
+    trained, local_changes = threading.Event(), list[float]()
+
+    def loop(run: spikemesh.TrainingContext) -> None:
+        for _ in run.rounds():
+            local_changes.append(
+                float(np.abs(run.outer_optimizer.layout.flatten(run.model) - run.outer_optimizer.base).max())
+            )
+            with torch.no_grad():
+                next(run.model.parameters()).add_(0.25)
+            trained.set()
+            while len(local_changes) == 1:
+                run.rebase()
+
+    with spikemesh.join(tmp_path, train=loop, **OPTIONS):
+        trained.wait()
+    with spikemesh.join(tmp_path, train=loop, **OPTIONS) as run:
+        run.wait()
+    statistics = run.statistics()
+    assert local_changes == pytest.approx([0.0, 0.25, 0.0], abs=1e-6)
+    assert statistics is not None and statistics.num_own_contributions == 2
+
+
+def test_wait_raises_the_error_that_stopped_the_node(tmp_path: Path) -> None:
+    spikemesh.create(tmp_path / "run", preset="tiny")
+
+    def fail(_: object) -> None:
+        raise spikemesh.errors.DataError("no more text")
+
+    run = spikemesh.join(tmp_path / "run", train=fail, **OPTIONS)
+    with pytest.raises(spikemesh.errors.DataError, match="no more text"):
+        run.wait()
+    events: list[Any] = []
+    with spikemesh.join(tmp_path / "run", train=False, on_event=events.append, **OPTIONS) as run:
+        assert "NodeStarted" in {type(event).__name__ for event in events}
+        assert run.ticket.startswith("spikemesh")
+        with pytest.raises(spikemesh.errors.StoreBusy):
+            spikemesh.join(tmp_path / "run", train=False, **OPTIONS)
+        with pytest.raises(TimeoutError):
+            run.wait(0.01)
+    run.leave()
+    with pytest.raises(spikemesh.errors.TicketError, match="no node is running"):
+        assert run.ticket
+
+
+def test_wait_raises_on_duplicate_key(tmp_path: Path) -> None:
+    run = spikemesh.create(tmp_path / "run", preset="tiny")
+    identity = Identity.load_or_create(run.path)
+    (tmp_path / "copy").mkdir()
+    signer, copy = Signer.open(run.path, identity), Signer.create(tmp_path / "copy", identity)
+    record = copy.sign(msgspec.structs.replace(make_contribution(1, 1)[0].body, author=identity.id, past=()))
+    assert signer is not None and record is not None and signer.detect_duplicate_key([record])
+    with spikemesh.join(run, **OPTIONS) as node, pytest.raises(spikemesh.errors.SpikemeshError, match="identity new"):
+        node.wait()
+
+
+def test_single_value_is_rejected_where_a_list_is_expected(tmp_path: Path) -> None:
+    """A string would otherwise be iterated by character, giving buckets such as ./a and ./b."""
+    with pytest.raises(ValueError, match="list of buckets"):
+        spikemesh.create(tmp_path / "run", preset="tiny", buckets=str(tmp_path / "bucket"))
+    with pytest.raises(ValueError, match="list of inputs"):
+        spikemesh.verify("merged.safetensors", "ours.safetensors")
+    with pytest.raises(ValueError, match="list of adapters"):
+        spikemesh.unmerge("merged", Path("adapter"), out="left")  # type: ignore[arg-type]
+    assert not any(tmp_path.iterdir())
+
+
+def test_run_with_bucket_has_a_ticket_without_a_node(tmp_path: Path) -> None:
+    run = spikemesh.create(tmp_path / "run", preset="tiny", buckets=[tmp_path / "shared"])
+    assert decode_ticket(run.ticket)[0].hex() == run.id
+
+
+def test_public_docstring_examples_run(tmp_path: Path) -> None:
+    """Lazy exports appear in dir(), have docstrings, and their examples run. Each example builds on the last."""
+    assert set(spikemesh.__all__) <= set(dir(spikemesh))
+    here, finder, runner = Path.cwd(), doctest.DocTestFinder(recurse=False), doctest.DocTestRunner()
+    os.chdir(tmp_path)
+    try:
+        for name in ("create", "open", "join", "Run", "generate", "merge", "verify", "inspect"):
+            member = getattr(spikemesh, name)
+            assert member.__doc__, name
+            for example in finder.find(member, name, globs={}):
+                assert example.examples, f"{name} has no example"
+                runner.run(example)
+    finally:
+        os.chdir(here)
+    assert runner.summarize().failed == 0
+
+
+def test_unknown_attribute_raises() -> None:
+    with pytest.raises(AttributeError, match="no attribute 'nothing'"):
+        spikemesh.nothing  # noqa: B018

@@ -1,0 +1,96 @@
+"""Tests for starting a new run from a trained model (`init --from` and `create(init_from=)`)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+
+import spikemesh
+from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
+from spikemesh.errors import InvalidData
+from spikemesh.run.config.presets import load_preset
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.model_file import save_model
+from spikemesh.store import Store
+from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
+
+
+def read_initial_weights(folder: RunFolder) -> dict[str, Any]:
+    with Store.open(folder.path, create=False) as store:
+        return read_tensor_file(store.blobs.get(folder.read_genesis().init_hash))
+
+
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory: pytest.TempPathFactory) -> Any:
+    """A run whose exported model has weights far from the initial ones."""
+    folder = RunFolder(tmp_path_factory.mktemp("runs") / "old")
+    spikemesh.create(folder.path, preset="tiny", rounds=7, overrides={"train.batch_size": 3})
+    genesis, initial_weights = folder.read_genesis(), read_initial_weights(folder)
+    theta = np.random.default_rng(1).standard_normal(genesis.num_coordinates).astype(np.float32)
+    save_model(folder.model_path, genesis, initial_weights, theta, bytes(32))
+    return SimpleNamespace(folder=folder, genesis=genesis, initial_weights=initial_weights, theta=theta)
+
+
+def test_init_from_run_copies_weights_and_configs(trained: Any, tmp_path: Path, run: Run) -> None:  # noqa: F811
+    spikemesh.create(tmp_path / "library", init_from=spikemesh.open(trained.folder.path), rounds=9)
+    assert run("init", tmp_path / "command", "--from", trained.folder.path, "--rounds", 9)[0] == 0
+    for name in ("library", "command"):
+        new = RunFolder(tmp_path / name)
+        initial_weights, genesis = read_initial_weights(new), new.read_genesis()
+        assert np.array_equal(initial_weights.pop("theta0"), trained.theta)
+        assert all(np.array_equal(mask, trained.initial_weights[key]) for key, mask in initial_weights.items())
+        assert genesis.model == trained.genesis.model and genesis.tensors == trained.genesis.tensors
+        assert genesis.train == {**trained.genesis.train, "num_rounds": 9} and genesis.outer == trained.genesis.outer
+        assert new.read_run_id() != trained.folder.read_run_id()
+
+
+def test_init_from_file_takes_train_config_from_preset(trained: Any, tmp_path: Path, run: Run) -> None:  # noqa: F811
+    options = ("--preset", "140m", "--set", "model.surrogate_slope=0.75")
+    assert run("init", tmp_path / "new", "--from", trained.folder.model_path, *options)[0] == 0
+    genesis = RunFolder(tmp_path / "new").read_genesis()
+    assert [genesis.train, genesis.outer] == [config.to_dict() for config in load_preset("140m")[1:]]
+    assert genesis.model == {**trained.genesis.model, "surrogate_slope": 0.75}
+
+
+def test_preset_of_another_family_supplies_only_train_config(trained: Any, tmp_path: Path) -> None:
+    spikemesh.create(tmp_path / "new", init_from=trained.folder.path, preset="nano")
+    genesis = RunFolder(tmp_path / "new").read_genesis()
+    assert genesis.model == trained.genesis.model
+    assert [genesis.train, genesis.outer] == [config.to_dict() for config in load_preset("nano")[1:]]
+
+
+@pytest.mark.parametrize(
+    "setting", ["model.d_model=64", "model.density=0.5", "model.mask_seed=1", "model.num_layers=2"]
+)
+def test_init_from_rejects_overrides_that_change_the_layout(
+    trained: Any,
+    tmp_path: Path,
+    run: Run,  # noqa: F811
+    setting: str,
+) -> None:
+    code, _, err = run("init", tmp_path / "new", "--from", trained.folder.path, "--set", setting)
+    assert code == 2 and setting in err and "do not fit" in err
+    assert not (tmp_path / "new").exists()
+
+
+def test_generate_accepts_a_single_stop_string(trained: Any) -> None:
+    """A single string must not be split into one stop sequence per character."""
+    full_text, stopped_text = (
+        spikemesh.generate(trained.folder.path, temperature=0, num_bytes=40, stop=stop) for stop in ((), "e, and never")
+    )
+    assert stopped_text == full_text and "e" in full_text
+    with pytest.raises(ValueError, match="float, int8, int4"):
+        spikemesh.generate(trained.folder.path, quantize="int5")  # type: ignore[arg-type]
+
+
+def test_init_from_rejects_model_with_different_masks(trained: Any, tmp_path: Path) -> None:
+    data = trained.folder.model_path.read_bytes()
+    tensors = {name: np.ones_like(values) for name, values in read_tensor_file(data).items()}
+    (tmp_path / "merged.safetensors").write_bytes(write_tensors(tensors, read_metadata(data)))
+    with pytest.raises(InvalidData, match="different masks"):
+        spikemesh.create(tmp_path / "new", init_from=tmp_path / "merged.safetensors")
+    assert not (tmp_path / "new").exists()

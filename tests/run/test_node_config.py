@@ -1,0 +1,166 @@
+"""Tests for a node's saved options in `config.toml`, which users can read, edit and break."""
+
+from __future__ import annotations
+
+import shutil
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import spikemesh
+from spikemesh.errors import DataError, StoreError
+from spikemesh.run.config.node_config import (
+    NodeConfig,
+    decode_path,
+    encode_path,
+    read_node_config,
+    to_toml,
+    write_node_config,
+)
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.join import prepare_join
+from spikemesh.run.monitor.events import DuplicateDataShard
+from tests.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
+from tests.volunteers.join import create_fake_run
+
+BIND = "127.0.0.1:0"
+
+TEXTS = st.text(st.characters(exclude_categories=["Cs"]))
+OPTIONS = st.fixed_dictionaries(
+    {},
+    optional={
+        "data": TEXTS.map(lambda name: f"/{name}"),
+        "column": TEXTS,
+        "data-shard": st.sampled_from(["0/1", "1/4"]),
+        "seed": st.integers(0, (1 << 64) - 1),
+        "train": st.booleans(),
+        "bucket": st.lists(st.sampled_from(["/a b", '/"', "/ü"]), max_size=3, unique=True),
+        "keep-gb": st.floats(0, 1e6),
+    },
+)
+
+
+@settings(max_examples=20)  # Few examples, because each one is synced to disk.
+@given(options=OPTIONS)
+def test_config_round_trip(tmp_path_factory: pytest.TempPathFactory, options: dict[str, Any]) -> None:
+    folder, config = tmp_path_factory.mktemp("node"), NodeConfig().with_options(options)
+    write_node_config(folder, config)
+    assert read_node_config(folder) == config
+    assert {name: msgspec.to_builtins(config)[name] for name in options} == {
+        name: tuple(value) if name == "bucket" else value for name, value in options.items()
+    }
+
+
+def test_non_utf8_path_round_trip() -> None:
+    path = Path("/some folder/x\udcff.txt")
+    assert decode_path(encode_path(path)) == path and encode_path(path).isascii()
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ('sed = "1"', "unknown option 'sed'"),
+        ("seed = -1", "seed = -1"),
+        ('threads = "two"', "threads = 'two'"),
+        ('data-shard = "4/4"', "0/4 for the first quarter"),
+        ('data = "MyText"', "expected an absolute path"),
+        ('bucket = "s3://x"', "bucket = 's3://x'"),
+        ('bucket = ["s3://key:secret@name/x"]', "Keys do not belong"),
+        ("keep-gb = nan", "keep-gb = nan"),
+        ("version = 2", "install a newer one"),
+        ("data = /home", "line 1"),
+        ("\udcff\0", "line 1"),
+    ],
+)
+def test_invalid_config_error_names_the_line_and_file(tmp_path: Path, line: str, expected: str) -> None:
+    (tmp_path / "config.toml").write_text(line, errors="surrogateescape")
+    with pytest.raises(StoreError) as error:
+        read_node_config(tmp_path)
+    assert expected in str(error.value) and str(tmp_path / "config.toml") in str(error.value)
+
+
+def test_unchanged_config_keeps_user_comments(tmp_path: Path) -> None:
+    (tmp_path / "config.toml").write_text("seed = 3  # my lucky one\n")
+    write_node_config(tmp_path, read_node_config(tmp_path))
+    assert "lucky" in (tmp_path / "config.toml").read_text()
+
+
+def test_config_command_shows_and_resets_options(tmp_path: Path, run: Run) -> None:  # noqa: F811
+    folder = create_fake_run(tmp_path)
+    folder.write_config(NodeConfig(bucket=("/one", "/two"), relay="http://relay:1", name="Ada"))
+    code, out, _ = run("config", tmp_path, "--drop", "bucket=/one", "--drop", "relay")
+    assert code == 0 and tomllib.loads(out)["bucket"] == ["/two"] and '# relay = ""' in out
+    assert folder.read_config() == NodeConfig(bucket=("/two",), name="Ada")
+    assert (tmp_path / "config.toml").read_text() == to_toml(folder.read_config()) == out
+    for name in ("relay", "bucket=/one", "buckets", "name=Bob", ""):
+        code, _, err = run("config", tmp_path, "--drop", name)
+        assert code == 2 and "it is not set" in err
+    assert folder.read_config() == NodeConfig(bucket=("/two",), name="Ada")
+
+
+def test_restarted_node_trains_on_its_saved_dataset(
+    tmp_path: Path,
+    text: Path,  # noqa: F811
+) -> None:
+    """The dataset grows, changes, disappears and is replaced between starts."""
+    data, node, events = tmp_path / "txt", tmp_path / "node", list[str]()
+    shutil.copytree(text, data)
+    spikemesh.create(node, preset="tiny", data=data, rounds=2)
+
+    def join(**options: Any) -> str:
+        events.clear()
+        with spikemesh.join(node, on_event=lambda event: events.append(str(event)), **options) as node_run:
+            node_run.wait()
+        return next(line for line in events if line.startswith("training on"))
+
+    first = join(data=data, data_shard=(1, 2), threads=1, bind=BIND)
+    assert f"B from {data}, shard 1/2" in first
+    assert join() == first
+    (data / "more.py").write_text("# more\n" * 20_000)
+    assert "140 kB added since the last start" in join()
+    (data / "csv.py").write_text("# another beginning")
+    assert join().endswith("removed or rewritten since the last start: csv.py")
+    data.rename(tmp_path / "elsewhere")
+    before = [path.stat().st_mtime_ns for path in sorted(node.iterdir())]
+    with pytest.raises(DataError, match="will not use another"):
+        join()
+    data.mkdir()
+    (data / "other.txt").write_text("another text\n" * 1000)
+    with pytest.raises(DataError, match="holds a different dataset"):
+        join()
+    assert before == [path.stat().st_mtime_ns for path in sorted(node.iterdir())]
+    assert join(data=data).endswith("shard 1/2")
+    assert "of 13.0 kB" in join()
+
+
+def test_duplicate_data_shard_is_reported(
+    tmp_path: Path,
+    text: Path,  # noqa: F811
+) -> None:
+    shutil.copytree(text, tmp_path / "copy")
+    events = list[Any]()
+    created_run = spikemesh.create(tmp_path / "one", preset="tiny", data=text, rounds=1)
+    with spikemesh.join(created_run, data=text, threads=1, bind=BIND) as one:
+        one.wait()
+        for data_shard, duplicates in (((0, 1), [str(tmp_path / "one")]), ((0, 2), [])):
+            events.clear()
+            options: dict[str, Any] = {"data": tmp_path / "copy", "data_shard": data_shard, "threads": 1, "bind": BIND}
+            with spikemesh.join(one.ticket, tmp_path / "two", on_event=events.append, **options) as two:
+                two.wait()
+            assert [event.folder for event in events if isinstance(event, DuplicateDataShard)] == duplicates
+
+
+def test_no_train_option_persists(tmp_path: Path) -> None:
+    """Otherwise a restarted node would begin to train, on the standard library."""
+    folder = create_fake_run(tmp_path)
+    folder.write_config(prepare_join(tmp_path, None, {"train": False}).config)
+    assert prepare_join(tmp_path, None, {}).training is None
+
+
+def test_config_command_rejects_folder_without_a_run(tmp_path: Path, run: Run) -> None:  # noqa: F811
+    assert run("config", tmp_path)[0] == 3 and not RunFolder(tmp_path).path.joinpath("config.toml").exists()

@@ -1,0 +1,65 @@
+"""Tests for parsing and formatting durations and hours of the day."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from spikemesh.run.config.parsing import MINUTES_PER_DAY, find_next_start, format_timestamp, parse_duration, parse_hours
+
+HOUR_S = 3600.0
+MIDNIGHT_S = 20 * 24 * HOUR_S
+
+
+@pytest.fixture
+def utc(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setenv("TZ", "UTC")
+    time.tzset()
+    yield
+    monkeypatch.undo()
+    time.tzset()
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("2h", 7200), ("90m", 5400), ("1h30m", 5400), ("3d", 259_200)])
+def test_parse_duration(text: str, seconds: float) -> None:
+    assert parse_duration(text) == seconds
+
+
+@pytest.mark.parametrize("text", ["", "2", "h", "2 h", "-2h", "0m", "2x", "367d", "9" * 30 + "h", "٣h", "2h\n"])
+def test_parse_duration_rejects_invalid_text(text: str) -> None:
+    with pytest.raises(ValueError, match="such as 2h, 90m or 1h30m"):
+        parse_duration(text)
+
+
+@pytest.mark.parametrize(
+    "text", ["", "7", "7-7", "24-7", "7-25", "7-24:01", "22-7,", "22:60-7", "-1-7", "a-b", "22-7\n"]
+)
+def test_parse_hours_rejects_invalid_text(text: str) -> None:
+    with pytest.raises(ValueError, match="such as 22-7 or 12:30-13"):
+        parse_hours(text)
+
+
+@pytest.mark.usefixtures("utc")
+@pytest.mark.parametrize("text", ["22-7", "7-22", "0-24", "12:30-13", "22-7,12:30-13", "0-1,1-2", "23:59-0"])
+def test_find_next_start_for_every_minute(text: str) -> None:
+    """Compare with a reference that marks each minute of the day."""
+    day = [False] * MINUTES_PER_DAY
+    for start, end in parse_hours(text):
+        for minute in range(start, end if start < end else end + MINUTES_PER_DAY):
+            day[minute % MINUTES_PER_DAY] = True
+    for minute, is_in in enumerate(day):
+        expected = None
+        if not is_in:
+            start = (
+                next(m for m in range(minute, minute + MINUTES_PER_DAY) if day[m % MINUTES_PER_DAY]) % MINUTES_PER_DAY
+            )
+            expected = f"{start // 60:02}:{start % 60:02}"
+        assert find_next_start(parse_hours(text), MIDNIGHT_S + 60.0 * minute) == expected
+
+
+@pytest.mark.usefixtures("utc")
+def test_timestamp_includes_the_date_of_another_day() -> None:
+    assert format_timestamp(MIDNIGHT_S, MIDNIGHT_S + HOUR_S) == "00:00"
+    assert format_timestamp(MIDNIGHT_S, MIDNIGHT_S + 24 * HOUR_S) == "21 Jan 00:00"
