@@ -1,4 +1,4 @@
-"""Fixed values whose bytes are committed, and random ones for the properties."""
+"""Example values for codec tests: fixed ones that match the files in `golden/`, and random deltas."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import numpy as np
 import numpy.typing as npt
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from spikemesh.codec import TOP_K, Codebook, Hello, PeerInfo, QuantisedDelta, run_id, sign_record
-from spikemesh.coordinates import CHUNK_COORDINATES, TensorSpec, chunk_bounds
+from spikemesh.codec import TOP_K, Codebook, Hello, PeerInfo, QuantizedDelta, compute_run_id, sign_record
+from spikemesh.coordinates import CHUNK_COORDINATES, TensorSpec, find_chunk_bounds
 from spikemesh.crdt import (
     Branch,
+    ContextEntry,
     Contribution,
     Genesis,
     LogSummary,
-    PastEntry,
     Record,
     Retraction,
     SyncMessage,
@@ -23,7 +23,7 @@ from spikemesh.kernels.delta.codes import MAX_SCALE, num_groups
 KEY = Ed25519PrivateKey.from_private_bytes(bytes(range(32)))
 AUTHOR = KEY.public_key().public_bytes_raw()
 
-DELTA = QuantisedDelta(
+DELTA = QuantizedDelta(
     num_coordinates=40,
     indices=np.array([2, 3, 11, 30, 39]),
     codes=np.array([0, 15, 7, 8, 10], np.uint8),
@@ -36,20 +36,23 @@ GENESIS = Genesis(
     founder=AUTHOR,
     family="classic",
     model={"width": 64, "leak": 0.5, "hard_reset": True, "neuron": "lif"},
-    recipe={"lr": 0.001},
+    train={"lr": 0.001},
+    outer={},
     tensors=(TensorSpec("a.weight", (8, 8), 32, True), TensorSpec("b.bias", (8,), 8, False)),
     init_hash=bytes(32),
     init_bytes=1000,
 )
-RUN = run_id(GENESIS)
+RUN_ID = compute_run_id(GENESIS)
 
 
-def contribution(**changes: object) -> Contribution:
+def make_contribution(**changes: object) -> Contribution:
     fields: dict[str, object] = {
-        "run_id": RUN,
+        "run_id": RUN_ID,
         "author": AUTHOR,
         "seq": 3,
-        "past": tuple(sorted((PastEntry(AUTHOR, 2), PastEntry(b"\x01" * 32, 7, (9, 12))), key=lambda e: e.author)),
+        "past": tuple(
+            sorted((ContextEntry(AUTHOR, 2), ContextEntry(b"\x01" * 32, 7, (9, 12))), key=lambda e: e.author)
+        ),
         "round": 2,
         "weight": 1024,
         "delta_hash": b"\x02" * 32,
@@ -59,34 +62,34 @@ def contribution(**changes: object) -> Contribution:
     return Contribution(**{**fields, **changes})  # type: ignore[arg-type]
 
 
-def retraction(**changes: object) -> Retraction:
+def make_retraction(**changes: object) -> Retraction:
     fields: dict[str, object] = {
-        "run_id": RUN,
+        "run_id": RUN_ID,
         "author": AUTHOR,
         "seq": 4,
-        "past": (PastEntry(AUTHOR, 3),),
+        "past": (ContextEntry(AUTHOR, 3),),
         "targets": (b"\x03" * 32, b"\x04" * 32),
     }
     return Retraction(**{**fields, **changes})  # type: ignore[arg-type]
 
 
-CONTRIBUTION: Record = sign_record(contribution(), KEY)
-RETRACTION: Record = sign_record(retraction(), KEY)
+CONTRIBUTION: Record = sign_record(make_contribution(), KEY)
+RETRACTION: Record = sign_record(make_retraction(), KEY)
 
 
 def random_delta(
     rng: np.random.Generator, num_coordinates: int, density: float, codebook: Codebook = TOP_K
-) -> QuantisedDelta:
-    """Uniformly random positions, codes and scales."""
+) -> QuantizedDelta:
+    """Create a delta with uniformly random positions, codes and scales."""
     indices = np.flatnonzero(rng.random(num_coordinates) < density)
-    return delta_at(rng, num_coordinates, indices, codebook)
+    return random_delta_at(rng, num_coordinates, indices, codebook)
 
 
-def delta_at(
+def random_delta_at(
     rng: np.random.Generator, num_coordinates: int, indices: npt.NDArray[np.int64], codebook: Codebook = TOP_K
-) -> QuantisedDelta:
-    num_sent = np.diff(chunk_bounds(indices, num_coordinates))
-    return QuantisedDelta(
+) -> QuantizedDelta:
+    num_sent = np.diff(find_chunk_bounds(indices, num_coordinates))
+    return QuantizedDelta(
         num_coordinates,
         indices.astype(np.int64),
         rng.integers(0, 16, len(indices), np.uint8),
@@ -97,14 +100,14 @@ def delta_at(
 
 CHUNK = CHUNK_COORDINATES
 
-HELLO = Hello(run_id=RUN, address=PeerInfo(id=AUTHOR, addresses=("192.0.2.7:4433", "[2001:db8::7]:4433")))
+HELLO = Hello(run_id=RUN_ID, address=PeerInfo(id=AUTHOR, addresses=("192.0.2.7:4433", "[2001:db8::7]:4433")))
 
 SYNC = SyncMessage(
     set_digest=b"\x05" * 32,
-    sum_digest=b"\x06" * 32,
-    table=(LogSummary(PastEntry(b"\x01" * 32, 7, (9, 12)), b"\x07" * 32),),
-    complete=("a", "0f" * 32),
+    accumulator_digest=b"\x06" * 32,
+    summaries=(LogSummary(ContextEntry(b"\x01" * 32, 7, (9, 12)), b"\x07" * 32),),
+    complete_prefixes=("a", "0f" * 32),
     branches=(Branch("0f", (b"\x08" * 16,) * 16),),
-    start="compare",
+    restart="compare",
     records=(CONTRIBUTION.wire,),
 )

@@ -1,4 +1,4 @@
-"""The delta format: round trips, one encoding per value, size, golden bytes."""
+"""Tests for the delta format: round trips, canonical encoding, size and golden bytes."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from blake3 import blake3
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors import numpy as safetensors_numpy
-from tests.codec.examples import CHUNK, DELTA, delta_at, random_delta
+from tests.codec.examples import CHUNK, DELTA, random_delta, random_delta_at
 
 from spikemesh.codec import (
     CODEBOOKS,
     DENSE,
     TOP_K,
     Codebook,
-    QuantisedDelta,
+    QuantizedDelta,
     decode_delta,
     encode_delta,
     max_delta_bytes,
     read_delta,
 )
-from spikemesh.coordinates import chunk_bounds
+from spikemesh.coordinates import find_chunk_bounds
 from spikemesh.crdt import Accumulator
-from spikemesh.kernels.delta import positions_twin
+from spikemesh.kernels.delta import positions_reference
 from spikemesh.kernels.delta.codes import num_groups
 
 GOLDEN = Path(__file__).parent / "golden"
-PAGE = Path(__file__).parents[2] / "docs" / "design" / "wire-format.md"
+SPEC = Path(__file__).parents[2] / "docs" / "design" / "wire-format.md"
 
 DIGESTS = {
     ("topk", 0.25): "fddc0a819ed88b4c9c97c25ef52379d90e21e209551b0d7b0b7546a321e4c56b",
@@ -39,10 +39,10 @@ DIGESTS = {
     ("topk", 0.9): "7eefffd8d67a0cc4d96ba2e68879f7f721c5e113c1b0b5aa11828084144b923b",
     ("dense", 1.0): "0c7f2c30332c008825d4e77b4f677e9a8b01b214770170228ec2592a633c8e05",
 }
-"""BLAKE3 of the encodings of seeded deltas: other bytes are another format, which needs another name."""
+"""BLAKE3 hashes of seeded deltas. If these change, the format has changed and needs a new version."""
 
 
-def same(a: QuantisedDelta, b: QuantisedDelta) -> bool:
+def has_same_fields(a: QuantizedDelta, b: QuantizedDelta) -> bool:
     return (
         a.num_coordinates == b.num_coordinates
         and a.codebook is b.codebook
@@ -62,7 +62,7 @@ def test_round_trip(num_coordinates: int, density: float, codebook: str, seed: i
     data = encode_delta(delta)
     assert len(data) <= max_delta_bytes(num_coordinates)
     decoded = decode_delta(data, num_coordinates=num_coordinates)
-    assert same(decoded, delta) and decoded == delta and hash(decoded) == hash(delta)
+    assert has_same_fields(decoded, delta) and decoded == delta and hash(decoded) == hash(delta)
     assert encode_delta(decoded) == data
     assert decoded.indices.dtype == np.int64 and decoded.codes.dtype == decoded.scales.dtype == np.uint8
 
@@ -70,18 +70,20 @@ def test_round_trip(num_coordinates: int, density: float, codebook: str, seed: i
 @settings(max_examples=200, derandomize=True, deadline=None)
 @given(st.integers(1, 300), st.data())
 def test_positions_take_the_smallest_form(num_coordinates: int, data: st.DataObject) -> None:
-    chosen = data.draw(st.sets(st.integers(0, num_coordinates - 1)))
-    positions = np.array(sorted(chosen), np.int64)
-    form, encoded = positions_twin.encode_chunk(positions, num_coordinates)
-    assert positions_twin.decode_chunk(form, encoded, len(positions), num_coordinates).tolist() == positions.tolist()
+    index_set = data.draw(st.sets(st.integers(0, num_coordinates - 1)))
+    positions = np.array(sorted(index_set), np.int64)
+    form, encoded = positions_reference.encode_chunk(positions, num_coordinates)
+    assert (
+        positions_reference.decode_chunk(form, encoded, len(positions), num_coordinates).tolist() == positions.tolist()
+    )
     gaps = np.diff(positions, prepend=-1) - 1
     sizes = [math.ceil(num_coordinates / 8)]
     sizes += [math.ceil(sum((int(gap) >> k) + 1 + k for gap in gaps) / 8) for k in range(20)]
     if len(positions) == num_coordinates:
-        assert (form, len(encoded)) == (positions_twin.FULL, 0)
+        assert (form, len(encoded)) == (positions_reference.FULL, 0)
     else:
-        assert len(encoded) == min(sizes) == sizes[form - positions_twin.BITMAP]
-        assert all(size > len(encoded) for size in sizes[: form - positions_twin.BITMAP])
+        assert len(encoded) == min(sizes) == sizes[form - positions_reference.BITMAP]
+        assert all(size > len(encoded) for size in sizes[: form - positions_reference.BITMAP])
 
 
 @pytest.mark.parametrize(
@@ -98,27 +100,27 @@ def test_positions_take_the_smallest_form(num_coordinates: int, data: st.DataObj
         list(range(2 * CHUNK + 1)),
     ],
 )
-def test_chunk_borders(indices: list[int]) -> None:
-    delta = delta_at(np.random.default_rng(0), 2 * CHUNK + 1, np.array(indices, np.int64))
-    assert same(decode_delta(encode_delta(delta), num_coordinates=delta.num_coordinates), delta)
+def test_round_trip_at_chunk_boundaries(indices: list[int]) -> None:
+    delta = random_delta_at(np.random.default_rng(0), 2 * CHUNK + 1, np.array(indices, np.int64))
+    assert has_same_fields(decode_delta(encode_delta(delta), num_coordinates=delta.num_coordinates), delta)
 
 
 def test_golden_bytes() -> None:
     golden = bytes.fromhex((GOLDEN / "delta.hex").read_text())
     assert encode_delta(DELTA) == golden
-    assert same(decode_delta(golden, num_coordinates=40), DELTA)
+    assert has_same_fields(decode_delta(golden, num_coordinates=40), DELTA)
 
 
-def test_the_page_shows_the_golden_bytes() -> None:
-    dump = re.findall(r"^([0-9a-f]{4})  ((?:[0-9a-f]{2} )*[0-9a-f]{2})\b", PAGE.read_text(), re.MULTILINE)
+def test_spec_shows_golden_bytes() -> None:
+    dump = re.findall(r"^([0-9a-f]{4})  ((?:[0-9a-f]{2} )*[0-9a-f]{2})\b", SPEC.read_text(), re.MULTILINE)
     assert bytes.fromhex("".join(row for _, row in dump)) == encode_delta(DELTA)
     assert [int(offset, 16) for offset, _ in dump] == list(range(0, len(encode_delta(DELTA)), 16))
 
 
-def test_the_page_shows_the_tables() -> None:
-    page = PAGE.read_text()
+def test_spec_shows_codebooks() -> None:
+    spec = SPEC.read_text()
     for codebook in CODEBOOKS.values():
-        assert f"| `{codebook.name}` | {' '.join(map(str, codebook.levels))} |" in page
+        assert f"| `{codebook.name}` | {' '.join(map(str, codebook.levels))} |" in spec
 
 
 @pytest.mark.parametrize(("codebook", "density"), DIGESTS)
@@ -127,13 +129,13 @@ def test_golden_digests(codebook: str, density: float) -> None:
     num_coordinates = CHUNK + 999
     indices = np.flatnonzero(rng.random(num_coordinates) < density)
     codes = (rng.random(len(indices)) * 16).astype(np.uint8)
-    num_sent = np.diff(chunk_bounds(indices, num_coordinates))
+    num_sent = np.diff(find_chunk_bounds(indices, num_coordinates))
     scales = (rng.random(num_groups(num_sent).sum()) * 136).astype(np.uint8)
-    delta = QuantisedDelta(num_coordinates, indices, codes, scales, CODEBOOKS[codebook])
+    delta = QuantizedDelta(num_coordinates, indices, codes, scales, CODEBOOKS[codebook])
     assert blake3(encode_delta(delta)).hexdigest() == DIGESTS[codebook, density]
 
 
-def test_any_safetensors_reader_reads_it() -> None:
+def test_delta_is_valid_safetensors() -> None:
     delta = random_delta(np.random.default_rng(2), 100_000, 0.25)
     tensors = safetensors_numpy.load(encode_delta(delta))
     assert sorted(tensors) == ["chunks", "sections"]
@@ -142,20 +144,20 @@ def test_any_safetensors_reader_reads_it() -> None:
     assert np.array_equal(tensors["sections"][: first // 2] & 15, delta.codes[: first // 2 * 2 : 2])
 
 
-@pytest.mark.parametrize(("density", "bar"), [(0.25, 0.2325), (1 / 64, 0.0235)])
-def test_bytes_per_coordinate(density: float, bar: float) -> None:
+@pytest.mark.parametrize(("density", "target"), [(0.25, 0.2325), (1 / 64, 0.0235)])
+def test_bytes_per_coordinate(density: float, target: float) -> None:
     delta = random_delta(np.random.default_rng(3), 1 << 20, density)
-    assert len(encode_delta(delta)) / (1 << 20) < bar
+    assert len(encode_delta(delta)) / (1 << 20) < target
 
 
-def test_to_delta_and_values_agree() -> None:
+def test_to_delta_and_dequantize_agree() -> None:
     for codebook in (DENSE, TOP_K):
         delta = random_delta(np.random.default_rng(4), 5000, 0.3, codebook)
-        summed = delta.to_delta()
-        assert summed.quanta.dtype == np.int32 and np.array_equal(summed.indices, delta.indices)
-        assert np.array_equal(summed.quanta * 2.0**-26, delta.values(-26).astype(np.float64))
+        fixed_point = delta.to_delta()
+        assert fixed_point.values.dtype == np.int32 and np.array_equal(fixed_point.indices, delta.indices)
+        assert np.array_equal(fixed_point.values * 2.0**-26, delta.dequantize(-26).astype(np.float64))
     level, unit = TOP_K.levels[15], 13 << 3
-    assert DELTA.to_delta().quanta[1] == level * unit
+    assert DELTA.to_delta().values[1] == level * unit
 
 
 @pytest.mark.parametrize(
@@ -175,9 +177,9 @@ def test_to_delta_and_values_agree() -> None:
         {"num_coordinates": (1 << 32) + 1},
     ],
 )
-def test_a_delta_out_of_range_cannot_be_made(changes: dict[str, object]) -> None:
+def test_constructor_rejects_invalid_fields(changes: dict[str, object]) -> None:
     with pytest.raises(ValueError):
-        QuantisedDelta(
+        QuantizedDelta(
             **{**{name: getattr(DELTA, name) for name in DELTA.__dataclass_fields__}, **changes}  # type: ignore[arg-type]
         )
 
@@ -189,54 +191,60 @@ def test_a_delta_out_of_range_cannot_be_made(changes: dict[str, object]) -> None
     st.sampled_from([1, -1, 4096]),
     st.integers(0, 2**32),
 )
-def test_a_packed_delta_is_folded_as_its_integers_are(
+def test_packed_and_unpacked_deltas_accumulate_equally(
     num_coordinates: int, density: float, weight: int, seed: int
 ) -> None:
     delta = random_delta(np.random.default_rng(seed), num_coordinates, density, DENSE)
     packed = read_delta(encode_delta(delta), num_coordinates=num_coordinates)
-    assert same(packed.unpack(), delta)
-    before = Accumulator.zero(num_coordinates).fold([(delta.to_delta(), 7)])
+    assert has_same_fields(packed.unpack(), delta)
+    before = Accumulator.zero(num_coordinates).accumulate([(delta.to_delta(), 7)])
     digest = [blake3(chunk.values.tobytes()).digest() for chunk in before.chunks]
-    expected = before.fold([(delta.to_delta(), weight), (delta.to_delta(), 3)])
-    assert before.fold([(packed, weight), (packed, 3)]) == expected
-    assert before.fold([(packed, weight), (packed, 3), (packed, -3), (packed, -weight)]) == before
+    expected = before.accumulate([(delta.to_delta(), weight), (delta.to_delta(), 3)])
+    assert before.accumulate([(packed, weight), (packed, 3)]) == expected
+    assert before.accumulate([(packed, weight), (packed, 3), (packed, -3), (packed, -weight)]) == before
     assert [blake3(chunk.values.tobytes()).digest() for chunk in before.chunks] == digest
 
 
-def test_a_sum_shares_the_chunks_that_a_delta_does_not_touch() -> None:
-    delta = delta_at(np.random.default_rng(0), 3 * CHUNK, np.array([5, 2 * CHUNK]))
+def test_accumulate_shares_untouched_chunks() -> None:
+    delta = random_delta_at(np.random.default_rng(0), 3 * CHUNK, np.array([5, 2 * CHUNK]))
     packed = read_delta(encode_delta(delta), num_coordinates=3 * CHUNK)
     before = Accumulator.zero(3 * CHUNK)
     for addend in (packed, delta.to_delta()):
-        assert addend.touched() == [0, 2]
-        after = before.fold([(addend, 1)])
+        assert addend.touched_chunks() == [0, 2]
+        after = before.accumulate([(addend, 1)])
         assert [new is old for new, old in zip(after.chunks, before.chunks, strict=True)] == [False, True, False]
         assert not any(chunk.values.flags.writeable for chunk in after.chunks)
-    nothing = read_delta(encode_delta(delta_at(np.random.default_rng(0), 9, np.array([], np.int64))), num_coordinates=9)
+    empty = read_delta(
+        encode_delta(random_delta_at(np.random.default_rng(0), 9, np.array([], np.int64))), num_coordinates=9
+    )
     zero = Accumulator.zero(9)
-    assert nothing.touched() == [] and zero.fold([(nothing, 1)]) is zero
+    assert empty.touched_chunks() == [] and zero.accumulate([(empty, 1)]) is zero
 
 
-def test_tables_differ_in_bytes() -> None:
+def test_codebook_is_part_of_the_encoding() -> None:
     def with_codebook(codebook: Codebook) -> bytes:
-        return encode_delta(QuantisedDelta(40, DELTA.indices, DELTA.codes, DELTA.scales, codebook))
+        return encode_delta(QuantizedDelta(40, DELTA.indices, DELTA.codes, DELTA.scales, codebook))
 
     assert with_codebook(DENSE) != with_codebook(TOP_K)
 
 
-def test_a_section_stands_alone() -> None:
-    """With the header and the chunk table, the bytes of one section are enough to know what is sent to its chunk."""
-    whole = random_delta(np.random.default_rng(5), 3 * CHUNK + 9, 0.3)
-    data = encode_delta(whole)
-    packed = read_delta(data, num_coordinates=whole.num_coordinates)
+def test_section_is_independent_of_other_chunks() -> None:
+    """A chunk's section has the same bytes as when that chunk is encoded alone."""
+    full_delta = random_delta(np.random.default_rng(5), 3 * CHUNK + 9, 0.3)
+    data = encode_delta(full_delta)
+    packed = read_delta(data, num_coordinates=full_delta.num_coordinates)
     sizes = -(-packed.num_sent // 2) + packed.num_bytes + num_groups(packed.num_sent)
     start = len(data) - int(sizes.sum())
     for chunk, size in enumerate(sizes.tolist()):
         section = data[start : start + size]
         start += size
-        own = whole.indices // CHUNK == chunk
-        num_coordinates = min(CHUNK, whole.num_coordinates - chunk * CHUNK)
-        alone = delta_at(np.random.default_rng(0), num_coordinates, whole.indices[own] - chunk * CHUNK)
-        scales = whole.scales[int(num_groups(whole.num_sent)[:chunk].sum()) :][: len(alone.scales)]
-        alone = QuantisedDelta(num_coordinates, alone.indices, whole.codes[own], scales, whole.codebook)
-        assert encode_delta(alone).endswith(section)
+        in_chunk = full_delta.indices // CHUNK == chunk
+        num_coordinates = min(CHUNK, full_delta.num_coordinates - chunk * CHUNK)
+        single_chunk = random_delta_at(
+            np.random.default_rng(0), num_coordinates, full_delta.indices[in_chunk] - chunk * CHUNK
+        )
+        scales = full_delta.scales[int(num_groups(full_delta.num_sent)[:chunk].sum()) :][: len(single_chunk.scales)]
+        single_chunk = QuantizedDelta(
+            num_coordinates, single_chunk.indices, full_delta.codes[in_chunk], scales, full_delta.codebook
+        )
+        assert encode_delta(single_chunk).endswith(section)

@@ -1,4 +1,4 @@
-"""Messages between nodes, and tickets."""
+"""Tests for the encoding of messages and tickets."""
 
 from __future__ import annotations
 
@@ -9,26 +9,26 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.codec.examples import AUTHOR, GENESIS, HELLO, RUN, SYNC
+from tests.codec.examples import AUTHOR, GENESIS, HELLO, RUN_ID, SYNC
 
 from spikemesh.codec import (
     MAX_MESSAGE_BYTES,
     MAX_PART_BYTES,
+    Attestations,
     BlobPart,
     GenesisReply,
+    GetAttestations,
     GetBlob,
     GetGenesis,
-    GetParts,
+    GetPartHashes,
     GetSnapshot,
     Hello,
     Message,
-    Parts,
+    PartHashes,
     PeerInfo,
-    Refused,
-    SignedVouch,
+    Refusal,
+    SignedAttestation,
     Snapshot,
-    Vouch,
-    Vouched,
     Welcome,
     decode_message,
     decode_ticket,
@@ -36,40 +36,42 @@ from spikemesh.codec import (
     encode_message,
     encode_ticket,
 )
-from spikemesh.codec.messages import MAX_CHUNKS, MAX_PEERS, MAX_SYNC_AUTHORS, _Sync
-from spikemesh.codec.ticket import PREFIX, _checksum
-from spikemesh.crdt import LogSummary, PastEntry, SyncMessage
-from spikemesh.crdt.sync import LEAF_AUTHORS, MAX_BRANCHES, MAX_EXTRAS, MAX_ROWS
+from spikemesh.codec.messages import MAX_CHUNKS, MAX_PEERS, MAX_SYNC_AUTHORS, _BoundedSyncMessage
+from spikemesh.codec.ticket import PREFIX, _compute_checksum
+from spikemesh.crdt import ContextEntry, LogSummary, SyncMessage
+from spikemesh.crdt.sync import LEAF_AUTHORS, MAX_BRANCHES, MAX_EXTRAS, MAX_SUMMARIES
 from spikemesh.errors import InvalidData, TicketError
 
-H = bytes(range(32))
+HASH = bytes(range(32))
 ids = st.binary(min_size=32, max_size=32)
-EVERYWHERE = PeerInfo(id=AUTHOR, addresses=("10.0.0.1:1", "[fe80::1]:65535"), relay_url="https://relay.example./")
+FULL_PEER = PeerInfo(id=AUTHOR, addresses=("10.0.0.1:1", "[fe80::1]:65535"), relay_url="https://relay.example./")
 
 MESSAGES: list[Message] = [
     HELLO,
-    Hello(run_id=RUN, address=EVERYWHERE),
-    Hello(run_id=RUN, address=PeerInfo(id=AUTHOR), name="Ada's laptop", software="0.2.0"),
+    Hello(run_id=RUN_ID, address=FULL_PEER),
+    Hello(run_id=RUN_ID, address=PeerInfo(id=AUTHOR), name="Ada's laptop", software="0.2.0"),
     Welcome(peers=()),
-    Welcome(peers=(EVERYWHERE,) * MAX_PEERS),
-    GetGenesis(run_id=RUN),
+    Welcome(peers=(FULL_PEER,) * MAX_PEERS),
+    GetGenesis(run_id=RUN_ID),
     GenesisReply(data=encode_genesis(GENESIS)),
     SYNC,
-    SyncMessage(set_digest=H, sum_digest=H),
-    SyncMessage(set_digest=H, table=()),
-    SyncMessage(set_digest=H, sum_digest=H, records=(b"x" * 4096,) * 256),
-    GetBlob(hash=H, offset=1 << 40, length=MAX_PART_BYTES),
+    SyncMessage(set_digest=HASH, accumulator_digest=HASH),
+    SyncMessage(set_digest=HASH, summaries=()),
+    SyncMessage(set_digest=HASH, accumulator_digest=HASH, records=(b"x" * 4096,) * 256),
+    GetBlob(hash=HASH, offset=1 << 40, length=MAX_PART_BYTES),
     BlobPart(data=b"", total_bytes=0),
     BlobPart(data=bytes(MAX_PART_BYTES), total_bytes=MAX_PART_BYTES),
-    GetParts(hash=H),
-    Parts(total_bytes=0, hashes=()),
-    Parts(total_bytes=1 << 36, hashes=(H,) * (1 << 16)),
-    GetSnapshot(run_id=RUN),
-    Snapshot(set_digest=H, sum_digest=H, records_hash=H, records_bytes=7, chunk_hashes=(H,) * MAX_CHUNKS),
-    Vouch(set_digest=H),
-    Vouched(vouches=()),
-    Vouched(vouches=(SignedVouch(H, bytes(96)),) * 64),
-    Refused(reason="busy", text="too many records wait to be taken in; try again"),
+    GetPartHashes(hash=HASH),
+    PartHashes(total_bytes=0, hashes=()),
+    PartHashes(total_bytes=1 << 36, hashes=(HASH,) * (1 << 16)),
+    GetSnapshot(run_id=RUN_ID),
+    Snapshot(
+        set_digest=HASH, accumulator_digest=HASH, records_hash=HASH, records_bytes=7, chunk_hashes=(HASH,) * MAX_CHUNKS
+    ),
+    GetAttestations(set_digest=HASH),
+    Attestations(attestations=()),
+    Attestations(attestations=(SignedAttestation(HASH, bytes(96)),) * 64),
+    Refusal(reason="busy", text="too many records are pending; try again"),
 ]
 
 
@@ -81,58 +83,58 @@ def test_round_trip(message: Message) -> None:
     assert decoded == message and type(decoded) is type(message)
 
 
-def test_every_message_is_tried() -> None:
+def test_examples_cover_every_message_type() -> None:
     assert {type(message) for message in MESSAGES} == set(Message.__args__)
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda m: type(m).__name__)
-def test_what_a_later_version_says_more_is_passed_over(message: Message) -> None:
-    said = msgspec.msgpack.decode(encode_message(message))
-    assert decode_message(msgspec.msgpack.encode({**said, "more": [1, {"x": b"y"}]})) == message
+def test_unknown_fields_are_ignored(message: Message) -> None:
+    fields = msgspec.msgpack.decode(encode_message(message))
+    assert decode_message(msgspec.msgpack.encode({**fields, "more": [1, {"x": b"y"}]})) == message
 
 
-def test_a_later_version_may_greet() -> None:
-    later = msgspec.structs.replace(HELLO, version=HELLO.version + 1)
-    assert decode_message(encode_message(later)) == later
+def test_hello_from_newer_version_is_accepted() -> None:
+    newer_hello = msgspec.structs.replace(HELLO, version=HELLO.version + 1)
+    assert decode_message(encode_message(newer_hello)) == newer_hello
 
 
 @pytest.mark.parametrize("name", ["\x1b[2J", "a\nb", "\u202e"])
-def test_a_name_that_a_terminal_would_obey_is_none(name: str) -> None:
+def test_unprintable_name_is_cleared(name: str) -> None:
     for message in (msgspec.structs.replace(HELLO, name=name), Welcome(peers=(), name=name)):
-        read = decode_message(encode_message(message))
-        assert isinstance(read, Hello | Welcome) and read.name == ""
+        decoded = decode_message(encode_message(message))
+        assert isinstance(decoded, Hello | Welcome) and decoded.name == ""
 
 
-def test_a_sync_message_is_read_with_all_its_fields() -> None:
-    assert _Sync.__struct_fields__ == SyncMessage.__struct_fields__
-    assert _Sync.__struct_config__.tag == SyncMessage.__struct_config__.tag
+def test_bounded_sync_message_has_all_fields() -> None:
+    assert _BoundedSyncMessage.__struct_fields__ == SyncMessage.__struct_fields__
+    assert _BoundedSyncMessage.__struct_config__.tag == SyncMessage.__struct_config__.tag
 
 
-def test_the_longest_table_that_a_node_sends_fits_in_a_message() -> None:
-    """Rows of all authors of the branches that differ, and of those worth telling; parts, and authors without a row."""
-    num_rows, num_parts = MAX_BRANCHES * LEAF_AUTHORS + MAX_ROWS, MAX_BRANCHES + MAX_ROWS
-    table = tuple(LogSummary(PastEntry(n.to_bytes(32, "big"), 1 << 19), H) for n in range(num_rows))
-    complete = tuple(f"{n:04x}" for n in range(num_parts))
-    message = SyncMessage(set_digest=H, sum_digest=H, table=table, complete=complete)
+def test_most_summaries_a_node_sends_are_accepted() -> None:
+    """The worst case has full leaves for all differing subtrees, plus the individual summaries."""
+    num_summaries, num_prefixes = MAX_BRANCHES * LEAF_AUTHORS + MAX_SUMMARIES, MAX_BRANCHES + MAX_SUMMARIES
+    summaries = tuple(LogSummary(ContextEntry(n.to_bytes(32, "big"), 1 << 19), HASH) for n in range(num_summaries))
+    prefixes = tuple(f"{n:04x}" for n in range(num_prefixes))
+    message = SyncMessage(set_digest=HASH, accumulator_digest=HASH, summaries=summaries, complete_prefixes=prefixes)
     assert decode_message(encode_message(message)) == message
 
 
-def test_no_more_numbers_beyond_a_gap_are_read_than_a_node_tells() -> None:
-    """All that one message holds, and one of each author."""
-    gap = [PastEntry(n.to_bytes(32, "big"), 0, (2,)) for n in range(1, MAX_SYNC_AUTHORS)]
-    for num_extras, is_read in ((MAX_EXTRAS + 1, True), (MAX_EXTRAS + 2, False)):
-        first = PastEntry(bytes(32), 0, tuple(range(2, 2 + num_extras)))
-        message = SyncMessage(set_digest=H, table=tuple(LogSummary(entry, H) for entry in (first, *gap)))
-        if is_read:
+def test_extras_are_limited_to_what_a_node_sends() -> None:
+    """The limit is `MAX_EXTRAS` plus one per author."""
+    gap = [ContextEntry(n.to_bytes(32, "big"), 0, (2,)) for n in range(1, MAX_SYNC_AUTHORS)]
+    for num_extras, is_accepted in ((MAX_EXTRAS + 1, True), (MAX_EXTRAS + 2, False)):
+        first = ContextEntry(bytes(32), 0, tuple(range(2, 2 + num_extras)))
+        message = SyncMessage(set_digest=HASH, summaries=tuple(LogSummary(entry, HASH) for entry in (first, *gap)))
+        if is_accepted:
             assert decode_message(encode_message(message)) == message
         else:
-            with pytest.raises(InvalidData, match="extra numbers"):
+            with pytest.raises(InvalidData, match="extra sequence numbers"):
                 decode_message(encode_message(message))
 
 
-def test_a_long_refusal_is_cut() -> None:
-    refused = decode_message(encode_message(Refused(reason="invalid", text="é" * 5000)))
-    assert isinstance(refused, Refused) and len(refused.text) == 1024
+def test_long_refusal_is_truncated() -> None:
+    refusal = decode_message(encode_message(Refusal(reason="invalid", text="é" * 5000)))
+    assert isinstance(refusal, Refusal) and len(refusal.text) == 1024
 
 
 @settings(max_examples=50, derandomize=True, deadline=None)
@@ -149,23 +151,23 @@ def test_ticket_round_trip(run: bytes, peer_id: bytes, address: object, port: in
 
 
 def test_golden_ticket() -> None:
-    ticket = encode_ticket(RUN, HELLO.address)
+    ticket = encode_ticket(RUN_ID, HELLO.address)
     assert ticket == (
         "spikemesh3"
-        "eetlu24vyqqbqtzf2wyxkk5kyt7ubfwcsbpfmstuli3vmgp3o3pyyigealzal2geeab2cb576phbbpq5odorrz2lycmw"
+        "56yyqkuvyqqgglvza3hmpjmhkb6tlynuslvnjjjob2gm3lxtvt6uy3cvzcuwjcweeab2cb576phbbpq5odorrz2lycmw"
         "pzgwgcn2kdk7dxoimzaskuy3revoge4telrqfyzc4nz2gq2dgm5slmzdambrhjsgeob2hi3v2orugqzthqeq"
     )
-    assert decode_ticket(ticket) == (RUN, HELLO.address, ())
+    assert decode_ticket(ticket) == (RUN_ID, HELLO.address, ())
 
 
-def test_a_mistyped_ticket_is_a_clear_error() -> None:
-    ticket = encode_ticket(RUN, EVERYWHERE)
+def test_mistyped_ticket_gives_clear_error() -> None:
+    ticket = encode_ticket(RUN_ID, FULL_PEER)
     for position in range(len(ticket)):
         for letter in "a2z8":
             mistyped = ticket[:position] + letter + ticket[position + 1 :]
             if mistyped == ticket:
                 continue
-            with pytest.raises(TicketError, match=r"ticket .*(Copy all of it once more|shows its ticket)"):
+            with pytest.raises(TicketError, match=r"ticket .*(Copy the whole ticket again|prints its ticket)"):
                 decode_ticket(mistyped)
     for position in range(len(ticket) - 1):
         swapped = ticket[:position] + ticket[position + 1] + ticket[position] + ticket[position + 2 :]
@@ -177,20 +179,20 @@ def test_a_mistyped_ticket_is_a_clear_error() -> None:
             decode_ticket(bad)
 
 
-def test_a_ticket_that_could_not_be_read_is_not_made() -> None:
+def test_encode_ticket_rejects_invalid_fields() -> None:
     for run, peer in (
-        (b"", EVERYWHERE),
-        (RUN, PeerInfo(id=b"")),
-        (RUN, PeerInfo(id=AUTHOR, addresses=("localhost:1",))),
-        (RUN, PeerInfo(id=AUTHOR, addresses=("1.2.3.4:1",) * 17)),
+        (b"", FULL_PEER),
+        (RUN_ID, PeerInfo(id=b"")),
+        (RUN_ID, PeerInfo(id=AUTHOR, addresses=("localhost:1",))),
+        (RUN_ID, PeerInfo(id=AUTHOR, addresses=("1.2.3.4:1",) * 17)),
     ):
-        with pytest.raises(ValueError, match="no ticket"):
+        with pytest.raises(ValueError, match="cannot create a ticket"):
             encode_ticket(run, peer)
 
 
-def test_a_ticket_carries_buckets_that_everybody_can_reach_and_no_keys() -> None:
+def test_ticket_allows_only_portable_bucket_urls() -> None:
     buckets = ("s3://name/folder", "hf://datasets/someone/run")
-    assert decode_ticket(encode_ticket(RUN, PeerInfo(id=AUTHOR), buckets)) == (RUN, PeerInfo(id=AUTHOR), buckets)
+    assert decode_ticket(encode_ticket(RUN_ID, PeerInfo(id=AUTHOR), buckets)) == (RUN_ID, PeerInfo(id=AUTHOR), buckets)
     for bad in (
         "/mnt/shared",
         "file:///etc",
@@ -202,18 +204,13 @@ def test_a_ticket_carries_buckets_that_everybody_can_reach_and_no_keys() -> None
         "s3://a?x=1",
         "s3://" + "a" * 300,
     ):
-        with pytest.raises(ValueError, match="no ticket"):
-            encode_ticket(RUN, PeerInfo(id=AUTHOR), (bad,))
-    with pytest.raises(ValueError, match="no ticket"):
-        encode_ticket(RUN, PeerInfo(id=AUTHOR), buckets * 3)
+        with pytest.raises(ValueError, match="cannot create a ticket"):
+            encode_ticket(RUN_ID, PeerInfo(id=AUTHOR), (bad,))
+    with pytest.raises(ValueError, match="cannot create a ticket"):
+        encode_ticket(RUN_ID, PeerInfo(id=AUTHOR), buckets * 3)
 
 
-def test_a_ticket_of_an_older_version_is_told_apart() -> None:
-    with pytest.raises(TicketError, match="older version"):
-        decode_ticket("spikemesh1" + encode_ticket(RUN, EVERYWHERE)[10:])
-
-
-def test_what_a_later_ticket_says_more_is_passed_over() -> None:
-    payload = msgspec.msgpack.encode([RUN, AUTHOR, [], None, [], {"invitation": b"x"}])
-    text = base64.b32encode(_checksum(payload) + payload).decode().rstrip("=").lower()
-    assert decode_ticket(PREFIX + text) == (RUN, PeerInfo(id=AUTHOR), ())
+def test_extra_ticket_elements_are_ignored() -> None:
+    payload = msgspec.msgpack.encode([RUN_ID, AUTHOR, [], None, [], {"invitation": b"x"}])
+    text = base64.b32encode(_compute_checksum(payload) + payload).decode().rstrip("=").lower()
+    assert decode_ticket(PREFIX + text) == (RUN_ID, PeerInfo(id=AUTHOR), ())

@@ -1,4 +1,4 @@
-"""Files of tensors."""
+"""Tests for reading and writing safetensors files."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from spikemesh.errors import InvalidData
 Tensors = dict[str, npt.NDArray[Any]]
 
 
-def example() -> Tensors:
+def make_tensors() -> Tensors:
     rng = np.random.default_rng(0)
     tensors: Tensors = {
         name: rng.integers(0, 2, (3, 5)).astype(dtype)
@@ -27,29 +27,29 @@ def example() -> Tensors:
 
 
 def test_round_trip() -> None:
-    tensors = example()
-    read = read_tensor_file(write_tensors(tensors))
-    assert read.keys() == tensors.keys()
+    tensors = make_tensors()
+    result = read_tensor_file(write_tensors(tensors))
+    assert result.keys() == tensors.keys()
     for name, array in tensors.items():
-        assert read[name].dtype == array.dtype and read[name].shape == array.shape
-        assert np.array_equal(read[name], array)
-        assert read[name].flags.writeable
+        assert result[name].dtype == array.dtype and result[name].shape == array.shape
+        assert np.array_equal(result[name], array)
+        assert result[name].flags.writeable
 
 
-def test_the_same_bytes_whatever_the_order_and_memory_layout() -> None:
-    tensors = example()
+def test_bytes_are_independent_of_order_and_memory_layout() -> None:
+    tensors = make_tensors()
     data = write_tensors(tensors)
     strided = {name: np.repeat(array, 2, axis=-1)[..., ::2] if array.ndim else array for name, array in tensors.items()}
     assert write_tensors(dict(reversed(strided.items()))) == data
     assert write_tensors({"F32": np.asfortranarray(tensors["F32"])}) == write_tensors({"F32": tensors["F32"]})
 
 
-def test_the_library_reads_ours_and_we_read_its() -> None:
-    tensors = example()
+def test_compatible_with_safetensors_library() -> None:
+    tensors = make_tensors()
     data = write_tensors(tensors)
-    for read in (safetensors_numpy.load(data), read_tensor_file(safetensors_numpy.save(tensors))):
-        assert read.keys() == tensors.keys()
-        assert all(np.array_equal(array, tensors[name]) for name, array in read.items())
+    for result in (safetensors_numpy.load(data), read_tensor_file(safetensors_numpy.save(tensors))):
+        assert result.keys() == tensors.keys()
+        assert all(np.array_equal(array, tensors[name]) for name, array in result.items())
 
 
 def test_metadata_is_written_in_order() -> None:
@@ -62,8 +62,8 @@ def test_metadata_is_written_in_order() -> None:
 
 def test_metadata_is_read_from_any_writer() -> None:
     array = {"a": np.zeros(2, np.float32)}
-    said = {"model": '{"é": 1}', "": ""}
-    assert read_metadata(safetensors_numpy.save(array, metadata=said)) == said
+    metadata = {"model": '{"é": 1}', "": ""}
+    assert read_metadata(safetensors_numpy.save(array, metadata=metadata)) == metadata
     assert read_metadata(write_tensors(array)) == read_metadata(safetensors_numpy.save(array)) == {}
 
 
@@ -81,7 +81,7 @@ def test_metadata_is_read_from_any_writer() -> None:
         b'{"__metadata__":{}',
     ],
 )
-def test_metadata_that_is_none_is_refused(header: bytes) -> None:
+def test_malformed_metadata_is_rejected(header: bytes) -> None:
     good = len(header).to_bytes(8, "little") + header
     longer = (len(header) + 1).to_bytes(8, "little") + header
     for data in (good, longer, good[:7], (1 << 63).to_bytes(8, "little") + header):
@@ -89,19 +89,19 @@ def test_metadata_that_is_none_is_refused(header: bytes) -> None:
             read_metadata(data)
 
 
-def test_a_header_that_ends_behind_the_file_is_refused() -> None:
+def test_header_longer_than_file_is_rejected() -> None:
     assert read_metadata((2).to_bytes(8, "little") + b"{}") == {}
-    with pytest.raises(InvalidData, match="a header of 3 bytes in a file of 10"):
+    with pytest.raises(InvalidData, match="header length is 3 bytes, but the file has only 10"):
         read_metadata((3).to_bytes(8, "little") + b"{}")
 
 
-def test_other_elements_are_not_written() -> None:
+def test_write_rejects_unsupported_dtypes() -> None:
     for array in (np.array(["x"]), np.array([1j]), np.array([None])):
         with pytest.raises(ValueError, match="expected arrays of"):
             write_tensors({"a": array})
 
 
-def test_what_was_expected_is_read() -> None:
+def test_read_tensors_checks_names_dtypes_and_shapes() -> None:
     data = write_tensors({"theta0": np.arange(3, dtype=np.float32), "mask": np.array([7], np.uint8)})
     expected: dict[str, tuple[npt.DTypeLike, tuple[int, ...]]] = {
         "theta0": (np.float32, (3,)),
@@ -120,12 +120,12 @@ def test_what_was_expected_is_read() -> None:
         read_tensors(data, expected={"theta0": (np.float32, (3,))})
 
 
-def file(header: object, data: bytes = b"") -> bytes:
+def make_file(header: object, data: bytes = b"") -> bytes:
     text = header if isinstance(header, bytes) else json.dumps(header).encode()
     return len(text).to_bytes(8, "little") + text + data
 
 
-def tensor(dtype: str, shape: list[int], start: int, end: int) -> dict[str, object]:
+def make_entry(dtype: str, shape: list[int], start: int, end: int) -> dict[str, object]:
     return {"dtype": dtype, "shape": shape, "data_offsets": [start, end]}
 
 
@@ -135,28 +135,28 @@ def tensor(dtype: str, shape: list[int], start: int, end: int) -> dict[str, obje
         b"",
         bytes(8),
         (1 << 63).to_bytes(8, "little") + b"{}",
-        file(b"{"),
-        file(b"[]"),
-        file(b"[" * 100_000),
-        file(b'{"a":' * 100_000),
-        file(b"\xff"),
-        file({"a": tensor("F32", [1], 0, 4)}),
-        file({"a": tensor("F32", [1], 0, 4)}, bytes(5)),
-        file({"a": tensor("F32", [2], 0, 4)}, bytes(4)),
-        file({"a": tensor("F32", [1], 4, 8)}, bytes(8)),
-        file({"a": tensor("F32", [1], 0, 4), "b": tensor("F32", [1], 0, 4)}, bytes(4)),
-        file({"a": tensor("F32", [1], 0, 4), "b": tensor("F32", [1], 2, 6)}, bytes(6)),
-        file({"a": tensor("F32", [-1], 0, 4)}, bytes(4)),
-        file({"a": tensor("F32", [1 << 62, 1 << 62], 0, 4)}, bytes(4)),
-        file({"a": tensor("F32", [1 << 62, 4, 0], 0, 0)}),
-        file({"a": tensor("F32", [1] * 70, 0, 4)}, bytes(4)),
-        file({"a": tensor("F33", [1], 0, 4)}, bytes(4)),
-        file({"a": tensor("BF16", [2], 0, 4)}, bytes(4)),
-        file({"a": tensor("BOOL", [2], 0, 2)}, b"\x01\x02"),
-        file({"a": {"dtype": "F32", "shape": [1]}}, bytes(4)),
-        file({"__metadata__": {"a": 1}}),
+        make_file(b"{"),
+        make_file(b"[]"),
+        make_file(b"[" * 100_000),
+        make_file(b'{"a":' * 100_000),
+        make_file(b"\xff"),
+        make_file({"a": make_entry("F32", [1], 0, 4)}),
+        make_file({"a": make_entry("F32", [1], 0, 4)}, bytes(5)),
+        make_file({"a": make_entry("F32", [2], 0, 4)}, bytes(4)),
+        make_file({"a": make_entry("F32", [1], 4, 8)}, bytes(8)),
+        make_file({"a": make_entry("F32", [1], 0, 4), "b": make_entry("F32", [1], 0, 4)}, bytes(4)),
+        make_file({"a": make_entry("F32", [1], 0, 4), "b": make_entry("F32", [1], 2, 6)}, bytes(6)),
+        make_file({"a": make_entry("F32", [-1], 0, 4)}, bytes(4)),
+        make_file({"a": make_entry("F32", [1 << 62, 1 << 62], 0, 4)}, bytes(4)),
+        make_file({"a": make_entry("F32", [1 << 62, 4, 0], 0, 0)}),
+        make_file({"a": make_entry("F32", [1] * 70, 0, 4)}, bytes(4)),
+        make_file({"a": make_entry("F33", [1], 0, 4)}, bytes(4)),
+        make_file({"a": make_entry("BF16", [2], 0, 4)}, bytes(4)),
+        make_file({"a": make_entry("BOOL", [2], 0, 2)}, b"\x01\x02"),
+        make_file({"a": {"dtype": "F32", "shape": [1]}}, bytes(4)),
+        make_file({"__metadata__": {"a": 1}}),
     ],
 )
-def test_anything_else_is_refused(data: bytes) -> None:
+def test_malformed_file_is_rejected(data: bytes) -> None:
     with pytest.raises(InvalidData):
         read_tensor_file(data)

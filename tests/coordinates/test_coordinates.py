@@ -1,4 +1,4 @@
-"""Chunks, the table of tensors, and roots: every hash under a root is proven by the few beside it, and by no others."""
+"""Tests for chunks, the tensor table, and Merkle roots and proofs."""
 
 from __future__ import annotations
 
@@ -11,58 +11,62 @@ from hypothesis import strategies as st
 from spikemesh.coordinates import (
     CHUNK_COORDINATES,
     TensorSpec,
-    chunk_bounds,
-    chunk_sizes,
-    num_chunks,
-    proof,
-    proven_root,
-    root,
-    start_shapes,
+    build_merkle_proof,
+    compute_chunk_sizes,
+    compute_merkle_root,
+    compute_root_from_proof,
+    count_chunks,
+    find_chunk_bounds,
+    get_initial_shapes,
 )
 
 
-def hashes(number: int) -> list[bytes]:
-    return [blake3(b"%d" % n).digest() for n in range(number)]
+def make_hashes(num_hashes: int) -> list[bytes]:
+    return [blake3(b"%d" % n).digest() for n in range(num_hashes)]
 
 
 @given(st.integers(1, 70), st.data())
-def test_a_hash_is_proven_by_the_few_beside_it(number: int, data: st.DataObject) -> None:
-    all_of_them, at = hashes(number), data.draw(st.integers(0, number - 1))
-    beside = proof(all_of_them, at)
-    assert len(beside) <= (number - 1).bit_length()
-    assert proven_root(all_of_them[at], at, number, beside) == root(all_of_them)
-    other = data.draw(st.integers(0, number - 1).filter(lambda n: n != at) if number > 1 else st.just(-1))
-    if other >= 0:
-        assert proven_root(all_of_them[at], other, number, beside) != root(all_of_them)
-    assert proven_root(blake3(b"another").digest(), at, number, beside) != root(all_of_them)
-    assert proven_root(all_of_them[at], at, number, (*beside, bytes(32))) is None
+def test_merkle_proof_verifies_only_its_own_leaf(num_hashes: int, data: st.DataObject) -> None:
+    leaves, index = make_hashes(num_hashes), data.draw(st.integers(0, num_hashes - 1))
+    proof = build_merkle_proof(leaves, index)
+    assert len(proof) <= (num_hashes - 1).bit_length()
+    assert compute_root_from_proof(leaves[index], index, num_hashes, proof) == compute_merkle_root(leaves)
+    other_index = data.draw(
+        st.integers(0, num_hashes - 1).filter(lambda n: n != index) if num_hashes > 1 else st.just(-1)
+    )
+    if other_index >= 0:
+        assert compute_root_from_proof(leaves[index], other_index, num_hashes, proof) != compute_merkle_root(leaves)
+    assert compute_root_from_proof(blake3(b"another").digest(), index, num_hashes, proof) != compute_merkle_root(leaves)
+    assert compute_root_from_proof(leaves[index], index, num_hashes, (*proof, bytes(32))) is None
 
 
-def test_no_other_number_of_hashes_has_the_same_root() -> None:
-    """An inner hash can be given out for one of the hashes; their number tells."""
-    four = hashes(4)
+def test_merkle_root_depends_on_number_of_leaves() -> None:
+    """Inner nodes cannot pass for leaves, because the root includes the number of leaves."""
+    four = make_hashes(4)
     pairs = [blake3(four[0] + four[1]).digest(), blake3(four[2] + four[3]).digest()]
-    assert root(four) != root(pairs)
-    assert len({root(hashes(number)) for number in range(1, 40)}) == 39
+    assert compute_merkle_root(four) != compute_merkle_root(pairs)
+    assert len({compute_merkle_root(make_hashes(num_hashes)) for num_hashes in range(1, 40)}) == 39
     with pytest.raises(ValueError, match="at least one"):
-        root([])
+        compute_merkle_root([])
 
 
-def test_golden_root() -> None:
-    assert root(hashes(5)).hex() == "12653da30902cc2e89a6ed56acc73364a6bb1b3844960e65ab54d0f1fdf98749"
+def test_golden_merkle_root() -> None:
+    assert (
+        compute_merkle_root(make_hashes(5)).hex() == "12653da30902cc2e89a6ed56acc73364a6bb1b3844960e65ab54d0f1fdf98749"
+    )
 
 
 @pytest.mark.parametrize("num_coordinates", [1, CHUNK_COORDINATES, CHUNK_COORDINATES + 1, 5 * CHUNK_COORDINATES - 3])
-def test_chunks_have_all_coordinates_once(num_coordinates: int) -> None:
-    sizes = chunk_sizes(num_coordinates)
-    assert len(sizes) == num_chunks(num_coordinates) and sizes.sum() == num_coordinates and sizes.min() > 0
+def test_chunks_partition_the_coordinates(num_coordinates: int) -> None:
+    sizes = compute_chunk_sizes(num_coordinates)
+    assert len(sizes) == count_chunks(num_coordinates) and sizes.sum() == num_coordinates and sizes.min() > 0
     indices = np.arange(0, num_coordinates, 7)
     counts = np.bincount(indices // CHUNK_COORDINATES, minlength=len(sizes))
-    assert np.array_equal(np.diff(chunk_bounds(indices, num_coordinates)), counts)
+    assert np.array_equal(np.diff(find_chunk_bounds(indices, num_coordinates)), counts)
     with pytest.raises(ValueError, match="at least one coordinate"):
-        chunk_sizes(0)
+        compute_chunk_sizes(0)
 
 
-def test_a_start_has_the_weights_and_a_mask_for_each_masked_tensor() -> None:
-    shapes = start_shapes([TensorSpec("a", (3, 5), 7, True), TensorSpec("b", (4,), 4, False)])
+def test_initial_shapes_include_weights_and_masks() -> None:
+    shapes = get_initial_shapes([TensorSpec("a", (3, 5), 7, True), TensorSpec("b", (4,), 4, False)])
     assert shapes == {"theta0": (np.float32, (11,)), "mask.a": (np.uint8, (2,))}

@@ -1,7 +1,7 @@
-"""The laws of a join, as functions of a case: three states of one universe and the join under test.
+"""The laws that a CRDT join must obey. Each checks a `Case`: three states and the join under test.
 
-Every evaluation gets fresh deep copies of its operands, and what is compared is the complete state written out from
-its primary data: a join that changes an operand, or a digest that was cached too early, cannot make two sides equal.
+Each join gets deep copies of its operands, and states are compared by serializing their primary data. A join that
+mutates an operand, or a stale cached digest, therefore cannot make two different states look equal.
 """
 
 from __future__ import annotations
@@ -12,23 +12,23 @@ from typing import Any
 
 import msgspec
 
-from spikemesh.crdt import CausalContext, Accumulator, Record, RecordSet, Replica
+from spikemesh.crdt import Accumulator, CausalContext, Record, RecordSet, Replica
 from tests.crdt import oracle
 from tests.crdt.strategies import Case, Universe
 
 
 def dump(state: Any) -> bytes:
-    """The complete state, canonically: no cached digest is read, every int64 of every chunk is."""
-    return msgspec.msgpack.encode(_plain(state))
+    """Serialize the complete state canonically, without reading any cached digest."""
+    return msgspec.msgpack.encode(_to_builtins(state))
 
 
-def _plain(state: Any) -> Any:
+def _to_builtins(state: Any) -> Any:
     match state:
         case CausalContext():
             return [[author, prefix, sorted(extras)] for author, (prefix, extras) in sorted(state._seen.items())]
         case RecordSet():
             logs = [
-                [author, [[seq, [_plain(record) for record in held]] for seq, held in sorted(log.items())]]
+                [author, [[seq, [_to_builtins(record) for record in slot]] for seq, slot in sorted(log.items())]]
                 for author, log in sorted(state.logs.items())
             ]
             return [sorted(state.retractors), logs]
@@ -37,95 +37,94 @@ def _plain(state: Any) -> Any:
         case Accumulator():
             return [state.num_coordinates, [chunk.values.astype("<i8").tobytes() for chunk in state.chunks]]
         case Replica():
-            return [_plain(state.records), _plain(state.sum)]
+            return [_to_builtins(state.records), _to_builtins(state.accumulator)]
         case _:
-            raise TypeError(f"{type(state).__name__} is a state type without a canonical listing in the law suite")
+            raise TypeError(f"the law suite cannot serialize the state type {type(state).__name__}")
 
 
-def fresh(state: Any) -> Any:
-    """A copy that shares nothing with `state`, and none of what it has cached."""
+def copy_uncached(state: Any) -> Any:
+    """Return a deep copy of `state` without its cached values."""
     match state:
         case RecordSet():
             return RecordSet(state.retractors, copy.deepcopy(dict(state.logs)))
         case Accumulator():
             return Accumulator.from_bytes(state.num_coordinates, [chunk.to_bytes() for chunk in state.chunks])
         case Replica():
-            return Replica(fresh(state.records), fresh(state.sum))
+            return Replica(copy_uncached(state.records), copy_uncached(state.accumulator))
         case _:
             return copy.deepcopy(state)
 
 
-def joined(case: Case, a: Any, b: Any) -> Any:
-    """The join of fresh copies."""
-    return case.join(case.universe, fresh(a), fresh(b))
+def join_copies(case: Case, a: Any, b: Any) -> Any:
+    return case.join(case.universe, copy_uncached(a), copy_uncached(b))
 
 
-def same(a: Any, b: Any) -> bool:
-    """Equal values, to the last bit. The type's own `==` must say the same."""
-    bits = dump(a) == dump(b)
-    assert (a == b) is bits, "equality of the type and of its bits disagree"
-    return bits
+def is_identical(a: Any, b: Any) -> bool:
+    """Return whether two states are bit-identical, and assert that `==` agrees."""
+    is_bit_equal = dump(a) == dump(b)
+    assert (a == b) is is_bit_equal, "== disagrees with the bitwise comparison"
+    return is_bit_equal
 
 
 def commutativity(case: Case) -> None:
     a, b, _ = case.states
-    assert same(joined(case, a, b), joined(case, b, a)), "a ∨ b is not b ∨ a"
+    assert is_identical(join_copies(case, a, b), join_copies(case, b, a)), "a ∨ b is not b ∨ a"
 
 
 def associativity(case: Case) -> None:
     a, b, c = case.states
-    left, right = joined(case, joined(case, a, b), c), joined(case, a, joined(case, b, c))
-    assert same(left, right), "(a ∨ b) ∨ c is not a ∨ (b ∨ c)"
+    left, right = join_copies(case, join_copies(case, a, b), c), join_copies(case, a, join_copies(case, b, c))
+    assert is_identical(left, right), "(a ∨ b) ∨ c is not a ∨ (b ∨ c)"
 
 
 def idempotency(case: Case) -> None:
     a, b, _ = case.states
-    assert same(joined(case, a, a), a), "a ∨ a is not a"
-    once = joined(case, a, b)
-    assert same(joined(case, once, b), once), "the same state joined twice counts twice"
+    assert is_identical(join_copies(case, a, a), a), "a ∨ a is not a"
+    once = join_copies(case, a, b)
+    assert is_identical(join_copies(case, once, b), once), "the same state joined twice counts twice"
 
 
 def monotonicity(case: Case) -> None:
-    """Both operands are below the join, in the order that the join defines and in the order of what is known."""
+    """The join is an upper bound of both operands, in the lattice order and as a set of observations."""
     a, b, _ = case.states
-    top = joined(case, a, b)
+    upper_bound = join_copies(case, a, b)
     for operand in (a, b):
-        assert same(joined(case, operand, top), top), "an operand is not below the join"
-        assert knowledge(operand) <= knowledge(top), "the join has forgotten something"
+        assert is_identical(join_copies(case, operand, upper_bound), upper_bound), "an operand is not below the join"
+        assert get_observed_set(operand) <= get_observed_set(upper_bound), "the join lost an observation"
         if type(operand).__le__ is not object.__le__:
-            assert operand <= top, "<= does not agree with the join"
+            assert operand <= upper_bound, "<= does not agree with the join"
 
 
-def neutrality(case: Case) -> None:
+def identity(case: Case) -> None:
     a, _, _ = case.states
-    assert same(joined(case, a, case.neutral), a), "a ∨ nothing is not a"
-    assert same(joined(case, case.neutral, a), a), "nothing ∨ a is not a"
+    assert is_identical(join_copies(case, a, case.identity), a), "a ∨ empty is not a"
+    assert is_identical(join_copies(case, case.identity, a), a), "empty ∨ a is not a"
 
 
 def purity(case: Case) -> None:
-    a, b = fresh(case.states[0]), fresh(case.states[1])
+    a, b = copy_uncached(case.states[0]), copy_uncached(case.states[1])
     before = dump(a), dump(b)
     result = case.join(case.universe, a, b)
     assert (dump(a), dump(b)) == before, "the join changed an operand"
     after = dump(result)
-    case.join(case.universe, result, fresh(case.states[2]))
-    assert (dump(a), dump(b), dump(result)) == (*before, after), "joining a result changed it or what it came from"
+    case.join(case.universe, result, copy_uncached(case.states[2]))
+    assert (dump(a), dump(b), dump(result)) == (*before, after), "a second join changed an earlier state"
 
 
-def honesty(case: Case) -> None:
-    """Digests and everything derived are those of the same data built anew: nothing was cached too early."""
+def cache_consistency(case: Case) -> None:
+    """Digests and other cached values equal those of a state rebuilt from the same data."""
     a, b, c = case.states
     for operand in (a, b, c):
-        derived(operand)  # fills what it caches, which a join may carry over to its result
+        get_derived_values(operand)  # Fill the caches, which a join may copy to its result.
     once = case.join(case.universe, a, b)
     for state in (a, b, once, case.join(case.universe, once, c)):
-        assert derived(state) == derived(fresh(state)), "a derived value does not follow from the data"
+        assert get_derived_values(state) == get_derived_values(copy_uncached(state)), "a cached value is stale"
 
 
 def correctness(case: Case) -> None:
-    """The join stands for the union of what both sides know, recomputed from the bare records."""
+    """The join equals the union of both operands, as computed by the oracle."""
     a, b, _ = case.states
-    assert_stands_for(case.universe, joined(case, a, b), a, b)
+    assert_is_union(case.universe, join_copies(case, a, b), a, b)
 
 
 LAWS: Mapping[str, Callable[[Case], None]] = {
@@ -135,16 +134,16 @@ LAWS: Mapping[str, Callable[[Case], None]] = {
         associativity,
         idempotency,
         monotonicity,
-        neutrality,
+        identity,
         purity,
-        honesty,
+        cache_consistency,
         correctness,
     )
 }
 
 
-def knowledge(state: Any) -> set[Any]:
-    """What a state can never lose: numbers seen, and which of them are proven to be equivocated."""
+def get_observed_set(state: Any) -> set[Any]:
+    """Return what a state must never lose: the sequence numbers seen, and which were equivocated."""
     match state:
         case CausalContext():
             return {
@@ -156,16 +155,16 @@ def knowledge(state: Any) -> set[Any]:
             return {
                 (author, seq, count)
                 for author, log in state.logs.items()
-                for seq, held in log.items()
-                for count in range(1, len(held) + 1)
+                for seq, slot in log.items()
+                for count in range(1, len(slot) + 1)
             }
         case Replica():
-            return knowledge(state.records)
+            return get_observed_set(state.records)
         case _:
-            raise TypeError(f"{type(state).__name__} is a state type of which the law suite knows no order")
+            raise TypeError(f"the law suite has no partial order for the state type {type(state).__name__}")
 
 
-def derived(state: Any) -> Any:
+def get_derived_values(state: Any) -> Any:
     match state:
         case RecordSet():
             return (
@@ -175,26 +174,34 @@ def derived(state: Any) -> Any:
                 sorted(r.id for g in state.equivocations for r in g),
             )
         case Replica():
-            return derived(state.records), state.sum.digest, [chunk.digest for chunk in state.sum.chunks]
+            return (
+                get_derived_values(state.records),
+                state.accumulator.digest,
+                [chunk.digest for chunk in state.accumulator.chunks],
+            )
         case _:
             return state
 
 
-def assert_stands_for(universe: Universe, state: Any, *parts: Any) -> None:
-    """`state` is exactly what follows from the union of the records (or numbers) of `parts`."""
+def assert_is_union(universe: Universe, state: Any, *parts: Any) -> None:
+    """Assert that `state` is exactly the union of the records or sequence numbers in `parts`."""
     if isinstance(state, CausalContext):
-        assert knowledge(state) == set().union(*(knowledge(part) for part in parts)), "wrong set of numbers"
+        assert get_observed_set(state) == set().union(*(get_observed_set(part) for part in parts)), (
+            "wrong set of sequence numbers"
+        )
         return
     sets = [part.records if isinstance(part, Replica) else part for part in parts]
-    known = [record for part in sets for record in part]
+    all_records = [record for part in sets for record in part]
     records = state.records if isinstance(state, Replica) else state
-    assert {record.id for record in records} == oracle.kept_ids(known), "wrong set of records"
-    assert dict(records.visible) == oracle.visible(known, universe.retractors), "the wrong contributions count"
+    assert {record.id for record in records} == oracle.get_retained_ids(all_records), "wrong set of records"
+    assert dict(records.visible) == oracle.get_visible(all_records, universe.retractors), (
+        "wrong set of visible contributions"
+    )
     if isinstance(state, Replica):
-        assert_sum(universe, state)
+        assert_accumulator_matches(universe, state)
 
 
-def assert_sum(universe: Universe, replica: Replica) -> None:
-    """The sum is the one that plain integers give for the visible records, from nothing."""
-    values = [value for chunk in replica.sum.chunks for value in chunk.values.tolist()]
-    assert values == oracle.total(universe, replica.records), "the sum does not follow from the records"
+def assert_accumulator_matches(universe: Universe, replica: Replica) -> None:
+    """Assert that the accumulator equals the oracle's sum of the visible contributions."""
+    values = [value for chunk in replica.accumulator.chunks for value in chunk.values.tolist()]
+    assert values == oracle.compute_sum(universe, replica.records), "the accumulator does not match the records"

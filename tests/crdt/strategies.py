@@ -1,7 +1,7 @@
-"""Small universes of records, and for each state type of the room a strategy of three states of one run.
+"""Hypothesis strategies for small runs and for the states of each CRDT type.
 
-A universe holds everything its authors ever signed: contributions and retractions, several records under one number,
-sequence numbers with gaps, targets nobody has. A state is what some node knows of it: any subset, in any order.
+A *universe* holds every record of a run, including equivocations, gaps in sequence numbers, and retractions of unknown
+ids. A node's state is built from any subset of these records, in any order.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from hypothesis import strategies as st
 
 from spikemesh.coordinates import CHUNK_COORDINATES
 from spikemesh.crdt import (
-    QUANTUM_BITS,
+    FIXED_POINT_BITS,
     WEIGHT_ONE,
     CausalContext,
+    ContextEntry,
     Contribution,
     Delta,
-    PastEntry,
     Record,
     RecordSet,
     Replica,
@@ -30,26 +30,32 @@ from spikemesh.crdt import (
 )
 
 RUN_ID = blake3(b"a run").digest()
-MAX_QUANTUM = (1 << QUANTUM_BITS) - 1
+MAX_VALUE = (1 << FIXED_POINT_BITS) - 1
 MAX_TEST_SEQ = 7
 
 
-def author_id(number: int) -> bytes:
+def make_author_id(number: int) -> bytes:
     return blake3(b"author %d" % number).digest()
 
 
-AUTHORS = tuple(author_id(number) for number in range(4))
-MISSING = blake3(b"a record that nobody ever signed").digest()
+AUTHORS = tuple(make_author_id(number) for number in range(4))
+UNKNOWN_ID = blake3(b"a record that nobody ever signed").digest()
 
 
 def sign(body: Contribution | Retraction, signature: bytes = b"") -> Record:
-    """A record of this body. Its wire is unique to it, as a signed encoding is, and means nothing to the merge."""
-    tag = blake3(msgspec.msgpack.encode(body)).digest()
-    return Record(id=tag, body=body, wire=tag + signature)
+    """Wrap `body` in a record with unique placeholder bytes instead of a real encoding and signature."""
+    record_id = blake3(msgspec.msgpack.encode(body)).digest()
+    return Record(id=record_id, body=body, wire=record_id + signature)
 
 
-def contribution(
-    author: bytes, seq: int, weight: int, delta_hash: bytes, *, past: tuple[PastEntry, ...] = (), signature: bytes = b""
+def make_contribution(
+    author: bytes,
+    seq: int,
+    weight: int,
+    delta_hash: bytes,
+    *,
+    past: tuple[ContextEntry, ...] = (),
+    signature: bytes = b"",
 ) -> Record:
     body = Contribution(
         run_id=RUN_ID,
@@ -65,7 +71,7 @@ def contribution(
     return sign(body, signature)
 
 
-def retraction(author: bytes, seq: int, targets: tuple[bytes, ...], *, signature: bytes = b"") -> Record:
+def make_retraction(author: bytes, seq: int, targets: tuple[bytes, ...], *, signature: bytes = b"") -> Record:
     return sign(Retraction(run_id=RUN_ID, author=author, seq=seq, past=(), targets=targets), signature)
 
 
@@ -84,7 +90,7 @@ def delta_hash(values: Mapping[int, int]) -> bytes:
 
 @dataclass(frozen=True)
 class Universe:
-    """All that was ever signed in a run, in the order it was signed, and the deltas by hash."""
+    """All records of a run in signing order, and the values of each delta by its hash."""
 
     num_coordinates: int
     retractors: frozenset[bytes]
@@ -103,61 +109,63 @@ class Universe:
 
 @dataclass(frozen=True)
 class Case:
-    """Three states of one universe, its neutral element, and the join under test."""
+    """Three states from one universe, the identity element, and the join under test."""
 
     universe: Universe
     states: tuple[Any, Any, Any]
-    neutral: Any
+    identity: Any
     join: Callable[[Universe, Any, Any], Any]
 
 
-LAYOUTS = st.sampled_from([97, 300, 300, CHUNK_COORDINATES + 64])
-QUANTA = st.one_of(st.integers(-MAX_QUANTUM, MAX_QUANTUM), st.sampled_from([-MAX_QUANTUM, -1, 0, 1, MAX_QUANTUM]))
+VECTOR_LENGTHS = st.sampled_from([97, 300, 300, CHUNK_COORDINATES + 64])
+FIXED_POINT_VALUES = st.one_of(st.integers(-MAX_VALUE, MAX_VALUE), st.sampled_from([-MAX_VALUE, -1, 0, 1, MAX_VALUE]))
 WEIGHTS = st.one_of(st.integers(1, WEIGHT_ONE), st.just(WEIGHT_ONE))
 SEQS = st.integers(1, MAX_TEST_SEQ)
 
 
 def delta_values(num_coordinates: int) -> st.SearchStrategy[dict[int, int]]:
-    """Few coordinates, so that contributions meet on them, most at the ends of the layout and of its chunks."""
+    """Generate sparse deltas that often overlap, mostly at the ends of the vector and of its chunks."""
     last = num_coordinates - 1
     edges = {0, last, min(last, CHUNK_COORDINATES - 1), min(last, CHUNK_COORDINATES)}
-    where = st.one_of(st.sampled_from(sorted(edges)), st.sampled_from(sorted(edges)), st.integers(0, last))
-    return st.dictionaries(where, QUANTA, min_size=0, max_size=4)
+    indices = st.one_of(st.sampled_from(sorted(edges)), st.sampled_from(sorted(edges)), st.integers(0, last))
+    return st.dictionaries(indices, FIXED_POINT_VALUES, min_size=0, max_size=4)
 
 
 @st.composite
-def universes(draw: st.DrawFn, max_records: int = 12, layouts: st.SearchStrategy[int] = LAYOUTS) -> Universe:
-    """Numbers collide (an author equivocates) and skip; everybody retracts anything, of strangers too."""
-    num_coordinates = draw(layouts)
+def universes(draw: st.DrawFn, max_records: int = 12, lengths: st.SearchStrategy[int] = VECTOR_LENGTHS) -> Universe:
+    """Generate universes in which sequence numbers repeat or skip, and any author may retract any record."""
+    num_coordinates = draw(lengths)
     retractors = frozenset(draw(st.sampled_from([(), AUTHORS[:1], AUTHORS[:2]])))
     vectors, records = delta_values(num_coordinates), dict[bytes, Record]()
     values: dict[bytes, Mapping[int, int]] = {}
     for _ in range(draw(st.integers(0, max_records))):
         author, seq, signature = draw(st.sampled_from(AUTHORS)), draw(SEQS), draw(st.binary(max_size=2))
-        what = draw(st.sampled_from(["add", "add", "add", "take back", "retract"])) if records else "add"
-        if what == "add":
+        action = draw(st.sampled_from(["add", "add", "add", "retract own", "retract any"])) if records else "add"
+        if action == "add":
             vector = draw(vectors)
             name = delta_hash(vector)
             values[name] = vector
-            record = contribution(author, seq, draw(WEIGHTS), name, signature=signature)
-        elif what == "take back":
+            record = make_contribution(author, seq, draw(WEIGHTS), name, signature=signature)
+        elif action == "retract own":
             target = draw(st.sampled_from(list(records.values())))
-            record = retraction(target.author, seq, (target.id,), signature=signature)
+            record = make_retraction(target.author, seq, (target.id,), signature=signature)
         else:
-            known = st.sampled_from([*records, MISSING])
-            record = retraction(author, seq, tuple(draw(st.lists(known, min_size=1, max_size=3))), signature=signature)
+            targets = st.sampled_from([*records, UNKNOWN_ID])
+            record = make_retraction(
+                author, seq, tuple(draw(st.lists(targets, min_size=1, max_size=3))), signature=signature
+            )
         records.setdefault(record.id, record)
     return Universe(num_coordinates, retractors, tuple(records.values()), values)
 
 
 @st.composite
-def knowing(draw: st.DrawFn, universe: Universe, num_nodes: int) -> list[list[Record]]:
-    """What each of some nodes knows: every record is known to any of them, and came in forward or backward order."""
+def record_subsets(draw: st.DrawFn, universe: Universe, num_nodes: int) -> list[list[Record]]:
+    """Give each node a random subset of the records, in forward or reverse order."""
     nodes: list[list[Record]] = [[] for _ in range(num_nodes)]
     for record in universe.records:
-        who = draw(st.integers(0, 2**num_nodes - 1))
+        node_bits = draw(st.integers(0, 2**num_nodes - 1))
         for number, node in enumerate(nodes):
-            if who >> number & 1:
+            if node_bits >> number & 1:
                 node.append(record)
     return [node[:: draw(st.sampled_from([1, -1]))] for node in nodes]
 
@@ -177,14 +185,14 @@ def context_cases(draw: st.DrawFn) -> Case:
 @st.composite
 def record_set_cases(draw: st.DrawFn) -> Case:
     universe = draw(universes())
-    states = tuple(universe.record_set(known) for known in draw(knowing(universe, 3)))
+    states = tuple(universe.record_set(records) for records in draw(record_subsets(universe, 3)))
     return Case(universe, states, universe.record_set(()), lambda _, a, b: a.join(b))
 
 
 @st.composite
 def replica_cases(draw: st.DrawFn) -> Case:
     universe = draw(universes())
-    states = tuple(universe.replica(known) for known in draw(knowing(universe, 3)))
+    states = tuple(universe.replica(records) for records in draw(record_subsets(universe, 3)))
     return Case(universe, states, universe.replica(()), lambda u, a, b: a.join(b, u.delta))
 
 
@@ -195,4 +203,4 @@ CASES: Mapping[type, st.SearchStrategy[Case]] = {
     RecordSet: record_set_cases(),
     Replica: replica_cases(),
 }
-"""The registry that the law suite walks through, by state type."""
+"""The strategy that the law suite uses for each state type."""

@@ -1,4 +1,4 @@
-"""Every state type obeys every law, and a wrong join of any kind is caught."""
+"""Check the CRDT laws for every state type, and check that the law suite detects faulty joins."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ from spikemesh import crdt
 from spikemesh.coordinates import CHUNK_COORDINATES
 from spikemesh.crdt import (
     STATE_TYPES,
+    Accumulator,
     CausalContext,
     Contribution,
-    Accumulator,
     RecordSet,
     Replica,
     Retraction,
 )
 from tests.crdt import laws, oracle
-from tests.crdt.strategies import AUTHORS, CASES, MISSING, Case, Universe, universes
+from tests.crdt.strategies import AUTHORS, CASES, UNKNOWN_ID, Case, Universe, universes
 
 Join = Callable[[Universe, Any, Any], Any]
 
 
 def test_every_state_type_has_a_strategy() -> None:
-    """Also catches a type that has a `join` and was left out of the registry."""
+    """This also catches a type with a `join` that is missing from `STATE_TYPES`."""
     exported = (getattr(crdt, name) for name in crdt.__all__)
     joinable = {item for item in exported if isinstance(item, type) and hasattr(item, "join")}
-    assert joinable == set(STATE_TYPES), "every type with a join belongs into crdt.STATE_TYPES, and nothing else does"
+    assert joinable == set(STATE_TYPES), "STATE_TYPES must list exactly the types with a join"
     missing = set(STATE_TYPES) - set(CASES)
     assert not missing, f"no law is checked for {missing}: give it a strategy in tests/crdt/strategies.py"
 
@@ -49,49 +49,49 @@ def test_law(kind: type, law: Callable[[Case], None]) -> None:
     check()
 
 
-# The situations that the laws must have been tried in. A strategy that no longer reaches one proves less than it says.
+# The strategy must generate each of these scenarios, or the laws go untested in that scenario.
 
 
-def _numbers(universe: Universe) -> Counter[tuple[bytes, int]]:
+def _count_records_per_seq(universe: Universe) -> Counter[tuple[bytes, int]]:
     return Counter((record.author, record.seq) for record in universe.records)
 
 
-def _retractions(universe: Universe) -> list[tuple[Retraction, Contribution]]:
+def _list_retraction_pairs(universe: Universe) -> list[tuple[Retraction, Contribution]]:
     bodies = {r.id: r.body for r in universe.records if isinstance(r.body, Contribution)}
-    sole = [r.body for r in universe.records if _numbers(universe)[r.author, r.seq] == 1]
+    unequivocated = [r.body for r in universe.records if _count_records_per_seq(universe)[r.author, r.seq] == 1]
     return [
         (body, bodies[target])
-        for body in sole
+        for body in unequivocated
         if isinstance(body, Retraction)
         for target in body.targets
-        if target in bodies and _numbers(universe)[bodies[target].author, bodies[target].seq] == 1
+        if target in bodies and _count_records_per_seq(universe)[bodies[target].author, bodies[target].seq] == 1
     ]
 
 
-SITUATIONS: dict[str, Callable[[Universe], bool]] = {
-    "two records under one number": lambda u: 2 in _numbers(u).values(),
-    "three records under one number": lambda u: max(_numbers(u).values(), default=0) >= 3,
-    "retracted by its author": lambda u: any(r.author == c.author for r, c in _retractions(u)),
+SCENARIOS: dict[str, Callable[[Universe], bool]] = {
+    "two records with one seq": lambda u: 2 in _count_records_per_seq(u).values(),
+    "three records with one seq": lambda u: max(_count_records_per_seq(u).values(), default=0) >= 3,
+    "retracted by its author": lambda u: any(r.author == c.author for r, c in _list_retraction_pairs(u)),
     "retracted by a retractor": lambda u: any(
-        r.author != c.author and r.author in u.retractors for r, c in _retractions(u)
+        r.author != c.author and r.author in u.retractors for r, c in _list_retraction_pairs(u)
     ),
-    "retracted by a stranger": lambda u: any(
-        r.author != c.author and r.author not in u.retractors for r, c in _retractions(u)
+    "retracted by an unauthorized author": lambda u: any(
+        r.author != c.author and r.author not in u.retractors for r, c in _list_retraction_pairs(u)
     ),
     "equivocated retraction": lambda u: any(
-        isinstance(r.body, Retraction) and _numbers(u)[r.author, r.seq] > 1 for r in u.records
+        isinstance(r.body, Retraction) and _count_records_per_seq(u)[r.author, r.seq] > 1 for r in u.records
     ),
-    "a target that nobody has": lambda u: any(
-        isinstance(r.body, Retraction) and MISSING in r.body.targets for r in u.records
+    "an unknown retraction target": lambda u: any(
+        isinstance(r.body, Retraction) and UNKNOWN_ID in r.body.targets for r in u.records
     ),
-    "a gap in the numbers": lambda u: any((a, 1) not in _numbers(u) for a, _ in _numbers(u)),
-    "numbers out of order": lambda u: any(
+    "a gap in the seqs": lambda u: any((a, 1) not in _count_records_per_seq(u) for a, _ in _count_records_per_seq(u)),
+    "seqs out of order": lambda u: any(
         x.author == y.author and x.seq > y.seq for x, y in zip(u.records, u.records[1:], strict=False)
     ),
     "several contributions on one coordinate": lambda u: (
         max(
             Counter(
-                i for b in oracle.visible(u.records, u.retractors).values() for i in u.values[b.delta_hash]
+                i for b in oracle.get_visible(u.records, u.retractors).values() for i in u.values[b.delta_hash]
             ).values(),
             default=0,
         )
@@ -103,12 +103,12 @@ SITUATIONS: dict[str, Callable[[Universe], bool]] = {
 }
 
 
-@pytest.mark.parametrize("situation", SITUATIONS.values(), ids=SITUATIONS.keys())
-def test_strategy_reaches(situation: Callable[[Universe], bool]) -> None:
-    find(universes(), situation, settings=settings(SELF_TEST, max_examples=2_000, phases=[Phase.generate]))
+@pytest.mark.parametrize("scenario", SCENARIOS.values(), ids=SCENARIOS.keys())
+def test_strategy_generates_scenario(scenario: Callable[[Universe], bool]) -> None:
+    find(universes(), scenario, settings=settings(SELF_TEST, max_examples=2_000, phases=[Phase.generate]))
 
 
-# The suite tested: joins with one flaw each. For each of them some law must fail, and the named one does.
+# Joins with one deliberate bug each. FAULTY_JOINS names a law that must fail for each of them.
 
 
 def keeps_self(_: Universe, a: Any, b: Any) -> Any:
@@ -120,7 +120,7 @@ def overwrites(_: Universe, a: Any, b: Any) -> Any:
 
 
 def keeps_the_greater(_: Universe, a: Any, b: Any) -> Any:
-    """Commutative, associative and idempotent, and loses everything the other one knew."""
+    """Commutative, associative and idempotent, but discards the other operand."""
     return max(a, b, key=laws.dump)
 
 
@@ -133,13 +133,13 @@ def overwrites_logs(_: Universe, a: RecordSet, b: RecordSet) -> RecordSet:
     return RecordSet(a.retractors, {**a.logs, **b.logs})
 
 
-def drops_proof(_: Universe, a: RecordSet, b: RecordSet) -> RecordSet:
-    """One record per number, the one with the smaller id: everybody agrees, and an equivocator counts."""
-    logs = {author: {seq: held[:1] for seq, held in log.items()} for author, log in a.join(b).logs.items()}
+def drops_equivocations(_: Universe, a: RecordSet, b: RecordSet) -> RecordSet:
+    """Keeps one record per sequence number, so replicas agree but an equivocated record stays visible."""
+    logs = {author: {seq: slot[:1] for seq, slot in log.items()} for author, log in a.join(b).logs.items()}
     return RecordSet(a.retractors, logs)
 
 
-def changes_logs(_: Universe, a: RecordSet, b: RecordSet) -> RecordSet:
+def mutates_logs(_: Universe, a: RecordSet, b: RecordSet) -> RecordSet:
     for author, log in b.logs.items():
         a.logs.setdefault(author, {}).update(log)  # type: ignore[attr-defined]
     return a
@@ -152,88 +152,88 @@ def keeps_stale_digests(_: Universe, a: RecordSet, b: RecordSet) -> RecordSet:
 
 
 def ignores_retractions(universe: Universe, a: Replica, b: Replica) -> Replica:
-    """The set is right, and what is retracted stays in the sum."""
+    """Joins the record sets correctly, but leaves retracted deltas in the accumulator."""
     records = a.records.join(b.records)
-    arrived = [c for tag, c in b.records.visible.items() if tag not in a.records.visible]
-    return Replica(records, a.sum.fold((universe.delta(c), c.weight) for c in arrived))
+    new_contributions = [c for record_id, c in b.records.visible.items() if record_id not in a.records.visible]
+    return Replica(records, a.accumulator.accumulate((universe.delta(c), c.weight) for c in new_contributions))
 
 
 def drops_retractions(universe: Universe, a: Replica, b: Replica) -> Replica:
-    kept = (r for r in a.records.join(b.records) if isinstance(r.body, Contribution))
-    return universe.replica(kept)
+    contributions = (r for r in a.records.join(b.records) if isinstance(r.body, Contribution))
+    return universe.replica(contributions)
 
 
 def counts_twice(universe: Universe, a: Replica, b: Replica) -> Replica:
     records = a.records.join(b.records)
-    return Replica(records, a.sum.fold((universe.delta(c), c.weight) for c in b.records.visible.values()))
+    return Replica(records, a.accumulator.accumulate((universe.delta(c), c.weight) for c in b.records.visible.values()))
 
 
-def adds_sums(_: Universe, a: Replica, b: Replica) -> Replica:
-    chunks = [(x.values + y.values).tobytes() for x, y in zip(a.sum.chunks, b.sum.chunks, strict=True)]
-    return Replica(a.records.join(b.records), Accumulator.from_bytes(a.sum.num_coordinates, chunks))
+def adds_accumulators(_: Universe, a: Replica, b: Replica) -> Replica:
+    chunks = [(x.values + y.values).tobytes() for x, y in zip(a.accumulator.chunks, b.accumulator.chunks, strict=True)]
+    return Replica(a.records.join(b.records), Accumulator.from_bytes(a.accumulator.num_coordinates, chunks))
 
 
 def adds_in_float(universe: Universe, a: Replica, b: Replica) -> Replica:
-    """What a float32 accumulator does: each addition rounds, so the order shows in the bits."""
+    """Accumulates in float32, where rounding makes the result depend on the order."""
     records = a.records.join(b.records)
-    total = np.concatenate([chunk.values for chunk in a.sum.chunks]).astype(np.float32)
+    total = np.concatenate([chunk.values for chunk in a.accumulator.chunks]).astype(np.float32)
     before, after = a.records.visible, records.visible
-    for sign, tags in ((1, after.keys() - before.keys()), (-1, before.keys() - after.keys())):
-        for tag in sorted(tags):
-            body = before[tag] if sign < 0 else after[tag]
+    for sign, record_ids in ((1, after.keys() - before.keys()), (-1, before.keys() - after.keys())):
+        for record_id in sorted(record_ids):
+            body = before[record_id] if sign < 0 else after[record_id]
             delta = universe.delta(body)
-            total[delta.indices] += delta.quanta.astype(np.float32) * np.float32(sign * body.weight)
-    whole, size = total.astype(np.int64), CHUNK_COORDINATES
-    chunks = [whole[start : start + size].tobytes() for start in range(0, len(whole), size)]
-    return Replica(records, Accumulator.from_bytes(len(whole), chunks))
+            total[delta.indices] += delta.values.astype(np.float32) * np.float32(sign * body.weight)
+    integers, size = total.astype(np.int64), CHUNK_COORDINATES
+    chunks = [integers[start : start + size].tobytes() for start in range(0, len(integers), size)]
+    return Replica(records, Accumulator.from_bytes(len(integers), chunks))
 
 
-def changes_its_operand(universe: Universe, a: Replica, b: Replica) -> Replica:
-    """The right result, written into the chunks of the left operand."""
+def mutates_operand(universe: Universe, a: Replica, b: Replica) -> Replica:
+    """Returns the correct result, but also writes it into the left operand's chunks."""
     result = a.join(b, universe.delta)
-    for mine, new in zip(a.sum.chunks, result.sum.chunks, strict=True):
-        object.__setattr__(mine, "values", new.values)  # those of a sum that was read back cannot be written to
+    for old, new in zip(a.accumulator.chunks, result.accumulator.chunks, strict=True):
+        object.__setattr__(old, "values", new.values)  # The array itself is read-only.
     return result
 
 
-def returns_itself_changed(universe: Universe, a: Replica, b: Replica) -> Replica:
-    """The right result, as the changed left operand: its commutativity example would compare a thing with itself."""
+def returns_mutated_operand(universe: Universe, a: Replica, b: Replica) -> Replica:
+    """Joins in place, so a naive commutativity test would compare an object with itself."""
     result = a.join(b, universe.delta)
     object.__setattr__(a, "records", result.records)
-    object.__setattr__(a, "sum", result.sum)
+    object.__setattr__(a, "accumulator", result.accumulator)
     return a
 
 
-def forgets_the_set(universe: Universe, a: Replica, b: Replica) -> Replica:
-    return Replica(a.records, a.join(b, universe.delta).sum)
+def drops_new_records(universe: Universe, a: Replica, b: Replica) -> Replica:
+    return Replica(a.records, a.join(b, universe.delta).accumulator)
 
 
-WRONG: list[tuple[type, Join, str]] = [
+FAULTY_JOINS: list[tuple[type, Join, str]] = [
     *((kind, keeps_self, "commutativity") for kind in STATE_TYPES),
     *((kind, keeps_self, "correctness") for kind in STATE_TYPES),
     *((kind, overwrites, "commutativity") for kind in STATE_TYPES),
-    *((kind, overwrites, "neutrality") for kind in STATE_TYPES),
+    *((kind, overwrites, "identity") for kind in STATE_TYPES),
     *((kind, keeps_the_greater, "monotonicity") for kind in STATE_TYPES),
     (CausalContext, ignores_extras, "idempotency"),
     (RecordSet, overwrites_logs, "commutativity"),
-    (RecordSet, drops_proof, "monotonicity"),
-    (RecordSet, drops_proof, "correctness"),
-    (RecordSet, changes_logs, "purity"),
-    (RecordSet, keeps_stale_digests, "honesty"),
+    (RecordSet, drops_equivocations, "monotonicity"),
+    (RecordSet, drops_equivocations, "correctness"),
+    (RecordSet, mutates_logs, "purity"),
+    (RecordSet, keeps_stale_digests, "cache_consistency"),
     (Replica, ignores_retractions, "monotonicity"),
     (Replica, ignores_retractions, "correctness"),
     (Replica, drops_retractions, "idempotency"),
     (Replica, counts_twice, "idempotency"),
-    (Replica, adds_sums, "idempotency"),
+    (Replica, adds_accumulators, "idempotency"),
     (Replica, adds_in_float, "associativity"),
     (Replica, adds_in_float, "correctness"),
-    (Replica, changes_its_operand, "purity"),
-    (Replica, returns_itself_changed, "purity"),
-    (Replica, forgets_the_set, "monotonicity"),
+    (Replica, mutates_operand, "purity"),
+    (Replica, returns_mutated_operand, "purity"),
+    (Replica, drops_new_records, "monotonicity"),
 ]
 
 NUM_SEEDS = 10
-"""Which cases a seed makes depends on what else is loaded, so a flaw has several in which to show."""
+"""The examples for a seed depend on which other modules are loaded, so each bug gets several seeds."""
 
 SELF_TEST = settings(
     database=None,
@@ -244,26 +244,26 @@ SELF_TEST = settings(
 )
 
 
-@pytest.mark.parametrize(("kind", "wrong", "law"), WRONG, ids=lambda part: getattr(part, "__name__", part))
-def test_wrong_join_is_caught(kind: type, wrong: Join, law: str) -> None:
+@pytest.mark.parametrize(("kind", "faulty_join", "law"), FAULTY_JOINS, ids=lambda part: getattr(part, "__name__", part))
+def test_faulty_join_is_caught(kind: type, faulty_join: Join, law: str) -> None:
     @settings(SELF_TEST)
     @given(CASES[kind])
     def check(case: Case) -> None:
-        laws.LAWS[law](dataclasses.replace(case, join=wrong))
+        laws.LAWS[law](dataclasses.replace(case, join=faulty_join))
 
     with pytest.raises(AssertionError):
         for number in range(NUM_SEEDS):
             seed(number)(check)()
 
 
-def test_wrong_joins_cover_every_law() -> None:
-    assert {law for _, _, law in WRONG} == set(laws.LAWS)
+def test_faulty_joins_cover_every_law() -> None:
+    assert {law for _, _, law in FAULTY_JOINS} == set(laws.LAWS)
 
 
 @given(st.data())
 def test_oracle_agrees_with_the_record_set(data: st.DataObject) -> None:
     universe = data.draw(universes())
-    held = universe.record_set(universe.records)
-    assert dict(held.visible) == oracle.visible(universe.records, universe.retractors)
-    assert held.visible == universe.record_set(reversed(universe.records)).visible
-    assert all(author in AUTHORS for author in held.logs)
+    slot = universe.record_set(universe.records)
+    assert dict(slot.visible) == oracle.get_visible(universe.records, universe.retractors)
+    assert slot.visible == universe.record_set(reversed(universe.records)).visible
+    assert all(author in AUTHORS for author in slot.logs)

@@ -1,4 +1,4 @@
-"""One universe of records, a thousand histories of learning it, one state: the same set and sum, to the bit."""
+"""Check that a replica is bit-identical for every order of arrival, and that its arithmetic is exact."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ import pytest
 
 from spikemesh.coordinates import CHUNK_COORDINATES
 from spikemesh.crdt import (
-    QUANTUM_BITS,
+    FIXED_POINT_BITS,
     WEIGHT_ONE,
+    Accumulator,
     CausalContext,
+    ContextEntry,
     Contribution,
     Delta,
-    Accumulator,
-    PastEntry,
     Record,
     RecordSet,
     Replica,
@@ -26,51 +26,52 @@ from spikemesh.crdt.accumulator import MAX_CONTRIBUTIONS
 from tests.crdt import laws, oracle
 from tests.crdt.strategies import (
     AUTHORS,
-    MAX_QUANTUM,
-    MISSING,
+    MAX_VALUE,
+    UNKNOWN_ID,
     Universe,
-    contribution,
     delta_hash,
+    make_contribution,
     make_delta,
-    retraction,
+    make_retraction,
 )
 
-ORDERS = 1_000
-FOUNDER, HONEST, CHEAT, STRANGER = AUTHORS
+NUM_ORDERS = 1_000
+FOUNDER, HONEST, EQUIVOCATOR, OUTSIDER = AUTHORS
 
 
 def build_universe(num_coordinates: int, *, seed: int = 7) -> Universe:
-    """Forty records with everything in it that a run can go through."""
+    """Build a fixed universe with gaps, equivocations, and authorized and unauthorized retractions."""
     rng = random.Random(seed)
     values: dict[bytes, dict[int, int]] = {}
 
     def add(author: bytes, seq: int) -> Record:
-        where = [*rng.sample(range(num_coordinates), 12), 0, num_coordinates - 1, num_coordinates // 2]
-        vector = {
-            index: rng.choice([rng.randint(-MAX_QUANTUM, MAX_QUANTUM), MAX_QUANTUM, -MAX_QUANTUM]) for index in where
-        }
+        indices = [*rng.sample(range(num_coordinates), 12), 0, num_coordinates - 1, num_coordinates // 2]
+        vector = {index: rng.choice([rng.randint(-MAX_VALUE, MAX_VALUE), MAX_VALUE, -MAX_VALUE]) for index in indices}
         values[delta_hash(vector)] = vector
-        return contribution(author, seq, rng.randint(1, WEIGHT_ONE), delta_hash(vector))
+        return make_contribution(author, seq, rng.randint(1, WEIGHT_ONE), delta_hash(vector))
 
     founder = [add(FOUNDER, seq) for seq in range(1, 6)]
     honest = [add(HONEST, seq) for seq in (1, 2, 3, 5, 8, 9)]
-    cheat = [add(CHEAT, seq) for seq in (1, 2, 2, 3, 3, 3, 4)]
-    stranger = [add(STRANGER, seq) for seq in (7, 1, 3)]
-    twice = [retraction(CHEAT, 5, (cheat[0].id,)), retraction(CHEAT, 5, (cheat[0].id, MISSING))]
-    retractions = [
-        retraction(HONEST, 10, (honest[1].id,)),
-        retraction(FOUNDER, 6, (honest[2].id, cheat[1].id, MISSING)),
-        retraction(STRANGER, 8, (honest[3].id, founder[0].id)),
-        retraction(CHEAT, 6, (cheat[6].id,)),
-        retraction(FOUNDER, 7, (honest[1].id,)),
-        *twice,
+    equivocator = [add(EQUIVOCATOR, seq) for seq in (1, 2, 2, 3, 3, 3, 4)]
+    outsider = [add(OUTSIDER, seq) for seq in (7, 1, 3)]
+    conflicting_retractions = [
+        make_retraction(EQUIVOCATOR, 5, (equivocator[0].id,)),
+        make_retraction(EQUIVOCATOR, 5, (equivocator[0].id, UNKNOWN_ID)),
     ]
-    records = (*founder, *honest, *cheat, *stranger, *retractions)
+    retractions = [
+        make_retraction(HONEST, 10, (honest[1].id,)),
+        make_retraction(FOUNDER, 6, (honest[2].id, equivocator[1].id, UNKNOWN_ID)),
+        make_retraction(OUTSIDER, 8, (honest[3].id, founder[0].id)),
+        make_retraction(EQUIVOCATOR, 6, (equivocator[6].id,)),
+        make_retraction(FOUNDER, 7, (honest[1].id,)),
+        *conflicting_retractions,
+    ]
+    records = (*founder, *honest, *equivocator, *outsider, *retractions)
     return Universe(num_coordinates, frozenset((FOUNDER,)), records, values)
 
 
-def batches(rng: random.Random, records: Sequence[Record]) -> list[list[Record]]:
-    """All of `records` in a random order, a few of them twice, cut at random places."""
+def split_into_batches(rng: random.Random, records: Sequence[Record]) -> list[list[Record]]:
+    """Shuffle the records, duplicate a few, and split them into batches of random size."""
     order = [*records, *rng.choices(records, k=rng.randrange(1, 12))]
     rng.shuffle(order)
     parts = []
@@ -83,43 +84,43 @@ def batches(rng: random.Random, records: Sequence[Record]) -> list[list[Record]]
 
 @dataclass
 class Node:
-    """A replica, and what its disk holds: every record it was ever given, and a sum saved some time before."""
+    """A replica and its simulated disk, which holds every inserted record and an earlier accumulator."""
 
     universe: Universe
     replica: Replica
     saved: Replica
-    rows: list[Record] = field(default_factory=list)
+    history: list[Record] = field(default_factory=list)
 
-    def take(self, records: Sequence[Record]) -> None:
-        self.rows.extend(records)
+    def insert(self, records: Sequence[Record]) -> None:
+        self.history.extend(records)
         self.replica = self.replica.insert(records, self.universe.delta)
 
-    def adopt(self, other: Replica) -> None:
-        self.rows.extend(other.records)
+    def join(self, other: Replica) -> None:
+        self.history.extend(other.records)
         self.replica = self.replica.join(other, self.universe.delta)
 
     def restart(self) -> None:
-        chunks = [chunk.to_bytes() for chunk in self.saved.sum.chunks]
-        total = Accumulator.from_bytes(self.universe.num_coordinates, chunks)
-        counted = frozenset(self.saved.records.visible)
-        records = self.universe.record_set(self.rows)
-        self.replica = Replica.restore(records, total, counted, self.universe.delta, known=self.rows)
+        chunks = [chunk.to_bytes() for chunk in self.saved.accumulator.chunks]
+        accumulator = Accumulator.from_bytes(self.universe.num_coordinates, chunks)
+        accumulated = frozenset(self.saved.records.visible)
+        records = self.universe.record_set(self.history)
+        self.replica = Replica.restore(records, accumulator, accumulated, self.universe.delta, history=self.history)
 
 
 def random_history(universe: Universe, rng: random.Random) -> Replica:
-    """Nodes learn parts of it in some order, restart now and then, and are joined in some tree."""
+    """Insert batches at random nodes, restart nodes at random, and join all replicas in random order."""
     empty = universe.replica(())
     nodes = [Node(universe, empty, empty) for _ in range(rng.randint(1, 4))]
-    for batch in batches(rng, universe.records):
+    for batch in split_into_batches(rng, universe.records):
         node = rng.choice(nodes)
-        node.take(batch)
+        node.insert(batch)
         match rng.randrange(6):
             case 0:
                 node.saved = node.replica
             case 1:
                 node.restart()
             case 2:
-                node.adopt(rng.choice(nodes).replica)
+                node.join(rng.choice(nodes).replica)
     replicas = [node.replica for node in nodes]
     while len(replicas) > 1:
         left, right = (replicas.pop(rng.randrange(len(replicas))) for _ in range(2))
@@ -127,13 +128,16 @@ def random_history(universe: Universe, rng: random.Random) -> Replica:
     return replicas[0]
 
 
-def test_a_thousand_orders_give_one_digest() -> None:
+def test_digests_are_independent_of_order() -> None:
     universe = build_universe(300)
     expected = universe.replica(universe.records)
-    laws.assert_stands_for(universe, expected, universe.record_set(universe.records))
-    for seed in range(ORDERS):
+    laws.assert_is_union(universe, expected, universe.record_set(universe.records))
+    for seed in range(NUM_ORDERS):
         result = random_history(universe, random.Random(seed))
-        assert (result.records.digest, result.sum.digest) == (expected.records.digest, expected.sum.digest), seed
+        assert (result.records.digest, result.accumulator.digest) == (
+            expected.records.digest,
+            expected.accumulator.digest,
+        ), seed
         if seed % 50 == 0:
             assert laws.dump(result) == laws.dump(expected), seed
 
@@ -145,57 +149,62 @@ def test_orders_across_a_chunk_boundary() -> None:
         assert laws.dump(random_history(universe, random.Random(seed))) == expected, seed
 
 
-def test_retracted_equals_never_sent() -> None:
-    """One by one, retracted by their authors: the sum is to the bit that of a run in which they never existed."""
+def test_retraction_exactly_undoes_contribution() -> None:
+    """After a retraction, the accumulator is as if the contribution had never existed."""
     universe = build_universe(300)
     replica = universe.replica(universe.records)
-    for number, (tag, body) in enumerate(sorted(replica.records.visible.items())):
-        gone = retraction(body.author, 100 + number, (tag,))
-        never = universe.replica(record for record in universe.records if record.id != tag)
-        for order in ([*universe.records, gone], [gone, *universe.records], [*universe.records[::-1], gone]):
+    for number, (record_id, body) in enumerate(sorted(replica.records.visible.items())):
+        removal = make_retraction(body.author, 100 + number, (record_id,))
+        baseline = universe.replica(record for record in universe.records if record.id != record_id)
+        for order in ([*universe.records, removal], [removal, *universe.records], [*universe.records[::-1], removal]):
             state = universe.replica(order)
-            assert state.sum.digest == never.sum.digest
-            assert laws.dump(state.sum) == laws.dump(never.sum)
-            assert state.records != never.records, "the set remembers what the sum has forgotten"
+            assert state.accumulator.digest == baseline.accumulator.digest
+            assert laws.dump(state.accumulator) == laws.dump(baseline.accumulator)
+            assert state.records != baseline.records, "the record set must keep the retracted record"
 
 
 def test_retracting_everything_gives_zero() -> None:
     universe = build_universe(300)
     replica = universe.replica(universe.records)
-    replica = replica.insert([retraction(FOUNDER, 900, tuple(replica.records.visible))], universe.delta)
+    replica = replica.insert([make_retraction(FOUNDER, 900, tuple(replica.records.visible))], universe.delta)
     assert replica.records.visible == {}
-    assert replica.sum == Accumulator.zero(300)
+    assert replica.accumulator == Accumulator.zero(300)
 
 
-def test_stranger_cannot_retract() -> None:
+def test_ordinary_author_retracts_only_own_contributions() -> None:
     universe = build_universe(300)
     before = universe.replica(universe.records)
-    after = before.insert([retraction(STRANGER, 900, tuple(r.id for r in universe.records))], universe.delta)
-    own = {tag for tag, body in before.records.visible.items() if body.author == STRANGER}
+    after = before.insert([make_retraction(OUTSIDER, 900, tuple(r.id for r in universe.records))], universe.delta)
+    own = {record_id for record_id, body in before.records.visible.items() if body.author == OUTSIDER}
     assert own
     assert before.records.visible.keys() - after.records.visible.keys() == own
 
 
-def test_what_was_retracted_stays_so_whatever_its_author_signs_later() -> None:
+def test_equivocation_does_not_undo_retraction() -> None:
     universe = build_universe(300)
     target = next(
-        tag for tag, body in universe.replica(universe.records).records.visible.items() if body.author == HONEST
+        record_id
+        for record_id, body in universe.replica(universe.records).records.visible.items()
+        if body.author == HONEST
     )
-    one, two = retraction(HONEST, 50, (target,)), retraction(HONEST, 50, (target, MISSING))
+    one, two = make_retraction(HONEST, 50, (target,)), make_retraction(HONEST, 50, (target, UNKNOWN_ID))
     before = universe.replica(universe.records)
     retracted = before.insert([one], universe.delta)
     assert target not in retracted.records.visible
-    other = contribution(HONEST, 50, 1, sorted(universe.values)[0])
-    still = retracted.insert([other], universe.delta)
-    assert still.records.visible == retracted.records.visible and still.sum == retracted.sum
-    for first in (retracted, still):
-        barred = first.insert([two], universe.delta)
-        others = {tag for tag, body in before.records.visible.items() if body.author != HONEST}
-        assert barred.records.visible.keys() == others
+    other = make_contribution(HONEST, 50, 1, sorted(universe.values)[0])
+    after_equivocation = retracted.insert([other], universe.delta)
+    assert (
+        after_equivocation.records.visible == retracted.records.visible
+        and after_equivocation.accumulator == retracted.accumulator
+    )
+    for first in (retracted, after_equivocation):
+        after_ban = first.insert([two], universe.delta)
+        others = {record_id for record_id, body in before.records.visible.items() if body.author != HONEST}
+        assert after_ban.records.visible.keys() == others
 
 
-def test_straggler_added_last_gives_the_same() -> None:
-    """However old it is: nothing was closed, rounded or compacted away meanwhile."""
+def test_late_record_gives_same_state() -> None:
+    """No record is too old to merge, because nothing is ever rounded or compacted."""
     universe = build_universe(300)
     expected = universe.replica(universe.records)
     for straggler in universe.records:
@@ -204,58 +213,62 @@ def test_straggler_added_last_gives_the_same() -> None:
         assert laws.dump(late) == laws.dump(expected)
 
 
-def test_third_proof_changes_nothing_once_two_smaller_are_held() -> None:
-    """Of four records under one number everybody ends with the same two, in every order, and holds no more."""
+def test_equivocation_keeps_two_smallest_ids() -> None:
+    """Of four records with one sequence number, every order of arrival keeps the same two."""
     values = {delta_hash({i: 1}): {i: 1} for i in range(4)}
-    forged = [contribution(CHEAT, 1, 1, name) for name in values]
-    universe = Universe(97, frozenset(), tuple(forged), values)
-    smallest = sorted(record.id for record in forged)[:2]
+    conflicting = [make_contribution(EQUIVOCATOR, 1, 1, name) for name in values]
+    universe = Universe(97, frozenset(), tuple(conflicting), values)
+    smallest = sorted(record.id for record in conflicting)[:2]
     for seed in range(50):
-        order = random.Random(seed).sample(forged, k=len(forged))
-        held = universe.replica(order)
-        assert [record.id for record in held.records] == smallest
-        assert held.sum == Accumulator.zero(97)
-        assert len(held.records.equivocations) == 1
+        order = random.Random(seed).sample(conflicting, k=len(conflicting))
+        state = universe.replica(order)
+        assert [record.id for record in state.records] == smallest
+        assert state.accumulator == Accumulator.zero(97)
+        assert len(state.records.equivocations) == 1
 
 
-def test_join_starts_from_the_nearer_sum() -> None:
-    """Adopting a snapshot reads the deltas that it lacks, and no others, on either side of the join."""
+def test_join_starts_from_closer_accumulator() -> None:
+    """Joining a snapshot loads only the deltas that it lacks, whichever operand it is."""
     universe = build_universe(300)
     snapshot = universe.replica(universe.records)
-    late = next(tag for tag in snapshot.records.visible)
-    newcomer = universe.replica(record for record in universe.records if record.id == late)
+    late = next(record_id for record_id in snapshot.records.visible)
+    joining_node = universe.replica(record for record in universe.records if record.id == late)
     peer = universe.replica(record for record in universe.records if record.id != late)
-    for a, b in ((newcomer, peer), (peer, newcomer)):
-        read: list[Contribution] = []
+    for a, b in ((joining_node, peer), (peer, joining_node)):
+        loaded_bodies: list[Contribution] = []
 
-        def deltas(body: Contribution, read: list[Contribution] = read) -> Delta:
-            read.append(body)
+        def load_delta(body: Contribution, loaded_bodies: list[Contribution] = loaded_bodies) -> Delta:
+            loaded_bodies.append(body)
             return universe.delta(body)
 
-        assert a.join(b, deltas) == snapshot
-        assert read == [snapshot.records.visible[late]]
+        assert a.join(b, load_delta) == snapshot
+        assert loaded_bodies == [snapshot.records.visible[late]]
 
 
-def test_restart_after_a_counted_record_left_the_set() -> None:
-    """Two smaller ids come to prove that its number is equivocated, and the saved sum still counts it."""
+def test_restore_after_accumulated_record_was_evicted() -> None:
+    """Two conflicting records with smaller ids evict one that the saved accumulator includes."""
     values = {delta_hash({i: 1}): {i: 1} for i in range(3)}
-    first, second, counted = sorted((contribution(CHEAT, 1, 1, name) for name in values), key=lambda record: record.id)
-    universe = Universe(97, frozenset(), (first, second, counted), values)
+    first, second, accumulated = sorted(
+        (make_contribution(EQUIVOCATOR, 1, 1, name) for name in values), key=lambda record: record.id
+    )
+    universe = Universe(97, frozenset(), (first, second, accumulated), values)
     node = Node(universe, universe.replica(()), universe.replica(()))
-    node.take([counted])
+    node.insert([accumulated])
     node.saved = node.replica
-    node.take([first, second])
-    assert counted not in node.replica.records
+    node.insert([first, second])
+    assert accumulated not in node.replica.records
     node.restart()
     assert node.replica == universe.replica([first, second])
-    assert node.replica.sum == Accumulator.zero(97)
+    assert node.replica.accumulator == Accumulator.zero(97)
 
 
-def test_restore_refuses_a_sum_of_unknown_records() -> None:
+def test_restore_rejects_accumulator_with_unknown_records() -> None:
     universe = build_universe(300)
     replica = universe.replica(universe.records)
     with pytest.raises(ValueError, match="1 contributions that are not in the records"):
-        Replica.restore(replica.records, replica.sum, frozenset((*replica.records.visible, MISSING)), universe.delta)
+        Replica.restore(
+            replica.records, replica.accumulator, frozenset((*replica.records.visible, UNKNOWN_ID)), universe.delta
+        )
 
 
 def test_replicas_of_different_runs_do_not_join() -> None:
@@ -267,53 +280,56 @@ def test_replicas_of_different_runs_do_not_join() -> None:
             Replica.empty(a).join(Replica.empty(b), universe.delta)
 
 
-# The range: nothing is clipped, nothing wraps.
+# Numeric range: values are never clipped and never overflow.
 
 
-def test_bound_of_the_sum() -> None:
-    """Weight and quantum at their extremes, 2**20 times on one coordinate, need 59 of the 63 bits."""
+def test_accumulator_cannot_overflow() -> None:
+    """Adding the largest weight times the largest value 2**20 times needs 59 of the 63 bits."""
     assert WEIGHT_ONE == 1 << 12
     assert MAX_CONTRIBUTIONS == 1 << 20
-    assert MAX_QUANTUM == (1 << QUANTUM_BITS) - 1
-    assert MAX_CONTRIBUTIONS * WEIGHT_ONE * MAX_QUANTUM < 1 << 59
+    assert MAX_VALUE == (1 << FIXED_POINT_BITS) - 1
+    assert MAX_CONTRIBUTIONS * WEIGHT_ONE * MAX_VALUE < 1 << 59
 
 
 @pytest.mark.parametrize("sign", [1, -1])
-def test_sum_at_the_bound_is_exact(sign: int) -> None:
-    """The sum of 2**20 extreme contributions but one is written down, the last one folded: exact, and back again."""
-    each = sign * WEIGHT_ONE * MAX_QUANTUM
-    almost = (MAX_CONTRIBUTIONS - 1) * each
-    total = Accumulator.from_bytes(3, [np.array([almost, 0, -almost], np.int64).tobytes()])
-    last = make_delta(3, {0: sign * MAX_QUANTUM, 2: -sign * MAX_QUANTUM})
-    full = total.fold([(last, WEIGHT_ONE)])
-    assert full.chunks[0].values.tolist() == [MAX_CONTRIBUTIONS * each, 0, -MAX_CONTRIBUTIONS * each]
+def test_accumulator_is_exact_at_the_limit(sign: int) -> None:
+    """Start from the sum of 2**20 - 1 extreme contributions, then add and remove one more."""
+    term = sign * WEIGHT_ONE * MAX_VALUE
+    almost = (MAX_CONTRIBUTIONS - 1) * term
+    accumulator = Accumulator.from_bytes(3, [np.array([almost, 0, -almost], np.int64).tobytes()])
+    last = make_delta(3, {0: sign * MAX_VALUE, 2: -sign * MAX_VALUE})
+    full = accumulator.accumulate([(last, WEIGHT_ONE)])
+    assert full.chunks[0].values.tolist() == [MAX_CONTRIBUTIONS * term, 0, -MAX_CONTRIBUTIONS * term]
     assert max(map(abs, full.chunks[0].values.tolist())) < 1 << 59
-    assert full.fold([(last, -WEIGHT_ONE)]) == total
+    assert full.accumulate([(last, -WEIGHT_ONE)]) == accumulator
 
 
-def test_many_extreme_folds_are_exact() -> None:
-    extreme = make_delta(2, {0: MAX_QUANTUM, 1: -MAX_QUANTUM})
-    total, folds = Accumulator.zero(2), 2_000
-    for _ in range(folds):
-        total = total.fold([(extreme, WEIGHT_ONE)])
-    assert total.chunks[0].values.tolist() == [folds * WEIGHT_ONE * MAX_QUANTUM, -folds * WEIGHT_ONE * MAX_QUANTUM]
-    assert total == Accumulator.zero(2).fold([(extreme, WEIGHT_ONE)] * folds)
+def test_many_extreme_additions_are_exact() -> None:
+    extreme = make_delta(2, {0: MAX_VALUE, 1: -MAX_VALUE})
+    accumulator, num_additions = Accumulator.zero(2), 2_000
+    for _ in range(num_additions):
+        accumulator = accumulator.accumulate([(extreme, WEIGHT_ONE)])
+    assert accumulator.chunks[0].values.tolist() == [
+        num_additions * WEIGHT_ONE * MAX_VALUE,
+        -num_additions * WEIGHT_ONE * MAX_VALUE,
+    ]
+    assert accumulator == Accumulator.zero(2).accumulate([(extreme, WEIGHT_ONE)] * num_additions)
 
 
 @pytest.mark.parametrize("weight", [0, WEIGHT_ONE + 1, -WEIGHT_ONE - 1, 1 << 40])
-def test_weights_outside_are_refused(weight: int) -> None:
+def test_accumulate_rejects_out_of_range_weight(weight: int) -> None:
     with pytest.raises(ValueError, match="weight"):
-        Accumulator.zero(2).fold([(make_delta(2, {0: 1}), weight)])
+        Accumulator.zero(2).accumulate([(make_delta(2, {0: 1}), weight)])
 
 
-@pytest.mark.parametrize("quantum", [MAX_QUANTUM + 1, -MAX_QUANTUM - 1, (1 << 31) - 1, -(1 << 31)])
-def test_quanta_outside_are_refused(quantum: int) -> None:
+@pytest.mark.parametrize("value", [MAX_VALUE + 1, -MAX_VALUE - 1, (1 << 31) - 1, -(1 << 31)])
+def test_delta_rejects_out_of_range_value(value: int) -> None:
     with pytest.raises(ValueError, match="27 bits"):
-        make_delta(2, {0: quantum})
+        make_delta(2, {0: value})
 
 
 @pytest.mark.parametrize(
-    ("indices", "quanta", "reason"),
+    ("indices", "values", "reason"),
     [
         ([-1], [1], "must lie in"),
         ([4], [1], "must lie in"),
@@ -322,16 +338,16 @@ def test_quanta_outside_are_refused(quantum: int) -> None:
         ([1, 2], [1], "equally long"),
     ],
 )
-def test_malformed_deltas_are_refused(indices: list[int], quanta: list[int], reason: str) -> None:
+def test_delta_rejects_malformed_arrays(indices: list[int], values: list[int], reason: str) -> None:
     with pytest.raises(ValueError, match=reason):
-        Delta(4, np.array(indices, np.int64), np.array(quanta, np.int32))
+        Delta(4, np.array(indices, np.int64), np.array(values, np.int32))
     with pytest.raises(ValueError, match="int64 and int32"):
         Delta(4, np.array([1], np.int32), np.array([1], np.int32))
 
 
-def test_sums_of_other_layouts_are_refused() -> None:
+def test_accumulator_rejects_mismatched_sizes() -> None:
     with pytest.raises(ValueError, match="does not fit"):
-        Accumulator.zero(3).fold([(make_delta(2, {0: 1}), 1)])
+        Accumulator.zero(3).accumulate([(make_delta(2, {0: 1}), 1)])
     for num_coordinates, sizes in ((3, [2]), (3, [3, 1]), (3, []), (CHUNK_COORDINATES + 1, [CHUNK_COORDINATES])):
         with pytest.raises(ValueError, match="expected chunks"):
             Accumulator.from_bytes(num_coordinates, [bytes(8 * size) for size in sizes])
@@ -344,58 +360,64 @@ def test_sums_of_other_layouts_are_refused() -> None:
             Accumulator.from_bytes(num_coordinates, [])
 
 
-def test_folding_shares_the_untouched_chunks() -> None:
-    """Memory of a fold is bounded by the chunks it touches; the sum it started from keeps its bits."""
+def test_accumulate_shares_untouched_chunks() -> None:
+    """Only touched chunks are copied, and the original accumulator is unchanged."""
     before = Accumulator.zero(3 * CHUNK_COORDINATES)
-    after = before.fold([(make_delta(3 * CHUNK_COORDINATES, {CHUNK_COORDINATES: 1}), 5)])
+    after = before.accumulate([(make_delta(3 * CHUNK_COORDINATES, {CHUNK_COORDINATES: 1}), 5)])
     assert [a is b for a, b in zip(before.chunks, after.chunks, strict=True)] == [True, False, True]
     assert before == Accumulator.zero(3 * CHUNK_COORDINATES)
     with pytest.raises(ValueError, match="read-only"):
         after.chunks[1].values[0] = 1
-    assert after.fold([]) is after
+    assert after.accumulate([]) is after
 
 
-def test_resolve_rounds_once() -> None:
-    """theta0 + sum * 2**grid / 4096: powers of two times integers, so small cases are exact in float32."""
-    total = Accumulator.zero(3).fold([(make_delta(3, {0: 1 << 20, 2: -(1 << 20)}), WEIGHT_ONE)])
-    theta = total.materialize(np.array([1.0, 2.0, 0.25], np.float32), -22)
-    assert theta.dtype == np.float32
-    assert theta.tolist() == [1.25, 2.0, 0.0]
+def test_materialize_rounds_once() -> None:
+    """The accumulator is scaled by a power of two, so small cases are exact in float32."""
+    accumulator = Accumulator.zero(3).accumulate([(make_delta(3, {0: 1 << 20, 2: -(1 << 20)}), WEIGHT_ONE)])
+    weights = accumulator.materialize(np.array([1.0, 2.0, 0.25], np.float32), -22)
+    assert weights.dtype == np.float32
+    assert weights.tolist() == [1.25, 2.0, 0.0]
     with pytest.raises(ValueError, match="3 elements"):
-        total.materialize(np.zeros(2, np.float32), -22)
+        accumulator.materialize(np.zeros(2, np.float32), -22)
 
 
-# Equal values are equal however they were written down.
+# Equality does not depend on how a value was constructed.
 
 
-def test_context_is_a_value() -> None:
-    """An author of whom nothing was seen is no difference, and an author listed twice loses nothing."""
-    assert CausalContext.from_entries([PastEntry(HONEST, 0)]) == CausalContext()
-    assert CausalContext.from_entries([PastEntry(HONEST, 0)]).authors() == frozenset()
-    twice = CausalContext.from_entries([PastEntry(HONEST, 2), PastEntry(HONEST, 0, (3, 7))])
-    assert twice == CausalContext.from_entries([PastEntry(HONEST, 3, (7,))])
-    assert twice.entries() == (PastEntry(HONEST, 3, (7,)),)
-    assert (twice.prefix(HONEST), twice.last(HONEST), twice.last(CHEAT)) == (3, 7, 0)
-    assert [seq for seq in range(9) if (HONEST, seq) in twice] == [1, 2, 3, 7]
-    assert CausalContext.from_entries(twice.entries()) == twice
-    assert not CausalContext.from_entries([PastEntry(HONEST, 4)]) <= twice
+def test_context_has_canonical_form() -> None:
+    """Empty entries are ignored, and repeated authors are merged."""
+    assert CausalContext.from_entries([ContextEntry(HONEST, 0)]) == CausalContext()
+    assert CausalContext.from_entries([ContextEntry(HONEST, 0)]).authors() == frozenset()
+    conflicting_retractions = CausalContext.from_entries([ContextEntry(HONEST, 2), ContextEntry(HONEST, 0, (3, 7))])
+    assert conflicting_retractions == CausalContext.from_entries([ContextEntry(HONEST, 3, (7,))])
+    assert conflicting_retractions.entries() == (ContextEntry(HONEST, 3, (7,)),)
+    assert (
+        conflicting_retractions.prefix(HONEST),
+        conflicting_retractions.last_seq(HONEST),
+        conflicting_retractions.last_seq(EQUIVOCATOR),
+    ) == (3, 7, 0)
+    assert [seq for seq in range(9) if (HONEST, seq) in conflicting_retractions] == [1, 2, 3, 7]
+    assert CausalContext.from_entries(conflicting_retractions.entries()) == conflicting_retractions
+    assert not CausalContext.from_entries([ContextEntry(HONEST, 4)]) <= conflicting_retractions
 
 
-def test_signature_is_not_identity() -> None:
-    """A second valid signature of one body is the same record: no equivocation, and the same digest."""
+def test_records_with_same_id_are_one_record() -> None:
+    """Records are compared by id, so different wire bytes alone are not an equivocation."""
     universe = build_universe(300)
     record = universe.records[0]
     other = Record(record.id, record.body, record.wire + b"another signature")
-    held = universe.record_set([record])
-    assert held.insert([other]) is held
-    assert held.digest == universe.record_set([other]).digest
+    state = universe.record_set([record])
+    assert state.insert([other]) is state
+    assert state.digest == universe.record_set([other]).digest
 
 
-def test_oracle_is_independent() -> None:
-    """The one number that everything is compared with, once by hand."""
+def test_oracle_matches_hand_computed_sum() -> None:
     one, two = {0: 3, 1: -2}, {1: 5}
     values = {delta_hash(v): v for v in (one, two)}
-    records = (contribution(HONEST, 1, 10, delta_hash(one)), contribution(CHEAT, 4, 4096, delta_hash(two)))
+    records = (
+        make_contribution(HONEST, 1, 10, delta_hash(one)),
+        make_contribution(EQUIVOCATOR, 4, 4096, delta_hash(two)),
+    )
     universe = Universe(3, frozenset(), records, values)
-    assert oracle.total(universe, records) == [30, 20_460, 0]
-    laws.assert_sum(universe, universe.replica(records))
+    assert oracle.compute_sum(universe, records) == [30, 20_460, 0]
+    laws.assert_accumulator_matches(universe, universe.replica(records))

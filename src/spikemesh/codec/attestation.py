@@ -1,30 +1,39 @@
-"""A signed word for a sum: this set of records gave me that sum. Whoever passes it on cannot change it."""
+"""Attestations: signed statements that a given record set produces a given accumulator.
+
+The signature lets other nodes forward an attestation without being able to alter it.
+"""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from spikemesh.codec.canonical import HASH_BYTES
-from spikemesh.codec.signatures import SIGNATURE_BYTES, is_signed
+from spikemesh.codec.signatures import SIGNATURE_BYTES, is_valid_signature
 from spikemesh.errors import InvalidData
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 DOMAIN = b"spikemesh/3 vouch\0"
-VOUCH_BYTES = HASH_BYTES + SIGNATURE_BYTES
+ATTESTATION_BYTES = HASH_BYTES + SIGNATURE_BYTES
 
 
-def sign_vouch(run_id: bytes, set_digest: bytes, sum_digest: bytes, private_key: Ed25519PrivateKey) -> bytes:
-    """The sum's digest and a signature over run, set and sum."""
-    return sum_digest + private_key.sign(DOMAIN + run_id + set_digest + sum_digest)
+def sign_attestation(
+    run_id: bytes, set_digest: bytes, accumulator_digest: bytes, private_key: Ed25519PrivateKey
+) -> bytes:
+    """Return an attestation: the accumulator digest, then a signature of the run id and both digests."""
+    return accumulator_digest + private_key.sign(DOMAIN + run_id + set_digest + accumulator_digest)
 
 
-def read_vouch(data: bytes, *, run_id: bytes, set_digest: bytes, author: bytes) -> bytes:
-    """The digest of the sum that `author` vouches for; else `InvalidData`."""
-    if len(data) != VOUCH_BYTES:
-        raise InvalidData(f"a vouch has {VOUCH_BYTES} bytes, got {len(data)}")
-    sum_digest, signature = data[:HASH_BYTES], data[HASH_BYTES:]
-    if not is_signed(signature, DOMAIN + run_id + set_digest + sum_digest, author=author):
-        raise InvalidData(f"a vouch is not signed by {author.hex()[:8]}, whose name it bears")
-    return sum_digest
+def verify_attestation(data: bytes, *, run_id: bytes, set_digest: bytes, author: bytes) -> bytes:
+    """Verify an attestation and return the accumulator digest that it attests to.
+
+    Raises:
+        InvalidData: If `data` has the wrong size, or `author` did not sign it for this run and record set.
+    """
+    if len(data) != ATTESTATION_BYTES:
+        raise InvalidData(f"an attestation must have {ATTESTATION_BYTES} bytes, got {len(data)}")
+    accumulator_digest, signature = data[:HASH_BYTES], data[HASH_BYTES:]
+    if not is_valid_signature(signature, DOMAIN + run_id + set_digest + accumulator_digest, author=author):
+        raise InvalidData(f"the attestation has no valid signature from its claimed author {author.hex()[:8]}")
+    return accumulator_digest

@@ -1,4 +1,4 @@
-"""MessagePack with one encoding per value, and the decoding that accepts no other."""
+"""Canonical MessagePack, in which each value has exactly one encoding and therefore exactly one hash."""
 
 from __future__ import annotations
 
@@ -23,26 +23,30 @@ _ENCODER = msgspec.msgpack.Encoder(order="deterministic")
 
 
 def encode(value: object) -> bytes:
-    """The canonical bytes of a struct: fields in their order, maps by key, every number in its shortest form."""
+    """Encode a value canonically: fields in declaration order, sorted map keys, and shortest-form numbers."""
     return _ENCODER.encode(value)
 
 
-def parse(decoder: msgspec.msgpack.Decoder[T], data: bytes, what: str) -> T:
-    """What `data` says, by the decoder's types; `InvalidData` if it is not that."""
+def parse(decoder: msgspec.msgpack.Decoder[T], data: bytes, kind: str) -> T:
+    """Decode `data` into the decoder's type.
+
+    Raises:
+        InvalidData: If decoding fails. The message names the expected `kind` of data, such as "record".
+    """
     try:
         return decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError, MemoryError) as error:
-        raise InvalidData(f"not a {what}: {str(error) or type(error).__name__:.200}") from error
+        raise InvalidData(f"not a valid {kind}: {str(error) or type(error).__name__:.200}") from error
 
 
-def parse_canonical(decoder: msgspec.msgpack.Decoder[T], data: bytes, what: str) -> T:
-    """As `parse`, and `data` must be the canonical encoding, so that equal values have equal hashes."""
-    value = parse(decoder, data, what)
+def parse_canonical(decoder: msgspec.msgpack.Decoder[T], data: bytes, kind: str) -> T:
+    """Decode `data` like `parse`, and also raise `InvalidData` if its encoding is not canonical."""
+    value = parse(decoder, data, kind)
     if encode(value) != data:
-        raise InvalidData(f"a {what} must have its canonical encoding, and this is another one")
+        raise InvalidData(f"the {kind} is not in canonical MessagePack encoding")
     return value
 
 
-def ascending(items: Iterable[Any]) -> bool:
-    """Strictly: sorted, no two equal."""
+def is_strictly_ascending(items: Iterable[Any]) -> bool:
+    """Return whether `items` are sorted and distinct."""
     return all(a < b for a, b in pairwise(items))

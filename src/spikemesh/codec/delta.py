@@ -1,6 +1,11 @@
-"""A delta as bytes. `docs/design/wire-format.md` is the specification; this file follows it from top to bottom.
+"""Encode and decode deltas, the sparse 4-bit weight updates that nodes exchange.
 
-Letters: A coordinate, K sent, C chunk, G scale group.
+An encoded delta is a safetensors file with two byte arrays. "chunks" is a table with one entry per chunk of the
+parameter vector. "sections" holds one *section* per chunk, which consists of the 4-bit codes of the sent values, their
+positions within the chunk, and their scales. See `quantizer` for codes and scales, and docs/design/wire-format.md for
+the specification.
+
+Shape letters: K is the number of sent values, C the number of chunks, and G the number of scale groups.
 """
 
 from __future__ import annotations
@@ -12,34 +17,48 @@ from functools import cached_property
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.codec.quantiser import CODEBOOKS, NUM_CODES, Codebook, dequantise, quantise
-from spikemesh.coordinates import CHUNK_COORDINATES, chunk_bounds, chunk_sizes, num_chunks
+from spikemesh.codec.quantizer import CODEBOOKS, NUM_CODES, Codebook, dequantize, quantize
+from spikemesh.coordinates import CHUNK_COORDINATES, compute_chunk_sizes, count_chunks, find_chunk_bounds
 from spikemesh.crdt import Delta
 from spikemesh.errors import InvalidData
 from spikemesh.files.safetensors_header import HEADER_LENGTH, pack_header
-from spikemesh.kernels.delta.codes import GROUP_VALUES, MAX_SCALE, num_groups, pack_codes, quanta, unpack_codes
-from spikemesh.kernels.delta.delta import decode_sections, encode_positions, fold
-from spikemesh.kernels.delta.positions_twin import NUM_FORMS
+from spikemesh.kernels.delta.codes import (
+    GROUP_VALUES,
+    MAX_SCALE,
+    decode_fixed_point,
+    num_groups,
+    pack_codes,
+    unpack_codes,
+)
+from spikemesh.kernels.delta.delta import accumulate, decode_sections, encode_positions
+from spikemesh.kernels.delta.positions_reference import NUM_FORMS
 
 FORMAT = "spikemesh.delta.3"
 
 MAX_COORDINATES = 1 << 32
-"""Of one run; every size below follows from it."""
+"""Maximum number of trainable parameters in a run. It bounds the size of every delta."""
 
 MAX_HEADER_BYTES = 512
 
 CHUNK_ENTRY = np.dtype([("form_and_count", "<u4"), ("num_bytes", "<u2")])
-"""One per chunk: form << 24 | number of sent coordinates, and the size of its positions."""
+"""One entry of the chunk table. `form_and_count` is `form << 24 | number of sent values`, where the form selects how
+positions are encoded (omitted, bitmap or Golomb-Rice). `num_bytes` is the size of the encoded positions.
+"""
 
 Bytes = npt.NDArray[np.uint8]
 Integers = npt.NDArray[np.int64]
 
 
 @dataclass(frozen=True, eq=False)
-class QuantisedDelta:
-    """What a delta's bytes say: `codes` [K] at the ascending coordinates `indices` [K], and `scales` [G].
+class QuantizedDelta:
+    """A sparse 4-bit delta in unpacked form.
 
-    A scale is that of up to 64 values that are sent to one chunk.
+    Attributes:
+        num_coordinates: Length of the parameter vector.
+        indices: Strictly ascending coordinates of the sent values [K].
+        codes: The codebook index of each sent value [K].
+        scales: One scale byte for each group of up to 64 sent values within a chunk [G].
+        codebook: The levels that the codes refer to.
     """
 
     num_coordinates: int
@@ -49,21 +68,21 @@ class QuantisedDelta:
     codebook: Codebook
 
     @classmethod
-    def of(
+    def from_values(
         cls,
         values: npt.NDArray[np.float32],
         indices: Integers,
         num_coordinates: int,
         codebook: Codebook,
-        grid_exponent: int,
-    ) -> QuantisedDelta:
-        """What is nearest to `values` [K] at `indices` [K]. `ValueError` as for `quantise`."""
-        num_sent = np.diff(chunk_bounds(indices, num_coordinates))
-        return cls(num_coordinates, indices, *quantise(values, num_sent, codebook, grid_exponent), codebook)
+        fixed_point_exponent: int,
+    ) -> QuantizedDelta:
+        """Quantize `values` [K] at the coordinates `indices` [K]. See `quantize` for the errors."""
+        num_sent = np.diff(find_chunk_bounds(indices, num_coordinates))
+        return cls(num_coordinates, indices, *quantize(values, num_sent, codebook, fixed_point_exponent), codebook)
 
     def __post_init__(self) -> None:
         if not 1 <= self.num_coordinates <= MAX_COORDINATES:
-            raise ValueError(f"a run has 1..{MAX_COORDINATES} coordinates, got {self.num_coordinates}")
+            raise ValueError(f"num_coordinates must be in 1..{MAX_COORDINATES}, got {self.num_coordinates}")
         if self.indices.dtype != np.int64 or self.codes.dtype != np.uint8 or self.scales.dtype != np.uint8:
             raise ValueError("expected int64 indices, uint8 codes and uint8 scales")
         if self.indices.ndim != 1 or (np.diff(self.indices) <= 0).any():
@@ -77,7 +96,7 @@ class QuantisedDelta:
             raise ValueError(f"expected codes below {NUM_CODES} and scales of at most {MAX_SCALE}")
 
     def __eq__(self, other: object) -> bool:
-        if not isinstance(other, QuantisedDelta):
+        if not isinstance(other, QuantizedDelta):
             return NotImplemented
         return encode_delta(self) == encode_delta(other)
 
@@ -86,42 +105,43 @@ class QuantisedDelta:
 
     @cached_property
     def num_sent(self) -> Integers:
-        """Per chunk [C]."""
-        return np.diff(chunk_bounds(self.indices, self.num_coordinates))
+        """The number of sent values in each chunk [C]."""
+        return np.diff(find_chunk_bounds(self.indices, self.num_coordinates))
 
     def to_delta(self) -> Delta:
-        """The integers that the merge adds up."""
-        numbers = quanta(self.codes, self.scales, self.codebook.level_array, self.num_sent)
-        return Delta(self.num_coordinates, self.indices, numbers)
+        """Convert the codes and scales to the fixed-point values that an accumulator adds."""
+        values = decode_fixed_point(self.codes, self.scales, self.codebook.level_array, self.num_sent)
+        return Delta(self.num_coordinates, self.indices, values)
 
-    def values(self, grid_exponent: int) -> npt.NDArray[np.float32]:
-        """The weight changes [K] at weight 1 that the delta stands for."""
-        return dequantise(self.codes, self.scales, self.num_sent, self.codebook, grid_exponent)
+    def dequantize(self, fixed_point_exponent: int) -> npt.NDArray[np.float32]:
+        """Return the float32 parameter changes [K], before the contribution's weight is applied."""
+        return dequantize(self.codes, self.scales, self.num_sent, self.codebook, fixed_point_exponent)
 
 
 @dataclass(frozen=True, eq=False)
 class PackedDelta:
-    """A delta as the merge takes it: validated, with its sections as they came and its positions in 16 bits.
+    """A validated delta whose codes and scales are still packed as they were received.
 
-    It is an `Addend`: a sum folds it, without the 12 bytes per sent value that its indices and quanta would take.
+    It implements `crdt.Addend`, so an accumulator can add it directly. This avoids the 12 bytes per sent value that
+    unpacked indices and values would take.
     """
 
     num_coordinates: int
     num_sent: Integers
-    """Per chunk."""
+    """The number of sent values in each chunk [C]."""
     num_bytes: Integers
-    """Of positions, per chunk."""
+    """The size of the encoded positions in each chunk [C]."""
     positions: npt.NDArray[np.uint16]
-    """Ascending in each chunk; none of a chunk that sends all it has."""
+    """Decoded positions, ascending within each chunk. Chunks that are sent in full have none."""
     sections: Bytes
     codebook: Codebook
 
-    def touched(self) -> list[int]:
+    def touched_chunks(self) -> list[int]:
         return [int(number) for number in np.flatnonzero(self.num_sent)]
 
-    def add(self, weight: int, before: Sequence[Integers], after: Sequence[Integers]) -> None:
-        """after = before + weight * what `unpack().to_delta()` says, in the chunks that it touches."""
-        fold(
+    def add_to(self, weight: int, before: Sequence[Integers], after: Sequence[Integers]) -> None:
+        """Write `before + weight * delta` to `after`, as described in `Addend.add_to`."""
+        accumulate(
             self.num_sent,
             self.num_bytes,
             self.num_coordinates,
@@ -133,29 +153,32 @@ class PackedDelta:
             after,
         )
 
-    def unpack(self) -> QuantisedDelta:
-        read = start = 0
+    def unpack(self) -> QuantizedDelta:
+        """Unpack the indices, codes and scales into separate arrays."""
+        position_offset = offset = 0
         indices, codes, scales = [np.empty(0, np.int64)], [np.empty(0, np.uint8)], [np.empty(0, np.uint8)]
         groups = num_groups(self.num_sent)
-        for chunk, (count, size) in enumerate(zip(self.num_sent, chunk_sizes(self.num_coordinates), strict=True)):
+        for chunk, (count, size) in enumerate(
+            zip(self.num_sent, compute_chunk_sizes(self.num_coordinates), strict=True)
+        ):
             if count == size:
-                local = np.arange(size)
+                local_indices = np.arange(size)
             else:
-                local = self.positions[read : read + count].astype(np.int64)
-                read += count
-            indices.append(local + chunk * CHUNK_COORDINATES)
-            codes.append(unpack_codes(self.sections[start : start + -(-count // 2)], count))
-            start += -(-count // 2) + self.num_bytes[chunk]
-            scales.append(self.sections[start : start + groups[chunk]])
-            start += groups[chunk]
-        return QuantisedDelta(
+                local_indices = self.positions[position_offset : position_offset + count].astype(np.int64)
+                position_offset += count
+            indices.append(local_indices + chunk * CHUNK_COORDINATES)
+            codes.append(unpack_codes(self.sections[offset : offset + -(-count // 2)], count))
+            offset += -(-count // 2) + self.num_bytes[chunk]
+            scales.append(self.sections[offset : offset + groups[chunk]])
+            offset += groups[chunk]
+        return QuantizedDelta(
             self.num_coordinates, np.concatenate(indices), np.concatenate(codes), np.concatenate(scales), self.codebook
         )
 
 
 def max_delta_bytes(num_coordinates: int) -> int:
-    """No delta over so many coordinates is larger: the positions never need more than a bitmap does."""
-    chunks = num_chunks(num_coordinates)
+    """Return an upper bound on the size of an encoded delta. Positions take at most a bitmap's space."""
+    chunks = count_chunks(num_coordinates)
     return (
         HEADER_LENGTH.size
         + MAX_HEADER_BYTES
@@ -166,83 +189,108 @@ def max_delta_bytes(num_coordinates: int) -> int:
     )
 
 
-def encode_delta(delta: QuantisedDelta) -> bytes:
-    """The one encoding of `delta`. Its BLAKE3 is the delta hash of a contribution."""
+def encode_delta(delta: QuantizedDelta) -> bytes:
+    """Return the canonical encoding of `delta`. Its BLAKE3 hash is the `delta_hash` of a contribution."""
     encoded = encode_positions(delta.indices, delta.num_coordinates)
     chunks = np.empty(len(encoded.forms), CHUNK_ENTRY)
     chunks["form_and_count"] = encoded.forms.astype(np.uint32) << 24 | encoded.num_sent.astype(np.uint32)
     chunks["num_bytes"] = encoded.num_bytes
-    sections, code, position, scale = list[Bytes](), 0, 0, 0
+    sections, code_offset, position_offset, scale_offset = list[Bytes](), 0, 0, 0
     counts = zip(
         encoded.num_sent.tolist(), encoded.num_bytes.tolist(), num_groups(encoded.num_sent).tolist(), strict=True
     )
     for num_sent, num_bytes, groups in counts:
-        sections.append(pack_codes(delta.codes[code : code + num_sent]))
-        sections.append(encoded.data[position : position + num_bytes])
-        sections.append(delta.scales[scale : scale + groups])
-        code, position, scale = code + num_sent, position + num_bytes, scale + groups
+        sections.append(pack_codes(delta.codes[code_offset : code_offset + num_sent]))
+        sections.append(encoded.data[position_offset : position_offset + num_bytes])
+        sections.append(delta.scales[scale_offset : scale_offset + groups])
+        code_offset, position_offset, scale_offset = (
+            code_offset + num_sent,
+            position_offset + num_bytes,
+            scale_offset + groups,
+        )
     parts = chunks.tobytes(), np.concatenate(sections).tobytes()
-    return b"".join((_header(delta.num_coordinates, delta.codebook, [len(part) for part in parts]), *parts))
+    return b"".join((_encode_header(delta.num_coordinates, delta.codebook, [len(part) for part in parts]), *parts))
 
 
-def decode_delta(data: bytes, *, num_coordinates: int) -> QuantisedDelta:
-    """As `read_delta`, for those who look at the values."""
+def decode_delta(data: bytes, *, num_coordinates: int) -> QuantizedDelta:
+    """Validate an encoded delta with `read_delta`, and unpack it."""
     return read_delta(data, num_coordinates=num_coordinates).unpack()
 
 
 def read_delta(data: bytes, *, num_coordinates: int) -> PackedDelta:
-    """The delta that `data` is the encoding of, in a run of `num_coordinates`; else `InvalidData`.
+    """Validate an encoded delta and return it in packed form.
 
-    This is the validation: what it returns is in range, and `encode_delta` of it is `data` again. Every size is
-    checked against `len(data)` or `num_coordinates` before anything is allocated; the memory it takes is at most a
-    constant times both.
+    Only the canonical encoding is accepted. Every size is checked before memory is allocated, so memory use is linear
+    in `len(data)` and `num_coordinates`.
+
+    Args:
+        data: Untrusted bytes.
+        num_coordinates: Length of the run's parameter vector.
+
+    Raises:
+        InvalidData: If `data` is malformed, out of range or not canonical.
     """
     if len(data) > max_delta_bytes(num_coordinates):
         raise InvalidData(
-            f"a delta over {num_coordinates} coordinates has at most {max_delta_bytes(num_coordinates)} bytes, "
+            f"a delta with {num_coordinates} coordinates has at most {max_delta_bytes(num_coordinates)} bytes, "
             f"got {len(data)}"
         )
-    body = _body_start(data)
-    forms, num_sent, num_bytes = _read_chunks(data, body, num_coordinates)
-    start = body + len(forms) * CHUNK_ENTRY.itemsize
-    expected = int((-(-num_sent // 2) + num_bytes + num_groups(num_sent)).sum())
-    if len(data) - start != expected:
-        raise InvalidData(f"expected {expected} bytes for {num_sent.sum()} sent values, got {len(data) - start}")
-    codebook = next((t for t in CODEBOOKS.values() if _named(t) in data[:body]), None)
-    if codebook is None or data[:body] != _header(num_coordinates, codebook, [start - body, expected]):
-        raise InvalidData(f"not the header of a {FORMAT} over {num_coordinates} coordinates: {data[8:body]!r:.200}")
-    sections = np.frombuffer(data, np.uint8, offset=start)
+    body_offset = _read_body_offset(data)
+    forms, num_sent, num_bytes = _read_chunk_table(data, body_offset, num_coordinates)
+    sections_offset = body_offset + len(forms) * CHUNK_ENTRY.itemsize
+    sections_bytes = int((-(-num_sent // 2) + num_bytes + num_groups(num_sent)).sum())
+    if len(data) - sections_offset != sections_bytes:
+        raise InvalidData(
+            f"a delta with {num_sent.sum()} sent values needs {sections_bytes} bytes of sections, "
+            f"got {len(data) - sections_offset}"
+        )
+    codebook = next((book for book in CODEBOOKS.values() if _encode_codebook_field(book) in data[:body_offset]), None)
+    if codebook is None or data[:body_offset] != _encode_header(
+        num_coordinates, codebook, [sections_offset - body_offset, sections_bytes]
+    ):
+        raise InvalidData(
+            f"expected a {FORMAT} header for {num_coordinates} coordinates, got {data[8:body_offset]!r:.200}"
+        )
+    sections = np.frombuffer(data, np.uint8, offset=sections_offset)
     positions = decode_sections(forms, num_sent, num_bytes, sections, num_coordinates)
     return PackedDelta(num_coordinates, num_sent, num_bytes, positions, sections, codebook)
 
 
-def _named(codebook: Codebook) -> bytes:
+def _encode_codebook_field(codebook: Codebook) -> bytes:
     return f'"codebook":"{codebook.name}"'.encode()
 
 
-def _header(num_coordinates: int, codebook: Codebook, lengths: list[int]) -> bytes:
+def _encode_header(num_coordinates: int, codebook: Codebook, lengths: list[int]) -> bytes:
     metadata = {"coordinates": str(num_coordinates), "format": FORMAT, "codebook": codebook.name}
     return pack_header(
         [(name, "U8", (n,), n) for name, n in zip(("chunks", "sections"), lengths, strict=True)], metadata
     )
 
 
-def _body_start(data: bytes) -> int:
+def _read_body_offset(data: bytes) -> int:
+    """Return the offset of the first byte after the safetensors header."""
     if len(data) < HEADER_LENGTH.size:
-        raise InvalidData(f"a delta starts with {HEADER_LENGTH.size} bytes of header length, got {len(data)} bytes")
+        raise InvalidData(
+            f"the delta has only {len(data)} bytes, too few for its {HEADER_LENGTH.size}-byte header length"
+        )
     (length,) = HEADER_LENGTH.unpack_from(data)
     if length > min(MAX_HEADER_BYTES, len(data) - HEADER_LENGTH.size):
-        raise InvalidData(f"a header of {length} bytes; {MAX_HEADER_BYTES} are allowed and {len(data)} are here")
+        raise InvalidData(
+            f"the delta's header length is {length} bytes, but at most {MAX_HEADER_BYTES} are allowed and the whole "
+            f"delta has {len(data)}"
+        )
     return HEADER_LENGTH.size + int(length)
 
 
-def _read_chunks(data: bytes, body: int, num_coordinates: int) -> tuple[Bytes, Integers, Integers]:
-    """The chunk table: forms, numbers of sent values and of bytes, every entry within its chunk."""
-    number = num_chunks(num_coordinates)
-    if len(data) - body < number * CHUNK_ENTRY.itemsize:
-        raise InvalidData(f"expected a table of {number} chunks, got {len(data) - body} bytes")
-    chunks = np.frombuffer(data, CHUNK_ENTRY, number, body)
+def _read_chunk_table(data: bytes, body_offset: int, num_coordinates: int) -> tuple[Bytes, Integers, Integers]:
+    """Validate the chunk table and return each chunk's form, number of sent values and position bytes."""
+    num_chunks = count_chunks(num_coordinates)
+    if len(data) - body_offset < num_chunks * CHUNK_ENTRY.itemsize:
+        raise InvalidData(
+            f"the delta needs a table of {num_chunks} chunks, but its body has {len(data) - body_offset} bytes"
+        )
+    chunks = np.frombuffer(data, CHUNK_ENTRY, num_chunks, body_offset)
     forms, counts = chunks["form_and_count"] >> 24, chunks["form_and_count"] & 0xFFFFFF
-    if (forms >= NUM_FORMS).any() or (counts > chunk_sizes(num_coordinates)).any():
-        raise InvalidData("a chunk of an unknown form, or with more sent values than it has coordinates")
+    if (forms >= NUM_FORMS).any() or (counts > compute_chunk_sizes(num_coordinates)).any():
+        raise InvalidData("a chunk of the delta has an unknown form, or more sent values than it has coordinates")
     return forms.astype(np.uint8), counts.astype(np.int64), chunks["num_bytes"].astype(np.int64)

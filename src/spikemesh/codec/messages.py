@@ -1,16 +1,17 @@
-"""What nodes say to each other: a tagged union of requests and their replies, bounded field by field.
+"""The requests and replies that nodes exchange, encoded as tagged MessagePack maps.
 
-    Hello        -> Welcome         who and where I am; who else takes part
-    GetGenesis   -> GenesisReply    the run's description, by its id
-    SyncMessage  -> SyncMessage     crdt.sync carries what it says
-    GetBlob      -> BlobPart        a part of a blob, by its hash
-    GetParts     -> Parts           the hashes of a large blob's parts, so that each can be checked when it comes
-    GetSnapshot  -> Snapshot        the names of a replica's pieces; they are fetched as blobs
-    Vouch        -> Vouched         signed words for the sum that belongs to the records with this digest
-    anything     -> Refused         why not
+    Request          Reply           Purpose
+    Hello            Welcome         introduce a node and discover peers
+    GetGenesis       GenesisReply    fetch the description of a run
+    SyncMessage      SyncMessage     reconcile record sets (see `crdt.sync`)
+    GetBlob          BlobPart        fetch a byte range of a blob (data identified by its BLAKE3 hash)
+    GetPartHashes    PartHashes      fetch hashes for verifying each part of a large blob on arrival
+    GetSnapshot      Snapshot        fetch the hashes of the blobs that make up a replica
+    GetAttestations  Attestations    fetch signed statements about the accumulator of a record set
+    any request      Refusal         decline the request
 
-Types bound what they can; `decode_message` checks the rest, so that a handler never sees a value out of range. Fields
-that it does not know are passed over: a later version may say more, and is understood as far as this one goes.
+The type annotations bound most fields, and `decode_message` checks the rest, so handlers never see a value out of
+range. Unknown fields are ignored, which allows later versions to add some.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 from msgspec import Meta
 
-from spikemesh.codec.attestation import VOUCH_BYTES
+from spikemesh.codec.attestation import ATTESTATION_BYTES
 from spikemesh.codec.canonical import HASH_BYTES, ID_BYTES, Hash, Id, encode, parse
 from spikemesh.codec.delta import MAX_COORDINATES
-from spikemesh.codec.records import MAX_BLOB_BYTES, MAX_GENESIS_BYTES, MAX_RECORD_BYTES, past_flaws
+from spikemesh.codec.records import MAX_BLOB_BYTES, MAX_GENESIS_BYTES, MAX_RECORD_BYTES, find_context_problems
 from spikemesh.coordinates import CHUNK_COORDINATES
 from spikemesh.crdt import BRANCH_DIGEST_BYTES, Branch, LogSummary, SyncMessage
 from spikemesh.crdt.sync import MAX_EXTRAS
@@ -33,18 +34,18 @@ from spikemesh.errors import InvalidData
 PROTOCOL_VERSION = 3
 
 MAX_PART_BYTES = 4 << 20
-"""Of a blob in one message."""
+"""Maximum number of blob bytes in one message."""
 
 PART_BYTES = 1 << 20
-"""Of a large blob, in `Parts`: each but the last has as many."""
+"""Size of the parts that `PartHashes` describes. The last part may be shorter."""
 
 MAX_MESSAGE_BYTES = MAX_PART_BYTES + (64 << 10)
 MAX_SYNC_RECORDS_BYTES = 1 << 20
 MAX_SYNC_RECORDS = 8192
 MAX_SYNC_AUTHORS = 16_384
 MAX_SYNC_EXTRAS = MAX_EXTRAS + MAX_SYNC_AUTHORS
-"""Numbers beyond a gap: no node tells more, and one of each author."""
-MAX_SYNC_PARTS = 8192
+"""Maximum number of `ContextEntry.extras` accepted: the sender's limit, plus one per author."""
+MAX_SYNC_PREFIXES = 8192
 MAX_SYNC_BRANCHES = 256
 BRANCH_DIGESTS = 16
 MAX_ADDRESSES = 16
@@ -53,7 +54,7 @@ MAX_CHUNKS = MAX_COORDINATES // CHUNK_COORDINATES
 MAX_PARTS = 1 << 16
 MAX_TEXT_CHARS = 1024
 MAX_LABEL_CHARS = 32
-MAX_VOUCHES = 64
+MAX_ATTESTATIONS = 64
 
 URL_CHARS = frozenset(map(chr, range(33, 127)))
 PORTS = frozenset(map(str, range(1, 65_536)))
@@ -61,14 +62,14 @@ DIGITS = frozenset("0123456789")
 
 Address = Annotated[str, Meta(max_length=64)]
 Prefix = Annotated[str, Meta(max_length=2 * ID_BYTES, pattern=r"\A[0-9a-f]*\Z")]
-Wire = Annotated[bytes, Meta(min_length=1, max_length=MAX_RECORD_BYTES)]
+EncodedRecord = Annotated[bytes, Meta(min_length=1, max_length=MAX_RECORD_BYTES)]
 Relay = Annotated[str, Meta(max_length=256)]
 Size = Annotated[int, Meta(ge=0, le=MAX_BLOB_BYTES)]
 Label = Annotated[str, Meta(max_length=MAX_LABEL_CHARS)]
 
 
 class PeerInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """Who a peer is and where it was last seen: `ip:port` strings, perhaps a relay."""
+    """A peer's public key, its last known `ip:port` addresses, and optionally the URL of its relay."""
 
     id: Id
     addresses: Annotated[tuple[Address, ...], Meta(max_length=MAX_ADDRESSES)] = ()
@@ -76,7 +77,11 @@ class PeerInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
-    """`name` is what the volunteer is called, `software` the version of the program: for people, and never believed."""
+    """Introduces the sender to a peer.
+
+    `name` is the volunteer's display name and `software` is its spikemesh version. Both are unverified and used only
+    for display.
+    """
 
     run_id: Hash
     address: PeerInfo
@@ -86,85 +91,101 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
 
 
 class Welcome(msgspec.Struct, frozen=True, kw_only=True, tag="welcome"):
+    """The reply to `Hello`, with other peers of the run and the responder's own display labels."""
+
     peers: Annotated[tuple[PeerInfo, ...], Meta(max_length=MAX_PEERS)]
     name: Label = ""
     software: Label = ""
 
 
 class GetGenesis(msgspec.Struct, frozen=True, kw_only=True, tag="get_genesis"):
+    """Requests the genesis of a run."""
+
     run_id: Hash
 
 
 class GenesisReply(msgspec.Struct, frozen=True, kw_only=True, tag="genesis"):
-    """`data` is for `decode_genesis`, and its BLAKE3 must be the run id."""
+    """An encoded genesis. The receiver must check that its BLAKE3 hash is the run id."""
 
     data: Annotated[bytes, Meta(max_length=MAX_GENESIS_BYTES)]
 
 
 class GetBlob(msgspec.Struct, frozen=True, kw_only=True, tag="get_blob"):
+    """Requests up to `length` bytes of a blob, starting at `offset`."""
+
     hash: Hash
     offset: Size
     length: Annotated[int, Meta(ge=1, le=MAX_PART_BYTES)]
 
 
 class BlobPart(msgspec.Struct, frozen=True, kw_only=True, tag="blob"):
+    """The requested bytes of a blob, and the size of the whole blob."""
+
     data: Annotated[bytes, Meta(max_length=MAX_PART_BYTES)]
     total_bytes: Size
 
 
-class GetParts(msgspec.Struct, frozen=True, kw_only=True, tag="get_parts"):
+class GetPartHashes(msgspec.Struct, frozen=True, kw_only=True, tag="get_part_hashes"):
+    """Requests the hash of each part of a blob."""
+
     hash: Hash
 
 
-class Parts(msgspec.Struct, frozen=True, kw_only=True, tag="parts"):
-    """What the sender says the parts of `PART_BYTES` hash to; the whole blob's hash proves it in the end."""
+class PartHashes(msgspec.Struct, frozen=True, kw_only=True, tag="part_hashes"):
+    """The hash of each part of a blob, as claimed by the sender. Only the whole blob's hash confirms them."""
 
     total_bytes: Size
     hashes: Annotated[tuple[Hash, ...], Meta(max_length=MAX_PARTS)]
 
 
 class GetSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="get_snapshot"):
-    """`wanted` is the set of records of a snapshot of which some pieces are here already; another one may come."""
+    """Requests a snapshot of the peer's replica.
+
+    `preferred_set_digest` identifies a snapshot that the requester has partly downloaded. The peer may still reply with
+    a different one.
+    """
 
     run_id: Hash
-    wanted: Hash | None = None
+    preferred_set_digest: Hash | None = None
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True, tag="snapshot"):
-    """A replica by the hashes of its pieces: its packed records (`pack_wires`) and the chunks of its sum."""
+    """The blobs that make up a replica: its records (see `pack_records`) and its accumulator chunks."""
 
     set_digest: Hash
-    sum_digest: Hash
+    accumulator_digest: Hash
     records_hash: Hash
     records_bytes: Size
     chunk_hashes: Annotated[tuple[Hash, ...], Meta(min_length=1, max_length=MAX_CHUNKS)]
 
 
-class Vouch(msgspec.Struct, frozen=True, kw_only=True, tag="vouch"):
+class GetAttestations(msgspec.Struct, frozen=True, kw_only=True, tag="get_attestations"):
+    """Requests attestations of the accumulator for one record set."""
+
     set_digest: Hash
 
 
-class SignedVouch(msgspec.Struct, frozen=True, array_like=True):
-    """`word` is for `read_vouch`."""
+class SignedAttestation(msgspec.Struct, frozen=True, array_like=True):
+    """An attestation and its claimed author. Check `data` with `verify_attestation`."""
 
     author: Id
-    word: Annotated[bytes, Meta(min_length=VOUCH_BYTES, max_length=VOUCH_BYTES)]
+    data: Annotated[bytes, Meta(min_length=ATTESTATION_BYTES, max_length=ATTESTATION_BYTES)]
 
 
-class Vouched(msgspec.Struct, frozen=True, kw_only=True, tag="vouched"):
-    """The words that this node has for the set it was asked about: its own, if it accounted for that set's sum."""
+class Attestations(msgspec.Struct, frozen=True, kw_only=True, tag="attestations"):
+    """The responder's attestations for the requested set, including its own if it computed the accumulator."""
 
-    vouches: Annotated[tuple[SignedVouch, ...], Meta(max_length=MAX_VOUCHES)]
+    attestations: Annotated[tuple[SignedAttestation, ...], Meta(max_length=MAX_ATTESTATIONS)]
 
 
-class Refused(msgspec.Struct, frozen=True, kw_only=True, tag="refused"):
-    """`reason` is one word for the program, `text` a sentence for people."""
+class Refusal(msgspec.Struct, frozen=True, kw_only=True, tag="refusal"):
+    """Declines a request. `reason` is a machine-readable code, and `text` is a human-readable explanation."""
 
     reason: Annotated[str, Meta(max_length=32)]
     text: Annotated[str, Meta(max_length=MAX_TEXT_CHARS)]
 
 
-class _Branch(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class _BoundedBranch(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     prefix: Annotated[str, Meta(max_length=2 * ID_BYTES - 1, pattern=r"\A[0-9a-f]*\Z")]
     digests: Annotated[
         tuple[Annotated[bytes, Meta(min_length=BRANCH_DIGEST_BYTES, max_length=BRANCH_DIGEST_BYTES)], ...],
@@ -172,107 +193,123 @@ class _Branch(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     ]
 
 
-class _Sync(msgspec.Struct, frozen=True, kw_only=True, tag="sync"):
-    """`SyncMessage` as it is read: counts are judged before anything behind them is."""
+class _BoundedSyncMessage(msgspec.Struct, frozen=True, kw_only=True, tag="sync"):
+    """A `SyncMessage` with size limits, so that the decoder rejects long arrays before reading their items."""
 
     set_digest: Hash
-    sum_digest: Hash | None = None
-    start: Literal["compare", "news"] | None = None
-    table: Annotated[tuple[LogSummary, ...], Meta(max_length=MAX_SYNC_AUTHORS)] = ()
-    complete: Annotated[tuple[Prefix, ...], Meta(max_length=MAX_SYNC_PARTS)] = ()
-    branches: Annotated[tuple[_Branch, ...], Meta(max_length=MAX_SYNC_BRANCHES)] = ()
-    records: Annotated[tuple[Wire, ...], Meta(max_length=MAX_SYNC_RECORDS)] = ()
+    accumulator_digest: Hash | None = None
+    restart: Literal["compare", "announce"] | None = None
+    summaries: Annotated[tuple[LogSummary, ...], Meta(max_length=MAX_SYNC_AUTHORS)] = ()
+    complete_prefixes: Annotated[tuple[Prefix, ...], Meta(max_length=MAX_SYNC_PREFIXES)] = ()
+    branches: Annotated[tuple[_BoundedBranch, ...], Meta(max_length=MAX_SYNC_BRANCHES)] = ()
+    records: Annotated[tuple[EncodedRecord, ...], Meta(max_length=MAX_SYNC_RECORDS)] = ()
 
 
-_Plain = (
+_NonSyncMessage = (
     Hello
     | Welcome
     | GetGenesis
     | GenesisReply
     | GetBlob
     | BlobPart
-    | GetParts
-    | Parts
+    | GetPartHashes
+    | PartHashes
     | GetSnapshot
     | Snapshot
-    | Vouch
-    | Vouched
-    | Refused
+    | GetAttestations
+    | Attestations
+    | Refusal
 )
-Message = _Plain | SyncMessage
+Message = _NonSyncMessage | SyncMessage
 
 Greeting = TypeVar("Greeting", Hello, Welcome)
 
-_DECODER: msgspec.msgpack.Decoder[_Plain | _Sync] = msgspec.msgpack.Decoder(_Plain | _Sync)
+_DECODER: msgspec.msgpack.Decoder[_NonSyncMessage | _BoundedSyncMessage] = msgspec.msgpack.Decoder(
+    _NonSyncMessage | _BoundedSyncMessage
+)
 
 
 def encode_message(message: Message) -> bytes:
-    """The bytes of a message. The text of a `Refused` is cut to what a peer accepts."""
-    if isinstance(message, Refused) and len(message.text) > MAX_TEXT_CHARS:
-        message = Refused(reason=message.reason, text=message.text[: MAX_TEXT_CHARS - 1] + "…")
+    """Encode a message, truncating the text of a `Refusal` to the length that peers accept."""
+    if isinstance(message, Refusal) and len(message.text) > MAX_TEXT_CHARS:
+        message = Refusal(reason=message.reason, text=message.text[: MAX_TEXT_CHARS - 1] + "…")
     return encode(message)
 
 
 def decode_message(data: bytes) -> Message:
-    """The message that `data` says, every field in range; else `InvalidData`."""
+    """Decode and validate a message from a peer.
+
+    Raises:
+        InvalidData: If the message is malformed, a field is out of range, or the peer's protocol version is too old.
+    """
     if len(data) > MAX_MESSAGE_BYTES:
-        raise InvalidData(f"a message has at most {MAX_MESSAGE_BYTES} bytes, got {len(data)}")
+        raise InvalidData(f"a message may have at most {MAX_MESSAGE_BYTES} bytes, got {len(data)}")
     message = parse(_DECODER, data, "message")
     match message:
-        case _Sync():
-            return _sync_message(message)
+        case _BoundedSyncMessage():
+            return _validate_sync_message(message)
         case Hello():
             check_peer(message.address)
             if message.version < PROTOCOL_VERSION:
-                raise InvalidData(f"the peer speaks version {message.version} of this protocol, not {PROTOCOL_VERSION}")
-            return _printable(message)
+                raise InvalidData(
+                    f"the peer uses protocol version {message.version}, but version {PROTOCOL_VERSION} is required"
+                )
+            return _clear_unprintable_labels(message)
         case Welcome():
             for peer in message.peers:
                 check_peer(peer)
-            return _printable(message)
+            return _clear_unprintable_labels(message)
         case BlobPart() if len(message.data) > message.total_bytes:
-            raise InvalidData(f"a part of {len(message.data)} bytes of a blob of {message.total_bytes}")
+            raise InvalidData(
+                f"a blob part has {len(message.data)} bytes, but the whole blob has {message.total_bytes}"
+            )
     return message
 
 
-def _printable(message: Greeting) -> Greeting:
-    """Without a label that a terminal would obey: versions of Python disagree on what is printable, so it is no
-    fault."""
+def _clear_unprintable_labels(message: Greeting) -> Greeting:
+    """Clear the labels if they contain unprintable characters, such as terminal escape codes.
+
+    This is not an error, because Python versions disagree on which characters are printable.
+    """
     if message.name.isprintable() and message.software.isprintable():
         return message
     return msgspec.structs.replace(message, name="", software="")
 
 
 def check_peer(peer: PeerInfo) -> None:
-    """`InvalidData` unless every address is the canonical text of an IP address and a port, and the relay a URL."""
+    """Raise `InvalidData` unless each address is a canonical `ip:port` and the relay is an HTTP(S) URL."""
     for text in peer.addresses:
         host, _, port = text.rpartition(":")
         try:
             address = ipaddress.ip_address(host.removeprefix("[").removesuffix("]"))
         except ValueError as error:
             raise InvalidData(f"an address must be ip:port, got {text!r}") from error
-        plain = f"[{address}]" if address.version == 6 else str(address)
-        interface = host.removesuffix("]").partition("%")[2]  # iroh reads numbers, and dials nobody for a name
-        if host != plain or port not in PORTS or not set(interface) <= DIGITS or len(interface) > 9:
+        canonical_host = f"[{address}]" if address.version == 6 else str(address)
+        # iroh accepts only a numeric IPv6 scope id, and cannot dial an address with an interface name.
+        interface = host.removesuffix("]").partition("%")[2]
+        if host != canonical_host or port not in PORTS or not set(interface) <= DIGITS or len(interface) > 9:
             raise InvalidData(f"an address must be ip:port, got {text!r}")
     relay = peer.relay_url
     if relay is not None and not (relay.startswith(("https://", "http://")) and set(relay) <= URL_CHARS):
         raise InvalidData(f"a relay must be an http(s) URL, got {relay!r}")
 
 
-def _sync_message(read: _Sync) -> SyncMessage:
-    for flaw in past_flaws(tuple(row.coverage for row in read.table), MAX_SYNC_AUTHORS, MAX_SYNC_EXTRAS):
-        raise InvalidData(flaw)
-    if any(len(row.digest) != HASH_BYTES for row in read.table):
-        raise InvalidData(f"a digest in the table of a sync message must have {HASH_BYTES} bytes")
-    if sum(map(len, read.records)) > MAX_SYNC_RECORDS_BYTES:
-        raise InvalidData(f"records in a sync message must have at most {MAX_SYNC_RECORDS_BYTES} bytes in all")
+def _validate_sync_message(message: _BoundedSyncMessage) -> SyncMessage:
+    """Check the limits that the annotations cannot express, and convert to a `SyncMessage`."""
+    for problem in find_context_problems(
+        tuple(summary.coverage for summary in message.summaries), MAX_SYNC_AUTHORS, MAX_SYNC_EXTRAS
+    ):
+        raise InvalidData(problem)
+    if any(len(summary.digest) != HASH_BYTES for summary in message.summaries):
+        raise InvalidData(f"each summary digest in a sync message must have {HASH_BYTES} bytes")
+    if sum(map(len, message.records)) > MAX_SYNC_RECORDS_BYTES:
+        raise InvalidData(f"the records in a sync message may total at most {MAX_SYNC_RECORDS_BYTES} bytes")
     return SyncMessage(
-        set_digest=read.set_digest,
-        sum_digest=read.sum_digest,
-        start=read.start,
-        table=read.table,
-        complete=read.complete,
-        branches=tuple(Branch(branch.prefix, branch.digests) for branch in read.branches),
-        records=read.records,
+        set_digest=message.set_digest,
+        accumulator_digest=message.accumulator_digest,
+        restart=message.restart,
+        summaries=message.summaries,
+        complete_prefixes=message.complete_prefixes,
+        branches=tuple(Branch(branch.prefix, branch.digests) for branch in message.branches),
+        records=message.records,
     )

@@ -1,8 +1,11 @@
-"""Records and the genesis as bytes: encoded one way, signed, and validated in one place before anybody looks at them.
+"""Encode, sign and validate records and the genesis.
 
-record on the wire = Ed25519 signature (64 bytes) of DOMAIN + body | body (canonical MessagePack)
-record id          = BLAKE3(record on the wire)
-run id             = BLAKE3(canonical MessagePack of the genesis)
+    encoded record = Ed25519 signature of DOMAIN + body (64 bytes), followed by the body (canonical MessagePack)
+    record id      = BLAKE3(encoded record)
+    run id         = BLAKE3(canonical MessagePack of the genesis)
+
+Encoding and decoding share their checks. The `_find_*_problems` and `_check_*` generators yield one message per
+violation. Encoders raise the first as a `ValueError`, and decoders raise it as `InvalidData`.
 """
 
 from __future__ import annotations
@@ -14,12 +17,12 @@ from typing import TYPE_CHECKING
 import msgspec
 from blake3 import blake3
 
-from spikemesh.codec.canonical import HASH_BYTES, ID_BYTES, ascending, encode, parse, parse_canonical
+from spikemesh.codec.canonical import HASH_BYTES, ID_BYTES, encode, is_strictly_ascending, parse, parse_canonical
 from spikemesh.codec.delta import MAX_COORDINATES, max_delta_bytes
-from spikemesh.codec.signatures import SIGNATURE_BYTES, is_signed
-from spikemesh.crdt import FORMAT, MAX_SEQ, WEIGHT_ONE, CausalContext, Contribution, Genesis, PastEntry, Record
+from spikemesh.codec.signatures import SIGNATURE_BYTES, is_valid_signature
+from spikemesh.crdt import FORMAT, MAX_SEQ, WEIGHT_ONE, CausalContext, ContextEntry, Contribution, Genesis, Record
 from spikemesh.crdt.records import Body, Scalar
-from spikemesh.errors import InvalidData, OtherFormat
+from spikemesh.errors import InvalidData, UnsupportedFormat
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -27,228 +30,257 @@ if TYPE_CHECKING:
 DOMAIN = b"spikemesh/3 record\0"
 
 MAX_RECORD_BYTES = 4096
-"""Signature and body together."""
+"""Maximum size of an encoded record, including its signature."""
 
-MAX_PAST = 64
-"""Authors in a record's past."""
+MAX_PAST_AUTHORS = 64
+"""Maximum number of authors in a record's causal context."""
 
 MAX_EXTRAS = 128
-"""Sequence numbers beyond the prefixes in a record's past, all authors together."""
+"""Maximum number of `ContextEntry.extras` in a record's causal context, summed over all authors."""
 
 MAX_ROUNDS = 1 << 20
-"""Of a run."""
 MAX_TOKENS = 1 << 48
 MAX_BLOB_BYTES = 1 << 40
 
 MAX_GENESIS_BYTES = 1 << 20
 MAX_TENSORS = 65_536
 MAX_ELEMENTS = 1 << 48
-"""Of a tensor: a matrix between two populations of 2**24 neurons."""
+"""Maximum dense size of a tensor, enough for a matrix between two layers of 2**24 neurons."""
 MAX_DIMENSIONS = 8
 MAX_NAME_CHARS = 256
-MAX_SETTINGS = 256
-MAX_SETTING_CHARS = 1024
-GRID_EXPONENTS = range(-64, 1)
+MAX_CONFIG_KEYS = 256
+MAX_CONFIG_VALUE_CHARS = 1024
+FIXED_POINT_EXPONENTS = range(-64, 1)
 
-RULES: frozenset[str] = frozenset()
-"""The names of the rules that this version can check. A run may name others only to versions that know them."""
+SUPPORTED_RULES: frozenset[str] = frozenset()
+"""The `Genesis.rules` that this version can enforce. It refuses to join runs with any other rule."""
 
-_BODY: msgspec.msgpack.Decoder[Body] = msgspec.msgpack.Decoder(Body)
-_GENESIS = msgspec.msgpack.Decoder(Genesis)
+_BODY_DECODER: msgspec.msgpack.Decoder[Body] = msgspec.msgpack.Decoder(Body)
+_GENESIS_DECODER = msgspec.msgpack.Decoder(Genesis)
 
 
-class _Head(msgspec.Struct):
-    """What is read of a genesis before anything else in it has a meaning. The first formats did not say theirs."""
+class _GenesisHeader(msgspec.Struct):
+    """The genesis fields that decide whether this version can interpret the others."""
 
-    format: int = 2
+    format: int
     rules: dict[str, msgspec.Raw] = {}
 
 
-_HEAD = msgspec.msgpack.Decoder(_Head)
+_HEADER_DECODER = msgspec.msgpack.Decoder(_GenesisHeader)
 
 
 def sign_record(body: Body, private_key: Ed25519PrivateKey) -> Record:
-    """The record of `body`, signed by its author. `ValueError` for a body that no peer would accept."""
+    """Sign a contribution or retraction.
+
+    Raises:
+        ValueError: If `private_key` is not the key of `body.author`, or peers would reject the record.
+    """
     data = encode(body)
     public_key = private_key.public_key().public_bytes_raw()
     if body.author != public_key:
-        raise ValueError(f"the author {body.author.hex()[:8]} is not the key that signs, {public_key.hex()[:8]}")
-    for flaw in _body_flaws(body):
-        raise ValueError(flaw)
+        raise ValueError(f"the author {body.author.hex()[:8]} does not match the signing key {public_key.hex()[:8]}")
+    for problem in _find_body_problems(body):
+        raise ValueError(problem)
     wire = private_key.sign(DOMAIN + data) + data
     if len(wire) > MAX_RECORD_BYTES:
         raise ValueError(
-            f"a record has at most {MAX_RECORD_BYTES} bytes and this one {len(wire)}: name fewer targets in it, "
-            "and make its past with `bounded_past`"
+            f"the record has {len(wire)} bytes, but the limit is {MAX_RECORD_BYTES}. List fewer targets, and shorten "
+            "its causal context with `truncate_context`."
         )
     return Record(blake3(wire).digest(), body, wire)
 
 
 def decode_record(wire: bytes, *, run_id: bytes) -> Record:
-    """The record that `wire` is, of this run, canonical, in range and signed by its author; else `InvalidData`."""
+    """Decode an untrusted record and verify its signature.
+
+    Raises:
+        InvalidData: If the record is malformed, not canonical, out of range, from another run, or not signed by its
+            author.
+    """
     if not SIGNATURE_BYTES < len(wire) <= MAX_RECORD_BYTES:
-        raise InvalidData(f"a record has {SIGNATURE_BYTES + 1}..{MAX_RECORD_BYTES} bytes, got {len(wire)}")
+        raise InvalidData(f"a record must have {SIGNATURE_BYTES + 1}..{MAX_RECORD_BYTES} bytes, got {len(wire)}")
     signature, data = wire[:SIGNATURE_BYTES], wire[SIGNATURE_BYTES:]
-    body = parse_canonical(_BODY, data, "record")
+    body = parse_canonical(_BODY_DECODER, data, "record")
     if body.run_id != run_id:
-        raise InvalidData(f"a record of another run, {body.run_id[:4].hex()}, than this one, {run_id[:4].hex()}")
-    for flaw in _body_flaws(body):
-        raise InvalidData(flaw)
-    if not is_signed(signature, DOMAIN + data, author=body.author):
-        raise InvalidData(f"the record's signature is not one of its author, {body.author.hex()[:8]}")
+        raise InvalidData(f"the record belongs to another run: {body.run_id[:4].hex()} instead of {run_id[:4].hex()}")
+    for problem in _find_body_problems(body):
+        raise InvalidData(problem)
+    if not is_valid_signature(signature, DOMAIN + data, author=body.author):
+        raise InvalidData(f"the record has no valid signature from its author {body.author.hex()[:8]}")
     return Record(blake3(wire).digest(), body, wire)
 
 
-def bounded_past(context: CausalContext, author: bytes, limit: int = MAX_PAST) -> tuple[PastEntry, ...]:
-    """What a record of `author` says of `context`: its own entry and those of the `limit - 1` most advanced authors.
+def truncate_context(context: CausalContext, author: bytes, limit: int = MAX_PAST_AUTHORS) -> tuple[ContextEntry, ...]:
+    """Shorten a causal context so that it fits in the `past` field of a record.
 
-    Leaving entries out is always true: the past names what was seen, and never claims that the rest was not.
+    Omitting entries is safe, because `past` lists what was seen and makes no claim about the rest.
+
+    Args:
+        context: The full causal context.
+        author: The record's author, whose own entry is always kept.
+        limit: Maximum number of entries. The authors with the highest sequence numbers are kept.
     """
-    entries = sorted(context.entries(), key=lambda e: (e.author != author, -context.last(e.author), e.author))[:limit]
-    bounded, room = [], MAX_EXTRAS
+    entries = sorted(context.entries(), key=lambda e: (e.author != author, -context.last_seq(e.author), e.author))[
+        :limit
+    ]
+    past, extras_left = [], MAX_EXTRAS
     for entry in entries:
-        kept = PastEntry(entry.author, entry.prefix, entry.extras[:room])
-        room -= len(kept.extras)
-        if kept.prefix or kept.extras:
-            bounded.append(kept)
-    return tuple(sorted(bounded, key=lambda e: e.author))
+        truncated_entry = ContextEntry(entry.author, entry.prefix, entry.extras[:extras_left])
+        extras_left -= len(truncated_entry.extras)
+        if truncated_entry.prefix or truncated_entry.extras:
+            past.append(truncated_entry)
+    return tuple(sorted(past, key=lambda e: e.author))
 
 
 def encode_genesis(genesis: Genesis) -> bytes:
-    """The canonical bytes. `ValueError` for a genesis that no peer would accept."""
-    for flaw in _genesis_flaws(genesis):
-        raise ValueError(flaw)
+    """Return the canonical encoding of a genesis.
+
+    Raises:
+        ValueError: If peers would reject the genesis.
+    """
+    for problem in _find_genesis_problems(genesis):
+        raise ValueError(problem)
     data = encode(genesis)
     if len(data) > MAX_GENESIS_BYTES:
-        raise ValueError(f"a genesis has at most {MAX_GENESIS_BYTES} bytes, got {len(data)}")
+        raise ValueError(f"a genesis may have at most {MAX_GENESIS_BYTES} bytes, got {len(data)}")
     return data
 
 
 def decode_genesis(data: bytes) -> Genesis:
-    """The genesis that `data` is the canonical encoding of, everything in range; else `InvalidData`."""
+    """Decode and validate an untrusted genesis.
+
+    Raises:
+        UnsupportedFormat: If the run has a different format version or unknown rules.
+        InvalidData: If the genesis is malformed, not canonical or out of range.
+    """
     if len(data) > MAX_GENESIS_BYTES:
-        raise InvalidData(f"a genesis has at most {MAX_GENESIS_BYTES} bytes, got {len(data)}")
-    head = parse(_HEAD, data, "genesis")
-    for flaw in _head_flaws(head.format, head.rules):
-        raise OtherFormat(flaw)
-    genesis = parse_canonical(_GENESIS, data, "genesis")
-    for flaw in _genesis_flaws(genesis):
-        raise InvalidData(flaw)
+        raise InvalidData(f"a genesis may have at most {MAX_GENESIS_BYTES} bytes, got {len(data)}")
+    header = parse(_HEADER_DECODER, data, "genesis")
+    for problem in _find_compatibility_problems(header.format, header.rules):
+        raise UnsupportedFormat(problem)
+    genesis = parse_canonical(_GENESIS_DECODER, data, "genesis")
+    for problem in _find_genesis_problems(genesis):
+        raise InvalidData(problem)
     return genesis
 
 
-def _head_flaws(made: int, rules: Iterable[str]) -> Iterator[str]:
-    """What older and newer versions have made is no damaged genesis, and is said to be what it is."""
-    if made < FORMAT:
+def _find_compatibility_problems(format_version: int, rules: Iterable[str]) -> Iterator[str]:
+    """Check the format and rules first, so that another version's genesis is not reported as corrupt."""
+    if format_version != FORMAT:
         yield (
-            f"this run was made by an older version of spikemesh, in format {made}, and this version takes part in "
-            f"format {FORMAT} only. What it learned is not lost: `spikemesh generate` and `merge` read its model file."
+            f"this run uses format {format_version}, but this version of spikemesh supports only format {FORMAT}. "
+            "Install the version that created the run."
         )
-    elif made > FORMAT:
-        yield f"this run has format {made}, made by a newer version of spikemesh than this one: install that."
-    elif unknown := sorted(set(rules) - RULES):
+    elif unknown := sorted(set(rules) - SUPPORTED_RULES):
         yield (
-            f"this run has rules that this version of spikemesh cannot check ({', '.join(unknown):.200}), and whoever "
-            "takes part must check them all: install a newer one."
+            f"this run has rules that this version of spikemesh cannot enforce ({', '.join(unknown):.200}). "
+            "Install a newer version to join it."
         )
 
 
-def run_id(genesis: Genesis) -> bytes:
-    """The name of the run that `genesis` describes."""
+def compute_run_id(genesis: Genesis) -> bytes:
+    """Return the run id, which is the BLAKE3 hash of the encoded genesis."""
     return blake3(encode_genesis(genesis)).digest()
 
 
-def past_flaws(past: tuple[PastEntry, ...], max_entries: int, max_extras: int) -> Iterator[str]:
-    """What is wrong with the listing of a causal context: each set of numbers has one listing, and is not empty."""
-    if len(past) > max_entries or sum(len(entry.extras) for entry in past) > max_extras:
-        yield f"a causal context of more than {max_entries} authors or {max_extras} extra numbers"
-    if not ascending([entry.author for entry in past]):
-        yield "authors of a causal context must be strictly ascending"
-    for entry in past:
+def find_context_problems(entries: tuple[ContextEntry, ...], max_entries: int, max_extras: int) -> Iterator[str]:
+    """Yield a message for each way in which a causal context is too large, out of range or not canonical."""
+    if len(entries) > max_entries or sum(len(entry.extras) for entry in entries) > max_extras:
+        yield f"a causal context may have at most {max_entries} authors and {max_extras} extra sequence numbers"
+    if not is_strictly_ascending([entry.author for entry in entries]):
+        yield "the authors of a causal context must be strictly ascending"
+    for entry in entries:
         lowest, extras = entry.prefix + 2, entry.extras
         if len(entry.author) != ID_BYTES or not 0 <= entry.prefix <= MAX_SEQ or not (entry.prefix or extras):
-            yield f"an entry of a causal context needs {ID_BYTES} bytes of author and numbers in 1..{MAX_SEQ}"
+            yield f"a causal context entry needs a {ID_BYTES}-byte author and sequence numbers in 1..{MAX_SEQ}"
         elif entry.extras and not (
-            lowest <= entry.extras[0] and entry.extras[-1] <= MAX_SEQ and ascending(entry.extras)
+            lowest <= entry.extras[0] and entry.extras[-1] <= MAX_SEQ and is_strictly_ascending(entry.extras)
         ):
-            yield f"extras must be strictly ascending, from {lowest} to {MAX_SEQ} after a prefix of {entry.prefix}"
+            yield f"the extras after prefix {entry.prefix} must be strictly ascending and in {lowest}..{MAX_SEQ}"
 
 
-def _body_flaws(body: Body) -> Iterator[str]:
-    yield from _lengths({"run_id": (body.run_id, HASH_BYTES), "author": (body.author, ID_BYTES)})
-    yield from _outside("seq", body.seq, 1, MAX_SEQ)
-    yield from past_flaws(body.past, MAX_PAST, MAX_EXTRAS)
+def _find_body_problems(body: Body) -> Iterator[str]:
+    yield from _check_lengths({"run_id": (body.run_id, HASH_BYTES), "author": (body.author, ID_BYTES)})
+    yield from _check_range("seq", body.seq, 1, MAX_SEQ)
+    yield from find_context_problems(body.past, MAX_PAST_AUTHORS, MAX_EXTRAS)
     for entry in body.past:
         if entry.author == body.author and max(entry.extras, default=entry.prefix) >= body.seq:
-            yield f"record {body.seq} of {body.author.hex()[:8]} has itself, or a later one, in its past"
+            yield f"record {body.seq} of {body.author.hex()[:8]} lists itself or a later record in its causal context"
     if isinstance(body, Contribution):
-        yield from _outside("round", body.round, 1, MAX_ROUNDS)
-        yield from _outside("weight", body.weight, 1, WEIGHT_ONE)
-        yield from _lengths({"delta_hash": (body.delta_hash, HASH_BYTES)})
-        yield from _outside("delta_bytes", body.delta_bytes, 1, max_delta_bytes(MAX_COORDINATES))
-        yield from _outside("num_tokens", body.num_tokens, 0, MAX_TOKENS)
+        yield from _check_range("round", body.round, 1, MAX_ROUNDS)
+        yield from _check_range("weight", body.weight, 1, WEIGHT_ONE)
+        yield from _check_lengths({"delta_hash": (body.delta_hash, HASH_BYTES)})
+        yield from _check_range("delta_bytes", body.delta_bytes, 1, max_delta_bytes(MAX_COORDINATES))
+        yield from _check_range("num_tokens", body.num_tokens, 0, MAX_TOKENS)
     else:
-        if not body.targets or not ascending(body.targets):
-            yield "targets of a retraction must be at least one, and strictly ascending"
-        yield from _lengths({f"target {n}": (target, HASH_BYTES) for n, target in enumerate(body.targets)})
+        if not body.targets or not is_strictly_ascending(body.targets):
+            yield "a retraction needs at least one target, and its targets must be strictly ascending"
+        yield from _check_lengths({f"target {n}": (target, HASH_BYTES) for n, target in enumerate(body.targets)})
 
 
-def _genesis_flaws(genesis: Genesis) -> Iterator[str]:
-    yield from _head_flaws(genesis.format, genesis.rules)
-    yield from _outside("length of the run's name", len(genesis.name), 1, MAX_NAME_CHARS)
-    yield from _outside("length of the family's name", len(genesis.family), 1, MAX_NAME_CHARS)
-    yield from _lengths({"founder": (genesis.founder, ID_BYTES), "init_hash": (genesis.init_hash, HASH_BYTES)})
-    yield from _outside("init_bytes", genesis.init_bytes, 1, MAX_BLOB_BYTES)
-    yield from _outside("grid_exponent", genesis.grid_exponent, GRID_EXPONENTS[0], GRID_EXPONENTS[-1])
-    yield from _setting_flaws("model", genesis.model)
-    yield from _setting_flaws("recipe", genesis.recipe)
-    yield from _outside("number of tensors", len(genesis.tensors), 1, MAX_TENSORS)
-    if not ascending([spec.name for spec in genesis.tensors]):
+def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
+    yield from _find_compatibility_problems(genesis.format, genesis.rules)
+    yield from _check_range("length of the run's name", len(genesis.name), 1, MAX_NAME_CHARS)
+    yield from _check_range("length of the family's name", len(genesis.family), 1, MAX_NAME_CHARS)
+    yield from _check_lengths({"founder": (genesis.founder, ID_BYTES), "init_hash": (genesis.init_hash, HASH_BYTES)})
+    yield from _check_range("init_bytes", genesis.init_bytes, 1, MAX_BLOB_BYTES)
+    yield from _check_range(
+        "fixed_point_exponent", genesis.fixed_point_exponent, FIXED_POINT_EXPONENTS[0], FIXED_POINT_EXPONENTS[-1]
+    )
+    yield from _find_config_problems("model", genesis.model)
+    yield from _find_config_problems("train", genesis.train)
+    yield from _find_config_problems("outer", genesis.outer)
+    yield from _check_range("number of tensors", len(genesis.tensors), 1, MAX_TENSORS)
+    if not is_strictly_ascending([spec.name for spec in genesis.tensors]):
         yield "tensor names must be strictly ascending"
     for spec in genesis.tensors:
-        yield from _outside("length of a tensor's name", len(spec.name), 1, MAX_NAME_CHARS)
-        yield from _outside("number of a tensor's dimensions", len(spec.shape), 0, MAX_DIMENSIONS)
+        yield from _check_range("length of a tensor's name", len(spec.name), 1, MAX_NAME_CHARS)
+        yield from _check_range("number of a tensor's dimensions", len(spec.shape), 0, MAX_DIMENSIONS)
         if not all(1 <= size <= MAX_ELEMENTS for size in spec.shape) or math.prod(spec.shape) > MAX_ELEMENTS:
             yield f"tensor {spec.name:.64} must have 1..{MAX_ELEMENTS} elements"
         elif spec.num_coordinates != math.prod(spec.shape) and not spec.masked:
-            yield f"tensor {spec.name:.64} has no mask and must contribute all of its elements"
+            yield f"tensor {spec.name:.64} has no mask, so its num_coordinates must equal its number of elements"
         else:
-            yield from _outside("coordinates of a tensor", spec.num_coordinates, 0, math.prod(spec.shape))
-    yield from _outside("number of coordinates", genesis.num_coordinates, 1, MAX_COORDINATES)
+            yield from _check_range("number of coordinates in a tensor", spec.num_coordinates, 0, math.prod(spec.shape))
+    yield from _check_range("number of coordinates", genesis.num_coordinates, 1, MAX_COORDINATES)
 
 
-def _setting_flaws(what: str, settings: dict[str, Scalar]) -> Iterator[str]:
-    yield from _outside(f"number of {what} settings", len(settings), 0, MAX_SETTINGS)
-    for key, value in settings.items():
-        yield from _outside(f"length of a {what} setting's name", len(key), 1, MAX_NAME_CHARS)
+def _find_config_problems(section: str, config: dict[str, Scalar]) -> Iterator[str]:
+    yield from _check_range(f"number of keys in the {section} config", len(config), 0, MAX_CONFIG_KEYS)
+    for key, value in config.items():
+        yield from _check_range(f"length of a key in the {section} config", len(key), 1, MAX_NAME_CHARS)
         if isinstance(value, str):
-            yield from _outside(f"length of {what} setting {key:.64}", len(value), 0, MAX_SETTING_CHARS)
+            yield from _check_range(f"length of {section}.{key:.64}", len(value), 0, MAX_CONFIG_VALUE_CHARS)
         elif not math.isfinite(value) or (abs(value) >= 1 << 63 and isinstance(value, int)):
-            yield f"{what} setting {key:.64} must be a finite number of 64 bits"
+            yield f"{section}.{key:.64} must be a finite 64-bit number"
 
 
-def _outside(what: str, value: int, lowest: int, highest: int) -> Iterator[str]:
+def _check_range(name: str, value: int, lowest: int, highest: int) -> Iterator[str]:
     if not lowest <= value <= highest:
-        yield f"{what} must lie in {lowest}..{highest}, got {value}"
+        yield f"{name} must lie in {lowest}..{highest}, got {value}"
 
 
-def _lengths(fields: dict[str, tuple[bytes, int]]) -> Iterator[str]:
+def _check_lengths(fields: dict[str, tuple[bytes, int]]) -> Iterator[str]:
     for name, (value, num_bytes) in fields.items():
         if len(value) != num_bytes:
             yield f"{name} must have {num_bytes} bytes, got {len(value)}"
 
 
-def pack_wires(wires: Iterable[bytes]) -> bytes:
-    """Records one after the other, each behind its length in two bytes, the low one first."""
+def pack_records(wires: Iterable[bytes]) -> bytes:
+    """Concatenate encoded records, prefixing each with its length as a little-endian uint16."""
     return b"".join(len(wire).to_bytes(2, "little") + wire for wire in wires)
 
 
-def unpack_wires(data: bytes) -> Iterator[bytes]:
-    """What `pack_wires` was given. Not validated beyond their lengths: that is for `decode_record`."""
+def unpack_records(data: bytes) -> Iterator[bytes]:
+    """Split the output of `pack_records` into encoded records, which the caller must pass to `decode_record`.
+
+    Raises:
+        InvalidData: If a record is empty, truncated or too long.
+    """
     start = 0
     while start < len(data):
         end = start + 2 + int.from_bytes(data[start : start + 2], "little")
         if not start + 2 < end <= len(data) or end - start - 2 > MAX_RECORD_BYTES:
-            raise InvalidData(f"packed records break off, or one is longer than {MAX_RECORD_BYTES} bytes, at {start}")
+            raise InvalidData(f"the packed record at byte {start} is empty, truncated or over {MAX_RECORD_BYTES} bytes")
         yield data[start + 2 : end]
         start = end

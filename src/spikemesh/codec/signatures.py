@@ -1,4 +1,8 @@
-"""Ed25519 signatures, checked. The package for them is loaded by the first one: who only merges files has none."""
+"""Ed25519 signature verification.
+
+The `cryptography` package is imported on first use, because it is not needed, and may not be installed, for merging
+checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -11,18 +15,18 @@ if TYPE_CHECKING:
 SIGNATURE_BYTES = 64
 
 
-def is_signed(signature: bytes, data: bytes, *, author: bytes) -> bool:
-    """Whether `author`, a public key, signed `data`. What is no key signs nothing."""
-    key, invalid = _scheme()
+def is_valid_signature(signature: bytes, data: bytes, *, author: bytes) -> bool:
+    """Return whether `signature` over `data` is valid for the public key `author`. Malformed keys fail."""
+    key_type, signature_error = _import_ed25519()
     try:
-        key.from_public_bytes(author).verify(signature, data)
-    except (invalid, ValueError):
+        key_type.from_public_bytes(author).verify(signature, data)
+    except (signature_error, ValueError):
         return False
     return True
 
 
-@cache  # an import inside a function costs as much as a small record otherwise
-def _scheme() -> tuple[type[Ed25519PublicKey], type[Exception]]:
+@cache  # Repeating the import statements would take as long as handling a small record.
+def _import_ed25519() -> tuple[type[Ed25519PublicKey], type[Exception]]:
     from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 

@@ -1,4 +1,8 @@
-"""Arrays by name as a safetensors file: a run's start (theta0 and masks), a learner's state, a model."""
+"""Read and write NumPy arrays in the safetensors format.
+
+These files hold a run's initial weights, trainer state and exported models. Writing is deterministic, so equal arrays
+give files with equal hashes.
+"""
 
 from __future__ import annotations
 
@@ -16,33 +20,45 @@ from safetensors import SafetensorError, deserialize
 
 from spikemesh.errors import InvalidData
 from spikemesh.files.safetensors_header import HEADER_LENGTH, pack_header
-from spikemesh.kernels import ELEMENTS
+from spikemesh.kernels import ALL_DTYPES
 
 Array = npt.NDArray[Any]
 
-DTYPES = {name: element.numpy for name, element in ELEMENTS.items() if element.numpy}
-_NAMES = {np.dtype(code): name for name, code in DTYPES.items()}
+DTYPES = {name: element.numpy for name, element in ALL_DTYPES.items() if element.numpy}
+_DTYPE_NAMES = {np.dtype(code): name for name, code in DTYPES.items()}
 
 
 @dataclass(frozen=True)
-class TensorFile:
-    """A file of tensors before their bytes are there: its header, and where each of them begins."""
+class TensorFileLayout:
+    """The layout of a safetensors file, which is known before any tensor data is produced.
+
+    Attributes:
+        header: The encoded header, including its length prefix.
+        offsets: Each tensor's byte offset from the start of the file, in file order.
+        num_bytes: Size of the whole file.
+    """
 
     header: bytes
     offsets: Mapping[str, int]
     num_bytes: int
 
     @classmethod
-    def of(
+    def from_shapes(
         cls, shapes: Mapping[str, tuple[npt.DTypeLike, tuple[int, ...]]], metadata: Mapping[str, str] | None = None
-    ) -> TensorFile:
-        """The same file for the same names, types and shapes. Wide elements come first, so that all are aligned."""
+    ) -> TensorFileLayout:
+        """Compute the layout from each tensor's `(dtype, shape)`.
+
+        Tensors are sorted by decreasing element size, so that all are aligned, and then by name.
+
+        Raises:
+            ValueError: If a dtype is not supported.
+        """
         types = {name: np.dtype(dtype) for name, (dtype, _) in shapes.items()}
-        unknown = {str(dtype) for dtype in types.values() if dtype not in _NAMES}
+        unknown = {str(dtype) for dtype in types.values() if dtype not in _DTYPE_NAMES}
         if unknown:
-            raise ValueError(f"expected arrays of {sorted(map(str, _NAMES))}, got {sorted(unknown)}")
+            raise ValueError(f"expected arrays of {sorted(map(str, _DTYPE_NAMES))}, got {sorted(unknown)}")
         entries = [
-            (name, _NAMES[types[name]], shapes[name][1], math.prod(shapes[name][1]) * types[name].itemsize)
+            (name, _DTYPE_NAMES[types[name]], shapes[name][1], math.prod(shapes[name][1]) * types[name].itemsize)
             for name in sorted(shapes, key=lambda name: (-types[name].itemsize, name))
         ]
         header = pack_header(entries, metadata)
@@ -51,92 +67,107 @@ class TensorFile:
 
 
 @dataclass(frozen=True)
-class Pieces:
-    """An array that is made when it is written, piece by piece in row-major order, so that it never is in memory."""
+class LazyTensor:
+    """A tensor that is produced while it is written, so that it is never in memory all at once.
+
+    `iter_tiles` returns consecutive pieces of the tensor in row-major order.
+    """
 
     dtype: np.dtype[Any]
     shape: tuple[int, ...]
-    make: Callable[[], Iterable[npt.NDArray[np.generic]]]
+    iter_tiles: Callable[[], Iterable[npt.NDArray[np.generic]]]
 
 
-Tensors = Mapping[str, npt.NDArray[Any] | Pieces]
+Tensors = Mapping[str, npt.NDArray[Any] | LazyTensor]
 
 
 def write_tensors(tensors: Tensors, metadata: Mapping[str, str] | None = None) -> bytes:
-    """The file of `tensors`, the same bytes for the same arrays; see `TensorFile`."""
-    return b"".join(tensor_parts(tensors, metadata))
+    """Serialize `tensors` and optional string metadata to the bytes of a safetensors file."""
+    return b"".join(iter_tensor_file_parts(tensors, metadata))
 
 
-def tensor_parts(tensors: Tensors, metadata: Mapping[str, str] | None = None) -> Iterator[bytes | memoryview]:
-    """The same file in parts, for `write_file_atomic`. An array is read when its turn comes."""
-    file = TensorFile.of({name: (array.dtype, array.shape) for name, array in tensors.items()}, metadata)
-    yield file.header
-    for name in file.offsets:
+def iter_tensor_file_parts(tensors: Tensors, metadata: Mapping[str, str] | None = None) -> Iterator[bytes | memoryview]:
+    """Yield the bytes of `write_tensors` in parts, reading each tensor only when it is reached."""
+    layout = TensorFileLayout.from_shapes(
+        {name: (array.dtype, array.shape) for name, array in tensors.items()}, metadata
+    )
+    yield layout.header
+    for name in layout.offsets:
         array = tensors[name]
-        for piece in array.make() if isinstance(array, Pieces) else (array,):
-            if piece.size:
-                yield np.ascontiguousarray(piece, DTYPES[_NAMES[array.dtype]]).data.cast("B")
+        for tile in array.iter_tiles() if isinstance(array, LazyTensor) else (array,):
+            if tile.size:
+                yield np.ascontiguousarray(tile, DTYPES[_DTYPE_NAMES[array.dtype]]).data.cast("B")
 
 
 def read_tensor_file(data: bytes) -> dict[str, Array]:
-    """The arrays of a safetensors file, writable; `InvalidData` if it is not one or holds elements we do not use.
+    """Deserialize an untrusted safetensors file into writable arrays.
 
-    The library checks that the header describes exactly the bytes that follow, so what is allocated is at most a
-    constant times `len(data)`.
+    The safetensors library checks the header against the data, so memory use is linear in `len(data)`.
+
+    Raises:
+        InvalidData: If the file is malformed or has an unsupported dtype.
     """
-    return {name: array for name, (array, _) in _read(data, DTYPES).items()}
+    return {name: array for name, (array, _) in _deserialize(data, DTYPES).items()}
 
 
-def _read(data: bytes, dtypes: Mapping[str, str]) -> dict[str, tuple[Array, str]]:
-    """Arrays of these types, and the names of their types."""
+def _deserialize(data: bytes, dtypes: Mapping[str, str]) -> dict[str, tuple[Array, str]]:
+    """Return each array with its safetensors dtype name, accepting only the dtypes in `dtypes`."""
     try:
-        found = deserialize(data)  # type: ignore[no-untyped-call]
+        views = deserialize(data)  # type: ignore[no-untyped-call]
     except SafetensorError as error:
         raise InvalidData(f"not a safetensors file: {error!s:.200}") from error
     tensors: dict[str, tuple[Array, str]] = {}
-    for name, view in found:
+    for name, view in views:
         if view["dtype"] not in dtypes:
-            raise InvalidData(f"expected elements of {', '.join(dtypes)} in tensor {name:.64}, got {view['dtype']}")
+            raise InvalidData(f"tensor {name:.64} has dtype {view['dtype']}, expected one of {', '.join(dtypes)}")
         array = np.frombuffer(view["data"], dtypes[view["dtype"]])
         if array.dtype == np.bool_ and (array.view(np.uint8) > 1).any():
-            raise InvalidData(f"expected zeros and ones in tensor {name:.64}, got {array.view(np.uint8).max()}")
+            raise InvalidData(f"boolean tensor {name:.64} must hold only 0 and 1, got {array.view(np.uint8).max()}")
         try:
             tensors[name] = array.reshape(view["shape"]), view["dtype"]
-        except ValueError as error:  # more dimensions, or empty ones of more elements, than NumPy has
-            raise InvalidData(f"tensor {name:.64} has a shape that cannot be used: {view['shape']!s:.100}") from error
+        except ValueError as error:  # NumPy limits the number of dimensions and, even for empty arrays, their size.
+            raise InvalidData(f"tensor {name:.64} has an unsupported shape: {view['shape']!s:.100}") from error
     return tensors
 
 
 def read_weights(data: bytes) -> dict[str, Array]:
-    """As `read_tensor_file`, with numbers of half precision, of both kinds, as the float32 that they are."""
-    halves = {"F16": "<f2", "BF16": "<u2"}
-    found = _read(data, {**DTYPES, **halves})
-    return {name: _whole(array, element) for name, (array, element) in found.items()}
+    """Deserialize like `read_tensor_file`, and convert float16 and bfloat16 tensors to float32."""
+    half_dtypes = {"F16": "<f2", "BF16": "<u2"}
+    tensors = _deserialize(data, {**DTYPES, **half_dtypes})
+    return {name: _upcast_half(array, dtype_name) for name, (array, dtype_name) in tensors.items()}
 
 
-def _whole(array: Array, element: str) -> Array:
-    if element == "BF16":
+def _upcast_half(array: Array, dtype_name: str) -> Array:
+    if dtype_name == "BF16":
         return (array.astype(np.uint32) << 16).view(np.float32)
-    return array.astype(np.float32) if element == "F16" else array
+    return array.astype(np.float32) if dtype_name == "F16" else array
 
 
 def read_metadata(data: bytes) -> dict[str, str]:
-    """The strings that stand beside the tensors of a safetensors file. `InvalidData` if its header cannot be read."""
+    """Return the string metadata in the header of a safetensors file.
+
+    Raises:
+        InvalidData: If the header is malformed.
+    """
     try:
         (length,) = HEADER_LENGTH.unpack_from(data)
         if length > len(data) - HEADER_LENGTH.size:
-            raise ValueError(f"a header of {length} bytes in a file of {len(data)}")
+            raise ValueError(f"the header length is {length} bytes, but the file has only {len(data)}")
         header = json.loads(data[HEADER_LENGTH.size : HEADER_LENGTH.size + length])
     except (struct.error, ValueError, RecursionError) as error:
         raise InvalidData(f"not a safetensors file: {error!s:.200}") from error
     metadata = header.get("__metadata__", {}) if isinstance(header, dict) else None
     if not isinstance(metadata, dict) or not all(isinstance(text, str) for text in metadata.values()):
-        raise InvalidData("expected a JSON object of strings as the file's __metadata__; another program damaged it")
+        raise InvalidData("the safetensors header is damaged: __metadata__ must be a JSON object of strings")
     return metadata
 
 
 def read_tensors(data: bytes, *, expected: Mapping[str, tuple[npt.DTypeLike, tuple[int, ...]]]) -> dict[str, Array]:
-    """As `read_tensor_file`, and exactly the `expected` names, each with its dtype and shape."""
+    """Deserialize like `read_tensor_file`, and check each tensor against its `expected` dtype and shape.
+
+    Raises:
+        InvalidData: If the file is malformed, or the names, dtypes or shapes do not match exactly.
+    """
     tensors = read_tensor_file(data)
     if tensors.keys() != expected.keys():
         raise InvalidData(f"expected the tensors {sorted(expected)!s:.500}, got {sorted(tensors)!s:.500}")

@@ -1,7 +1,11 @@
-"""A ticket: the text with which somebody joins a run, by copy and paste, e-mail or reading it out.
+"""Tickets: short strings that contain everything needed to join a run.
 
-"spikemesh3" | base32 in small letters, no padding, of: BLAKE3 of the rest (4 bytes) | MessagePack
-[run id, peer id, addresses, relay, URLs of the run's buckets], and whatever later versions put behind that
+A ticket can be pasted, emailed or read aloud. It has this structure:
+
+    ticket  = "spikemesh3" + base32(checksum + payload), in lowercase and without padding
+    payload = MessagePack [run id, peer id, addresses, relay URL, bucket URLs]
+
+The checksum is 4 bytes of BLAKE3. Later versions may append elements to the payload, which this version ignores.
 """
 
 from __future__ import annotations
@@ -20,20 +24,20 @@ from spikemesh.codec.messages import MAX_ADDRESSES, Address, PeerInfo, Relay, ch
 from spikemesh.errors import InvalidData, TicketError
 
 PREFIX = "spikemesh3"
-OLD_PREFIXES = ("spikemesh1",)
 CHECKSUM_BYTES = 4
 MAX_TICKET_CHARS = 4096
 MAX_BUCKETS = 4
 MAX_BUCKET_CHARS = 256
 
-BUCKET_KINDS = ("s3", "gs", "gcs", "az", "abfs", "hf", "gdrive")
-"""Protocols that a ticket may name: they mean the same on every machine. A path does not, and others (ssh, http, chains
-of them) would let a stranger's ticket send us anywhere."""
+BUCKET_SCHEMES = ("s3", "gs", "gcs", "az", "abfs", "hf", "gdrive")
+"""The URL schemes allowed for buckets (shared storage) in a ticket. Local paths differ between machines. Other
+schemes, such as ssh, http or chained URLs, would let a malicious ticket make this node connect to any host.
+"""
 
-_BUCKET = re.compile(r"([a-z0-9]+)://[A-Za-z0-9._~/-]+")
+_BUCKET_URL = re.compile(r"([a-z0-9]+)://[A-Za-z0-9._~/-]+")
 
 
-class _Ticket(msgspec.Struct, frozen=True, array_like=True):
+class _Payload(msgspec.Struct, frozen=True, array_like=True):
     run_id: Hash
     id: Id
     addresses: Annotated[tuple[Address, ...], Meta(max_length=MAX_ADDRESSES)]
@@ -42,7 +46,7 @@ class _Ticket(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Ticket(NamedTuple):
-    """What a ticket says: the run, where to find one of its nodes, and the URLs of its buckets."""
+    """A decoded ticket: the run id, a first peer to contact, and the URLs of the run's buckets."""
 
     run_id: bytes
     peer: PeerInfo
@@ -50,7 +54,7 @@ class Ticket(NamedTuple):
 
 
 class Contact(Protocol):
-    """What a ticket needs to know of a peer: its id, `ip:port` strings, a relay's URL if it has one."""
+    """A peer's public key, `ip:port` addresses and optional relay URL."""
 
     @property
     def id(self) -> bytes: ...
@@ -60,66 +64,75 @@ class Contact(Protocol):
     def relay_url(self) -> str | None: ...
 
 
-_TICKET = msgspec.msgpack.Decoder(_Ticket)
+_PAYLOAD_DECODER = msgspec.msgpack.Decoder(_Payload)
 
 
-def portable(url: str) -> bool:
-    """Whether a ticket may carry this bucket's URL: of a kind that everybody can reach, without credentials in it."""
-    match = _BUCKET.fullmatch(url)
-    return match is not None and match[1] in BUCKET_KINDS and ".." not in url and len(url) <= MAX_BUCKET_CHARS
+def is_portable_url(url: str) -> bool:
+    """Return whether a bucket URL may go in a ticket: it has an allowed scheme and no credentials."""
+    match = _BUCKET_URL.fullmatch(url)
+    return match is not None and match[1] in BUCKET_SCHEMES and ".." not in url and len(url) <= MAX_BUCKET_CHARS
 
 
 def encode_ticket(run_id: bytes, peer: Contact, buckets: tuple[str, ...] = ()) -> str:
-    """The ticket of run `run_id` with `peer` as the first contact. `ValueError` if it could not be read back."""
-    payload = encode(_Ticket(run_id, peer.id, peer.addresses, peer.relay_url, buckets))
-    text = PREFIX + base64.b32encode(_checksum(payload) + payload).decode().rstrip("=").lower()
+    """Create a ticket for a run, with `peer` as the first node to contact.
+
+    Raises:
+        ValueError: If the run id, an address or a bucket URL is invalid.
+    """
+    payload = encode(_Payload(run_id, peer.id, peer.addresses, peer.relay_url, buckets))
+    text = PREFIX + base64.b32encode(_compute_checksum(payload) + payload).decode().rstrip("=").lower()
     try:
         decode_ticket(text)
     except TicketError as error:
-        raise ValueError(f"no ticket can be made of this run id and address: {error}") from error
+        raise ValueError(f"cannot create a ticket from this run id, address and buckets: {error}") from error
     return text
 
 
 def decode_ticket(text: str) -> Ticket:
-    """What the ticket says. `TicketError` tells what is wrong with it; spaces and case do not matter."""
+    """Decode a ticket, ignoring whitespace and letter case.
+
+    Raises:
+        TicketError: If the ticket is mistyped, incomplete or from an incompatible version.
+    """
     compact = "".join(text[: 2 * MAX_TICKET_CHARS].split()).lower()
-    if compact.startswith(OLD_PREFIXES):
-        raise TicketError(
-            "this ticket is of a run of an older version of spikemesh, in which this version does not take part. Ask "
-            "for one of a run that was made with this version."
-        )
     if not compact.startswith(PREFIX) or len(text) > MAX_TICKET_CHARS:
         raise TicketError(
-            f"a ticket is one long word that starts with {PREFIX}, and this is not: {text[:40]!r}. A running node "
-            "shows its ticket."
+            f"{text[:40]!r} is not a ticket. A ticket is one long word that starts with {PREFIX}. "
+            "A running node prints its ticket."
         )
-    data = _from_base32(compact.removeprefix(PREFIX))
+    data = _decode_base32(compact.removeprefix(PREFIX))
     checksum, payload = data[:CHECKSUM_BYTES], data[CHECKSUM_BYTES:]
-    if checksum != _checksum(payload) or len(checksum) < CHECKSUM_BYTES:
-        raise TicketError("this ticket is mistyped or cut off: its checksum does not fit. Copy all of it once more.")
+    if checksum != _compute_checksum(payload) or len(checksum) < CHECKSUM_BYTES:
+        raise TicketError(
+            "the ticket is mistyped or incomplete: its checksum does not match. Copy the whole ticket again."
+        )
     try:
-        ticket = parse(_TICKET, payload, "ticket")
-        if not all(map(portable, ticket.buckets)):
-            raise InvalidData(f"a bucket in a ticket is a plain URL of {', '.join(BUCKET_KINDS)}, got {ticket.buckets}")
+        ticket = parse(_PAYLOAD_DECODER, payload, "ticket")
+        if not all(map(is_portable_url, ticket.buckets)):
+            raise InvalidData(
+                f"a bucket URL must be plain and use a scheme from {', '.join(BUCKET_SCHEMES)}, got {ticket.buckets}"
+            )
         peer = PeerInfo(id=ticket.id, addresses=ticket.addresses, relay_url=ticket.relay_url)
         check_peer(peer)
     except InvalidData as error:
-        raise TicketError(f"this ticket is whole, but made by another version of spikemesh: {error}") from error
+        raise TicketError(
+            f"the ticket is intact, but it was created by an incompatible version of spikemesh: {error}"
+        ) from error
     return Ticket(ticket.run_id, peer, ticket.buckets)
 
 
-def _from_base32(text: str) -> bytes:
+def _decode_base32(text: str) -> bytes:
     try:
         data = base64.b32decode(text.upper() + "=" * (-len(text) % 8))
     except (binascii.Error, ValueError) as error:
         raise TicketError(
-            "this ticket is mistyped: after its start it has small letters and the digits 2 to 7 only, in groups that "
-            "this one cuts off. Copy all of it once more."
+            "the ticket is mistyped or incomplete: it has the wrong length, or characters other than a-z and 2-7 after "
+            "its prefix. Copy the whole ticket again."
         ) from error
     if base64.b32encode(data).decode().rstrip("=").lower() != text:
-        raise TicketError("this ticket is mistyped in its last letter. Copy all of it once more.")
+        raise TicketError("the last character of the ticket is mistyped. Copy the whole ticket again.")
     return data
 
 
-def _checksum(payload: bytes) -> bytes:
+def _compute_checksum(payload: bytes) -> bytes:
     return blake3(PREFIX.encode() + payload).digest(length=CHECKSUM_BYTES)

@@ -1,4 +1,9 @@
-"""Chunks: neighbouring coordinates that are summed, sent, compared and fetched together."""
+"""Split the flat parameter vector into chunks of consecutive coordinates.
+
+The chunk is the unit in which parameters are accumulated, hashed and transferred.
+
+Shape letters: C is the number of chunks, and K is the number of indices.
+"""
 
 from __future__ import annotations
 
@@ -6,26 +11,39 @@ import numpy as np
 import numpy.typing as npt
 
 CHUNK_COORDINATES = 65_536
-"""Coordinates per chunk of the sum, of a delta and of their digests. The last one has the rest."""
+"""Coordinates per chunk, in both accumulators and deltas. The last chunk may be shorter."""
 
 Integers = npt.NDArray[np.int64]
 
 
-def num_chunks(num_coordinates: int) -> int:
+def count_chunks(num_coordinates: int) -> int:
+    """Return the number of chunks in a vector with `num_coordinates` elements."""
     return -(-num_coordinates // CHUNK_COORDINATES)
 
 
-def chunk_bounds(indices: Integers, num_coordinates: int) -> Integers:
-    """Where each chunk's begin among ascending `indices` [K], and the end of the last [C + 1]."""
-    starts = np.arange(num_chunks(num_coordinates) + 1, dtype=np.int64) * CHUNK_COORDINATES
+def find_chunk_bounds(indices: Integers, num_coordinates: int) -> Integers:
+    """Split sorted coordinates by chunk.
+
+    Args:
+        indices: Ascending coordinates [K].
+        num_coordinates: Length of the parameter vector.
+
+    Returns:
+        Offsets [C + 1], such that `indices[bounds[c] : bounds[c + 1]]` are the coordinates in chunk `c`.
+    """
+    starts = np.arange(count_chunks(num_coordinates) + 1, dtype=np.int64) * CHUNK_COORDINATES
     bounds: Integers = np.searchsorted(indices, starts)
     return bounds
 
 
-def chunk_sizes(num_coordinates: int) -> Integers:
-    """How many coordinates each chunk has [C]. `ValueError` for no coordinates at all."""
+def compute_chunk_sizes(num_coordinates: int) -> Integers:
+    """Return the number of coordinates in each chunk [C].
+
+    Raises:
+        ValueError: If `num_coordinates` is less than 1.
+    """
     if num_coordinates < 1:
-        raise ValueError(f"a run has at least one coordinate, not {num_coordinates}")
-    sizes = np.full(num_chunks(num_coordinates), CHUNK_COORDINATES, np.int64)
+        raise ValueError(f"a run needs at least one coordinate, got {num_coordinates}")
+    sizes = np.full(count_chunks(num_coordinates), CHUNK_COORDINATES, np.int64)
     sizes[-1] = num_coordinates - (len(sizes) - 1) * CHUNK_COORDINATES
     return sizes

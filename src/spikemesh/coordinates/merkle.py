@@ -1,4 +1,7 @@
-"""One hash for many, such that a few more prove that one of them is under it (Merkle 1987)."""
+"""Merkle trees over BLAKE3 hashes (Merkle 1987): roots and inclusion proofs.
+
+The root identifies a whole list of hashes. A proof of logarithmic size shows that one hash belongs to that list.
+"""
 
 from __future__ import annotations
 
@@ -7,46 +10,66 @@ from collections.abc import Sequence
 from blake3 import blake3
 
 
-def root(hashes: Sequence[bytes]) -> bytes:
-    """32 bytes over 32-byte `hashes`, at least one: equal for equal hashes in the same order.
+def compute_merkle_root(hashes: Sequence[bytes]) -> bytes:
+    """Return the 32-byte Merkle root of a list of 32-byte hashes.
 
-    Neighbours are hashed together, row by row; what has no neighbour moves up as it is. The number of hashes goes into
-    the last step, so that no other number of them can have this root.
+    Adjacent pairs are hashed level by level, and an unpaired last hash moves up unchanged. The number of leaves is
+    hashed into the root, so that an inner node cannot pass for a leaf.
+
+    Raises:
+        ValueError: If `hashes` is empty.
     """
     if not hashes:
-        raise ValueError("a root stands over at least one hash")
-    row = list(hashes)
-    while len(row) > 1:
-        row = _parents(row)
-    return _sealed(row[0], len(hashes))
+        raise ValueError("a Merkle root needs at least one hash")
+    level = list(hashes)
+    while len(level) > 1:
+        level = _hash_level(level)
+    return _finalize_root(level[0], len(hashes))
 
 
-def proof(hashes: Sequence[bytes], number: int) -> tuple[bytes, ...]:
-    """What `proven_root` needs beside hash `number`, from 0: of 2**d hashes d."""
-    row, beside = list(hashes), []
-    while len(row) > 1:
-        beside += row[number ^ 1 : (number ^ 1) + 1]
-        row, number = _parents(row), number // 2
-    return tuple(beside)
+def build_merkle_proof(hashes: Sequence[bytes], index: int) -> tuple[bytes, ...]:
+    """Return the inclusion proof for `hashes[index]`: its sibling at each level, from the leaves upward.
+
+    A tree with `2**d` leaves has proofs of `d` hashes.
+    """
+    level, siblings = list(hashes), []
+    while len(level) > 1:
+        siblings += level[index ^ 1 : (index ^ 1) + 1]
+        level, index = _hash_level(level), index // 2
+    return tuple(siblings)
 
 
-def proven_root(digest: bytes, number: int, num_hashes: int, beside: Sequence[bytes]) -> bytes | None:
-    """The root under which `digest` is hash `number` of `num_hashes`; None if `beside` is not as long as a proof is."""
-    left, size = list(beside), num_hashes
-    while size > 1:
-        if (number ^ 1) < size:
-            if not left:
+def compute_root_from_proof(digest: bytes, index: int, num_hashes: int, proof: Sequence[bytes]) -> bytes | None:
+    """Compute the Merkle root that an inclusion proof leads to.
+
+    The proof is valid if the result equals the root that the caller trusts.
+
+    Args:
+        digest: The leaf hash to verify.
+        index: Position of that leaf, counted from 0.
+        num_hashes: Number of leaves in the tree.
+        proof: Sibling hashes from `build_merkle_proof`.
+
+    Returns:
+        The root, or None if the proof has the wrong length.
+    """
+    siblings, level_size = list(proof), num_hashes
+    while level_size > 1:
+        if (index ^ 1) < level_size:
+            if not siblings:
                 return None
-            other = left.pop(0)
-            digest = blake3(other + digest if number % 2 else digest + other).digest()
-        size, number = -(-size // 2), number // 2
-    return None if left else _sealed(digest, num_hashes)
+            sibling = siblings.pop(0)
+            digest = blake3(sibling + digest if index % 2 else digest + sibling).digest()
+        level_size, index = -(-level_size // 2), index // 2
+    return None if siblings else _finalize_root(digest, num_hashes)
 
 
-def _parents(row: list[bytes]) -> list[bytes]:
-    pairs = [blake3(left + right).digest() for left, right in zip(row[::2], row[1::2], strict=False)]
-    return pairs + row[len(row) - len(row) % 2 :]
+def _hash_level(level: list[bytes]) -> list[bytes]:
+    """Return the next level of the tree."""
+    pairs = [blake3(left + right).digest() for left, right in zip(level[::2], level[1::2], strict=False)]
+    return pairs + level[len(level) - len(level) % 2 :]
 
 
-def _sealed(top: bytes, num_hashes: int) -> bytes:
+def _finalize_root(top: bytes, num_hashes: int) -> bytes:
+    """Hash the number of leaves into the top node."""
     return blake3(num_hashes.to_bytes(8, "little") + top).digest()

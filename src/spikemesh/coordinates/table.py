@@ -1,7 +1,7 @@
-"""The table of a run's tensors: where each of their numbers stands among the coordinates 0..A-1.
+"""The tensor table, which maps a model's tensors to coordinates of the flat parameter vector.
 
-Tensors come in name order, row-major inside a tensor. A weight matrix contributes its synapses only, the ones of its
-mask, every other tensor all its elements.
+Tensors are ordered by name, and the elements of each tensor are in row-major order. A masked weight matrix contributes
+only the elements where its connectivity mask is 1 (its synapses). Every other tensor contributes all of its elements.
 """
 
 from __future__ import annotations
@@ -13,14 +13,23 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-THETA0 = "theta0"
+INITIAL_WEIGHTS_KEY = "theta0"
+"""Name of the flat parameter vector in a run's initial weights file."""
 MASK_PREFIX = "mask."
-STRETCH = 1 << 22
-"""Elements of a tensor in full that are in memory at once."""
+"""Prefix of each mask's name in the initial weights file. The name of the masked tensor follows it."""
+TILE_ELEMENTS = 1 << 22
+"""Number of elements that `iter_dense_tiles` holds in memory at a time."""
 
 
 class TensorSpec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """One tensor's place in the table: `num_coordinates` is the count of its mask's ones, or of all its elements."""
+    """One entry of the tensor table.
+
+    Attributes:
+        name: The tensor's key in the model's state dict.
+        shape: Its dense shape.
+        num_coordinates: Its number of trainable parameters, which is the number of ones in its mask if it has one.
+        masked: Whether it has a connectivity mask.
+    """
 
     name: str
     shape: tuple[int, ...]
@@ -28,24 +37,37 @@ class TensorSpec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     masked: bool
 
 
-def in_full(
+def iter_dense_tiles(
     tensor: TensorSpec, mask: npt.NDArray[np.uint8], values: npt.NDArray[np.float32]
 ) -> Iterator[npt.NDArray[np.float32]]:
-    """All elements of a masked tensor, row-major and a stretch at a time: `values` where the packed bits of `mask` are
-    one, else zero."""
-    size, place = math.prod(tensor.shape), 0
-    for start in range(0, size, STRETCH):
-        bits = np.unpackbits(mask[start // 8 : (start + STRETCH) // 8], count=min(STRETCH, size - start)).view(np.bool_)
-        stretch, num_synapses = np.zeros(len(bits), np.float32), int(np.count_nonzero(bits))
-        stretch[bits] = values[place : place + num_synapses]
-        place += num_synapses
-        yield stretch
+    """Expand a masked tensor to its dense form without holding all of it in memory.
+
+    Args:
+        tensor: The tensor's entry in the table.
+        mask: Its connectivity mask, packed with `np.packbits`.
+        values: Its trainable parameters [tensor.num_coordinates].
+
+    Yields:
+        Consecutive tiles of the flattened dense tensor, with zeros where the mask is 0.
+    """
+    size, offset = math.prod(tensor.shape), 0
+    for start in range(0, size, TILE_ELEMENTS):
+        bits = np.unpackbits(
+            mask[start // 8 : (start + TILE_ELEMENTS) // 8], count=min(TILE_ELEMENTS, size - start)
+        ).view(np.bool_)
+        tile, num_synapses = np.zeros(len(bits), np.float32), int(np.count_nonzero(bits))
+        tile[bits] = values[offset : offset + num_synapses]
+        offset += num_synapses
+        yield tile
 
 
-def start_shapes(tensors: Sequence[TensorSpec]) -> dict[str, tuple[npt.DTypeLike, tuple[int, ...]]]:
-    """What a run ships as its start: "theta0" float32 [A], and "mask.<weight>" as packed bits (uint8) per mask."""
-    masks = {MASK_PREFIX + t.name: -(-math.prod(t.shape) // 8) for t in tensors if t.masked}
+def get_initial_shapes(tensors: Sequence[TensorSpec]) -> dict[str, tuple[npt.DTypeLike, tuple[int, ...]]]:
+    """Return the dtype and shape of each array in a run's initial weights file.
+
+    The file holds the flat float32 parameter vector as "theta0", and each mask as packed bits in "mask.<tensor name>".
+    """
+    mask_bytes = {MASK_PREFIX + t.name: -(-math.prod(t.shape) // 8) for t in tensors if t.masked}
     return {
-        THETA0: (np.float32, (sum(t.num_coordinates for t in tensors),)),
-        **{name: (np.uint8, (num_bytes,)) for name, num_bytes in masks.items()},
+        INITIAL_WEIGHTS_KEY: (np.float32, (sum(t.num_coordinates for t in tensors),)),
+        **{name: (np.uint8, (num_bytes,)) for name, num_bytes in mask_bytes.items()},
     }

@@ -1,50 +1,55 @@
-"""The merge: records, causal context, OR-Set, exact integer sum, join and sync. No file, socket, clock or randomness.
+"""The conflict-free replicated data type (CRDT) that merges the updates of all nodes.
 
-`STATE_TYPES` lists every type that has a `join`; one property suite checks the laws for each of them.
+A `Replica` consists of a `RecordSet` (an OR-Set of signed contributions) and an `Accumulator` (the exact integer sum of
+their deltas). Nodes that hold the same records have bit-identical accumulators, regardless of the order in which the
+records arrived. The `sync` module reconciles the record sets of two nodes.
+
+This package is pure: it uses no files, sockets, clocks or randomness.
 """
 
-from spikemesh.crdt.accumulator import MAX_CONTRIBUTIONS, QUANTUM_BITS, Addend, Chunk, Delta, Accumulator
+from spikemesh.crdt.accumulator import FIXED_POINT_BITS, MAX_CONTRIBUTIONS, Accumulator, Addend, Chunk, Delta
 from spikemesh.crdt.context import CausalContext
 from spikemesh.crdt.orset import BRANCH_DIGEST_BYTES, RecordSet
 from spikemesh.crdt.records import (
     FORMAT,
     MAX_SEQ,
     WEIGHT_ONE,
+    ContextEntry,
     Contribution,
     Genesis,
-    PastEntry,
     Record,
     Retraction,
 )
 from spikemesh.crdt.replica import Replica
-from spikemesh.crdt.sync import Branch, LogSummary, SyncMessage, SyncState, next_message, receive
+from spikemesh.crdt.sync import Branch, LogSummary, SyncMessage, SyncState, generate_sync_message, receive_sync_message
 
 STATE_TYPES = (CausalContext, RecordSet, Replica)
+"""Every type with a `join` method. One property test suite checks the CRDT laws for each of them."""
 
 __all__ = [
     "BRANCH_DIGEST_BYTES",
+    "FIXED_POINT_BITS",
     "FORMAT",
     "MAX_CONTRIBUTIONS",
     "MAX_SEQ",
-    "QUANTUM_BITS",
     "STATE_TYPES",
     "WEIGHT_ONE",
+    "Accumulator",
     "Addend",
     "Branch",
     "CausalContext",
     "Chunk",
+    "ContextEntry",
     "Contribution",
     "Delta",
     "Genesis",
-    "Accumulator",
     "LogSummary",
-    "PastEntry",
     "Record",
     "RecordSet",
     "Replica",
     "Retraction",
     "SyncMessage",
     "SyncState",
-    "next_message",
-    "receive",
+    "generate_sync_message",
+    "receive_sync_message",
 ]

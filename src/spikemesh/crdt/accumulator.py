@@ -1,9 +1,11 @@
-"""The exact sum: what all visible contributions add up to, in int64, the same bits in any order on any hardware.
+"""The accumulator: an exact int64 sum of weighted deltas, bit-identical in any order and on any hardware.
 
-One coordinate of one contribution adds `weight * quantum`, |weight| <= 2**12 and |quantum| < 2**27 (a level below
-2**7, a scale mantissa below 2**4, a scale exponent of at most 16). So 2**20 contributions on one coordinate stay
-below 2**59 of the 2**63 that int64 holds: addition never wraps, hence it is associative and commutative.
-Hallberg & Adcroft 2014 (order-invariant sums of fixed-point numbers); Sapio et al. 2019 (SwitchML, integer gradients).
+A delta is a sparse vector of fixed-point values, and a contribution adds `weight * value` to each of its coordinates.
+The weight is at most 2**12. The magnitude of a value is below 2**27, because it is the product of a codebook level
+(below 2**7), a scale mantissa (below 2**4) and a power of two (at most 2**16). The sum of 2**20 contributions therefore
+stays below 2**59 and cannot overflow, so addition is associative and commutative.
+
+See Hallberg and Adcroft 2014 (order-invariant fixed-point sums) and Sapio et al. 2019 (SwitchML, integer gradients).
 """
 
 from __future__ import annotations
@@ -17,74 +19,90 @@ import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from spikemesh.coordinates import CHUNK_COORDINATES, chunk_bounds, chunk_sizes, root
+from spikemesh.coordinates import CHUNK_COORDINATES, compute_chunk_sizes, compute_merkle_root, find_chunk_bounds
 from spikemesh.crdt.records import WEIGHT_ONE
 
-QUANTUM_BITS = 27
-"""|quantum| < 2**QUANTUM_BITS."""
+FIXED_POINT_BITS = 27
+"""The magnitude of a fixed-point value in a delta is below `2**FIXED_POINT_BITS`."""
 
 MAX_CONTRIBUTIONS = 1 << 20
-"""Up to so many contributions on one coordinate the sum is proven not to wrap."""
+"""The number of contributions up to which the accumulator is guaranteed not to overflow."""
 
 
-Sums = npt.NDArray[np.int64]
+ChunkValues = npt.NDArray[np.int64]
 
 
 class Addend(Protocol):
-    """What a sum folds: an integer vector over the coordinates, below 2**QUANTUM_BITS, however it is kept."""
+    """A delta in any storage format that can be added to an accumulator.
+
+    It represents one fixed-point value per coordinate, each with a magnitude below `2**FIXED_POINT_BITS`.
+    """
 
     @property
     def num_coordinates(self) -> int: ...
 
-    def touched(self) -> Sequence[int]:
-        """The numbers of the chunks in which it may be other than zero, ascending."""
+    def touched_chunks(self) -> Sequence[int]:
+        """Return the ascending indices of the chunks in which the delta may be nonzero."""
         ...
 
-    def add(self, weight: int, before: Sequence[Sums], after: Sequence[Sums]) -> None:
-        """after = before + weight * this, in the chunks that it touches, in their order. Both may be the same array."""
+    def add_to(self, weight: int, before: Sequence[ChunkValues], after: Sequence[ChunkValues]) -> None:
+        """Write `before + weight * delta` to `after`.
+
+        Both sequences hold one array per entry of `touched_chunks()`, in that order. They may hold the same arrays.
+        """
         ...
 
 
 @dataclass(frozen=True, eq=False)
 class Delta:
-    """The plain addend: `quanta[k]` (int32) at the strictly ascending coordinates `indices[k]` (int64)."""
+    """A sparse delta in coordinate format, which is the simplest `Addend`.
+
+    Attributes:
+        num_coordinates: Length of the parameter vector.
+        indices: Strictly ascending coordinates (int64).
+        values: The fixed-point value at each index (int32).
+    """
 
     num_coordinates: int
     indices: npt.NDArray[np.int64]
-    quanta: npt.NDArray[np.int32]
+    values: npt.NDArray[np.int32]
 
     def __post_init__(self) -> None:
-        if self.indices.shape != self.quanta.shape or self.indices.ndim != 1:
-            raise ValueError(f"indices and quanta must be equally long: {self.indices.shape}, {self.quanta.shape}")
-        if self.indices.dtype != np.int64 or self.quanta.dtype != np.int32:
-            raise ValueError(f"expected int64 and int32, got {self.indices.dtype} and {self.quanta.dtype}")
+        if self.indices.shape != self.values.shape or self.indices.ndim != 1:
+            raise ValueError(
+                f"indices and values must be 1-D and equally long: {self.indices.shape}, {self.values.shape}"
+            )
+        if self.indices.dtype != np.int64 or self.values.dtype != np.int32:
+            raise ValueError(
+                f"indices and values must be int64 and int32, got {self.indices.dtype} and {self.values.dtype}"
+            )
         if not len(self.indices):
             return
         if self.indices[0] < 0 or self.indices[-1] >= self.num_coordinates:
             raise ValueError(f"coordinates must lie in 0..{self.num_coordinates - 1}")
         if not bool((np.diff(self.indices) > 0).all()):
             raise ValueError("coordinates must be strictly ascending")
-        if int(np.abs(self.quanta.astype(np.int64)).max()) >= 1 << QUANTUM_BITS:
-            raise ValueError(f"a quantum needs more than {QUANTUM_BITS} bits")
+        if int(np.abs(self.values.astype(np.int64)).max()) >= 1 << FIXED_POINT_BITS:
+            raise ValueError(f"the magnitude of a fixed-point value must fit in {FIXED_POINT_BITS} bits")
 
-    def touched(self) -> list[int]:
-        bounds = chunk_bounds(self.indices, self.num_coordinates)
-        return [int(number) for number in np.flatnonzero(bounds[:-1] < bounds[1:])]
+    def touched_chunks(self) -> list[int]:
+        bounds = find_chunk_bounds(self.indices, self.num_coordinates)
+        return [int(index) for index in np.flatnonzero(bounds[:-1] < bounds[1:])]
 
-    def add(self, weight: int, before: Sequence[Sums], after: Sequence[Sums]) -> None:
-        bounds = chunk_bounds(self.indices, self.num_coordinates)
-        for number, old, new in zip(self.touched(), before, after, strict=True):
-            part = slice(bounds[number], bounds[number + 1])
+    def add_to(self, weight: int, before: Sequence[ChunkValues], after: Sequence[ChunkValues]) -> None:
+        bounds = find_chunk_bounds(self.indices, self.num_coordinates)
+        for index, old, new in zip(self.touched_chunks(), before, after, strict=True):
+            part = slice(bounds[index], bounds[index + 1])
             if new is not old:
                 np.copyto(new, old)
-            new[self.indices[part] - number * CHUNK_COORDINATES] += self.quanta[part] * np.int64(weight)
+            new[self.indices[part] - index * CHUNK_COORDINATES] += self.values[part] * np.int64(weight)
 
 
 @dataclass(frozen=True, eq=False)
 class Chunk:
-    """The sum over up to CHUNK_COORDINATES neighbouring coordinates: int64, read-only, shared between sums."""
+    """Up to `CHUNK_COORDINATES` consecutive values of an accumulator. Read-only, so accumulators can share it."""
 
-    values: Sums
+    values: ChunkValues
 
     @cached_property
     def digest(self) -> bytes:
@@ -92,83 +110,111 @@ class Chunk:
 
     @property
     def data(self) -> memoryview:
-        """The bytes as they are stored and sent, little-endian; not a copy where the machine keeps them so too."""
+        """The little-endian bytes used for storage and transfer. No copy is made on little-endian machines."""
         return self.values.astype("<i8", copy=False).data.cast("B")
 
     def to_bytes(self) -> bytes:
         return self.data.tobytes()
 
 
-def _frozen(values: Sums) -> Chunk:
+def _freeze_chunk(values: ChunkValues) -> Chunk:
     values.flags.writeable = False
     return Chunk(values)
 
 
 @dataclass(frozen=True, eq=False)
 class Accumulator:
-    """An int64 vector over the coordinates, in chunks. A value: folding returns a new one."""
+    """An immutable int64 vector with one element per coordinate, stored in chunks."""
 
     num_coordinates: int
     chunks: tuple[Chunk, ...]
 
     @classmethod
     def zero(cls, num_coordinates: int) -> Accumulator:
-        return cls(num_coordinates, tuple(_frozen(np.zeros(size, np.int64)) for size in chunk_sizes(num_coordinates)))
+        """Create an accumulator that is zero everywhere."""
+        return cls(
+            num_coordinates,
+            tuple(_freeze_chunk(np.zeros(size, np.int64)) for size in compute_chunk_sizes(num_coordinates)),
+        )
 
     @classmethod
     def from_bytes(cls, num_coordinates: int, chunks: Iterable[bytes]) -> Accumulator:
-        """Read back what `Chunk.to_bytes` wrote, without copying it where the machine is little-endian too.
+        """Create an accumulator from the results of `Chunk.to_bytes`, without copying on little-endian machines.
 
-        `ValueError` if the sizes are not those of this layout.
+        Raises:
+            ValueError: If the chunk sizes do not match `num_coordinates`.
         """
         arrays = [np.frombuffer(data, "<i8").astype(np.int64, copy=False) for data in chunks]
-        sizes = chunk_sizes(num_coordinates).tolist()
+        sizes = compute_chunk_sizes(num_coordinates).tolist()
         if [len(a) for a in arrays] != sizes:
             raise ValueError(f"expected chunks of {sizes} coordinates, got {[len(a) for a in arrays]}")
-        return cls(num_coordinates, tuple(_frozen(a) for a in arrays))
+        return cls(num_coordinates, tuple(_freeze_chunk(a) for a in arrays))
 
-    def fold(self, terms: Iterable[tuple[Addend, int]]) -> Accumulator:
-        """Add `weight * addend` for every (addend, weight); a negative weight unfolds.
+    def accumulate(self, terms: Iterable[tuple[Addend, int]]) -> Accumulator:
+        """Return a new accumulator with `weight * addend` added for each term.
 
-        Chunks that no addend touches are shared with the new sum; the others are read once and written once.
+        Chunks that no addend touches are shared with the result instead of being copied.
+
+        Args:
+            terms: Pairs `(addend, weight)`, with the weight in units of `1 / WEIGHT_ONE`. A negative weight undoes an
+                earlier addition exactly.
+
+        Raises:
+            ValueError: If an addend has a different length, or a weight is 0 or exceeds `WEIGHT_ONE` in magnitude.
         """
-        fresh: dict[int, Sums] = {}
+        new_values: dict[int, ChunkValues] = {}
         for addend, weight in terms:
             if addend.num_coordinates != self.num_coordinates:
                 raise ValueError(
-                    f"a delta over {addend.num_coordinates} coordinates does not fit a sum over {self.num_coordinates}"
+                    f"a delta with {addend.num_coordinates} coordinates does not fit an accumulator with "
+                    f"{self.num_coordinates}"
                 )
             if not 0 < abs(weight) <= WEIGHT_ONE:
-                raise ValueError(f"a weight is 1..{WEIGHT_ONE} of 1/{WEIGHT_ONE}ths, got {weight}")
-            touched = addend.touched()
-            before = [fresh[number] if number in fresh else self.chunks[number].values for number in touched]
-            for number in touched:
-                if number not in fresh:
-                    fresh[number] = np.empty_like(self.chunks[number].values)
-            addend.add(weight, before, [fresh[number] for number in touched])
-        if not fresh:
+                raise ValueError(f"the magnitude of a weight must be in 1..{WEIGHT_ONE}, got {weight}")
+            chunk_indices = addend.touched_chunks()
+            before = [
+                new_values[index] if index in new_values else self.chunks[index].values for index in chunk_indices
+            ]
+            for index in chunk_indices:
+                if index not in new_values:
+                    new_values[index] = np.empty_like(self.chunks[index].values)
+            addend.add_to(weight, before, [new_values[index] for index in chunk_indices])
+        if not new_values:
             return self
-        chunks = tuple(_frozen(fresh[i]) if i in fresh else chunk for i, chunk in enumerate(self.chunks))
+        chunks = tuple(
+            _freeze_chunk(new_values[i]) if i in new_values else chunk for i, chunk in enumerate(self.chunks)
+        )
         return Accumulator(self.num_coordinates, chunks)
 
-    def materialize(self, theta0: npt.NDArray[np.float32], grid_exponent: int) -> npt.NDArray[np.float32]:
-        """The weights that the sum stands for: theta0 + sum * 2**grid_exponent / WEIGHT_ONE, rounded to float32.
+    def materialize(
+        self, initial_weights: npt.NDArray[np.float32], fixed_point_exponent: int
+    ) -> npt.NDArray[np.float32]:
+        """Compute the model weights, `initial_weights + accumulator * 2**fixed_point_exponent / WEIGHT_ONE`.
 
-        Every step is one IEEE double operation per coordinate, so all hardware agrees on the bits.
+        Each step is a single IEEE float64 operation, so the result is bit-identical on all hardware.
+
+        Args:
+            initial_weights: The run's initial flat parameter vector [num_coordinates].
+            fixed_point_exponent: Base-2 logarithm of the fixed-point step, from the genesis.
+
+        Returns:
+            The flat parameter vector [num_coordinates], rounded to float32.
         """
-        if theta0.shape != (self.num_coordinates,):
-            raise ValueError(f"theta0 must have {self.num_coordinates} elements, got shape {theta0.shape}")
-        unit = 2.0**grid_exponent / WEIGHT_ONE
-        theta = np.empty(self.num_coordinates, np.float32)
-        for number, chunk in enumerate(self.chunks):
-            part = slice(number * CHUNK_COORDINATES, number * CHUNK_COORDINATES + len(chunk.values))
-            theta[part] = theta0[part].astype(np.float64) + chunk.values.astype(np.float64) * unit
-        return theta
+        if initial_weights.shape != (self.num_coordinates,):
+            raise ValueError(
+                f"initial_weights must have {self.num_coordinates} elements, got shape {initial_weights.shape}"
+            )
+        scale = 2.0**fixed_point_exponent / WEIGHT_ONE
+        weights = np.empty(self.num_coordinates, np.float32)
+        for index, chunk in enumerate(self.chunks):
+            part = slice(index * CHUNK_COORDINATES, index * CHUNK_COORDINATES + len(chunk.values))
+            weights[part] = initial_weights[part].astype(np.float64) + chunk.values.astype(np.float64) * scale
+        return weights
 
     @cached_property
     def digest(self) -> bytes:
-        """32 bytes over all chunk digests: equal for equal sums."""
-        return root([chunk.digest for chunk in self.chunks])
+        """The 32-byte Merkle root of the chunk digests."""
+        return compute_merkle_root([chunk.digest for chunk in self.chunks])
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Accumulator):

@@ -1,6 +1,7 @@
-"""Causal context: which sequence numbers of which authors have been seen (a version vector with gaps).
+"""The causal context: a version vector with gaps that tracks which sequence numbers of each author were seen.
 
-Preguiça et al., "Dotted version vectors" (2010); Almeida, Shoker, Baquero, "Delta state replicated data types" (2018).
+See Preguiça et al. 2010, "Dotted version vectors", and Almeida, Shoker and Baquero 2018, "Delta state replicated data
+types".
 """
 
 from __future__ import annotations
@@ -8,43 +9,49 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from spikemesh.crdt.records import PastEntry
+from spikemesh.crdt.records import ContextEntry
 
 
 @dataclass(frozen=True)
 class CausalContext:
-    """A set of (author, seq) pairs, stored per author as a prefix 1..n and the numbers beyond it."""
+    """An immutable set of `(author, sequence number)` pairs.
+
+    For each author it stores a prefix `n`, meaning that 1..n were all seen, and the extra numbers seen after the first
+    gap.
+    """
 
     _seen: Mapping[bytes, tuple[int, frozenset[int]]] = field(default_factory=dict)
 
     @classmethod
-    def from_entries(cls, entries: Iterable[PastEntry]) -> CausalContext:
-        seen: dict[bytes, tuple[int, frozenset[int]]] = {}
+    def from_entries(cls, entries: Iterable[ContextEntry]) -> CausalContext:
+        """Create the union of `entries`, which may repeat authors and need not be canonical."""
+        by_author: dict[bytes, tuple[int, frozenset[int]]] = {}
         for entry in entries:
-            prefix, extras = seen.get(entry.author, (0, frozenset()))
+            prefix, extras = by_author.get(entry.author, (0, frozenset()))
             union = _compact(max(prefix, entry.prefix), extras | frozenset(entry.extras))
             if union != (0, frozenset()):
-                seen[entry.author] = union
-        return cls(seen)
+                by_author[entry.author] = union
+        return cls(by_author)
 
-    def entries(self) -> tuple[PastEntry, ...]:
-        """The canonical listing: authors in byte order, extras ascending."""
+    def entries(self) -> tuple[ContextEntry, ...]:
+        """Return the canonical listing, with authors in byte order and extras ascending."""
         return tuple(
-            PastEntry(author, prefix, tuple(sorted(extras)))
+            ContextEntry(author, prefix, tuple(sorted(extras)))
             for author, (prefix, extras) in sorted(self._seen.items())
             if prefix or extras
         )
 
     def prefix(self, author: bytes) -> int:
-        """The largest n such that 1..n of this author have all been seen."""
+        """Return the largest `n` such that the author's sequence numbers 1..n were all seen."""
         return self._seen.get(author, (0, frozenset()))[0]
 
-    def last(self, author: bytes) -> int:
-        """The largest sequence number seen of this author, 0 if none."""
+    def last_seq(self, author: bytes) -> int:
+        """Return the largest sequence number seen from `author`, or 0 if there is none."""
         prefix, extras = self._seen.get(author, (0, frozenset()))
         return max(extras, default=prefix)
 
     def authors(self) -> frozenset[bytes]:
+        """Return the authors with at least one sequence number."""
         return frozenset(self._seen)
 
     def __contains__(self, dot: tuple[bytes, int]) -> bool:
@@ -53,22 +60,25 @@ class CausalContext:
         return 0 < seq <= prefix or seq in extras
 
     def add(self, author: bytes, seq: int) -> CausalContext:
+        """Return a new context that also contains `(author, seq)`."""
         return self.join(CausalContext({author: _compact(0, frozenset((seq,)))}))
 
     def join(self, other: CausalContext) -> CausalContext:
-        """The union. Returns a new value; neither operand changes."""
-        seen = dict(self._seen)
+        """Return the union of both contexts, without modifying either."""
+        by_author = dict(self._seen)
         for author, (prefix, extras) in other._seen.items():
-            mine = seen.get(author)
-            seen[author] = (prefix, extras) if mine is None else _compact(max(prefix, mine[0]), extras | mine[1])
-        return CausalContext(seen)
+            existing = by_author.get(author)
+            by_author[author] = (
+                (prefix, extras) if existing is None else _compact(max(prefix, existing[0]), extras | existing[1])
+            )
+        return CausalContext(by_author)
 
     def __le__(self, other: CausalContext) -> bool:
         return self.join(other) == other
 
 
 def _compact(prefix: int, extras: frozenset[int]) -> tuple[int, frozenset[int]]:
-    """Move extras that continue the prefix into it, so that equal sets are equal values."""
+    """Extend the prefix by the extras that directly follow it, so that each set has one representation."""
     while prefix + 1 in extras:
         prefix += 1
     return prefix, frozenset(seq for seq in extras if seq > prefix)

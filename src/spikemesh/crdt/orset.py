@@ -1,13 +1,16 @@
-"""The OR-Set of contributions: records only ever arrive; which of them count follows from the records alone.
+"""The record set: an observed-remove set (OR-Set) of contributions.
 
-Shapiro et al., "A comprehensive study of convergent and commutative replicated data types" (2011), OR-Set. An
-add is a contribution, its tag is the record's id; a remove is a retraction that names the ids it has observed.
+The OR-Set is from Shapiro et al. 2011, "A comprehensive study of convergent and commutative replicated data types".
+Here an add is a contribution, tagged with its record id, and a remove is a retraction that lists such ids.
 
-Visible = a contribution that
-  * is not equivocated: its author signed no second record for the same sequence number,
-  * is not named by a retraction of its own author or of one of the run's retractors, and
-  * is not of an author who signed two retractions for one number.
-What arrives later can hide a contribution, and never bring back one that was hidden: docs/decisions/020.
+Only *visible* contributions are added to the model. A contribution is visible unless one of these holds:
+
+- Its author signed another record with the same sequence number (an *equivocation*).
+- Its author, or one of the run's retractors, retracted it.
+- Its author signed two retractions with the same sequence number.
+
+Visibility depends only on which records are in the set, not on their order of arrival. Later records can hide a
+contribution, but they do not make a hidden one visible again (decision 020).
 """
 
 from __future__ import annotations
@@ -22,100 +25,106 @@ from itertools import filterfalse
 from blake3 import blake3
 
 from spikemesh.crdt.context import CausalContext
-from spikemesh.crdt.records import Contribution, PastEntry, Record, Retraction
+from spikemesh.crdt.records import ContextEntry, Contribution, Record, Retraction
 
 Log = Mapping[int, tuple[Record, ...]]
-"""One author's records by sequence number. Two under one number prove an equivocation."""
+"""One author's records by sequence number. Two records with the same number prove an equivocation."""
 
 ID_DIGITS = 64
 BRANCH_DIGEST_BYTES = 16
 
-PROOF = 2
-"""Of the records signed for one number two are kept, retractions first, then by id: enough to prove it, a bound on what
-an equivocator can make us hold, and, being the first two of a union, the same two for everybody."""
+MAX_RECORDS_PER_SEQ = 2
+"""Two records are enough to prove an equivocation, and keeping no more limits the memory that an equivocator can
+consume. Every node keeps the same two: retractions come first, and then the smallest ids.
+"""
 
 
-Kept = tuple[Record, ...]
-"""What is kept under one number."""
+Slot = tuple[Record, ...]
+"""The records stored for one author and sequence number."""
 
 
 @dataclass(frozen=True)
-class _Standing:
-    """What follows from records."""
+class _Visibility:
+    """The visible contributions of a record set, and the state needed to update them incrementally."""
 
     visible: Mapping[bytes, Contribution] = field(default_factory=dict)
-    taken_back: Mapping[bytes, frozenset[bytes]] = field(default_factory=dict)
-    """By id of a contribution, here or not, who retracted it."""
-    barred: frozenset[bytes] = frozenset()
-    """Who signed two retractions for one number."""
+    retracted_by: Mapping[bytes, frozenset[bytes]] = field(default_factory=dict)
+    """The authors who retracted each contribution id. The contribution may not have arrived yet."""
+    banned: frozenset[bytes] = frozenset()
+    """Authors who signed two retractions with the same sequence number."""
 
-    def grown(self, steps: Iterable[tuple[Kept, Kept]], retractors: frozenset[bytes]) -> _Standing:
-        """The same after each step from what was kept under a number to what is kept now."""
-        visible, taken_back, barred = dict(self.visible), dict(self.taken_back), set(self.barred)
-        touched: set[bytes] = set()
-        for before, after in steps:
+    def apply(self, changes: Iterable[tuple[Slot, Slot]], retractors: frozenset[bytes]) -> _Visibility:
+        """Return the visibility after `changes`, each of which holds a slot's old and new records."""
+        visible, retracted_by, banned = dict(self.visible), dict(self.retracted_by), set(self.banned)
+        affected_ids: set[bytes] = set()
+        for before, after in changes:
             for record in before:
                 visible.pop(record.id, None)
             retractions = [record.body for record in after if isinstance(record.body, Retraction)]
             for retraction in retractions:
                 for target in retraction.targets:
-                    taken_back[target] = taken_back.get(target, frozenset()) | {retraction.author}
-                touched.update(retraction.targets)
+                    retracted_by[target] = retracted_by.get(target, frozenset()) | {retraction.author}
+                affected_ids.update(retraction.targets)
             if len(retractions) > 1:
-                barred.add(after[0].author)
+                banned.add(after[0].author)
             for record in after:
-                if len(after) == 1 and isinstance(record.body, Contribution) and record.author not in barred:
+                if len(after) == 1 and isinstance(record.body, Contribution) and record.author not in banned:
                     visible[record.id] = record.body
-                    touched.add(record.id)
-        for tag in touched & taken_back.keys() & visible.keys():
-            if taken_back[tag] & {visible[tag].author, *retractors}:
-                del visible[tag]
-        if barred != self.barred:
-            visible = {tag: body for tag, body in visible.items() if body.author not in barred}
-        return _Standing(visible, taken_back, frozenset(barred))
+                    affected_ids.add(record.id)
+        for record_id in affected_ids & retracted_by.keys() & visible.keys():
+            if retracted_by[record_id] & {visible[record_id].author, *retractors}:
+                del visible[record_id]
+        if banned != self.banned:
+            visible = {record_id: body for record_id, body in visible.items() if body.author not in banned}
+        return _Visibility(visible, retracted_by, frozenset(banned))
 
 
 @dataclass(frozen=True, eq=False)
 class RecordSet:
-    """A grow-only set of records and what follows from it. `retractors` may retract anybody's contributions."""
+    """An immutable, grow-only set of verified records.
+
+    Attributes:
+        retractors: Authors who may retract any contribution. Other authors may retract only their own.
+        logs: The records, by author and sequence number.
+    """
 
     retractors: frozenset[bytes] = frozenset()
     logs: Mapping[bytes, Log] = field(default_factory=dict)
 
     def insert(self, records: Iterable[Record]) -> RecordSet:
-        """A new set that also holds `records`; those it held already change nothing."""
+        """Return a set that also contains `records`, or this set itself if they add nothing."""
         logs: dict[bytes, Log] = dict(self.logs)
-        changed: dict[bytes, dict[int, tuple[Record, ...]]] = {}
-        steps: list[tuple[Kept, Kept]] = []
+        new_logs: dict[bytes, dict[int, tuple[Record, ...]]] = {}
+        changes: list[tuple[Slot, Slot]] = []
         for record in records:
-            log = changed.get(record.author, logs.get(record.author, {}))
-            held = log.get(record.seq, ())
-            kept = _kept(held, record)
-            if kept is not held:
-                if record.author not in changed:
-                    changed[record.author] = dict(log)
-                changed[record.author][record.seq] = kept
-                steps.append((held, kept))
-        if not changed:
+            log = new_logs.get(record.author, logs.get(record.author, {}))
+            slot = log.get(record.seq, ())
+            new_slot = _insert_into_slot(slot, record)
+            if new_slot is not slot:
+                if record.author not in new_logs:
+                    new_logs[record.author] = dict(log)
+                new_logs[record.author][record.seq] = new_slot
+                changes.append((slot, new_slot))
+        if not new_logs:
             return self
-        logs.update(changed)
+        logs.update(new_logs)
         result = RecordSet(self.retractors, logs)
         result.log_digests.update(self.log_digests)
-        for author in changed:
+        for author in new_logs:
             result.log_digests.pop(author, None)
-        # What is known of this set, as far as it is true of the new one: sets are large, and grow by single records.
-        known = vars(result)
-        known["_size"] = self._size + sum(len(after) - len(before) for before, after in steps)
+        # Sets are large and grow by a few records at a time, so update the cached properties instead of recomputing.
+        cache = vars(result)
+        cache["_size"] = self._size + sum(len(after) - len(before) for before, after in changes)
         if len(logs) == len(self.logs):
-            known["_authors"] = self._authors
-        if not any(self._lets_go(*step) for step in steps):
-            known["_standing"] = self._standing.grown(steps, self.retractors)
+            cache["_authors"] = self._authors
+        if not any(self._evicts_retraction(*change) for change in changes):
+            cache["_visibility"] = self._visibility.apply(changes, self.retractors)
         return result
 
     def join(self, other: RecordSet) -> RecordSet:
-        """The union. Returns a new value; neither operand changes."""
+        """Return the union of both sets, without modifying either."""
         if self.retractors != other.retractors:
-            raise ValueError("both record sets must belong to one run: their retractors differ")
+            raise ValueError("cannot join record sets of different runs: their retractors differ")
         return self.insert(other)
 
     def __iter__(self) -> Iterator[Record]:
@@ -128,10 +137,10 @@ class RecordSet:
 
     @cached_property
     def _size(self) -> int:
-        return sum(len(held) for log in self.logs.values() for held in log.values())
+        return sum(len(slot) for log in self.logs.values() for slot in log.values())
 
     def __contains__(self, record: Record) -> bool:
-        return any(held.id == record.id for held in self.logs.get(record.author, {}).get(record.seq, ()))
+        return any(other.id == record.id for other in self.logs.get(record.author, {}).get(record.seq, ()))
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, RecordSet):
@@ -146,30 +155,38 @@ class RecordSet:
 
     @cached_property
     def context(self) -> CausalContext:
-        return CausalContext.from_entries(PastEntry(author, 0, tuple(log)) for author, log in self.logs.items())
+        """The `(author, sequence number)` pairs of all records in the set."""
+        return CausalContext.from_entries(ContextEntry(author, 0, tuple(log)) for author, log in self.logs.items())
 
     @cached_property
     def equivocations(self) -> tuple[tuple[Record, ...], ...]:
-        """Groups of records that one author signed for one sequence number. Each group proves itself."""
-        return tuple(held for log in self.logs.values() for held in log.values() if len(held) > 1)
+        """The groups of records that share an author and a sequence number."""
+        return tuple(slot for log in self.logs.values() for slot in log.values() if len(slot) > 1)
 
     @property
     def visible(self) -> Mapping[bytes, Contribution]:
-        """The contributions that count, by id."""
-        return self._standing.visible
+        """The contributions that are added to the model, by record id."""
+        return self._visibility.visible
 
     @property
-    def taken_back(self) -> Mapping[bytes, frozenset[bytes]]:
-        """By id of a contribution, here or not, who retracted it. Not everybody may: see `visible`."""
-        return self._standing.taken_back
+    def retracted_by(self) -> Mapping[bytes, frozenset[bytes]]:
+        """The authors who retracted each contribution id.
+
+        This includes contributions that have not arrived yet, and retractions by authors who are not entitled to them.
+        Use `visible` to check whether a retraction took effect.
+        """
+        return self._visibility.retracted_by
 
     @cached_property
-    def _standing(self) -> _Standing:
-        steps = (((), held) for log in self.logs.values() for held in log.values())
-        return _Standing().grown(steps, self.retractors)
+    def _visibility(self) -> _Visibility:
+        changes = (((), slot) for log in self.logs.values() for slot in log.values())
+        return _Visibility().apply(changes, self.retractors)
 
-    def _lets_go(self, before: Kept, after: Kept) -> bool:
-        """A retractor's third retraction under one number took the place of one that hid others' contributions."""
+    def _evicts_retraction(self, before: Slot, after: Slot) -> bool:
+        """Return whether a slot lost a retraction by a retractor, in which case visibility must be recomputed.
+
+        This happens when a retractor signs a third retraction with the same sequence number.
+        """
         return any(
             record.author in self.retractors and isinstance(record.body, Retraction) and record not in after
             for record in before
@@ -177,25 +194,26 @@ class RecordSet:
 
     @cached_property
     def num_visible(self) -> Mapping[bytes, int]:
-        """How many of each author's contributions count."""
+        """The number of visible contributions of each author."""
         return Counter(contribution.author for contribution in self.visible.values())
 
-    def of(self, author: bytes) -> Iterator[Record]:
-        """The records of one author, in no order."""
-        return (record for held in self.logs.get(author, {}).values() for record in held)
+    def iter_records(self, author: bytes) -> Iterator[Record]:
+        """Iterate over the records of `author`, in no particular order."""
+        return (record for slot in self.logs.get(author, {}).values() for record in slot)
 
-    def newest(self, author: bytes) -> Contribution | None:
-        """Of this author's contributions that count the one with the largest number."""
+    def find_latest_contribution(self, author: bytes) -> Contribution | None:
+        """Return the author's visible contribution with the largest sequence number, if any."""
         log = self.logs.get(author, {})
-        held = (record for seq in sorted(log, reverse=True) for record in log[seq])
-        return next((self.visible[record.id] for record in held if record.id in self.visible), None)
+        records = (record for seq in sorted(log, reverse=True) for record in log[seq])
+        return next((self.visible[record.id] for record in records if record.id in self.visible), None)
 
     @cached_property
     def log_digests(self) -> dict[bytes, bytes]:
-        """Per author, the hash of its records' ids in sequence order. Filled as it is asked for."""
+        """The cache of `log_digest`, by author."""
         return {}
 
     def log_digest(self, author: bytes) -> bytes:
+        """Return the hash of the author's record ids in sequence order."""
         digest = self.log_digests.get(author)
         if digest is None:
             log = self.logs[author]
@@ -203,36 +221,36 @@ class RecordSet:
             digest = self.log_digests[author] = blake3(ids).digest()
         return digest
 
-    def last(self, author: bytes) -> int:
-        """The largest sequence number of this author's records, 0 if there are none."""
+    def last_seq(self, author: bytes) -> int:
+        """Return the largest sequence number of `author`, or 0 if there is none."""
         return max(self.logs.get(author, {}), default=0)
 
-    def coverage(self, author: bytes) -> PastEntry:
-        """Which sequence numbers of this author, who must have some, are here."""
-        (entry,) = CausalContext.from_entries([PastEntry(author, 0, tuple(self.logs[author]))]).entries()
+    def coverage(self, author: bytes) -> ContextEntry:
+        """Return the sequence numbers stored for `author`, who must have at least one record."""
+        (entry,) = CausalContext.from_entries([ContextEntry(author, 0, tuple(self.logs[author]))]).entries()
         return entry
 
     def authors(self, prefix: str = "") -> list[bytes]:
-        """In byte order, those whose ids begin with these hex digits."""
+        """Return the authors whose hexadecimal ids start with `prefix`, in byte order."""
         start = bisect_left(self._authors, bytes.fromhex(prefix.ljust(ID_DIGITS, "0")))
         if start == len(self._authors) or not self._authors[start].hex().startswith(prefix):
-            return []  # as for most parts of which a peer can tell
+            return []  # Fast path: most prefixes that a peer can send match no author.
         return self._authors[start : bisect_right(self._authors, bytes.fromhex(prefix.ljust(ID_DIGITS, "f")), start)]
 
     def branch_digest(self, prefix: str) -> bytes:
-        """16 bytes that are equal for equal records of the authors whose ids begin with these hex digits.
+        """Return a 16-byte digest of the records of all authors whose hexadecimal ids start with `prefix`.
 
-        Whoever makes two parts with one digest, about 2**64 hashes of work, hides a difference from one comparison.
+        Finding a collision takes about 2**64 hashes, and it would hide a difference from only one comparison.
         """
         digest = self._branch_digests.get(prefix)
         if digest is None:
-            digest = self._branch_digests[prefix] = self._hash(self.authors(prefix))[:BRANCH_DIGEST_BYTES]
+            digest = self._branch_digests[prefix] = self._hash_authors(self.authors(prefix))[:BRANCH_DIGEST_BYTES]
         return digest
 
     @cached_property
     def digest(self) -> bytes:
-        """32 bytes that are equal for equal sets of records."""
-        return self._hash(self._authors)
+        """The 32-byte digest of all records. Equal sets have equal digests."""
+        return self._hash_authors(self._authors)
 
     @cached_property
     def _authors(self) -> list[bytes]:
@@ -242,23 +260,25 @@ class RecordSet:
     def _branch_digests(self) -> dict[str, bytes]:
         return {}
 
-    def _hash(self, authors: list[bytes]) -> bytes:
-        known = self.log_digests
+    def _hash_authors(self, authors: list[bytes]) -> bytes:
+        cache = self.log_digests
         return blake3(
-            b"".join([author + (known.get(author) or self.log_digest(author)) for author in authors])
+            b"".join([author + (cache.get(author) or self.log_digest(author)) for author in authors])
         ).digest()
 
 
-def difference(before: Mapping[bytes, object], after: Mapping[bytes, object]) -> tuple[list[bytes], list[bytes]]:
-    """The keys that only `after` has, and those that only `before` has. Fast where both are large and nearly equal."""
-    arrived = [*filterfalse(before.__contains__, after)]
-    gone = [] if len(before) + len(arrived) == len(after) else [*filterfalse(after.__contains__, before)]
-    return arrived, gone
+def diff_keys(before: Mapping[bytes, object], after: Mapping[bytes, object]) -> tuple[list[bytes], list[bytes]]:
+    """Return the added and the removed keys. This is fast for large mappings that are nearly equal."""
+    added_keys = [*filterfalse(before.__contains__, after)]
+    removed_keys = [] if len(before) + len(added_keys) == len(after) else [*filterfalse(after.__contains__, before)]
+    return added_keys, removed_keys
 
 
-def _kept(held: tuple[Record, ...], record: Record) -> tuple[Record, ...]:
-    """`held` itself if the record adds nothing, else what is now kept under its number."""
-    if any(other.id == record.id for other in held):
-        return held
-    kept = tuple(sorted((*held, record), key=lambda r: (isinstance(r.body, Contribution), r.id)))[:PROOF]
-    return held if record not in kept else kept
+def _insert_into_slot(slot: tuple[Record, ...], record: Record) -> tuple[Record, ...]:
+    """Return the slot with `record` inserted, or the same slot object if the record is not kept or not new."""
+    if any(other.id == record.id for other in slot):
+        return slot
+    new_slot = tuple(sorted((*slot, record), key=lambda r: (isinstance(r.body, Contribution), r.id)))[
+        :MAX_RECORDS_PER_SEQ
+    ]
+    return slot if record not in new_slot else new_slot

@@ -1,6 +1,7 @@
-"""The immutable records of a run: its genesis, contributions to its sum, and retractions of them.
+"""The immutable data of a run: its genesis, and the records (contributions and retractions) that authors sign.
 
-These are values only. `spikemesh.codec` gives each of them one canonical encoding, signs it and derives its id.
+An *author* is an Ed25519 public key. Each author numbers its records consecutively with a sequence number, `seq`. This
+module defines only the types. `spikemesh.codec` encodes, signs and validates them.
 """
 
 from __future__ import annotations
@@ -13,25 +14,38 @@ import msgspec
 from spikemesh.coordinates import TensorSpec
 
 WEIGHT_ONE = 4096
-"""A contribution's weight is an integer number of 1/4096ths; this is 1.0, the largest weight allowed."""
+"""The integer that represents a contribution weight of 1.0, which is the largest allowed."""
 
 MAX_SEQ = 1 << 20
-"""Sequence numbers of one author run from 1 to this."""
+"""The largest sequence number. Each author starts at 1."""
 
 Scalar = bool | int | float | str
 
 
 FORMAT = 3
-"""Of a run: its records, deltas, sums and genesis. A run keeps the one that it began with."""
+"""The format version of records, deltas, accumulators and the genesis. It never changes during a run."""
 
 
 class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The immutable description of a run. `run_id` is the hash of its canonical bytes.
+    """The immutable description of a run. The hash of its canonical encoding is the run id.
 
-    `family`, `model` and `recipe` are read by the training side alone. `rules` are what every node must check alike,
-    beside what the format says: bounds, who may take part, which further records there are. The run's coordinates
-    0..A-1 are the tensors' coordinates one after the other, in the order given here, which is name order. A sum of
-    integers `n` stands for the weights `theta0 + n * 2**grid_exponent / WEIGHT_ONE`.
+    Only training code interprets `family`, `model`, `train` and `outer`.
+
+    Attributes:
+        format: The run's format version.
+        name: A human-readable name.
+        founder: Public key of the run's creator.
+        family: Name of the model family.
+        model: The model configuration.
+        train: The configuration of local training.
+        outer: The configuration of the outer optimizer.
+        rules: Additional validation rules that every node must enforce, such as bounds, membership or further record
+            types.
+        tensors: The tensor table, sorted by name. The flat parameter vector concatenates the tensors in this order.
+        init_hash: BLAKE3 hash of the initial weights file.
+        init_bytes: Size of that file.
+        fixed_point_exponent: Base-2 logarithm of the fixed-point step. An accumulator value `n` changes the initial
+            weight by `n * 2**fixed_point_exponent / WEIGHT_ONE`.
     """
 
     format: int = FORMAT
@@ -39,22 +53,27 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     founder: bytes
     family: str
     model: dict[str, Scalar]
-    recipe: dict[str, Scalar]
+    train: dict[str, Scalar]
+    outer: dict[str, Scalar]
     rules: dict[str, Scalar] = {}
     tensors: tuple[TensorSpec, ...]
     init_hash: bytes
     init_bytes: int
-    grid_exponent: int = -26
+    fixed_point_exponent: int = -26
 
     @property
     def num_coordinates(self) -> int:
+        """The length of the flat parameter vector, which is the number of trainable parameters."""
         return sum(spec.num_coordinates for spec in self.tensors)
 
 
-class PastEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What a causal context holds of one author: sequence numbers 1..prefix, and the `extras` beyond prefix + 1.
+class ContextEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """One author's part of a causal context.
 
-    `extras` ascend.
+    Attributes:
+        author: The author's public key.
+        prefix: All sequence numbers from 1 to this one were seen.
+        extras: Further sequence numbers that were seen, in ascending order and greater than `prefix + 1`.
     """
 
     author: bytes
@@ -62,24 +81,34 @@ class PastEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     extras: tuple[int, ...] = ()
 
     def covers(self, seq: int) -> bool:
+        """Return whether the sequence number `seq` was seen."""
         if seq <= self.prefix:
             return seq > 0
-        place = bisect_left(self.extras, seq)
-        return place < len(self.extras) and self.extras[place] == seq
+        index = bisect_left(self.extras, seq)
+        return index < len(self.extras) and self.extras[index] == seq
 
 
 class Contribution(msgspec.Struct, frozen=True, kw_only=True, tag="contribution", forbid_unknown_fields=True):
-    """One author's addition to the sum: `weight` times the delta whose bytes hash to `delta_hash`.
+    """A record body that adds a weighted delta to the accumulator.
 
-    `past` is the author's causal context when it was made; it decides nothing in the merge, and lets every
-    verifier apply the same rule to the same evidence. Nor does `round`, the one of the run's rounds that it ends, from
-    1: newcomers learn from it how far the run is.
+    Attributes:
+        run_id: Hash of the run's genesis.
+        author: Public key of the signer.
+        seq: The author's sequence number for this record.
+        past: The author's causal context when it signed. It does not affect merging, but it gives every verifier the
+            same evidence of what the author had seen.
+        round: The training round that this contribution completes, counted from 1. It does not affect merging, but
+            joining nodes use it to find the run's progress.
+        weight: Multiplier of the delta, in units of `1 / WEIGHT_ONE`.
+        delta_hash: BLAKE3 hash of the encoded delta, which is transferred separately.
+        delta_bytes: Size of the encoded delta.
+        num_tokens: Number of tokens that the author trained on to produce the delta.
     """
 
     run_id: bytes
     author: bytes
     seq: int
-    past: tuple[PastEntry, ...]
+    past: tuple[ContextEntry, ...]
     round: int
     weight: int
     delta_hash: bytes
@@ -88,12 +117,15 @@ class Contribution(msgspec.Struct, frozen=True, kw_only=True, tag="contribution"
 
 
 class Retraction(msgspec.Struct, frozen=True, kw_only=True, tag="retraction", forbid_unknown_fields=True):
-    """The observed-remove: the contributions named by `targets` count no more."""
+    """A record body that removes contributions from the accumulator (the remove operation of the OR-Set).
+
+    `targets` holds the record ids of these contributions. The other fields are those of `Contribution`.
+    """
 
     run_id: bytes
     author: bytes
     seq: int
-    past: tuple[PastEntry, ...]
+    past: tuple[ContextEntry, ...]
     targets: tuple[bytes, ...]
 
 
@@ -102,7 +134,13 @@ Body = Contribution | Retraction
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A verified record: its id (BLAKE3 of the signed bytes that travel), the body, and these bytes."""
+    """A signed record that has been verified.
+
+    Attributes:
+        id: BLAKE3 hash of `wire`.
+        body: The decoded contribution or retraction.
+        wire: The signature and the encoded body, as they are sent and stored.
+    """
 
     id: bytes
     body: Body

@@ -1,4 +1,4 @@
-"""A replica: the records a node knows and the integer sum that follows from them. `join` is its whole merge."""
+"""The replica: one node's copy of the shared state, consisting of a record set and its accumulator."""
 
 from __future__ import annotations
 
@@ -6,90 +6,113 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain
 
-from spikemesh.crdt.accumulator import MAX_CONTRIBUTIONS, Addend, Accumulator
-from spikemesh.crdt.orset import RecordSet, difference
+from spikemesh.crdt.accumulator import MAX_CONTRIBUTIONS, Accumulator, Addend
+from spikemesh.crdt.orset import RecordSet, diff_keys
 from spikemesh.crdt.records import Contribution, Record
-from spikemesh.errors import SumFull
+from spikemesh.errors import AccumulatorFull
 
-Deltas = Callable[[Contribution], Addend]
-"""Where the delta of a contribution is read from; it must be the one whose bytes hash to `delta_hash`."""
+DeltaLoader = Callable[[Contribution], Addend]
+"""A function that loads a contribution's delta. The caller must have verified it against `delta_hash`."""
 
 
 @dataclass(frozen=True)
 class Replica:
-    """`sum` is always exactly the weighted sum of the visible contributions of `records`."""
+    """An immutable record set, together with the weighted sum of its visible contributions.
+
+    Every method preserves the invariant that `accumulator` is exactly that sum.
+    """
 
     records: RecordSet
-    sum: Accumulator
+    accumulator: Accumulator
 
     @classmethod
     def empty(cls, num_coordinates: int, retractors: frozenset[bytes] = frozenset()) -> Replica:
+        """Create a replica without records."""
         return cls(RecordSet(retractors), Accumulator.zero(num_coordinates))
 
     @classmethod
     def restore(
         cls,
         records: RecordSet,
-        saved: Accumulator,
-        counted: frozenset[bytes],
-        deltas: Deltas,
-        known: Iterable[Record] = (),
+        accumulator: Accumulator,
+        accumulated_ids: frozenset[bytes],
+        load_delta: DeltaLoader,
+        history: Iterable[Record] = (),
     ) -> Replica:
-        """The replica of `records`, from an earlier sum that stands for the contributions with the ids `counted`.
+        """Rebuild a replica from its records and an accumulator that was saved earlier.
 
-        `known` is every record that was ever inserted: one that the sum counts may have left the set since, when two
-        others with smaller ids came to prove that its number is equivocated.
+        Args:
+            records: The current record set.
+            accumulator: The saved accumulator, which may be older than `records`.
+            accumulated_ids: Record ids of the contributions in the saved accumulator.
+            load_delta: Loads the deltas that must be added or subtracted.
+            history: Every record that was ever inserted. An accumulated contribution can be missing from `records`,
+                because a set keeps only two records per sequence number when an author equivocates.
+
+        Raises:
+            ValueError: If an accumulated contribution is in neither `records` nor `history`.
         """
-        everything = chain(records, known)
-        before = {r.id: r.body for r in everything if r.id in counted and isinstance(r.body, Contribution)}
-        if len(before) != len(counted):
-            raise ValueError(f"the sum counts {len(counted) - len(before)} contributions that are not in the records")
-        return cls(records, saved.fold(_terms(before, records.visible, deltas)))
-
-    def insert(self, records: Iterable[Record], deltas: Deltas) -> Replica:
-        """A new replica that also knows `records`."""
-        return self.grown(self.records.insert(records), deltas)
-
-    def join(self, other: Replica, deltas: Deltas) -> Replica:
-        """Least upper bound of both. Returns a new value; neither operand changes.
-
-        It starts from the sum that is nearer to the result, so adopting a peer's snapshot folds only what the
-        snapshot lacks, however many contributions it stands for. The sum is exact: both starts give the same bits.
-        """
-        if self.sum.num_coordinates != other.sum.num_coordinates:
+        all_records = chain(records, history)
+        before = {r.id: r.body for r in all_records if r.id in accumulated_ids and isinstance(r.body, Contribution)}
+        if len(before) != len(accumulated_ids):
             raise ValueError(
-                "both replicas must belong to one run: one sum is over "
-                f"{self.sum.num_coordinates} coordinates, the other over {other.sum.num_coordinates}"
+                f"the accumulator has {len(accumulated_ids) - len(before)} contributions that are not in the records"
+            )
+        return cls(records, accumulator.accumulate(_iter_terms(before, records.visible, load_delta)))
+
+    def insert(self, records: Iterable[Record], load_delta: DeltaLoader) -> Replica:
+        """Return a replica that also contains `records`, with the accumulator updated to match."""
+        return self.advance_to(self.records.insert(records), load_delta)
+
+    def join(self, other: Replica, load_delta: DeltaLoader) -> Replica:
+        """Merge two replicas into their least upper bound, without modifying either.
+
+        The merge starts from whichever accumulator is closer to the result. Joining a peer's snapshot therefore loads
+        only the deltas that the snapshot lacks. The arithmetic is exact, so the starting point does not affect the
+        result.
+
+        Raises:
+            ValueError: If the replicas belong to different runs.
+        """
+        if self.accumulator.num_coordinates != other.accumulator.num_coordinates:
+            raise ValueError(
+                "cannot join replicas of different runs: their accumulators have "
+                f"{self.accumulator.num_coordinates} and {other.accumulator.num_coordinates} coordinates"
             )
         records = self.records.join(other.records)
-        nearer = min((self, other), key=lambda side: _distance(side.records.visible, records.visible))
-        return nearer.grown(records, deltas)
+        closest = min((self, other), key=lambda side: _count_differences(side.records.visible, records.visible))
+        return closest.advance_to(records, load_delta)
 
-    def grown(self, records: RecordSet, deltas: Deltas) -> Replica:
-        """The replica of `records`, a set that holds this one's, from this one's sum and the deltas that it lacks.
+    def advance_to(self, records: RecordSet, load_delta: DeltaLoader) -> Replica:
+        """Return the replica for `records`, which must be a superset of this replica's records.
 
-        `SumFull` if more would count than a sum can hold.
+        Only the deltas of contributions whose visibility changed are loaded.
+
+        Raises:
+            AccumulatorFull: If more than `MAX_CONTRIBUTIONS` contributions would be visible.
         """
         if records is self.records:
             return self
         if len(records.visible) > MAX_CONTRIBUTIONS:
-            raise SumFull(
-                f"This run's sum holds {MAX_CONTRIBUTIONS} contributions and can hold no more. What it learned stays. "
-                "To go on, make a new run that starts from its model."
+            raise AccumulatorFull(
+                f"This run has reached its limit of {MAX_CONTRIBUTIONS} contributions. The trained model is intact. "
+                "To continue training, create a new run that starts from this model."
             )
-        return Replica(records, self.sum.fold(_terms(self.records.visible, records.visible, deltas)))
+        return Replica(
+            records, self.accumulator.accumulate(_iter_terms(self.records.visible, records.visible, load_delta))
+        )
 
 
-def _terms(
-    before: Mapping[bytes, Contribution], after: Mapping[bytes, Contribution], deltas: Deltas
+def _iter_terms(
+    before: Mapping[bytes, Contribution], after: Mapping[bytes, Contribution], load_delta: DeltaLoader
 ) -> Iterator[tuple[Addend, int]]:
-    """What leads from the sum over `before` to the sum over `after`: arrivals added, removals taken back."""
-    arrived, gone = difference(before, after)
-    for tag in arrived:
-        yield deltas(after[tag]), after[tag].weight
-    for tag in gone:
-        yield deltas(before[tag]), -before[tag].weight
+    """Yield the `(delta, weight)` terms that turn the sum over `before` into the sum over `after`."""
+    added_ids, removed_ids = diff_keys(before, after)
+    for record_id in added_ids:
+        yield load_delta(after[record_id]), after[record_id].weight
+    for record_id in removed_ids:
+        yield load_delta(before[record_id]), -before[record_id].weight
 
 
-def _distance(before: Mapping[bytes, Contribution], after: Mapping[bytes, Contribution]) -> int:
-    return sum(map(len, difference(before, after)))
+def _count_differences(before: Mapping[bytes, Contribution], after: Mapping[bytes, Contribution]) -> int:
+    return sum(map(len, diff_keys(before, after)))

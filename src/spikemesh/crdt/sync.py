@@ -1,34 +1,38 @@
-"""Keeping two nodes' record sets equal: *make the next message*, *take a message*, over a state per peer.
+"""The protocol that reconciles the record sets of two nodes.
 
-Nothing here touches a network; whoever owns one carries the messages. Both sides silent = nothing more to say.
+A node keeps one `SyncState` per peer. It calls `generate_sync_message` to get the next message for that peer, and
+`receive_sync_message` for each message from it. The exchange is over when neither side generates a message. The caller
+transports the messages, and this module does no I/O.
 
-Comparing everything, at a cost that grows with the difference and with the logarithm of the number of authors:
+A *summary* lists the sequence numbers that a node has from one author, with a hash of those records. A *branch* is a
+node of a Merkle tree over author ids (Merkle 1987), which is computed on demand. Each subtree covers the authors whose
+ids start with one hexadecimal *prefix*.
 
-    A                                   B
-    digests, "compare"     ------->     differ, so A must know what B has
-                           <-------     its outline: a branch with 16 digests of parts of the authors' ids
-    outlines of the parts  ------->     and so on, until a part has few authors: then a row for each of them
-    that differ
-                           <-------     rows where the two differ
-    records B lacks, rows  ------->     takes them, knows what A has of these authors
-                           <-------     records A lacks
-    (silent)                            (silent)
+There are two kinds of exchange (Demers et al. 1987). A comparison (anti-entropy) finds all differences. Its cost grows
+with the size of the difference and with the logarithm of the number of authors:
 
-Spreading news, at a cost that does not depend on the number of authors:
+    A                                            B
+    digests, restart="compare"      ------->     finds that the digests differ
+                                    <-------     root branch, with 16 subtree digests
+    branches of differing subtrees  ------->     (repeats until a subtree is small enough to send as summaries)
+                                    <-------     summaries
+    records that B lacks, summaries ------->
+                                    <-------     records that A lacks
 
-    digests, "news", rows  ------->     lacks some of it
-                           <-------     its own rows of these authors
-    records B lacks        ------->
+An announcement (rumor spreading) covers only the authors of new records, so its cost does not depend on the total
+number of authors:
 
-When the peer's row is known, new records go out at once, without a question. An author whose coverage is equal and
-whose hash differs has equivocated; its records are sent again, which is how both proofs reach everybody.
+    summaries, restart="announce"   ------->     finds that it lacks some records
+                                    <-------     its own summaries of these authors
+    records that B lacks            ------->
 
-A record goes out once: that the peer's row does not show it yet may only mean that its delta is still being fetched.
-What got lost is repaired by starting over: a node may do so at any time, and says so, which tells the peer to forget
-what was said before.
+Once the peer's summary of an author is known, new records of that author are sent immediately. If two summaries have
+the same sequence numbers but different hashes, the author has equivocated. All of its records are then sent, so that
+both conflicting records reach every node.
 
-The outline is a Merkle tree over the authors' ids, computed when it is needed; Merkle 1987, and Demers et al. 1987 for
-the two ways of spreading.
+Each record is sent only once per exchange, because a record can be missing from the peer's summary while the peer is
+still fetching its delta. Lost messages are repaired by restarting the exchange with a fresh `SyncState`, which either
+side may do at any time.
 """
 
 from __future__ import annotations
@@ -41,226 +45,261 @@ from typing import Literal
 import msgspec
 
 from spikemesh.crdt.orset import RecordSet
-from spikemesh.crdt.records import PastEntry, Record
+from spikemesh.crdt.records import ContextEntry, Record
 from spikemesh.crdt.replica import Replica
 
 MAX_RECORDS_BYTES = 512 * 1024
-"""Records in one message stay below this; the rest follow in the next one."""
+"""Maximum total size of the records in one message. The remaining records follow in the next message."""
 
 LEAF_AUTHORS = 32
-"""A part with at most so many authors is told row by row."""
+"""A subtree with at most this many authors is sent as summaries instead of a branch."""
 
-MAX_ROWS = 4096
+MAX_SUMMARIES = 4096
+"""Maximum number of individually selected summaries per message. The rest follow in the next message."""
 MAX_BRANCHES = 256
-"""Of one message. Rows beyond that follow in the next one, branches in the next comparison."""
+"""Maximum number of subtrees per message. The rest are handled by the next comparison."""
 
 MAX_EXTRAS = 1 << 16
-"""Numbers beyond a gap that one message tells. What is left out costs records that are sent again."""
+"""Maximum number of `ContextEntry.extras` per message. Omitting some only causes records to be resent."""
 
-MAX_KEPT = 1 << 14
-"""Rows, parts and numbers beyond a gap that are remembered of one peer. What it says beyond that takes the place of
-what it said before: the exchange gets longer, and ends as well."""
+MAX_STATE_ENTRIES = 1 << 14
+"""Maximum number of summaries, prefixes and extras stored per peer. Beyond this limit, the latest message replaces
+the stored ones. The exchange then takes longer, but it still terminates.
+"""
 
 HEX_DIGITS = "0123456789abcdef"
 EMPTY_DIGEST = RecordSet().digest
 
 
 class LogSummary(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A row: which sequence numbers a node has of one author, and the hash of those records' ids in order."""
+    """The sequence numbers that a node has from one author, and the hash of those records' ids in order."""
 
-    coverage: PastEntry
+    coverage: ContextEntry
     digest: bytes
 
 
 class Branch(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What a node has of the authors whose ids begin with the hex digits `prefix`, by their next digit."""
+    """The digests of the 16 subtrees below the hexadecimal author id prefix `prefix`, one per next digit."""
 
     prefix: str
     digests: tuple[bytes, ...]
 
 
 class SyncMessage(msgspec.Struct, frozen=True, kw_only=True, tag="sync", forbid_unknown_fields=True):
-    """`records` are signed record bytes.
+    """One message of the sync protocol.
 
-    `start`: the sender starts over, take nothing for said. "compare" asks for the receiver's outline, "news" does not.
-    `sum_digest` is None where the sender does not hold all of the sum. `table` has rows; of the authors whose ids begin
-    with one of the hex strings in `complete` there are no other rows.
+    Attributes:
+        set_digest: Digest of the sender's record set.
+        accumulator_digest: Digest of the sender's accumulator, or None if it holds only part of the accumulator.
+        restart: If set, the sender has started a new exchange, and the receiver must reset its state. "compare"
+            requests the receiver's Merkle tree, and "announce" does not.
+        summaries: The sender's summaries of some authors.
+        complete_prefixes: Author id prefixes that `summaries` covers completely. The sender has no records from any
+            other author with such a prefix.
+        branches: Nodes of the sender's Merkle tree.
+        records: Signed records in their wire encoding.
     """
 
     set_digest: bytes
-    sum_digest: bytes | None = None
-    start: Literal["compare", "news"] | None = None
-    table: tuple[LogSummary, ...] = ()
-    complete: tuple[str, ...] = ()
+    accumulator_digest: bytes | None = None
+    restart: Literal["compare", "announce"] | None = None
+    summaries: tuple[LogSummary, ...] = ()
+    complete_prefixes: tuple[str, ...] = ()
     branches: tuple[Branch, ...] = ()
     records: tuple[bytes, ...] = ()
 
 
 @dataclass(frozen=True)
 class SyncState:
-    """What this node believes of one peer. A fresh one is always safe: it only costs a longer exchange."""
+    """The state of the exchange with one peer. Resetting it is always safe and only lengthens the exchange."""
 
     their_digest: bytes | None = None
-    rows: Mapping[bytes, LogSummary] = field(default_factory=dict)
-    complete: frozenset[str] = frozenset()
-    branches: tuple[Branch, ...] = ()
-    told_digest: bytes | None = None
-    told: Mapping[bytes, bytes | None] = field(default_factory=dict)
-    """The digest of each row as the peer was told it."""
-    outlined: bytes | None = None
-    """The digest of the own records at which the peer was told their outline."""
-    answering: bool = False
-    """The peer started over, so that it need not be told to."""
-    narrow: bool = False
-    """This is about news, and nothing else is compared."""
-    sent: frozenset[bytes] = frozenset()
+    """The `set_digest` of the peer's latest message."""
+    their_summaries: Mapping[bytes, LogSummary] = field(default_factory=dict)
+    their_complete_prefixes: frozenset[str] = frozenset()
+    their_branches: tuple[Branch, ...] = ()
+    """Branches from the peer that have not been answered yet."""
+    sent_set_digest: bytes | None = None
+    """The `set_digest` of our latest message."""
+    sent_log_digests: Mapping[bytes, bytes | None] = field(default_factory=dict)
+    """The digest in the last summary that we sent for each author, or None if we had no records."""
+    digest_at_root_sent: bytes | None = None
+    """Our set digest at the time when we last sent the root of our Merkle tree."""
+    is_responder: bool = False
+    """Whether the peer started this exchange, so that our messages need no `restart`."""
+    announce_only: bool = False
+    """Whether this exchange is an announcement, which skips the Merkle tree comparison."""
+    sent_record_ids: frozenset[bytes] = frozenset()
 
 
-def next_message(
-    replica: Replica, state: SyncState, news: Collection[bytes] = ()
+def generate_sync_message(
+    replica: Replica, state: SyncState, updated_authors: Collection[bytes] = ()
 ) -> tuple[SyncState, SyncMessage | None]:
-    """The message this peer should get now, or None when there is nothing to say.
+    """Generate the next message for a peer.
 
-    With `news`, authors of new records, an exchange starts with what is known of these and compares nothing else.
+    Args:
+        replica: The local replica.
+        state: The state of the exchange with this peer.
+        updated_authors: Authors with new records. If given, a new exchange starts as an announcement of these authors
+            instead of a full comparison.
+
+    Returns:
+        The new state, and the message to send or None if there is nothing to send.
     """
     records, digest = replica.records, replica.records.digest
-    outgoing = tuple(_bounded(_lacking(records, state)))
-    starting = not state.answering and (state.told_digest is None or state.their_digest is None)
-    told = _Told(records)
+    outgoing = tuple(_limit_total_bytes(_find_missing_records(records, state)))
+    is_restart = not state.is_responder and (state.sent_set_digest is None or state.their_digest is None)
+    builder = _MessageBuilder(records)
     if state.their_digest != digest:
-        if not starting:
-            for prefix in islice(_differing(records, state.branches), MAX_BRANCHES):
-                told.outline(prefix)
-        for author in islice(_worth_telling(records, state, news, starting), MAX_ROWS):
-            told.row(author)
-        if not (starting or state.narrow or told or outgoing or state.outlined == digest):
-            told.outline("")
-            state = replace(state, outlined=digest)
-    if not outgoing and not told and state.told_digest == digest:
+        if not is_restart:
+            for prefix in islice(_find_differing_prefixes(records, state.their_branches), MAX_BRANCHES):
+                builder.add_subtree(prefix)
+        for author in islice(_find_authors_to_summarize(records, state, updated_authors, is_restart), MAX_SUMMARIES):
+            builder.add_summary(author)
+        if not (is_restart or state.announce_only or builder or outgoing or state.digest_at_root_sent == digest):
+            builder.add_subtree("")
+            state = replace(state, digest_at_root_sent=digest)
+    if not outgoing and not builder and state.sent_set_digest == digest:
         return state, None
     message = SyncMessage(
         set_digest=digest,
-        sum_digest=replica.sum.digest,
-        start=None if not starting else "news" if news else "compare",
-        table=tuple(told.rows[author] for author in sorted(told.rows)),
-        complete=tuple(told.complete),
-        branches=tuple(told.branches),
+        accumulator_digest=replica.accumulator.digest,
+        restart=None if not is_restart else "announce" if updated_authors else "compare",
+        summaries=tuple(builder.summaries[author] for author in sorted(builder.summaries)),
+        complete_prefixes=tuple(builder.complete_prefixes),
+        branches=tuple(builder.branches),
         records=tuple(record.wire for record in outgoing),
     )
     state = replace(
         state,
-        branches=(),
-        narrow=state.narrow or (starting and bool(news)),
-        told_digest=digest,
-        told={**state.told, **told.digests},
-        sent=state.sent | {record.id for record in outgoing},
+        their_branches=(),
+        announce_only=state.announce_only or (is_restart and bool(updated_authors)),
+        sent_set_digest=digest,
+        sent_log_digests={**state.sent_log_digests, **builder.log_digests},
+        sent_record_ids=state.sent_record_ids | {record.id for record in outgoing},
     )
     return state, message
 
 
-def receive(state: SyncState, message: SyncMessage) -> SyncState:
-    """The state after this message. Its records are the caller's to verify and to insert."""
-    if message.start is not None:
-        state = SyncState(answering=True, narrow=message.start == "news")
-    complete, rows = state.complete.union(message.complete), dict(state.rows)
+def receive_sync_message(state: SyncState, message: SyncMessage) -> SyncState:
+    """Return the state of the exchange after receiving `message`.
+
+    The caller is responsible for verifying `message.records` and inserting them into its replica.
+    """
+    if message.restart is not None:
+        state = SyncState(is_responder=True, announce_only=message.restart == "announce")
+    prefixes, summaries = state.their_complete_prefixes.union(message.complete_prefixes), dict(state.their_summaries)
     if message.set_digest == EMPTY_DIGEST:
-        complete, rows = frozenset(("",)), {}
-    elif message.complete:
-        rows = _outside(rows, message.complete)
-    told = {row.coverage.author: row for row in message.table}
-    rows.update(told)
-    if len(state.told) + len(complete) + sum(1 + len(row.coverage.extras) for row in rows.values()) > MAX_KEPT:
-        state, complete, rows = replace(state, told={}), frozenset(message.complete), told
+        prefixes, summaries = frozenset(("",)), {}
+    elif message.complete_prefixes:
+        summaries = _drop_prefixes(summaries, message.complete_prefixes)
+    new_summaries = {summary.coverage.author: summary for summary in message.summaries}
+    summaries.update(new_summaries)
+    num_summary_entries = sum(1 + len(summary.coverage.extras) for summary in summaries.values())
+    if len(state.sent_log_digests) + len(prefixes) + num_summary_entries > MAX_STATE_ENTRIES:
+        state = replace(state, sent_log_digests={})
+        prefixes, summaries = frozenset(message.complete_prefixes), new_summaries
     return replace(
-        state, their_digest=message.set_digest, rows=rows, complete=complete, branches=message.branches[:MAX_BRANCHES]
+        state,
+        their_digest=message.set_digest,
+        their_summaries=summaries,
+        their_complete_prefixes=prefixes,
+        their_branches=message.branches[:MAX_BRANCHES],
     )
 
 
-def _outside(rows: Mapping[bytes, LogSummary], parts: Collection[str]) -> dict[bytes, LogSummary]:
-    """The rows of authors whose ids begin with none of the hex strings `parts`, however many these are."""
-    known, lengths = frozenset(parts), {len(part) for part in parts}
-    names = ((author, author.hex()) for author in rows)
-    return {author: rows[author] for author, name in names if not any(name[:n] in known for n in lengths)}
+def _drop_prefixes(summaries: Mapping[bytes, LogSummary], prefixes: Collection[str]) -> dict[bytes, LogSummary]:
+    """Return the summaries of authors who match none of `prefixes`, without testing each prefix in turn."""
+    prefix_set, lengths = frozenset(prefixes), {len(prefix) for prefix in prefixes}
+    hex_ids = ((author, author.hex()) for author in summaries)
+    return {
+        author: summaries[author] for author, hex_id in hex_ids if not any(hex_id[:n] in prefix_set for n in lengths)
+    }
 
 
-class _Told:
-    """What a message tells of the own records."""
+class _MessageBuilder:
+    """Collects the summaries, complete prefixes and branches of one outgoing message."""
 
     def __init__(self, records: RecordSet) -> None:
         self._records, self._num_extras = records, 0
-        self.rows: dict[bytes, LogSummary] = {}
-        self.complete: list[str] = []
+        self.summaries: dict[bytes, LogSummary] = {}
+        self.complete_prefixes: list[str] = []
         self.branches: list[Branch] = []
-        self.digests: dict[bytes, bytes | None] = {}
+        self.log_digests: dict[bytes, bytes | None] = {}
 
     def __bool__(self) -> bool:
-        return bool(self.rows or self.complete or self.branches)
+        return bool(self.summaries or self.complete_prefixes or self.branches)
 
-    def outline(self, prefix: str) -> None:
-        """Rows for all authors of this part, or, when they are many, a branch."""
+    def add_subtree(self, prefix: str) -> None:
+        """Add a summary for each author under `prefix`, or a branch if there are too many authors."""
         authors = self._records.authors(prefix)
         if len(authors) <= LEAF_AUTHORS:
-            self.complete.append(prefix)
+            self.complete_prefixes.append(prefix)
             for author in authors:
-                self.row(author)
+                self.add_summary(author)
         else:
-            self.branches.append(Branch(prefix, tuple(map(self._records.branch_digest, _children(prefix)))))
+            self.branches.append(Branch(prefix, tuple(map(self._records.branch_digest, _iter_child_prefixes(prefix)))))
 
-    def row(self, author: bytes) -> None:
+    def add_summary(self, author: bytes) -> None:
+        """Add the author's summary. An author without records is encoded as a complete prefix with no summary."""
         if author in self._records.logs:
             digest, coverage = self._records.log_digest(author), self._records.coverage(author)
-            told = coverage.extras[: max(1, MAX_EXTRAS - self._num_extras)]
-            self._num_extras += len(told)
-            self.rows[author] = LogSummary(PastEntry(author, coverage.prefix, told), digest)
-            self.digests[author] = digest
+            extras = coverage.extras[: max(1, MAX_EXTRAS - self._num_extras)]
+            self._num_extras += len(extras)
+            self.summaries[author] = LogSummary(ContextEntry(author, coverage.prefix, extras), digest)
+            self.log_digests[author] = digest
         else:
-            self.complete.append(author.hex())
-            self.digests[author] = None
+            self.complete_prefixes.append(author.hex())
+            self.log_digests[author] = None
 
 
-def _children(prefix: str) -> Iterator[str]:
+def _iter_child_prefixes(prefix: str) -> Iterator[str]:
     return (prefix + digit for digit in HEX_DIGITS)
 
 
-def _differing(records: RecordSet, branches: Iterable[Branch]) -> Iterator[str]:
-    """The parts below the peer's branches that are not what this node has."""
+def _find_differing_prefixes(records: RecordSet, branches: Iterable[Branch]) -> Iterator[str]:
+    """Yield the prefixes of the subtrees whose digests in the peer's branches differ from ours."""
     for branch in branches:
-        for prefix, digest in zip(_children(branch.prefix), branch.digests, strict=False):
+        for prefix, digest in zip(_iter_child_prefixes(branch.prefix), branch.digests, strict=False):
             if records.branch_digest(prefix) != digest:
                 yield prefix
 
 
-def _worth_telling(records: RecordSet, state: SyncState, news: Collection[bytes], starting: bool) -> Iterator[bytes]:
-    """Authors of whom the peer has other records, and was not told what this node has."""
-    for author in dict.fromkeys((*news, *(() if starting else state.rows))):
-        mine = records.log_digest(author) if author in records.logs else None
-        theirs = state.rows.get(author)
-        if (theirs is None or theirs.digest != mine) and state.told.get(author, b"") != mine:
+def _find_authors_to_summarize(
+    records: RecordSet, state: SyncState, updated_authors: Collection[bytes], is_restart: bool
+) -> Iterator[bytes]:
+    """Yield the authors for whom the peer's records may differ and our current summary was not sent yet."""
+    for author in dict.fromkeys((*updated_authors, *(() if is_restart else state.their_summaries))):
+        our_digest = records.log_digest(author) if author in records.logs else None
+        their_summary = state.their_summaries.get(author)
+        may_differ = their_summary is None or their_summary.digest != our_digest
+        if may_differ and state.sent_log_digests.get(author, b"") != our_digest:
             yield author
 
 
-def _lacking(records: RecordSet, state: SyncState) -> Iterator[Record]:
-    """Records that the peer, as far as its rows tell, does not hold, and that were not sent since."""
+def _find_missing_records(records: RecordSet, state: SyncState) -> Iterator[Record]:
+    """Yield the unsent records that the peer may lack, judging by its summaries."""
     if state.their_digest in (None, records.digest):
         return
-    parts = (author for prefix in sorted(state.complete) for author in records.authors(prefix))
-    for author in dict.fromkeys((*state.rows, *parts)):
-        row = state.rows.get(author)
-        if author not in records.logs or (row is not None and row.digest == records.log_digest(author)):
+    covered_authors = (author for prefix in sorted(state.their_complete_prefixes) for author in records.authors(prefix))
+    for author in dict.fromkeys((*state.their_summaries, *covered_authors)):
+        summary = state.their_summaries.get(author)
+        if author not in records.logs or (summary is not None and summary.digest == records.log_digest(author)):
             continue
-        contested = row is not None and row.coverage == records.coverage(author)
-        for seq, held in records.logs[author].items():
-            for record in held:
-                new = contested or len(held) > 1 or row is None or not row.coverage.covers(seq)
-                if new and record.id not in state.sent:
+        has_conflict = summary is not None and summary.coverage == records.coverage(author)
+        for seq, slot in records.logs[author].items():
+            for record in slot:
+                may_be_missing = has_conflict or len(slot) > 1 or summary is None or not summary.coverage.covers(seq)
+                if may_be_missing and record.id not in state.sent_record_ids:
                     yield record
 
 
-def _bounded(records: Iterator[Record]) -> Iterator[Record]:
+def _limit_total_bytes(records: Iterator[Record]) -> Iterator[Record]:
+    """Yield records until their total size would exceed `MAX_RECORDS_BYTES`."""
     total = 0
     for record in records:
         if len(record.wire) > MAX_RECORDS_BYTES:
-            continue  # no codec accepts it, and it must not stand in the way of the others
+            continue  # The peer would reject this record anyway, and it must not block the ones after it.
         total += len(record.wire)
         if total > MAX_RECORDS_BYTES:
             return

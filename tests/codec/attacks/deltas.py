@@ -1,4 +1,4 @@
-"""Attacks on `decode_delta`. Each is a delta over NUM_COORDINATES that MUST be refused, by what it breaks."""
+"""Invalid deltas that `decode_delta` must reject, as `(description, bytes)` pairs."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from spikemesh.files.safetensors_header import pack_header
 
 NUM_COORDINATES = DELTA.num_coordinates
 
-GOOD = encode_delta(DELTA)
-BODY = 8 + int.from_bytes(GOOD[:8], "little")
+VALID = encode_delta(DELTA)
+BODY_OFFSET = 8 + int.from_bytes(VALID[:8], "little")
 
 Chunk = tuple[int, int, int]
-"""form, count, bytes of positions."""
+"""A chunk table entry: position form, number of sent values, and size of the positions in bytes."""
 
 RICE_2 = 4
 
 
-def build(
+def build_delta(
     *,
     chunks: Sequence[Chunk] = ((RICE_2, 5, 3),),
     codes: bytes = bytes.fromhex("f0870a"),
@@ -30,19 +30,19 @@ def build(
     scales: bytes = b"\x1d",
     metadata: dict[str, str] | None = None,
 ) -> bytes:
-    """A delta with a header that fits its parts; the section is that of its first chunk."""
-    codebook = b"".join(
+    """Assemble a delta with a consistent header. The codes, positions and scales belong to the first chunk."""
+    chunk_table = b"".join(
         (form << 24 | count).to_bytes(4, "little") + size.to_bytes(2, "little") for form, count, size in chunks
     )
-    parts = {"chunks": codebook, "sections": codes + positions + scales}
+    parts = {"chunks": chunk_table, "sections": codes + positions + scales}
     metadata = metadata or {"coordinates": "40", "format": "spikemesh.delta.3", "codebook": "topk"}
     header = pack_header([(name, "U8", (len(part),), len(part)) for name, part in parts.items()], metadata)
     return header + b"".join(parts.values())
 
 
-def large(count: int, form: int, positions: bytes) -> bytes:
-    """A delta over one whole chunk, so that only the positions are wrong with it."""
-    return build(
+def build_large_delta(count: int, form: int, positions: bytes) -> bytes:
+    """Assemble a delta over one full chunk that is valid except for its positions."""
+    return build_delta(
         chunks=((form, count, len(positions)),),
         codes=bytes(-(-count // 2)),
         positions=positions,
@@ -52,35 +52,35 @@ def large(count: int, form: int, positions: bytes) -> bytes:
 
 
 def large_attacks() -> Iterator[tuple[str, bytes]]:
-    """Attacks over CHUNK coordinates."""
-    yield "one value behind a long unary run", large(1, 2, bytes(8191) + b"\x80")
-    yield "one value behind the longest unary run", large(1, 2, bytes(0xFFFE) + b"\x80")
-    yield "a unary run without end", large(1, 2, bytes(0xFFFF))
-    yield "many unary runs without end", large(1000, 2, bytes(0xFFFF))
-    yield "largest gap of k = 15", large(1, 17, b"\xff\xff\x80")
-    yield "gaps that add up to more than the chunk", large(8, 17, b"\xff" * 16)
-    yield "padding of a kilobyte", large(1, 2, b"\x01" + bytes(1024))
-    yield "65535 ones", large(CHUNK, 2, b"\xff" * 0xFFFF)
-    yield "everything as a bitmap", large(CHUNK, 1, b"\xff" * 8192)
-    yield "everything as gaps", large(CHUNK, 2, b"\xff" * 8192)
-    yield "a bitmap of one more", large(CHUNK, 1, b"\xff" * 8192 + b"\x01")
-    yield "half of it as gaps of k = 0", large(CHUNK // 2, 2, b"\xaa" * 8192)
-    yield "low parts longer than the bytes", large(CHUNK // 2, 17, bytes(100))
+    """Yield invalid deltas over `CHUNK` coordinates. All other attacks use `NUM_COORDINATES`."""
+    yield "one value after a long unary run", build_large_delta(1, 2, bytes(8191) + b"\x80")
+    yield "one value after the longest unary run", build_large_delta(1, 2, bytes(0xFFFE) + b"\x80")
+    yield "a unary run without end", build_large_delta(1, 2, bytes(0xFFFF))
+    yield "many unary runs without end", build_large_delta(1000, 2, bytes(0xFFFF))
+    yield "largest gap of k = 15", build_large_delta(1, 17, b"\xff\xff\x80")
+    yield "gaps that add up to more than the chunk", build_large_delta(8, 17, b"\xff" * 16)
+    yield "padding of a kilobyte", build_large_delta(1, 2, b"\x01" + bytes(1024))
+    yield "65535 ones", build_large_delta(CHUNK, 2, b"\xff" * 0xFFFF)
+    yield "everything as a bitmap", build_large_delta(CHUNK, 1, b"\xff" * 8192)
+    yield "everything as gaps", build_large_delta(CHUNK, 2, b"\xff" * 8192)
+    yield "a bitmap with one extra bit", build_large_delta(CHUNK, 1, b"\xff" * 8192 + b"\x01")
+    yield "half of it as gaps of k = 0", build_large_delta(CHUNK // 2, 2, b"\xaa" * 8192)
+    yield "low parts longer than the bytes", build_large_delta(CHUNK // 2, 17, bytes(100))
 
 
 def with_header(text: bytes) -> bytes:
-    return len(text).to_bytes(8, "little") + text + GOOD[BODY:]
+    return len(text).to_bytes(8, "little") + text + VALID[BODY_OFFSET:]
 
 
 def attacks() -> Iterator[tuple[str, bytes]]:
-    yield from _headers()
-    yield from _sizes()
-    yield from _positions()
-    yield from _values()
+    yield from _header_attacks()
+    yield from _size_attacks()
+    yield from _position_attacks()
+    yield from _value_attacks()
 
 
-def _headers() -> Iterator[tuple[str, bytes]]:
-    text, rest = GOOD[8:BODY], GOOD[BODY:]
+def _header_attacks() -> Iterator[tuple[str, bytes]]:
+    text, rest = VALID[8:BODY_OFFSET], VALID[BODY_OFFSET:]
     header = json.loads(text)
     for length in (0, 1, len(text) - 8, len(text) + 8, 512, 513, 1 << 32, 1 << 63, (1 << 64) - 1):
         yield f"header of {length} bytes", length.to_bytes(8, "little") + text + rest
@@ -107,7 +107,7 @@ def _headers() -> Iterator[tuple[str, bytes]]:
     yield "empty header", with_header(b"{}")
     yield "no JSON", with_header(b"\xff" * 320)
     yield "deep JSON", with_header(b"[" * 512)
-    good = {"coordinates": "40", "format": "spikemesh.delta.3", "codebook": "topk"}
+    valid = {"coordinates": "40", "format": "spikemesh.delta.3", "codebook": "topk"}
     for key, value in (
         ("coordinates", "41"),
         ("coordinates", "040"),
@@ -117,67 +117,70 @@ def _headers() -> Iterator[tuple[str, bytes]]:
         ("codebook", ""),
         ("more", "x"),
     ):
-        yield f"metadata {key}={value}", build(metadata={**good, key: value})
-    yield "metadata without codebook", build(metadata={"coordinates": "40", "format": "spikemesh.delta.3"})
+        yield f"metadata {key}={value}", build_delta(metadata={**valid, key: value})
+    yield "metadata without codebook", build_delta(metadata={"coordinates": "40", "format": "spikemesh.delta.3"})
 
 
-def _sizes() -> Iterator[tuple[str, bytes]]:
+def _size_attacks() -> Iterator[tuple[str, bytes]]:
     yield "nothing", b""
-    yield "trailing zero", GOOD + b"\0"
-    yield "twice", GOOD + GOOD
-    yield "a megabyte behind it", GOOD + bytes(1 << 20)
-    yield "no chunks", build(chunks=())
-    yield "a chunk too many", build(chunks=((RICE_2, 5, 3), (2, 0, 0)))
+    yield "trailing zero", VALID + b"\0"
+    yield "twice", VALID + VALID
+    yield "trailing megabyte", VALID + bytes(1 << 20)
+    yield "no chunks", build_delta(chunks=())
+    yield "a chunk too many", build_delta(chunks=((RICE_2, 5, 3), (2, 0, 0)))
     for count in (0, 4, 6, 40, 41, CHUNK, 0xFFFFFF):
-        yield f"{count} sent", build(chunks=((RICE_2, count, 3),))
+        yield f"{count} sent", build_delta(chunks=((RICE_2, count, 3),))
     for count in (41, CHUNK, 0xFFFFFF):
-        sent = {"codes": bytes(-(-count // 2)), "scales": bytes(-(-count // 64))}
-        yield f"{count} sent, with their codes", build(chunks=((0, count, 0),), positions=b"", **sent)
+        arrays = {"codes": bytes(-(-count // 2)), "scales": bytes(-(-count // 64))}
+        yield f"{count} sent, with their codes", build_delta(chunks=((0, count, 0),), positions=b"", **arrays)
     for size in (0, 2, 4, 0xFFFF):
-        yield f"{size} bytes of positions in the codebook", build(chunks=((RICE_2, 5, size),))
+        yield f"{size} bytes of positions in the chunk table", build_delta(chunks=((RICE_2, 5, size),))
     yield (
         "65535 bytes of positions",
-        build(chunks=((RICE_2, 5, 0xFFFF),), positions=b"\xb2\x2c\x24" + bytes(0xFFFF - 3)),
+        build_delta(chunks=((RICE_2, 5, 0xFFFF),), positions=b"\xb2\x2c\x24" + bytes(0xFFFF - 3)),
     )
-    yield "a code too many", build(codes=bytes.fromhex("f0870a00"))
-    yield "a scale too many", build(scales=b"\x1d\x1d")
-    yield "no scale", build(scales=b"")
-    yield "a position byte too many", build(positions=bytes.fromhex("b22c2400"), chunks=((RICE_2, 5, 4),))
+    yield "a code too many", build_delta(codes=bytes.fromhex("f0870a00"))
+    yield "a scale too many", build_delta(scales=b"\x1d\x1d")
+    yield "no scale", build_delta(scales=b"")
+    yield "a position byte too many", build_delta(positions=bytes.fromhex("b22c2400"), chunks=((RICE_2, 5, 4),))
 
 
-def _positions() -> Iterator[tuple[str, bytes]]:
+def _position_attacks() -> Iterator[tuple[str, bytes]]:
     bitmap = np.packbits(np.isin(np.arange(40), DELTA.indices), bitorder="little").tobytes()
-    yield "bitmap where gaps are smaller", build(chunks=((1, 5, 5),), positions=bitmap)
-    yield "full with too few", build(chunks=((0, 5, 3),))
+    yield "bitmap where gaps are smaller", build_delta(chunks=((1, 5, 5),), positions=bitmap)
+    yield "full with too few", build_delta(chunks=((0, 5, 3),))
     yield (
         "full with bytes",
-        build(chunks=((0, 40, 3),), codes=bytes(20), positions=bytes.fromhex("b22c24"), scales=b"\x00"),
+        build_delta(chunks=((0, 40, 3),), codes=bytes(20), positions=bytes.fromhex("b22c24"), scales=b"\x00"),
     )
     for k in range(16):
         if 2 + k != RICE_2:
-            yield f"the same bytes as k = {k}", build(chunks=((2 + k, 5, 3),))
+            yield f"the same bytes as k = {k}", build_delta(chunks=((2 + k, 5, 3),))
     for form in (18, 19, 255):
-        yield f"form {form}", build(chunks=((form, 5, 3),))
-    # k = 3 in 3 bytes says the same positions and ties with k = 2: the lower form is the canonical one
+        yield f"form {form}", build_delta(chunks=((form, 5, 3),))
+    # k = 3 encodes the same positions in 3 bytes and ties with k = 2, but only the lower form is canonical.
     gaps = [2, 0, 7, 18, 8]
     bits = [gap >> b & 1 for gap in gaps for b in range(3)] + [b for gap in gaps for b in [0] * (gap >> 3) + [1]]
-    yield "k = 3 of equal size", build(chunks=((5, 5, 3),), positions=np.packbits(bits, bitorder="little").tobytes())
-    yield "padding bits set", build(positions=bytes.fromhex("b22c64"))
-    yield "a unary run without end", build(chunks=((2, 5, 5),), positions=bytes(5))
-    yield "a unary run past the chunk", build(chunks=((2, 1, 6),), codes=b"\x08", positions=b"\0\0\0\0\0\x80")
-    yield "largest gap", build(chunks=((17, 1, 3),), codes=b"\x08", positions=b"\xff\xff\x80")
-    yield "long unary run", build(chunks=((2, 1, 0xFFFF),), codes=b"\x08", positions=bytes(0xFFFE) + b"\x80")
-    yield "all ones", build(chunks=((2, 5, 3),), positions=b"\xff\xff\xff")
+    yield (
+        "k = 3 of equal size",
+        build_delta(chunks=((5, 5, 3),), positions=np.packbits(bits, bitorder="little").tobytes()),
+    )
+    yield "padding bits set", build_delta(positions=bytes.fromhex("b22c64"))
+    yield "a unary run without end", build_delta(chunks=((2, 5, 5),), positions=bytes(5))
+    yield "a unary run past the chunk", build_delta(chunks=((2, 1, 6),), codes=b"\x08", positions=b"\0\0\0\0\0\x80")
+    yield "largest gap", build_delta(chunks=((17, 1, 3),), codes=b"\x08", positions=b"\xff\xff\x80")
+    yield "long unary run", build_delta(chunks=((2, 1, 0xFFFF),), codes=b"\x08", positions=bytes(0xFFFE) + b"\x80")
+    yield "all ones", build_delta(chunks=((2, 5, 3),), positions=b"\xff\xff\xff")
     yield (
         "bitmap past the end",
-        build(chunks=((1, 20, 6),), codes=bytes(10), positions=b"\xff\xff\x0f\0\0\0", scales=b"\x00"),
+        build_delta(chunks=((1, 20, 6),), codes=bytes(10), positions=b"\xff\xff\x0f\0\0\0", scales=b"\x00"),
     )
-    yield "empty as a bitmap", build(chunks=((1, 0, 5),), codes=b"", positions=bytes(5), scales=b"")
-    yield "empty as k = 1", build(chunks=((3, 0, 0),), codes=b"", positions=b"", scales=b"")
-    yield "empty as full", build(chunks=((0, 0, 0),), codes=b"", positions=b"", scales=b"")
+    yield "empty as a bitmap", build_delta(chunks=((1, 0, 5),), codes=b"", positions=bytes(5), scales=b"")
+    yield "empty as k = 1", build_delta(chunks=((3, 0, 0),), codes=b"", positions=b"", scales=b"")
+    yield "empty as full", build_delta(chunks=((0, 0, 0),), codes=b"", positions=b"", scales=b"")
 
 
-def _values() -> Iterator[tuple[str, bytes]]:
-    yield "unused half of the last code", build(codes=bytes.fromhex("f0871a"))
+def _value_attacks() -> Iterator[tuple[str, bytes]]:
+    yield "unused half of the last code", build_delta(codes=bytes.fromhex("f0871a"))
     for scale in (136, 255):
-        yield f"scale {scale}", build(scales=bytes([scale]))
+        yield f"scale {scale}", build_delta(scales=bytes([scale]))

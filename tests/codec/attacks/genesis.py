@@ -1,4 +1,4 @@
-"""Attacks on `decode_genesis`."""
+"""Invalid encodings that `decode_genesis` must reject, as `(description, bytes)` pairs."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ from tests.codec.examples import GENESIS
 
 from spikemesh.codec import encode_genesis
 
-GOOD: dict[str, Any] = msgspec.msgpack.decode(encode_genesis(GENESIS))
+VALID: dict[str, Any] = msgspec.msgpack.decode(encode_genesis(GENESIS))
 
 
 def attacks() -> Iterator[tuple[str, bytes]]:
-    for field, value in _changes():
-        yield f"{field} = {value!r:.60}", msgspec.msgpack.encode({**GOOD, field: value})
-    for field in GOOD:
-        yield f"without {field}", msgspec.msgpack.encode({k: v for k, v in GOOD.items() if k != field})
-    yield "unknown field", msgspec.msgpack.encode({**GOOD, "more": 1})
-    yield "other order", msgspec.msgpack.encode(dict(reversed(GOOD.items())))
-    yield "map not sorted", msgspec.msgpack.encode({**GOOD, "model": {"b": 1, "a": 2}})
-    good = encode_genesis(GENESIS)
-    yield "duplicate setting", good.replace(b"\xa6recipe\x81", b"\xa6recipe\x82\xa2lr\x01")
-    yield "trailing byte", good + b"\0"
-    yield "huge", msgspec.msgpack.encode({**GOOD, "name": "x" * (1 << 20)})
-    yield "float of 32 bits", good.replace(b"\xa4leak\xcb\x3f\xe0" + bytes(6), b"\xa4leak\xca\x3f\x00\x00\x00")
-    yield "huge array of tensors", good.replace(b"\xa7tensors\x92", b"\xa7tensors\xdd\xff\xff\xff\xff")
+    for field, value in _invalid_fields():
+        yield f"{field} = {value!r:.60}", msgspec.msgpack.encode({**VALID, field: value})
+    for field in VALID:
+        yield f"without {field}", msgspec.msgpack.encode({k: v for k, v in VALID.items() if k != field})
+    yield "unknown field", msgspec.msgpack.encode({**VALID, "more": 1})
+    yield "other order", msgspec.msgpack.encode(dict(reversed(VALID.items())))
+    yield "map not sorted", msgspec.msgpack.encode({**VALID, "model": {"b": 1, "a": 2}})
+    valid = encode_genesis(GENESIS)
+    yield "duplicate setting", valid.replace(b"\xa5train\x81", b"\xa5train\x82\xa2lr\x01")
+    yield "trailing byte", valid + b"\0"
+    yield "huge", msgspec.msgpack.encode({**VALID, "name": "x" * (1 << 20)})
+    yield "float of 32 bits", valid.replace(b"\xa4leak\xcb\x3f\xe0" + bytes(6), b"\xa4leak\xca\x3f\x00\x00\x00")
+    yield "huge array of tensors", valid.replace(b"\xa7tensors\x92", b"\xa7tensors\xdd\xff\xff\xff\xff")
 
 
-def _changes() -> Iterator[tuple[str, Any]]:
+def _invalid_fields() -> Iterator[tuple[str, Any]]:
     for name in ("", "x" * 257, None, b"x"):
         yield "name", name
         yield "family", name
@@ -44,12 +44,13 @@ def _changes() -> Iterator[tuple[str, Any]]:
     for value in (0, -1, 1 << 41, 1.0):
         yield "init_bytes", value
     for value in (-65, 1, 1 << 63, -26.0, None):
-        yield "grid_exponent", value
+        yield "fixed_point_exponent", value
     for value in ({"": 1}, {"x" * 257: 1}, {"a": math.nan}, {"a": math.inf}, {"a": "x" * 1025}, {"a": None}, {"a": []}):
         yield "model", value
-    yield "recipe", {"a": (1 << 64) - 1}
-    yield "recipe", {f"{n:04}": n for n in range(257)}
-    yield "recipe", {1: 2}
+    for field in ("train", "outer"):
+        yield field, {"a": (1 << 64) - 1}
+        yield field, {f"{n:04}": n for n in range(257)}
+        yield field, {1: 2}
     for tensors in (
         [],
         None,

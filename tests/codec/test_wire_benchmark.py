@@ -1,4 +1,4 @@
-"""The wire benchmark and its harness: they hold, they say so in their exit code, and what is committed is current."""
+"""Check that the wire benchmark meets its targets and matches its committed results."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ ROOT = Path(__file__).parents[2]
 KEYS = {"name", "value", "unit", "bar", "holds", "against"}
 
 
-def test_the_wire_benchmark_holds() -> None:
-    done = subprocess.run(
+def test_wire_benchmark_meets_its_targets() -> None:
+    process = subprocess.run(
         [sys.executable, ROOT / "benchmarks" / "wire.py"], capture_output=True, text=True, timeout=HANG_S, check=False
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    lines = [json.loads(line) for line in done.stdout.splitlines()]
+    assert process.returncode == 0, process.stdout + process.stderr
+    lines = [json.loads(line) for line in process.stdout.splitlines()]
     assert all(line.keys() == KEYS and line["holds"] for line in lines)
     committed: dict[str, Any] = json.loads((ROOT / "benchmarks" / "results" / "wire.json").read_text())
     sizes = {line["name"]: line["value"] for line in lines if line["name"].startswith("wire.")}
@@ -30,7 +30,7 @@ def test_the_wire_benchmark_holds() -> None:
     assert committed["command"] == "python benchmarks/wire.py --commit"
 
 
-def test_a_bar_that_does_not_hold_fails_the_script(
+def test_missed_target_fails_the_benchmark(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(harness, "RESULTS", tmp_path / "results")

@@ -1,0 +1,147 @@
+"""Top-k sparsification and 4-bit block quantization of weight updates.
+
+The values that are sent are split into groups of up to 64 within each chunk. Each group has one scale byte `(e << 3) |
+m`, which represents the integer `(8 + m) * 2**e`. Each value has a 4-bit code, which selects one of the 16 integer
+levels of a codebook. The product of level and scale is a *fixed-point value*: an integer multiple of the step
+`2**fixed_point_exponent`.
+
+All rounding happens here, on the sender's side, so merging is exact. The format does not prescribe how to round, and
+the sender carries the rounding error into its next update (error feedback).
+
+Shape letters: A is the number of coordinates, K the number of sent values, C the number of chunks, and G the number of
+scale groups.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from functools import cached_property
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.crdt import FIXED_POINT_BITS
+from spikemesh.kernels.delta import delta as kernels
+from spikemesh.kernels.delta.codes import SCALE_UNITS, decode_fixed_point
+
+MAX_LEVEL = 127
+NUM_CODES = 16
+
+
+@dataclass(frozen=True)
+class Codebook:
+    """The 16 values that a 4-bit code can represent.
+
+    Attributes:
+        name: Identifies the codebook in the header of an encoded delta.
+        levels: Strictly ascending integers. A code is an index into them.
+    """
+
+    name: str
+    levels: tuple[int, ...]
+
+    def __post_init__(self) -> None:
+        if len(self.levels) != NUM_CODES or list(self.levels) != sorted(set(self.levels)):
+            raise ValueError(f"a codebook needs {NUM_CODES} strictly ascending levels, got {self.levels}")
+        if max(map(abs, self.levels)) > MAX_LEVEL:
+            raise ValueError(f"codebook levels must be in -{MAX_LEVEL}..{MAX_LEVEL}, got {self.levels}")
+
+    @cached_property
+    def level_array(self) -> npt.NDArray[np.int32]:
+        return np.array(self.levels, np.int32)
+
+    @cached_property
+    def nearest_codes(self) -> npt.NDArray[np.uint8]:
+        """A lookup table of the nearest code for each interval of width 0.5 from -128 to 128.
+
+        The table is exact, because the midpoint between two integer levels is a multiple of 0.5.
+        """
+        cells = (np.arange(512) - 255.5) / 2
+        codes: npt.NDArray[np.uint8] = np.abs(cells[:, None] - self.level_array).argmin(1).astype(np.uint8)
+        return codes
+
+
+DENSE = Codebook("dense", (-127, -96, -75, -58, -44, -31, -20, -10, 0, 11, 22, 35, 50, 67, 88, 120))
+"""The codebook for deltas that send every coordinate. `tests/codec/fit_codebooks.py` fits it with Lloyd-Max."""
+
+TOP_K = Codebook("topk", (-127, -103, -86, -73, -63, -53, -43, -31, 31, 43, 53, 63, 73, 86, 103, 127))
+"""The codebook for top-k deltas, fitted like `DENSE`. It has no levels near zero, where nothing is sent."""
+
+CODEBOOKS = {codebook.name: codebook for codebook in (DENSE, TOP_K)}
+
+NOT_FINITE = "the update must be finite, but it contains infinity or NaN. Training has diverged, so do not publish it."
+
+
+def select_top_k(values: npt.NDArray[np.float32], density: float) -> npt.NDArray[np.int64]:
+    """Select the values with the largest magnitudes. Ties go to the lower index.
+
+    Args:
+        values: The dense update [A].
+        density: The fraction to select, in (0, 1].
+
+    Returns:
+        The ascending indices [K] of the selected values, where `K = ceil(density * A)`.
+
+    Raises:
+        ValueError: If a value is not finite or `density` is out of range.
+    """
+    if values.ndim != 1 or not 0 < density <= 1:
+        raise ValueError(f"expected values [A] and a density in (0, 1], got shape {values.shape} and {density}")
+    indices = kernels.select_largest(values, min(math.ceil(density * len(values)), len(values)))
+    if indices is None:
+        raise ValueError(NOT_FINITE)
+    return indices
+
+
+def quantize(
+    values: npt.NDArray[np.float32], num_sent: npt.NDArray[np.int64], codebook: Codebook, fixed_point_exponent: int
+) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.uint8]]:
+    """Quantize values to 4-bit codes with one scale per group, minimizing the error.
+
+    Groups that are too small for the fixed-point step get the smallest scale. Their values round to zero with `DENSE`,
+    and to one of the two levels nearest zero with `TOP_K`.
+
+    Args:
+        values: The values to send [K], in coordinate order.
+        num_sent: How many of them belong to each chunk [C].
+        codebook: The levels to round to.
+        fixed_point_exponent: Base-2 logarithm of the fixed-point step.
+
+    Returns:
+        The codes [K], each in 0..15, and the scale bytes [G].
+
+    Raises:
+        ValueError: If a value is not finite or is too large to represent.
+    """
+    if values.ndim != 1:
+        raise ValueError(f"expected values [K], got shape {values.shape}")
+    if not bool(np.isfinite(values).all()):
+        raise ValueError(NOT_FINITE)
+    encoded = kernels.quantize(values, num_sent, codebook.level_array, codebook.nearest_codes, -fixed_point_exponent)
+    if encoded is None:
+        largest = math.ldexp(min(-codebook.levels[0], codebook.levels[-1]) * int(SCALE_UNITS[-1]), fixed_point_exponent)
+        raise ValueError(
+            f"the update contains {np.abs(values).max():g}, but a fixed-point step of 2**{fixed_point_exponent} can "
+            f"represent at most {largest:g}. Send smaller updates, or create a run with a larger fixed_point_exponent."
+        )
+    return encoded
+
+
+def dequantize(
+    codes: npt.NDArray[np.uint8],
+    scales: npt.NDArray[np.uint8],
+    num_sent: npt.NDArray[np.int64],
+    codebook: Codebook,
+    fixed_point_exponent: int,
+) -> npt.NDArray[np.float32]:
+    """Convert the codes and scales from `quantize` back to float32 values [K].
+
+    The conversion is exact, because a fixed-point value has at most 11 significant bits.
+    """
+    return np.ldexp(
+        decode_fixed_point(codes, scales, codebook.level_array, num_sent).astype(np.float32), fixed_point_exponent
+    )
+
+
+assert MAX_LEVEL * int(SCALE_UNITS[-1]) < 1 << FIXED_POINT_BITS
