@@ -1,4 +1,5 @@
-# The compiled kernels, one module over plain arrays. Each instruction set is compiled apart and chosen at run time.
+# Builds spikemesh.kernels._native, the extension module that holds all C++ kernels. The kernels are compiled once per
+# instruction set, and the module selects one set at run time.
 cmake_minimum_required(VERSION 3.18)
 project(spikemesh_kernels LANGUAGES CXX)
 
@@ -7,17 +8,17 @@ if(NOT CMAKE_BUILD_TYPE)
   set(CMAKE_BUILD_TYPE Release)
 endif()
 
-find_package(Python 3.11 COMPONENTS Interpreter Development.Module REQUIRED)
+find_package(Python 3.11 COMPONENTS Interpreter Development.Module ${SKBUILD_SABI_COMPONENT} REQUIRED)
 find_package(nanobind CONFIG REQUIRED)
 
 set(CPP src/spikemesh/kernels/cpp)
-# By trade: checkpoints, deltas, spiking networks.
-nanobind_add_module(_native NB_STATIC ${CPP}/module.cpp
+# The Python bindings: checkpoint merging, deltas and spiking networks.
+nanobind_add_module(_native NB_STATIC STABLE_ABI ${CPP}/module.cpp
   ${CPP}/merge/bind_combine.cpp ${CPP}/merge/bind_products.cpp
   ${CPP}/delta/bind_delta.cpp
-  ${CPP}/spiking/bind_currents.cpp ${CPP}/spiking/bind_draw.cpp ${CPP}/spiking/bind_events.cpp
-  ${CPP}/spiking/bind_fast_weights.cpp ${CPP}/spiking/bind_lif.cpp ${CPP}/spiking/bind_recall.cpp ${CPP}/spiking/bind_settle.cpp
-  ${CPP}/spiking/bind_sparse.cpp ${CPP}/spiking/bind_spikes.cpp)
+  ${CPP}/spiking/bind_calibration.cpp ${CPP}/spiking/bind_copy_head.cpp ${CPP}/spiking/bind_currents.cpp
+  ${CPP}/spiking/bind_events.cpp ${CPP}/spiking/bind_fast_weights.cpp ${CPP}/spiking/bind_lif.cpp
+  ${CPP}/spiking/bind_rng.cpp ${CPP}/spiking/bind_sparse.cpp ${CPP}/spiking/bind_spikes.cpp)
 
 add_subdirectory(${CPP} kernels)
 foreach(kernels IN LISTS KERNELS)

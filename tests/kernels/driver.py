@@ -1,4 +1,4 @@
-"""The kernels without Python: `cpp/driver.cpp`, built from the objects that ship, runs one of them on fixed inputs."""
+"""Build and run `cpp/driver.cpp`, which calls one production kernel on fixed inputs without Python."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from tests.machine import cannot
+from tests.machine import skip_unsupported
 
 ROOT = Path(__file__).parents[2]
 SOURCE = Path(__file__).parent / "cpp"
@@ -31,45 +31,45 @@ class Driver:
     folder: Path
     emulator: tuple[str, ...] = ()
     installed: Path | None = None
-    """The build that its objects are from, if not its own."""
+    """The package build whose object files the driver reuses, or None if it compiled its own."""
 
     def run(self, instruction_set: str, kernel: str, rate: float = 0.15) -> tuple[int, Arrays]:
-        """How much work the kernel's call is, and what it wrote, by name."""
+        """Run a kernel and return its amount of work and its output arrays by name."""
         command = [*self.emulator, self.folder / "driver", instruction_set, kernel, str(rate)]
         out = subprocess.run(command, capture_output=True, check=True, timeout=600).stdout
         first, _, rest = out.partition(b"\n")
-        return int(first.removeprefix(b"work ")), dict(_arrays(rest))
+        return int(first.removeprefix(b"work ")), dict(_parse_arrays(rest))
 
     def count_instructions(self, instruction_set: str, kernel: str, rate: float) -> int:
-        """Of one call, by callgrind."""
-        command = ["valgrind", "--tool=callgrind", "--callgrind-out-file=/dev/null", "--toggle-collect=measured"]
+        """Count the instructions of one kernel call with callgrind."""
+        command = ["valgrind", "--tool=callgrind", "--callgrind-out-file=/dev/null", "--toggle-collect=run_measured"]
         command += [str(self.folder / "driver"), instruction_set, kernel, str(rate)]
         result = subprocess.run(command, capture_output=True, timeout=600)
-        found = re.search(rb"Collected : (\d+)", result.stderr)
-        assert result.returncode == 0 and found, result.stderr.decode(errors="replace")
-        return int(found[1])
+        match = re.search(rb"Collected : (\d+)", result.stderr)
+        assert result.returncode == 0 and match, result.stderr.decode(errors="replace")
+        return int(match[1])
 
-    def names(self, kind: str) -> list[str]:
-        """Of each "set" or "kernel" that it has."""
+    def list_names(self, kind: str) -> list[str]:
+        """List the driver's instruction sets (`kind="set"`) or kernels (`kind="kernel"`)."""
         out = subprocess.run(
             [*self.emulator, self.folder / "driver"], capture_output=True, text=True, check=True, timeout=600
         ).stdout
         return [name for word, name in map(str.split, out.splitlines()) if word == kind]
 
     def compile_commands(self) -> list[tuple[Path, list[str], Path]]:
-        """What compiles each source for each instruction set: the object, the command without its name, and where."""
+        """Return the object file, compiler command (without `-o`) and directory of each per-instruction-set source."""
         commands = []
         for entry in json.loads((self.folder / "compile_commands.json").read_text()):
             words = entry["command"].split()
-            at = words.index("-o")
+            index = words.index("-o")
             if any(word.startswith("-DISA=") for word in words):
                 directory = Path(entry["directory"])
-                obj = (self.installed or self.folder) / (directory / words[at + 1]).relative_to(self.folder)
-                commands.append((obj, words[:at] + words[at + 2 :], directory))
+                obj = (self.installed or self.folder) / (directory / words[index + 1]).relative_to(self.folder)
+                commands.append((obj, words[:index] + words[index + 2 :], directory))
         return commands
 
 
-def _arrays(data: bytes) -> Iterator[tuple[str, npt.NDArray[Any]]]:
+def _parse_arrays(data: bytes) -> Iterator[tuple[str, npt.NDArray[Any]]]:
     while data:
         header, _, data = data.partition(b"\n")
         name, kind, count = header.decode().split()
@@ -78,21 +78,21 @@ def _arrays(data: bytes) -> Iterator[tuple[str, npt.NDArray[Any]]]:
         data = data[values.nbytes :]
 
 
-def require_commands(*names: str) -> None:
-    missing = [name for name in names if shutil.which(name) is None]
+def require_commands(*commands: str) -> None:
+    missing = [name for name in commands if shutil.which(name) is None]
     if missing:
-        cannot(f"lacks {', '.join(missing)}")
+        skip_unsupported(f"lacks {', '.join(missing)}")
 
 
 @functools.cache
 def native_driver() -> Driver:
     require_commands("cmake", "g++")
-    installed = _installed()
+    installed = _find_installed_build()
     return Driver(folder=_build("native", [f"-DINSTALLED={installed or ''}"]), installed=installed)
 
 
-def _installed() -> Path | None:
-    """Where `make install` has compiled the kernels as they are now, which takes minutes."""
+def _find_installed_build() -> Path | None:
+    """Return an up-to-date build from `make install`, if there is one. Reusing it saves minutes of compilation."""
     changed = max(path.stat().st_mtime_ns for path in (ROOT / "src" / "spikemesh" / "kernels" / "cpp").rglob("*.*"))
     modules = sorted(BUILD.parent.glob("*/_native*.so"))
     return next((module.parent for module in modules if module.stat().st_mtime_ns > changed), None)
@@ -107,7 +107,7 @@ def aarch64_driver() -> Driver:
 
 
 def _build(name: str, options: Sequence[str]) -> Path:
-    """Builds what has changed since the last time; two test processes take turns."""
+    """Build the driver incrementally. A lock keeps parallel test processes from building at the same time."""
     folder = BUILD / name
     folder.mkdir(parents=True, exist_ok=True)
     with (BUILD / f"{name}.lock").open("w") as lock:

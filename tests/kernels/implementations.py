@@ -1,4 +1,4 @@
-"""Every way in which the kernels run on this machine, by name: the NumPy twin and each instruction set."""
+"""Select a kernel implementation by name: "numpy" or one of the instruction sets that this CPU supports."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from unittest import mock
 
 import numpy as np
 
-from spikemesh.kernels import Element, dispatch, instruction_set, native
-from spikemesh.kernels.merge import combine_twin as twin
-from spikemesh.kernels.merge.combine_twin import Bytes
-from tests.kernels.reference import Counts, Window
+from spikemesh.kernels import DType, dispatch, instruction_set, native
+from spikemesh.kernels.merge import combine_reference
+from spikemesh.kernels.merge.combine_reference import Bytes
+from tests.kernels.merge.oracle import MergeCase, Stats
 
 COMPILED: tuple[str, ...] = () if native is None else native.instruction_sets
 ALL = ("numpy", *COMPILED)
 GUARD = np.full(67, 0xA5, np.uint8)
-"""Stands on both sides of the result, and must stand there afterwards. Its odd length leaves nothing aligned."""
+"""Placed on both sides of an output to detect stray writes. Its odd length makes the output unaligned."""
 
 
 @contextmanager
 def using(name: str) -> Iterator[None]:
-    """What is called or made in here runs on this instruction set, or on NumPy."""
+    """Run the kernels that are called or constructed in this block on the named implementation."""
     if name == "numpy":
         with mock.patch.object(dispatch, "native", None):
             yield
@@ -35,40 +35,40 @@ def using(name: str) -> Iterator[None]:
 
 
 def unaligned(data: bytes) -> Bytes:
-    """An array of its own, at an odd address, that ends where its memory ends."""
+    """Copy `data` to an odd address at the very end of a new buffer."""
     return np.frombuffer(bytearray(b"\0" + data), np.uint8)[1:]
 
 
-def combine(name: str, window: Window, num_out_bytes: int | None = None) -> tuple[bytes, Counts]:
-    """What one implementation makes of the window, and that it writes the result and nothing beside it."""
-    size = window.num_coordinates * window.out_element.size_bytes if num_out_bytes is None else num_out_bytes
+def combine(name: str, case: MergeCase, num_out_bytes: int | None = None) -> tuple[bytes, Stats]:
+    """Run `combine` on one implementation, and assert that it writes nothing outside its output."""
+    size = case.num_coordinates * case.out_dtype.size_bytes if num_out_bytes is None else num_out_bytes
     memory = np.concatenate([GUARD, np.zeros(size, np.uint8), GUARD])
     out = memory[len(GUARD) : len(GUARD) + size]
-    asked: tuple[Any, ...] = (
-        int(window.rule),
-        [unaligned(data) for data in window.inputs],
-        list(window.weights),
-        window.divisor,
-        None if window.base is None else unaligned(window.base),
-        None if window.mask is None else unaligned(window.mask),
-        window.element.code,
-        window.out_element.code,
+    arguments: tuple[Any, ...] = (
+        int(case.method),
+        [unaligned(data) for data in case.inputs],
+        list(case.weights),
+        case.divisor,
+        None if case.base is None else unaligned(case.base),
+        None if case.mask is None else unaligned(case.mask),
+        case.dtype.code,
+        case.out_dtype.code,
         out,
     )
     if name == "numpy":
-        *counts, first_bad, first_bad_base = twin.combine(*asked)
+        *stats, first_nonfinite, first_nonfinite_base = combine_reference.combine(*arguments)
     else:
         with using(name):
-            *counts, first_bad, first_bad_base = native.combine(*asked)
+            *stats, first_nonfinite, first_nonfinite_base = native.combine(*arguments)
     assert np.array_equal(memory[: len(GUARD)], GUARD)
     assert np.array_equal(memory[len(GUARD) + size :], GUARD)
-    return out.tobytes(), Counts(*counts, tuple(first_bad), first_bad_base)
+    return out.tobytes(), Stats(*stats, tuple(first_nonfinite), first_nonfinite_base)
 
 
-def scan(name: str, data: bytes, element: Element) -> tuple[int, int, float, float]:
+def scan(name: str, data: bytes, dtype: DType) -> tuple[int, int, float, float]:
     if name == "numpy":
-        assert element.code is not None
-        return twin.scan(unaligned(data), element.code)
+        assert dtype.code is not None
+        return combine_reference.scan(unaligned(data), dtype.code)
     with using(name):
-        nonzero, non_finite, smallest, largest = native.scan(unaligned(data), element.code)
+        nonzero, non_finite, smallest, largest = native.scan(unaligned(data), dtype.code)
     return nonzero, non_finite, smallest, largest

@@ -1,7 +1,7 @@
-"""The kernels on another processor: `generic` as a Raspberry Pi or a Mac gets it, for ARM and run in an emulator.
+"""Test the generic kernels on ARM (as on a Raspberry Pi or a Mac) by cross-compiling them and running them in qemu.
 
-What is promised to be the same bits everywhere is: merging, deltas, events, sums of spikes, input currents. Potentials,
-gradients and products of numbers stay within what the tests on this processor allow.
+Merging, deltas, events, products with spikes and input currents must be bit-identical to the host. Potentials,
+gradients and products with floats must match within the tolerance of the other tests.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import pytest
 from tests.kernels.driver import aarch64_driver, native_driver
 
 pytestmark = pytest.mark.long
-"""All kernels are compiled anew, which takes two minutes."""
+"""These tests recompile all kernels, which takes two minutes."""
 
 SET = "generic"
 LIF = [f"lif_{way}_{layout}_major" for way in ("backward", "forward") for layout in ("feature", "time")]
@@ -24,21 +24,21 @@ NOT_EXACT += ("multiply_transposed",)
 
 
 def test_arm_has_the_same_kernels() -> None:
-    assert aarch64_driver().names("set") == [SET]
-    assert aarch64_driver().names("kernel") == native_driver().names("kernel")
+    assert aarch64_driver().list_names("set") == [SET]
+    assert aarch64_driver().list_names("kernel") == native_driver().list_names("kernel")
 
 
-def test_results_are_those_of_this_processor() -> None:
-    for kernel in native_driver().names("kernel"):
-        (work, here), (same, there) = native_driver().run(SET, kernel), aarch64_driver().run(SET, kernel)
-        assert work == same and here.keys() == there.keys() and here
-        for name, values in here.items():
-            _compare(f"{kernel}: {name}", values, there[name], exact=kernel not in NOT_EXACT)
+def test_arm_results_match_the_host() -> None:
+    for kernel in native_driver().list_names("kernel"):
+        (work, host), (arm_work, arm) = native_driver().run(SET, kernel), aarch64_driver().run(SET, kernel)
+        assert work == arm_work and host.keys() == arm.keys() and host
+        for name, values in host.items():
+            _compare(f"{kernel}: {name}", values, arm[name], exact=kernel not in NOT_EXACT)
 
 
-def _compare(what: str, here: npt.NDArray[Any], there: npt.NDArray[Any], *, exact: bool) -> None:
-    assert here.any() and np.isfinite(here).all(), what
+def _compare(label: str, host: npt.NDArray[Any], arm: npt.NDArray[Any], *, exact: bool) -> None:
+    assert host.any() and np.isfinite(host).all(), label
     if exact:
-        assert np.array_equal(there, here), what
+        assert np.array_equal(arm, host), label
     else:
-        np.testing.assert_allclose(there, here, rtol=2e-5, atol=2e-6 * np.abs(here).max(), err_msg=what)
+        np.testing.assert_allclose(arm, host, rtol=2e-5, atol=2e-6 * np.abs(host).max(), err_msg=label)

@@ -1,6 +1,6 @@
-"""What the kernels cost, in instructions: a number that does not depend on how fast the machine is, or how busy.
+"""Guard against performance regressions by counting instructions, which does not depend on machine speed or load.
 
-Callgrind counts them, for AVX2 and for the processors that have none of it. It does not know AVX-512.
+Callgrind counts the AVX2 and generic kernels. It does not support AVX-512.
 """
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ import pytest
 
 from tests.kernels.driver import native_driver, require_commands
 from tests.kernels.implementations import COMPILED
-from tests.machine import cannot
+from tests.machine import skip_unsupported
 
-ROOM = 1.15
-"""For other compilers, and other versions of the C library."""
+TOLERANCE = 1.15
+"""Allows for other compilers and versions of the C library."""
 
 MEASURED: dict[str, tuple[float, float]] = {
     "combine_largest_f32": (19.528, 67.992),
@@ -33,7 +33,7 @@ MEASURED: dict[str, tuple[float, float]] = {
     "encode_positions": (37.328, 47.977),
     "fast_weights_backward": (2426, 6095),
     "fast_weights_forward": (607, 1491),
-    "fold": (38.808, 46.111),
+    "accumulate": (38.808, 46.111),
     "lif_backward_feature_major": (3.411, 8.351),
     "lif_backward_time_major": (3.597, 9.313),
     "lif_forward_feature_major": (4.369, 6.494),
@@ -52,27 +52,28 @@ MEASURED: dict[str, tuple[float, float]] = {
     "push_float": (14105, 29586),
     "push_int4": (12952, 29655),
     "push_int8": (29340, 46052),
-    "quantise": (39.907, 116),
+    "quantize": (39.907, 116),
     "scan": (8.503, 32.000),
     "select_largest": (9.843, 16.744),
 }
-"""Instructions for AVX2 and generic, by GCC 12.2, per
+"""Instructions per unit of work as (AVX2, generic), measured with GCC 12.2. The units are:
 
-- synapse and token: multiply, correlate
-- neuron and token: lif, pack_spikes, currents (channel and token)
-- token and head: fast_weights
-- token and text: push, pull (one text, and 32), 128 channels, 512 hidden neurons, 7 % of the synapses; bursts come with
-  n-grams and recall
-- value: select_largest; value sent: quantise, positions, sections, fold
-- coordinate of one input: combine, scan
+- multiply, correlate: one synapse and token
+- lif, pack_spikes, currents: one neuron (or channel) and token
+- fast_weights: one head and token
+- push, pull: one token of one sequence, with 128 channels, 512 hidden neurons and 7% density; the `bursts` cases also
+  include n-grams and the copy head
+- select_largest: one value
+- quantize, encode_positions, decode_sections, accumulate: one sent value
+- combine, scan: one coordinate of one input
 
-After the `@`, how often a neuron spikes; 0.15 where it isn't said.
+The number after `@` is the firing rate, which defaults to 0.15.
 """
 
 
-def _instructions(instruction_set: str, name: str) -> float:
+def _count_per_unit(instruction_set: str, name: str) -> float:
     if instruction_set != "generic" and instruction_set not in COMPILED:
-        cannot(f"has no {instruction_set}")
+        skip_unsupported(f"has no {instruction_set}")
     kernel, _, rate = name.partition("@")
     work, _ = native_driver().run(instruction_set, kernel, float(rate or 0.15))
     return native_driver().count_instructions(instruction_set, kernel, float(rate or 0.15)) / work
@@ -81,8 +82,8 @@ def _instructions(instruction_set: str, name: str) -> float:
 @pytest.mark.parametrize("name", MEASURED)
 def test_instructions_stay_within_bounds(name: str) -> None:
     require_commands("valgrind")
-    avx2, generic = (_instructions(instruction_set, name) for instruction_set in ("avx2", "generic"))
-    bounds = [ROOM * measured for measured in MEASURED[name]]
+    avx2, generic = (_count_per_unit(instruction_set, name) for instruction_set in ("avx2", "generic"))
+    bounds = [TOLERANCE * measured for measured in MEASURED[name]]
     assert avx2 <= bounds[0], f"{name} takes {avx2:.3f} instructions with AVX2, at most {bounds[0]:.3f} were expected"
     assert generic <= bounds[1], f"{name} takes {generic:.3f} instructions, at most {bounds[1]:.3f} were expected"
     assert avx2 < generic, f"{name} takes {avx2:.3f} instructions with AVX2, and {generic:.3f} without"
@@ -90,4 +91,4 @@ def test_instructions_stay_within_bounds(name: str) -> None:
 
 def test_every_kernel_is_counted() -> None:
     require_commands("valgrind")
-    assert {name.partition("@")[0] for name in MEASURED} == set(native_driver().names("kernel"))
+    assert {name.partition("@")[0] for name in MEASURED} == set(native_driver().list_names("kernel"))

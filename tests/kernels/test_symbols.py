@@ -1,7 +1,7 @@
-"""What is compiled for one instruction set stays apart from the others, and runs only once it has been chosen.
+"""Test that code compiled for one instruction set runs only after that set has been selected.
 
-A linker keeps one of several weak functions of the same name, whichever comes first: if the order is unlucky, one with
-instructions that an older processor does not have. What runs when the module is loaded runs on every processor.
+There are two ways for it to run on an older CPU by accident. The linker keeps an arbitrary one of several weak symbols
+with the same name, and static initializers run on every CPU when the module is loaded.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from tests.kernels.driver import native_driver, require_commands
 WEAK = "VWu"
 GLOBAL = "ABCDGRST"
 PERSONALITY = "DW.ref.__gxx_personality_v0"
-"""A pointer that unwinding needs, the same in all objects, and no instructions."""
-OBJECTS = ["shipped", pytest.param("inlining_nothing", marks=pytest.mark.long)]
-"""For the second all kernels are compiled anew."""
+"""A pointer used for stack unwinding. It is identical in all objects and contains no instructions."""
+OBJECTS = ["shipped", pytest.param("unoptimized", marks=pytest.mark.long)]
+"""The unoptimized variant recompiles all kernels."""
 
 
-def _defined(obj: Path, kinds: str) -> list[str]:
+def _defined_symbols(obj: Path, kinds: str) -> list[str]:
     out = subprocess.run(["nm", "-C", "--defined-only", obj], capture_output=True, text=True, check=True).stdout
     symbols = (line.split(maxsplit=2)[1:] for line in out.splitlines())
     return [name for kind, name in symbols if kind in kinds and name != PERSONALITY]
@@ -35,23 +35,23 @@ def _sections(obj: Path) -> str:
 
 @pytest.fixture(scope="module")
 def shipped() -> dict[Path, str]:
-    """The objects and their instruction sets."""
+    """Map each production object file to its instruction set."""
     require_commands("nm", "objdump")
-    return {obj: _set_of(words) for obj, words, _ in native_driver().compile_commands()}
+    return {obj: _parse_instruction_set(words) for obj, words, _ in native_driver().compile_commands()}
 
 
 @pytest.fixture(scope="module")
-def inlining_nothing(shipped: dict[Path, str], tmp_path_factory: pytest.TempPathFactory) -> dict[Path, str]:
-    """The same from a compiler that leaves every function behind that another one, or its next version, might leave."""
+def unoptimized(shipped: dict[Path, str], tmp_path_factory: pytest.TempPathFactory) -> dict[Path, str]:
+    """Recompile the objects with -O0, which emits every function that another compiler might not inline."""
     folder, result = tmp_path_factory.mktemp("objects"), {}
-    for number, (obj, words, directory) in enumerate(native_driver().compile_commands()):
-        again = folder / f"{number}-{obj.name}"
-        subprocess.run([*words, "-O0", "-w", "-o", again], cwd=directory, check=True)
-        result[again] = shipped[obj]
+    for index, (obj, words, directory) in enumerate(native_driver().compile_commands()):
+        unoptimized_obj = folder / f"{index}-{obj.name}"
+        subprocess.run([*words, "-O0", "-w", "-o", unoptimized_obj], cwd=directory, check=True)
+        result[unoptimized_obj] = shipped[obj]
     return result
 
 
-def _set_of(words: list[str]) -> str:
+def _parse_instruction_set(words: list[str]) -> str:
     return next(word for word in words if word.startswith("-DISA=")).removeprefix("-DISA=")
 
 
@@ -60,21 +60,21 @@ def test_every_source_is_compiled_for_every_set(shipped: dict[Path, str]) -> Non
     assert counts["generic"] >= 9 and len(set(counts.values())) == 1
 
 
-def test_nothing_weak_is_defined(shipped: dict[Path, str]) -> None:
-    assert {obj: weak for obj in shipped if (weak := _defined(obj, WEAK))} == {}
+def test_objects_define_no_weak_symbols(shipped: dict[Path, str]) -> None:
+    assert {obj: weak for obj in shipped if (weak := _defined_symbols(obj, WEAK))} == {}
 
 
 @pytest.mark.parametrize("objects", OBJECTS)
-def test_every_name_tells_its_set(objects: str, request: pytest.FixtureRequest) -> None:
+def test_every_symbol_is_in_its_instruction_set_namespace(objects: str, request: pytest.FixtureRequest) -> None:
     for obj, instruction_set in request.getfixturevalue(objects).items():
-        names = _defined(obj, GLOBAL + WEAK)
+        names = _defined_symbols(obj, GLOBAL + WEAK)
         assert names, obj
         others = [name for name in names if f"spikemesh::{instruction_set}::" not in name]
-        assert others == [], f"{obj} defines what other sets may use, or have too"
+        assert others == [], f"{obj} defines symbols outside its instruction set namespace"
 
 
 @pytest.mark.parametrize("objects", OBJECTS)
-def test_nothing_runs_when_the_module_is_loaded(objects: str, request: pytest.FixtureRequest) -> None:
+def test_objects_have_no_static_initializers(objects: str, request: pytest.FixtureRequest) -> None:
     for obj in request.getfixturevalue(objects):
         sections = _sections(obj)
         assert ".text" in sections

@@ -1,4 +1,7 @@
-"""The one choice between compiled kernels and their NumPy twins. A package without the first says so, once."""
+"""Choose between the compiled kernels and their NumPy reference implementations.
+
+Importing this module logs a warning if the compiled kernels are missing.
+"""
 
 from __future__ import annotations
 
@@ -7,35 +10,48 @@ import os
 from importlib import import_module
 from typing import Any
 
+import numpy.typing as npt
+
 native: Any = None
-"""The compiled module; None where the package was installed without a C++ compiler, or NumPy was asked for."""
+"""The compiled module, or None if it was not built or `SPIKEMESH_KERNELS=numpy` is set."""
 
 instruction_set: str = "numpy"
-"""What the kernels run on: avx512, avx2, generic, or numpy where they are not compiled.
+"""The instruction set in use: "avx512", "avx2" or "generic", or "numpy" for the reference implementations.
 
-The best that this machine has, or what the environment variable SPIKEMESH_KERNELS names.
+It defaults to the best set that the CPU supports. The environment variable `SPIKEMESH_KERNELS` overrides it.
 """
 
-_wanted = os.environ.get("SPIKEMESH_KERNELS", "")
-if _wanted != "numpy":
+_requested = os.environ.get("SPIKEMESH_KERNELS", "")
+if _requested != "numpy":
     try:
         native = import_module("spikemesh.kernels._native")
     except ImportError:
         logging.getLogger("spikemesh").warning(
-            "The compiled kernels are not there, so NumPy does their work, slowly. Install a C++ compiler (g++ or "
-            "clang) and install spikemesh again."
+            "The compiled kernels are missing, so spikemesh falls back to much slower NumPy code. Install a C++ "
+            "compiler (g++ or clang), then reinstall spikemesh."
         )
     else:
-        instruction_set = _wanted or native.instruction_sets[0]
+        instruction_set = _requested or native.instruction_sets[0]
         if instruction_set not in native.instruction_sets:
             choices = ", ".join((*native.instruction_sets, "numpy"))
-            raise ValueError(f"expected SPIKEMESH_KERNELS to be one of {choices}, not {_wanted!r}")
+            raise ValueError(f"SPIKEMESH_KERNELS must be one of {choices}, got {_requested!r}")
         native.use_instruction_set(instruction_set)
 
 
-def implementation(twin: str) -> Any:
-    """The compiled module, or the module of NumPy twins, such as `merge.combine_twin`, loaded only where it has work.
+def implementation(reference: str) -> Any:
+    """Return the compiled module, or a reference module if the compiled one is unavailable.
 
-    Both offer the same names and take the same arguments.
+    Both expose the same functions with the same arguments.
+
+    Args:
+        reference: Module name relative to this package, such as "merge.combine_reference". It is imported only if it is
+            needed.
     """
-    return native if native is not None else import_module(f"spikemesh.kernels.{twin}")
+    return native if native is not None else import_module(f"spikemesh.kernels.{reference}")
+
+
+def flat_view(array: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    """Return a one-dimensional view for a kernel. Reject non-contiguous arrays, since writes would go to a copy."""
+    if not array.flags.c_contiguous:
+        raise ValueError(f"expected a contiguous array, got shape {array.shape} with strides {array.strides}")
+    return array.reshape(-1)

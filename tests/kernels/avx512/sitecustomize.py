@@ -1,4 +1,4 @@
-"""In every process of `make test-avx512`: the module that was built with `stand_in.hpp`, for the installed one."""
+"""Load the module built with `stand_in.hpp` instead of the installed one, in each `make test-avx512` process."""
 
 import sys
 from importlib.util import module_from_spec, spec_from_file_location

@@ -1,5 +1,5 @@
-// AVX-512 for a processor that has only AVX2: `make test-avx512` puts this before every source. What those kernels
-// compute is tested so, with their own tiles and branches; how fast, and what a compiler makes of the real ones, is not.
+// Emulates AVX-512 on a CPU that has only AVX2. `make test-avx512` includes this header before every source. That tests
+// the results of the AVX-512 kernels, with their own tile sizes and branches, but not their speed or real machine code.
 #pragma once
 #define __builtin_cpu_supports(feature) true
 
@@ -11,7 +11,7 @@
 
 #define __AVX512F__ 1
 
-// What SIMDe 0.7.4 lacks, or rounds twice.
+// Intrinsics that SIMDe 0.7.4 lacks or implements with double rounding.
 namespace stand_in {
 
 template <class Result, class Lane>
@@ -45,7 +45,7 @@ static inline int largest(__m512i x) {
 }
 
 static inline void stream(float* to, __m512 x) {
-    if (reinterpret_cast<uintptr_t>(to) % sizeof x) __builtin_trap();  // as the instruction does
+    if (reinterpret_cast<uintptr_t>(to) % sizeof x) __builtin_trap();  // the real instruction faults too
     __builtin_memcpy(to, &x, sizeof x);
 }
 

@@ -1,5 +1,5 @@
-# The kernels as they are shipped, and a program that runs one of them without Python: under valgrind, and as code of
-# another processor under qemu, to which it brings its libraries along.
+# Builds the production kernels and a driver that runs one of them without Python. The tests run the driver under
+# valgrind and, cross-compiled, under qemu. It is linked statically so that qemu needs no target libraries.
 cmake_minimum_required(VERSION 3.18)
 project(spikemesh_kernel_driver LANGUAGES CXX)
 
@@ -7,7 +7,7 @@ set(CMAKE_CXX_STANDARD 17)
 set(CMAKE_BUILD_TYPE Release)
 
 set(CPP ${CMAKE_CURRENT_SOURCE_DIR}/../../../src/spikemesh/kernels/cpp)
-set(INSTALLED "" CACHE PATH "A build of the package from the same sources, whose objects need not be compiled again")
+set(INSTALLED "" CACHE PATH "An up-to-date build of the package whose object files can be reused")
 add_subdirectory(${CPP} kernels EXCLUDE_FROM_ALL)
 add_executable(driver driver.cpp delta.cpp merge.cpp spiking.cpp)
 target_include_directories(driver PRIVATE ${CPP})

@@ -1,5 +1,9 @@
-// driver SET KERNEL [RATE [REPETITIONS]]: one kernel on fixed inputs. Prints "work N", then its results; with repetitions
-// "seconds S", the shortest, instead. Without arguments: the instruction sets and kernels that there are.
+// Runs one kernel on fixed inputs, without Python.
+//
+//     driver SET KERNEL [RATE [REPETITIONS]]
+//
+// It prints "work N" and then the results. With REPETITIONS, it prints the best time as "seconds S" instead of the
+// results. Without arguments, it lists the instruction sets and kernels.
 #include "driver.hpp"
 
 #include <chrono>
@@ -7,8 +11,8 @@
 
 using namespace driver;
 
-// What a profiler finds by its name, and counts in.
-extern "C" __attribute__((noinline)) void measured(const std::function<void()>& kernel) { kernel(); }
+// Callgrind counts the instructions inside this function, which it finds by name.
+extern "C" __attribute__((noinline)) void run_measured(const std::function<void()>& kernel) { kernel(); }
 
 namespace {
 
@@ -27,11 +31,11 @@ const std::map<std::string, Kernels> kSets = {
 #endif
 };
 
-double shortest(const Case& some, int repetitions) {
+double best_time(const Case& test_case, int repetitions) {
     double best = 1e9;
     for (int i = 0; i < repetitions; ++i) {
         const auto start = std::chrono::steady_clock::now();
-        measured(some.kernel);
+        run_measured(test_case.kernel);
         best = std::min(best, std::chrono::duration<double>(std::chrono::steady_clock::now() - start).count());
     }
     return best;
@@ -54,12 +58,12 @@ int main(int argc, char** argv) {
     const auto set = kSets.find(argv[1]);
     const auto make = cases.find(argv[2]);
     if (set == kSets.end() || make == cases.end()) return std::fprintf(stderr, "no such instruction set or kernel\n"), 2;
-    const Case some = make->second(set->second);
-    std::printf("work %lld\n", static_cast<long long>(some.work));
+    const Case test_case = make->second(set->second);
+    std::printf("work %lld\n", static_cast<long long>(test_case.work));
     if (argc > 4) {
-        std::printf("seconds %.9f\n", shortest(some, std::atoi(argv[4])));
+        std::printf("seconds %.9f\n", best_time(test_case, std::atoi(argv[4])));
         return 0;
     }
-    measured(some.kernel);
-    some.write();
+    run_measured(test_case.kernel);
+    test_case.write();
 }

@@ -1,4 +1,4 @@
-// What the cases share: inputs that are the same bits on every processor, and a place for what a kernel has made.
+// Shared definitions of the kernel driver: inputs that are bit-identical on every CPU, and the output format.
 #pragma once
 #include <cstdint>
 #include <cstddef>
@@ -20,11 +20,11 @@ namespace driver {
 
 using namespace spikemesh;
 
-// The kernels of one instruction set.
-#define FOR_KERNELS(X)                                                                                             \
-    X(combine) X(scan) X(select_largest) X(quantise) X(encode_positions) X(decode_sections) X(fold)              \
-    X(currents_forward) X(currents_backward) X(step_events) X(pack_spikes)                                         \
-    X(lif_forward_feature_major) X(lif_backward_feature_major) X(lif_forward_time_major) X(lif_backward_time_major)         \
+// Kernels holds a function pointer for each kernel of one instruction set.
+#define FOR_KERNELS(X)                                                                                              \
+    X(combine) X(scan) X(select_largest) X(quantize) X(encode_positions) X(decode_sections) X(accumulate)           \
+    X(currents_forward) X(currents_backward) X(step_events) X(pack_spikes)                                          \
+    X(lif_forward_feature_major) X(lif_backward_feature_major) X(lif_forward_time_major) X(lif_backward_time_major) \
     X(multiply) X(correlate) X(fast_weights_forward) X(fast_weights_backward)
 struct Kernels {
 #define MEMBER(name) decltype(&generic::name) name;
@@ -32,20 +32,20 @@ struct Kernels {
 #undef MEMBER
 };
 
-// On cache lines, as torch's memory is: how a kernel begins depends on it.
+// Aligns to cache lines, as torch does. Alignment affects which code path a kernel takes.
 template <class T>
-struct OnLine {
+struct AlignedAllocator {
     using value_type = T;
-    OnLine() = default;
+    AlignedAllocator() = default;
     template <class U>
-    OnLine(const OnLine<U>&) {}
+    AlignedAllocator(const AlignedAllocator<U>&) {}
     T* allocate(size_t count) { return static_cast<T*>(::operator new(count * sizeof(T), std::align_val_t{64})); }
     void deallocate(T* data, size_t) { ::operator delete(data, std::align_val_t{64}); }
-    bool operator==(const OnLine&) const { return true; }
-    bool operator!=(const OnLine&) const { return false; }
+    bool operator==(const AlignedAllocator&) const { return true; }
+    bool operator!=(const AlignedAllocator&) const { return false; }
 };
 template <class T>
-using Array = std::vector<T, OnLine<T>>;
+using Array = std::vector<T, AlignedAllocator<T>>;
 
 // SplitMix64 (Steele et al. 2014).
 class Random {
@@ -57,10 +57,10 @@ class Random {
         z = (z ^ z >> 27) * 0x94d049bb133111eb;
         return z ^ z >> 31;
     }
-    int64_t below(int64_t limit) { return static_cast<int64_t>(bits() >> 11) % limit; }
-    float uniform() { return static_cast<float>(bits() >> 40) * 0x1p-24f; }  // from 0 to 1
+    int64_t next_below(int64_t limit) { return static_cast<int64_t>(bits() >> 11) % limit; }
+    float uniform() { return static_cast<float>(bits() >> 40) * 0x1p-24f; }  // in [0, 1)
     bool chance(float p) { return uniform() < p; }
-    float normal() { return (uniform() + uniform() + uniform() + uniform() - 2.0f) * 1.75f; }  // about
+    float normal() { return (uniform() + uniform() + uniform() + uniform() - 2.0f) * 1.75f; }  // approximately normal
 
     Array<float> normals(int64_t size, float scale) {
         Array<float> result(static_cast<size_t>(size));
@@ -72,18 +72,18 @@ class Random {
     uint64_t state_;
 };
 
-// One call of a kernel, how much work that is, and what it wrote.
+// One call of a kernel, with the amount of work that it does and a way to print its results.
 struct Case {
     std::function<void()> kernel;
-    int64_t work;                        // in the unit of the test's table
-    std::function<void()> write = [] {}; // its results, by `print`
+    int64_t work;                         // in the units of test_instructions.py
+    std::function<void()> write = [] {};  // prints the results with `print`
 };
 
-// A line "name type count", and the numbers as they lie in memory.
+// Prints the line "name dtype count", followed by the raw bytes.
 template <class T>
 void print(const char* name, const T* data, size_t count) {
-    const char kind = T(0.5) != T(0) ? 'f' : T(-1) < T(0) ? 'i' : 'u';
-    std::printf("%s %c%zu %zu\n", name, kind, sizeof(T), count);
+    const char dtype = T(0.5) != T(0) ? 'f' : T(-1) < T(0) ? 'i' : 'u';
+    std::printf("%s %c%zu %zu\n", name, dtype, sizeof(T), count);
     std::fwrite(data, sizeof(T), count, stdout);
 }
 template <class T, class Allocator>
@@ -91,10 +91,10 @@ void print(const char* name, const std::vector<T, Allocator>& data) {
     print(name, data.data(), data.size());
 }
 
-using Cases = std::map<std::string, std::function<Case(const Kernels&)>>;  // by name
+using Cases = std::map<std::string, std::function<Case(const Kernels&)>>;  // keyed by kernel name
 
 void add_delta(Cases& cases);
 void add_merge(Cases& cases);
-void add_spiking(Cases& cases, float rate);  // spikes per neuron and token
+void add_spiking(Cases& cases, float rate);  // rate is in spikes per neuron and token
 
 }  // namespace driver

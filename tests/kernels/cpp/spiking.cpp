@@ -1,4 +1,4 @@
-// Training and generating at about the demo's size: products with synapses, neurons, input currents, a token by events.
+// Driver cases for the training and inference kernels, at about the size of the demo model.
 #include <memory>
 
 #include "driver.hpp"
@@ -12,7 +12,7 @@ namespace {
 constexpr int64_t kInputs = 512, kRows = 256, kTokens = 1024;
 constexpr float kDensity = 0.07f;
 
-// Synapses by row, in the sums of sparse.hpp.
+// A random sparse matrix, split into partial sums as described in sparse.hpp.
 struct Pattern {
     int64_t num_inputs, num_rows;
     Array<int32_t> bounds;
@@ -46,7 +46,7 @@ struct Product {
         for (int64_t bit = 0; bit < num_blocks(kTokens) * num_inputs * kBlockTokens; ++bit)
             bits[static_cast<size_t>(bit / 8)] |= static_cast<uint8_t>(random.chance(rate) << bit % 8);
     }
-    Activations numbers() const { return {kTokens, x.data(), nullptr, 0}; }
+    Activations floats() const { return {kTokens, x.data(), nullptr, 0}; }
     Activations spikes() const { return {kTokens, nullptr, bits.data(), 1}; }
 };
 
@@ -63,7 +63,7 @@ Case multiply(const Kernels& kernels, int64_t num_rows, int64_t num_inputs) {
     auto p = std::make_shared<Product>(num_rows, num_inputs, 0.0f);
     return {[=] {
                 for (int64_t token = 0; token < kTokens; token += kTileTokens)
-                    kernels.multiply(p->pattern.synapses(), p->numbers(), {token, token + kTileTokens}, p->y.data(), p->tile.data());
+                    kernels.multiply(p->pattern.synapses(), p->floats(), {token, token + kTileTokens}, p->y.data(), p->tile.data());
             },
             p->pattern.work(), [=] { print("y", p->y); }};
 }
@@ -79,7 +79,7 @@ Case correlate_spikes(const Kernels& kernels, float rate) {
 Case correlate(const Kernels& kernels) {
     auto p = std::make_shared<Product>(kRows, kInputs, 0.0f);
     return {[=] {
-                kernels.correlate(p->pattern.synapses(), p->numbers(), p->y.data(), {0, kRows}, p->grad_values.data(), p->tile.data());
+                kernels.correlate(p->pattern.synapses(), p->floats(), p->y.data(), {0, kRows}, p->grad_values.data(), p->tile.data());
             },
             p->pattern.work(), [=] { print("grad_values", p->grad_values); }};
 }
@@ -88,8 +88,8 @@ Case pack_spikes(const Kernels& kernels, float rate) {
     auto p = std::make_shared<Product>(kRows, kInputs, 0.0f);
     Random random(8);
     for (float& x : p->x) x = random.chance(rate) ? 1.0f : 0.0f;
-    return {[=] { kernels.pack_spikes(p->x.data(), kTokens, {0, kInputs}, 0, kInputs, p->bits.data()); }, kInputs * kTokens,
-            [=] { print("bits", p->bits); }};
+    return {[=] { kernels.pack_spikes(p->x.data(), kTokens, {0, kInputs}, 0, kInputs, p->bits.data()); },
+            kInputs * kTokens, [=] { print("bits", p->bits); }};
 }
 
 // ---- neurons --------------------------------------------------------------------------------------------------------
@@ -104,18 +104,19 @@ struct Neurons {
 
     explicit Neurons(float rate)
         : x(Random(9).normals(kSteps * kBatch * kNeurons, 1.0f)), grad_y(Random(10).normals(kSteps * kBatch * kNeurons, 1.0f)),
-          grad_x(x.size()), v(kBatch * kNeurons), leak(kNeurons), scratch(static_cast<size_t>(std::max(lif_scratch(kSteps, false), lif_scratch(kSteps, true)))),
+          grad_x(x.size()), v(kBatch * kNeurons), leak(kNeurons),
+          scratch(static_cast<size_t>(std::max(lif_scratch_size(kSteps, false), lif_scratch_size(kSteps, true)))),
           grad_leak(kNeurons), grad_threshold(kNeurons), bits(static_cast<size_t>(num_blocks(kSteps * kBatch) * kNeurons * kBlockBytes)) {
-        for (float& some : leak) some = 0.9f;
+        for (float& value : leak) value = 0.9f;
         threshold = Array<float>(kNeurons, rate < 0.1f ? 2.5f : 1.5f);
     }
 };
 
-// A layer's spikes are bits, those of time-major arrays numbers.
+// The feature-major case writes packed spikes, and the time-major case writes floats.
 Case lif_forward(const Kernels& kernels, float rate, bool feature_major) {
     auto n = std::make_shared<Neurons>(rate);
-    const LifForward job{n->shape,    false, n->x.data(), nullptr, n->leak.data(), n->threshold.data(), feature_major ? nullptr : n->grad_x.data(),
-                         n->v.data(), feature_major ? n->bits.data() : nullptr};
+    const LifForward job{n->shape, false, n->x.data(), nullptr, n->leak.data(), n->threshold.data(),
+                         feature_major ? nullptr : n->grad_x.data(), n->v.data(), feature_major ? n->bits.data() : nullptr};
     return {[=] {
                 if (feature_major) kernels.lif_forward_feature_major(job, 0, kNeurons, n->scratch.data());
                 else kernels.lif_forward_time_major(job, 0, kBatch * kNeurons, n->scratch.data());
@@ -128,7 +129,8 @@ Case lif_forward(const Kernels& kernels, float rate, bool feature_major) {
 
 Case lif_backward(const Kernels& kernels, float rate, bool feature_major) {
     auto n = std::make_shared<Neurons>(rate);
-    const LifBackward job{n->shape, 4.0f, false, n->x.data(), nullptr, n->leak.data(), n->threshold.data(), n->grad_y.data(), nullptr, n->grad_x.data(), nullptr};
+    const LifBackward job{n->shape, 4.0f, false, n->x.data(), nullptr, n->leak.data(), n->threshold.data(), n->grad_y.data(),
+                          nullptr, n->grad_x.data(), nullptr};
     return {[=] {
                 const auto run = feature_major ? kernels.lif_backward_feature_major : kernels.lif_backward_time_major;
                 run(job, 0, feature_major ? kNeurons : kBatch * kNeurons, n->scratch.data(), n->grad_leak.data(), n->grad_threshold.data());
@@ -141,17 +143,17 @@ Case lif_backward(const Kernels& kernels, float rate, bool feature_major) {
 
 struct Heads {
     static constexpr int64_t kHeads = 4;
-    FastShape shape{kSteps, kHeads};
-    Array<float> x = Random(17).normals(kSteps * kHeads * kFastCurrents, 1.0f), y = Random(18).normals(kSteps * kHeads * kValues, 1.0f);
-    Array<float> grad_x = Array<float>(x.size()), state = Array<float>(kHeads * kFastState), at_rest = state;
-    Array<float> scratch = Array<float>(static_cast<size_t>(fast_weights_scratch(kSteps)));
+    FastWeightsShape shape{kSteps, kHeads};
+    Array<float> x = Random(17).normals(kSteps * kHeads * kHeadInputs, 1.0f), y = Random(18).normals(kSteps * kHeads * kHeadDim, 1.0f);
+    Array<float> grad_x = Array<float>(x.size()), state = Array<float>(kHeads * kHeadStateSize), initial_state = state;
+    Array<float> scratch = Array<float>(static_cast<size_t>(fast_weights_scratch_size(kSteps)));
 };
 
 Case fast_weights_forward(const Kernels& kernels) {
     auto h = std::make_shared<Heads>();
     return {[=] {
                 for (int64_t lane = 0; lane < Heads::kHeads; ++lane)
-                    kernels.fast_weights_forward(h->shape, lane, h->x.data(), h->state.data() + lane * kFastState, h->y.data());
+                    kernels.fast_weights_forward(h->shape, lane, h->x.data(), h->state.data() + lane * kHeadStateSize, h->y.data());
             },
             kSteps * Heads::kHeads, [=] { print("y", h->y), print("state", h->state); }};
 }
@@ -160,8 +162,8 @@ Case fast_weights_backward(const Kernels& kernels) {
     auto h = std::make_shared<Heads>();
     return {[=] {
                 for (int64_t lane = 0; lane < Heads::kHeads; ++lane)
-                    kernels.fast_weights_backward(h->shape, lane, h->x.data(), h->at_rest.data(), h->y.data(), h->state.data() + lane * kFastState,
-                                                  h->grad_x.data(), h->scratch.data());
+                    kernels.fast_weights_backward(h->shape, lane, h->x.data(), h->initial_state.data(), h->y.data(),
+                                                  h->state.data() + lane * kHeadStateSize, h->grad_x.data(), h->scratch.data());
             },
             kSteps * Heads::kHeads, [=] { print("grad_x", h->grad_x), print("grad_state", h->state); }};
 }
@@ -169,18 +171,18 @@ Case fast_weights_backward(const Kernels& kernels) {
 // ---- input currents -------------------------------------------------------------------------------------------------
 
 struct Stream {
-    static constexpr int64_t kDelays = 4, kValues = 256, kWidth = 64;
+    static constexpr int64_t kDelays = 4, kVocabSize = 256, kWidth = 64;
     Array<int32_t> history;
     Array<float> embedding, mix, u, grad_embedding, grad_mix, tables;
 
     Stream()
-        : embedding(Random(11).normals(kValues * kWidth, 1.0f)), mix(Random(12).normals(kDelays * kWidth, 1.0f)),
+        : embedding(Random(11).normals(kVocabSize * kWidth, 1.0f)), mix(Random(12).normals(kDelays * kWidth, 1.0f)),
           u(Random(13).normals(kWidth * kTokens, 1.0f)), grad_embedding(embedding.size()), grad_mix(mix.size()),
-          tables(static_cast<size_t>(kDelays * (kValues + 1) * kChannels)) {
+          tables(static_cast<size_t>(kDelays * (kVocabSize + 1) * kChannels)) {
         Random random(14);
-        for (int64_t i = 0; i < kTokens + (kDelays - 1) * kBatch; ++i) history.push_back(static_cast<int32_t>(random.below(kValues + 1)));
+        for (int64_t i = 0; i < kTokens + (kDelays - 1) * kBatch; ++i) history.push_back(static_cast<int32_t>(random.next_below(kVocabSize + 1)));
     }
-    Currents currents() const { return {kDelays, kValues, kWidth, kBatch, kTokens, history.data(), embedding.data(), mix.data()}; }
+    Currents currents() const { return {kDelays, kVocabSize, kWidth, kBatch, kTokens, history.data(), embedding.data(), mix.data()}; }
 };
 
 Case currents_forward(const Kernels& kernels) {
@@ -200,9 +202,9 @@ Case currents_backward(const Kernels& kernels) {
             Stream::kWidth * kTokens, [=] { print("grad_embedding", s->grad_embedding), print("grad_mix", s->grad_mix); }};
 }
 
-// ---- a token by events ----------------------------------------------------------------------------------------------
+// ---- event-driven step ----------------------------------------------------------------------------------------------
 
-// Synapses as events.hpp wants them: an even number in each list.
+// Random synapse lists for events.hpp, each padded to an even length.
 struct Lists {
     Array<uint32_t> starts{0};
     Array<uint16_t> indices;
@@ -218,10 +220,10 @@ struct Lists {
             starts.push_back(static_cast<uint32_t>(indices.size()));
         }
         floats = random.normals(static_cast<int64_t>(indices.size()), 0.25f);
-        for (size_t i = 0; i < indices.size(); ++i) bytes.push_back(static_cast<uint8_t>(random.below(256)));
+        for (size_t i = 0; i < indices.size(); ++i) bytes.push_back(static_cast<uint8_t>(random.next_below(256)));
     }
-    SynapseLists of(Weights kind) const {
-        const void* weights = kind == Weights::Float ? static_cast<const void*>(floats.data()) : bytes.data();
+    SynapseLists view(WeightDType dtype) const {
+        const void* weights = dtype == WeightDType::Float ? static_cast<const void*>(floats.data()) : bytes.data();
         return {static_cast<int>(starts.size()) - 1, starts.data(), indices.data(), weights};
     }
 };
@@ -233,63 +235,64 @@ struct Network {
     const int to_hidden[1] = {0}, to_both[2] = {1, 2}, to_readout[1] = {2};
     EventPopulation populations[3]{};
     EventProjection projections[3]{};
-    static constexpr int kNgramRows = 64, kLongest = 3, kSpan = 5;
-    const Array<float> rows = Random(16).normals(kNgramRows * kWidth / 2, 0.5f), weight = Array<float>(kLongest + 1, 0.7f);
-    const Array<float> decayed = Array<float>(kSpan, 0.9f);
+    static constexpr int kNgramRows = 64, kMaxMatch = 3, kSpan = 5;
+    const Array<float> rows = Random(16).normals(kNgramRows * kWidth / 2, 0.5f), weight = Array<float>(kMaxMatch + 1, 0.7f);
+    const Array<float> decay = Array<float>(kSpan, 0.9f);
     const EventNgrams ngrams[3] = {{3, kNgramRows, 0, kWidth / 2, rows.data()},
                                    {kByWord, kNgramRows, kWidth / 2, kWidth / 2, rows.data()},
                                    {kByLine, kMaxWord, 0, 8, rows.data()}};
-    const Recall recall{kLongest, kSpan, weight.data(), decayed.data(), 1.0f, 1.0f};
+    const CopyHead copy_head{kMaxMatch, kSpan, weight.data(), decay.data(), 1.0f, 1.0f};
     EventNetwork network{};
-    Array<uint8_t> text, agreed;
+    Array<uint8_t> context, match_lengths;
     Array<int32_t> token, tokens;
     Array<float> potentials, logits;
-    Array<uint32_t> sent;
+    Array<uint32_t> delay_buffer;
     Array<int64_t> spikes = Array<int64_t>(3);
     Array<uint8_t> scratch;
 
-    // With `bursts` come n-grams, words, lines and recall.
-    Network(Weights kind, bool pull, bool bursts, float rate, Random random = Random(15))
+    // `bursts` also enables the n-gram, word and line tables and the copy head.
+    Network(WeightDType dtype, bool pull, bool bursts, float rate, Random random = Random(15))
         : leak(kHidden, 0.9f), threshold(kHidden, rate < 0.1f ? 1.6f : 0.8f), embedding(random.normals(kVocab * kWidth, 0.5f)),
           delay_mix(random.normals(kDelays * kWidth, 0.7f)), bias(kVocab), in(random, kWidth, kHidden, pull),
           out(random, kHidden, kWidth + kVocab, pull), head(random, kWidth, kVocab, pull) {
-        const float* scale = kind == Weights::Float ? nullptr : in.scale.data();  // the longest, and all alike
+        const float* scale = dtype == WeightDType::Float ? nullptr : in.scale.data();  // the longest of the three; all have the same values
         projections[0] = {kHidden, 1, scale, 0, 0, 0};
-        projections[1] = {kWidth, kStream, scale, 1, 1, 0};
-        projections[2] = {kVocab, kReadout, scale, 1, 2, 0};
+        projections[1] = {kWidth, kToStream, scale, 1, 1, 0};
+        projections[2] = {kVocab, kToReadout, scale, 1, 2, 0};
         const float *leaks = leak.data(), *thresholds = threshold.data();
-        populations[0] = {kWidth, leaks, thresholds, true, bursts, false, kAxons, in.of(kind), 1, to_hidden, 0, 0, 0, 0};
-        populations[1] = {kHidden, leaks, thresholds, false, bursts, false, 1, out.of(kind), 2, to_both, kWidth, 0, 0, 0};
-        populations[2] = {kWidth, leaks, thresholds, true, false, false, 1, head.of(kind), 1, to_readout, kWidth + kHidden, 0, 0, 0};
-        network = {kind, pull, kWidth, kDelays, kMaxWord, embedding.data(), delay_mix.data(), 3, populations, projections, leak.data(), bias.data(),
-                   2 * kWidth + kHidden, kHidden, 0, 0, kHidden, kVocab, 0, nullptr, nullptr};
+        populations[0] = {kWidth, leaks, thresholds, true, bursts, false, kAxons, in.view(dtype), 1, to_hidden, 0, 0, 0, 0};
+        populations[1] = {kHidden, leaks, thresholds, false, bursts, false, 1, out.view(dtype), 2, to_both, kWidth, 0, 0, 0};
+        populations[2] = {kWidth, leaks, thresholds, true, false, false, 1, head.view(dtype), 1, to_readout, kWidth + kHidden, 0, 0, 0};
+        network = {dtype, pull, kWidth, kDelays, kMaxWord, embedding.data(), delay_mix.data(), 3, populations, projections,
+                   leak.data(), bias.data(), 2 * kWidth + kHidden, kHidden, 0, 0, kHidden, kVocab, 0, nullptr, nullptr};
         if (bursts) {
             network.num_ngrams = 3;
             network.ngrams = ngrams;
-            network.recall = &recall;
+            network.copy_head = &copy_head;
         }
-        populations[1].first_sum = first_sum_of(network, kWidth + kVocab, projections[2]);
-        populations[2].first_sum = first_sum_of(network, kVocab, projections[2]);
+        populations[1].sum_offset = compute_sum_offset(network, kWidth + kVocab, projections[2]);
+        populations[2].sum_offset = compute_sum_offset(network, kVocab, projections[2]);
         const size_t lanes = pull ? kLanes : 1;
-        for (size_t i = 0; i < lanes * kEventTokens; ++i) token.push_back(static_cast<int32_t>(random.below(kVocab)));
+        for (size_t i = 0; i < lanes * kEventTokens; ++i) token.push_back(static_cast<int32_t>(random.next_below(kVocab)));
         tokens = Array<int32_t>(lanes * kMaxWord, -1);
         potentials.resize(lanes * (2 * kWidth + kHidden + kVocab));
         logits.resize(lanes * kVocab);
-        sent.resize(2 * kAxons * kWidth);
-        text.resize(lanes * 2 * kSpan), agreed.resize(lanes * (kSpan + 8));
-        scratch.resize(event_scratch(network));
+        delay_buffer.resize(2 * kAxons * kWidth);
+        context.resize(lanes * 2 * kSpan), match_lengths.resize(lanes * (kSpan + 8));
+        scratch.resize(event_scratch_size(network));
     }
     int lanes() const { return network.pull ? kLanes : 1; }
-    void step(const Kernels& kernels, int clock) {
-        kernels.step_events(network, {lanes(), clock, token.data() + clock * lanes(), ~0u, 0, tokens.data(), potentials.data(), sent.data(),
-                                      spikes.data(), text.data(), agreed.data(), nullptr, logits.data(), scratch.data()});
+    void step(const Kernels& kernels, int position) {
+        kernels.step_events(network, {lanes(), position, token.data() + position * lanes(), ~0u, 0, tokens.data(), potentials.data(),
+                                      delay_buffer.data(), spikes.data(), context.data(), match_lengths.data(), nullptr, logits.data(),
+                                      scratch.data()});
     }
 };
 
-Case events(const Kernels& kernels, Weights kind, bool pull, bool bursts, float rate) {
-    auto n = std::make_shared<Network>(kind, pull, bursts, rate);
+Case events(const Kernels& kernels, WeightDType dtype, bool pull, bool bursts, float rate) {
+    auto n = std::make_shared<Network>(dtype, pull, bursts, rate);
     return {[=] {
-                for (int clock = 0; clock < Network::kEventTokens; ++clock) n->step(kernels, clock);
+                for (int position = 0; position < Network::kEventTokens; ++position) n->step(kernels, position);
             },
             n->lanes() * Network::kEventTokens, [=] {
                 print("logits", n->logits), print("potentials", n->potentials), print("spikes", n->spikes);
@@ -313,13 +316,13 @@ void add_spiking(Cases& cases, float rate) {
     cases["fast_weights_backward"] = fast_weights_backward;
     cases["currents_forward"] = currents_forward;
     cases["currents_backward"] = currents_backward;
-    const std::map<std::string, Weights> kinds = {{"float", Weights::Float}, {"int8", Weights::Int8}, {"int4", Weights::Int4}};
-    for (const auto& [name, kind] : kinds) {
-        cases["push_" + name] = [=, kind = kind](const Kernels& kernels) { return events(kernels, kind, false, false, rate); };
-        cases["pull_" + name] = [=, kind = kind](const Kernels& kernels) { return events(kernels, kind, true, false, rate); };
+    const std::map<std::string, WeightDType> kinds = {{"float", WeightDType::Float}, {"int8", WeightDType::Int8}, {"int4", WeightDType::Int4}};
+    for (const auto& [name, dtype] : kinds) {
+        cases["push_" + name] = [=, dtype = dtype](const Kernels& kernels) { return events(kernels, dtype, false, false, rate); };
+        cases["pull_" + name] = [=, dtype = dtype](const Kernels& kernels) { return events(kernels, dtype, true, false, rate); };
     }
-    cases["push_bursts"] = [=](const Kernels& kernels) { return events(kernels, Weights::Float, false, true, rate); };
-    cases["pull_bursts"] = [=](const Kernels& kernels) { return events(kernels, Weights::Float, true, true, rate); };
+    cases["push_bursts"] = [=](const Kernels& kernels) { return events(kernels, WeightDType::Float, false, true, rate); };
+    cases["pull_bursts"] = [=](const Kernels& kernels) { return events(kernels, WeightDType::Float, true, true, rate); };
 }
 
 }  // namespace driver

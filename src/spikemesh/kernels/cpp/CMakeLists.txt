@@ -1,14 +1,14 @@
-# What needs no Python: the kernels, once per instruction set, into the list KERNELS of object libraries.
+# Builds the kernels, which do not depend on Python, as object libraries and lists them in the variable KERNELS.
 
-# Exact sums need every rounding to happen where it is written: no contraction into fused multiply-add.
+# Exact sums require every operation to be rounded as written, so contraction into fused multiply-add is disabled.
 set(STRICT -O3 -ffp-contract=off -fno-math-errno -fno-trapping-math -Wno-psabi)
 
-# Each of these goes into the namespace that ISA names.
+# These sources are compiled once per instruction set, into the namespace given by the macro ISA.
 set(PER_INSTRUCTION_SET
   merge/combine.cpp merge/products.cpp
-  delta/fold.cpp delta/positions.cpp delta/quantise.cpp delta/select.cpp
+  delta/accumulate.cpp delta/positions.cpp delta/quantize.cpp delta/select.cpp
   spiking/currents.cpp spiking/events.cpp spiking/fast_weights.cpp spiking/lif_feature_major.cpp
-  spiking/lif_time_major.cpp spiking/recall.cpp spiking/settle.cpp spiking/sparse.cpp)
+  spiking/lif_time_major.cpp spiking/copy_head.cpp spiking/calibration.cpp spiking/sparse.cpp)
 set_source_files_properties(merge/products.cpp spiking/lif_feature_major.cpp spiking/lif_time_major.cpp spiking/sparse.cpp
   PROPERTIES COMPILE_OPTIONS "-ffp-contract=fast")
 
@@ -25,11 +25,11 @@ macro(add_instruction_set name)
   target_compile_options(kernels_${name} PRIVATE ${ARGN})
 endmacro()
 
-add_kernels(exact merge/exact.cpp merge/exact_products.cpp spiking/draw.cpp)
+add_kernels(exact merge/exact.cpp merge/exact_products.cpp spiking/rng.cpp)
 add_instruction_set(generic)
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64|amd64")
   add_instruction_set(avx2 -march=x86-64-v3)
-  set(AVX512 -march=x86-64-v4 -mprefer-vector-width=512 CACHE STRING "Options for AVX-512; a test has others")
+  set(AVX512 -march=x86-64-v4 -mprefer-vector-width=512 CACHE STRING "AVX-512 options (make test-avx512 overrides them)")
   add_instruction_set(avx512 ${AVX512})
 endif()
 set(KERNELS ${KERNELS} PARENT_SCOPE)

@@ -1,4 +1,4 @@
-// What bindings share: plain contiguous arrays from Python, the check that turns misuse into ValueError, and how to run.
+// Helpers shared by the Python bindings: array types, argument checks and running a kernel without the GIL.
 #pragma once
 #include <nanobind/nanobind.h>
 #include <nanobind/ndarray.h>
@@ -11,10 +11,12 @@ namespace spikemesh {
 
 namespace nb = nanobind;
 
+// A read-only, contiguous, one-dimensional array.
 template <class T>
 using In = nb::ndarray<const T, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
 
-// Written to in place. An array of another type or order is refused; it would be written to a copy that nobody sees.
+// An output array, written in place. Arrays of another dtype or layout are rejected, because nanobind would otherwise
+// convert them and the caller would never see the result.
 template <class T>
 struct Out : nb::ndarray<T, nb::ndim<1>, nb::c_contig, nb::device::cpu> {
     using Array = nb::ndarray<T, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
@@ -22,24 +24,27 @@ struct Out : nb::ndarray<T, nb::ndim<1>, nb::c_contig, nb::device::cpu> {
     explicit Out(const Array& array) : Array(array) {}
 };
 
-inline void require(bool holds, const char* message) {
-    if (!holds) throw std::invalid_argument(message);
+// Raises ValueError in Python if the condition is false.
+inline void require(bool condition, const char* message) {
+    if (!condition) throw std::invalid_argument(message);
 }
 
-// Runs `kernel` without the GIL, rounding to nearest and keeping subnormal numbers, whatever other code has set for this
-// thread (torch.set_flush_denormal does), because results must be the same bits everywhere.
+// Runs `kernel` without the GIL and in the default floating-point environment (round to nearest, subnormals kept).
+// Other code can change that environment, for example torch.set_flush_denormal, but results must be bit-identical
+// everywhere.
 template <class Kernel>
-void run(const Kernel& kernel) {
+void run_without_gil(const Kernel& kernel) {
     nb::gil_scoped_release release;
-    std::fenv_t found;
-    std::fegetenv(&found);
+    std::fenv_t saved_env;
+    std::fegetenv(&saved_env);
     std::fesetenv(FE_DFL_ENV);
     kernel();
-    std::fesetenv(&found);
+    std::fesetenv(&saved_env);
 }
 
 }  // namespace spikemesh
 
+// Converts a Python object to Out<T> with implicit conversions turned off.
 template <class T>
 struct nanobind::detail::type_caster<spikemesh::Out<T>> {
     using Plain = make_caster<typename spikemesh::Out<T>::Array>;

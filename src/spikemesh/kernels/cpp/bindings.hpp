@@ -1,4 +1,4 @@
-// One function per family of kernels adds it to the module.
+// Each function adds one family of kernels to the Python module.
 #pragma once
 #include <nanobind/nanobind.h>
 
@@ -7,11 +7,11 @@ namespace spikemesh {
 void bind_combine(nanobind::module_& m);
 void bind_products(nanobind::module_& m);
 void bind_currents(nanobind::module_& m);
-void bind_draw(nanobind::module_& m);
+void bind_rng(nanobind::module_& m);
 void bind_fast_weights(nanobind::module_& m);
 void bind_lif(nanobind::module_& m);
-void bind_recall(nanobind::module_& m);
-void bind_settle(nanobind::module_& m);
+void bind_copy_head(nanobind::module_& m);
+void bind_calibration(nanobind::module_& m);
 void bind_sparse(nanobind::module_& m);
 void bind_spikes(nanobind::module_& m);
 void bind_delta(nanobind::module_& m);

@@ -1,5 +1,7 @@
-// Kernels are compiled into one namespace per instruction set; the best that this processor has is used. The results are
-// the same bits with each, which the tests show by choosing them in turn.
+// Run-time selection of the instruction set.
+//
+// Kernels are compiled once per instruction set, each into its own namespace. By default, the best set that the CPU
+// supports is used. The tests select each set in turn to check that the results are bit-identical.
 #pragma once
 #include <atomic>
 #include <vector>
@@ -8,8 +10,8 @@ namespace spikemesh {
 
 enum class InstructionSet { generic, avx2, avx512 };
 
-// What this processor has, best first.
-inline std::vector<InstructionSet> instruction_sets() {
+// Returns the instruction sets that this CPU supports, best first.
+inline std::vector<InstructionSet> supported_sets() {
     std::vector<InstructionSet> sets;
 #if defined(SPIKEMESH_X86)
     __builtin_cpu_init();
@@ -23,25 +25,25 @@ inline std::vector<InstructionSet> instruction_sets() {
     return sets;
 }
 
-inline std::atomic<InstructionSet>& chosen() {
-    static std::atomic<InstructionSet> set{instruction_sets().front()};
+inline std::atomic<InstructionSet>& selected_set() {
+    static std::atomic<InstructionSet> set{supported_sets().front()};
     return set;
 }
 
-inline InstructionSet instruction_set() { return chosen().load(std::memory_order_relaxed); }
+inline InstructionSet instruction_set() { return selected_set().load(std::memory_order_relaxed); }
 
-inline const char* name_of(InstructionSet set) {
+inline const char* to_name(InstructionSet set) {
     return set == InstructionSet::avx512 ? "avx512" : set == InstructionSet::avx2 ? "avx2" : "generic";
 }
 
-// `SPIKEMESH_PICK(combine)` is the function of that name in the namespace of the chosen instruction set.
+// `DISPATCH(combine)` evaluates to the function `combine` in the namespace of the selected instruction set.
 #if defined(SPIKEMESH_X86)
-#define SPIKEMESH_PICK(function)                                                       \
-    (instruction_set() == InstructionSet::avx512 ? ::spikemesh::avx512::function       \
-     : instruction_set() == InstructionSet::avx2 ? ::spikemesh::avx2::function         \
+#define DISPATCH(function)                                                       \
+    (instruction_set() == InstructionSet::avx512 ? ::spikemesh::avx512::function \
+     : instruction_set() == InstructionSet::avx2 ? ::spikemesh::avx2::function   \
                                                  : ::spikemesh::generic::function)
 #else
-#define SPIKEMESH_PICK(function) (::spikemesh::generic::function)
+#define DISPATCH(function) (::spikemesh::generic::function)
 #endif
 
 }  // namespace spikemesh

@@ -1,9 +1,14 @@
-// What a header defines is compiled into every instruction set. The linker keeps one of several functions of the same name,
-// whichever comes first, and an older processor may not be able to run that one: so no such function may be left to it.
-// What is meant for all sets is inlined everywhere: INLINE before a function, INLINE_MEMBER before a class's. For the same
-// reason nothing of the standard library that is a template or inline is called in what is compiled per instruction set.
-// tests/kernels/test_symbols.py holds all this.
+// Forced inlining for code that is compiled once per instruction set.
+//
+// A function defined in a header is compiled for every instruction set. If it is not inlined, the linker keeps the
+// first copy that it finds, which may use instructions that an older CPU lacks. Shared functions must therefore always
+// be inlined: use INLINE for free functions and INLINE_MEMBER for member functions. For the same reason, code compiled
+// per instruction set must not call templates or inline functions of the standard library.
+// tests/kernels/test_symbols.py enforces these rules.
 #pragma once
 
 #define INLINE_MEMBER inline __attribute__((always_inline))
 #define INLINE static INLINE_MEMBER
+
+// Headers use this to declare their kernels in the namespace of each instruction set.
+#define FOR_EACH_ISA(DECLARE) DECLARE(generic) DECLARE(avx2) DECLARE(avx512)

@@ -1,8 +1,8 @@
-// For what is compiled once per instruction set, into the namespace that ISA names.
+// Common definitions for sources that are compiled once per instruction set. The macro ISA names their namespace.
 #pragma once
 
 #ifndef ISA
-#error "ISA is the namespace to compile into"
+#error "Define ISA as the namespace to compile into, for example -DISA=generic"
 #endif
 
 #if defined(__SSE2__)
@@ -14,8 +14,8 @@
 namespace spikemesh::ISA {
 namespace {
 
-// What a register holds. The compiler takes a wider vector apart: its comparisons one number at a time, and sums of it
-// live on the stack.
+// Size of a SIMD register. Avoid wider vector types: the compiler compares them one element at a time and keeps their
+// sums on the stack.
 #if defined(__AVX512F__)
 constexpr int kRegisterBytes = 64;
 #elif defined(__AVX2__)
@@ -24,11 +24,11 @@ constexpr int kRegisterBytes = 32;
 constexpr int kRegisterBytes = 16;
 #endif
 
-// Instead of <algorithm>; see inline.hpp.
+// Replacements for std::min and std::max, which cannot be used here (see inline.hpp).
 template <class T>
-INLINE T smaller(T a, T b) { return b < a ? b : a; }
+INLINE T min(T a, T b) { return b < a ? b : a; }
 template <class T>
-INLINE T larger(T a, T b) { return a < b ? b : a; }
+INLINE T max(T a, T b) { return a < b ? b : a; }
 
 }  // namespace
 }  // namespace spikemesh::ISA

@@ -1,4 +1,4 @@
-// The Python module of all kernels.
+// Defines the Python extension module spikemesh.kernels._native.
 #include <string>
 
 #include "arrays.hpp"
@@ -8,32 +8,32 @@
 
 namespace spikemesh {
 
-static nb::tuple names() {
+static nb::tuple list_supported_sets() {
     nb::list names;
-    for (const InstructionSet set : instruction_sets()) names.append(name_of(set));
+    for (const InstructionSet set : supported_sets()) names.append(to_name(set));
     return nb::tuple(names);
 }
 
 static void use_instruction_set(const std::string& name) {
-    for (const InstructionSet set : instruction_sets())
-        if (name == name_of(set)) return chosen().store(set);
-    throw std::invalid_argument("this machine has no instruction set '" + name + "'");
+    for (const InstructionSet set : supported_sets())
+        if (name == to_name(set)) return selected_set().store(set);
+    throw std::invalid_argument("this CPU does not support the instruction set '" + name + "'");
 }
 
 }  // namespace spikemesh
 
 NB_MODULE(_native, m) {
-    spikemesh::nb::set_leak_warnings(false);  // a layer that a script still holds when it ends is no leak
-    m.attr("instruction_sets") = spikemesh::names();
+    spikemesh::nb::set_leak_warnings(false);  // layers that are still referenced at exit are not leaks
+    m.attr("instruction_sets") = spikemesh::list_supported_sets();
     m.def("use_instruction_set", &spikemesh::use_instruction_set, spikemesh::nb::arg("name"));
     spikemesh::bind_combine(m);
     spikemesh::bind_products(m);
     spikemesh::bind_currents(m);
-    spikemesh::bind_draw(m);
+    spikemesh::bind_rng(m);
     spikemesh::bind_fast_weights(m);
     spikemesh::bind_lif(m);
-    spikemesh::bind_recall(m);
-    spikemesh::bind_settle(m);
+    spikemesh::bind_copy_head(m);
+    spikemesh::bind_calibration(m);
     spikemesh::bind_sparse(m);
     spikemesh::bind_spikes(m);
     spikemesh::bind_delta(m);

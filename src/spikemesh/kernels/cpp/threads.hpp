@@ -1,4 +1,4 @@
-// Work split over a few threads that live for one call. Not included by what is compiled per instruction set.
+// Splits work over threads that exist for one call. Do not include this in sources compiled per instruction set.
 #pragma once
 #include <atomic>
 #include <cstdint>
@@ -10,37 +10,37 @@
 
 namespace spikemesh {
 
-// Calls work(item, worker) for every item in 0..num_items-1; `worker` in 0..num_threads-1 names the thread. Which thread
-// takes which item is left to chance, so a result may depend on the item alone.
+// Calls work(item, worker) for every item in [0, num_items), where `worker` in [0, num_threads) identifies the thread.
+// Items are assigned to threads nondeterministically, so results must not depend on `worker`.
 template <class Work>
-void for_each(int64_t num_items, int num_threads, const Work& work) {
+void parallel_for(int64_t num_items, int num_threads, const Work& work) {
     std::atomic<int64_t> next{0};
-    const auto take = [&](int worker) {
+    const auto drain = [&](int worker) {
         for (int64_t item; (item = next.fetch_add(1, std::memory_order_relaxed)) < num_items;) work(item, worker);
     };
     std::vector<std::thread> threads;
     try {
-        for (int worker = 1; worker < num_threads && worker < num_items; ++worker) threads.emplace_back(take, worker);
+        for (int worker = 1; worker < num_threads && worker < num_items; ++worker) threads.emplace_back(drain, worker);
     } catch (const std::system_error&) {
-        // No more threads to be had: those that there are do the work.
+        // No more threads can be created, so the existing ones do all the work.
     }
-    take(0);
+    drain(0);
     for (std::thread& thread : threads) thread.join();
 }
 
-// `size` elements for each of some workers, on cache lines of their own.
+// Scratch memory with `size` elements per worker. Workers do not share cache lines.
 template <class T>
 class Scratch {
   public:
     Scratch(int64_t size, int num_workers)
         : size_((size + 15) / 16 * 16),
-          data_(static_cast<T*>(::operator new(static_cast<size_t>(size_ * num_workers) * sizeof(T), kLine))) {}
-    T* of(int worker) const { return data_.get() + worker * size_; }
+          data_(static_cast<T*>(::operator new(static_cast<size_t>(size_ * num_workers) * sizeof(T), kCacheLine))) {}
+    T* for_worker(int worker) const { return data_.get() + worker * size_; }
 
   private:
-    static constexpr std::align_val_t kLine{64};
+    static constexpr std::align_val_t kCacheLine{64};
     struct Free {
-        void operator()(T* data) const { ::operator delete(data, kLine); }
+        void operator()(T* data) const { ::operator delete(data, kCacheLine); }
     };
     int64_t size_;
     std::unique_ptr<T, Free> data_;

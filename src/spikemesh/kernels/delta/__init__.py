@@ -1,1 +1,1 @@
-"""Deltas: the choice of what is sent, its codes and positions as bytes, and the exact sum."""
+"""Kernels for deltas (sparse 4-bit weight updates): top-k selection, quantization, encoding and accumulation."""

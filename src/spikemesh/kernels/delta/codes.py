@@ -1,6 +1,10 @@
-"""What 4-bit codes and one-byte scales mean: integers, their quanta. Plain NumPy.
+"""Convert the 4-bit codes and scale bytes of a delta to fixed-point integers.
 
-Letters: C chunk, K number of sent values, G of scale groups: up to 64 sent values of one chunk.
+A delta sends some of the values in each chunk (block of consecutive parameters). Each sent value equals `level * unit`.
+Its 4-bit code selects the level from a codebook. The unit comes from the scale byte of its *group*, which is up to 64
+consecutive sent values of one chunk.
+
+Shapes: C chunks, K sent values, G groups.
 """
 
 from __future__ import annotations
@@ -9,54 +13,72 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.coordinates.chunks import Integers
-from spikemesh.kernels.delta.positions_twin import Bytes
+from spikemesh.kernels.delta.positions_reference import Bytes
 
 GROUP_VALUES = 64
-"""Sent values that share one scale byte. The last group of a chunk has the rest."""
+"""Number of sent values that share a scale byte. The last group of a chunk may be smaller."""
 
 MAX_SCALE = (16 << 3) | 7
-"""The largest scale byte: a level below 2**7, 8 + m below 2**4 and e <= 16 keep a quantum below 2**27."""
+"""The largest valid scale byte.
 
-UNITS: npt.NDArray[np.int32] = np.array([(8 + (b & 7)) << (b >> 3) for b in range(MAX_SCALE + 1)], np.int32)
-"""The unit that each scale byte stands for, ascending."""
+A scale byte with exponent e and 3-bit mantissa m encodes the unit (8 + m) * 2**e. Since |level| < 2**7 and e <= 16,
+every fixed-point value is below 2**27 in magnitude.
+"""
+
+SCALE_UNITS: npt.NDArray[np.int32] = np.array([(8 + (b & 7)) << (b >> 3) for b in range(MAX_SCALE + 1)], np.int32)
+"""The unit encoded by each scale byte, in ascending order."""
 
 Levels = npt.NDArray[np.int32]
-"""What each code of a codebook stands for [16], ascending."""
+"""A codebook: the level of each of the 16 codes, in ascending order."""
 
 
 def num_groups(num_sent: Integers) -> Integers:
-    """Of each chunk [C]."""
+    """Return the number of groups in each chunk [C]."""
     groups: Integers = -(-num_sent // GROUP_VALUES)
     return groups
 
 
 def group_sizes(num_sent: Integers) -> Integers:
-    """Sent values in each scale group [G]."""
+    """Return the number of sent values in each group [G]."""
     groups = num_groups(num_sent)
     sizes = np.full(int(groups.sum()), GROUP_VALUES, np.int64)
-    some = groups > 0
-    sizes[np.cumsum(groups)[some] - 1] = (num_sent - (groups - 1) * GROUP_VALUES)[some]
+    nonempty = groups > 0
+    sizes[np.cumsum(groups)[nonempty] - 1] = (num_sent - (groups - 1) * GROUP_VALUES)[nonempty]
     return sizes
 
 
 def pack_codes(codes: Bytes) -> Bytes:
-    """Two codes a byte, the first in the low half; an unused half is zero."""
+    """Pack two codes per byte, low nibble first. An odd number of codes is padded with a zero."""
     pairs = np.pad(codes, (0, len(codes) % 2)).reshape(-1, 2)
     packed: Bytes = pairs[:, 0] | pairs[:, 1] << np.uint8(4)
     return packed
 
 
 def unpack_codes(packed: Bytes, num_sent: int) -> Bytes:
+    """Unpack the first `num_sent` codes from the output of `pack_codes`."""
     codes = np.empty((len(packed), 2), np.uint8)
     codes[:, 0], codes[:, 1] = packed & 15, packed >> 4
     return codes.reshape(-1)[:num_sent]
 
 
-def quanta(codes: Bytes, scales: Bytes, levels: Levels, num_sent: Integers) -> npt.NDArray[np.int32]:
-    """The integers [K] that codes [K] and scales [G] stand for, in steps of the grid; |quantum| < 2**27."""
+def decode_fixed_point(codes: Bytes, scales: Bytes, levels: Levels, num_sent: Integers) -> npt.NDArray[np.int32]:
+    """Decode quantized values to integer multiples of the fixed-point step.
+
+    Args:
+        codes: Unpacked 4-bit codes [K].
+        scales: Scale bytes [G].
+        levels: Codebook [16].
+        num_sent: Number of sent values in each chunk [C].
+
+    Returns:
+        The fixed-point values [K], each below 2**27 in magnitude.
+
+    Raises:
+        ValueError: If the number of codes or scales does not match `num_sent`.
+    """
     sizes = group_sizes(num_sent)
     if scales.shape != sizes.shape or len(codes) != sizes.sum():
         raise ValueError(f"expected {sizes.sum()} codes and {len(sizes)} scales, got {len(codes)} and {len(scales)}")
     product: npt.NDArray[np.int32] = levels[codes]
-    product *= np.repeat(UNITS[scales], sizes)
+    product *= np.repeat(SCALE_UNITS[scales], sizes)
     return product

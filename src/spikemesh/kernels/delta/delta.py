@@ -1,10 +1,13 @@
-"""The parts of a delta: the largest values, their codes and scales, their positions as bytes, and the exact sum.
+"""Select, quantize, encode and accumulate the values of a delta (a sparse 4-bit weight update).
 
-Compiled code where it was built (`_native`), the NumPy twins elsewhere: the same bytes and sums from both. What differs
-is only how: the compiled code looks at each chunk once, in 16-bit numbers, finds out whether its encoding is the one
-that is allowed without encoding it again, and adds to a sum while it copies it.
+A *coordinate* is an index into the flat parameter vector, and a *chunk* is a block of 65,536 consecutive coordinates.
+An encoded delta has one *section* per chunk, which holds that chunk's codes, positions and scales. See `codes` for the
+quantization scheme and `positions_reference` for the position encodings.
 
-Letters: A coordinate, K sent, C chunk.
+The compiled kernels and `delta_reference` give identical results. The compiled ones are faster because they visit each
+chunk once, check that an encoding is canonical without re-encoding it, and update an accumulator while copying it.
+
+Shapes: A coordinates, K sent values, C chunks, G scale groups.
 """
 
 from __future__ import annotations
@@ -16,21 +19,28 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.coordinates.chunks import Integers, chunk_sizes, num_chunks
-from spikemesh.kernels.delta import delta_twin
+from spikemesh.coordinates.chunks import Integers, compute_chunk_sizes, count_chunks
+from spikemesh.kernels.delta import delta_reference
 from spikemesh.kernels.delta.codes import Levels, num_groups
-from spikemesh.kernels.delta.positions_twin import Bytes, Positions
+from spikemesh.kernels.delta.positions_reference import Bytes, Positions
 from spikemesh.kernels.dispatch import implementation
 
 Floats = npt.NDArray[np.float32]
 
 MAX_SHIFT = 400
-"""A float32 shifted by more is zero or beyond its range already."""
+"""Shifts are clamped to this magnitude, at which every nonzero float32 already underflows or overflows."""
 
 
 @dataclass(frozen=True, eq=False)
 class EncodedPositions:
-    """The chunk table of a delta, each [C], and the bytes of all chunks' positions one after the other."""
+    """The encoded positions of a delta. The first three fields make up its *chunk table*.
+
+    Attributes:
+        forms: Position encoding used by each chunk [C].
+        num_sent: Number of sent values in each chunk [C].
+        num_bytes: Size of each chunk's encoded positions [C].
+        data: The encoded positions of all chunks, concatenated.
+    """
 
     forms: Bytes
     num_sent: Integers
@@ -39,67 +49,93 @@ class EncodedPositions:
 
 
 def select_largest(values: Floats, num_sent: int) -> Integers | None:
-    """The ascending coordinates [K] of the K = `num_sent` largest |values| [A]; of equal ones the lower wins.
+    """Select the `num_sent` entries of `values` [A] with the largest magnitudes.
 
-    None if not all values are finite.
+    Returns:
+        Their coordinates [K] in ascending order, or None if any value is not finite. Ties go to the lower coordinate.
     """
     values, indices = np.ascontiguousarray(values, np.float32), np.empty(num_sent, np.int64)
     finite = not num_sent or _implementation().select_largest(values, indices)
     return indices if finite else None
 
 
-def quantise(
+def quantize(
     values: Floats, num_sent: Integers, levels: Levels, nearest: Bytes, shift: int
 ) -> tuple[Bytes, Bytes] | None:
-    """Codes [K] and scale bytes [G] that stand for finite `values` [K] * 2**shift as nearly as can be.
+    """Quantize `values * 2**shift` to 4-bit codes with one scale byte per group.
 
-    `num_sent` [C] of them belong to each chunk; `levels` [16] ascend; `nearest` [512] is the code nearest to each
-    half-unit cell, from -128 on. None if a value is beyond what the largest scale can say.
+    Args:
+        values: Finite values [K].
+        num_sent: Number of values in each chunk [C].
+        levels: Ascending codebook [16].
+        nearest: Lookup table [512]. Entry i is the code nearest to the i-th half-unit cell, starting at -128 units.
+        shift: Binary exponent that converts the values to fixed-point steps.
+
+    Returns:
+        The codes [K] and scale bytes [G], or None if a value exceeds the largest scale.
     """
     values = np.ascontiguousarray(values, np.float32)
     groups = num_groups(num_sent)
     codes, scales = np.empty(len(values), np.uint8), np.empty(int(groups.sum()), np.uint8)
     shift = max(-MAX_SHIFT, min(shift, MAX_SHIFT))
-    value = group = 0
-    for more_values, more_groups in zip(num_sent.tolist(), groups.tolist(), strict=True):
-        own, own_groups = slice(value, value + more_values), slice(group, group + more_groups)
-        if not _implementation().quantise(values[own], levels, nearest, shift, codes[own], scales[own_groups]):
+    value_start = group_start = 0
+    for chunk_values, chunk_groups in zip(num_sent.tolist(), groups.tolist(), strict=True):
+        value_range, group_range = (
+            slice(value_start, value_start + chunk_values),
+            slice(group_start, group_start + chunk_groups),
+        )
+        if not _implementation().quantize(
+            values[value_range], levels, nearest, shift, codes[value_range], scales[group_range]
+        ):
             return None
-        value, group = own.stop, own_groups.stop
+        value_start, group_start = value_range.stop, group_range.stop
     return codes, scales
 
 
 def encode_positions(indices: Integers, num_coordinates: int) -> EncodedPositions:
-    """The one encoding of strictly ascending indices [K] in 0..num_coordinates-1; `ValueError` for others."""
-    number = num_chunks(num_coordinates)
-    room = min(-(-num_coordinates // 8), 17 * len(indices) // 8 + number)  # all bitmaps, or all k = 15
+    """Encode the coordinates `indices` [K] in their canonical (shortest) form.
+
+    Raises:
+        ValueError: If the indices are not strictly ascending or not in `range(num_coordinates)`.
+    """
+    chunk_count = count_chunks(num_coordinates)
+    capacity = min(-(-num_coordinates // 8), 17 * len(indices) // 8 + chunk_count)  # worst case: bitmaps, or k = 15
     encoded = EncodedPositions(
-        np.empty(number, np.uint8), np.empty(number, np.int64), np.empty(number, np.int64), np.empty(room, np.uint8)
+        np.empty(chunk_count, np.uint8),
+        np.empty(chunk_count, np.int64),
+        np.empty(chunk_count, np.int64),
+        np.empty(capacity, np.uint8),
     )
     num_bytes = _implementation().encode_positions(
         np.ascontiguousarray(indices), num_coordinates, encoded.forms, encoded.num_sent, encoded.num_bytes, encoded.data
     )
     if num_bytes < 0:
-        raise ValueError(f"indices must be strictly ascending and lie in 0..{num_coordinates - 1}")
+        raise ValueError(f"indices must be strictly ascending and in 0..{num_coordinates - 1}")
     return EncodedPositions(encoded.forms, encoded.num_sent, encoded.num_bytes, encoded.data[:num_bytes])
 
 
 def decode_sections(
     forms: Bytes, num_sent: Integers, num_bytes: Integers, sections: Bytes, num_coordinates: int
 ) -> Positions:
-    """Where in their chunks the values lie that were sent, for all chunks that do not send all they have.
+    """Validate the sections of a delta and decode the positions of its sent values.
 
-    `InvalidData` says what is wrong with sections that are not the one encoding of some values. The chunk table must be
-    in range and fit the bytes, which is for the caller to check.
+    The caller must check that the chunk table (`forms`, `num_sent`, `num_bytes`) is in range and matches the size of
+    `sections`.
+
+    Returns:
+        The position of each sent value within its chunk. Chunks that send every value are omitted.
+
+    Raises:
+        InvalidData: If a section is malformed or not canonical.
     """
-    positions = np.empty(int(num_sent[num_sent != chunk_sizes(num_coordinates)].sum()), np.uint16)
+    positions = np.empty(int(num_sent[num_sent != compute_chunk_sizes(num_coordinates)].sum()), np.uint16)
     arguments = forms, num_sent, num_bytes, sections, num_coordinates, positions
-    if not _implementation().decode_sections(*arguments):  # the twin raises, and says why
-        delta_twin.decode_sections(*arguments)
+    if not _implementation().decode_sections(*arguments):
+        delta_reference.decode_sections(*arguments)  # raises an error that explains the failure
     return positions
 
 
-def fold(
+def accumulate(
     num_sent: Integers,
     num_bytes: Integers,
     num_coordinates: int,
@@ -110,15 +146,26 @@ def fold(
     before: Sequence[Integers],
     after: Sequence[npt.NDArray[np.int64]],
 ) -> None:
-    """after = before + weight * level * unit, exactly, in the chunks that something is sent to (`num_sent` [C] > 0).
+    """Compute `after = before + weight * level * unit` exactly, for each chunk that has sent values.
 
-    `positions` are those of `decode_sections`. `before` and `after` hold the sums of those chunks in their order, and
-    may be the same. `ValueError` if what is given does not fit together; `after` then means nothing.
+    Args:
+        num_sent: Number of sent values in each chunk [C].
+        num_bytes: Size of each chunk's encoded positions [C].
+        num_coordinates: Length of the flat parameter vector.
+        positions: Output of `decode_sections`.
+        sections: The sections of all chunks, concatenated.
+        levels: Codebook [16].
+        weight: Integer weight of the delta.
+        before: One int64 accumulator array per chunk with `num_sent > 0`, in chunk order.
+        after: Output arrays, which may be the same as `before`.
+
+    Raises:
+        ValueError: If the arguments are inconsistent. The contents of `after` are then undefined.
     """
     arguments = num_sent, num_bytes, num_coordinates, positions, sections, levels, weight, before, after
-    if not _implementation().fold(*arguments):
-        raise ValueError("positions must be strictly ascending in their chunk, and scales must exist")
+    if not _implementation().accumulate(*arguments):
+        raise ValueError("positions must be strictly ascending within each chunk, and scales must be in range")
 
 
 def _implementation() -> Any:
-    return implementation("delta.delta_twin")
+    return implementation("delta.delta_reference")

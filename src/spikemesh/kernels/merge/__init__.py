@@ -1,1 +1,1 @@
-"""Checkpoints: the exact combination of raw elements, and a look at them."""
+"""Kernels that merge and inspect the raw bytes of checkpoint tensors, using exact arithmetic."""

@@ -1,6 +1,7 @@
-"""`combine` and `scan`: one stretch of a tensor's raw bytes, from several checkpoints into one, or looked through.
+"""Merge (`combine`) or inspect (`scan`) one tile of a tensor.
 
-Compiled code where it was built (`_native`), the NumPy twin elsewhere: the same bytes and counts from both.
+A *tile* is a run of consecutive elements, passed as raw bytes, and a *coordinate* is an index into it. The compiled
+kernels and `combine_reference` give identical results.
 """
 
 from __future__ import annotations
@@ -14,55 +15,61 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.kernels.dispatch import implementation
-from spikemesh.kernels.merge.elements import Element
+from spikemesh.kernels.merge.dtypes import DType
 
 Bytes = npt.NDArray[np.uint8]
 
 MAX_INPUTS = 256
 MAX_WEIGHT = 1 << 28
-"""Weights and divisor together: times the 24 bits of a float, a product is still exact in a double."""
+"""Limit on the sum of all weights and the divisor. It keeps `weight * float32` exact in a double."""
 
 
-class Rule(IntEnum):
-    """How the values of one coordinate become one. With a base, the rules run on differences from it.
+class Method(IntEnum):
+    """A way to merge the values that several inputs have at one coordinate.
 
-    "Held" is not zero, or marked in the mask; with a base, changed from it. What nobody holds stays zero, or the base.
+    With a base, every method operates on the differences from the base. An input is *active* at a coordinate if its
+    value differs from the base (zero by default) or the mask is set there. A coordinate with no active input keeps the
+    base value.
     """
 
     ACTIVE_MEAN = 0
-    """Weighted mean over the inputs that hold the coordinate: the others say nothing, so nothing is diluted."""
+    """Weighted mean of the active inputs, so inactive inputs do not dilute the result."""
     MEAN = 1
-    """Weighted mean over all inputs, zeros included."""
+    """Weighted mean of all inputs, including zeros."""
     SUM = 2
-    """Weighted sum; with a base, task arithmetic (Ilharco et al. 2023)."""
+    """Weighted sum. With a base, this is task arithmetic (Ilharco et al. 2023)."""
     TRIMMED_MEAN = 3
-    """Active mean without the quarter at each end: at least one value of three, none of two (Yin et al. 2018)."""
+    """Active mean without the lowest and highest quarter of the values (Yin et al. 2018).
+
+    It drops at least one value from each end if three or more inputs are active, and none otherwise.
+    """
     SIGN_ELECT = 4
-    """Active mean over the side of zero, or of the base, that the weighted sum lies on (TIES, Yadav et al. 2023)."""
+    """Mean of the active inputs that have the same sign as their weighted sum (TIES, Yadav et al. 2023)."""
     MAX_MAGNITUDE = 5
-    """The held value furthest from zero, or from the base; of two as far, the larger. Takes no weights."""
+    """The active value furthest from the base. Ties go to the larger value, and weights are ignored."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Counts:
-    """What a stretch held. Coordinates are counted from its start; -1 is none."""
+class CombineStats:
+    """Statistics of a merged tile. Coordinates are relative to the start of the tile, and -1 means none."""
 
-    held: int
-    """Coordinates that some input holds."""
+    active: int
+    """Number of coordinates with at least one active input."""
     nonzero: int
-    """Coordinates that are not zero in the result."""
-    vanished: int
-    """Coordinates too small for the result's element type: they became zero."""
+    """Number of nonzero results."""
+    underflowed: int
+    """Number of nonzero results that were rounded to zero in the output dtype."""
     first_overflow: int
-    """The first coordinate that is beyond the range of the result's element type."""
-    first_bad: tuple[int, ...]
-    """Per input, the first coordinate that is NaN or infinite. Such coordinates are in no other count."""
-    first_bad_base: int
+    """First coordinate whose result is outside the range of the output dtype."""
+    first_nonfinite: tuple[int, ...]
+    """First NaN or infinite coordinate of each input. Such coordinates are excluded from the fields above."""
+    first_nonfinite_base: int
+    """First NaN or infinite coordinate of the base."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Scan:
-    """What one tensor stretch holds; `smallest` and `largest` are over finite values, and 0 if there are none."""
+class ScanResult:
+    """Statistics of a tile. `smallest` and `largest` cover the finite values, and are 0 if there are none."""
 
     nonzero: int
     non_finite: int
@@ -71,48 +78,57 @@ class Scan:
 
 
 def combine(
-    rule: Rule,
+    method: Method,
     inputs: Sequence[Bytes],
     *,
-    element: Element,
+    dtype: DType,
     out: Bytes,
-    out_element: Element,
+    out_dtype: DType,
     weights: Sequence[int],
     divisor: int = 1,
     base: Bytes | None = None,
     mask: npt.NDArray[Any] | None = None,
-) -> Counts:
-    """Combine the same stretch of several tensors into `out`: the exact rational result, rounded once, to nearest even.
+) -> CombineStats:
+    """Merge the same tile of several tensors into `out`.
 
-    `inputs` and `base` are raw bytes of float `element`s, `out` of `out_element`s, `mask` is one byte per coordinate.
-    The result depends on the set of (input, weight) pairs alone, not on their order. Weights are positive integers;
-    `divisor` is what `Rule.SUM` divides by. A zero is +0. Where the counts tell of what is not finite or beyond the
-    range, the result means nothing. `out` may not overlap the rest. Raises `ValueError` for sizes that do not fit.
+    Each result is the exact rational value, rounded once to nearest even. It does not depend on the order of the
+    (input, weight) pairs. Zero is always written as +0.
+
+    Args:
+        method: How to merge the values at each coordinate.
+        inputs: Raw bytes of the tile in each tensor.
+        dtype: Float dtype of `inputs` and `base`.
+        out: Raw output bytes, which must not overlap the other arrays.
+        out_dtype: Float dtype of `out`.
+        weights: One positive integer per input.
+        divisor: Divides the result of `Method.SUM`. The other methods ignore it.
+        base: Raw bytes of the tile in the base tensor.
+        mask: One byte per coordinate. A nonzero byte makes every input active there.
+
+    Returns:
+        Statistics of the tile. `out` is undefined at coordinates that overflow or have a non-finite input.
+
+    Raises:
+        ValueError: If the sizes do not match or the weights are out of range.
     """
-    held, nonzero, vanished, first_overflow, first_bad, first_bad_base = _implementation().combine(
-        int(rule), list(inputs), list(weights), divisor, base, mask, _code(element), _code(out_element), out
+    active, nonzero, underflowed, first_overflow, first_nonfinite, first_nonfinite_base = _implementation().combine(
+        int(method), list(inputs), list(weights), divisor, base, mask, dtype.float_code, out_dtype.float_code, out
     )
-    return Counts(
-        held=held,
+    return CombineStats(
+        active=active,
         nonzero=nonzero,
-        vanished=vanished,
+        underflowed=underflowed,
         first_overflow=first_overflow,
-        first_bad=tuple(first_bad),
-        first_bad_base=first_bad_base,
+        first_nonfinite=tuple(first_nonfinite),
+        first_nonfinite_base=first_nonfinite_base,
     )
 
 
-def scan(data: Bytes, element: Element) -> Scan:
-    """Count and bound the float `element`s in raw bytes."""
-    nonzero, non_finite, smallest, largest = _implementation().scan(data, _code(element))
-    return Scan(nonzero=nonzero, non_finite=non_finite, smallest=smallest, largest=largest)
+def scan(data: Bytes, dtype: DType) -> ScanResult:
+    """Count the nonzero and non-finite floats in the raw bytes `data`, and find the range of the finite ones."""
+    nonzero, non_finite, smallest, largest = _implementation().scan(data, dtype.float_code)
+    return ScanResult(nonzero=nonzero, non_finite=non_finite, smallest=smallest, largest=largest)
 
 
 def _implementation() -> Any:
-    return implementation("merge.combine_twin")
-
-
-def _code(element: Element) -> int:
-    if element.code is None:
-        raise ValueError(f"expected a float element type, not {element.name}")
-    return element.code
+    return implementation("merge.combine_reference")

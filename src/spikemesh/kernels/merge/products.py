@@ -1,96 +1,103 @@
-"""`add_products`: a stretch of a matrix plus products of thin matrices, the exact sum rounded once.
+"""Add low-rank products, such as LoRA adapters, to a matrix with a single rounding.
 
-Compiled code where it was built (`_native`), the NumPy twin elsewhere: the same bytes from both.
+The matrix is processed in *tiles*, which are runs of consecutive elements in row-major order. The compiled kernel and
+`products_reference` write identical bytes.
 
-Shapes: M row, K term, N column.
+Shapes: M rows, N columns, K rank-one terms.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from spikemesh.kernels.dispatch import implementation
-from spikemesh.kernels.merge.elements import Element
-from spikemesh.kernels.merge.widen import Reals
+from spikemesh.kernels.merge.dtypes import DType
+from spikemesh.kernels.merge.upcast import FloatArray
 
 Bytes = npt.NDArray[np.uint8]
 
 MAX_INTEGER = 1 << 28
-"""Of a term's weight in magnitude, and of the divisor."""
+"""Limit on the divisor and on the magnitude of each term's weight."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Factors:
-    """What is added to a matrix [M, N]: `left * coefficients @ right`, a coefficient being weight * scale / divisor.
+class LowRankFactors:
+    """The low-rank update `(left_MK * weights_K * scales_K / divisor) @ right_KN` of a matrix [M, N].
 
-    Both factors are finite, C-contiguous and of one type, float32 or float64.
+    Both factors must be finite, C-contiguous and of the same dtype (float32 or float64).
     """
 
-    left_MK: Reals
-    right_KN: Reals
+    left_MK: FloatArray
+    right_KN: FloatArray
     weights_K: npt.NDArray[np.int64]
     scales_K: npt.NDArray[np.float64]
     divisor: int
-    reach_K: npt.NDArray[np.float64]
-    """The largest magnitude in each row of `right_KN`: it bounds what a double may be off by."""
+    right_max_K: npt.NDArray[np.float64]
+    """The largest magnitude in each row of `right_KN`, used to bound the rounding error."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class ProductCounts:
-    """What a stretch held. Elements are counted from its start; -1 is none."""
+class ProductStats:
+    """Statistics of an updated tile. Indices are relative to the start of the tile, and -1 means none."""
 
     nonzero: int
-    """Elements that are not zero in the result."""
-    wide: int
-    """Elements so near to where the rounding turns that wide integers had to decide; of no use to results."""
-    first_bad: int
-    """The first element of the base that is NaN or infinite. What became of it means nothing."""
+    """Number of nonzero results."""
+    exact_fallbacks: int
+    """Number of results so close to a rounding boundary that they needed big integers. For diagnostics only."""
+    first_nonfinite: int
+    """First NaN or infinite element of the base. The results for such elements are undefined."""
     first_overflow: int
-    """The first element beyond the range of the result's type."""
+    """First result outside the range of the output dtype."""
 
 
 def add_products(
     base: Bytes,
-    factors: Factors,
+    factors: LowRankFactors,
     *,
-    element: Element,
+    dtype: DType,
     start: int,
     out: Bytes,
-    out_element: Element,
+    out_dtype: DType,
     predicted: Bytes | None = None,
-) -> ProductCounts:
-    """Elements `start`.. of a row-major matrix plus the products there: the exact sum, rounded once to nearest even.
+) -> ProductStats:
+    """Add a low-rank update to one tile of a matrix.
 
-    `base` is raw bytes of float `element`s, `out` of `out_element`s. Where the products add exactly nothing the base's
-    bits stay (a zero keeps its sign) if both are of one type; any other zero is +0. Into `predicted`, of `element`s,
-    goes what the same call with `out` as the base and all weights negated gives. Raises `ValueError` for sizes that do
-    not fit.
+    Each result is the exact sum, rounded once to nearest even. If the update is exactly zero and the two dtypes are
+    equal, the element keeps its bits, including the sign of a zero. Any other zero is written as +0.
+
+    Args:
+        base: Raw bytes of the tile.
+        factors: The update of the whole matrix.
+        dtype: Float dtype of `base` and `predicted`.
+        start: Row-major index of the tile's first element.
+        out: Raw output bytes.
+        out_dtype: Float dtype of `out`.
+        predicted: If given, receives the result of subtracting the update from `out` again. It can differ from `base`
+            because of rounding.
+
+    Raises:
+        ValueError: If the sizes do not match or the weights or divisor are out of range.
     """
-    native = implementation("merge.products_twin")
-    run = native.add_products_f32 if factors.left_MK.dtype == np.float32 else native.add_products_f64
-    nonzero, wide, first_bad, first_overflow = run(
+    backend = implementation("merge.products_reference")
+    kernel = backend.add_products_f32 if factors.left_MK.dtype == np.float32 else backend.add_products_f64
+    nonzero, exact_fallbacks, first_nonfinite, first_overflow = kernel(
         base,
-        _code(element),
+        dtype.float_code,
         start,
         factors.right_KN.shape[1],
         factors.left_MK.reshape(-1),
         factors.right_KN.reshape(-1),
-        factors.reach_K,
+        factors.right_max_K,
         factors.weights_K,
         factors.scales_K,
         factors.divisor,
         out,
-        _code(out_element),
+        out_dtype.float_code,
         predicted,
     )
-    return ProductCounts(nonzero=nonzero, wide=wide, first_bad=first_bad, first_overflow=first_overflow)
-
-
-def _code(element: Element) -> Any:
-    if element.code is None:
-        raise ValueError(f"expected a float element type, not {element.name}")
-    return element.code
+    return ProductStats(
+        nonzero=nonzero, exact_fallbacks=exact_fallbacks, first_nonfinite=first_nonfinite, first_overflow=first_overflow
+    )

@@ -1,1 +1,1 @@
-"""Spiking networks: training over all tokens of a window, and one token at a time, event by event."""
+"""Kernels for spiking networks: initialization, training on whole sequences and event-driven inference."""

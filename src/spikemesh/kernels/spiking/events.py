@@ -1,9 +1,15 @@
-"""A spiking network run event by event: of every weight matrix, only the synapses of neurons that spiked are read.
+"""Run a spiking network one token at a time, reading only the synapses of neurons that spiked.
 
-Compiled code where it was built (`_native`), the NumPy twin elsewhere: the same bits from both.
+A network consists of *populations* (groups of neurons) and *projections* (weight matrices between them). A *lane* is
+one sequence. There are two modes:
 
-Letters: D width of the stream, K input delays, A axon delays, N neurons, I inputs, B texts side by side. Of
-recall, K are the bytes that are compared, and D the distances.
+- Push mode runs one lane. Each spike adds its outgoing synapses to their targets.
+- Pull mode runs 32 lanes. Each neuron gathers the input from its incoming synapses for all lanes at once.
+
+The compiled kernels and `events_reference` are bit-identical.
+
+Shapes: D residual stream width, K input delays, A axon delays, N neurons, I inputs, T tokens of history, M maximum
+match length of the copy head, S distances that the copy head searches.
 """
 
 from __future__ import annotations
@@ -17,50 +23,51 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.kernels.dispatch import implementation
-from spikemesh.kernels.spiking.fast_weights import FAST_STATE, VALUES
-from spikemesh.kernels.spiking.ngrams import num_looked_at
+from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_STATE_SIZE
+from spikemesh.kernels.spiking.ngrams import context_length
 from spikemesh.kernels.spiking.synapses import (
-    Synapses,
-    Weights,
-    in_one_block,
-    quantised,
-    synapses_by_source,
-    synapses_by_target,
+    SynapseLists,
+    WeightDType,
+    copy_to_one_block,
+    group_by_source,
+    group_by_target,
+    quantize_rows,
 )
 
 Floats = npt.NDArray[np.float32]
 
 NUM_LANES = 32
-"""Texts that one pull steps side by side: a neuron's spikes are one word."""
+"""Number of sequences in pull mode, chosen so that a neuron's spikes fit in one 32-bit word."""
 NUM_READOUTS = 256
 TO_STREAM, TO_READOUT = -1, -2
-"""Targets of projections that are no population."""
+"""Special projection targets: the residual stream and the readout layer."""
 
 
 @dataclass(frozen=True, eq=False)
 class EventPopulation:
-    """A population. It reads the stream's D currents, or those of the one projection that leads to it."""
+    """A group of LIF neurons, driven either by the residual stream or by a single projection."""
 
     leak: Floats
     threshold: Floats
     reads_stream: bool
     num_axon_delays: int = 1
-    """Neuron n's spikes arrive n * num_axon_delays // N tokens late."""
+    """Number of distinct delays. The spikes of neuron n arrive about `n * num_axon_delays // N` tokens late."""
     bursts: bool = False
-    """Whether a neuron fires once for each threshold that its potential holds, up to three times a token."""
+    """Whether a neuron emits one spike per multiple of its threshold, up to three per token."""
     fast_weights: bool = False
-    """Whether it hears heads of fast weights, and the projection that leads to it has 97 currents for each."""
+    """Whether the input passes through fast-weight heads first. Its projection then has 97 outputs per head."""
 
     @property
     def num_heads(self) -> int:
-        return len(self.leak) // VALUES if self.fast_weights else 0
+        return len(self.leak) // HEAD_DIM if self.fast_weights else 0
 
 
 @dataclass(frozen=True, eq=False)
 class EventMatrix:
-    """A weight matrix [N, I], dense, that reads populations side by side: by their numbers, in rising order.
+    """A projection with dense weights [N, I], as passed to `build_event_network`.
 
-    Its currents go to `TO_STREAM`, `TO_READOUT` or a later population, once the last one that it reads has fired.
+    Its input is the concatenated spikes of `sources`, which are ascending population indices. Once the last source has
+    fired, its output goes to `target`: `TO_STREAM`, `TO_READOUT` or the index of a later population.
     """
 
     sources: tuple[int, ...]
@@ -70,79 +77,81 @@ class EventMatrix:
 
 @dataclass(frozen=True, eq=False)
 class EventProjection:
-    """What is left of a `EventMatrix` when its synapses stand with the neurons that set them off."""
+    """The metadata of a projection. Its weights are stored with its source populations."""
 
     size: int
     target: int
     scale: Floats | None
-    """[N]: the current of an integer weight of 1. None for float weights."""
+    """Per-output factors [N] that convert integer weights to currents, or None for float weights."""
 
 
 @dataclass(frozen=True, eq=False)
 class EventNgrams:
-    """Currents that the last tokens bring to some channels of the stream: `order` of them, `WORD` or `LINE`."""
+    """An n-gram embedding table whose rows are added to the residual stream. See `ngrams` for `order`."""
 
     order: int
     first: int
-    """Of these channels."""
+    """Index of the first stream channel that the table is added to."""
     rows: Floats
-    """[rows, channels]."""
+    """The table [rows, channels]."""
 
 
 @dataclass(frozen=True, eq=False)
-class EventRecall:
-    """What followed earlier, where the text agreed with its last bytes: the equations are in snn/copy_head.py."""
+class EventCopyHead:
+    """Parameters of the copy head. The equations are in `snn/copy_head.py`."""
 
     weight: Floats
-    """[K + 1], of a place where so many bytes agree."""
-    decayed: Floats
-    """[D]: what is left of it at each distance."""
+    """Weight of a match by its length [M + 1]."""
+    decay: Floats
+    """Factor on that weight by the match's distance [S]."""
     prior: float
-    """What is added below the fraction line."""
+    """Added to the total weight before normalizing."""
     gain: float
 
 
 @dataclass(frozen=True, eq=False)
 class EventNetwork:
-    """All arrays of a model, for one direction; made by `event_network`."""
+    """All arrays of a model, laid out for push or pull mode. Create it with `build_event_network`."""
 
-    weights: Weights
+    weight_dtype: WeightDType
     pull: bool
     embedding: Floats
-    """[256, D]."""
+    """Token embeddings [256, D]."""
     delay_mix: Floats
-    """[K, D]."""
-    neurons: tuple[EventPopulation, ...]
-    """The populations in the order in which they fire."""
-    synapses: tuple[Synapses, ...]
-    """What each population's spikes set off: the outputs of its projections side by side."""
-    outlets: tuple[tuple[int, ...], ...]
-    """Which projections these are, for each population."""
+    """Weight of each input delay in each channel [K, D]."""
+    populations: tuple[EventPopulation, ...]
+    """The populations in firing order."""
+    synapses: tuple[SynapseLists, ...]
+    """The outgoing synapses of each population. They target the concatenated outputs of its projections."""
+    outgoing: tuple[tuple[int, ...], ...]
+    """The indices of each population's outgoing projections."""
     projections: tuple[EventProjection, ...]
     readout_leak: Floats
     bias: Floats
     ngrams: tuple[EventNgrams, ...] = ()
-    recall: EventRecall | None = None
+    copy_head: EventCopyHead | None = None
 
     @property
-    def num_kept(self) -> int:
-        """Tokens that are remembered for the input currents, T."""
-        return max([len(self.delay_mix), *(num_looked_at(table.order, len(table.rows)) for table in self.ngrams)])
+    def history_length(self) -> int:
+        """The number of recent tokens, T, that the input currents depend on."""
+        return max([len(self.delay_mix), *(context_length(table.order, len(table.rows)) for table in self.ngrams)])
 
     @property
     def num_lanes(self) -> int:
         return NUM_LANES if self.pull else 1
 
-    def turned(self) -> EventNetwork:
-        """The same network to pull: its synapses listed per postsynaptic neuron."""
-        sizes = [sum(self.projections[one].size for one in outlets) for outlets in self.outlets]
-        synapses = [synapses_by_target(one, size, self.weights) for one, size in zip(self.synapses, sizes, strict=True)]
-        return replace(self, pull=True, synapses=in_one_block(synapses))
+    def to_pull(self) -> EventNetwork:
+        """Return this push-mode network converted to pull mode."""
+        sizes = [sum(self.projections[item].size for item in outgoing) for outgoing in self.outgoing]
+        synapses = [
+            group_by_target(item, size, self.weight_dtype) for item, size in zip(self.synapses, sizes, strict=True)
+        ]
+        return replace(self, pull=True, synapses=copy_to_one_block(synapses))
 
 
-def event_network(
-    kind: Weights,
-    neurons: Sequence[EventPopulation],
+def build_event_network(
+    weight_dtype: WeightDType,
+    populations: Sequence[EventPopulation],
     matrices: Sequence[EventMatrix],
     *,
     embedding: Floats,
@@ -150,173 +159,195 @@ def event_network(
     readout_leak: Floats,
     bias: Floats,
     ngrams: Sequence[EventNgrams] = (),
-    recall: EventRecall | None = None,
+    copy_head: EventCopyHead | None = None,
 ) -> EventNetwork:
-    """A network to push, its weights rounded to `kind`."""
-    rounded = [
-        (matrix.weights, None) if kind is Weights.FLOAT else quantised(matrix.weights, kind) for matrix in matrices
+    """Build a push-mode network from dense matrices, quantizing the weights to `weight_dtype`."""
+    quantized = [
+        (matrix.weights, None) if weight_dtype is WeightDType.FLOAT else quantize_rows(matrix.weights, weight_dtype)
+        for matrix in matrices
     ]
-    outlets = tuple(
-        tuple(number for number, matrix in enumerate(matrices) if one in matrix.sources) for one in range(len(neurons))
+    outgoing = tuple(
+        tuple(index for index, matrix in enumerate(matrices) if source in matrix.sources)
+        for source in range(len(populations))
     )
     synapses = []
-    for population, reached in enumerate(outlets):
-        parts = [rounded[number][0][:, _inputs(neurons, matrices[number], population)] for number in reached]
-        nothing = np.zeros((0, len(neurons[population].leak)), np.float32 if kind is Weights.FLOAT else np.int8)
-        synapses.append(synapses_by_source(np.concatenate([nothing, *parts]), kind))
+    for population, projections in enumerate(outgoing):
+        parts = [
+            quantized[index][0][:, _input_columns(populations, matrices[index], population)] for index in projections
+        ]
+        empty = np.zeros(
+            (0, len(populations[population].leak)), np.float32 if weight_dtype is WeightDType.FLOAT else np.int8
+        )
+        synapses.append(group_by_source(np.concatenate([empty, *parts]), weight_dtype))
     return EventNetwork(
-        weights=kind,
+        weight_dtype=weight_dtype,
         pull=False,
         embedding=embedding,
         delay_mix=delay_mix,
-        neurons=tuple(neurons),
-        synapses=in_one_block(synapses),
-        outlets=outlets,
+        populations=tuple(populations),
+        synapses=copy_to_one_block(synapses),
+        outgoing=outgoing,
         projections=tuple(
             EventProjection(len(matrix.weights), matrix.target, scale)
-            for matrix, (_, scale) in zip(matrices, rounded, strict=True)
+            for matrix, (_, scale) in zip(matrices, quantized, strict=True)
         ),
         readout_leak=readout_leak,
         bias=bias,
         ngrams=tuple(ngrams),
-        recall=recall,
+        copy_head=copy_head,
     )
 
 
-def _inputs(neurons: Sequence[EventPopulation], matrix: EventMatrix, population: int) -> slice:
-    """The columns that read this population."""
-    first = sum(len(neurons[source].leak) for source in matrix.sources if source < population)
-    return slice(first, first + len(neurons[population].leak))
+def _input_columns(populations: Sequence[EventPopulation], matrix: EventMatrix, population: int) -> slice:
+    """Return the columns of `matrix` that belong to one source population."""
+    first = sum(len(populations[source].leak) for source in matrix.sources if source < population)
+    return slice(first, first + len(populations[population].leak))
 
 
 @dataclass(frozen=True, eq=False)
 class EventState:
-    """What a session remembers from token to token; a step writes into it. Rings are indexed by the token's number."""
+    """The recurrent state, which each step updates in place. Ring buffers are indexed by token position."""
 
     tokens: npt.NDArray[np.int32]
-    """[T, lanes]; -1 is none yet."""
+    """Ring buffer of recent tokens [T, lanes], with -1 where there is none yet."""
     potentials: Floats
-    """[neurons, lanes]: the populations in their order, then the readout, without what is recalled."""
-    sent: npt.NDArray[np.uint32]
-    """[A, N] of each population with delayed axons, one behind the other: how often it fired, or bit l for lane l.
+    """Membrane potentials [neurons, lanes] of the populations in order, and then of the readout."""
+    delay_buffer: npt.NDArray[np.uint32]
+    """Concatenated ring buffers [A, N] of recent spikes, one for each population with axon delays.
 
-    Bursts in 32 lanes are two words a neuron, the binary digits of how many spikes.
+    Push mode stores spike counts. Pull mode stores one bit per lane, and for bursting neurons a second word with the
+    high bit of the count.
     """
-    spikes: npt.NDArray[np.int64]
-    """[populations]: counted so far."""
-    text: npt.NDArray[np.uint8]
-    """[lanes, 2 D]: what is compared, the latest token first."""
-    agreed: npt.NDArray[np.uint8]
-    """[lanes, D + 8]: how many bytes agree at each distance."""
-    remembered: Floats
-    """[lanes, heads, 2112]: what the text wrote into the fast weights of all populations."""
+    spike_counts: npt.NDArray[np.int64]
+    """Total number of spikes so far in each population."""
+    context: npt.NDArray[np.uint8]
+    """Recent tokens for the copy head [lanes, 2 * S], newest first."""
+    match_lengths: npt.NDArray[np.uint8]
+    """The copy head's current match length at each distance [lanes, S + 8]."""
+    fast_state: Floats
+    """State of the fast-weight heads of all populations [lanes, heads, 2112]."""
 
     @classmethod
-    def at_rest(cls, network: EventNetwork) -> EventState:
-        lanes, sizes = network.num_lanes, [len(neurons.leak) for neurons in network.neurons]
+    def initial(cls, network: EventNetwork) -> EventState:
+        """Return the state before the first token."""
+        lanes, sizes = network.num_lanes, [len(population.leak) for population in network.populations]
         words = sum(
-            len(neurons.leak) * neurons.num_axon_delays * (2 if neurons.bursts and network.pull else 1)
-            for neurons in network.neurons
-            if neurons.num_axon_delays > 1
+            len(population.leak) * population.num_axon_delays * (2 if population.bursts and network.pull else 1)
+            for population in network.populations
+            if population.num_axon_delays > 1
         )
-        span = 0 if network.recall is None else len(network.recall.decayed)
+        span = 0 if network.copy_head is None else len(network.copy_head.decay)
         return cls(
-            np.full((network.num_kept, lanes), -1, np.int32),
+            np.full((network.history_length, lanes), -1, np.int32),
             np.zeros((sum(sizes) + NUM_READOUTS, lanes), np.float32),
             np.zeros(words, np.uint32),
             np.zeros(len(sizes), np.int64),
             np.zeros((lanes, 2 * span), np.uint8),
             np.zeros((lanes, span + 8 if span else 0), np.uint8),
-            np.zeros((lanes, sum(neurons.num_heads for neurons in network.neurons), FAST_STATE), np.float32),
+            np.zeros(
+                (lanes, sum(population.num_heads for population in network.populations), HEAD_STATE_SIZE), np.float32
+            ),
         )
 
-    def flat(self) -> tuple[npt.NDArray[Any], ...]:
-        """All arrays in their order, of one dimension each, as a `Stepper` takes them."""
-        first = self.tokens.reshape(-1), self.potentials.reshape(-1), self.sent, self.spikes
-        return *first, self.text.reshape(-1), self.agreed.reshape(-1), self.remembered.reshape(-1)
+    def flatten(self) -> tuple[npt.NDArray[Any], ...]:
+        """Return one-dimensional views of all arrays, in the order that `Stepper.step` expects."""
+        first = self.tokens.reshape(-1), self.potentials.reshape(-1), self.delay_buffer, self.spike_counts
+        return *first, self.context.reshape(-1), self.match_lengths.reshape(-1), self.fast_state.reshape(-1)
 
 
 class Stepper(Protocol):
-    """What runs a network: compiled or twin."""
+    """The interface shared by the compiled and reference backends."""
 
     def step(
         self,
-        clock: int,
+        position: int,
         token: npt.NDArray[np.int32],
-        counted_lanes: int,
-        num_written: int,
+        active_lanes: int,
+        num_generated: int,
         *state_and_logits: npt.NDArray[Any],
     ) -> None: ...
 
 
-class Events:
-    """A network made ready to run. Its arrays are checked here, once; `ValueError` if they do not fit together."""
+class EventRunner:
+    """Run a network token by token.
+
+    Raises:
+        ValueError: If the network's arrays are inconsistent. They are checked once, on construction.
+    """
 
     def __init__(self, network: EventNetwork) -> None:
         self.network = network
-        self._stepper: Stepper = self._kernels().Events(*_arguments(network))
+        self._stepper: Stepper = self._kernels().EventRunner(*_backend_arguments(network))
 
     def _kernels(self) -> Any:
-        return implementation("spiking.events_twin")
+        return implementation("spiking.events_reference")
 
     def step(
         self,
-        clock: int,
+        position: int,
         token: npt.NDArray[np.int32],
         state: EventState,
         logits: Floats,
         *,
-        num_texts: int = 1,
-        num_written: int = 0,
+        num_sequences: int = 1,
+        num_generated: int = 0,
     ) -> None:
-        """Token number `clock` of every lane, `token` [lanes], through the network: `logits` [lanes, 256] and `state`.
+        """Advance every lane by one token.
 
-        Only the first `num_texts` lanes count their spikes, and recall. The last `num_written` tokens, this one
-        included, are the model's own.
+        Args:
+            position: Index of this token in its sequence.
+            token: One byte per lane.
+            state: Recurrent state, updated in place.
+            logits: Receives the logits of the next token [lanes, 256].
+            num_sequences: Number of lanes in use. The other lanes do not count spikes or run the copy head.
+            num_generated: How many of the latest tokens, including this one, the model generated itself. The copy head
+                ignores matches that are no longer than the best match among those tokens.
         """
-        self._stepper.step(clock, token, (1 << num_texts) - 1, num_written, *state.flat(), logits.reshape(-1))
+        self._stepper.step(
+            position, token, (1 << num_sequences) - 1, num_generated, *state.flatten(), logits.reshape(-1)
+        )
 
 
-class WatchedEvents(Events):
-    """The same bits, and it also tells which neurons fired and what was recalled.
+class TracingEventRunner(EventRunner):
+    """A runner that also reports which neurons fired and what the copy head copied.
 
-    Only the twin does, so it takes NumPy's time.
+    Its logits are identical to those of `EventRunner`, but it always uses the slower reference implementation.
     """
 
     _stepper: Any
 
     def _kernels(self) -> Any:
-        return import_module("spikemesh.kernels.spiking.events_twin")
+        return import_module("spikemesh.kernels.spiking.events_reference")
 
-    def fired(self) -> Sequence[npt.NDArray[np.uint32]]:
-        """How often each neuron fired at the last step, [N, lanes] of each population."""
+    def last_spikes(self) -> Sequence[npt.NDArray[np.uint32]]:
+        """Return each population's spike counts [N, lanes] at the last step."""
         fired: Sequence[npt.NDArray[np.uint32]] = self._stepper.fired
         return fired
 
-    def recalled(self) -> tuple[npt.NDArray[Any], npt.NDArray[Any]] | None:
-        """How many tokens ago each byte came that was recalled at the last step, and what it added to its logit."""
-        recalled: tuple[npt.NDArray[Any], npt.NDArray[Any]] | None = self._stepper.recalled
-        return recalled
+    def last_copies(self) -> tuple[npt.NDArray[Any], npt.NDArray[Any]] | None:
+        """Return how many tokens ago each byte copied at the last step occurred, and how much it added to its logit."""
+        copies: tuple[npt.NDArray[Any], npt.NDArray[Any]] | None = self._stepper.copies
+        return copies
 
 
-def _arguments(network: EventNetwork) -> Sequence[Any]:
-    recall = network.recall
+def _backend_arguments(network: EventNetwork) -> Sequence[Any]:
+    copy_head = network.copy_head
     return (
-        int(network.weights),
+        int(network.weight_dtype),
         network.pull,
         network.embedding.reshape(-1),
         network.delay_mix.reshape(-1),
-        [*_populations(network)],
+        [*_population_arguments(network)],
         [(projection.size, projection.target, projection.scale) for projection in network.projections],
         network.readout_leak,
         network.bias,
         [(table.order, table.first, table.rows.shape[1], table.rows.reshape(-1)) for table in network.ngrams],
-        recall and (recall.weight, recall.decayed, recall.prior, recall.gain),
+        copy_head and (copy_head.weight, copy_head.decay, copy_head.prior, copy_head.gain),
     )
 
 
-def _populations(network: EventNetwork) -> Iterator[tuple[Any, ...]]:
-    for neurons, synapses, outlets in zip(network.neurons, network.synapses, network.outlets, strict=True):
+def _population_arguments(network: EventNetwork) -> Iterator[tuple[Any, ...]]:
+    for population, synapses, outgoing in zip(network.populations, network.synapses, network.outgoing, strict=True):
         arrays = synapses.starts, synapses.indices, synapses.weights.view(np.uint8)
-        kind = neurons.reads_stream, neurons.bursts, neurons.fast_weights, neurons.num_axon_delays
-        yield neurons.leak, neurons.threshold, *kind, arrays, [*outlets]
+        flags = population.reads_stream, population.bursts, population.fast_weights, population.num_axon_delays
+        yield population.leak, population.threshold, *flags, arrays, [*outgoing]

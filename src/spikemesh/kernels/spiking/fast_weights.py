@@ -1,9 +1,13 @@
-"""`fast_weights_forward` and `fast_weights_backward`: a memory that the text itself writes, by the delta rule.
+"""Kernels for fast weights, an associative memory that is written during the forward pass by the delta rule.
 
-Compiled code only; `snn/fast_weights.py` has the equations, and its twin in torch. `step_fast_weights` is one token in
-NumPy, with the bits of the compiled kernels.
+A head has 64 keys in eight groups, and a row of 32 values per key. At each token, the key with the largest input wins
+in each group. The head writes to the rows of the previous winners and reads those of the current ones.
+`snn/fast_weights.py` has the equations and the torch reference implementation.
 
-Letters: L token, B batch, H head. Arrays are float32 and contiguous.
+`fast_weights_forward` and `fast_weights_backward` require the compiled kernels. `step_fast_weights` computes one token
+in NumPy, with bit-identical results. All arrays are contiguous float32.
+
+Shapes: L tokens, B batch, H heads.
 """
 
 from __future__ import annotations
@@ -11,70 +15,67 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.kernels.dispatch import native
+from spikemesh.kernels.dispatch import flat_view, native
 
 Floats = npt.NDArray[np.float32]
 
-GROUPS, KEYS_OF_GROUP = 8, 8
-KEYS = GROUPS * KEYS_OF_GROUP
-VALUES = 32
-"""Of a head, which are as many neurons;"""
-FAST_CURRENTS = KEYS + VALUES + 1
-"""currents that lead to one: to its keys, its values, and its gate;"""
-FAST_STATE = KEYS * VALUES + KEYS
-"""numbers that it keeps from token to token: a row for each key, then a one for each that won last."""
-KEPT = 63 / 64
-"""Of a row when it is written to."""
+NUM_KEY_GROUPS, KEYS_PER_GROUP = 8, 8
+NUM_KEYS = NUM_KEY_GROUPS * KEYS_PER_GROUP
+HEAD_DIM = 32
+"""Values per row. Each head drives this many neurons."""
+HEAD_INPUTS = NUM_KEYS + HEAD_DIM + 1
+"""Input currents per head: keys, values and one gate."""
+HEAD_STATE_SIZE = NUM_KEYS * HEAD_DIM + NUM_KEYS
+"""Floats of state per head: one row per key, followed by a 0/1 flag per key that marks the last winners."""
+ROW_DECAY = 63 / 64
+"""Factor applied to a row whenever it is written."""
 
 
 def fast_weights_forward(x: Floats, state: Floats, *, y: Floats, num_threads: int = 1) -> None:
-    """Currents x [L, B, H * 97] -> y [L, B, H * 32], and `state` [B, H, 2112] as it is after the last token."""
-    native.fast_weights_forward(_flat(x), _flat(state), _flat(y), len(x), num_threads)
+    """Map the currents `x` [L, B, H * 97] to `y` [L, B, H * 32], updating `state` [B, H, 2112] in place."""
+    native.fast_weights_forward(flat_view(x), flat_view(state), flat_view(y), len(x), num_threads)
 
 
 def fast_weights_backward(
-    x: Floats, before: Floats, grad_y: Floats, *, grad_state: Floats, grad_x: Floats, num_threads: int = 1
+    x: Floats, initial_state: Floats, grad_y: Floats, *, grad_state: Floats, grad_x: Floats, num_threads: int = 1
 ) -> None:
-    """From the gradients of y and of the last state, `grad_state`: those of x, and of the state `before` in its place.
+    """Backpropagate `grad_y` and write the input gradient to `grad_x`.
 
-    A key's is that of saying how far it wins: who wins is a step, which has none.
+    `grad_state` holds the gradient of the final state on entry, and that of `initial_state` on return. Choosing a
+    winner is not differentiable, so the key entries of `grad_x` are gradients with respect to the 0/1 winner flags.
     """
-    arrays = (_flat(array) for array in (x, before, grad_y, grad_state, grad_x))
+    arrays = (flat_view(array) for array in (x, initial_state, grad_y, grad_state, grad_x))
     native.fast_weights_backward(*arrays, len(x), num_threads)
 
 
 def step_fast_weights(x: Floats, state: Floats) -> Floats:
-    """One token of any heads: currents x [., 97] -> [., 32], and `state` [., 2112]."""
+    """Advance heads by one token: map `x` [heads, 97] to [heads, 32], updating `state` [heads, 2112] in place."""
     heads = np.arange(len(x))[:, None]
-    rows, won = state[:, : KEYS * VALUES].reshape(-1, KEYS, VALUES), state[:, KEYS * VALUES :]
-    last, now = _winners(won), _winners(x[:, :KEYS])
-    gate = np.float32(1) + x[:, KEYS + VALUES :]
-    error = x[:, KEYS : KEYS + VALUES] - _sum(rows[heads, last]) / np.float32(GROUPS)
-    share = np.float32(1) / (np.float32(1) + gate * gate)
-    before = rows[heads, last]
-    written = before * np.float32(KEPT) + (error * share)[:, None]
-    rows[heads, last] = np.where(won.max(1, keepdims=True)[:, :, None] > 0, written, before)
-    won[:] = 0
-    won[heads, now] = 1
-    return _sum(rows[heads, now]) * np.float32(2 / GROUPS)
+    rows, winner_flags = (
+        state[:, : NUM_KEYS * HEAD_DIM].reshape(-1, NUM_KEYS, HEAD_DIM),
+        state[:, NUM_KEYS * HEAD_DIM :],
+    )
+    last, current = _find_winners(winner_flags), _find_winners(x[:, :NUM_KEYS])
+    gate = np.float32(1) + x[:, NUM_KEYS + HEAD_DIM :]
+    error = x[:, NUM_KEYS : NUM_KEYS + HEAD_DIM] - _sum_rows(rows[heads, last]) / np.float32(NUM_KEY_GROUPS)
+    strength = np.float32(1) / (np.float32(1) + gate * gate)
+    old_rows = rows[heads, last]
+    new_rows = old_rows * np.float32(ROW_DECAY) + (error * strength)[:, None]
+    rows[heads, last] = np.where(winner_flags.max(1, keepdims=True)[:, :, None] > 0, new_rows, old_rows)
+    winner_flags[:] = 0
+    winner_flags[heads, current] = 1
+    return _sum_rows(rows[heads, current]) * np.float32(2 / NUM_KEY_GROUPS)
 
 
-def _winners(x: Floats) -> npt.NDArray[np.int64]:
-    """The key of each group with the largest number, [., 8]."""
-    best: npt.NDArray[np.int64] = x.reshape(len(x), GROUPS, KEYS_OF_GROUP).argmax(2)
-    return best + np.arange(GROUPS) * KEYS_OF_GROUP
+def _find_winners(x: Floats) -> npt.NDArray[np.int64]:
+    """Return the index of the largest key in each group, as [heads, 8]."""
+    best: npt.NDArray[np.int64] = x.reshape(len(x), NUM_KEY_GROUPS, KEYS_PER_GROUP).argmax(2)
+    return best + np.arange(NUM_KEY_GROUPS) * KEYS_PER_GROUP
 
 
-def _sum(rows: Floats) -> Floats:
-    """Over the groups, in order."""
+def _sum_rows(rows: Floats) -> Floats:
+    """Sum over the groups in the same order as the compiled kernel."""
     total = rows[:, 0].copy()
     for row in rows.swapaxes(0, 1)[1:]:
         total += row
     return total
-
-
-def _flat(array: Floats) -> Floats:
-    """A view: what is written to it is written to the array."""
-    if not array.flags.c_contiguous:
-        raise ValueError(f"expected contiguous arrays, got shape {array.shape}, strides {array.strides}")
-    return array.reshape(-1)

@@ -1,12 +1,16 @@
-"""`lif_forward` and `lif_backward`: leaky membranes along the token axis, potentials in registers.
+"""Forward and backward kernels for leaky integrate-and-fire (LIF) neurons over a sequence.
 
-    u[t] = leak * v[t-1] + x[t];  s[t] = 1 if u[t] >= threshold else 0;  v[t] = 0 if s[t] else u[t]
+    u[t] = leak * v[t-1] + x[t]
+    s[t] = 1 if u[t] >= threshold else 0
+    v[t] = 0 if s[t] else u[t]
 
-Compiled code only. The loops in `snn/functional.py` are its twin, with the gradient's equations: the same spikes and
-potentials from both, to the bit, where torch and the processor fuse multiply and add.
+These functions require the compiled kernels. `snn/functional.py` has the gradient equations and the torch reference
+implementation. Spikes and potentials match it bit for bit when torch and the CPU both use fused multiply-add.
 
-Shapes: L token, B batch, N neuron. Arrays are float32 and lie as [L, B, N] or as [N, L, B], all alike, so [B, N] ones
-as [B, N] or as [N, B]. Backward keeps nothing but the currents: it runs the neurons again.
+Arrays are float32 and share one memory layout. In the time-major layout they are stored as [L, B, N] and [B, N]. In the
+feature-major layout they have the same shapes but are stored as [N, L, B] and [N, B].
+
+Shapes: L tokens, B batch, N neurons.
 """
 
 from __future__ import annotations
@@ -31,23 +35,29 @@ def lif_forward(
     bits: npt.NDArray[np.uint8] | None = None,
     num_threads: int = 1,
 ) -> None:
-    """Currents x [L, B, N] from potentials v0 [B, N] on -> spikes y [L, B, N], last potentials v [B, N].
+    """Run the neurons over a sequence. Pass exactly one of `y` and `bits`.
 
-    Without v0 neurons start at rest. `leak`, `threshold` are [N]. Without a threshold nothing fires, and y is the
-    potentials. With `bursts` y counts up to 3 spikes a token. Instead of y they go into `bits` (see `spikes`), in two
-    planes then, if arrays lie as [N, L, B].
+    Args:
+        x: Input currents [L, B, N].
+        v0: Initial potentials [B, N], or None for zeros.
+        leak: Fraction of the potential that is kept at each step [N], often called beta.
+        threshold: Firing thresholds [N]. If None, the neurons never fire and `y` receives the potentials.
+        bursts: Whether to emit one spike per multiple of the threshold, up to 3 per token.
+        v: Receives the final potentials [B, N].
+        y: Receives the spike counts [L, B, N].
+        bits: Receives bit-packed spikes (see `spikes`). It requires the feature-major layout.
     """
-    lies = _Lies(x, as_features=bits is not None)
+    layout = _Layout(x, force_feature_major=bits is not None)
     native.lif_forward(
-        lies.flat(x),
-        lies.maybe_flat(v0),
+        layout.flatten(x),
+        layout.flatten_optional(v0),
         leak,
         threshold,
         bursts,
-        lies.maybe_flat(y),
+        layout.flatten_optional(y),
         bits,
-        lies.flat(v),
-        *lies.arguments,
+        layout.flatten(v),
+        *layout.arguments,
         num_threads,
     )
 
@@ -57,7 +67,7 @@ def lif_backward(
     v0: Floats | None,
     leak: Floats,
     threshold: Floats | None,
-    sharpness: float,
+    surrogate_slope: float,
     grad_y: Floats,
     grad_v: Floats | None,
     *,
@@ -68,46 +78,47 @@ def lif_backward(
     grad_threshold: Floats | None,
     num_threads: int = 1,
 ) -> None:
-    """The gradients of what `lif_forward` was given, from those of y and v (None: zero).
+    """Write the gradients of the inputs of `lif_forward`, given `grad_y` and `grad_v` (None means zero).
 
-    `sharpness` is of the arctangent surrogate. The gradients of leak and threshold are summed in double precision, in
-    an order that does not depend on `num_threads`.
+    The potentials are recomputed from `x`, so the forward pass does not have to store them. `surrogate_slope` is the
+    slope of the arctangent surrogate gradient. The gradients of `leak` and `threshold` are summed in double precision,
+    in an order that does not depend on `num_threads`.
     """
-    lies = _Lies(x)
+    layout = _Layout(x)
     native.lif_backward(
-        lies.flat(x),
-        lies.maybe_flat(v0),
+        layout.flatten(x),
+        layout.flatten_optional(v0),
         leak,
         threshold,
         bursts,
-        sharpness,
-        lies.flat(grad_y),
-        lies.maybe_flat(grad_v),
-        lies.flat(grad_x),
-        lies.maybe_flat(grad_v0),
+        surrogate_slope,
+        layout.flatten(grad_y),
+        layout.flatten_optional(grad_v),
+        layout.flatten(grad_x),
+        layout.flatten_optional(grad_v0),
         grad_leak,
         grad_threshold,
-        *lies.arguments,
+        *layout.arguments,
         num_threads,
     )
 
 
-class _Lies:
-    """How [L, B, N] arrays lie in memory: as they are, or as [N, L, B]."""
+class _Layout:
+    """The memory layout of a call, which is detected from `x` and enforced for the other arrays."""
 
-    def __init__(self, x: Floats, *, as_features: bool = False) -> None:
-        self.feature_major = as_features or not x.flags.c_contiguous
+    def __init__(self, x: Floats, *, force_feature_major: bool = False) -> None:
+        self.feature_major = force_feature_major or not x.flags.c_contiguous
         self.arguments = (x.shape[0], x.shape[1], self.feature_major)
 
-    def maybe_flat(self, array: Floats | None) -> Floats | None:
-        return None if array is None else self.flat(array)
+    def flatten_optional(self, array: Floats | None) -> Floats | None:
+        return None if array is None else self.flatten(array)
 
-    def flat(self, array: Floats) -> Floats:
+    def flatten(self, array: Floats) -> Floats:
         view = array
         if self.feature_major:
             view = array.transpose(2, 0, 1) if array.ndim == 3 else array.T
         if not view.flags.c_contiguous:
             raise ValueError(
-                f"expected arrays that lie alike, as [L, B, N] or as [N, L, B]; got strides {array.strides}"
+                f"expected all arrays to be stored as [L, B, N] or all as [N, L, B], got strides {array.strides}"
             )
         return view.reshape(-1)

@@ -1,6 +1,10 @@
-"""Which row of a table belongs to the last bytes of a text: for integers, NumPy's arrays and torch's tensors alike.
+"""Map the most recent bytes of a sequence to a row of an n-gram embedding table.
 
-cpp/spiking/event_currents.hpp has the same numbers.
+A table's *order* determines what selects the row: a hash of the last `order` bytes, a hash of the current word
+(`WORD`), or the position in the current line (`LINE`). The functions work on NumPy arrays and torch tensors, and the
+hashes also work on plain integers. `cpp/spiking/event_common.hpp` must compute the same rows.
+
+Shapes: T tokens of history, B batch.
 """
 
 from __future__ import annotations
@@ -9,74 +13,76 @@ from collections.abc import Sequence
 from typing import Any
 
 WORD, LINE = 0, -1
-"""The orders of the table for the word so far, and of that for the place in the line."""
+"""Special orders for the word table and the line-position table."""
 MAX_WORD = 16
-"""Of the letters of a word, the last so many choose its row."""
+"""Only this many trailing characters of a word select its row."""
 
 
-def num_looked_at(order: int, num_rows: int) -> int:
-    """How many of the last tokens choose a row."""
+def context_length(order: int, num_rows: int) -> int:
+    """Return how many of the most recent tokens determine the row."""
     return num_rows - 1 if order == LINE else order or MAX_WORD
 
 
-def table_rows(order: int, num_rows: int, known: Any, *, length: int) -> Any:
-    """Which row belongs to each of the last `length` tokens of `known` [T, B], where -1 is none.
+def lookup_rows(order: int, num_rows: int, history: Any, *, length: int) -> Any:
+    """Return the table row for each of the last `length` tokens, as [length, B].
 
-    What the table looks at has to be among them.
+    `history` [T, B] must hold at least `length + context_length(order, num_rows) - 1` tokens. Use -1 for positions
+    before the start of a sequence.
     """
-    looked_at = num_looked_at(order, num_rows)
-    known = known[len(known) - length - looked_at + 1 :]
+    context = context_length(order, num_rows)
+    history = history[len(history) - length - context + 1 :]
     if order == LINE:
-        return line_rows(known, looked_at)
+        return line_rows(history, context)
     if order == WORD:
-        known = letters_of(known)
-    recent = [known[looked_at - 1 - k : looked_at - 1 - k + length] for k in range(looked_at)]
+        history = to_word_chars(history)
+    recent = [history[context - 1 - k : context - 1 - k + length] for k in range(context)]
     return (word_rows if order == WORD else ngram_rows)(recent, num_rows)
 
 
-def letters_of(tokens: Any) -> Any:
-    """What words are made of: Latin letters, all small, digits, `_`, `'` and whatever is no ASCII. 0 is no letter."""
-    small = tokens | 32
-    latin = (small >= ord("a")) & (small <= ord("z"))
+def to_word_chars(tokens: Any) -> Any:
+    """Lowercase ASCII letters, keep digits, `_`, `'` and non-ASCII bytes, and map everything else to 0."""
+    lowercase = tokens | 32
+    latin = (lowercase >= ord("a")) & (lowercase <= ord("z"))
     digits = (tokens >= ord("0")) & (tokens <= ord("9"))
     others = digits | (tokens == ord("_")) | (tokens == ord("'")) | (tokens >= 128)
-    return latin * small + others * tokens
+    return latin * lowercase + others * tokens
 
 
 def ngram_rows(recent: Sequence[Any], num_rows: int) -> Any:
-    """`recent` are the bytes of the n-gram, the latest first; -1 is none."""
+    """Hash an n-gram. `recent` holds its bytes, newest first, with -1 for missing ones."""
     value: Any = 0
     for tokens in recent:
-        value = _mixed(value, tokens + 1)
-    return _row(value, num_rows)
+        value = _mix(value, tokens + 1)
+    return _to_row(value, num_rows)
 
 
 def word_rows(recent: Sequence[Any], num_rows: int) -> Any:
-    """`recent` are `letters_of` the last `MAX_WORD` bytes, the latest first. What is before the word has no part."""
+    """Hash the current word. `recent` holds `to_word_chars` of the last `MAX_WORD` bytes, newest first."""
     value: Any = 0
-    goes_on: Any = 1
+    in_word: Any = 1
     for letters in recent:
-        goes_on = goes_on * (letters > 0)
-        value = value + goes_on * (_mixed(value, letters) - value)
-    return _row(value, num_rows)
+        in_word = in_word * (letters > 0)
+        value = value + in_word * (_mix(value, letters) - value)
+    return _to_row(value, num_rows)
 
 
-def line_rows(known: Any, looked_at: int) -> Any:
-    """How many bytes the line has so far, for all but the first `looked_at` - 1 tokens; `looked_at` for longer ones.
+def line_rows(history: Any, context: int) -> Any:
+    """Return the number of bytes since the last newline, for all but the first `context - 1` tokens.
 
-    So it is before the first newline of a text: nobody knows where that line began.
+    The result is capped at `context`. Tokens before the first newline also get the cap, because the start of their line
+    is unknown.
     """
-    num, seen = (known != ord("\n")) * 1, 1
-    while seen < looked_at:  # of the last `seen` tokens, `num` are behind a newline
-        more = min(seen, looked_at - seen)
-        num = num[more:] + (num[more:] == seen) * (num[:-more] + more - seen)
-        seen += more
-    return num
+    count, window = (history != ord("\n")) * 1, 1
+    while window < context:  # `count` is the result capped at `window`, which doubles each time
+        extension = min(window, context - window)
+        count = count[extension:] + (count[extension:] == window) * (count[:-extension] + extension - window)
+        window += extension
+    return count
 
 
-def _mixed(value: Any, more: Any) -> Any:
-    return (value * 1_000_003 + more) & 0x7FFFFFFF
+def _mix(value: Any, item: Any) -> Any:
+    return (value * 1_000_003 + item) & 0x7FFFFFFF
 
 
-def _row(value: Any, num_rows: int) -> Any:
+def _to_row(value: Any, num_rows: int) -> Any:
     return (value * 2_654_435_761 >> 7) % num_rows

@@ -1,6 +1,8 @@
-"""Weight matrices without their zeros, as the event kernels read them: lists of synapses, of floats or small integers.
+"""Convert dense weight matrices to the sparse, optionally quantized format of the event-driven kernels.
 
-Letters: S synapses, N outputs, I inputs.
+A *synapse* is a nonzero weight, from a source (presynaptic) neuron to a target (postsynaptic) neuron.
+
+Shapes: S synapses, N outputs, I inputs.
 """
 
 from __future__ import annotations
@@ -18,115 +20,122 @@ Floats = npt.NDArray[np.float32]
 _LINE_BYTES = 64
 
 
-class Weights(IntEnum):
-    """How a synapse's weight is kept."""
+class WeightDType(IntEnum):
+    """The storage type of synaptic weights."""
 
     FLOAT = 0
     INT8 = 1
     INT4 = 2
-    """Two in a byte, the first in the low half; every list has an even number of them."""
+    """Two weights per byte, low nibble first. Each list is padded to an even length."""
 
     @property
-    def largest(self) -> int:
-        """The largest integer weight; the smallest is its negative."""
-        return {Weights.INT8: 127, Weights.INT4: 7}[self]
+    def max_value(self) -> int:
+        """The largest integer weight. The range is symmetric around zero."""
+        return {WeightDType.INT8: 127, WeightDType.INT4: 7}[self]
 
 
 @dataclass(frozen=True, eq=False)
-class Synapses:
-    """A list per neuron on one side, each synapse naming one on the other.
+class SynapseLists:
+    """A compressed sparse matrix with one list of synapses per neuron.
 
-    To *push*, lists are per presynaptic neuron: a spike adds its list. To *pull*, they are per postsynaptic neuron.
+    Push mode has one list per source neuron, and pull mode has one per target neuron (see `events`).
     """
 
     starts: npt.NDArray[np.uint32]
-    """Where each list starts, and where the last one stops, in synapses."""
+    """Offset of each list in synapses, followed by the total number of synapses."""
     indices: npt.NDArray[np.uint16]
-    """[S], ascending inside a list, padding aside."""
+    """The neuron at the other end of each synapse [S]. Apart from padding, they ascend within a list."""
     weights: npt.NDArray[Any]
-    """[S] float32 or int8; [S / 2] uint8 with two 4-bit weights each."""
+    """Weights as float32 or int8 [S], or as pairs of 4-bit weights in uint8 [S / 2]."""
 
     @property
     def num_bytes(self) -> int:
         return self.starts.nbytes + self.indices.nbytes + self.weights.nbytes
 
 
-def synapses_by_source(weights: npt.NDArray[Any], kind: Weights) -> Synapses:
-    """Lists per presynaptic neuron of a dense matrix [N, I]: float32 or int8."""
+def group_by_source(weights: npt.NDArray[Any], dtype: WeightDType) -> SynapseLists:
+    """Convert a dense float32 or int8 matrix [N, I] to one list per source neuron."""
     targets, sources = np.nonzero(weights)
-    return _listed(sources, targets, weights[targets, sources], weights.shape[1], kind)
+    return _group_by_owner(sources, targets, weights[targets, sources], weights.shape[1], dtype)
 
 
-def synapses_by_target(by_source: Synapses, num_targets: int, kind: Weights) -> Synapses:
-    """The same synapses listed per postsynaptic neuron."""
+def group_by_target(by_source: SynapseLists, num_targets: int, dtype: WeightDType) -> SynapseLists:
+    """Regroup lists per source neuron into lists per target neuron."""
     counts: npt.NDArray[Any] = np.diff(by_source.starts.astype(np.int64))
     sources = np.repeat(np.arange(len(counts)), counts)
     targets: npt.NDArray[Any] = by_source.indices
     weights: npt.NDArray[Any] = by_source.weights
-    if kind is Weights.INT4:
-        weights = unpacked(weights)
-        real = weights != 0
-        sources, targets, weights = sources[real], targets[real], weights[real]
-    return _listed(targets, sources, weights, num_targets, kind)
+    if dtype is WeightDType.INT4:
+        weights = unpack_int4(weights)
+        is_nonzero = weights != 0
+        sources, targets, weights = sources[is_nonzero], targets[is_nonzero], weights[is_nonzero]
+    return _group_by_owner(targets, sources, weights, num_targets, dtype)
 
 
-def in_one_block(sets: Sequence[Synapses]) -> tuple[Synapses, ...]:
-    """Copies whose arrays lie in one block of memory: NumPy asks for huge pages for it, as lists are read anywhere."""
+def copy_to_one_block(sets: Sequence[SynapseLists]) -> tuple[SynapseLists, ...]:
+    """Copy all arrays into a single allocation.
+
+    NumPy requests huge pages for large allocations, which speeds up the random access to the lists.
+    """
     offset = 0
-    places: list[int] = []
+    offsets: list[int] = []
     for array in (array for s in sets for array in (s.starts, s.indices, s.weights)):
-        places.append(offset)
+        offsets.append(offset)
         offset += -(-array.nbytes // _LINE_BYTES) * _LINE_BYTES
     block = np.empty(offset, np.uint8)
-    place = iter(places)
+    next_offset = iter(offsets)
 
-    def moved(array: npt.NDArray[Any]) -> npt.NDArray[Any]:
-        start = next(place)
+    def move(array: npt.NDArray[Any]) -> npt.NDArray[Any]:
+        start = next(next_offset)
         copy = block[start : start + array.nbytes].view(array.dtype)
         copy[:] = array
         return copy
 
-    return tuple(Synapses(moved(s.starts), moved(s.indices), moved(s.weights)) for s in sets)
+    return tuple(SynapseLists(move(s.starts), move(s.indices), move(s.weights)) for s in sets)
 
 
-def _listed(
+def _group_by_owner(
     owners: npt.NDArray[Any],
     others: npt.NDArray[Any],
     weights: npt.NDArray[Any],
     num_lists: int,
-    kind: Weights,
-) -> Synapses:
-    """Synapses grouped by owner, in the order given inside each group; for 4 bits, padded to pairs with zeros."""
+    dtype: WeightDType,
+) -> SynapseLists:
+    """Group synapses by owner, keeping their order. Lists of 4-bit weights are zero-padded to an even length."""
     order = np.argsort(owners.astype(np.uint16), kind="stable")  # radix sort
     counts = np.bincount(owners, minlength=num_lists)
     others, weights = others[order].astype(np.uint16), weights[order]
-    if kind is Weights.INT4:
+    if dtype is WeightDType.INT4:
         odd = np.flatnonzero(counts % 2)
         ends = np.cumsum(counts)[odd]
         others, weights = np.insert(others, ends, 0), np.insert(weights, ends, 0)
         counts += counts % 2
-        weights = packed(weights)
+        weights = pack_int4(weights)
     starts = np.concatenate([[0], np.cumsum(counts)]).astype(np.uint32)
-    return Synapses(starts, others, np.ascontiguousarray(weights))
+    return SynapseLists(starts, others, np.ascontiguousarray(weights))
 
 
-def packed(weights: npt.NDArray[np.int8]) -> npt.NDArray[np.uint8]:
-    """Weights of -8..7, an even number of them, two in a byte."""
+def pack_int4(weights: npt.NDArray[np.int8]) -> npt.NDArray[np.uint8]:
+    """Pack an even number of weights in -8..7 into two per byte."""
     halves: npt.NDArray[Any] = weights.view(np.uint8) & 15
     joined: npt.NDArray[np.uint8] = halves[::2] | halves[1::2] << 4
     return joined
 
 
-def unpacked(pairs: npt.NDArray[np.uint8]) -> npt.NDArray[np.int8]:
-    """The inverse of `packed`."""
+def unpack_int4(pairs: npt.NDArray[np.uint8]) -> npt.NDArray[np.int8]:
+    """Invert `pack_int4`."""
     halves = np.stack([pairs & 15, pairs >> 4], axis=1).reshape(-1)
     signed: npt.NDArray[np.int8] = (halves ^ 8).view(np.int8) - np.int8(8)
     return signed
 
 
-def quantised(weights: Floats, kind: Weights) -> tuple[npt.NDArray[np.int8], Floats]:
-    """Integer weights of a matrix [N, I] and the scale of each of its rows: nearest, the largest weight exact."""
+def quantize_rows(weights: Floats, dtype: WeightDType) -> tuple[npt.NDArray[np.int8], Floats]:
+    """Quantize a matrix [N, I] with symmetric per-row (absmax) scaling, rounding to nearest.
+
+    Returns:
+        The integer weights [N, I] and the scale of each row [N].
+    """
     largest = np.abs(weights).max(axis=1, initial=0.0)
-    scale = np.where(largest > 0, largest / np.float32(kind.largest), 1.0).astype(np.float32)
-    integers = np.rint(weights / scale[:, None]).clip(-kind.largest, kind.largest).astype(np.int8)
+    scale = np.where(largest > 0, largest / np.float32(dtype.max_value), 1.0).astype(np.float32)
+    integers = np.rint(weights / scale[:, None]).clip(-dtype.max_value, dtype.max_value).astype(np.int8)
     return integers, scale

@@ -1,7 +1,12 @@
-// A delta's parts: the largest values, their codes and scales, their positions as bytes and back, and the exact sum.
+// Kernels for deltas (sparse 4-bit weight updates): top-k selection, quantization, position coding and exact
+// accumulation. docs/design/wire-format.md specifies the format.
 //
-// Letters: A coordinate, K sent, C chunk. The format is that of docs/design/wire-format.md. The bindings check the sizes of
-// arrays; what stands in them is checked here, before it decides where anything is written.
+// A *coordinate* is an index into the flat parameter vector, and a *chunk* is a block of consecutive coordinates. A
+// sent value equals level * unit: its 4-bit code selects the level, and the scale byte of its group selects the unit.
+//
+// The bindings check array sizes. The kernels validate array contents before using them to address memory.
+//
+// Shapes: A coordinates, K sent values, C chunks.
 #pragma once
 #include <cstdint>
 
@@ -9,82 +14,93 @@
 
 namespace spikemesh {
 
-constexpr int64_t kChunk = 65536;  // coordinates of a chunk; the last one of a delta has the rest
-constexpr int kGroup = 64;         // sent values of a chunk that share one scale
+constexpr int64_t kChunkSize = 65536;  // coordinates per chunk; the last chunk may be shorter
+constexpr int kGroupSize = 64;         // sent values of one chunk that share a scale
 constexpr int kNumCodes = 16;
 constexpr int kNumScales = 136;
 
-// How a chunk's positions are written; kRice + k is Golomb-Rice with parameter k. The same numbers as in positions_twin.py.
+// Encoding of a chunk's positions. kRice + k is Golomb-Rice with parameter k. Must match positions_reference.py.
 enum Form : int { kFull = 0, kBitmap = 1, kRice = 2 };
 constexpr int kMaxK = 15;
 constexpr int kNumForms = kRice + kMaxK + 1;
 
-// What a chunk's section of the delta is made of: codes, two a byte, the first in the low half; positions; scales.
+// Sizes of one chunk's section of a delta. A section holds the codes (two per byte, low nibble first), then the
+// positions, then the scales.
 struct Section {
     int64_t num_sent, position_bytes;
 
     INLINE_MEMBER int64_t code_bytes() const { return (num_sent + 1) / 2; }
-    INLINE_MEMBER int64_t num_groups() const { return (num_sent + kGroup - 1) / kGroup; }
+    INLINE_MEMBER int64_t num_groups() const { return (num_sent + kGroupSize - 1) / kGroupSize; }
     INLINE_MEMBER int64_t num_bytes() const { return code_bytes() + position_bytes + num_groups(); }
 };
 
-struct Chunks {  // [C]
-    int64_t num_coordinates;  // of all of them
+// Per-chunk metadata of a delta. Each array has shape [C].
+struct ChunkTable {
+    int64_t num_coordinates;  // total over all chunks
     const uint8_t* forms;
     const int64_t* num_sent;
-    const int64_t* num_bytes;  // of positions
+    const int64_t* num_bytes;  // size of the encoded positions
 
     INLINE_MEMBER Section section(int64_t chunk) const { return {num_sent[chunk], num_bytes[chunk]}; }
-    INLINE_MEMBER int64_t number() const { return (num_coordinates + kChunk - 1) / kChunk; }
+    INLINE_MEMBER int64_t num_chunks() const { return (num_coordinates + kChunkSize - 1) / kChunkSize; }
     INLINE_MEMBER int64_t size(int64_t chunk) const {
-        const int64_t left = num_coordinates - chunk * kChunk;
-        return left < kChunk ? left : kChunk;
+        const int64_t left = num_coordinates - chunk * kChunkSize;
+        return left < kChunkSize ? left : kChunkSize;
     }
 };
 
-struct Encoded {  // chunks as they are written
+// Output buffers of encode_positions.
+struct EncodedChunks {
     uint8_t* forms;
     int64_t* num_sent;
     int64_t* num_bytes;
     uint8_t* positions;
-    int64_t capacity;  // bytes of positions that there is room for
+    int64_t capacity;  // size of `positions` in bytes
 };
 
-struct Levels {  // of a table of codes, both ascending
+// The level of each code, and the decision thresholds between levels. Both arrays are ascending.
+struct Codebook {
     float values[kNumCodes];
-    float thresholds[kNumCodes];  // code c is the nearest from 256 + 2 * value / unit = thresholds[c] on; the first is -infinity
+    // Code c is the nearest once 256 + 2 * value / unit reaches thresholds[c]. thresholds[0] is -infinity.
+    float thresholds[kNumCodes];
 };
 
-struct Sent {                   // what is folded
-    const uint16_t* positions;  // in their chunk, ascending; none of a chunk that sends all
-    const uint8_t* sections;    // of all chunks, one after the other
+// The input of accumulate.
+struct PackedDelta {
+    const uint16_t* positions;  // ascending within each chunk; omitted for chunks that send every value
+    const uint8_t* sections;    // the sections of all chunks, concatenated
     int8_t levels[kNumCodes];
 };
 
-static constexpr int64_t unit_of(int scale) { return int64_t{8 + (scale & 7)} << (scale >> 3); }
+static constexpr int64_t scale_to_unit(int scale) { return int64_t{8 + (scale & 7)} << (scale >> 3); }
 
-INLINE int64_t select_scratch(int64_t size) { return size + 16; }  // sixteen are written at a time
+INLINE int64_t select_scratch_size(int64_t size) { return size + 16; }  // vector stores write 16 at a time
 
-#define SPIKEMESH_DECLARE(isa)                                                                                              \
-    namespace isa {                                                                                                         \
-    /* The ascending coordinates [K] of the K largest magnitudes, the lower first of equals. False if not all are finite.*/ \
-    /* Scratch has room for select_scratch(size) numbers. */                                                                \
-    bool select_largest(const float* values, int64_t size, int64_t num_sent, int64_t* indices, uint32_t* scratch);          \
-    /* Codes [K] and scales [K / 64, rounded up] nearest to `values` [K] * 2**shift. False if one is beyond the scales. */  \
-    bool quantise(const float* values, int64_t size, const Levels& levels, int shift, uint8_t* codes, uint8_t* scales);     \
-    /* The bytes of positions that were written; -1 if the indices are not strictly ascending and in range, or need more */ \
-    /* than there is room for. Scratch has room for kChunk numbers. */                                                      \
-    int64_t encode_positions(const int64_t* indices, int64_t size, int64_t num_coordinates, const Encoded& encoded,         \
-                             uint16_t* scratch);                                                                            \
-    /* The positions that the chunks' sections say, of a chunk that sends all none. False if a section is no encoding. */   \
-    bool decode_sections(const Chunks& chunks, const uint8_t* sections, uint16_t* positions);                               \
-    /* after = before + weight * sent, in the chunks [C] that something is sent to; after may be before. False, with */     \
-    /* `after` undefined, if a position is not in its chunk or not above the one before it, or a scale does not exist. */   \
-    bool fold(const Chunks& chunks, const Sent& sent, int64_t weight, const int64_t* const* before, int64_t* const* after); \
+// select_largest: Writes the ascending coordinates [K] of the K largest magnitudes. Ties go to the lower coordinate.
+// Returns false if any value is not finite. `scratch` must hold select_scratch_size(size) elements.
+//
+// quantize: Writes the codes [K] and scales [ceil(K / 64)] that best approximate `values` [K] * 2**shift. Returns false
+// if a value exceeds the largest scale.
+//
+// encode_positions: Returns the number of bytes written, or -1 if the indices are out of range, are not strictly
+// ascending or do not fit the buffer. `scratch` must hold kChunkSize elements.
+//
+// decode_sections: Writes the positions of all chunks that do not send every value. Returns false if a section is not a
+// canonical encoding.
+//
+// accumulate: Computes after = before + weight * sent for each chunk that has sent values. `after` may alias `before`.
+// Returns false, leaving `after` undefined, if a position or scale is out of range or the positions are not strictly
+// ascending.
+#define SPIKEMESH_DECLARE(isa)                                                                                                               \
+    namespace isa {                                                                                                                          \
+    bool select_largest(const float* values, int64_t size, int64_t num_sent, int64_t* indices, uint32_t* scratch);                           \
+    bool quantize(const float* values, int64_t size, const Codebook& levels, int shift, uint8_t* codes, uint8_t* scales);                    \
+    int64_t encode_positions(const int64_t* indices, int64_t size, int64_t num_coordinates, const EncodedChunks& encoded,                    \
+                             uint16_t* scratch);                                                                                             \
+    bool decode_sections(const ChunkTable& chunks, const uint8_t* sections, uint16_t* positions);                                            \
+    bool accumulate(const ChunkTable& chunks, const PackedDelta& sent, int64_t weight, const int64_t* const* before, int64_t* const* after); \
     }
-SPIKEMESH_DECLARE(generic)
-SPIKEMESH_DECLARE(avx2)
-SPIKEMESH_DECLARE(avx512)
+FOR_EACH_ISA(SPIKEMESH_DECLARE)
 #undef SPIKEMESH_DECLARE
 
 }  // namespace spikemesh

@@ -1,8 +1,8 @@
-// The K largest magnitudes, exactly, without sorting. The bits of a float without its sign are ordered as its magnitude is,
-// so all of this is about 31-bit integers.
+// Exact top-k selection by magnitude, without sorting.
 //
-// A sample says between which two bounds the K-th largest probably lies. One pass writes down the few that lie there; among
-// those it is found by counting digits. If the sample was wrong, the pass is made again without bounds.
+// With its sign bit cleared, a float orders like its bit pattern, so the code works on 31-bit integers. A sample gives
+// two bounds that probably enclose the K-th largest magnitude. One pass collects the few values between the bounds, and
+// a radix select finds the threshold among them. If the bounds were wrong, the pass is repeated without bounds.
 #include "delta.hpp"
 
 #include <cstring>
@@ -13,7 +13,7 @@ namespace spikemesh::ISA {
 namespace {
 
 constexpr uint32_t kInfinity = 0x7f800000;
-constexpr int64_t kSample = 1 << 12;  // values in it, about
+constexpr int64_t kSampleSize = 1 << 12;  // approximate
 
 static uint32_t magnitude(float x) {
     uint32_t bits;
@@ -22,7 +22,7 @@ static uint32_t magnitude(float x) {
 }
 
 #if !defined(__AVX512F__)
-constexpr int kWide = kRegisterBytes / 4;
+constexpr int kVecSize = kRegisterBytes / 4;
 typedef int32_t Ints __attribute__((vector_size(kRegisterBytes)));
 
 INLINE Ints magnitudes(const float* values) {
@@ -31,31 +31,32 @@ INLINE Ints magnitudes(const float* values) {
     return bits & 0x7fffffff;
 }
 
-// One bit for each lane.
-INLINE unsigned word_of(Ints mask) {
+// Packs a lane mask into one bit per lane.
+INLINE unsigned to_bitmask(Ints mask) {
 #if defined(__AVX2__)
     return static_cast<unsigned>(_mm256_movemask_ps((__m256)mask));
 #elif defined(__SSE2__)
     return static_cast<unsigned>(_mm_movemask_ps((__m128)mask));
 #else
     unsigned word = 0;
-    for (int l = 0; l < kWide; ++l) word |= static_cast<unsigned>(mask[l] & 1 << l);
+    for (int l = 0; l < kVecSize; ++l) word |= static_cast<unsigned>(mask[l] & 1 << l);
     return word;
 #endif
 }
 #endif
 
-// The value of this rank from the top, by its digits of 11, 10 and 10 bits; `rank` becomes its rank among equals.
-static uint32_t find(const uint32_t* found, int64_t size, int64_t& rank) {
+// Returns the `rank`-th largest value (counting from 1), using digits of 11, 10 and 10 bits. On return, `rank` is its
+// rank among equal values.
+static uint32_t radix_select(const uint32_t* candidates, int64_t size, int64_t& rank) {
     uint32_t value = 0;
     for (int shift = 20; shift >= 0; shift -= 10) {
-        uint32_t numbers[2048] = {};
+        uint32_t histogram[2048] = {};
         const int bits = shift == 20 ? 11 : 10;
         const uint32_t mask = (1u << bits) - 1;
         for (int64_t i = 0; i < size; ++i)
-            if (uint64_t{found[i]} >> (shift + bits) == value) ++numbers[found[i] >> shift & mask];
+            if (uint64_t{candidates[i]} >> (shift + bits) == value) ++histogram[candidates[i] >> shift & mask];
         uint32_t digit = mask;
-        for (; digit && numbers[digit] < rank; --digit) rank -= numbers[digit];
+        for (; digit && histogram[digit] < rank; --digit) rank -= histogram[digit];
         value = value << bits | digit;
     }
     return value;
@@ -65,56 +66,56 @@ struct Bounds {
     uint32_t low, high;  // both inclusive
 };
 
-// Bounds that the value of this rank from the top probably lies between: a fiftieth of all values further up and further
-// down than in the sample, at least three times the sample's error.
-static Bounds guess(const float* values, int64_t size, int64_t rank) {
-    const int64_t step = larger<int64_t>(1, size / kSample);
-    uint32_t sample[2 * kSample];
+// Estimates bounds for the `rank`-th largest magnitude from a sample. The margin on each side is 2% of the values,
+// which is at least three times the sampling error.
+static Bounds estimate_bounds(const float* values, int64_t size, int64_t rank) {
+    const int64_t step = max<int64_t>(1, size / kSampleSize);
+    uint32_t sample[2 * kSampleSize];
     int64_t num = 0;
     for (int64_t i = 0; i < size; i += step) sample[num++] = magnitude(values[i]);
     const int64_t last = num - 1, margin = last / 50 + 8;
-    const int64_t middle = 1 + (rank - 1) * last / size;  // of the sample, from the top
-    const auto at = [&](int64_t sample_rank) { return find(sample, num, sample_rank); };
-    return {middle + margin <= last ? at(middle + margin) : 0, middle - margin > 1 ? at(middle - margin) : kInfinity - 1};
+    const int64_t middle = 1 + (rank - 1) * last / size;  // the corresponding rank in the sample
+    const auto value_at_rank = [&](int64_t sample_rank) { return radix_select(sample, num, sample_rank); };
+    return {middle + margin <= last ? value_at_rank(middle + margin) : 0, middle - margin > 1 ? value_at_rank(middle - margin) : kInfinity - 1};
 }
 
 struct Counts {
-    int64_t above = 0;    // of the bounds
-    int64_t between = 0;  // those are in `found`
+    int64_t above = 0;    // values above the upper bound
+    int64_t between = 0;  // values within the bounds, which are stored in `candidates`
     bool finite = true;
 };
 
-static Counts look(const float* values, int64_t size, Bounds bounds, uint32_t* found) {
+static Counts collect_candidates(const float* values, int64_t size, Bounds bounds, uint32_t* candidates) {
     Counts counts;
     uint32_t largest = 0;
     int64_t i = 0;
-    uint32_t* out = found;
+    uint32_t* out = candidates;
 #if defined(__AVX512F__)
     const __m512i low = _mm512_set1_epi32(static_cast<int>(bounds.low)), high = _mm512_set1_epi32(static_cast<int>(bounds.high));
-    __m512i all = _mm512_setzero_si512();
+    __m512i lane_max = _mm512_setzero_si512();
     for (; i + 16 <= size; i += 16) {
         const __m512i bits = _mm512_and_si512(_mm512_loadu_si512(values + i), _mm512_set1_epi32(0x7fffffff));
         const __mmask16 above = _mm512_cmpgt_epi32_mask(bits, high);
         const __mmask16 between = _mm512_cmpge_epi32_mask(bits, low) & ~above;
-        all = _mm512_max_epi32(all, bits);
+        lane_max = _mm512_max_epi32(lane_max, bits);
         _mm512_storeu_si512(out, _mm512_maskz_compress_epi32(between, bits));
         out += __builtin_popcount(between);
         counts.above += __builtin_popcount(above);
     }
-    largest = static_cast<uint32_t>(_mm512_reduce_max_epi32(all));
+    largest = static_cast<uint32_t>(_mm512_reduce_max_epi32(lane_max));
 #else
     const Ints low = Ints{} + static_cast<int32_t>(bounds.low), high = Ints{} + static_cast<int32_t>(bounds.high);
-    Ints all{}, above{};
-    for (; i + kWide <= size; i += kWide) {
+    Ints lane_max{}, above{};
+    for (; i + kVecSize <= size; i += kVecSize) {
         const Ints bits = magnitudes(values + i);
         above -= bits > high;
-        all = bits > all ? bits : all;
-        for (unsigned between = word_of((bits >= low) & (bits <= high)); between; between &= between - 1)
+        lane_max = bits > lane_max ? bits : lane_max;
+        for (unsigned between = to_bitmask((bits >= low) & (bits <= high)); between; between &= between - 1)
             *out++ = magnitude(values[i + __builtin_ctz(between)]);
     }
-    for (int l = 0; l < kWide; ++l) {
-        counts.above += above[l];  // values are fewer than 2**32
-        largest = larger(largest, static_cast<uint32_t>(all[l]));
+    for (int l = 0; l < kVecSize; ++l) {
+        counts.above += above[l];  // there are fewer than 2**32 values
+        largest = max(largest, static_cast<uint32_t>(lane_max[l]));
     }
 #endif
     for (; i < size; ++i) {
@@ -122,16 +123,16 @@ static Counts look(const float* values, int64_t size, Bounds bounds, uint32_t* f
         *out = bits;
         out += bits >= bounds.low && bits <= bounds.high;
         counts.above += bits > bounds.high;
-        largest = larger(largest, bits);
+        largest = max(largest, bits);
     }
-    counts.between = out - found;
+    counts.between = out - candidates;
     counts.finite = largest < kInfinity;
     return counts;
 }
 
-// Where the values above the threshold are, and of those equal to it the first `num_equal`.
-static void write_chosen(const float* values, int64_t size, uint32_t threshold, int64_t num_equal, int64_t num_sent,
-                         int64_t* indices) {
+// Writes the indices of all magnitudes above the threshold, and of the first `num_equal` that equal it.
+static void write_selected(const float* values, int64_t size, uint32_t threshold, int64_t num_equal, int64_t num_sent,
+                           int64_t* indices) {
     int64_t done = 0, i = 0;
 #if defined(__AVX512F__)
     const __m512i lanes = _mm512_set_epi64(7, 6, 5, 4, 3, 2, 1, 0), limit = _mm512_set1_epi32(static_cast<int>(threshold));
@@ -140,18 +141,18 @@ static void write_chosen(const float* values, int64_t size, uint32_t threshold, 
         unsigned chosen = _mm512_cmpgt_epi32_mask(bits, limit);
         for (unsigned equal = _mm512_cmpeq_epi32_mask(bits, limit); equal && num_equal; equal &= equal - 1, --num_equal)
             chosen |= equal & -equal;
-        for (int half = 0; half < 2; ++half, chosen >>= 8) {  // eight are written at a time, and as many kept as were chosen
-            const __m512i at = _mm512_add_epi64(lanes, _mm512_set1_epi64(i + 8 * half));
-            _mm512_storeu_si512(indices + done, _mm512_maskz_compress_epi64(static_cast<__mmask8>(chosen), at));
+        for (int half = 0; half < 2; ++half, chosen >>= 8) {  // stores 8 indices, then advances past the chosen ones
+            const __m512i positions = _mm512_add_epi64(lanes, _mm512_set1_epi64(i + 8 * half));
+            _mm512_storeu_si512(indices + done, _mm512_maskz_compress_epi64(static_cast<__mmask8>(chosen), positions));
             done += __builtin_popcount(chosen & 0xff);
         }
     }
 #else
     const Ints limit = Ints{} + static_cast<int32_t>(threshold);
-    for (; i + kWide <= size && done + kWide <= num_sent; i += kWide) {
+    for (; i + kVecSize <= size && done + kVecSize <= num_sent; i += kVecSize) {
         const Ints bits = magnitudes(values + i);
-        unsigned chosen = word_of(bits > limit);
-        for (unsigned equal = word_of(bits == limit); equal && num_equal; equal &= equal - 1, --num_equal)
+        unsigned chosen = to_bitmask(bits > limit);
+        for (unsigned equal = to_bitmask(bits == limit); equal && num_equal; equal &= equal - 1, --num_equal)
             chosen |= equal & -equal;
         for (; chosen; chosen &= chosen - 1) indices[done++] = i + __builtin_ctz(chosen);
     }
@@ -168,13 +169,13 @@ static void write_chosen(const float* values, int64_t size, uint32_t threshold, 
 }  // namespace
 
 bool select_largest(const float* values, int64_t size, int64_t num_sent, int64_t* indices, uint32_t* scratch) {
-    Counts counts = look(values, size, guess(values, size, num_sent), scratch);
+    Counts counts = collect_candidates(values, size, estimate_bounds(values, size, num_sent), scratch);
     if (!counts.finite) return false;
     if (counts.above >= num_sent || counts.above + counts.between < num_sent)
-        counts = look(values, size, {0, kInfinity - 1}, scratch);
+        counts = collect_candidates(values, size, {0, kInfinity - 1}, scratch);
     int64_t rank = num_sent - counts.above;
-    const uint32_t threshold = find(scratch, counts.between, rank);
-    write_chosen(values, size, threshold, rank, num_sent, indices);
+    const uint32_t threshold = radix_select(scratch, counts.between, rank);
+    write_selected(values, size, threshold, rank, num_sent, indices);
     return true;
 }
 

@@ -1,23 +1,26 @@
-// Compiled once per instruction set (ISA names the namespace), always without contraction: TwoSum needs each rounding.
+// Vectorized implementation of combine and scan (see combine.hpp). It is compiled once per instruction set, without
+// floating-point contraction, because TwoSum depends on every rounding.
 //
-// A register full of coordinates is worked on at a time, in three tiers. (1) The sum in one double, while that is exact.
-// (2) The sum as an exact pair of doubles, the quotient rounded to odd. (3) Wide integers, one coordinate at a time. Almost
-// everything ends in (1), and most means and sums never come here: usual.hpp.
+// Most means and sums are handled by fast_path.hpp. The rest are processed one vector at a time, in up to three tiers:
+//   1. The sum in one double, as long as it is exact. Almost all coordinates end here.
+//   2. The sum as an exact pair of doubles, with the quotient rounded to odd.
+//   3. Big integers, one coordinate at a time.
 //
-// (1) rounds twice, to double and to the element type. That could only go wrong where a quotient N / D beside a number h
-// half-way between two of the type is rounded to h. But h has at most 25 bits and D 28, so h * D is a double, N is another,
-// and they are at least one last place of h * D apart; so N / D is more than half a last place from h. (Where h * D is a
-// power of two the doubles below it are closer, but then D is one too, and nothing is rounded.)
+// Tier 1 rounds twice, first to double and then to the output dtype. That could only go wrong if a quotient N / D were
+// rounded onto a nearby midpoint h between two numbers of the output dtype. But h has at most 25 bits and D at most 28,
+// so h * D and N are both doubles, at least one ulp of h * D apart. N / D is therefore more than half an ulp from h.
+// (If h * D is a power of two, the doubles below it are closer together. But then D is a power of two as well, and the
+// division is exact.)
 #include "combine.hpp"
 
 #include <cmath>
 #include <cstring>
 #include <limits>
 
-#include "elements.hpp"
+#include "dtypes.hpp"
 #include "exact.hpp"
-#include "lanes.hpp"
-#include "usual.hpp"
+#include "convert.hpp"
+#include "fast_path.hpp"
 
 #include "../isa.hpp"
 
@@ -27,10 +30,11 @@ namespace {
 // ---- sums and quotients ---------------------------------------------------------------------------------------------
 
 struct Sum {
-    Doubles high{}, low{}, lost{};  // high + low, exactly where `lost` is 0
-    Doubles total{};                // of the weights
+    Doubles high{}, low{}, inexact{};  // the sum is high + low, and it is exact where `inexact` is 0
+    Doubles total{};                   // total weight
 };
 
+// Adds x to `high` and returns the rounding error.
 INLINE Doubles two_sum(Doubles& high, Doubles x) {
     const Doubles sum = high + x, part = sum - high;
     const Doubles error = (high - (sum - part)) + (x - part);
@@ -38,95 +42,97 @@ INLINE Doubles two_sum(Doubles& high, Doubles x) {
     return error;
 }
 
-// Tier 1 keeps the sum in `high`; tier 2 in `high` and `low`.
+// Adds weight * x to the sum. Tier 1 uses only `high`, and tier 2 uses `high` and `low`.
 template <int tier>
 INLINE void add(Sum& sum, Doubles weight, Doubles x) {
     Doubles error = two_sum(sum.high, weight * x);
     if (tier == 2) error = two_sum(sum.low, error);
-    sum.lost += magnitude(error);
+    sum.inexact += magnitude(error);
     sum.total += weight;
 }
 
-// a * b + c, rounded once.
-INLINE Doubles fused(Doubles a, Doubles b, Doubles c) {
+// Returns a * b + c with a single rounding.
+INLINE Doubles fused_multiply_add(Doubles a, Doubles b, Doubles c) {
 #if defined(__AVX512F__)
     return (Doubles)_mm512_fmadd_pd((__m512d)a, (__m512d)b, (__m512d)c);
 #elif defined(__AVX2__)
     return (Doubles)_mm256_fmadd_pd((__m256d)a, (__m256d)b, (__m256d)c);
 #else
     Doubles result;
-    for (int l = 0; l < kWide; ++l) result[l] = __builtin_fma(a[l], b[l], c[l]);
+    for (int l = 0; l < kVecSize; ++l) result[l] = __builtin_fma(a[l], b[l], c[l]);
     return result;
 #endif
 }
 
-// Tier 2: (high + low) / by, rounded to odd. `low` may be the larger one after a cancellation, so the pair is brought in
-// order. Then the first quotient may be off by more than its last place, the second not, and its rest has the exact sign.
-INLINE Doubles quotient_to_odd(const Sum& sum, Doubles by) {
+// Tier 2: returns (high + low) / denominator, rounded to odd. After cancellation `low` may be the larger part, so the
+// pair is renormalized first. The first quotient can be off by more than one ulp. The corrected one cannot, and its
+// remainder has the exact sign.
+INLINE Doubles quotient_to_odd(const Sum& sum, Doubles denominator) {
     Doubles high = sum.high;
     const Doubles low = two_sum(high, sum.low);
-    Doubles q = high / by;
-    q += (fused(-q, by, high) + low) / by;
-    const Doubles rest = fused(-q, by, high) + low;
-    const Longs away = ~((rest > 0.0) ^ (q > 0.0)), inexact_even = (rest != 0.0) & (((Longs)q & 1) == 0);
+    Doubles q = high / denominator;
+    q += (fused_multiply_add(-q, denominator, high) + low) / denominator;
+    const Doubles remainder = fused_multiply_add(-q, denominator, high) + low;
+    const Longs away = ~((remainder > 0.0) ^ (q > 0.0)), inexact_even = (remainder != 0.0) & (((Longs)q & 1) == 0);
     return (Doubles)((Words)q + (Words)(inexact_even & ((away & 2) - 1)));
 }
 
-// ---- the rules ------------------------------------------------------------------------------------------------------
+// ---- merge methods --------------------------------------------------------------------------------------------------
 
-// `kWide` coordinates of every input, and who holds them.
+// One vector of coordinates from every input, with masks that mark the active inputs.
 struct Lanes {
     Doubles values[kMaxInputs];
-    Longs held[kMaxInputs];
+    Longs active[kMaxInputs];
     Doubles base;
-    Longs masked, anybody;
-    Longs bad;       // a value or the base is NaN or infinite: what becomes of it is not looked at
-    Longs vanished;  // not zero, but zero in double
+    Longs masked, any_active;
+    Longs nonfinite;    // an input or the base is NaN or infinite, so the result is ignored
+    Longs underflowed;  // the exact result is nonzero but rounds to zero as a double
 };
 
-// The lowest and the highest held value, as often as `trim` says: by value, then by weight, so that order cannot matter.
-static void drop_ends(Lanes& lanes, const double* weights, int num_inputs) {
-    Longs num_held{};
-    for (int i = 0; i < num_inputs; ++i) num_held -= lanes.held[i];
+// Deactivates the num_trimmed() lowest and highest active values. Ties are broken by weight, so the order of the inputs
+// does not matter.
+static void trim_extremes(Lanes& lanes, const double* weights, int num_inputs) {
+    Longs num_active{};
+    for (int i = 0; i < num_inputs; ++i) num_active -= lanes.active[i];
     int rounds = 0;
-    Longs left;
-    for (int l = 0; l < kWide; ++l) {
-        left[l] = trim(static_cast<int>(num_held[l]));
-        rounds = left[l] > rounds ? static_cast<int>(left[l]) : rounds;
+    Longs num_to_trim;
+    for (int l = 0; l < kVecSize; ++l) {
+        num_to_trim[l] = num_trimmed(static_cast<int>(num_active[l]));
+        rounds = num_to_trim[l] > rounds ? static_cast<int>(num_to_trim[l]) : rounds;
     }
     constexpr double kSides[] = {1.0, -1.0};
     for (int round = 0; round < rounds; ++round)
         for (const double side : kSides) {
-            Doubles best = all(INFINITY), weight = all(INFINITY);
+            Doubles best = splat(INFINITY), weight = splat(INFINITY);
             Longs index = Longs{} - 1;
             for (int i = 0; i < num_inputs; ++i) {
-                const Doubles x = side * lanes.values[i], w = all(side * weights[i]);
-                const Longs better = lanes.held[i] & ((x < best) | ((x == best) & (w < weight)));
+                const Doubles x = side * lanes.values[i], w = splat(side * weights[i]);
+                const Longs better = lanes.active[i] & ((x < best) | ((x == best) & (w < weight)));
                 best = better ? x : best;
                 weight = better ? w : weight;
                 index = better ? Longs{} + i : index;
             }
-            for (int i = 0; i < num_inputs; ++i) lanes.held[i] &= ~((index == i) & (left > round));
+            for (int i = 0; i < num_inputs; ++i) lanes.active[i] &= ~((index == i) & (num_to_trim > round));
         }
 }
 
-// Keep what lies on the side of the base that the weighted sum of the differences lies on; a tie keeps nothing.
-// Returns the lanes whose side one double does not decide.
+// Keeps active only the inputs whose difference from the base has the sign of the weighted sum of all differences. A
+// zero sum keeps none. Returns the lanes where one double is not enough to decide the sign.
 static Longs elect_sign(Lanes& lanes, const double* weights, int num_inputs) {
     Sum sum;
     for (int i = 0; i < num_inputs; ++i)
-        add<1>(sum, lanes.held[i] ? all(weights[i]) : Doubles{}, lanes.values[i]);
+        add<1>(sum, lanes.active[i] ? splat(weights[i]) : Doubles{}, lanes.values[i]);
     add<1>(sum, -sum.total, lanes.base);
     for (int i = 0; i < num_inputs; ++i) {
         const Longs above = lanes.values[i] > lanes.base, below = lanes.values[i] < lanes.base;
-        lanes.held[i] &= (above & (sum.high > 0.0)) | (below & (sum.high < 0.0));
+        lanes.active[i] &= (above & (sum.high > 0.0)) | (below & (sum.high < 0.0));
     }
-    return sum.lost != 0.0;
+    return sum.inexact != 0.0;
 }
 
-// The held value furthest from the base; of two as far, the larger. TwoSum makes the distances exact.
-static Doubles furthest(const Lanes& lanes, int num_inputs) {
-    Doubles high = all(-1.0), low{}, result = lanes.base;
+// Returns the active value furthest from the base. Ties go to the larger value. TwoSum makes the distances exact.
+static Doubles select_max_magnitude(const Lanes& lanes, int num_inputs) {
+    Doubles high = splat(-1.0), low{}, result = lanes.base;
     for (int i = 0; i < num_inputs; ++i) {
         const Doubles v = lanes.values[i];
         Doubles distance = v;
@@ -134,8 +140,8 @@ static Doubles furthest(const Lanes& lanes, int num_inputs) {
         const Longs negative = distance < 0.0;
         distance = negative ? -distance : distance;
         error = negative ? -error : error;
-        const Longs level = (distance == high) & ((error > low) | ((error == low) & (v > result)));
-        const Longs better = lanes.held[i] & ((distance > high) | level);
+        const Longs wins_tie = (distance == high) & ((error > low) | ((error == low) & (v > result)));
+        const Longs better = lanes.active[i] & ((distance > high) | wins_tie);
         high = better ? distance : high;
         low = better ? error : low;
         result = better ? v : result;
@@ -143,234 +149,235 @@ static Doubles furthest(const Lanes& lanes, int num_inputs) {
     return result;
 }
 
-// The sum that the rule asks for, once `held` is what it has chosen; `by` is what to divide it by.
+// Returns the method's weighted sum over the inputs that are still active, and sets its denominator.
 template <int tier>
-INLINE Sum chosen_sum(const Stretch& stretch, const Lanes& lanes, const double* weights, int num_inputs, Doubles& by) {
+INLINE Sum sum_selected(const CombineJob& job, const Lanes& lanes, const double* weights, int num_inputs, Doubles& denominator) {
     Sum sum;
-    const bool everywhere = stretch.rule == MEAN || stretch.rule == SUM;
+    const bool use_all_inputs = job.method == MEAN || job.method == SUM;
     for (int i = 0; i < num_inputs; ++i)
-        add<tier>(sum, everywhere ? all(weights[i]) : lanes.held[i] ? all(weights[i]) : Doubles{}, lanes.values[i]);
-    by = sum.total == 0.0 ? all(1.0) : sum.total;
-    if (stretch.rule == SUM) {
-        by = all(static_cast<double>(stretch.divisor));
-        add<tier>(sum, by - sum.total, lanes.base);
+        add<tier>(sum, use_all_inputs ? splat(weights[i]) : lanes.active[i] ? splat(weights[i]) : Doubles{}, lanes.values[i]);
+    denominator = sum.total == 0.0 ? splat(1.0) : sum.total;
+    if (job.method == SUM) {
+        denominator = splat(static_cast<double>(job.divisor));
+        add<tier>(sum, denominator - sum.total, lanes.base);
     }
     return sum;
 }
 
-// Tier 3, in the lanes that ask for it.
-static void resolve_wide(const Stretch& stretch, Lanes& lanes, Longs lost, Doubles& result) {
-    for (int l = 0; l < kWide; ++l) {
-        if (!lost[l] || lanes.bad[l]) continue;
+// Tier 3: recomputes the lanes marked in `inexact`.
+static void merge_with_big_integers(const CombineJob& job, Lanes& lanes, Longs inexact, Doubles& result) {
+    for (int l = 0; l < kVecSize; ++l) {
+        if (!inexact[l] || lanes.nonfinite[l]) continue;
         double column[kMaxInputs];
-        for (int i = 0; i < stretch.num_inputs; ++i) column[i] = lanes.values[i][l];
-        const Exact exact = exact_value(stretch, column, lanes.base[l], lanes.masked[l] != 0);
+        for (int i = 0; i < job.num_inputs; ++i) column[i] = lanes.values[i][l];
+        const ExactResult exact = combine_exact(job, column, lanes.base[l], lanes.masked[l] != 0);
         result[l] = exact.value;
-        lanes.vanished[l] = exact.vanished ? -1 : 0;
+        lanes.underflowed[l] = exact.underflowed ? -1 : 0;
     }
 }
 
-// What one double does not decide: tier 2, and tier 3 where that is not exact either, or who was chosen is unsure.
-static Doubles resolve_exactly(const Stretch& stretch, Lanes& lanes, const double* weights, Longs unsure) {
-    Doubles by;
-    const Sum sum = chosen_sum<2>(stretch, lanes, weights, stretch.num_inputs, by);
-    Doubles result = quotient_to_odd(sum, by);
+// Tier 2. Falls back to tier 3 where the pair is inexact too, or where the sign election was uncertain.
+static Doubles merge_with_pairs(const CombineJob& job, Lanes& lanes, const double* weights, Longs uncertain) {
+    Doubles denominator;
+    const Sum sum = sum_selected<2>(job, lanes, weights, job.num_inputs, denominator);
+    Doubles result = quotient_to_odd(sum, denominator);
     result = sum.total == 0.0 ? lanes.base : result;
-    resolve_wide(stretch, lanes, unsure | (sum.lost != 0.0), result);
+    merge_with_big_integers(job, lanes, uncertain | (sum.inexact != 0.0), result);
     return result;
 }
 
-INLINE Doubles resolve(const Stretch& stretch, Lanes& lanes, const double* weights, int num_inputs) {
-    if (stretch.rule == MAX_MAGNITUDE) return furthest(lanes, num_inputs);
-    Longs unsure{};
-    if (stretch.rule == TRIMMED_MEAN) drop_ends(lanes, weights, num_inputs);
-    if (stretch.rule == SIGN_ELECT) unsure = elect_sign(lanes, weights, num_inputs);
-    Doubles by;
-    const Sum sum = chosen_sum<1>(stretch, lanes, weights, num_inputs, by);
-    Doubles result = sum.high / by;
+INLINE Doubles merge_vector(const CombineJob& job, Lanes& lanes, const double* weights, int num_inputs) {
+    if (job.method == MAX_MAGNITUDE) return select_max_magnitude(lanes, num_inputs);
+    Longs uncertain{};
+    if (job.method == TRIMMED_MEAN) trim_extremes(lanes, weights, num_inputs);
+    if (job.method == SIGN_ELECT) uncertain = elect_sign(lanes, weights, num_inputs);
+    Doubles denominator;
+    const Sum sum = sum_selected<1>(job, lanes, weights, num_inputs, denominator);
+    Doubles result = sum.high / denominator;
     result = sum.total == 0.0 ? lanes.base : result;
-    const Longs lost = unsure | (sum.lost != 0.0);
-    if (!any(lost)) return result;
-    if (stretch.out_element != F64) return resolve_exactly(stretch, lanes, weights, unsure);
-    resolve_wide(stretch, lanes, lost, result);
+    const Longs inexact = uncertain | (sum.inexact != 0.0);
+    if (!any(inexact)) return result;
+    if (job.out_dtype != F64) return merge_with_pairs(job, lanes, weights, uncertain);
+    merge_with_big_integers(job, lanes, inexact, result);
     return result;
 }
 
-// ---- a stretch -------------------------------------------------------------------------------------------------------
+// ---- merging a tile -------------------------------------------------------------------------------------------------
 
 struct Tally {
-    Longs held{}, nonzero{}, vanished{}, bad{}, beyond{};
+    Longs active{}, nonzero{}, underflowed{}, nonfinite{}, overflowed{};
 };
 
-// Where a tile of the stretch lies: the inputs' (and base's, mask's) bytes from its first coordinate on.
-struct Place {
+// Pointers to the first coordinate of a block in each buffer.
+struct BlockPointers {
     const uint8_t* inputs[kMaxInputs];
     const uint8_t* base;
     const uint8_t* mask;
     uint8_t* out;
 };
 
-// `kWide` coordinates, `offset` after the place.
-template <int element>
-INLINE void combine_lanes(const Stretch& stretch, const Place& place, int64_t offset, const double* weights, int num_inputs,
-                          const Format& format, int out_element, Lanes& lanes, Tally& tally) {
-    constexpr int size = size_of(element);
-    lanes.base = place.base ? decode<element>(place.base + offset * size) : Doubles{};
+// Merges one vector of coordinates, starting `offset` coordinates into the block.
+template <int dtype>
+INLINE void combine_lanes(const CombineJob& job, const BlockPointers& pointers, int64_t offset, const double* weights,
+                          int num_inputs, const Format& format, int out_dtype, Lanes& lanes, Tally& tally) {
+    constexpr int size = dtype_size(dtype);
+    lanes.base = pointers.base ? decode<dtype>(pointers.base + offset * size) : Doubles{};
     lanes.masked = Longs{};
-    if (place.mask)
-        for (int l = 0; l < kWide; ++l) lanes.masked[l] = place.mask[offset + l] ? -1 : 0;
-    lanes.anybody = lanes.vanished = Longs{};
-    Longs bad = ~(magnitude(lanes.base) <= kLargest);
+    if (pointers.mask)
+        for (int l = 0; l < kVecSize; ++l) lanes.masked[l] = pointers.mask[offset + l] ? -1 : 0;
+    lanes.any_active = lanes.underflowed = Longs{};
+    Longs nonfinite = ~(magnitude(lanes.base) <= kMaxDouble);
     for (int i = 0; i < num_inputs; ++i) {
-        const Doubles v = decode<element>(place.inputs[i] + offset * size);
-        bad |= ~(magnitude(v) <= kLargest);
+        const Doubles v = decode<dtype>(pointers.inputs[i] + offset * size);
+        nonfinite |= ~(magnitude(v) <= kMaxDouble);
         lanes.values[i] = v;
-        lanes.held[i] = (v != lanes.base) | lanes.masked;
-        lanes.anybody |= lanes.held[i];
+        lanes.active[i] = (v != lanes.base) | lanes.masked;
+        lanes.any_active |= lanes.active[i];
     }
-    lanes.bad = bad;
+    lanes.nonfinite = nonfinite;
     Doubles exact{};
-    if constexpr (element == F64)
-        resolve_wide(stretch, lanes, ~Longs{}, exact);
+    if constexpr (dtype == F64)
+        merge_with_big_integers(job, lanes, ~Longs{}, exact);
     else
-        exact = resolve(stretch, lanes, weights, num_inputs);
-    exact = bad ? Doubles{} : exact;
-    const Doubles written = encode(out_element, format, exact, place.out + offset * format.size);
-    tally.bad |= bad;
-    tally.held -= lanes.anybody & ~bad;
-    tally.nonzero -= written != 0.0;
-    tally.vanished -= (written == 0.0) & ((exact != 0.0) | lanes.vanished);
-    tally.beyond |= ~(magnitude(written) <= format.largest);
+        exact = merge_vector(job, lanes, weights, num_inputs);
+    exact = nonfinite ? Doubles{} : exact;
+    const Doubles rounded = encode(out_dtype, format, exact, pointers.out + offset * format.size);
+    tally.nonfinite |= nonfinite;
+    tally.active -= lanes.any_active & ~nonfinite;
+    tally.nonzero -= rounded != 0.0;
+    tally.underflowed -= (rounded == 0.0) & ((exact != 0.0) | lanes.underflowed);
+    tally.overflowed |= ~(magnitude(rounded) <= format.largest);
 }
 
-// The rare look for where: the first coordinate that is not finite, of each input and of the result.
-template <int element>
-static void find(const Stretch& stretch, const Place& place, int64_t at, int64_t count, Counts& counts) {
-    const auto first = [&](const uint8_t* data, int kind, int64_t& found) {
-        const int size = size_of(kind);
-        for (int64_t l = 0; l < count && found == kNone; ++l)
-            if (!(__builtin_fabs(decode_one(kind, data + l * size)) <= format_of(kind).largest)) found = at + l;
+// Slow path, rarely taken: finds the first non-finite coordinate of each input, the base and the result.
+template <int dtype>
+static void locate_nonfinite(const CombineJob& job, const BlockPointers& pointers, int64_t start, int64_t count, CombineStats& stats) {
+    const auto find_first = [&](const uint8_t* data, int data_dtype, int64_t& first_index) {
+        const int size = dtype_size(data_dtype);
+        for (int64_t l = 0; l < count && first_index == kNone; ++l)
+            if (!(__builtin_fabs(decode_one(data_dtype, data + l * size)) <= get_format(data_dtype).largest)) first_index = start + l;
     };
-    for (int i = 0; i < stretch.num_inputs; ++i) first(place.inputs[i], element, counts.first_bad[i]);
-    if (place.base) first(place.base, element, counts.first_bad_base);
-    first(place.out, stretch.out_element, counts.first_overflow);
+    for (int i = 0; i < job.num_inputs; ++i) find_first(pointers.inputs[i], dtype, stats.first_nonfinite[i]);
+    if (pointers.base) find_first(pointers.base, dtype, stats.first_nonfinite_base);
+    find_first(pointers.out, job.out_dtype, stats.first_overflow);
 }
 
-constexpr int64_t kTile = 512;  // coordinates between two looks at the tally
+constexpr int64_t kBlockSize = 512;  // coordinates between two checks of the tally
 
-// `count` coordinates, whole vectors, from `place` on.
-template <int element>
-static void combine_tile(const Stretch& stretch, const Place& place, int64_t at, int64_t count, const double* weights,
-                            Counts& counts) {
-    const Format format = format_of(stretch.out_element);
-    const int num_inputs = stretch.num_inputs;
+// Merges a block of `count` coordinates. `count` must be a multiple of the vector size.
+template <int dtype>
+static void combine_block(const CombineJob& job, const BlockPointers& pointers, int64_t start, int64_t count,
+                          const double* weights, CombineStats& stats) {
+    const Format format = get_format(job.out_dtype);
+    const int num_inputs = job.num_inputs;
     Lanes lanes;
     Tally tally;
-    if (stretch.out_element == F32)
-        for (int64_t offset = 0; offset < count; offset += kWide)
-            combine_lanes<element>(stretch, place, offset, weights, num_inputs, format, F32, lanes, tally);
+    if (job.out_dtype == F32)
+        for (int64_t offset = 0; offset < count; offset += kVecSize)
+            combine_lanes<dtype>(job, pointers, offset, weights, num_inputs, format, F32, lanes, tally);
     else
-        for (int64_t offset = 0; offset < count; offset += kWide)
-            combine_lanes<element>(stretch, place, offset, weights, num_inputs, format, stretch.out_element, lanes, tally);
-    counts.held += total_of(tally.held);
-    counts.nonzero += total_of(tally.nonzero);
-    counts.vanished += total_of(tally.vanished);
-    if (any(tally.bad | tally.beyond)) find<element>(stretch, place, at, count, counts);
+        for (int64_t offset = 0; offset < count; offset += kVecSize)
+            combine_lanes<dtype>(job, pointers, offset, weights, num_inputs, format, job.out_dtype, lanes, tally);
+    stats.active += reduce_sum(tally.active);
+    stats.nonzero += reduce_sum(tally.nonzero);
+    stats.underflowed += reduce_sum(tally.underflowed);
+    if (any(tally.nonfinite | tally.overflowed)) locate_nonfinite<dtype>(job, pointers, start, count, stats);
 }
 
-template <int element>
-static void combine_as(const Stretch& stretch, Counts& counts) {
-    constexpr int size = size_of(element);
-    const int out_size = size_of(stretch.out_element);
+template <int dtype>
+static void combine_as(const CombineJob& job, CombineStats& stats) {
+    constexpr int size = dtype_size(dtype);
+    const int out_size = dtype_size(job.out_dtype);
     double weights[kMaxInputs];
-    Place place;
-    for (int i = 0; i < stretch.num_inputs; ++i) weights[i] = static_cast<double>(stretch.weights[i]);
-    int64_t at = 0;
+    BlockPointers pointers;
+    for (int i = 0; i < job.num_inputs; ++i) weights[i] = static_cast<double>(job.weights[i]);
+    int64_t start = 0;
     const auto locate = [&] {
-        for (int i = 0; i < stretch.num_inputs; ++i) place.inputs[i] = stretch.inputs[i] + at * size;
-        place.base = stretch.base ? stretch.base + at * size : nullptr;
-        place.mask = stretch.mask ? stretch.mask + at : nullptr;
-        place.out = stretch.out + at * out_size;
+        for (int i = 0; i < job.num_inputs; ++i) pointers.inputs[i] = job.inputs[i] + start * size;
+        pointers.base = job.base ? job.base + start * size : nullptr;
+        pointers.mask = job.mask ? job.mask + start : nullptr;
+        pointers.out = job.out + start * out_size;
     };
-    const int64_t whole = stretch.size / kWide * kWide;
-    while (at < whole) {
-        const int64_t from = at;
-        at = combine_usual<element>(stretch, at, counts);
-        // After many usual coordinates one register is the exception; after few, the next ones are unusual too.
-        const int64_t count = smaller<int64_t>(whole - at, at - from > 2 * kWideFloats ? kWideFloats : kTile);
+    const int64_t vector_end = job.size / kVecSize * kVecSize;
+    while (start < vector_end) {
+        const int64_t from = start;
+        start = combine_fast<dtype>(job, start, stats);
+        // After a long run on the fast path, this vector is probably an outlier, so retry soon. After a short run, the
+        // next coordinates probably need the general path too.
+        const int64_t count = min<int64_t>(vector_end - start, start - from > 2 * kWideFloats ? kWideFloats : kBlockSize);
         locate();
-        combine_tile<element>(stretch, place, at, count, weights, counts);
-        at += count;
+        combine_block<dtype>(job, pointers, start, count, weights, stats);
+        start += count;
     }
-    const size_t rest = static_cast<size_t>(stretch.size - whole);
-    if (rest == 0) return;
-    // The last few, beside zeros that nobody holds.
+    const size_t tail_size = static_cast<size_t>(job.size - vector_end);
+    if (tail_size == 0) return;
+    // Pad the tail with zeros, which are inactive.
     locate();
-    static thread_local uint8_t padded[kMaxInputs + 2][8 * kWide];
+    static thread_local uint8_t padded[kMaxInputs + 2][8 * kVecSize];
     std::memset(padded, 0, sizeof padded);
-    uint8_t out[8 * kWide];
+    uint8_t out[8 * kVecSize];
     const auto pad = [&](const uint8_t* data, int slot, size_t bytes) -> const uint8_t* {
         return data ? static_cast<const uint8_t*>(std::memcpy(padded[slot], data, bytes)) : nullptr;
     };
-    for (int i = 0; i < stretch.num_inputs; ++i) place.inputs[i] = pad(place.inputs[i], i, rest * size);
-    place.base = pad(place.base, kMaxInputs, rest * size);
-    place.mask = pad(place.mask, kMaxInputs + 1, rest);
-    place.out = out;
-    combine_tile<element>(stretch, place, at, kWide, weights, counts);
-    std::memcpy(stretch.out + at * out_size, out, rest * out_size);
+    for (int i = 0; i < job.num_inputs; ++i) pointers.inputs[i] = pad(pointers.inputs[i], i, tail_size * size);
+    pointers.base = pad(pointers.base, kMaxInputs, tail_size * size);
+    pointers.mask = pad(pointers.mask, kMaxInputs + 1, tail_size);
+    pointers.out = out;
+    combine_block<dtype>(job, pointers, start, kVecSize, weights, stats);
+    std::memcpy(job.out + start * out_size, out, tail_size * out_size);
 }
 
 }  // namespace
 
-void combine(const Stretch& stretch, Counts& counts) {
-    for (int i = 0; i < stretch.num_inputs; ++i) counts.first_bad[i] = kNone;
-    switch (stretch.element) {
-        case F64: return combine_as<F64>(stretch, counts);
-        case F32: return combine_as<F32>(stretch, counts);
-        case F16: return combine_as<F16>(stretch, counts);
-        case BF16: return combine_as<BF16>(stretch, counts);
-        case F8_E4M3: return combine_as<F8_E4M3>(stretch, counts);
-        case F8_E5M2: return combine_as<F8_E5M2>(stretch, counts);
+void combine(const CombineJob& job, CombineStats& stats) {
+    for (int i = 0; i < job.num_inputs; ++i) stats.first_nonfinite[i] = kNone;
+    switch (job.dtype) {
+        case F64: return combine_as<F64>(job, stats);
+        case F32: return combine_as<F32>(job, stats);
+        case F16: return combine_as<F16>(job, stats);
+        case BF16: return combine_as<BF16>(job, stats);
+        case F8_E4M3: return combine_as<F8_E4M3>(job, stats);
+        case F8_E5M2: return combine_as<F8_E5M2>(job, stats);
     }
 }
 
-// ---- looking through a tensor ---------------------------------------------------------------------------------------
+// ---- scan -----------------------------------------------------------------------------------------------------------
 
 namespace {
 
-template <int element>
-static void scan_as(const uint8_t* data, int64_t size, Scan& result) {
-    const int width = format_of(element).size;
-    Doubles smallest = all(INFINITY), largest = all(-INFINITY);
+template <int dtype>
+static void scan_as(const uint8_t* data, int64_t size, ScanResult& result) {
+    const int width = get_format(dtype).size;
+    Doubles smallest = splat(INFINITY), largest = splat(-INFINITY);
     Longs nonzero{}, finite{};
-    for (int64_t at = 0; at < size; at += kWide) {
-        const int used = size - at < kWide ? static_cast<int>(size - at) : kWide;
-        uint8_t padded[8 * kWide];
-        const uint8_t* lanes = data + at * width;
-        Longs real = Longs{} - 1;
-        if (used < kWide) {
+    for (int64_t start = 0; start < size; start += kVecSize) {
+        const int num_lanes = size - start < kVecSize ? static_cast<int>(size - start) : kVecSize;
+        uint8_t padded[8 * kVecSize];
+        const uint8_t* lanes = data + start * width;
+        Longs in_bounds = Longs{} - 1;
+        if (num_lanes < kVecSize) {
             std::memset(padded, 0, sizeof padded);
-            lanes = static_cast<const uint8_t*>(std::memcpy(padded, lanes, static_cast<size_t>(used * width)));
-            for (int l = used; l < kWide; ++l) real[l] = 0;
+            lanes = static_cast<const uint8_t*>(std::memcpy(padded, lanes, static_cast<size_t>(num_lanes * width)));
+            for (int l = num_lanes; l < kVecSize; ++l) in_bounds[l] = 0;
         }
-        const Doubles v = decode<element>(lanes);
-        const Longs counted = (magnitude(v) <= kLargest) & real;
+        const Doubles v = decode<dtype>(lanes);
+        const Longs is_finite = (magnitude(v) <= kMaxDouble) & in_bounds;
         nonzero -= v != 0.0;
-        finite -= counted;
-        smallest = (counted & (v < smallest)) ? v : smallest;
-        largest = (counted & (v > largest)) ? v : largest;
+        finite -= is_finite;
+        smallest = (is_finite & (v < smallest)) ? v : smallest;
+        largest = (is_finite & (v > largest)) ? v : largest;
     }
-    result.nonzero = total_of(nonzero);
-    result.non_finite = size - total_of(finite);
+    result.nonzero = reduce_sum(nonzero);
+    result.non_finite = size - reduce_sum(finite);
     double low = INFINITY, high = -INFINITY;
-    for (int l = 0; l < kWide; ++l) low = smallest[l] < low ? smallest[l] : low, high = largest[l] > high ? largest[l] : high;
-    if (low <= high) result.smallest = low + 0.0, result.largest = high + 0.0;  // a zero is +0
+    for (int l = 0; l < kVecSize; ++l) low = smallest[l] < low ? smallest[l] : low, high = largest[l] > high ? largest[l] : high;
+    if (low <= high) result.smallest = low + 0.0, result.largest = high + 0.0;  // adding 0.0 turns -0 into +0
 }
 
 }  // namespace
 
-void scan(const uint8_t* data, int element, int64_t size, Scan& result) {
-    switch (element) {
+void scan(const uint8_t* data, int dtype, int64_t size, ScanResult& result) {
+    switch (dtype) {
         case F64: return scan_as<F64>(data, size, result);
         case F32: return scan_as<F32>(data, size, result);
         case F16: return scan_as<F16>(data, size, result);

@@ -1,24 +1,24 @@
-// Sums of integer multiples of doubles, divided by an integer, without any rounding but the last.
+// Computes sums of integer multiples of doubles, divided by an integer, with a single final rounding.
 #include "exact.hpp"
 
 #include <algorithm>
 #include <cmath>
 #include <cstdint>
 
-#include "elements.hpp"
+#include "dtypes.hpp"
 #include "wide_sum.hpp"
 
 namespace spikemesh {
 namespace {
 
-// weight * value, weight below 2^31 in magnitude.
+// The term weight * value, with |weight| < 2^31.
 struct Term {
     int64_t weight;
     double value;
 };
 
-// 38 limbs hold 2^31 of them over the whole range of double.
-WideSum sum_of(const Term* terms, int count) {
+// Returns the exact sum. 38 limbs are enough for 2^31 terms over the whole range of double.
+WideSum sum_terms(const Term* terms, int count) {
     int low = 1 << 20, high = -(1 << 20);
     for (int i = 0; i < count; ++i) {
         if (terms[i].weight == 0 || terms[i].value == 0.0) continue;
@@ -38,14 +38,14 @@ WideSum sum_of(const Term* terms, int count) {
     return sum;
 }
 
-// Keep what the rule chooses of `terms` [count]; returns how many.
-int drop_ends(Term* terms, int count) {
+// Removes the lowest and highest terms for the trimmed mean. Returns the number of remaining terms.
+int trim_extremes(Term* terms, int count) {
     std::sort(terms, terms + count, [](const Term& a, const Term& b) {
         return a.value != b.value ? a.value < b.value : a.weight < b.weight;
     });
-    const int dropped = trim(count);
-    std::copy(terms + dropped, terms + count - dropped, terms);
-    return count - 2 * dropped;
+    const int num_dropped = num_trimmed(count);
+    std::copy(terms + num_dropped, terms + count - num_dropped, terms);
+    return count - 2 * num_dropped;
 }
 
 int64_t total_weight(const Term* terms, int count) {
@@ -54,23 +54,24 @@ int64_t total_weight(const Term* terms, int count) {
     return total;
 }
 
-// `terms` has room for one more. Ties keep nothing.
+// Keeps the terms on the elected side of the base and returns their number. A tie keeps none. `terms` must have space
+// for count + 1 entries.
 int elect_sign(Term* terms, int count, double base) {
     terms[count] = {-total_weight(terms, count), base};
-    const int elected = sum_of(terms, count + 1).sign();
+    const int elected = sum_terms(terms, count + 1).sign();
     if (elected == 0) return 0;
     return static_cast<int>(std::remove_if(terms, terms + count, [&](const Term& term) {
         return (term.value > base) - (term.value < base) != elected;
     }) - terms);
 }
 
-double furthest(const Term* terms, int count, double base) {
+double select_max_magnitude(const Term* terms, int count, double base) {
     double best = terms[0].value;
     for (int i = 1; i < count; ++i) {
         const double v = terms[i].value;
         const int s = v > base ? 1 : -1, t = best > base ? 1 : -1;
         const Term difference[3] = {{s, v}, {-t, best}, {t - s, base}};  // |v - base| - |best - base|
-        const int sign = sum_of(difference, 3).sign();
+        const int sign = sum_terms(difference, 3).sign();
         if (sign > 0 || (sign == 0 && v > best)) best = v;
     }
     return best;
@@ -78,28 +79,28 @@ double furthest(const Term* terms, int count, double base) {
 
 }  // namespace
 
-Exact exact_value(const Stretch& stretch, const double* values, double base, bool masked) {
+ExactResult combine_exact(const CombineJob& job, const double* values, double base, bool masked) {
     Term terms[kMaxInputs + 1];
-    const bool everywhere = stretch.rule == MEAN || stretch.rule == SUM || masked;
+    const bool use_all_inputs = job.method == MEAN || job.method == SUM || masked;
     int count = 0;
-    for (int i = 0; i < stretch.num_inputs; ++i)
-        if (everywhere || values[i] != base) terms[count++] = {stretch.weights[i], values[i]};
+    for (int i = 0; i < job.num_inputs; ++i)
+        if (use_all_inputs || values[i] != base) terms[count++] = {job.weights[i], values[i]};
     int64_t divisor = 0;
-    switch (count == 0 ? -1 : stretch.rule) {
-        case MAX_MAGNITUDE: return {furthest(terms, count, base), false};
+    switch (count == 0 ? -1 : job.method) {
+        case MAX_MAGNITUDE: return {select_max_magnitude(terms, count, base), false};
         case SUM:
-            divisor = stretch.divisor;
+            divisor = job.divisor;
             terms[count] = {divisor - total_weight(terms, count), base};
             ++count;
             break;
-        case TRIMMED_MEAN: count = drop_ends(terms, count); break;
+        case TRIMMED_MEAN: count = trim_extremes(terms, count); break;
         case SIGN_ELECT: count = elect_sign(terms, count, base); break;
         default: break;
     }
     if (count == 0) return {base, false};
     if (divisor == 0) divisor = total_weight(terms, count);
-    const WideSum sum = sum_of(terms, count);
-    const Rounding rounding = stretch.out_element == F64 ? Rounding::nearest_even : Rounding::to_odd;
+    const WideSum sum = sum_terms(terms, count);
+    const Rounding rounding = job.out_dtype == F64 ? Rounding::nearest_even : Rounding::to_odd;
     const double value = sum.divided_by(static_cast<uint64_t>(divisor), rounding);
     return {value, value == 0.0 && sum.sign() != 0};
 }

@@ -1,20 +1,20 @@
-// One coordinate of `combine` in wide integers: slow and always right.
+// Slow but always exact fallback of `combine`, which computes one coordinate with big integers.
 #pragma once
 #include "combine.hpp"
 
 namespace spikemesh {
 
-// The exact result as a double. Where the stretch's result is double it is rounded to nearest, even; for fewer bits it is
-// rounded to odd, so that the rounding to the element type, later, is correct (Boldo & Melquiond 2008).
-struct Exact {
+// The exact result, rounded to a double. If the output dtype is double, it is rounded to nearest even. Otherwise it is
+// rounded to odd, which makes the later rounding to the output dtype correct (Boldo & Melquiond 2008).
+struct ExactResult {
     double value;
-    bool vanished;  // not zero, but zero in double
+    bool underflowed;  // the exact result is nonzero, but `value` is zero
 };
 
-// How many of the held values trimmed-mean leaves out at each end (Yin et al. 2018, a quarter of them).
-static inline int trim(int num_held) { return num_held < 3 ? 0 : num_held < 8 ? 1 : num_held / 4; }
+// Returns how many active values the trimmed mean drops at each end: about a quarter (Yin et al. 2018).
+static inline int num_trimmed(int num_active) { return num_active < 3 ? 0 : num_active < 8 ? 1 : num_active / 4; }
 
-// The stretch's rule over `values` [num_inputs], all finite. `masked`: the mask says that every input holds it.
-Exact exact_value(const Stretch& stretch, const double* values, double base, bool masked);
+// Applies the job's merge method to `values` [num_inputs], which must be finite. `masked` makes every input active.
+ExactResult combine_exact(const CombineJob& job, const double* values, double base, bool masked);
 
 }  // namespace spikemesh

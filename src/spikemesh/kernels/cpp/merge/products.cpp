@@ -1,15 +1,17 @@
-// Compiled once per instruction set. Contraction is welcome: the bound holds with it and without.
+// Vectorized implementation of add_products (see products.hpp). It is compiled once per instruction set. Floating-point
+// contraction is allowed, because the error bound holds either way.
 //
-// The bound. u = 2^-53, l = weight * scale / divisor * left in double (four roundings at most), and a sum in which no product
-// passes through more than R roundings, fused or not, is off by at most (R + 4) u (1 + tiny) sum |l| |right| (Higham 2002,
-// 4.2), which is at most that of |l| times the largest of each row of `right`. Adding it to the base, and the bound to
-// that, rounds twice more. Numbers too small for this are left to wide integers.
+// Error bound: let u = 2^-53, and let l = weight * scale / divisor * left be computed in double with at most four
+// roundings. If no product passes through more than R roundings, fused or not, then the error of the sum is at most (R
+// + 4) u (1 + tiny) sum |l| |right| (Higham 2002, section 4.2). |right| is in turn bounded by the largest magnitude in
+// its row. Adding the sum to the base, and then adding the bound, rounds twice more. Numbers too small for this
+// analysis go to the big-integer fallback.
 #include "products.hpp"
 
 #include <new>
 
-#include "elements.hpp"
-#include "lanes.hpp"
+#include "dtypes.hpp"
+#include "convert.hpp"
 
 #include "../isa.hpp"
 
@@ -23,49 +25,50 @@ constexpr int kLanes = 4, kRows = 6, kVectors = 2;
 #else
 constexpr int kLanes = 2, kRows = 2, kVectors = 4;
 #endif
-constexpr int kColumns = kLanes * kVectors;  // whole times kWide
+constexpr int kColumns = kLanes * kVectors;  // a multiple of kVecSize
 typedef double Vector __attribute__((vector_size(8 * kLanes)));
 
-constexpr int64_t kBlock = 32;         // terms
-constexpr double kSmallest = 0x1p-500;  // factors below this are left to wide integers
+constexpr int64_t kBlock = 32;          // terms per partial sum
+constexpr double kSmallest = 0x1p-500;  // smaller factors go to the big-integer fallback
 
-// Memory on cache lines; see inline.hpp why not `unique_ptr`.
-class Panel {
+// Cache-line-aligned memory. std::unique_ptr cannot be used here (see inline.hpp).
+class AlignedBuffer {
   public:
-    explicit Panel(int64_t size) : data_(static_cast<double*>(::operator new(static_cast<size_t>(size) * 8, kLine))) {}
-    ~Panel() { ::operator delete(data_, kLine); }
-    Panel(const Panel&) = delete;
-    Panel& operator=(const Panel&) = delete;
+    explicit AlignedBuffer(int64_t size) : data_(static_cast<double*>(::operator new(static_cast<size_t>(size) * 8, kCacheLine))) {}
+    ~AlignedBuffer() { ::operator delete(data_, kCacheLine); }
+    AlignedBuffer(const AlignedBuffer&) = delete;
+    AlignedBuffer& operator=(const AlignedBuffer&) = delete;
     double* get() const { return data_; }
 
   private:
-    static constexpr std::align_val_t kLine{64};
+    static constexpr std::align_val_t kCacheLine{64};
     double* data_;
 };
 
-// kRows rows of `left` times their coefficients, as [k][row], and each row's bound on what its sums are off by.
+// Packs kRows rows of `left`, multiplied by their coefficients, in [k][row] order. Also computes each row's error
+// bound.
 template <class Real>
-static void pack_left(const Factors<Real>& f, const double* coefficients, int64_t row, int64_t rows, double* packed,
-                      double* bounds) {
+static void pack_left(const LowRankFactors<Real>& f, const double* coefficients, int64_t row, int64_t rows,
+                      double* packed, double* bounds) {
     const double roundings = kBlock + static_cast<double>(f.num_terms) / kBlock + 10.0, unit = roundings * 0x1.1p-53;
     for (int r = 0; r < kRows; ++r) {
         double sum = 0.0;
-        bool tiny = false;
+        bool has_tiny_term = false;
         for (int64_t k = 0; k < f.num_terms; ++k) {
             const double l = r < rows ? static_cast<double>(f.left[(row + r) * f.num_terms + k]) : 0.0;
             const double x = coefficients[k] * l;
-            const double most = std::fabs(x) * f.reach[k];
-            tiny |= l != 0.0 && coefficients[k] != 0.0 && f.reach[k] != 0.0 && (std::fabs(x) < kSmallest || most < kSmallest);
+            const double max_term = std::fabs(x) * f.right_max[k];
+            has_tiny_term |= l != 0.0 && coefficients[k] != 0.0 && f.right_max[k] != 0.0 && (std::fabs(x) < kSmallest || max_term < kSmallest);
             packed[k * kRows + r] = x;
-            sum += most;
+            sum += max_term;
         }
-        bounds[r] = tiny ? INFINITY : sum == 0.0 ? 0.0 : sum * unit + 0x1p-1000;
+        bounds[r] = has_tiny_term ? INFINITY : sum == 0.0 ? 0.0 : sum * unit + 0x1p-1000;
     }
 }
 
-// Columns column..column+count of `right`, as [k][column].
+// Packs the columns [column, column + count) of `right` in [k][column] order.
 template <class Real>
-static void pack_right(const Factors<Real>& f, int64_t column, int count, double* packed) {
+static void pack_right(const LowRankFactors<Real>& f, int64_t column, int count, double* packed) {
     for (int64_t k = 0; k < f.num_terms; ++k) {
         const Real* row = f.right + k * f.columns + column;
         double* to = packed + k * kColumns;
@@ -76,7 +79,8 @@ static void pack_right(const Factors<Real>& f, int64_t column, int count, double
     }
 }
 
-// In blocks of terms whose sums are added up after, so that errors grow with the length of a block and the number of them.
+// Multiplies two packed panels. Terms are summed in blocks, so the error grows with the block length plus the number of
+// blocks, not with the number of terms.
 INLINE void multiply(const double* left, const double* right, int64_t num_terms, double* out) {
     Vector totals[kRows][kVectors] = {};
     for (int64_t from = 0; from < num_terms; from += kBlock) {
@@ -98,8 +102,8 @@ INLINE void multiply(const double* left, const double* right, int64_t num_terms,
     std::memcpy(out, totals, sizeof totals);
 }
 
-INLINE Doubles decode_any(int element, const uint8_t* data) {
-    switch (element) {
+INLINE Doubles decode_any(int dtype, const uint8_t* data) {
+    switch (dtype) {
         case F64: return decode<F64>(data);
         case F32: return decode<F32>(data);
         case F16: return decode<F16>(data);
@@ -109,104 +113,105 @@ INLINE Doubles decode_any(int element, const uint8_t* data) {
     }
 }
 
-// What is worked on while one row of a panel is finished.
+// Describes the part of a row that is being written.
 template <class Real>
-struct Row {
-    const Factors<Real>& factors;
-    int64_t row, column;  // of the first lane
+struct RowContext {
+    const LowRankFactors<Real>& factors;
+    int64_t row, column;  // position of the first lane
     double bound;
     int count;  // lanes in use
 };
 
-// from + or - sums, rounded to `to`; `same` says that both sides are of one type. Returns the numbers written.
+// Adds `sums` to `from` (or subtracts them), rounds the result to `dtype` and writes it to `to`. Returns the rounded
+// values.
 template <class Real>
-INLINE Doubles round_sum(const Row<Real>& at, int from_element, const uint8_t* from, const Doubles& sums, bool subtract, int element,
-                         const Format& format, uint8_t* to, int64_t& wide) {
-    const Doubles base = decode_any(from_element, from);
-    if (at.bound == 0.0) {
-        const Doubles written = encode(element, format, base, to);
-        if (from_element == element) std::memcpy(to, from, static_cast<size_t>(kWide * format.size));
-        return written;
+INLINE Doubles round_sum(const RowContext<Real>& context, int from_dtype, const uint8_t* from, const Doubles& sums,
+                         bool subtract, int dtype, const Format& format, uint8_t* to, int64_t& exact_fallbacks) {
+    const Doubles base = decode_any(from_dtype, from);
+    if (context.bound == 0.0) {
+        const Doubles rounded = encode(dtype, format, base, to);
+        if (from_dtype == dtype) std::memcpy(to, from, static_cast<size_t>(kVecSize * format.size));
+        return rounded;
     }
     const Doubles x = subtract ? base - sums : base + sums;
-    const Doubles bound = at.bound + magnitude(x) * 0x1p-51;
-    uint8_t low[8 * kWide], high[8 * kWide];
-    const Doubles lowest = encode(element, format, x - bound, low);
-    Doubles written = encode(element, format, x + bound, high);
-    std::memcpy(to, high, static_cast<size_t>(kWide * format.size));
-    // What is beyond the range is written alike on both sides of it.
-    const Longs far = ~((bound <= 0x1p1000) & (magnitude(lowest) <= format.largest) & (magnitude(written) <= format.largest));
-    if (std::memcmp(low, high, static_cast<size_t>(at.count * format.size)) == 0 && !any(far)) return written;
-    for (int l = 0; l < at.count; ++l) {
+    const Doubles bound = context.bound + magnitude(x) * 0x1p-51;
+    uint8_t low[8 * kVecSize], high[8 * kVecSize];
+    const Doubles lowest = encode(dtype, format, x - bound, low);
+    Doubles rounded = encode(dtype, format, x + bound, high);
+    std::memcpy(to, high, static_cast<size_t>(kVecSize * format.size));
+    // Out-of-range values all encode to the same bytes, so equal bytes prove nothing for them.
+    const Longs out_of_range = ~((bound <= 0x1p1000) & (magnitude(lowest) <= format.largest) & (magnitude(rounded) <= format.largest));
+    if (std::memcmp(low, high, static_cast<size_t>(context.count * format.size)) == 0 && !any(out_of_range)) return rounded;
+    for (int l = 0; l < context.count; ++l) {
         const int size = format.size;
-        const bool certain = std::memcmp(low + l * size, high + l * size, static_cast<size_t>(size)) == 0 && !far[l];
-        if (certain || !(std::fabs(base[l]) <= kLargest)) continue;
-        ++wide;
-        const Rounding rounding = element == F64 ? Rounding::nearest_even : Rounding::to_odd;
-        const ExactElement exact = exact_element(at.factors, at.row, at.column + l, base[l], subtract, rounding);
-        uint8_t one[8 * kWide];
-        written[l] = encode(element, format, all(exact.value), one)[0];
-        const bool kept = exact.is_base && from_element == element;
-        std::memcpy(to + l * size, kept ? from + l * size : one, static_cast<size_t>(size));
+        const bool is_certain = std::memcmp(low + l * size, high + l * size, static_cast<size_t>(size)) == 0 && !out_of_range[l];
+        if (is_certain || !(std::fabs(base[l]) <= kMaxDouble)) continue;
+        ++exact_fallbacks;
+        const Rounding rounding = dtype == F64 ? Rounding::nearest_even : Rounding::to_odd;
+        const ExactElement exact = add_products_exact(context.factors, context.row, context.column + l, base[l], subtract, rounding);
+        uint8_t one[8 * kVecSize];
+        rounded[l] = encode(dtype, format, splat(exact.value), one)[0];
+        const bool keep_bits = exact.is_base && from_dtype == dtype;
+        std::memcpy(to + l * size, keep_bits ? from + l * size : one, static_cast<size_t>(size));
     }
-    return written;
+    return rounded;
 }
 
-// Up to eight elements of one row, at `offset` from the place's start.
+// Writes up to one vector of elements of one row, starting `offset` elements into the region.
 template <class Real>
-INLINE void finish(const Place& place, const Row<Real>& at, int64_t offset, const double* sums, ProductCounts& counts) {
-    const Format format = format_of(place.out_element), base_format = format_of(place.element);
-    uint8_t base[8 * kWide] = {0}, out[8 * kWide];
-    std::memcpy(base, place.base + offset * base_format.size, static_cast<size_t>(at.count * base_format.size));
-    const Doubles added = load<Doubles>(reinterpret_cast<const uint8_t*>(sums));
-    const Doubles written = round_sum(at, place.element, base, added, false, place.out_element, format, out, counts.wide);
-    std::memcpy(place.out + offset * format.size, out, static_cast<size_t>(at.count * format.size));
-    const Doubles found = decode_any(place.element, base);
-    for (int l = 0; l < at.count; ++l) {
-        counts.nonzero += written[l] != 0.0;
-        // Columns are worked on before rows.
-        const auto first = [&](int64_t& seen) { seen = seen < 0 || offset + l < seen ? offset + l : seen; };
-        if (!(std::fabs(found[l]) <= kLargest)) first(counts.first_bad);
-        if (!(std::fabs(written[l]) <= format.largest)) first(counts.first_overflow);
+INLINE void write_elements(const MatrixTile& region, const RowContext<Real>& context, int64_t offset, const double* sums, ProductStats& stats) {
+    const Format format = get_format(region.out_dtype), base_format = get_format(region.dtype);
+    uint8_t base[8 * kVecSize] = {0}, out[8 * kVecSize];
+    std::memcpy(base, region.base + offset * base_format.size, static_cast<size_t>(context.count * base_format.size));
+    const Doubles products = load<Doubles>(reinterpret_cast<const uint8_t*>(sums));
+    const Doubles rounded = round_sum(context, region.dtype, base, products, false, region.out_dtype, format, out, stats.exact_fallbacks);
+    std::memcpy(region.out + offset * format.size, out, static_cast<size_t>(context.count * format.size));
+    const Doubles base_values = decode_any(region.dtype, base);
+    for (int l = 0; l < context.count; ++l) {
+        stats.nonzero += rounded[l] != 0.0;
+        // Elements are not visited in row-major order, so keep the minimum index.
+        const auto record_first = [&](int64_t& first_index) { first_index = first_index < 0 || offset + l < first_index ? offset + l : first_index; };
+        if (!(std::fabs(base_values[l]) <= kMaxDouble)) record_first(stats.first_nonfinite);
+        if (!(std::fabs(rounded[l]) <= format.largest)) record_first(stats.first_overflow);
     }
-    if (!place.predicted) return;
-    uint8_t predicted[8 * kWide];
+    if (!region.predicted) return;
+    uint8_t predicted[8 * kVecSize];
     int64_t unused = 0;
-    round_sum(at, place.out_element, out, added, true, place.element, base_format, predicted, unused);
-    std::memcpy(place.predicted + offset * base_format.size, predicted, static_cast<size_t>(at.count * base_format.size));
+    round_sum(context, region.out_dtype, out, products, true, region.dtype, base_format, predicted, unused);
+    std::memcpy(region.predicted + offset * base_format.size, predicted, static_cast<size_t>(context.count * base_format.size));
 }
 
 template <class Real>
-static void add(const Place& place, const Factors<Real>& f, ProductCounts& counts) {
-    const int64_t end = place.start + place.size, first = place.start / f.columns;
+static void add_products(const MatrixTile& region, const LowRankFactors<Real>& f, ProductStats& stats) {
+    const int64_t end = region.start + region.size, first = region.start / f.columns;
     const int64_t num_rows = (end + f.columns - 1) / f.columns - first, num_tiles = (num_rows + kRows - 1) / kRows;
-    const Panel coefficients(f.num_terms), left(num_tiles * kRows * f.num_terms), right(kColumns * f.num_terms);
-    const Panel bounds(num_tiles * kRows);
+    const AlignedBuffer coefficients(f.num_terms), left(num_tiles * kRows * f.num_terms), right(kColumns * f.num_terms);
+    const AlignedBuffer bounds(num_tiles * kRows);
     for (int64_t k = 0; k < f.num_terms; ++k)
         coefficients.get()[k] = static_cast<double>(f.weights[k]) * f.scales[k] / static_cast<double>(f.divisor);
     const auto rows_in = [&](int64_t tile) { return num_rows - tile * kRows < kRows ? num_rows - tile * kRows : kRows; };
-    const auto tile_of = [&](int64_t tile) { return left.get() + tile * kRows * f.num_terms; };
+    const auto packed_tile = [&](int64_t tile) { return left.get() + tile * kRows * f.num_terms; };
     for (int64_t tile = 0; tile < num_tiles; ++tile)
-        pack_left(f, coefficients.get(), first + tile * kRows, rows_in(tile), tile_of(tile), bounds.get() + tile * kRows);
+        pack_left(f, coefficients.get(), first + tile * kRows, rows_in(tile), packed_tile(tile), bounds.get() + tile * kRows);
     alignas(64) double sums[kRows * kColumns];
     for (int64_t column = 0; column < f.columns; column += kColumns) {
         const int count = static_cast<int>(f.columns - column < kColumns ? f.columns - column : kColumns);
         pack_right(f, column, count, right.get());
         for (int64_t tile = 0; tile < num_tiles; ++tile) {
-            multiply(tile_of(tile), right.get(), f.num_terms, sums);
+            multiply(packed_tile(tile), right.get(), f.num_terms, sums);
             for (int r = 0; r < rows_in(tile); ++r) {
                 const int64_t row = first + tile * kRows + r;
-                for (int c = 0; c < count; c += kWide) {
-                    // Where the place starts or ends within these lanes, those outside are not looked at.
-                    int64_t from = row * f.columns + column + c, to = from + (count - c < kWide ? count - c : kWide);
-                    const int64_t skipped = from < place.start ? place.start - from : 0;
+                for (int c = 0; c < count; c += kVecSize) {
+                    // Skip the lanes before the start or after the end of the region.
+                    int64_t from = row * f.columns + column + c, to = from + (count - c < kVecSize ? count - c : kVecSize);
+                    const int64_t num_skipped = from < region.start ? region.start - from : 0;
                     to = to < end ? to : end;
-                    if (from + skipped >= to) continue;
-                    alignas(64) double lanes[kWide] = {0};
-                    const int used = static_cast<int>(to - from - skipped);
-                    std::memcpy(lanes, sums + r * kColumns + c + skipped, static_cast<size_t>(used) * 8);
-                    const Row<Real> at{f, row, column + c + skipped, bounds.get()[tile * kRows + r], used};
-                    finish(place, at, from + skipped - place.start, lanes, counts);
+                    if (from + num_skipped >= to) continue;
+                    alignas(64) double lanes[kVecSize] = {0};
+                    const int num_used = static_cast<int>(to - from - num_skipped);
+                    std::memcpy(lanes, sums + r * kColumns + c + num_skipped, static_cast<size_t>(num_used) * 8);
+                    const RowContext<Real> context{f, row, column + c + num_skipped, bounds.get()[tile * kRows + r], num_used};
+                    write_elements(region, context, from + num_skipped - region.start, lanes, stats);
                 }
             }
         }
@@ -215,7 +220,9 @@ static void add(const Place& place, const Factors<Real>& f, ProductCounts& count
 
 }  // namespace
 
-void add_products_f32(const Place& place, const Factors<float>& factors, ProductCounts& counts) { add(place, factors, counts); }
-void add_products_f64(const Place& place, const Factors<double>& factors, ProductCounts& counts) { add(place, factors, counts); }
+void add_products_f32(const MatrixTile& region, const LowRankFactors<float>& factors,
+                      ProductStats& stats) { add_products(region, factors, stats); }
+void add_products_f64(const MatrixTile& region, const LowRankFactors<double>& factors,
+                      ProductStats& stats) { add_products(region, factors, stats); }
 
 }  // namespace spikemesh::ISA

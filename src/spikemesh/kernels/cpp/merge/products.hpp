@@ -1,65 +1,64 @@
-// A matrix and products of thin matrices added to it (low-rank adapters): the exact sum, rounded once.
+// Adds low-rank products (such as LoRA adapters) to a matrix. The result is the exact sum, rounded once.
 //
 //     out[i, j] = base[i, j] + (sum over k of weight[k] * scale[k] * left[i, k] * right[k, j]) / divisor
 //
-// A double-precision product with a bound on its error decides almost every element: where the number below and the number
-// above by the bound are rounded to the same, so is the exact sum between them. The others are summed in wide integers.
+// A double-precision product with an error bound decides almost every element: if both ends of the error interval round
+// to the same value, so does the exact sum. The other elements are computed with big integers.
 #pragma once
 #include <cstdint>
 
+#include "../inline.hpp"
 #include "wide_sum.hpp"
 
 namespace spikemesh {
 
-// Thin factors, both row-major, in float or double; all finite.
+// The two factors, in float or double. Both must be row-major and finite.
 template <class Real>
-struct Factors {
-    const Real* left;        // [rows, num_terms]
-    const Real* right;       // [num_terms, columns]
-    const double* reach;     // [num_terms]: the largest magnitude in each row of `right`
-    const int64_t* weights;  // [num_terms], below 2^31 in magnitude
-    const double* scales;    // [num_terms]
-    int64_t divisor;         // positive, below 2^31
+struct LowRankFactors {
+    const Real* left;         // [rows, num_terms]
+    const Real* right;        // [num_terms, columns]
+    const double* right_max;  // [num_terms]: the largest magnitude in each row of `right`
+    const int64_t* weights;   // [num_terms], each below 2^31 in magnitude
+    const double* scales;     // [num_terms]
+    int64_t divisor;          // positive, below 2^31
     int64_t num_terms;
     int64_t columns;
 };
 
-// Elements start..start+size of the matrix, row-major.
-struct Place {
+// The elements [start, start + size) of the row-major matrix.
+struct MatrixTile {
     const uint8_t* base;
-    int element;
+    int dtype;
     uint8_t* out;
-    int out_element;
-    uint8_t* predicted;  // or null: what `out` less the products gives, in the base's type
+    int out_dtype;
+    uint8_t* predicted;  // if not null, receives `out` minus the products, in the dtype of the base
     int64_t start;
     int64_t size;
 };
 
-struct ProductCounts {
-    int64_t nonzero = 0;         // elements that are not zero in `out`
-    int64_t wide = 0;            // elements that wide integers decided
-    int64_t first_bad = -1;      // the first element of the base that is NaN or infinite, counted from `start`
-    int64_t first_overflow = -1; // the first element beyond the range of `out_element`, counted from `start`
+struct ProductStats {
+    int64_t nonzero = 0;           // elements that are nonzero in `out`
+    int64_t exact_fallbacks = 0;   // elements computed with big integers
+    int64_t first_nonfinite = -1;  // first NaN or infinite element of the base, relative to `start`
+    int64_t first_overflow = -1;   // first element outside the range of `out_dtype`, relative to `start`
 };
 
 struct ExactElement {
-    double value;   // to odd, or to nearest where the element type is double
-    bool is_base;   // the products add exactly nothing
+    double value;  // rounded to odd, or to nearest if the output dtype is double
+    bool is_base;  // whether the products sum to exactly zero
 };
 
-// base + or - the products at one element, slow and always right.
+// Computes base plus (or minus) the products for one element. It is slow but always exact.
 template <class Real>
-ExactElement exact_element(const Factors<Real>& factors, int64_t row, int64_t column, double base, bool subtract,
-                           Rounding rounding);
+ExactElement add_products_exact(const LowRankFactors<Real>& factors, int64_t row, int64_t column, double base,
+                                bool subtract, Rounding rounding);
 
-#define SPIKEMESH_DECLARE(isa)                                                                        \
-    namespace isa {                                                                                   \
-    void add_products_f32(const Place& place, const Factors<float>& factors, ProductCounts& counts);  \
-    void add_products_f64(const Place& place, const Factors<double>& factors, ProductCounts& counts); \
+#define SPIKEMESH_DECLARE(isa)                                                                                   \
+    namespace isa {                                                                                              \
+    void add_products_f32(const MatrixTile& region, const LowRankFactors<float>& factors, ProductStats& stats);  \
+    void add_products_f64(const MatrixTile& region, const LowRankFactors<double>& factors, ProductStats& stats); \
     }
-SPIKEMESH_DECLARE(generic)
-SPIKEMESH_DECLARE(avx2)
-SPIKEMESH_DECLARE(avx512)
+FOR_EACH_ISA(SPIKEMESH_DECLARE)
 #undef SPIKEMESH_DECLARE
 
 }  // namespace spikemesh

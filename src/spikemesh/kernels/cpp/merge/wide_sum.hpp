@@ -1,4 +1,4 @@
-// A sum of products of doubles and integers in one wide integer: no rounding but the last.
+// A big-integer accumulator that sums products of doubles and integers exactly and rounds only once, at the end.
 #pragma once
 #include <cmath>
 #include <cstdint>
@@ -7,7 +7,7 @@ namespace spikemesh {
 
 enum class Rounding { nearest_even, to_odd };
 
-// The significand of a finite double, 53 bits, and the exponent of its last bit.
+// A finite double, decomposed into its 53-bit significand and the exponent of its last bit.
 struct Significand {
     uint64_t bits = 0;
     int exponent = 0;
@@ -21,23 +21,23 @@ struct Significand {
     }
 };
 
-// A signed integer times 2^scale, in two's complement.
+// A two's complement big integer times 2^scale.
 class WideSum {
   public:
-    // For terms that are multiples of 2^low and, in magnitude and all together, below 2^high.
+    // All terms must be multiples of 2^low, and their magnitudes must add up to less than 2^high.
     WideSum(int low, int high) : size_(high > low ? (high - low) / 64 + 2 : 1), scale_(low) {
         for (int i = 0; i < size_; ++i) limbs_[i] = 0;
     }
 
-    // limbs [count] times 2^exponent, count at most 4.
+    // Adds limbs[count] * 2^exponent, or subtracts it if `negative`. `count` must be at most 4.
     void add(const uint64_t* limbs, int count, int exponent, bool negative) {
         const int limb = (exponent - scale_) / 64, bit = (exponent - scale_) % 64;
-        uint64_t carry = negative, above = 0;
+        uint64_t carry = negative, previous_word = 0;
         const uint64_t flip = negative ? ~uint64_t{0} : 0;
         for (int i = limb; i < size_; ++i) {
             const uint64_t word = i - limb < count ? limbs[i - limb] : 0;
-            const uint64_t part = bit ? (word << bit) | (above >> (64 - bit)) : word;
-            above = word;
+            const uint64_t part = bit ? (word << bit) | (previous_word >> (64 - bit)) : word;
+            previous_word = word;
             const unsigned __int128 sum = static_cast<unsigned __int128>(limbs_[i]) + (part ^ flip) + carry;
             limbs_[i] = static_cast<uint64_t>(sum);
             carry = static_cast<uint64_t>(sum >> 64);
@@ -51,25 +51,25 @@ class WideSum {
         return 0;
     }
 
-    // The sum divided by `divisor` (1..2^62), rounded once.
+    // Returns the sum divided by `divisor` (1 to 2^62), rounded once.
     double divided_by(uint64_t divisor, Rounding rounding) const {
         const int sign = this->sign();
         if (sign == 0) return 0.0;
-        uint64_t quotient[kLimbs + 2] = {0, 0};  // two limbs of fraction below the sum's own
+        uint64_t quotient[kLimbs + 2] = {0, 0};  // the two extra limbs hold fraction bits
         for (int i = 0; i < size_; ++i) quotient[i + 2] = limbs_[i];
         const int size = size_ + 2;
         if (sign < 0) negate(quotient + 2, size_);
-        unsigned __int128 rest = 0;
+        unsigned __int128 remainder = 0;
         for (int i = size - 1; i >= 0; --i) {
-            const unsigned __int128 part = (rest << 64) | quotient[i];
+            const unsigned __int128 part = (remainder << 64) | quotient[i];
             quotient[i] = static_cast<uint64_t>(part / divisor);
-            rest = part % divisor;
+            remainder = part % divisor;
         }
-        return sign * rounded(quotient, size, scale_ - 128, rest != 0, rounding);
+        return sign * round_to_double(quotient, size, scale_ - 128, remainder != 0, rounding);
     }
 
   private:
-    // Products of an integer of 62 bits and three doubles over their whole range; 2^31 of them.
+    // Enough for 2^31 products of a 62-bit integer and three doubles of any magnitude.
     static constexpr int kLimbs = 106;
     uint64_t limbs_[kLimbs];
     int size_;
@@ -83,33 +83,34 @@ class WideSum {
         }
     }
 
-    // A positive integer of `size` limbs times 2^scale, plus something below one unit where `more`.
-    static double rounded(const uint64_t* limbs, int size, int scale, bool more, Rounding rounding) {
+    // Rounds limbs[size] * 2^scale, which must be positive. `has_remainder` means that the true value is larger by less
+    // than one unit.
+    static double round_to_double(const uint64_t* limbs, int size, int scale, bool has_remainder, Rounding rounding) {
         int top = size - 1;
         while (limbs[top] == 0) --top;
         const int length = top * 64 + 64 - __builtin_clzll(limbs[top]);
-        int drop = length - 53;                          // bits below the significand
-        if (scale + drop < -1074) drop = -1074 - scale;  // a subnormal result has fewer
-        uint64_t significand = bits_at(limbs, size, drop);
-        bool half = false, sticky = more;
-        if (drop > 0) {
-            half = bit_at(limbs, size, drop - 1);
-            for (int i = 0; i < (drop - 1) / 64 && i < size; ++i) sticky |= limbs[i] != 0;
-            if ((drop - 1) / 64 < size)
-                sticky |= (limbs[(drop - 1) / 64] & ((uint64_t{1} << ((drop - 1) % 64)) - 1)) != 0;
+        int num_dropped = length - 53;                                 // bits below the significand
+        if (scale + num_dropped < -1074) num_dropped = -1074 - scale;  // subnormals have fewer significand bits
+        uint64_t significand = bits_at(limbs, size, num_dropped);
+        bool half = false, sticky = has_remainder;
+        if (num_dropped > 0) {
+            half = bit_at(limbs, size, num_dropped - 1);
+            for (int i = 0; i < (num_dropped - 1) / 64 && i < size; ++i) sticky |= limbs[i] != 0;
+            if ((num_dropped - 1) / 64 < size)
+                sticky |= (limbs[(num_dropped - 1) / 64] & ((uint64_t{1} << ((num_dropped - 1) % 64)) - 1)) != 0;
         }
         if (rounding == Rounding::to_odd)
             significand |= half || sticky;
         else
             significand += half && (sticky || (significand & 1));
-        return std::ldexp(static_cast<double>(significand), scale + drop);
+        return std::ldexp(static_cast<double>(significand), scale + num_dropped);
     }
 
     static bool bit_at(const uint64_t* limbs, int size, int at) {
         return at / 64 < size && ((limbs[at / 64] >> (at % 64)) & 1);
     }
 
-    // 53 bits from bit `from` on.
+    // Returns the 53 bits that start at bit `from`.
     static uint64_t bits_at(const uint64_t* limbs, int size, int from) {
         const int limb = from / 64, bit = from % 64;
         if (limb >= size) return 0;

@@ -1,4 +1,4 @@
-// Leaky membranes for Python: flat arrays in one of the two layouts of lif.hpp, potentials one per lane.
+// Python bindings of the LIF kernels. Arrays are flat and use one of the two layouts described in lif.hpp.
 #include <nanobind/stl/optional.h>
 
 #include <algorithm>
@@ -17,14 +17,14 @@ namespace spikemesh {
 namespace {
 
 constexpr int64_t kMaxParts = 16;
-constexpr int64_t kPartSteps = 1 << 15;  // steps of one lane that are worth a part
+constexpr int64_t kPartSteps = 1 << 15;  // minimum lanes * steps per part
 
-using Maybe = std::optional<In<float>>;
-using MaybeOut = std::optional<Out<float>>;
+using OptionalIn = std::optional<In<float>>;
+using OptionalOut = std::optional<Out<float>>;
 
 template <class Array>
 void require_size(const Array& array, int64_t size) {
-    require(static_cast<int64_t>(array.size()) == size, "expected arrays of sizes that fit each other");
+    require(static_cast<int64_t>(array.size()) == size, "array sizes do not match");
 }
 
 template <class Array>
@@ -32,69 +32,71 @@ void require_size(const std::optional<Array>& array, int64_t size) {
     if (array) require_size(*array, size);
 }
 
-const float* data_of(const Maybe& array) { return array ? array->data() : nullptr; }
+const float* data_or_null(const OptionalIn& array) { return array ? array->data() : nullptr; }
 
-LifShape shape_of(int64_t num_steps, int64_t num_rows, const In<float>& leak) {
-    require(num_steps >= 0 && num_rows >= 0, "expected sizes from 0 on");
-    return {num_steps, num_rows, static_cast<int64_t>(leak.size())};
+LifShape make_shape(int64_t num_steps, int64_t batch_size, const In<float>& leak) {
+    require(num_steps >= 0 && batch_size >= 0, "sizes must not be negative");
+    return {num_steps, batch_size, static_cast<int64_t>(leak.size())};
 }
 
-// How many parts the work is cut into. It depends on sizes alone, so sums are the same whatever the threads.
+// Returns the number of work items. It depends only on the shape, so the sums do not depend on the number of threads.
 int64_t num_parts(const LifShape& shape, bool feature_major) {
-    const int64_t work = shape.num_steps * shape.num_rows * shape.num_neurons / kPartSteps;
-    return std::max<int64_t>(std::min({work, feature_major ? shape.num_neurons : shape.num_rows, kMaxParts}), 1);
+    const int64_t work = shape.num_steps * shape.batch_size * shape.num_neurons / kPartSteps;
+    return std::max<int64_t>(std::min({work, feature_major ? shape.num_neurons : shape.batch_size, kMaxParts}), 1);
 }
 
-// Calls work(part, first, last, scratch) for what the kernel of this layout is given: neurons, or lanes of whole rows.
+// Calls work(part, first, last, scratch) for each part. The range counts neurons in the feature-major layout, and lanes
+// of whole batch rows in the time-major layout.
 template <class Work>
-void for_parts(const LifShape& shape, bool feature_major, int num_threads, const Work& work) {
-    if (shape.num_rows * shape.num_neurons == 0) return;
-    const int64_t parts = num_parts(shape, feature_major), size = feature_major ? shape.num_neurons : shape.num_rows;
+void for_each_part(const LifShape& shape, bool feature_major, int num_threads, const Work& work) {
+    if (shape.batch_size * shape.num_neurons == 0) return;
+    const int64_t parts = num_parts(shape, feature_major), size = feature_major ? shape.num_neurons : shape.batch_size;
     const int64_t unit = feature_major ? 1 : shape.num_neurons;
     num_threads = static_cast<int>(std::min<int64_t>(num_threads, parts));
-    const Scratch<float> scratch(lif_scratch(shape.num_steps, feature_major), num_threads);
-    run([&] {
-        for_each(parts, num_threads, [&](int64_t part, int worker) {
-            work(part, size * part / parts * unit, size * (part + 1) / parts * unit, scratch.of(worker));
+    const Scratch<float> scratch(lif_scratch_size(shape.num_steps, feature_major), num_threads);
+    run_without_gil([&] {
+        parallel_for(parts, num_threads, [&](int64_t part, int worker) {
+            work(part, size * part / parts * unit, size * (part + 1) / parts * unit, scratch.for_worker(worker));
         });
     });
 }
 
-void lif_forward(In<float> x, Maybe v0, In<float> leak, Maybe threshold, bool bursts, MaybeOut y, std::optional<Out<uint8_t>> bits,
-                 Out<float> v, int64_t num_steps, int64_t num_rows, bool feature_major, int num_threads) {
-    const LifShape shape = shape_of(num_steps, num_rows, leak);
-    const int64_t num_neurons = shape.num_neurons, num_lanes = num_rows * num_neurons;
+void lif_forward(In<float> x, OptionalIn v0, In<float> leak, OptionalIn threshold, bool bursts, OptionalOut y,
+                 std::optional<Out<uint8_t>> bits, Out<float> v, int64_t num_steps, int64_t batch_size, bool feature_major,
+                 int num_threads) {
+    const LifShape shape = make_shape(num_steps, batch_size, leak);
+    const int64_t num_neurons = shape.num_neurons, num_lanes = batch_size * num_neurons;
     require_size(x, num_steps * num_lanes);
-    require(y.has_value() != bits.has_value(), "expected room for spikes as floats or as bits");
-    require(!bits || (feature_major && threshold), "expected a threshold and [N, L, B] for bits");
+    require(y.has_value() != bits.has_value(), "pass exactly one of `y` and `bits`");
+    require(!bits || (feature_major && threshold), "`bits` requires a threshold and the [N, L, B] layout");
     require_size(y, num_steps * num_lanes);
-    require_size(bits, num_blocks(num_steps * num_rows) * num_neurons * (bursts ? 2 : 1) * kBlockBytes);
+    require_size(bits, num_blocks(num_steps * batch_size) * num_neurons * (bursts ? 2 : 1) * kBlockBytes);
     require_size(v0, num_lanes);
     require_size(v, num_lanes);
     require_size(threshold, num_neurons);
     require(num_threads > 0, "expected at least one thread");
     if (bits) std::memset(bits->data(), 0, bits->size());
-    const LifForward job{shape,     bursts,   x.data(), data_of(v0), leak.data(), data_of(threshold), y ? y->data() : nullptr,
-                         v.data(), bits ? bits->data() : nullptr};
-    for_parts(shape, feature_major, num_threads, [&](int64_t, int64_t first, int64_t last, float* scratch) {
-        (feature_major ? SPIKEMESH_PICK(lif_forward_feature_major) : SPIKEMESH_PICK(lif_forward_time_major))(job, first, last, scratch);
+    const LifForward job{shape, bursts, x.data(), data_or_null(v0), leak.data(), data_or_null(threshold),
+                         y ? y->data() : nullptr, v.data(), bits ? bits->data() : nullptr};
+    for_each_part(shape, feature_major, num_threads, [&](int64_t, int64_t first, int64_t last, float* scratch) {
+        (feature_major ? DISPATCH(lif_forward_feature_major) : DISPATCH(lif_forward_time_major))(job, first, last, scratch);
     });
 }
 
-// Sets of sums over neurons, added in the order of the parts.
-void add_up(const std::vector<double>& sums, int64_t num_neurons, float* out) {
+// Adds up the per-neuron sums [parts, N] in a fixed order.
+void reduce_parts(const std::vector<double>& sums, int64_t num_neurons, float* out) {
     for (int64_t n = 0; n < num_neurons; ++n) {
         double sum = 0.0;
-        for (size_t at = static_cast<size_t>(n); at < sums.size(); at += static_cast<size_t>(num_neurons)) sum += sums[at];
+        for (size_t i = static_cast<size_t>(n); i < sums.size(); i += static_cast<size_t>(num_neurons)) sum += sums[i];
         out[n] = static_cast<float>(sum);
     }
 }
 
-void lif_backward(In<float> x, Maybe v0, In<float> leak, Maybe threshold, bool bursts, float sharpness, In<float> grad_y, Maybe grad_v,
-                  Out<float> grad_x, MaybeOut grad_v0, Out<float> grad_leak, MaybeOut grad_threshold, int64_t num_steps,
-                  int64_t num_rows, bool feature_major, int num_threads) {
-    const LifShape shape = shape_of(num_steps, num_rows, leak);
-    const int64_t num_neurons = shape.num_neurons, num_lanes = num_rows * num_neurons;
+void lif_backward(In<float> x, OptionalIn v0, In<float> leak, OptionalIn threshold, bool bursts, float surrogate_slope,
+                  In<float> grad_y, OptionalIn grad_v, Out<float> grad_x, OptionalOut grad_v0, Out<float> grad_leak,
+                  OptionalOut grad_threshold, int64_t num_steps, int64_t batch_size, bool feature_major, int num_threads) {
+    const LifShape shape = make_shape(num_steps, batch_size, leak);
+    const int64_t num_neurons = shape.num_neurons, num_lanes = batch_size * num_neurons;
     for (const auto* array : {&x, &grad_y}) require_size(*array, num_steps * num_lanes);
     require_size(grad_x, num_steps * num_lanes);
     require_size(v0, num_lanes);
@@ -105,29 +107,30 @@ void lif_backward(In<float> x, Maybe v0, In<float> leak, Maybe threshold, bool b
     require_size(threshold, num_neurons);
     require_size(grad_threshold, num_neurons);
     require(num_threads > 0, "expected at least one thread");
-    const LifBackward job{shape,         sharpness,       bursts,          x.data(),      data_of(v0),     leak.data(), data_of(threshold),
-                          grad_y.data(), data_of(grad_v), grad_x.data(), grad_v0 ? grad_v0->data() : nullptr};
-    // Feature-major, a neuron lies in one part, so one set of sums does for all.
+    const LifBackward job{shape, surrogate_slope, bursts, x.data(), data_or_null(v0), leak.data(), data_or_null(threshold),
+                          grad_y.data(), data_or_null(grad_v), grad_x.data(), grad_v0 ? grad_v0->data() : nullptr};
+    // In the feature-major layout each neuron belongs to a single part, so one set of sums is enough.
     const int64_t sets = feature_major ? 1 : num_parts(shape, false);
     std::vector<double> leaks(static_cast<size_t>(sets * num_neurons)), thresholds(leaks.size());
-    const auto backward = feature_major ? SPIKEMESH_PICK(lif_backward_feature_major) : SPIKEMESH_PICK(lif_backward_time_major);
-    for_parts(shape, feature_major, num_threads, [&](int64_t part, int64_t first, int64_t last, float* scratch) {
+    const auto backward = feature_major ? DISPATCH(lif_backward_feature_major) : DISPATCH(lif_backward_time_major);
+    for_each_part(shape, feature_major, num_threads, [&](int64_t part, int64_t first, int64_t last, float* scratch) {
         const int64_t set = feature_major ? 0 : part * num_neurons;
         backward(job, first, last, scratch, leaks.data() + set, thresholds.data() + set);
     });
-    add_up(leaks, num_neurons, grad_leak.data());
-    if (grad_threshold) add_up(thresholds, num_neurons, grad_threshold->data());
+    reduce_parts(leaks, num_neurons, grad_leak.data());
+    if (grad_threshold) reduce_parts(thresholds, num_neurons, grad_threshold->data());
 }
 
 }  // namespace
 
 void bind_lif(nb::module_& m) {
     m.def("lif_forward", &lif_forward, nb::arg("x"), nb::arg("v0").none(), nb::arg("leak"), nb::arg("threshold").none(), nb::arg("bursts"),
-          nb::arg("y").none(), nb::arg("bits").none(), nb::arg("v"), nb::arg("num_steps"), nb::arg("num_rows"), nb::arg("feature_major"), nb::arg("num_threads"));
-    m.def("lif_backward", &lif_backward, nb::arg("x"), nb::arg("v0").none(), nb::arg("leak"), nb::arg("threshold").none(), nb::arg("bursts"),
-          nb::arg("sharpness"), nb::arg("grad_y"), nb::arg("grad_v").none(), nb::arg("grad_x"), nb::arg("grad_v0").none(),
-          nb::arg("grad_leak"), nb::arg("grad_threshold").none(), nb::arg("num_steps"), nb::arg("num_rows"),
-          nb::arg("feature_major"), nb::arg("num_threads"));
+          nb::arg("y").none(), nb::arg("bits").none(), nb::arg("v"), nb::arg("num_steps"), nb::arg("batch_size"), nb::arg("feature_major"),
+          nb::arg("num_threads"));
+    m.def("lif_backward", &lif_backward, nb::arg("x"), nb::arg("v0").none(), nb::arg("leak"), nb::arg("threshold").none(),
+          nb::arg("bursts"), nb::arg("surrogate_slope"), nb::arg("grad_y"), nb::arg("grad_v").none(), nb::arg("grad_x"),
+          nb::arg("grad_v0").none(), nb::arg("grad_leak"), nb::arg("grad_threshold").none(), nb::arg("num_steps"),
+          nb::arg("batch_size"), nb::arg("feature_major"), nb::arg("num_threads"));
 }
 
 }  // namespace spikemesh

@@ -1,48 +1,50 @@
-// One lane: neurons that spiked push their synapses to what these lead to.
+// Push mode, for a single sequence: each neuron that spiked adds its outgoing synapses to their targets. See
+// events.hpp.
 #pragma once
 #include <cstring>
 
-#include "event_currents.hpp"
+#include "event_common.hpp"
 
 namespace spikemesh::ISA {
 namespace {
 
-// Neurons that spiked, ascending.
-struct Events {
+// The neurons that spiked, in ascending order.
+struct SpikeList {
     uint16_t* neurons;
-    uint8_t* num_spikes;  // of each of them, where they may burst
+    uint8_t* num_spikes;  // spike count per entry; used only for bursting populations
     int count;
 };
 
-// Returns the number of spikes.
+// Appends the neurons that spiked to `events` and returns the number of spikes.
 template <bool bursts>
-INLINE int64_t append_spikes(const uint8_t* spiked, int size, Events& events) {
-    int64_t more = 0;  // spikes than events
-    // Sixty-four flags become one word, whose ones are then walked.
+INLINE int64_t append_spikes(const uint8_t* spiked, int size, SpikeList& events) {
+    int64_t extra_spikes = 0;  // spikes beyond the first of each neuron
+    // Pack 64 flags into one word, then iterate over its set bits.
     for (int start = 0; start < size; start += 64) {
         uint64_t word = 0;
         for (int part = 0; part < 8; ++part) {
-            uint64_t eight;
-            std::memcpy(&eight, spiked + start + 8 * part, 8);
-            if (bursts) eight = (eight | eight >> 1) & 0x0101010101010101u;
-            word |= ((eight * 0x0102040810204080u) >> 56) << (8 * part);
+            uint64_t flags;
+            std::memcpy(&flags, spiked + start + 8 * part, 8);
+            if (bursts) flags = (flags | flags >> 1) & 0x0101010101010101u;
+            word |= ((flags * 0x0102040810204080u) >> 56) << (8 * part);
         }
         for (; word; word &= word - 1) {
             const int n = start + __builtin_ctzll(word);
-            if (bursts) events.num_spikes[events.count] = spiked[n], more += spiked[n] - 1;
+            if (bursts) events.num_spikes[events.count] = spiked[n], extra_spikes += spiked[n] - 1;
             events.neurons[events.count++] = static_cast<uint16_t>(n);
         }
     }
-    return events.count + more;
+    return events.count + extra_spikes;
 }
 
-// Currents x and potentials v of a population -> how often each neuron fires, padded to 64, and v after the reset.
+// Updates a population's potentials v with the currents x. Writes each neuron's spike count to `spiked`, zero-padded to
+// a multiple of 64.
 template <bool bursts>
 INLINE void fire(const EventPopulation& p, const float* __restrict x, float* __restrict v, uint8_t* __restrict spiked) {
     const float* __restrict leak = p.leak;
     const float* __restrict threshold = p.threshold;
     for (int n = 0; n < p.size; ++n) {
-        const float u = leaky(leak[n], v[n], x[n]);
+        const float u = integrate(leak[n], v[n], x[n]);
         const bool spike = u >= threshold[n];
         v[n] = spike ? 0.0f : u;
         spiked[n] = static_cast<uint8_t>(bursts ? spike + (u >= 2 * threshold[n]) + (u >= 3 * threshold[n]) : spike);
@@ -53,122 +55,125 @@ INLINE void fire(const EventPopulation& p, const float* x, float* v, uint8_t* sp
     p.bursts ? fire<true>(p, x, v, spiked) : fire<false>(p, x, v, spiked);
 }
 
-// Synapses between the additions and what is fetched: lists lie anywhere in memory.
-constexpr uint32_t kAhead = 1024;
-constexpr uint32_t kChunk = 32;  // synapses between two fetches: a line of indices
+// Prefetch distance in synapses. Prefetching is needed because the lists are scattered in memory.
+constexpr uint32_t kPrefetchDistance = 1024;
+constexpr uint32_t kPrefetchBlock = 32;  // synapses per prefetch: one cache line of indices
 
-template <Weights kind>
-INLINE void fetch(const SynapseLists& synapses, uint32_t j) {
+template <WeightDType dtype>
+INLINE void prefetch(const SynapseLists& synapses, uint32_t j) {
     __builtin_prefetch(synapses.indices + j);
-    for (uint32_t k = j; k < j + kChunk; k += 512 / Kind<kind>::bits) __builtin_prefetch(address<kind>(synapses.weights, k));
+    for (uint32_t k = j; k < j + kPrefetchBlock; k += 512 / WeightTraits<dtype>::bits) __builtin_prefetch(address<dtype>(synapses.weights, k));
 }
 
-// While a list is added, one that comes later is fetched, line by line: lists are about as long as each other. All lines
-// at once would wait for each other. By itself, so that its loops have all registers (10 instructions an event).
-template <Weights kind, bool bursts>
-__attribute__((noinline)) static void push(const SynapseLists& synapses, const Events& events, typename Kind<kind>::Sum* __restrict sums) {
+// Adds the synapses of all neurons in `events` to `sums`. While one list is added, a later one is prefetched line by
+// line. This works because the lists have similar lengths, whereas prefetching all lines at once would stall. The
+// function is not inlined, so that its loops can use all registers (10 instructions per event).
+template <WeightDType dtype, bool bursts>
+__attribute__((noinline)) static void push(const SynapseLists& synapses, const SpikeList& events,
+                                           typename WeightTraits<dtype>::Sum* __restrict sums) {
     const uint16_t* indices = synapses.indices;
-    const uint32_t mean = synapses.starts[synapses.num_lists] / static_cast<uint32_t>(synapses.num_lists) + 1;
-    const int ahead = static_cast<int>(1 + kAhead / mean);
+    const uint32_t mean_length = synapses.starts[synapses.num_lists] / static_cast<uint32_t>(synapses.num_lists) + 1;
+    const int ahead = static_cast<int>(1 + kPrefetchDistance / mean_length);
     for (int i = 0; i < events.count; ++i) {
         const int later = i + ahead < events.count ? i + ahead : events.count - 1;
-        uint32_t j = synapses.starts[events.neurons[i]], far = synapses.starts[events.neurons[later]];
+        uint32_t j = synapses.starts[events.neurons[i]], prefetch_at = synapses.starts[events.neurons[later]];
         const uint32_t stop = synapses.starts[events.neurons[i] + 1];
-        const auto times = static_cast<typename Kind<kind>::Sum>(bursts ? events.num_spikes[i] : 1);
-        for (; j + kChunk <= stop; j += kChunk, far += kChunk) {
-            fetch<kind>(synapses, far);
+        const auto multiplier = static_cast<typename WeightTraits<dtype>::Sum>(bursts ? events.num_spikes[i] : 1);
+        for (; j + kPrefetchBlock <= stop; j += kPrefetchBlock, prefetch_at += kPrefetchBlock) {
+            prefetch<dtype>(synapses, prefetch_at);
 #pragma GCC unroll 32
-            for (uint32_t k = 0; k < kChunk; ++k) sums[indices[j + k]] += times * Kind<kind>::at(synapses.weights, j, k);
+            for (uint32_t k = 0; k < kPrefetchBlock; ++k) sums[indices[j + k]] += multiplier * WeightTraits<dtype>::at(synapses.weights, j, k);
         }
-        fetch<kind>(synapses, far);
-        for (uint32_t k = 0; j + k < stop; ++k) sums[indices[j + k]] += times * Kind<kind>::at(synapses.weights, j, k);
+        prefetch<dtype>(synapses, prefetch_at);
+        for (uint32_t k = 0; j + k < stop; ++k) sums[indices[j + k]] += multiplier * WeightTraits<dtype>::at(synapses.weights, j, k);
     }
 }
 
-// What arrives at this token from axons of all delays, ascending. The spikes of now go into the ring, and are counted.
+// Stores the current spikes in the delay buffer and appends the spikes that arrive now, in ascending neuron order.
+// Returns the number of current spikes.
 template <bool bursts>
-INLINE int64_t append_delayed(const EventPopulation& p, const EventState& state, const uint8_t* __restrict spiked, Events& events) {
+INLINE int64_t append_delayed(const EventPopulation& p, const EventState& state, const uint8_t* __restrict spiked, SpikeList& events) {
     const int size = p.size;
-    uint32_t* now = sent_before(p, state, 0);
+    uint32_t* now = delayed_spikes(p, state, 0);
     int64_t count = 0;
     for (int n = 0; n < size; ++n) now[n] = spiked[n], count += spiked[n];
     for (int k = 0; k < p.num_axon_delays; ++k) {
-        const uint32_t* then = sent_before(p, state, k);
+        const uint32_t* past = delayed_spikes(p, state, k);
         const int stop = delay_start(p, k + 1);
         for (int n = delay_start(p, k); n < stop; ++n) {
             events.neurons[events.count] = static_cast<uint16_t>(n);
-            if (bursts) events.num_spikes[events.count] = static_cast<uint8_t>(then[n]);
-            events.count += static_cast<int>(bursts ? then[n] != 0 : then[n]);
+            if (bursts) events.num_spikes[events.count] = static_cast<uint8_t>(past[n]);
+            events.count += static_cast<int>(bursts ? past[n] != 0 : past[n]);
         }
     }
     return count;
 }
 
 template <bool bursts>
-INLINE int64_t append(const EventPopulation& p, const EventState& state, const uint8_t* fired, Events& events) {
+INLINE int64_t append(const EventPopulation& p, const EventState& state, const uint8_t* fired, SpikeList& events) {
     events.count = 0;
     return p.num_axon_delays > 1 ? append_delayed<bursts>(p, state, fired, events) : append_spikes<bursts>(fired, p.size, events);
 }
 
-template <Weights kind>
+template <WeightDType dtype>
 static void step_push(const EventNetwork& net, const EventState& state) {
-    using Sum = typename Kind<kind>::Sum;
+    using Sum = typename WeightTraits<dtype>::Sum;
     uint8_t* scratch = state.scratch;
-    float* u = take<float>(scratch, net.width);
-    float* x = take<float>(scratch, net.largest + net.most_heard);
-    Sum* all_sums = take<Sum>(scratch, net.most_outputs + net.num_partials);
-    Sum* partials = all_sums + net.most_outputs;
-    uint8_t* spiked = take<uint8_t>(scratch, net.num_neurons + 64 * net.num_populations);  // each padded to 64
-    uint16_t* neurons = take<uint16_t>(scratch, net.largest + 1);
-    Events events{neurons, take<uint8_t>(scratch, net.largest + 1), 0};
+    float* u = take_scratch<float>(scratch, net.width);
+    float* x = take_scratch<float>(scratch, net.max_population + net.max_head_floats);
+    Sum* all_sums = take_scratch<Sum>(scratch, net.max_outputs + net.num_partials);
+    Sum* partials = all_sums + net.max_outputs;
+    uint8_t* spiked = take_scratch<uint8_t>(scratch, net.num_neurons + 64 * net.num_populations);  // each population is padded to 64
+    uint16_t* neurons = take_scratch<uint16_t>(scratch, net.max_population + 1);
+    SpikeList events{neurons, take_scratch<uint8_t>(scratch, net.max_population + 1), 0};
     float* v = state.potentials;
 
-    state.tokens[state.clock % net.num_kept] = *state.token;
+    state.tokens[state.position % net.history_length] = *state.token;
     input_currents(net, state, 0, 1, u);
     for (int i = 0; i < net.num_populations; ++i) {
         const EventPopulation& p = net.populations[i];
         uint8_t* fired = spiked + p.first_neuron + 64 * i;
         if (p.reads_stream) fire(p, u, v + p.first_neuron, fired);
-        state.spikes[i] += p.bursts ? append<true>(p, state, fired, events) : append<false>(p, state, fired, events);
-        Sum* const sums = all_sums + p.first_sum;
+        state.spike_counts[i] += p.bursts ? append<true>(p, state, fired, events) : append<false>(p, state, fired, events);
+        Sum* const sums = all_sums + p.sum_offset;
         Sum* sum = sums;
         for (int j = 0; j < p.num_projections; ++j) {
-            const EventProjection& to = net.projections[p.projections[j]];
-            const Sum* kept = partials + to.first_partial;
-            if (i == to.first)
-                std::memset(sum, 0, to.size * sizeof(Sum));
-            else if (sum != kept)
-                std::memcpy(sum, kept, to.size * sizeof(Sum));
-            sum += to.size;
+            const EventProjection& projection = net.projections[p.projections[j]];
+            const Sum* partial = partials + projection.partial_offset;
+            if (i == projection.first)
+                std::memset(sum, 0, projection.size * sizeof(Sum));
+            else if (sum != partial)
+                std::memcpy(sum, partial, projection.size * sizeof(Sum));
+            sum += projection.size;
         }
-        p.bursts ? push<kind, true>(p.synapses, events, sums) : push<kind, false>(p.synapses, events, sums);
+        p.bursts ? push<dtype, true>(p.synapses, events, sums) : push<dtype, false>(p.synapses, events, sums);
         sum = sums;
         for (int j = 0; j < p.num_projections; ++j) {
-            const EventProjection& to = net.projections[p.projections[j]];
-            const int outputs = to.size;
-            if (i != to.last) {
-                Sum* kept = partials + to.first_partial;
-                if (sum != kept) std::memcpy(kept, sum, outputs * sizeof(Sum));
-            } else if (to.target == kStream) {
-                for (int n = 0; n < outputs; ++n) u[n] += current(sum[n], to.scale, n);
-            } else if (to.target == kReadout) {
+            const EventProjection& projection = net.projections[p.projections[j]];
+            const int outputs = projection.size;
+            if (i != projection.last) {
+                Sum* partial = partials + projection.partial_offset;
+                if (sum != partial) std::memcpy(partial, sum, outputs * sizeof(Sum));
+            } else if (projection.target == kToStream) {
+                for (int n = 0; n < outputs; ++n) u[n] += current(sum[n], projection.scale, n);
+            } else if (projection.target == kToReadout) {
                 float* y = v + net.num_neurons;
                 for (int n = 0; n < kVocab; ++n) {
-                    y[n] = leaky(net.readout_leak[n], y[n], current(sum[n], to.scale, n));
+                    y[n] = integrate(net.readout_leak[n], y[n], current(sum[n], projection.scale, n));
                     state.logits[n] = y[n] + net.bias[n];
                 }
             } else {
-                const EventPopulation& q = net.populations[to.target];
-                for (int n = 0; n < outputs; ++n) x[n] = current(sum[n], to.scale, n);
-                float* said = q.fast_weights ? x + outputs : x;
-                for (int head = 0; q.fast_weights && head < q.size / kValues; ++head)
-                    step_head(net, q, state, 0, head, x + head * kFastCurrents, said + head * kValues);
-                fire(q, said, v + q.first_neuron, spiked + q.first_neuron + 64 * to.target);
+                const EventPopulation& target = net.populations[projection.target];
+                for (int n = 0; n < outputs; ++n) x[n] = current(sum[n], projection.scale, n);
+                float* neuron_input = target.fast_weights ? x + outputs : x;
+                for (int head = 0; target.fast_weights && head < target.size / kHeadDim; ++head)
+                    step_head(net, target, state, 0, head, x + head * kHeadInputs, neuron_input + head * kHeadDim);
+                fire(target, neuron_input, v + target.first_neuron, spiked + target.first_neuron + 64 * projection.target);
             }
             sum += outputs;
         }
     }
-    if (net.recall) recall_text(*net.recall, state);
+    if (net.copy_head) step_copy_head(*net.copy_head, state);
 }
 
 }  // namespace

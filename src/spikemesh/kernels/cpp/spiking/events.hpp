@@ -1,49 +1,56 @@
-// One token through a spiking network, event by event: only the synapses of neurons that spiked are read.
+// Event-driven inference: advances a spiking network by one token and reads only the synapses of neurons that spiked.
 //
-// One lane (a single text) *pushes*: synapses lie by presynaptic neuron, a spike adds its synapses to their targets.
-// Many lanes *pull*: synapses lie by postsynaptic neuron, whose currents in 32 texts stay in registers while each of its
-// synapses is added where its source spiked. Both add a neuron's currents in the order of its sources, so one text has
-// the same bits either way, and so has the NumPy twin.
+// A *lane* is one sequence. There are two modes:
+// - Push mode runs one lane. Synapses are grouped by presynaptic neuron, and each spike adds its synapses to their
+//   targets.
+// - Pull mode runs 32 lanes. Synapses are grouped by postsynaptic neuron. Its 32 currents stay in registers while each
+//   synapse is added to the lanes in which its source spiked.
 //
-// A burst of n spikes adds n times each weight, rounded once: its synapses are read once, and 32 texts need two bits each.
+// Both modes and the reference implementation add a neuron's inputs in source order, so their results are
+// bit-identical.
 //
-// Letters: D width of the stream, K input delays, A axon delays of a population.
+// A burst of n spikes adds n times each weight, rounded once, so its synapses are read only once. In pull mode, a
+// bursting neuron needs two bits per lane.
+//
+// Shapes: D residual stream width, K input delays, A axon delays of a population, T token history length.
 #pragma once
 #include <cstddef>
 #include <cstdint>
 
 #include "../inline.hpp"
 #include "fast_weights.hpp"
-#include "recall.hpp"
+#include "copy_head.hpp"
 
 namespace spikemesh {
 
-// The same numbers as kernels/spiking/events.py. Int4: two in a byte, the first in the low half, and an even number per list.
-enum class Weights : int { Float = 0, Int8 = 1, Int4 = 2 };
+// Must match WeightDType in kernels/spiking/synapses.py. Int4 packs two weights per byte, low nibble first, and pads
+// each list to an even length.
+enum class WeightDType : int { Float = 0, Int8 = 1, Int4 = 2 };
 
 constexpr int kVocab = 256;
-constexpr int kMaxWord = 16;    // of its letters, the last so many choose a row
-constexpr int kLanes = 32;      // texts in one pull: a spike is one bit of a word
-constexpr int kMaxNeurons = 1 << 16;  // of one population, so that a synapse's index is 16 bits
+constexpr int kMaxWord = 16;          // only this many trailing characters of a word select its row
+constexpr int kLanes = 32;            // sequences in pull mode, so that a neuron's spikes fit in one word
+constexpr int kMaxNeurons = 1 << 16;  // per population, so that neuron indices fit in 16 bits
 
-// Lists of synapses, one for each neuron on one side: `indices` names the neurons on the other.
+// A compressed sparse matrix with one list per neuron on one side. `indices` identifies the neurons on the other side.
 struct SynapseLists {
     int num_lists;
-    const uint32_t* starts;  // [num_lists + 1], in synapses
+    const uint32_t* starts;  // [num_lists + 1], offsets in synapses
     const uint16_t* indices;
     const void* weights;
 };
 
-// Where a projection's currents go, if not to the population of that number, which then fires at once.
-constexpr int kStream = -1, kReadout = -2;
+// Special projection targets. Any other target is the index of a population, which fires as soon as the projection is
+// complete.
+constexpr int kToStream = -1, kToReadout = -2;
 
-// A weight matrix. Populations may feed it one after the other; their sums are kept until it is complete.
+// A weight matrix. If it has several source populations, its partial sums are kept until the last one has fired.
 struct EventProjection {
-    int size;  // outputs
+    int size;  // number of outputs
     int target;
-    const float* scale;      // turns sums of integer weights into currents, one per output; null for float weights
-    int first, last;         // of the populations that it reads
-    int64_t first_partial;   // place of its sums among those that are kept, if it reads several
+    const float* scale;      // per output, converts summed integer weights to a current; null for float weights
+    int first, last;         // indices of the first and last source populations
+    int64_t partial_offset;  // offset in the partial sums, if it has several sources
 };
 
 struct EventPopulation {
@@ -51,20 +58,20 @@ struct EventPopulation {
     const float* leak;
     const float* threshold;
     bool reads_stream;
-    bool bursts;  // one spike for each threshold that the potential holds, up to three
-    bool fast_weights;  // neurons hear what heads of them say, to which the currents go first
+    bool bursts;        // emits one spike per multiple of the threshold, up to three
+    bool fast_weights;  // the currents pass through fast-weight heads before they reach the neurons
     int num_axon_delays;
-    SynapseLists synapses;  // to the outputs of its projections, side by side
+    SynapseLists synapses;  // outgoing, to the concatenated outputs of its projections
     int num_projections;
     const int* projections;
-    int64_t first_neuron;  // place among all neurons
-    int64_t first_sent;    // place of its ring among those of delayed axons
-    int64_t first_sum;     // place of its outputs' sums, see first_sum_of
-    int64_t first_head;    // place of its heads among all
+    int64_t first_neuron;  // offset among all neurons
+    int64_t delay_offset;  // offset of its ring in the delay buffer
+    int64_t sum_offset;    // offset of its output sums; see compute_sum_offset
+    int64_t first_head;    // offset among all fast-weight heads
 };
 
-// A table of currents: the last `order` tokens choose a row, which goes into the channels of the stream from `first` on. Those of
-// order kByWord are the letters of the word so far; of order kByLine it is their number since the line began.
+// An n-gram embedding table. The last `order` tokens select a row, which is added to the stream channels starting at
+// `first`. With the order kByWord, the current word selects the row. With kByLine, the position in the line does.
 constexpr int kByWord = 0, kByLine = -1;
 struct EventNgrams {
     int order, num_rows, first, width;
@@ -72,10 +79,10 @@ struct EventNgrams {
 };
 
 struct EventNetwork {
-    Weights weights;
+    WeightDType weights;
     bool pull;
     int width, num_input_delays;
-    int num_kept;            // tokens that are remembered: T
+    int history_length;      // T
     const float* embedding;  // [256, D]
     const float* delay_mix;  // [K, D]
     int num_populations;
@@ -83,53 +90,55 @@ struct EventNetwork {
     const EventProjection* projections;
     const float* readout_leak;
     const float* bias;
-    int64_t num_neurons;   // of all populations
-    int largest;           // population
-    int64_t num_heads;     // of fast weights, of all populations
-    int64_t most_heard;    // numbers that the heads of one population hear and say
-    int most_outputs;      // that one population reaches
-    int64_t num_partials;  // outputs of projections that read several populations
+    int64_t num_neurons;      // total over all populations
+    int max_population;       // size of the largest population
+    int64_t num_heads;        // fast-weight heads, total over all populations
+    int64_t max_head_floats;  // most fast-weight inputs plus outputs of any population
+    int max_outputs;          // most projection outputs of any population
+    int64_t num_partials;     // total outputs of the projections that have several sources
     int num_ngrams;
     const EventNgrams* ngrams;
-    const Recall* recall;  // null: nothing is recalled
+    const CopyHead* copy_head;  // null if the model has no copy head
 };
 
-// What is remembered between tokens. Rings are indexed by the token's number modulo their length.
+// The inputs, recurrent state and outputs of a step. Ring buffers are indexed by `position` modulo their length.
 struct EventState {
-    int num_lanes;           // 1 to push, 32 to pull
-    int64_t clock;           // number of this token
+    int num_lanes;           // 1 in push mode, 32 in pull mode
+    int64_t position;        // index of the current token
     const int32_t* token;    // [num_lanes]
-    uint32_t counted_lanes;  // whose spikes are counted: fewer texts than lanes leave some idle
-    int64_t num_written;     // so many of the last tokens, this one included, are the model's own
-    int32_t* tokens;         // [T, num_lanes]; -1 is none yet
-    float* potentials;       // [neurons, num_lanes]: the populations in their order, then the readout
-    uint32_t* sent;          // [A, size * words_of] of each population with delayed axons
-    int64_t* spikes;         // [populations]: spikes so far, of all lanes
-    uint8_t* text;           // [num_lanes, 2 D]: the last tokens, the latest first; see recall_text in event_currents.hpp
-    uint8_t* agreed;         // [num_lanes, D + 8]: how many bytes agree at each distance
-    float* remembered;       // [num_lanes, num_heads, kFastState]
+    uint32_t active_lanes;   // bit mask of the lanes in use; spikes in the other lanes are not counted
+    int64_t num_generated;   // how many of the latest tokens, including this one, the model generated
+    int32_t* tokens;         // [T, num_lanes]; -1 means no token yet
+    float* potentials;       // [neurons, num_lanes]: the populations in order, then the readout
+    uint32_t* delay_buffer;  // [A, size * words_per_neuron] for each population with axon delays
+    int64_t* spike_counts;   // [populations]: running totals over the lanes
+    uint8_t* context;        // [num_lanes, 2 * copy_head->span]: recent tokens, newest first; see step_copy_head
+    uint8_t* match_lengths;  // [num_lanes, copy_head->span + 8]: match length at each distance
+    float* fast_state;       // [num_lanes, num_heads, kHeadStateSize]
     float* logits;           // [num_lanes, 256]
-    uint8_t* scratch;        // event_scratch(network) bytes, on a cache line
+    uint8_t* scratch;        // event_scratch_size(network) bytes, aligned to a cache line
 };
 
-// Words that say how often a neuron fired. One lane: the number. 32 lanes: a bit for each, of bursts the two binary digits.
-INLINE int words_of(bool pull, bool bursts) { return pull && bursts ? 2 : 1; }
+// Returns the number of words that store one neuron's spikes. Push mode stores the count itself. Pull mode stores one
+// bit per lane, and for bursts a second word with the high bit of the count.
+INLINE int words_per_neuron(bool pull, bool bursts) { return pull && bursts ? 2 : 1; }
 
-// Sums lie before those that are kept for projections of several populations. Whoever ends with the first of these adds to
-// it where it is: in most models that is the readout's, which every block feeds.
-INLINE int64_t first_sum_of(const EventNetwork& net, int outputs, const EventProjection& last) {
-    const bool in_place = last.first != last.last && last.first_partial == 0;
-    return in_place ? net.most_outputs - (outputs - last.size) : 0;
+// Returns the offset of a population's output sums in push mode. The output sums sit just before the partial sums. If
+// the population's last projection owns the first partial sums, the offset makes the two overlap, so that they are
+// updated in place. In most models that projection is the readout, which every block feeds.
+INLINE int64_t compute_sum_offset(const EventNetwork& net, int outputs, const EventProjection& last) {
+    const bool in_place = last.first != last.last && last.partial_offset == 0;
+    return in_place ? net.max_outputs - (outputs - last.size) : 0;
 }
 
-// What the two kinds of steps take from their scratch, each piece from a cache line on.
-INLINE size_t event_scratch(const EventNetwork& net) {
-    const size_t width = static_cast<size_t>(net.width), largest = static_cast<size_t>(net.largest);
-    const size_t heard = static_cast<size_t>(net.most_heard);
+// Returns the scratch size of a step in bytes, including padding to align each buffer to a cache line.
+INLINE size_t event_scratch_size(const EventNetwork& net) {
+    const size_t width = static_cast<size_t>(net.width), max_population = static_cast<size_t>(net.max_population);
+    const size_t head_floats = static_cast<size_t>(net.max_head_floats);
     const size_t neurons = static_cast<size_t>(net.num_neurons), partials = static_cast<size_t>(net.num_partials);
-    const size_t pull = 4 * ((width + partials + heard) * kLanes + 2 * (neurons + largest));
+    const size_t pull = 4 * ((width + partials + head_floats) * kLanes + 2 * (neurons + max_population));
     const size_t flags = neurons + 64 * static_cast<size_t>(net.num_populations);
-    const size_t push = 4 * (width + largest + heard + static_cast<size_t>(net.most_outputs) + partials) + flags + 3 * (largest + 1);
+    const size_t push = 4 * (width + max_population + head_floats + static_cast<size_t>(net.max_outputs) + partials) + flags + 3 * (max_population + 1);
     return (net.pull ? pull : push) + 8 * 64;
 }
 
@@ -137,9 +146,7 @@ INLINE size_t event_scratch(const EventNetwork& net) {
     namespace isa {                                                         \
     void step_events(const EventNetwork& network, const EventState& state); \
     }
-SPIKEMESH_DECLARE(generic)
-SPIKEMESH_DECLARE(avx2)
-SPIKEMESH_DECLARE(avx512)
+FOR_EACH_ISA(SPIKEMESH_DECLARE)
 #undef SPIKEMESH_DECLARE
 
 }  // namespace spikemesh

@@ -1,7 +1,10 @@
-// A memory that the text itself writes, by the delta rule; snn/fast_weights.py has the equations.
+// Fast weights: an associative memory that is written during the forward pass by the delta rule. The equations are in
+// snn/fast_weights.py.
 //
-// A head has 64 keys in groups of eight, of which one each wins at a token, and a row of 32 numbers for each key. What a head keeps
-// from token to token, its *state*, is the rows, then a one for each key that won last and zeros for the others; zeros at rest.
+// A head has 64 keys in groups of eight, and a row of 32 values per key. At each token, one key wins in each group. The
+// *state* of a head is its rows, followed by a 0/1 flag per key that marks the last winners. The initial state is zero.
+//
+// Shapes: L tokens, B batch, H heads.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -10,33 +13,34 @@
 
 namespace spikemesh {
 
-// The same numbers as kernels/spiking/fast_weights.py.
-constexpr int kGroups = 8, kKeysOfGroup = 8, kKeys = kGroups * kKeysOfGroup, kValues = 32;
-constexpr int kFastCurrents = kKeys + kValues + 1;  // of a head at a token: of its keys, of the values, and of the gate
-constexpr int kFastState = kKeys * kValues + kKeys;
-constexpr float kRowKept = 63.0f / 64;  // of a row when it is written to
+// Must match kernels/spiking/fast_weights.py.
+constexpr int kKeyGroups = 8, kKeysPerGroup = 8, kNumKeys = kKeyGroups * kKeysPerGroup, kHeadDim = 32;
+constexpr int kHeadInputs = kNumKeys + kHeadDim + 1;  // per head and token: keys, values and one gate
+constexpr int kHeadStateSize = kNumKeys * kHeadDim + kNumKeys;
+constexpr float kRowDecay = 63.0f / 64;  // multiplies a row whenever it is written
 
-// Heads side by side in texts side by side: x [L, B, H, 97], y [L, B, H, 32], states [B, H, kFastState].
-struct FastShape {
+// The arrays are x [L, B, H, 97], y [L, B, H, 32] and states [B, H, kHeadStateSize].
+struct FastWeightsShape {
     int64_t num_steps, num_heads;  // L, B * H
 };
 
-// forward   one head from its `state`, which changes
-// backward  one head from the state `before`; `grad_state` is the gradient of what it became, and then of `before`. Keys have the
-//           gradient that they would have if each of them said how far it won
-#define SPIKEMESH_DECLARE(isa)                                                                                                       \
-    namespace isa {                                                                                                                  \
-    void fast_weights_forward(const FastShape& shape, int64_t head, const float* x, float* state, float* y);                         \
-    void fast_weights_backward(const FastShape& shape, int64_t head, const float* x, const float* before, const float* grad_y,       \
-                               float* grad_state, float* grad_x, float* scratch);                                                    \
+// fast_weights_forward: Runs one head over all tokens and updates `state` in place.
+//
+// fast_weights_backward: Backpropagates through one head. `grad_state` holds the gradient of the final state on entry,
+// and that of `initial_state` on return. Choosing a winner is not differentiable, so the key gradients are taken with
+// respect to the 0/1 winner flags.
+#define SPIKEMESH_DECLARE(isa)                                                                                                               \
+    namespace isa {                                                                                                                          \
+    void fast_weights_forward(const FastWeightsShape& shape, int64_t head, const float* x, float* state, float* y);                          \
+    void fast_weights_backward(const FastWeightsShape& shape, int64_t head, const float* x, const float* initial_state, const float* grad_y, \
+                               float* grad_state, float* grad_x, float* scratch);                                                            \
     }
-SPIKEMESH_DECLARE(generic)
-SPIKEMESH_DECLARE(avx2)
-SPIKEMESH_DECLARE(avx512)
+FOR_EACH_ISA(SPIKEMESH_DECLARE)
 #undef SPIKEMESH_DECLARE
 
-// Floats of scratch for `backward`: a state, and for each step the rows that it wrote to, its error, and who won.
-constexpr int64_t kFastStep = kGroups * kValues + kValues + kGroups;
-INLINE int64_t fast_weights_scratch(int64_t num_steps) { return kFastState + kFastStep * num_steps; }
+// The backward pass needs scratch floats for one state and, for each step, the overwritten rows, the error and the
+// winners.
+constexpr int64_t kStepRecordSize = kKeyGroups * kHeadDim + kHeadDim + kKeyGroups;
+INLINE int64_t fast_weights_scratch_size(int64_t num_steps) { return kHeadStateSize + kStepRecordSize * num_steps; }
 
 }  // namespace spikemesh

@@ -1,10 +1,14 @@
-// Leaky membranes along the token axis, forward and backward; snn/functional.py has the equations.
+// Forward and backward passes of leaky integrate-and-fire (LIF) neurons over a sequence. The equations are in
+// snn/functional.py.
 //
-// A *lane* is one neuron in one batch row: its potential is a chain of dependent steps. There are two memory layouts:
-//   time-major     [L, B, N]: lane = row * N + neuron, and a step's lanes lie side by side. A block of them goes through the steps
-//                  together, its state in the nearest cache: memory is read in long runs (lif_time_major.cpp)
-//   feature-major  [N, L, B]: lane = neuron * B + row, and a neuron's steps lie side by side. A few registers full of lanes go through
-//                  all steps before the next ones, their state in registers (lif_feature_major.cpp)
+// A *lane* is one neuron in one batch row. Its steps depend on each other, so the kernels vectorize across lanes. There
+// are two memory layouts:
+// - Time-major, [L, B, N] (lif_time_major.cpp): lane = row * N + neuron, and the lanes of a step are contiguous. A
+//   block of lanes advances through the steps together with its state in L1 cache, so memory is read in long runs.
+// - Feature-major, [N, L, B] (lif_feature_major.cpp): lane = neuron * B + row, and the steps of a neuron are
+//   contiguous. A few vectors of lanes run through all steps with their state in registers.
+//
+// Shapes: L tokens, B batch, N neurons.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -14,11 +18,15 @@
 namespace spikemesh {
 
 struct LifShape {
-    int64_t num_steps, num_rows, num_neurons;
+    int64_t num_steps, batch_size, num_neurons;
 };
 
-// v0 null: at rest. Threshold null: nothing fires, and y is the potential. Bursts: up to 3 spikes at a step. Bits, if not null, take the spikes instead of y (spikes.hpp); they
-// are zero before, and the layout is feature-major.
+// Arguments of the forward pass.
+// - If `v0` is null, the potentials start at zero.
+// - If `threshold` is null, the neurons never fire and `y` receives the potentials.
+// - With `bursts`, a neuron emits up to 3 spikes per step.
+// - If `bits` is not null, it receives packed spikes (see spikes.hpp) instead of `y`. It must be zeroed, and the layout
+//   must be feature-major.
 struct LifForward {
     LifShape shape;
     bool bursts;
@@ -29,37 +37,37 @@ struct LifForward {
 
 struct LifBackward {
     LifShape shape;
-    float sharpness;
+    float surrogate_slope;
     bool bursts;
     const float *x, *v0, *leak, *threshold;
-    const float *grad_y, *grad_v;  // grad_v may be null,
-    float *grad_x, *grad_v0;       // and so may grad_v0
+    const float *grad_y, *grad_v;  // grad_v may be null
+    float *grad_x, *grad_v0;       // grad_v0 may be null
 };
 
 constexpr int64_t kMaxTileLanes = 64;
 
-// Time-major: how many lanes go through the steps together. A step's are a kilobyte, long enough a run for memory, and eight steps of
-// them fit the nearest cache.
+// Lanes per block in the time-major layout. One step of a block is 1 KiB, which is long enough for efficient memory
+// reads, and eight steps fit in L1 cache.
 constexpr int64_t kBlockLanes = 256;
 
-// Floats of scratch for one call: a block's steps and its state, or a tile's potentials and copies of what does not lie in whole vectors.
-INLINE int64_t lif_scratch(int64_t num_steps, bool feature_major) {
+// Returns the number of scratch floats for one call. Time-major kernels store a block's steps and state. Feature-major
+// kernels store a tile's potentials, and copies of data that does not fill whole vectors.
+INLINE int64_t lif_scratch_size(int64_t num_steps, bool feature_major) {
     return feature_major ? 3 * kMaxTileLanes * num_steps : (num_steps + 7) * kBlockLanes;
 }
 
-// Time-major lanes first..last, feature-major neurons first..last. The gradients of leak and threshold are added to [N] doubles.
-#define SPIKEMESH_DECLARE(isa)                                                                                                             \
-    namespace isa {                                                                                                                        \
-    void lif_forward_time_major(const LifForward& job, int64_t first, int64_t last, float* scratch);                                       \
-    void lif_forward_feature_major(const LifForward& job, int64_t first, int64_t last, float* scratch);                                    \
-    void lif_backward_time_major(const LifBackward& job, int64_t first, int64_t last, float* scratch, double* grad_leak,                   \
-                                 double* grad_threshold);                                                                                  \
-    void lif_backward_feature_major(const LifBackward& job, int64_t first, int64_t last, float* scratch, double* grad_leak,                \
-                                    double* grad_threshold);                                                                               \
+// The range [first, last) counts lanes in the time-major kernels and neurons in the feature-major kernels. The backward
+// kernels add to `grad_leak` and `grad_threshold`, both [N].
+#define SPIKEMESH_DECLARE(isa)                                                                                              \
+    namespace isa {                                                                                                         \
+    void lif_forward_time_major(const LifForward& job, int64_t first, int64_t last, float* scratch);                        \
+    void lif_forward_feature_major(const LifForward& job, int64_t first, int64_t last, float* scratch);                     \
+    void lif_backward_time_major(const LifBackward& job, int64_t first, int64_t last, float* scratch, double* grad_leak,    \
+                                 double* grad_threshold);                                                                   \
+    void lif_backward_feature_major(const LifBackward& job, int64_t first, int64_t last, float* scratch, double* grad_leak, \
+                                    double* grad_threshold);                                                                \
     }
-SPIKEMESH_DECLARE(generic)
-SPIKEMESH_DECLARE(avx2)
-SPIKEMESH_DECLARE(avx512)
+FOR_EACH_ISA(SPIKEMESH_DECLARE)
 #undef SPIKEMESH_DECLARE
 
 }  // namespace spikemesh

@@ -1,66 +1,66 @@
-// Compiled once per instruction set, with fused multiply-add where there is one, as torch has it: a spike is a comparison,
-// so the last bit of a potential counts.
+// LIF kernels for the feature-major layout (see lif.hpp). They are compiled once per instruction set and, like torch,
+// use fused multiply-add where it is available. This matters because the last bit of a potential can decide a spike.
 #include "lif.hpp"
 #include "lif_steps.hpp"
 #include "spikes.hpp"
 
 namespace spikemesh::ISA {
 
-// Chains of dependent steps that run side by side, so that one need not wait for another's result.
+// Vectors per tile. Their dependency chains are interleaved to hide latency.
 constexpr int kVectors = 4;
-constexpr int64_t kTileLanes = kVectors * kWide;
+constexpr int64_t kTileLanes = kVectors * kVecSize;
 static_assert(kTileLanes <= kMaxTileLanes && kTileLanes % 8 == 0);
 
-// ---- which lanes ----------------------------------------------------------------------------------------------------
+// ---- tiles of lanes -------------------------------------------------------------------------------------------------
 
-// Up to kTileLanes lanes; the first is that of `row` of `neuron`.
+// Up to kTileLanes consecutive lanes. `neuron` and `row` identify the first one.
 struct Tile {
     int64_t lane, count;
     int64_t neuron, row;
 };
 
-INLINE Tile tile_at(const LifShape& shape, int64_t lane, int64_t end) {
-    return {lane, smaller(end - lane, kTileLanes), lane / shape.num_rows, lane % shape.num_rows};
+INLINE Tile make_tile(const LifShape& shape, int64_t lane, int64_t end) {
+    return {lane, min(end - lane, kTileLanes), lane / shape.batch_size, lane % shape.batch_size};
 }
 
-// Calls visit(at, neuron, row, count) for each run of the tile's lanes that share a neuron; `at` counts from the tile's first.
+// Calls visit(offset, neuron, row, count) for each run of lanes that share a neuron. `offset` is relative to the tile.
 template <class Visit>
-INLINE void for_runs(const LifShape& shape, const Tile& tile, const Visit& visit) {
+INLINE void for_each_run(const LifShape& shape, const Tile& tile, const Visit& visit) {
     int64_t neuron = tile.neuron, row = tile.row;
-    for (int64_t at = 0; at < tile.count; row = 0, ++neuron) {
-        const int64_t count = smaller(tile.count - at, shape.num_rows - row);
-        visit(at, neuron, row, count);
-        at += count;
+    for (int64_t offset = 0; offset < tile.count; row = 0, ++neuron) {
+        const int64_t count = min(tile.count - offset, shape.batch_size - row);
+        visit(offset, neuron, row, count);
+        offset += count;
     }
 }
 
-// Whether all lanes of a full tile share a neuron.
-INLINE bool is_run(const LifShape& shape, const Tile& tile) { return tile.count == kTileLanes && tile.row + kTileLanes <= shape.num_rows; }
+// Returns whether the tile is full and all of its lanes belong to one neuron.
+INLINE bool is_single_neuron(const LifShape& shape, const Tile& tile) { return tile.count == kTileLanes && tile.row + kTileLanes <= shape.batch_size; }
 
-// A neuron's parameter for each lane of the tile; unused lanes get `rest`.
-INLINE void spread(const LifShape& shape, const Tile& tile, const float* parameter, float rest, Floats* out) {
-    if (is_run(shape, tile)) {
-        for (int i = 0; i < kVectors; ++i) out[i] = all(parameter[tile.neuron]);
+// Copies a per-neuron parameter to each lane of the tile. Unused lanes get `padding`.
+INLINE void broadcast_parameter(const LifShape& shape, const Tile& tile, const float* parameter, float padding, Floats* out) {
+    if (is_single_neuron(shape, tile)) {
+        for (int i = 0; i < kVectors; ++i) out[i] = splat(parameter[tile.neuron]);
         return;
     }
     float lane[kTileLanes];
-    for (int64_t l = tile.count; l < kTileLanes; ++l) lane[l] = rest;
-    for_runs(shape, tile, [&](int64_t at, int64_t neuron, int64_t, int64_t count) {
-        for (int64_t l = 0; l < count; ++l) lane[at + l] = parameter[neuron];
+    for (int64_t l = tile.count; l < kTileLanes; ++l) lane[l] = padding;
+    for_each_run(shape, tile, [&](int64_t offset, int64_t neuron, int64_t, int64_t count) {
+        for (int64_t l = 0; l < count; ++l) lane[offset + l] = parameter[neuron];
     });
     std::memcpy(out, lane, sizeof lane);
 }
 
-// Adds each lane's value to its neuron's.
-INLINE void collect(const LifShape& shape, const Tile& tile, const Floats* values, double* out) {
-    if (is_run(shape, tile)) {
-        for (int i = 0; i < kVectors; ++i) out[tile.neuron] += total_of(values[i]);
+// Adds each lane's value to its neuron's entry in `out`.
+INLINE void reduce_to_neurons(const LifShape& shape, const Tile& tile, const Floats* values, double* out) {
+    if (is_single_neuron(shape, tile)) {
+        for (int i = 0; i < kVectors; ++i) out[tile.neuron] += reduce_sum(values[i]);
         return;
     }
     float lane[kTileLanes];
     std::memcpy(lane, values, sizeof lane);
-    for_runs(shape, tile, [&](int64_t at, int64_t neuron, int64_t, int64_t count) {
-        for (int64_t l = 0; l < count; ++l) out[neuron] += lane[at + l];
+    for_each_run(shape, tile, [&](int64_t offset, int64_t neuron, int64_t, int64_t count) {
+        for (int64_t l = 0; l < count; ++l) out[neuron] += lane[offset + l];
     });
 }
 
@@ -79,71 +79,72 @@ INLINE void store_lanes(const Tile& tile, const Floats* values, float* data) {
     else std::memcpy(data + tile.lane, values, static_cast<size_t>(tile.count) * sizeof(float));
 }
 
-// ---- where they lie -------------------------------------------------------------------------------------------------
+// ---- addressing -----------------------------------------------------------------------------------------------------
 
-// A register is filled from `parts` places, one after the other: from two where a batch is half as wide as a register.
-constexpr int64_t kHalf = kWide / 2;
+// A vector is loaded from `parts` addresses. Two are needed when the batch fills only half a vector.
+constexpr int64_t kHalf = kVecSize / 2;
 
-// The tile's values at every step: the places of its registers, that each move on by `step`.
+// A tile's values at all steps: the addresses of its vectors at step 0, and the stride between steps.
 template <class Float, int parts>
-struct Steps {
-    Float* place[kVectors * parts];
+struct TileView {
+    Float* ptr[kVectors * parts];
     int64_t step;
 };
 
 template <int parts, class Float>
-INLINE Floats read(const Steps<Float, parts>& steps, int i, int64_t t) {
-    const int64_t at = t * steps.step;
-    return parts == 1 ? load(steps.place[i] + at) : load_halves(steps.place[2 * i] + at, steps.place[2 * i + 1] + at);
+INLINE Floats read(const TileView<Float, parts>& steps, int i, int64_t t) {
+    const int64_t offset = t * steps.step;
+    return parts == 1 ? load(steps.ptr[i] + offset) : load_halves(steps.ptr[2 * i] + offset, steps.ptr[2 * i + 1] + offset);
 }
 
-template <bool streams, int parts>
-INLINE void write(const Steps<float, parts>& steps, int i, int64_t t, Floats x) {
-    const int64_t at = t * steps.step;
-    if (streams) stream(steps.place[i] + at, x);
-    else if (parts == 1) store(steps.place[i] + at, x);
-    else store_halves(steps.place[2 * i] + at, steps.place[2 * i + 1] + at, x);
+template <bool streaming, int parts>
+INLINE void write(const TileView<float, parts>& steps, int i, int64_t t, Floats x) {
+    const int64_t offset = t * steps.step;
+    if (streaming) stream_store(steps.ptr[i] + offset, x);
+    else if (parts == 1) store(steps.ptr[i] + offset, x);
+    else store_halves(steps.ptr[2 * i] + offset, steps.ptr[2 * i + 1] + offset, x);
 }
 
-// From how many places a tile's registers are filled where it lies; 0: from more, so through scratch.
-INLINE int parts_of(const LifShape& shape, const Tile& tile) {
+// Returns the number of addresses that each vector of the tile is loaded from. Returns 0 if it would take more than
+// two, in which case the tile is copied to scratch memory.
+INLINE int count_parts(const LifShape& shape, const Tile& tile) {
     if (tile.count < kTileLanes) return 0;
-    if (shape.num_steps == 1 || shape.num_rows % kWide == 0) return 1;
-    return shape.num_rows % kHalf == 0 ? 2 : 0;
+    if (shape.num_steps == 1 || shape.batch_size % kVecSize == 0) return 1;
+    return shape.batch_size % kHalf == 0 ? 2 : 0;
 }
 
-// Where a row of a neuron is at the first step.
-INLINE int64_t place_in(const LifShape& shape, int64_t neuron, int64_t row) { return neuron * shape.num_steps * shape.num_rows + row; }
+// Returns the offset of a neuron's batch row at step 0.
+INLINE int64_t row_offset(const LifShape& shape, int64_t neuron, int64_t row) { return neuron * shape.num_steps * shape.batch_size + row; }
 
 template <int parts, class Float>
-INLINE Steps<Float, parts> in_place(const LifShape& shape, const Tile& tile, Float* data) {
-    Steps<Float, parts> steps{{}, shape.num_rows};
-    if (shape.num_steps == 1 || is_run(shape, tile)) {
-        Float* first = data + place_in(shape, tile.neuron, tile.row);
-        for (int i = 0; i < kVectors * parts; ++i) steps.place[i] = first + i * (kWide / parts);
+INLINE TileView<Float, parts> view_in_place(const LifShape& shape, const Tile& tile, Float* data) {
+    TileView<Float, parts> steps{{}, shape.batch_size};
+    if (shape.num_steps == 1 || is_single_neuron(shape, tile)) {
+        Float* first = data + row_offset(shape, tile.neuron, tile.row);
+        for (int i = 0; i < kVectors * parts; ++i) steps.ptr[i] = first + i * (kVecSize / parts);
         return steps;
     }
     for (int i = 0; i < kVectors * parts; ++i) {
-        const int64_t lane = tile.lane + i * (kWide / parts);
-        steps.place[i] = data + place_in(shape, lane / shape.num_rows, lane % shape.num_rows);
+        const int64_t lane = tile.lane + i * (kVecSize / parts);
+        steps.ptr[i] = data + row_offset(shape, lane / shape.batch_size, lane % shape.batch_size);
     }
     return steps;
 }
 
 template <class Float>
-INLINE Steps<Float, 1> in_scratch(Float* scratch) {
-    Steps<Float, 1> steps{{}, kTileLanes};
-    for (int i = 0; i < kVectors; ++i) steps.place[i] = scratch + i * kWide;
+INLINE TileView<Float, 1> view_scratch(Float* scratch) {
+    TileView<Float, 1> steps{{}, kTileLanes};
+    for (int i = 0; i < kVectors; ++i) steps.ptr[i] = scratch + i * kVecSize;
     return steps;
 }
 
-// Copies a run of `count` lanes at every step; a count known to the compiler becomes one move.
+// Copies `count` lanes at every step. With a compile-time count, each copy is a single move.
 template <int count>
 INLINE void copy_run(const float* from, int64_t from_step, float* to, int64_t to_step, int64_t num_steps) {
     for (int64_t t = 0; t < num_steps; ++t) std::memcpy(to + t * to_step, from + t * from_step, count * sizeof(float));
 }
 
-static void copy_run_of(int64_t count, const float* from, int64_t from_step, float* to, int64_t to_step, int64_t num_steps) {
+static void copy_run_dynamic(int64_t count, const float* from, int64_t from_step, float* to, int64_t to_step, int64_t num_steps) {
     switch (count) {
         case 1: return copy_run<1>(from, from_step, to, to_step, num_steps);
         case 2: return copy_run<2>(from, from_step, to, to_step, num_steps);
@@ -157,134 +158,137 @@ static void copy_run_of(int64_t count, const float* from, int64_t from_step, flo
 static void gather(const LifShape& shape, const Tile& tile, const float* data, float* scratch) {
     const int64_t num_steps = shape.num_steps;
     if (tile.count < kTileLanes) std::memset(scratch, 0, static_cast<size_t>(num_steps * kTileLanes) * sizeof(float));
-    for_runs(shape, tile, [&](int64_t at, int64_t neuron, int64_t row, int64_t count) {
-        copy_run_of(count, data + place_in(shape, neuron, row), shape.num_rows, scratch + at, kTileLanes, num_steps);
+    for_each_run(shape, tile, [&](int64_t offset, int64_t neuron, int64_t row, int64_t count) {
+        copy_run_dynamic(count, data + row_offset(shape, neuron, row), shape.batch_size, scratch + offset, kTileLanes, num_steps);
     });
 }
 
 static void scatter(const LifShape& shape, const Tile& tile, const float* scratch, float* data) {
-    for_runs(shape, tile, [&](int64_t at, int64_t neuron, int64_t row, int64_t count) {
-        copy_run_of(count, scratch + at, kTileLanes, data + place_in(shape, neuron, row), shape.num_rows, shape.num_steps);
+    for_each_run(shape, tile, [&](int64_t offset, int64_t neuron, int64_t row, int64_t count) {
+        copy_run_dynamic(count, scratch + offset, kTileLanes, data + row_offset(shape, neuron, row), shape.batch_size, shape.num_steps);
     });
 }
 
 // ---- forward --------------------------------------------------------------------------------------------------------
 
-struct Neurons {
+struct NeuronParams {
     Floats leak[kVectors], threshold[kVectors];
 };
 
-INLINE Neurons neurons_of(const LifShape& shape, const Tile& tile, const float* leak, const float* threshold) {
-    Neurons neurons;
-    spread(shape, tile, leak, 0.0f, neurons.leak);
-    if (threshold) spread(shape, tile, threshold, 1.0f, neurons.threshold);
+INLINE NeuronParams load_neurons(const LifShape& shape, const Tile& tile, const float* leak, const float* threshold) {
+    NeuronParams neurons;
+    broadcast_parameter(shape, tile, leak, 0.0f, neurons.leak);
+    if (threshold) broadcast_parameter(shape, tile, threshold, 1.0f, neurons.threshold);
     return neurons;
 }
 
-template <Firing firing, bool streams, int x_parts, int y_parts>
-INLINE void forward_steps(const Neurons& neurons, int64_t num_steps, const Steps<const float, x_parts>& x, Floats* v,
-                          const Steps<float, y_parts>& y) {
+template <Firing firing, bool streaming, int x_parts, int y_parts>
+INLINE void forward_steps(const NeuronParams& neurons, int64_t num_steps, const TileView<const float, x_parts>& x,
+                          Floats* v, const TileView<float, y_parts>& y) {
     for (int64_t t = 0; t < num_steps; ++t)
         for (int i = 0; i < kVectors; ++i) {
             const Floats u = read(x, i, t) + neurons.leak[i] * v[i];
-            write<streams>(y, i, t, firing != Firing::never ? spikes_of<firing>(u, neurons.threshold[i]) : u);
-            v[i] = unless_fired<firing>(u, u, neurons.threshold[i]);
+            write<streaming>(y, i, t, firing != Firing::never ? count_spikes<firing>(u, neurons.threshold[i]) : u);
+            v[i] = zero_if_fired<firing>(u, u, neurons.threshold[i]);
         }
 }
 
-// The same with the spikes of a step as the bits of one word a plane; the words of all steps are a plane's.
+// Like forward_steps, but packs the spikes of each step into one word per bit plane. `spikes` is [planes, L].
 template <Firing firing, int parts>
-INLINE void forward_bits(const Neurons& neurons, int64_t num_steps, const Steps<const float, parts>& x, Floats* v, uint64_t* spikes) {
-    constexpr int most = firing == Firing::bursts ? kMaxBurst : 1;
+INLINE void forward_bits(const NeuronParams& neurons, int64_t num_steps, const TileView<const float, parts>& x, Floats* v, uint64_t* spikes) {
+    constexpr int max_spikes = firing == Firing::bursts ? kMaxBurst : 1;
     for (int64_t t = 0; t < num_steps; ++t) {
-        uint64_t held[most] = {};  // who holds one threshold, two, three
+        uint64_t reached[max_spikes] = {};  // reached[k] marks the lanes at or above k + 1 thresholds
         for (int i = 0; i < kVectors; ++i) {
             const Floats u = read(x, i, t) + neurons.leak[i] * v[i];
-            for (int k = 0; k < most; ++k)
-                held[k] |= static_cast<uint64_t>(bits_of(u >= all(k + 1.0f) * neurons.threshold[i])) << (i * kWide);
-            v[i] = unless_fired<firing>(u, u, neurons.threshold[i]);
+            for (int k = 0; k < max_spikes; ++k)
+                reached[k] |= static_cast<uint64_t>(to_bitmask(u >= splat(k + 1.0f) * neurons.threshold[i])) << (i * kVecSize);
+            v[i] = zero_if_fired<firing>(u, u, neurons.threshold[i]);
         }
         if constexpr (firing == Firing::bursts) {
-            spikes[t] = held[0] ^ held[1] ^ held[2];
-            spikes[num_steps + t] = (held[0] & held[1]) | (held[2] & (held[0] | held[1]));
+            spikes[t] = reached[0] ^ reached[1] ^ reached[2];
+            spikes[num_steps + t] = (reached[0] & reached[1]) | (reached[2] & (reached[0] | reached[1]));
         } else {
-            spikes[t] = held[0];
+            spikes[t] = reached[0];
         }
     }
 }
 
-INLINE void or_word(uint8_t* place, uint64_t bits) {
+INLINE void or_word(uint8_t* ptr, uint64_t bits) {
     uint64_t word;
-    std::memcpy(&word, place, sizeof word);
+    std::memcpy(&word, ptr, sizeof word);
     word |= bits;
-    std::memcpy(place, &word, sizeof word);
+    std::memcpy(ptr, &word, sizeof word);
 }
 
 template <int planes>
-INLINE void place_run(const LifShape& shape, const uint64_t* spikes, int64_t at, int64_t neuron, int64_t row, int64_t count, uint8_t* bits) {
-    const uint64_t kept = count == 64 ? ~uint64_t{0} : (uint64_t{1} << count) - 1;
+INLINE void write_run_bits(const LifShape& shape, const uint64_t* spikes, int64_t offset, int64_t neuron, int64_t row,
+                           int64_t count, uint8_t* bits) {
+    const uint64_t mask = count == 64 ? ~uint64_t{0} : (uint64_t{1} << count) - 1;
     for (int64_t t = 0; t < shape.num_steps; ++t) {
-        const int64_t token = t * shape.num_rows + row, shift = token % 64;
-        const uint64_t run = spikes[t] >> at & kept;
-        const auto word = [&](int64_t at) { return bits + place_of(at, neuron * planes, shape.num_neurons * planes); };
+        const int64_t token = t * shape.batch_size + row, shift = token % 64;
+        const uint64_t run = spikes[t] >> offset & mask;
+        const auto word = [&](int64_t offset) { return bits + word_offset(offset, neuron * planes, shape.num_neurons * planes); };
         or_word(word(token / 64), run << shift);
         if (shift + count > 64) or_word(word(token / 64 + 1), run >> (64 - shift));
     }
 }
 
-// Eight rows of a batch of eights are a byte.
+// Fast path for batch sizes that are multiples of 8, where eight rows fill exactly one byte.
 template <int planes>
-INLINE void place_byte(const LifShape& shape, const uint64_t* spikes, int64_t at, int64_t neuron, int64_t row, uint8_t* bits) {
-    uint8_t* place = bits + neuron * (planes * kBlockBytes);
-    for (int64_t t = 0, byte = row / 8; t < shape.num_steps; ++t, byte += shape.num_rows / 8)
-        place[byte / kBlockBytes * (shape.num_neurons * planes * kBlockBytes) + byte % kBlockBytes] = static_cast<uint8_t>(spikes[t] >> at);
+INLINE void write_byte(const LifShape& shape, const uint64_t* spikes, int64_t offset, int64_t neuron, int64_t row, uint8_t* bits) {
+    uint8_t* ptr = bits + neuron * (planes * kBlockBytes);
+    for (int64_t t = 0, byte = row / 8; t < shape.num_steps; ++t, byte += shape.batch_size / 8)
+        ptr[byte / kBlockBytes * (shape.num_neurons * planes * kBlockBytes) + byte % kBlockBytes] = static_cast<uint8_t>(spikes[t] >> offset);
 }
 
-// Puts a tile's words of one plane where its neurons' tokens are.
+// Writes one bit plane of a tile's spikes to the packed output.
 template <int planes>
-INLINE void place_bits(const LifShape& shape, const Tile& tile, const uint64_t* spikes, uint8_t* bits) {
-    for_runs(shape, tile, [&](int64_t at, int64_t neuron, int64_t row, int64_t count) {
-        if (shape.num_rows % 8 != 0) return place_run<planes>(shape, spikes, at, neuron, row, count, bits);
-        for (int64_t first = 0; first < count; first += 8) place_byte<planes>(shape, spikes, at + first, neuron, row + first, bits);
+INLINE void write_bits(const LifShape& shape, const Tile& tile, const uint64_t* spikes, uint8_t* bits) {
+    for_each_run(shape, tile, [&](int64_t offset, int64_t neuron, int64_t row, int64_t count) {
+        if (shape.batch_size % 8 != 0) return write_run_bits<planes>(shape, spikes, offset, neuron, row, count, bits);
+        for (int64_t first = 0; first < count; first += 8) write_byte<planes>(shape, spikes, offset + first, neuron, row + first, bits);
     });
 }
 
-enum class To { floats, streamed_floats, bits };
+enum class Output { floats, streamed_floats, bits };
 
-// One tile from where it lies, or from scratch; results go to `y`, which may be scratch too.
-template <Firing firing, To to, int parts>
-INLINE void forward_tile(const LifForward& job, const Tile& tile, const Neurons& neurons, const Steps<const float, parts>& x, Floats* v,
-                         const Steps<float, parts>& y, uint64_t* spikes) {
-    if (to == To::bits) {
-        constexpr int planes = planes_of(firing);
+// Runs the forward pass of one tile. `x` and `y` may point to the real arrays or to scratch memory.
+template <Firing firing, Output output, int parts>
+INLINE void forward_tile(const LifForward& job, const Tile& tile, const NeuronParams& neurons,
+                         const TileView<const float, parts>& x, Floats* v, const TileView<float, parts>& y, uint64_t* spikes) {
+    if (output == Output::bits) {
+        constexpr int planes = count_planes(firing);
         forward_bits<firing>(neurons, job.shape.num_steps, x, v, spikes);
         for (int plane = 0; plane < planes; ++plane)
-            place_bits<planes>(job.shape, tile, spikes + plane * job.shape.num_steps, job.bits + plane * kBlockBytes);
+            write_bits<planes>(job.shape, tile, spikes + plane * job.shape.num_steps, job.bits + plane * kBlockBytes);
     } else {
-        forward_steps<firing, parts == 1 && to == To::streamed_floats>(neurons, job.shape.num_steps, x, v, y);
+        forward_steps<firing, parts == 1 && output == Output::streamed_floats>(neurons, job.shape.num_steps, x, v, y);
     }
 }
 
-template <Firing firing, To to>
+template <Firing firing, Output output>
 static void forward(const LifForward& job, int64_t first, int64_t last, float* scratch) {
     const LifShape& shape = job.shape;
-    const int64_t end = last * shape.num_rows;
+    const int64_t end = last * shape.batch_size;
     uint64_t* spikes = reinterpret_cast<uint64_t*>(scratch + kTileLanes * shape.num_steps);
-    for (int64_t lane = first * shape.num_rows; lane < end; lane += kTileLanes) {
-        const Tile tile = tile_at(shape, lane, end);
-        const Neurons neurons = neurons_of(shape, tile, job.leak, job.threshold);
+    for (int64_t lane = first * shape.batch_size; lane < end; lane += kTileLanes) {
+        const Tile tile = make_tile(shape, lane, end);
+        const NeuronParams neurons = load_neurons(shape, tile, job.leak, job.threshold);
         Floats v[kVectors];
         load_lanes(tile, job.v0, v);
-        const int parts = parts_of(shape, tile);
+        const int parts = count_parts(shape, tile);
         if (parts == 1) {
-            forward_tile<firing, to, 1>(job, tile, neurons, in_place<1>(shape, tile, job.x), v, in_place<1>(shape, tile, job.y), spikes);
+            forward_tile<firing, output, 1>(job, tile, neurons, view_in_place<1>(shape, tile, job.x), v,
+                                            view_in_place<1>(shape, tile, job.y), spikes);
         } else if (parts == 2) {
-            forward_tile<firing, to, 2>(job, tile, neurons, in_place<2>(shape, tile, job.x), v, in_place<2>(shape, tile, job.y), spikes);
+            forward_tile<firing, output, 2>(job, tile, neurons, view_in_place<2>(shape, tile, job.x), v,
+                                            view_in_place<2>(shape, tile, job.y), spikes);
         } else {
-            constexpr To cached = to == To::bits ? To::bits : To::floats;
+            constexpr Output scratch_output = output == Output::bits ? Output::bits : Output::floats;
             gather(shape, tile, job.x, scratch);
-            forward_tile<firing, cached, 1>(job, tile, neurons, in_scratch<const float>(scratch), v, in_scratch(scratch), spikes);
-            if (to != To::bits) scatter(shape, tile, scratch, job.y);
+            forward_tile<firing, scratch_output, 1>(job, tile, neurons, view_scratch<const float>(scratch), v, view_scratch(scratch), spikes);
+            if (output != Output::bits) scatter(shape, tile, scratch, job.y);
         }
         store_lanes(tile, v, job.v);
     }
@@ -292,17 +296,17 @@ static void forward(const LifForward& job, int64_t first, int64_t last, float* s
 
 void lif_forward_feature_major(const LifForward& job, int64_t first, int64_t last, float* scratch) {
     if (job.bits)
-        return (job.bursts ? forward<Firing::bursts, To::bits> : forward<Firing::once, To::bits>)(job, first, last, scratch);
-    const bool streams = streamed(job.shape, job.shape.num_rows, job.y);
-    const auto run = chosen(job, [&](auto firing) {
-        return streams ? forward<firing.value, To::streamed_floats> : forward<firing.value, To::floats>;
+        return (job.bursts ? forward<Firing::bursts, Output::bits> : forward<Firing::once, Output::bits>)(job, first, last, scratch);
+    const bool streaming = should_stream(job.shape, job.shape.batch_size, job.y);
+    const auto kernel = dispatch_firing(job, [&](auto firing) {
+        return streaming ? forward<firing.value, Output::streamed_floats> : forward<firing.value, Output::floats>;
     });
-    run(job, first, last, scratch);
+    kernel(job, first, last, scratch);
 }
 
 // ---- backward -------------------------------------------------------------------------------------------------------
 
-// Vectors of a tile that go through all steps side by side: all that they carry stays in registers.
+// Vectors that the backward pass processes together. With two, all loop state stays in registers.
 constexpr int kPair = 2;
 static_assert(kVectors % kPair == 0);
 
@@ -310,87 +314,88 @@ struct Sums {
     Floats leak[kVectors] = {}, threshold[kVectors] = {};
 };
 
-// More neurons are read side by side than the processor fetches ahead by itself.
-constexpr int64_t kAhead = 256;
+// Manual prefetching is needed, because more neurons are read in parallel than the hardware prefetcher can track.
+constexpr int64_t kPrefetchDistance = 256;
 
-// u[t] again, which forward did not keep, of the tile's vectors from `first` on.
+// Recomputes the potentials u[t] of two vectors, starting at vector `first`. The forward pass does not store them.
 template <Firing firing, int parts>
-INLINE void recompute(const Neurons& neurons, int first, int64_t num_steps, const Steps<const float, parts>& x, const Floats* v0,
-                      float* potentials) {
+INLINE void recompute(const NeuronParams& neurons, int first, int64_t num_steps, const TileView<const float, parts>& x,
+                      const Floats* v0, float* potentials) {
     Floats v[kPair];
     for (int i = 0; i < kPair; ++i) v[i] = v0[first + i];
     for (int64_t t = 0; t < num_steps; ++t)
         for (int i = 0; i < kPair; ++i) {
-            __builtin_prefetch(x.place[(first + i) * parts] + t * x.step + kAhead);
+            __builtin_prefetch(x.ptr[(first + i) * parts] + t * x.step + kPrefetchDistance);
             const Floats u = read(x, first + i, t) + neurons.leak[first + i] * v[i];
-            store(potentials + (t * kPair + i) * kWide, u);
-            v[i] = unless_fired<firing>(u, u, neurons.threshold[first + i]);
+            store(potentials + (t * kPair + i) * kVecSize, u);
+            v[i] = zero_if_fired<firing>(u, u, neurons.threshold[first + i]);
         }
 }
 
-// The gradients, latest token first; `grad_v` is that of the potential after the last token, and then of the one before the first.
-template <Firing firing, bool streams, int parts>
-INLINE void backward_pair(const Neurons& neurons, int first, int64_t num_steps, const Surrogate& surrogate, const float* potentials,
-                          const Floats* v0, const Steps<const float, parts>& grad_y, const Steps<float, parts>& grad_x, Floats* grad_v,
-                          Sums& sums) {
+// Backpropagates two vectors through time. `grad_v` holds the gradient of the final potential on entry, and that of the
+// initial potential on return.
+template <Firing firing, bool streaming, int parts>
+INLINE void backward_pair(const NeuronParams& neurons, int first, int64_t num_steps, const Surrogate& surrogate,
+                          const float* potentials, const Floats* v0, const TileView<const float, parts>& grad_y,
+                          const TileView<float, parts>& grad_x, Floats* grad_v, Sums& sums) {
     if (num_steps == 0) return;
     Floats grad[kPair], leak[kPair] = {}, threshold[kPair] = {};
     for (int i = 0; i < kPair; ++i) grad[i] = grad_v[first + i];
     const auto step = [&](int64_t t, auto last) {
         for (int i = 0; i < kPair; ++i) {
-            __builtin_prefetch(grad_y.place[(first + i) * parts] + t * grad_y.step - kAhead);
-            step_back<firing, last.value>(load(potentials + (t * kPair + i) * kWide), read(grad_y, first + i, t), neurons.leak[first + i],
+            __builtin_prefetch(grad_y.ptr[(first + i) * parts] + t * grad_y.step - kPrefetchDistance);
+            backward_step<firing, last.value>(load(potentials + (t * kPair + i) * kVecSize), read(grad_y, first + i, t), neurons.leak[first + i],
                                          neurons.threshold[first + i], surrogate, grad[i], leak[i], threshold[i]);
-            write<streams>(grad_x, first + i, t, grad[i]);
+            write<streaming>(grad_x, first + i, t, grad[i]);
         }
     };
-    step(num_steps - 1, Is<true>{});
-    for (int64_t t = num_steps - 2; t >= 0; --t) step(t, Is<false>{});
+    step(num_steps - 1, BoolTag<true>{});
+    for (int64_t t = num_steps - 2; t >= 0; --t) step(t, BoolTag<false>{});
     for (int i = 0; i < kPair; ++i) {
         grad_v[first + i] = neurons.leak[first + i] * grad[i];
         sums.leak[first + i] = leak[i] + grad[i] * v0[first + i], sums.threshold[first + i] = threshold[i];
     }
 }
 
-// One tile, from and to where the steps say.
-template <Firing firing, bool streams, int parts>
-INLINE void backward_tile(const LifBackward& job, const Tile& tile, const Steps<const float, parts>& x,
-                          const Steps<const float, parts>& grad_y, const Steps<float, parts>& grad_x, float* potentials,
-                          double* grad_leak, double* grad_threshold) {
+// Runs the backward pass of one tile.
+template <Firing firing, bool streaming, int parts>
+INLINE void backward_tile(const LifBackward& job, const Tile& tile, const TileView<const float, parts>& x,
+                          const TileView<const float, parts>& grad_y, const TileView<float, parts>& grad_x,
+                          float* potentials, double* grad_leak, double* grad_threshold) {
     const LifShape& shape = job.shape;
-    const Neurons neurons = neurons_of(shape, tile, job.leak, job.threshold);
-    const Surrogate surrogate = surrogate_of(job.sharpness);
+    const NeuronParams neurons = load_neurons(shape, tile, job.leak, job.threshold);
+    const Surrogate surrogate = make_surrogate(job.surrogate_slope);
     Floats v0[kVectors], grad_v[kVectors];
     Sums sums;
     load_lanes(tile, job.v0, v0);
     load_lanes(tile, job.grad_v, grad_v);
     for (int first = 0; first < kVectors; first += kPair) {
         recompute<firing>(neurons, first, shape.num_steps, x, v0, potentials);
-        backward_pair<firing, streams>(neurons, first, shape.num_steps, surrogate, potentials, v0, grad_y, grad_x, grad_v, sums);
+        backward_pair<firing, streaming>(neurons, first, shape.num_steps, surrogate, potentials, v0, grad_y, grad_x, grad_v, sums);
     }
     if (job.grad_v0) store_lanes(tile, grad_v, job.grad_v0);
-    collect(shape, tile, sums.leak, grad_leak);
-    if (firing != Firing::never) collect(shape, tile, sums.threshold, grad_threshold);
+    reduce_to_neurons(shape, tile, sums.leak, grad_leak);
+    if (firing != Firing::never) reduce_to_neurons(shape, tile, sums.threshold, grad_threshold);
 }
 
-template <Firing firing, bool streams>
+template <Firing firing, bool streaming>
 static void backward(const LifBackward& job, int64_t first, int64_t last, float* scratch, double* grad_leak, double* grad_threshold) {
     const LifShape& shape = job.shape;
-    const int64_t end = last * shape.num_rows, size = kTileLanes * shape.num_steps;
+    const int64_t end = last * shape.batch_size, size = kTileLanes * shape.num_steps;
     float *const potentials = scratch, *const x = scratch + size, *const grad = scratch + 2 * size;
-    for (int64_t lane = first * shape.num_rows; lane < end; lane += kTileLanes) {
-        const Tile tile = tile_at(shape, lane, end);
-        const int parts = parts_of(shape, tile);
+    for (int64_t lane = first * shape.batch_size; lane < end; lane += kTileLanes) {
+        const Tile tile = make_tile(shape, lane, end);
+        const int parts = count_parts(shape, tile);
         if (parts == 1) {
-            backward_tile<firing, streams>(job, tile, in_place<1>(shape, tile, job.x), in_place<1>(shape, tile, job.grad_y),
-                                          in_place<1>(shape, tile, job.grad_x), potentials, grad_leak, grad_threshold);
+            backward_tile<firing, streaming>(job, tile, view_in_place<1>(shape, tile, job.x), view_in_place<1>(shape, tile, job.grad_y),
+                                          view_in_place<1>(shape, tile, job.grad_x), potentials, grad_leak, grad_threshold);
         } else if (parts == 2) {
-            backward_tile<firing, false>(job, tile, in_place<2>(shape, tile, job.x), in_place<2>(shape, tile, job.grad_y),
-                                        in_place<2>(shape, tile, job.grad_x), potentials, grad_leak, grad_threshold);
+            backward_tile<firing, false>(job, tile, view_in_place<2>(shape, tile, job.x), view_in_place<2>(shape, tile, job.grad_y),
+                                        view_in_place<2>(shape, tile, job.grad_x), potentials, grad_leak, grad_threshold);
         } else {
             gather(shape, tile, job.x, x);
             gather(shape, tile, job.grad_y, grad);
-            backward_tile<firing, false>(job, tile, in_scratch<const float>(x), in_scratch<const float>(grad), in_scratch(grad), potentials,
+            backward_tile<firing, false>(job, tile, view_scratch<const float>(x), view_scratch<const float>(grad), view_scratch(grad), potentials,
                                         grad_leak, grad_threshold);
             scatter(shape, tile, grad, job.grad_x);
         }
@@ -399,9 +404,9 @@ static void backward(const LifBackward& job, int64_t first, int64_t last, float*
 
 void lif_backward_feature_major(const LifBackward& job, int64_t first, int64_t last, float* scratch, double* grad_leak,
                                 double* grad_threshold) {
-    const bool streams = streamed(job.shape, job.shape.num_rows, job.grad_x);
-    const auto run = chosen(job, [&](auto firing) { return streams ? backward<firing.value, true> : backward<firing.value, false>; });
-    run(job, first, last, scratch, grad_leak, grad_threshold);
+    const bool streaming = should_stream(job.shape, job.shape.batch_size, job.grad_x);
+    const auto kernel = dispatch_firing(job, [&](auto firing) { return streaming ? backward<firing.value, true> : backward<firing.value, false>; });
+    kernel(job, first, last, scratch, grad_leak, grad_threshold);
 }
 
 }  // namespace spikemesh::ISA

@@ -1,86 +1,92 @@
-// One step of a register full of lanes, the same in both layouts of lif.hpp.
+// Single LIF steps on one vector of lanes, shared by both layouts (see lif.hpp).
 #pragma once
 #include "lif.hpp"
 #include "vectors.hpp"
 
 namespace spikemesh::ISA {
 
-// What a neuron does with its potential: nothing, one spike, or a burst, one spike for each threshold that the potential holds.
+// How a neuron fires: never, at most once per step, or once per multiple of the threshold.
 enum class Firing { never, once, bursts };
 constexpr int kMaxBurst = 3;
 
 template <Firing firing>
-struct Fires {
+struct FiringTag {
     static constexpr Firing value = firing;
 };
 
-// What `choose` says for how the job's neurons fire.
+// Returns choose(tag), where the tag gives the job's firing mode as a compile-time constant.
 template <class Job, class Choose>
-INLINE auto chosen(const Job& job, const Choose& choose) {
-    return !job.threshold ? choose(Fires<Firing::never>{}) : job.bursts ? choose(Fires<Firing::bursts>{}) : choose(Fires<Firing::once>{});
+INLINE auto dispatch_firing(const Job& job, const Choose& choose) {
+    return !job.threshold ? choose(FiringTag<Firing::never>{}) : job.bursts ? choose(FiringTag<Firing::bursts>{}) : choose(FiringTag<Firing::once>{});
 }
 
 template <Firing firing>
-INLINE Floats spikes_of(Floats u, Floats threshold) {
-    Floats spikes = u >= threshold ? all(1.0f) : Floats{};
+INLINE Floats count_spikes(Floats u, Floats threshold) {
+    Floats spikes = u >= threshold ? splat(1.0f) : Floats{};
     if (firing == Firing::bursts)
-        for (int k = 2; k <= kMaxBurst; ++k) spikes += u >= all(static_cast<float>(k)) * threshold ? all(1.0f) : Floats{};
+        for (int k = 2; k <= kMaxBurst; ++k) spikes += u >= splat(static_cast<float>(k)) * threshold ? splat(1.0f) : Floats{};
     return spikes;
 }
 
-constexpr int planes_of(Firing firing) { return firing == Firing::bursts ? 2 : 1; }
+constexpr int count_planes(Firing firing) { return firing == Firing::bursts ? 2 : 1; }
 
-// A bool that a lambda is told when it is compiled.
-template <bool is>
-struct Is {
-    static constexpr bool value = is;
+// Passes a compile-time bool to a generic lambda.
+template <bool flag>
+struct BoolTag {
+    static constexpr bool value = flag;
 };
 
-// x, and nothing where the neuron fired.
+// Returns x, with zeros in the lanes that fired.
 template <Firing firing>
-INLINE Floats unless_fired(Floats x, Floats u, Floats threshold) {
+INLINE Floats zero_if_fired(Floats x, Floats u, Floats threshold) {
     return firing != Firing::never ? u >= threshold ? Floats{} : x : x;
 }
 
-INLINE Floats larger(Floats a, Floats b) { return a > b ? a : b; }
+INLINE Floats max(Floats a, Floats b) { return a > b ? a : b; }
 
-// How far a potential is from where one more or less of it changes the spikes: those of a burst change all along its range.
+// Returns the argument of the surrogate gradient. For bursts it is zero over the whole range in which the spike count
+// changes.
 template <Firing firing>
-INLINE Floats distance_of(Floats u, Floats threshold) {
+INLINE Floats distance_to_threshold(Floats u, Floats threshold) {
     if (firing != Firing::bursts) return u - threshold;
-    return larger(larger(threshold - u, u - (kMaxBurst + 0.5f) * threshold), Floats{});
+    return max(max(threshold - u, u - (kMaxBurst + 0.5f) * threshold), Floats{});
 }
 
-// ds/du = (sharpness / 2) / (1 + (pi / 2 * sharpness * (u - threshold))**2), as 1 / (floor + (slope * (u - threshold))**2).
+// The arctangent surrogate gradient. With a = surrogate_slope and d = u - threshold:
+//
+//     ds/du = (a / 2) / (1 + (pi / 2 * a * d)**2) = 1 / (floor + (slope * d)**2)
 struct Surrogate {
     Floats slope, floor;
 };
 
-INLINE Surrogate surrogate_of(float sharpness) {
-    return {all(3.14159265358979323846f * __builtin_sqrtf(sharpness / 2)), all(2 / sharpness)};
+INLINE Surrogate make_surrogate(float surrogate_slope) {
+    return {splat(3.14159265358979323846f * __builtin_sqrtf(surrogate_slope / 2)), splat(2 / surrogate_slope)};
 }
 
-// One token of the gradient, latest first. `grad_y` is that of its spikes (of u where nothing fires), and `grad` that of the next
-// token's current, which becomes this one's; at the last token, that of the potential after it. Both sums are over tokens.
+// Backpropagates through one token.
+//
+// `grad_y` is the gradient of the spikes, or of u for neurons that never fire. On entry, `grad` is the gradient of the
+// next token's current (of the final potential, if `last`). On return, it is the gradient of this token's current.
+// `sum_leak` and `sum_threshold` accumulate over the tokens.
 template <Firing firing, bool last>
-INLINE void step_back(Floats u, Floats grad_y, Floats leak, Floats threshold, const Surrogate& surrogate, Floats& grad, Floats& sum_leak,
-                      Floats& sum_threshold) {
+INLINE void backward_step(Floats u, Floats grad_y, Floats leak, Floats threshold, const Surrogate& surrogate,
+                          Floats& grad, Floats& sum_leak, Floats& sum_threshold) {
     if (firing != Firing::never) {
-        const Floats distance = distance_of<firing>(u, threshold) * surrogate.slope;
-        grad_y = quotient(grad_y, distance * distance + surrogate.floor);
-        sum_threshold -= firing == Firing::bursts ? grad_y * larger(spikes_of<firing>(u, threshold), all(1.0f)) : grad_y;
+        const Floats distance = distance_to_threshold<firing>(u, threshold) * surrogate.slope;
+        grad_y = fast_divide(grad_y, distance * distance + surrogate.floor);
+        sum_threshold -= firing == Firing::bursts ? grad_y * max(count_spikes<firing>(u, threshold), splat(1.0f)) : grad_y;
     }
-    const Floats kept = unless_fired<firing>(grad, u, threshold);
-    if (!last) sum_leak += kept * u;
-    grad = last ? grad_y + kept : grad_y + leak * kept;
+    const Floats carried = zero_if_fired<firing>(grad, u, threshold);
+    if (!last) sum_leak += carried * u;
+    grad = last ? grad_y + carried : grad_y + leak * carried;
 }
 
-// Whether results go past the cache: they are larger than it, and each step of `run` floats lies in whole lines. Half a line at a time
-// takes longer than through the cache.
-INLINE bool streamed(const LifShape& shape, int64_t run, const float* out) {
-    constexpr int64_t line = 64, least = 32 << 20;  // bytes
-    const int64_t size = shape.num_steps * shape.num_rows * shape.num_neurons * static_cast<int64_t>(sizeof(float));
-    return reinterpret_cast<uintptr_t>(out) % line == 0 && run % (line / static_cast<int64_t>(sizeof(float))) == 0 && size >= least;
+// Returns whether to write `out` with non-temporal stores. That pays off only if the output is larger than the cache
+// and each run of `run_length` floats covers whole cache lines. Streaming half a line is slower than a normal store.
+INLINE bool should_stream(const LifShape& shape, int64_t run_length, const float* out) {
+    constexpr int64_t line = 64, min_bytes = 32 << 20;  // bytes
+    const int64_t size = shape.num_steps * shape.batch_size * shape.num_neurons * static_cast<int64_t>(sizeof(float));
+    return reinterpret_cast<uintptr_t>(out) % line == 0 && run_length % (line / static_cast<int64_t>(sizeof(float))) == 0 && size >= min_bytes;
 }
 
 }  // namespace spikemesh::ISA

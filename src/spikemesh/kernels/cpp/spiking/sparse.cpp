@@ -1,113 +1,114 @@
-// Compiled once per instruction set. Every sum over synapses is in their order, so where inputs are spikes the results are
-// the same bits on all of them: times one or zero is exact, with fused multiply-add or without.
+// Implements the sparse products (see sparse.hpp). It is compiled once per instruction set. Synapses are always summed
+// in the same order, and multiplying by 0 or 1 is exact with or without fused multiply-add. Products with spikes are
+// therefore bit-identical on all instruction sets.
 #include "sparse.hpp"
 
 #include "vectors.hpp"
 
 namespace spikemesh::ISA {
 
-// Registers full of tokens whose sums of one row are made at once; what else is needed fits beside them. Spikes come in whole
-// words of bits.
-constexpr int kSums = kRegisters == 32 && kWide == 4 ? 16 : 8;
+// Vectors of tokens summed at a time for one row, leaving enough registers for the rest of the loop. The value for
+// spikes covers whole words of bits.
+constexpr int kSums = kRegisters == 32 && kVecSize == 4 ? 16 : 8;
 constexpr int kSumsOfFloats = kRegisters == 16 ? 12 : kSums;
-constexpr int64_t kPassTokens = kSums * kWide;
-static_assert(kBlockTokens % kPassTokens == 0 && kSumsOfFloats * kWide <= kMaxPassTokens);
+constexpr int64_t kPassTokens = kSums * kVecSize;
+static_assert(kBlockTokens % kPassTokens == 0 && kSumsOfFloats * kVecSize <= kMaxPassTokens);
 
-// ---- bits -----------------------------------------------------------------------------------------------------------
+// ---- packing spikes -------------------------------------------------------------------------------------------------
 
 bool pack_spikes(const float* x, int64_t num_tokens, Range range, int64_t feature, int64_t num_features, uint8_t* bits) {
-    Ints others{};
+    Ints non_binary{};
     for (int64_t f = range.first; f < range.last; ++f)
         for (int64_t block = 0; block < num_blocks(num_tokens); ++block) {
-            const float* from = x + f * num_tokens + block * kBlockTokens;
+            const float* source = x + f * num_tokens + block * kBlockTokens;
             uint64_t packed[kBlockWords] = {};
-            const int64_t rest = num_tokens - block * kBlockTokens, count = rest < kBlockTokens ? rest : kBlockTokens;
-            for (int64_t at = 0; at < count; at += kWide) {
-                const Floats v = load_some(from + at, count - at);
-                others |= (v != 0.0f) & (v != 1.0f);
-                packed[at / 64] |= static_cast<uint64_t>(bits_of(v != 0.0f)) << at % 64;
+            const int64_t num_left = num_tokens - block * kBlockTokens, count = num_left < kBlockTokens ? num_left : kBlockTokens;
+            for (int64_t offset = 0; offset < count; offset += kVecSize) {
+                const Floats v = load_partial(source + offset, count - offset);
+                non_binary |= (v != 0.0f) & (v != 1.0f);
+                packed[offset / 64] |= static_cast<uint64_t>(to_bitmask(v != 0.0f)) << offset % 64;
             }
             const int64_t to = feature + f - range.first;
             std::memcpy(bits + (block * num_features + to) * kBlockBytes, packed, sizeof packed);
-            if (bits_of(others)) return false;
+            if (to_bitmask(non_binary)) return false;
         }
     return true;
 }
 
-// ---- what the processor does not fetch by itself --------------------------------------------------------------------
+// ---- prefetching ----------------------------------------------------------------------------------------------------
 
-// Between two synapses lie reads of tokens from anywhere, so it does not see that synapses come in order. Where a row is read in
-// one go, of those of one sum there are seldom more than two lines.
+// Prefetches upcoming synapses when rows are read whole. The hardware prefetcher misses this sequential pattern,
+// because scattered token reads are interleaved with it. One partial sum rarely spans more than two cache lines.
 template <class T>
-INLINE void fetch_next(const T* from) {
+INLINE void prefetch_ahead(const T* source) {
     constexpr int64_t ahead = 128, line = 64 / sizeof(T);
-    __builtin_prefetch(from + ahead);
-    __builtin_prefetch(from + ahead + line);
+    __builtin_prefetch(source + ahead);
+    __builtin_prefetch(source + ahead + line);
 }
 
-// The first ones of a row that is read in parts.
+// Prefetches the first synapses when a row is read in parts.
 template <class T>
-INLINE void fetch_first(const T* from) {
-    for (int64_t at = 0; at < 64; at += 64 / sizeof(T)) __builtin_prefetch(from + at);
+INLINE void prefetch_start(const T* source) {
+    for (int64_t offset = 0; offset < 64; offset += 64 / sizeof(T)) __builtin_prefetch(source + offset);
 }
 
-// Rows of tokens lie pages apart.
+// Prefetches a row of tokens. Consecutive rows are pages apart.
 template <int vectors>
-INLINE void fetch_row(const float* row) {
-    for (int at = 0; at < vectors * kWide; at += 16) __builtin_prefetch(row + at);
+INLINE void prefetch_row(const float* row) {
+    for (int offset = 0; offset < vectors * kVecSize; offset += 16) __builtin_prefetch(row + offset);
 }
 
-// The inputs' numbers, in their width.
+// Returns the input index of each synapse.
 template <class Index>
-INLINE const Index* numbers(const Synapses& synapses) {
+INLINE const Index* input_indices(const Synapses& synapses) {
     return static_cast<const Index*>(synapses.inputs);
 }
 
-// Two rows on, where a tile's inputs have their synapses: between them and those of this row lie those of all other inputs.
-// `values` are the synapses', or their gradients.
+// Prefetches the current tile's synapses two rows ahead. They are not adjacent to this row's, because the synapses of
+// all other inputs come in between. `values` holds the weights or their gradients.
 template <class Index>
-INLINE void fetch_part(const Synapses& synapses, int64_t row, Range sums, const float* values) {
+INLINE void prefetch_synapses(const Synapses& synapses, int64_t row, Range sums, const float* values) {
     if (row + 2 >= synapses.num_rows) return;
     const int64_t first = synapses.bounds[(row + 2) * synapses.num_sums + sums.first];
-    fetch_first(numbers<Index>(synapses) + first), fetch_first(values + first);
+    prefetch_start(input_indices<Index>(synapses) + first), prefetch_start(values + first);
 }
 
-// ---- what synapses read ---------------------------------------------------------------------------------------------
+// ---- input access ---------------------------------------------------------------------------------------------------
 
-// Some inputs, and some tokens.
+// A range of inputs and a range of tokens.
 struct Part {
     Range inputs;
     int64_t token, count;
 };
 
-// Where an input's bits of a block are that has this token, from its byte on.
-INLINE const uint8_t* spikes_at(const Activations& from, int64_t token, int64_t input, int64_t num_inputs) {
-    return from.bits + place_of(token / 64, input * from.planes, num_inputs * from.planes) + token % 64 / 8;
+// Returns the address of the byte that holds an input's spike at `token`.
+INLINE const uint8_t* spikes_at(const Activations& source, int64_t token, int64_t input, int64_t num_inputs) {
+    return source.bits + word_offset(token / 64, input * source.planes, num_inputs * source.planes) + token % 64 / 8;
 }
 
-// `num_vectors` registers full of tokens of each input, brought together, with zeros behind the last token.
+// A contiguous copy of `num_vectors` vectors of tokens per input, zero-padded after the last token.
 template <int num_vectors>
 struct Tile {
     static constexpr int vectors = num_vectors;
     static constexpr bool whole_rows = false;
-    const float* data;  // of input 0, were it there
-    const float* of(int64_t input) const { return data + input * (vectors * kWide); }
-    static Floats add(Floats sum, Floats w, const float* from, int v) { return sum + w * load(from + v * kWide); }
+    const float* data;  // the address that input 0 would have
+    const float* at(int64_t input) const { return data + input * (vectors * kVecSize); }
+    static Floats add(Floats sum, Floats w, const float* source, int v) { return sum + w * load(source + v * kVecSize); }
 
-    static Tile fill(const Activations& from, int64_t num_inputs, const Part& part, float* to) {
-        const Tile tile{to - part.inputs.first * (vectors * kWide)};
-        for (int64_t i = part.inputs.first; i < part.inputs.last; ++i, to += vectors * kWide) {
-            if (from.bits) {
-                const uint8_t* bits = spikes_at(from, part.token, i, num_inputs);
-                for (int v = 0; v < vectors; ++v) store(to + v * kWide, ones_where(bits, v));
-                if (from.planes == 2)
+    static Tile fill(const Activations& source, int64_t num_inputs, const Part& part, float* to) {
+        const Tile tile{to - part.inputs.first * (vectors * kVecSize)};
+        for (int64_t i = part.inputs.first; i < part.inputs.last; ++i, to += vectors * kVecSize) {
+            if (source.bits) {
+                const uint8_t* bits = spikes_at(source, part.token, i, num_inputs);
+                for (int v = 0; v < vectors; ++v) store(to + v * kVecSize, expand_bits(bits, v));
+                if (source.planes == 2)
                     for (int v = 0; v < vectors; ++v)
-                        store(to + v * kWide, load(to + v * kWide) + 2.0f * ones_where(bits + kBlockBytes, v));
-            } else if (const float* x = from.x + i * from.num_tokens + part.token; part.count >= vectors * kWide) {
-                fetch_row<vectors>(x + 4 * from.num_tokens);
-                for (int v = 0; v < vectors; ++v) store(to + v * kWide, load(x + v * kWide));
+                        store(to + v * kVecSize, load(to + v * kVecSize) + 2.0f * expand_bits(bits + kBlockBytes, v));
+            } else if (const float* x = source.x + i * source.num_tokens + part.token; part.count >= vectors * kVecSize) {
+                prefetch_row<vectors>(x + 4 * source.num_tokens);
+                for (int v = 0; v < vectors; ++v) store(to + v * kVecSize, load(x + v * kVecSize));
             } else {
-                std::memset(to, 0, vectors * kWide * sizeof(float));
+                std::memset(to, 0, vectors * kVecSize * sizeof(float));
                 std::memcpy(to, x, static_cast<size_t>(part.count) * sizeof(float));
             }
         }
@@ -117,16 +118,16 @@ struct Tile {
 
 #if defined(__AVX512F__)
 
-// Spikes as they are: with masks, adding a weight where an input fired takes no tile.
+// Reads packed spikes directly. AVX-512 can add a weight under a bit mask, so no tile is needed.
 template <int num_vectors, int planes>
-struct Fired {
+struct PackedInputs {
     static constexpr int vectors = num_vectors;
     static constexpr bool whole_rows = true;
     const uint8_t* data;
-    const uint8_t* of(int64_t input) const { return data + input * (planes * kBlockBytes); }
-    static Floats add(Floats sum, Floats w, const uint8_t* from, int v) {
-        sum = add_where(from + 2 * v, sum, w);
-        return planes == 2 ? add_where(from + kBlockBytes + 2 * v, sum, w + w) : sum;
+    const uint8_t* at(int64_t input) const { return data + input * (planes * kBlockBytes); }
+    static Floats add(Floats sum, Floats w, const uint8_t* source, int v) {
+        sum = add_where(source + 2 * v, sum, w);
+        return planes == 2 ? add_where(source + kBlockBytes + 2 * v, sum, w + w) : sum;
     }
     static Floats add_where(const uint8_t* bits, Floats sum, Floats w) {
         uint16_t mask;
@@ -137,73 +138,74 @@ struct Fired {
 
 #endif
 
-// Where some tokens of each row are: in place, or side by side.
+// A strided view of rows of tokens, either in the original array or in scratch memory.
 template <class Float>
 struct Rows {
     Float* data;
     int64_t stride;
-    Float* of(int64_t row) const { return data + row * stride; }
+    Float* at(int64_t row) const { return data + row * stride; }
 };
 
-INLINE Range sums_of(Range inputs) { return {inputs.first / kSumInputs, num_sums(inputs.last)}; }
+// Returns the range of partial sums that covers a range of inputs.
+INLINE Range sum_range(Range inputs) { return {inputs.first / kSumInputs, num_sums(inputs.last)}; }
 
-// Calls work(inputs) for as many inputs at a time as a tile has room for; once if there are none.
+// Calls work(inputs) for each range of inputs that fits in a tile. Calls it once if there are no inputs.
 template <class Work>
-INLINE void for_parts(int64_t num_inputs, const Work& work) {
+INLINE void for_each_input_range(int64_t num_inputs, const Work& work) {
     for (int64_t first = 0; first == 0 || first < num_inputs; first += kTileInputs)
         work(Range{first, num_inputs - first < kTileInputs ? num_inputs : first + kTileInputs});
 }
 
-// ---- forward, and the gradient of the input -------------------------------------------------------------------------
+// ---- forward pass and input gradient --------------------------------------------------------------------------------
 
-// What the synapses from s to `end` bring.
+// Sums weight * input over the synapses [s, end).
 template <class Index, class Inputs>
 INLINE void add_synapses(const Synapses& synapses, int64_t s, int64_t end, const Inputs& inputs, Floats* sums) {
     for (int v = 0; v < Inputs::vectors; ++v) sums[v] = Floats{};
-    const Index* of = numbers<Index>(synapses);
-    if (Inputs::whole_rows) fetch_next(of + s), fetch_next(synapses.values + s);
+    const Index* indices = input_indices<Index>(synapses);
+    if (Inputs::whole_rows) prefetch_ahead(indices + s), prefetch_ahead(synapses.values + s);
     for (; s < end; ++s) {
-        const auto from = inputs.of(of[s]);
-        const Floats w = all(synapses.values[s]);
-        for (int v = 0; v < Inputs::vectors; ++v) sums[v] = Inputs::add(sums[v], w, from, v);
+        const auto source = inputs.at(indices[s]);
+        const Floats w = splat(synapses.values[s]);
+        for (int v = 0; v < Inputs::vectors; ++v) sums[v] = Inputs::add(sums[v], w, source, v);
     }
 }
 
-// Adds what some inputs bring to what earlier ones `brought`, for so many tokens of all rows, and leaves it in `to`. Before the
-// first inputs nothing was brought, and nothing is read.
+// Adds the partial sums `sums` to `previous` for `count` tokens of every row, and stores the result in `to`. `previous`
+// is not read for the first partial sum.
 template <class Index, class Inputs>
-static void multiply_part(const Synapses& synapses, const Inputs& inputs, Range sums, int64_t count, Rows<float> brought,
-                          Rows<float> to) {
+static void multiply_part(const Synapses& synapses, const Inputs& inputs, Range sums, int64_t count,
+                          Rows<float> previous, Rows<float> to) {
     constexpr int vectors = Inputs::vectors;
-    float padded[vectors * kWide];
+    float padded[vectors * kVecSize];
     for (int64_t row = 0; row < synapses.num_rows; ++row) {
-        float* const result = count < vectors * kWide ? padded : to.of(row);
-        fetch_row<vectors>(to.of(row) + 2 * to.stride);
-        if (!Inputs::whole_rows) fetch_part<Index>(synapses, row, sums, synapses.values);
+        float* const result = count < vectors * kVecSize ? padded : to.at(row);
+        prefetch_row<vectors>(to.at(row) + 2 * to.stride);
+        if (!Inputs::whole_rows) prefetch_synapses<Index>(synapses, row, sums, synapses.values);
         const int32_t* bounds = synapses.bounds + row * synapses.num_sums;
         for (int64_t k = sums.first; k < sums.last; ++k) {
             Floats sum[vectors];
             add_synapses<Index>(synapses, bounds[k], bounds[k + 1], inputs, sum);
-            const float* before = k > sums.first ? result : brought.of(row);
-            for (int v = 0; v < vectors; ++v) store(result + v * kWide, k == 0 ? sum[v] : load(before + v * kWide) + sum[v]);
+            const float* before = k > sums.first ? result : previous.at(row);
+            for (int v = 0; v < vectors; ++v) store(result + v * kVecSize, k == 0 ? sum[v] : load(before + v * kVecSize) + sum[v]);
         }
-        if (result == padded) std::memcpy(to.of(row), padded, static_cast<size_t>(count) * sizeof(float));
+        if (result == padded) std::memcpy(to.at(row), padded, static_cast<size_t>(count) * sizeof(float));
     }
 }
 
 template <class Index, int vectors>
-static void multiply_tiles(const Synapses& synapses, const Activations& from, int64_t token, int64_t count, float* y, float* scratch) {
-    const Rows<float> result{y + token, from.num_tokens}, sums{scratch + tile_size(synapses.num_inputs), vectors * kWide};
-    for_parts(synapses.num_inputs, [&](Range part) {
-        const auto tile = Tile<vectors>::fill(from, synapses.num_inputs, {part, token, count}, scratch);
+static void multiply_tiles(const Synapses& synapses, const Activations& source, int64_t token, int64_t count, float* y, float* scratch) {
+    const Rows<float> result{y + token, source.num_tokens}, sums{scratch + tile_size(synapses.num_inputs), vectors * kVecSize};
+    for_each_input_range(synapses.num_inputs, [&](Range part) {
+        const auto tile = Tile<vectors>::fill(source, synapses.num_inputs, {part, token, count}, scratch);
         const bool is_last = part.last == synapses.num_inputs;
-        multiply_part<Index>(synapses, tile, sums_of(part), is_last ? count : sums.stride, sums, is_last ? result : sums);
+        multiply_part<Index>(synapses, tile, sum_range(part), is_last ? count : sums.stride, sums, is_last ? result : sums);
     });
 }
 
 // Calls work(token, count) for passes of at most `pass` tokens.
 template <class Work>
-INLINE void for_passes(Range tokens, int64_t pass, const Work& work) {
+INLINE void for_each_pass(Range tokens, int64_t pass, const Work& work) {
     for (int64_t token = tokens.first; token < tokens.last; token += pass)
         work(token, tokens.last - token < pass ? tokens.last - token : pass);
 }
@@ -211,128 +213,128 @@ INLINE void for_passes(Range tokens, int64_t pass, const Work& work) {
 #if defined(__AVX512F__)
 
 template <class Index, int planes>
-static void multiply_fired(const Synapses& synapses, const Activations& from, Range tokens, float* y) {
-    for_passes(tokens, kBlockTokens, [&](int64_t token, int64_t count) {
-        const uint8_t* bits = spikes_at(from, token, 0, synapses.num_inputs);
-        const Rows<float> result{y + token, from.num_tokens};
+static void multiply_packed(const Synapses& synapses, const Activations& source, Range tokens, float* y) {
+    for_each_pass(tokens, kBlockTokens, [&](int64_t token, int64_t count) {
+        const uint8_t* bits = spikes_at(source, token, 0, synapses.num_inputs);
+        const Rows<float> result{y + token, source.num_tokens};
         const Range sums{0, synapses.num_sums};
-        if (count <= kBlockTokens / 8) multiply_part<Index>(synapses, Fired<2, planes>{bits}, sums, count, result, result);
-        else if (count <= kBlockTokens / 2) multiply_part<Index>(synapses, Fired<8, planes>{bits}, sums, count, result, result);
-        else multiply_part<Index>(synapses, Fired<16, planes>{bits}, sums, count, result, result);
+        if (count <= kBlockTokens / 8) multiply_part<Index>(synapses, PackedInputs<2, planes>{bits}, sums, count, result, result);
+        else if (count <= kBlockTokens / 2) multiply_part<Index>(synapses, PackedInputs<8, planes>{bits}, sums, count, result, result);
+        else multiply_part<Index>(synapses, PackedInputs<16, planes>{bits}, sums, count, result, result);
     });
 }
 
 #endif
 
 template <class Index>
-static void multiply_by(const Synapses& synapses, const Activations& from, Range tokens, float* y, float* scratch) {
+static void multiply_indexed(const Synapses& synapses, const Activations& source, Range tokens, float* y, float* scratch) {
 #if defined(__AVX512F__)
-    if (from.bits) return (from.planes == 2 ? multiply_fired<Index, 2> : multiply_fired<Index, 1>)(synapses, from, tokens, y);
+    if (source.bits) return (source.planes == 2 ? multiply_packed<Index, 2> : multiply_packed<Index, 1>)(synapses, source, tokens, y);
 #endif
-    const int most = from.bits ? kSums : kSumsOfFloats;
-    for_passes(tokens, most * kWide, [&](int64_t token, int64_t count) {
-        const auto by = count <= kPassTokens / 8   ? multiply_tiles<Index, kSums / 8>
+    const int max_vectors = source.bits ? kSums : kSumsOfFloats;
+    for_each_pass(tokens, max_vectors * kVecSize, [&](int64_t token, int64_t count) {
+        const auto kernel = count <= kPassTokens / 8   ? multiply_tiles<Index, kSums / 8>
                         : count <= kPassTokens / 2 ? multiply_tiles<Index, kSums / 2>
                         : count <= kPassTokens     ? multiply_tiles<Index, kSums>
                                                    : multiply_tiles<Index, kSumsOfFloats>;
-        by(synapses, from, token, count, y, scratch);
+        kernel(synapses, source, token, count, y, scratch);
     });
 }
 
-void multiply(const Synapses& synapses, const Activations& from, Range tokens, float* y, float* scratch) {
-    const auto by = synapses.narrow ? multiply_by<uint16_t> : multiply_by<int32_t>;
-    by(synapses, from, tokens, y, scratch);
+void multiply(const Synapses& synapses, const Activations& source, Range tokens, float* y, float* scratch) {
+    const auto kernel = synapses.narrow ? multiply_indexed<uint16_t> : multiply_indexed<int32_t>;
+    kernel(synapses, source, tokens, y, scratch);
 }
 
-// ---- the gradient of the synapses -----------------------------------------------------------------------------------
+// ---- weight gradient ------------------------------------------------------------------------------------------------
 
-constexpr int kGroup = 8;  // synapses at a time, with a register for each sum
+constexpr int kGroupSize = 8;  // synapses processed at a time, with one register each
 
-// Adds to the gradients of eight synapses of one row, of which `count` are there, what a part's tokens bring.
+// Adds the contribution of one pass of tokens to the gradients of `count` (at most eight) synapses of one row.
 template <class Inputs, class Index>
 INLINE void correlate_group(const Inputs& inputs, const Index* columns, int64_t count, const float* grad, float* grad_values) {
-    if (Inputs::whole_rows) fetch_next(columns), fetch_next(grad_values);
-    decltype(inputs.of(0)) from[kGroup];
-    for (int g = 0; g < kGroup; ++g) from[g] = inputs.of(columns[g < count ? g : 0]);
-    Floats sums[kGroup] = {};
+    if (Inputs::whole_rows) prefetch_ahead(columns), prefetch_ahead(grad_values);
+    decltype(inputs.at(0)) source[kGroupSize];
+    for (int g = 0; g < kGroupSize; ++g) source[g] = inputs.at(columns[g < count ? g : 0]);
+    Floats sums[kGroupSize] = {};
 #pragma GCC unroll 16
     for (int v = 0; v < Inputs::vectors; ++v) {
-        const Floats d = load(grad + v * kWide);
-        for (int g = 0; g < kGroup; ++g) sums[g] = Inputs::add(sums[g], d, from[g], v);
+        const Floats d = load(grad + v * kVecSize);
+        for (int g = 0; g < kGroupSize; ++g) sums[g] = Inputs::add(sums[g], d, source[g], v);
     }
-    float totals[kGroup];
-    for (int g = 0; g < kGroup; g += 4) {
-        const Four four = totals_of(sums + g);
-        std::memcpy(totals + g, &four, sizeof four);
+    float totals[kGroupSize];
+    for (int g = 0; g < kGroupSize; g += 4) {
+        const Floats4 group_totals = reduce_sum4(sums + g);
+        std::memcpy(totals + g, &group_totals, sizeof group_totals);
     }
     for (int64_t g = 0; g < count; ++g) grad_values[g] += totals[g];
 }
 
 template <class Index, class Inputs>
-static void correlate_part(const Synapses& synapses, const Inputs& inputs, Range sums, int64_t count, Rows<const float> grad_y,
-                           Range rows, float* grad_values) {
-    float padded[Inputs::vectors * kWide] = {};
+static void correlate_part(const Synapses& synapses, const Inputs& inputs, Range sums, int64_t count,
+                           Rows<const float> grad_y, Range rows, float* grad_values) {
+    float padded[Inputs::vectors * kVecSize] = {};
     for (int64_t row = rows.first; row < rows.last; ++row) {
-        const float* grad = grad_y.of(row);
-        fetch_row<Inputs::vectors>(grad + 2 * grad_y.stride);
-        if (!Inputs::whole_rows) fetch_part<Index>(synapses, row, sums, grad_values);
-        if (count < Inputs::vectors * kWide) {
+        const float* grad = grad_y.at(row);
+        prefetch_row<Inputs::vectors>(grad + 2 * grad_y.stride);
+        if (!Inputs::whole_rows) prefetch_synapses<Index>(synapses, row, sums, grad_values);
+        if (count < Inputs::vectors * kVecSize) {
             std::memcpy(padded, grad, static_cast<size_t>(count) * sizeof(float));
             grad = padded;
         }
         const int32_t* bounds = synapses.bounds + row * synapses.num_sums;
         int64_t s = bounds[sums.first];
         const int64_t end = bounds[sums.last];
-        const Index* of = numbers<Index>(synapses);
-        for (; s + kGroup <= end; s += kGroup) correlate_group(inputs, of + s, kGroup, grad, grad_values + s);
-        if (s < end) correlate_group(inputs, of + s, end - s, grad, grad_values + s);
+        const Index* indices = input_indices<Index>(synapses);
+        for (; s + kGroupSize <= end; s += kGroupSize) correlate_group(inputs, indices + s, kGroupSize, grad, grad_values + s);
+        if (s < end) correlate_group(inputs, indices + s, end - s, grad, grad_values + s);
     }
 }
 
-// Some tokens of each row of the gradient side by side, with zeros behind the last one.
-static Rows<const float> gathered(Rows<const float> grad_y, int64_t count, Range rows, float* to) {
+// Copies `count` tokens of each gradient row to contiguous memory, padded with zeros.
+static Rows<const float> gather_rows(Rows<const float> grad_y, int64_t count, Range rows, float* to) {
     for (int64_t row = rows.first; row < rows.last; ++row, to += kPassTokens) {
-        fetch_row<kSums>(grad_y.of(row) + 4 * grad_y.stride);
-        std::memcpy(to, grad_y.of(row), static_cast<size_t>(count) * sizeof(float));
+        prefetch_row<kSums>(grad_y.at(row) + 4 * grad_y.stride);
+        std::memcpy(to, grad_y.at(row), static_cast<size_t>(count) * sizeof(float));
         std::memset(to + count, 0, static_cast<size_t>(kPassTokens - count) * sizeof(float));
     }
     return {to - rows.last * kPassTokens, kPassTokens};
 }
 
 template <class Index>
-static void correlate_by(const Synapses& synapses, const Activations& from, const float* grad_y, Range rows, float* grad_values,
-                         float* scratch) {
+static void correlate_indexed(const Synapses& synapses, const Activations& source, const float* grad_y, Range rows,
+                              float* grad_values, float* scratch) {
     const int64_t first_synapse = synapses.bounds[rows.first * synapses.num_sums];
     const int64_t last_synapse = synapses.bounds[rows.last * synapses.num_sums];
     std::memset(grad_values + first_synapse, 0, static_cast<size_t>(last_synapse - first_synapse) * sizeof(float));
-    const Range tokens{0, from.num_tokens};
+    const Range tokens{0, source.num_tokens};
 #if defined(__AVX512F__)
-    if (from.bits)
-        return for_passes(tokens, kBlockTokens, [&](int64_t token, int64_t count) {
-            const uint8_t* bits = spikes_at(from, token, 0, synapses.num_inputs);
-            const auto correlate_fired = [&](const auto& fired) {
-                const Rows<const float> grads{grad_y + token, from.num_tokens};
-                correlate_part<Index>(synapses, fired, {0, synapses.num_sums}, count, grads, rows, grad_values);
+    if (source.bits)
+        return for_each_pass(tokens, kBlockTokens, [&](int64_t token, int64_t count) {
+            const uint8_t* bits = spikes_at(source, token, 0, synapses.num_inputs);
+            const auto correlate_packed = [&](const auto& packed) {
+                const Rows<const float> grads{grad_y + token, source.num_tokens};
+                correlate_part<Index>(synapses, packed, {0, synapses.num_sums}, count, grads, rows, grad_values);
             };
-            if (from.planes == 2) correlate_fired(Fired<16, 2>{bits});
-            else correlate_fired(Fired<16, 1>{bits});
+            if (source.planes == 2) correlate_packed(PackedInputs<16, 2>{bits});
+            else correlate_packed(PackedInputs<16, 1>{bits});
         });
 #endif
-    for_passes(tokens, kPassTokens, [&](int64_t token, int64_t count) {
-        Rows<const float> grads{grad_y + token, from.num_tokens};
-        const bool again = synapses.num_inputs > kTileInputs;
-        if (again) grads = gathered(grads, count, rows, scratch + tile_size(synapses.num_inputs));
-        for_parts(synapses.num_inputs, [&](Range part) {
-            const auto tile = Tile<kSums>::fill(from, synapses.num_inputs, {part, token, count}, scratch);
-            correlate_part<Index>(synapses, tile, sums_of(part), again ? kPassTokens : count, grads, rows, grad_values);
+    for_each_pass(tokens, kPassTokens, [&](int64_t token, int64_t count) {
+        Rows<const float> grads{grad_y + token, source.num_tokens};
+        const bool is_reused = synapses.num_inputs > kTileInputs;
+        if (is_reused) grads = gather_rows(grads, count, rows, scratch + tile_size(synapses.num_inputs));
+        for_each_input_range(synapses.num_inputs, [&](Range part) {
+            const auto tile = Tile<kSums>::fill(source, synapses.num_inputs, {part, token, count}, scratch);
+            correlate_part<Index>(synapses, tile, sum_range(part), is_reused ? kPassTokens : count, grads, rows, grad_values);
         });
     });
 }
 
-void correlate(const Synapses& synapses, const Activations& from, const float* grad_y, Range rows, float* grad_values,
+void correlate(const Synapses& synapses, const Activations& source, const float* grad_y, Range rows, float* grad_values,
                float* scratch) {
-    const auto by = synapses.narrow ? correlate_by<uint16_t> : correlate_by<int32_t>;
-    by(synapses, from, grad_y, rows, grad_values, scratch);
+    const auto kernel = synapses.narrow ? correlate_indexed<uint16_t> : correlate_indexed<int32_t>;
+    kernel(synapses, source, grad_y, rows, grad_values, scratch);
 }
 
 }  // namespace spikemesh::ISA

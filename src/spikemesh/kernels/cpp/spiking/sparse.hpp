@@ -1,9 +1,11 @@
-// A matrix of synapses times activations in feature-major layout, [features, tokens]: each synapse is one vector operation
-// over the tokens. Activations are floats, or spikes as bits (spikes.hpp).
+// Products of a sparse weight matrix with activations in the feature-major layout, [features, tokens]. Each synapse
+// (stored weight) is one vector operation over the tokens. Activations are floats or packed spikes (see spikes.hpp).
 //
-// A few tokens of many inputs are brought together in a *tile*, spikes as zeros and ones: in place, rows of tokens lie apart,
-// often by a power of two, which a cache takes for the same place. The tile stays in the second level of the cache, and as many
-// sums as there are registers for stay in these while the synapses of a row run by.
+// A few tokens of many inputs are first copied into a contiguous *tile*, with spikes expanded to 0.0 and 1.0. The
+// original rows are often a power of two apart, which would cause cache conflicts. The tile stays in L2 cache, and the
+// sums stay in registers while a row's synapses are processed.
+//
+// Shapes: R rows (outputs), F features (inputs), T tokens.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -12,12 +14,13 @@
 
 namespace spikemesh {
 
-constexpr int64_t kTileTokens = 256;     // that one call of `multiply` is given
-constexpr int64_t kMaxPassTokens = 128;  // that lie in a tile at once: fewer where registers are
-constexpr int64_t kTileInputs = 576;      // 144 KiB on AVX2: a third of the second level, or less
+constexpr int64_t kTileTokens = 256;     // tokens per call of `multiply`
+constexpr int64_t kMaxPassTokens = 128;  // most tokens in a tile; fewer with narrower registers
+constexpr int64_t kTileInputs = 576;     // 144 KiB with AVX2, which is at most a third of L2 cache
 
-// Inputs are summed 192 at a time, and these sums are added up: less rounding than one long sum, and what a dense product
-// does on common processors (MKL's sgemm on AVX2 to the bit). Neurons are sensitive: a last bit can be a spike.
+// Inputs are summed in blocks of 192, and these *partial sums* are then added up. This has less rounding error than one
+// long sum and matches dense products on common CPUs (MKL's sgemm on AVX2, bit for bit). The order matters because the
+// last bit of a current can decide a spike.
 constexpr int64_t kSumInputs = 192;
 static_assert(kTileInputs % kSumInputs == 0);
 
@@ -28,16 +31,17 @@ struct Range {
     INLINE_MEMBER int64_t size() const { return last - first; }
 };
 
-// The synapses of sum k of row r are bounds[r * num_sums + k] to the next bound, each with its input, in order.
+// A sparse matrix. Partial sum k of row r covers the synapses from bounds[r * num_sums + k] up to the next bound, in
+// ascending input order.
 struct Synapses {
     int64_t num_inputs, num_rows, num_sums;
     const int32_t* bounds;
-    const void* inputs;  // uint16_t where `narrow`, else int32_t
+    const void* inputs;  // input index of each synapse: uint16_t if `narrow`, else int32_t
     bool narrow;
     const float* values;
 };
 
-// What the synapses read: spikes where there are `bits`, in so many planes, else x [inputs, tokens].
+// The input of a product: packed spikes with `planes` bit planes if `bits` is not null, else x [inputs, tokens].
 struct Activations {
     int64_t num_tokens;
     const float* x;
@@ -45,27 +49,30 @@ struct Activations {
     int planes;
 };
 
-// Floats of scratch for one call of `multiply` or `correlate`: a tile, and if that does not hold all inputs, a pass of each row.
+// Scratch floats for one call of `multiply` or `correlate`: one tile, plus one pass of tokens per row if the inputs do
+// not fit in a single tile.
 INLINE int64_t tile_size(int64_t num_inputs) { return kMaxPassTokens * (num_inputs < kTileInputs ? num_inputs : kTileInputs); }
 INLINE int64_t scratch_size(const Synapses& synapses) {
     return tile_size(synapses.num_inputs) + (synapses.num_inputs > kTileInputs ? kMaxPassTokens * synapses.num_rows : 0);
 }
 
-// pack_spikes  the features of x [., T] in `range`, to those from `feature` on of bits [blocks, F, 32]; false if there is
-//              anything but 0 and 1
-// multiply     y [R, T] = synapses * activations, for the tokens in `tokens`, which begin at a multiple of kTileTokens
-// correlate    grad_values[s] = sum over tokens of grad_y [R, T] at the row of s times its input, for the rows in `rows`
-#define SPIKEMESH_DECLARE(isa)                                                                                            \
-    namespace isa {                                                                                                       \
-    bool pack_spikes(const float* x, int64_t num_tokens, Range range, int64_t feature, int64_t num_features,              \
-                     uint8_t* bits);                                                                                      \
-    void multiply(const Synapses& synapses, const Activations& from, Range tokens, float* y, float* scratch);             \
-    void correlate(const Synapses& synapses, const Activations& from, const float* grad_y, Range rows, float* grad_values, \
-                   float* scratch);                                                                                       \
+// pack_spikes: Packs the rows `range` of x [., T] into bits [blocks, F, 32], starting at row `feature`. Returns false
+// if x contains any value other than 0 and 1.
+//
+// multiply: Computes y [R, T] = synapses * activations for the range `tokens`, which must start at a multiple of
+// kTileTokens.
+//
+// correlate: Computes the weight gradient for the range `rows`. For a synapse s from input f to row r, grad_values[s]
+// is the sum over t of grad_y[r, t] * activations[f, t].
+#define SPIKEMESH_DECLARE(isa)                                                                                               \
+    namespace isa {                                                                                                          \
+    bool pack_spikes(const float* x, int64_t num_tokens, Range range, int64_t feature, int64_t num_features,                 \
+                     uint8_t* bits);                                                                                         \
+    void multiply(const Synapses& synapses, const Activations& source, Range tokens, float* y, float* scratch);              \
+    void correlate(const Synapses& synapses, const Activations& source, const float* grad_y, Range rows, float* grad_values, \
+                   float* scratch);                                                                                          \
     }
-SPIKEMESH_DECLARE(generic)
-SPIKEMESH_DECLARE(avx2)
-SPIKEMESH_DECLARE(avx512)
+FOR_EACH_ISA(SPIKEMESH_DECLARE)
 #undef SPIKEMESH_DECLARE
 
 }  // namespace spikemesh

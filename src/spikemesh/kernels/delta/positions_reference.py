@@ -1,0 +1,118 @@
+"""NumPy reference implementation of the position encodings of a delta.
+
+Each chunk (block of consecutive parameters) records which of its values are sent, in the shortest of three *forms*:
+
+- `FULL`: every value is sent, so no bytes are needed.
+- `BITMAP`: one bit per position.
+- `RICE + k`: Golomb-Rice coded gaps (Golomb 1966; Rice 1979). A gap is the number of positions skipped before a sent
+  one. Its low k bits are stored verbatim. The remaining high part q is stored in unary, as q zeros and a one.
+
+All low parts come before all unary parts, so both can be decoded without looping over the gaps. Bits fill each byte
+from the least significant one, and unused bits in the last byte are zero.
+
+Shapes: C chunks.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.coordinates.chunks import CHUNK_COORDINATES, Integers, compute_chunk_sizes, find_chunk_bounds
+from spikemesh.errors import InvalidData
+
+FULL, BITMAP, RICE = 0, 1, 2
+"""Form numbers. `RICE + k` is Golomb-Rice coding with parameter k."""
+
+MAX_K = 15
+"""The largest Rice parameter. Gaps are below 2**16, so a larger k never gives a shorter encoding."""
+
+NUM_FORMS = RICE + MAX_K + 1
+
+NOT_CANONICAL = "the delta does not use its canonical (shortest) encoding"
+
+Bytes = npt.NDArray[np.uint8]
+Positions = npt.NDArray[np.uint16]
+
+
+# ---- all chunks, with the arguments of the compiled functions --------------------------------------------------------
+
+
+def encode_positions(
+    indices: Integers, num_coordinates: int, forms: Bytes, num_sent: Integers, num_bytes: Integers, positions: Bytes
+) -> int:
+    """Write the chunk table [C] and the encoded positions.
+
+    Returns:
+        The number of position bytes written, or -1 if the indices are out of range or not strictly ascending.
+    """
+    if len(indices) and (indices[0] < 0 or indices[-1] >= num_coordinates or (np.diff(indices) <= 0).any()):
+        return -1
+    bounds = find_chunk_bounds(indices, num_coordinates)
+    offset = 0
+    for chunk, size in enumerate(compute_chunk_sizes(num_coordinates)):
+        local = indices[bounds[chunk] : bounds[chunk + 1]] - chunk * CHUNK_COORDINATES
+        form, data = encode_chunk(local, int(size))
+        forms[chunk], num_sent[chunk], num_bytes[chunk] = form, len(local), len(data)
+        positions[offset : offset + len(data)] = data
+        offset += len(data)
+    return offset
+
+
+# ---- one chunk -------------------------------------------------------------------------------------------------------
+
+
+def encode_chunk(positions: Integers, size: int) -> tuple[int, Bytes]:
+    """Return the form and bytes of the shortest encoding of ascending `positions`. Ties go to the lower form."""
+    if len(positions) == size:
+        return FULL, np.empty(0, np.uint8)
+    gaps = np.diff(positions, prepend=-1) - 1
+    num_bits = [len(gaps) * (k + 1) + int((gaps >> k).sum()) for k in range(MAX_K + 1)]
+    sizes = [-(-bits // 8) for bits in (size, *num_bits)]
+    form = BITMAP + sizes.index(min(sizes))
+    if form == BITMAP:
+        bits = np.zeros(size, np.uint8)
+        bits[positions] = 1
+    else:
+        bits = _encode_rice(gaps, form - RICE, num_bits[form - RICE])
+    return form, np.packbits(bits, bitorder="little")
+
+
+def _encode_rice(gaps: Integers, k: int, num_bits: int) -> Bytes:
+    bits = np.zeros(num_bits, np.uint8)
+    bits[: len(gaps) * k] = ((gaps[:, None] >> np.arange(k)) & 1).reshape(-1)
+    bits[len(gaps) * k + np.cumsum((gaps >> k) + 1) - 1] = 1
+    return bits
+
+
+def decode_chunk(form: int, data: Bytes, count: int, size: int) -> Integers:
+    """Decode `count` ascending positions in `range(size)`.
+
+    Time and memory are bounded by `len(data)` and `size`, which the caller must limit. This function does not check
+    that the form is the shortest one or that the padding is zero.
+
+    Raises:
+        InvalidData: If `data` does not encode `count` positions in range.
+    """
+    if form == FULL:
+        positions = np.arange(size)
+    elif form == BITMAP:
+        positions = np.flatnonzero(np.unpackbits(data, bitorder="little"))
+    else:
+        positions = _decode_rice(data, count, form - RICE)
+    if len(positions) != count or (count and int(positions[-1]) >= size):
+        raise InvalidData(
+            f"expected {count} positions below {size} in a chunk, got {len(positions)}, last position: "
+            f"{positions[-1] if len(positions) else 'none'}"
+        )
+    return positions.astype(np.int64, copy=False)
+
+
+def _decode_rice(data: Bytes, count: int, k: int) -> Integers:
+    bits = np.unpackbits(data, bitorder="little")
+    ends = np.flatnonzero(bits[count * k :])
+    if len(ends) != count:
+        raise InvalidData(f"expected {count} Golomb-Rice gaps in {len(data)} bytes, got {len(ends)}")
+    high = np.diff(ends, prepend=-1) - 1
+    low = bits[: count * k].reshape(count, k) @ (1 << np.arange(k))
+    return np.cumsum((high << k) + low + 1) - 1

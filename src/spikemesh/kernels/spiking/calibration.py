@@ -1,0 +1,179 @@
+"""Calibrate the thresholds and weights of a new model's neurons on a sample of input.
+
+Each neuron gets the threshold at which it fires at a target rate. Its incoming weights get a common offset that cancels
+their *drift*, the total change that spike-timing-dependent plasticity (STDP) would make to them. `models/init.py`
+explains why.
+
+Every float operation is rounded separately and every sum has a fixed order, so all instruction sets and
+`calibration_reference` give bit-identical results.
+
+Shapes: R rows (neurons), K synapses per row, L tokens per sequence, B sequences.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.kernels.dispatch import implementation
+from spikemesh.kernels.spiking.spikes import BLOCK_BYTES
+from spikemesh.kernels.spiking.spikes_reference import pack_rows
+
+MAX_BURST = 3
+"""The most spikes that a bursting neuron emits per token. It must match kMaxBurst in the compiled kernels."""
+MIN_THRESHOLD_RATIO = 1 / 32
+"""Lower bound on a bursting neuron's threshold, as a fraction of the highest potential it can reach on the sample."""
+
+Floats = npt.NDArray[np.float32]
+Bits = npt.NDArray[np.uint8]
+
+
+@dataclass(frozen=True, kw_only=True)
+class CalibrationConfig:
+    """Calibration parameters. Floats are used as float32, and each leak is the fraction that is kept per token.
+
+    Attributes:
+        num_steps: Tokens per sequence, L.
+        num_sequences: Sequences in the sample, B.
+        max_spikes: Number of spikes that one neuron emits on the whole sample at the target rate.
+        leak: Decay factor of the membrane potential.
+        rate_steps: Bisection steps for a threshold.
+        drift_steps: Bisection steps for an offset.
+        potentiation_leak: Decay factor of the STDP trace that strengthens synapses.
+        depression_leak: Decay factor of the STDP trace that weakens synapses.
+        potentiation: Amplitude of strengthening.
+        depression: Amplitude of weakening.
+        max_offset: Search range of the offset, as a multiple of the RMS of the neuron's weights.
+    """
+
+    num_steps: int
+    num_sequences: int
+    max_spikes: int
+    leak: float
+    rate_steps: int
+    drift_steps: int
+    potentiation_leak: float
+    depression_leak: float
+    potentiation: float
+    depression: float
+    max_offset: float
+
+    @property
+    def num_tokens(self) -> int:
+        return self.num_steps * self.num_sequences
+
+    @property
+    def steady_state_gain(self) -> float:
+        """The potential that a constant current of 1 leads to."""
+        one = np.float32(1)
+        return float(one / (one - np.float32(self.leak)))
+
+
+@dataclass(frozen=True, eq=False)
+class IncomingSynapses:
+    """The input `columns` and `weights` [R, K] of some neurons, and the bit-packed `spikes` of all inputs."""
+
+    columns: npt.NDArray[np.int32]
+    weights: Floats
+    spikes: Bits
+    num_inputs: int
+
+
+def calibrate_neurons(
+    config: CalibrationConfig,
+    currents: Floats,
+    incoming: IncomingSynapses | None,
+    *,
+    spikes: Bits,
+    first_neuron: int,
+    num_neurons: int,
+    num_threads: int = 1,
+) -> Floats:
+    """Calibrate R consecutive neurons of a population and record their spikes on the sample.
+
+    Args:
+        config: Calibration parameters.
+        currents: External input currents [R, L * B]. The synaptic input is added in place.
+        incoming: The neurons' synapses, if they have any. The offset is added to their weights in place.
+        spikes: Bit-packed spikes of the whole population (see `spikes`). The rows of these neurons must be zero, and
+            are filled in.
+        first_neuron: Index of the first of these neurons in the population.
+        num_neurons: Size of the population.
+
+    Returns:
+        The thresholds [R].
+    """
+    if currents.shape[1:] != (config.num_tokens,) or not currents.flags.c_contiguous:
+        raise ValueError(f"expected contiguous currents [R, {config.num_tokens}], got shape {currents.shape}")
+    thresholds = np.empty(len(currents), np.float32)
+    if incoming is None:
+        empty = np.empty((len(currents), 0))
+        incoming = IncomingSynapses(empty.astype(np.int32), empty.astype(np.float32), np.empty(0, np.uint8), 0)
+    implementation("spiking.calibration_reference").calibrate_neurons(
+        currents.reshape(-1),
+        incoming.spikes,
+        incoming.columns.reshape(-1),
+        incoming.weights.reshape(-1),
+        thresholds,
+        spikes,
+        first_neuron,
+        num_neurons,
+        incoming.num_inputs,
+        config.num_steps,
+        config.num_sequences,
+        config.max_spikes,
+        config.leak,
+        config.steady_state_gain,
+        config.rate_steps,
+        config.drift_steps,
+        config.potentiation_leak,
+        config.depression_leak,
+        config.potentiation,
+        config.depression,
+        config.max_offset,
+        num_threads,
+    )
+    return thresholds
+
+
+def calibrate_bursts(
+    config: CalibrationConfig,
+    currents: Floats,
+    thresholds: Floats,
+    *,
+    spikes: Sequence[Bits],
+    first_neuron: int,
+    num_neurons: int,
+) -> None:
+    """Adapt calibrated neurons to bursting and record their spikes on the sample.
+
+    A bursting neuron emits one spike per multiple of its threshold, so a threshold near or below zero would cause three
+    spikes at almost every token. This function raises such thresholds. It has no compiled version, because it is a
+    small part of initialization.
+
+    Args:
+        config: Calibration parameters.
+        currents: The currents [R, L * B] after `calibrate_neurons`.
+        thresholds: The result of `calibrate_neurons` [R], updated in place.
+        spikes: Three bit-packed arrays for the whole population. They receive the tokens at which a neuron emits at
+            least one, two and three spikes.
+        first_neuron: Index of the first of these neurons in the population.
+        num_neurons: Size of the population.
+    """
+    highest = np.maximum(currents.max(1), np.float32(1)) * np.float32(config.steady_state_gain)
+    np.maximum(thresholds, highest * np.float32(MIN_THRESHOLD_RATIO), out=thresholds)
+    x = currents.reshape(len(currents), config.num_steps, config.num_sequences)
+    levels = [np.float32(k) * thresholds[:, None] for k in range(1, MAX_BURST + 1)]
+    fired = np.zeros((MAX_BURST, *x.shape), np.bool_)
+    v, leak = np.zeros_like(x[:, 0]), np.float32(config.leak)
+    for t in range(config.num_steps):
+        u = leak * v + x[:, t]
+        for level_spikes, level in zip(fired, levels, strict=True):
+            level_spikes[:, t] = u >= level
+        v = np.where(fired[0, :, t], np.float32(0), u)
+    for bits, ones in zip(spikes, fired, strict=True):
+        target = bits.reshape(-1, num_neurons, BLOCK_BYTES)[:, first_neuron : first_neuron + len(x)]
+        target[:] = pack_rows(ones.reshape(len(x), -1)).reshape(target.shape)

@@ -1,0 +1,262 @@
+"""NumPy reference implementation of the event-driven step (see `events`, which defines the terms and shapes).
+
+It adds in the same order as `cpp/spiking/events.cpp`, so the results are bit-identical.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS, HEAD_STATE_SIZE, step_fast_weights
+from spikemesh.kernels.spiking.ngrams import lookup_rows
+
+Array = npt.NDArray[Any]
+Floats = npt.NDArray[np.float32]
+INT4 = 2
+TO_STREAM, TO_READOUT = -1, -2
+
+
+class EventRunner:
+    """The reference backend. It takes the arguments of the compiled class, but omits its memory-safety checks."""
+
+    def __init__(
+        self,
+        weights: int,
+        pull: bool,
+        embedding: Floats,
+        delay_mix: Floats,
+        populations: Sequence[tuple[Floats, Floats, bool, bool, bool, int, tuple[Array, Array, Array], Sequence[int]]],
+        projections: Sequence[tuple[int, int, Floats | None]],
+        readout_leak: Floats,
+        bias: Floats,
+        ngrams: Sequence[tuple[int, int, int, Floats]],
+        copy_head: tuple[Floats, Floats, float, float] | None,
+    ) -> None:
+        self._lanes = 32 if pull else 1
+        self._embedding = embedding.reshape(256, -1)
+        self._delay_mix = delay_mix.reshape(-1, self._embedding.shape[1])
+        self._populations, self._projections = populations, projections
+        self._matrices = [_Matrix(synapses, weights, pull) for *_, synapses, _ in populations]
+        self._readout_leak, self._bias = readout_leak, bias
+        self._ngrams = [(order, first, rows.reshape(-1, width)) for order, first, width, rows in ngrams]
+        self._copy_head = None if copy_head is None else CopyHead(*copy_head)
+        self.fired: list[npt.NDArray[np.uint32]] = []
+        """Each population's spike counts [N, lanes] at the last step. The compiled class does not record them."""
+        self.copies: tuple[Array, Array] | None = None
+        """The result of `CopyHead.step` for the last active lane at the last step."""
+
+    def step(
+        self,
+        position: int,
+        token: Array,
+        active_lanes: int,
+        num_generated: int,
+        tokens: Array,
+        potentials: Floats,
+        delay_buffer: Array,
+        spike_counts: Array,
+        context: Array,
+        match_lengths: Array,
+        fast_state: Floats,
+        logits: Floats,
+    ) -> None:
+        lanes = self._lanes
+        heads = fast_state.reshape(lanes, -1, HEAD_STATE_SIZE)
+        *v, y = np.split(potentials.reshape(-1, lanes), np.cumsum([len(leak) for leak, *_ in self._populations]))
+        is_active = (np.uint64(active_lanes) >> np.arange(lanes, dtype=np.uint64) & np.uint64(1)).astype(bool)
+        u = self._input_currents(position, token, tokens.reshape(-1, lanes))
+        sums: dict[int, Array] = {}
+        delay_offset = 0
+        self.fired = []
+        for index, (leak, threshold, reads_stream, bursts, fast, num_delays, _, outgoing) in enumerate(
+            self._populations
+        ):
+            x = u if reads_stream else self._incoming_currents(index, sums)
+            if fast:
+                own_heads, heads = np.split(heads, [len(leak) // HEAD_DIM], axis=1)
+                x = _step_heads(x, own_heads, is_active)
+            fired = fire(x, v[index], leak, threshold, bursts)
+            self.fired.append(fired)
+            spike_counts[index] += fired[:, is_active].sum()
+            if num_delays > 1:
+                words = _pack_lanes(fired, bursts)
+                ring = delay_buffer[delay_offset : (delay_offset := delay_offset + num_delays * words.size)]
+                ring = ring.reshape(num_delays, *words.shape)
+                ring[position % num_delays] = words
+                fired = _unpack_lanes(_read_delayed(position, ring), lanes)
+            sizes = [self._projections[projection_index][0] for projection_index in outgoing]
+            partial_sums = [
+                sums.get(projection_index, np.zeros((size, lanes)))
+                for projection_index, size in zip(outgoing, sizes, strict=True)
+            ]
+            totals = self._matrices[index].propagate(fired, np.concatenate([np.zeros((0, lanes)), *partial_sums]))
+            sums |= dict(zip(outgoing, np.split(totals, np.cumsum(sizes, dtype=int)), strict=False))
+            for projection_index in outgoing:
+                if self._projections[projection_index][1] == TO_STREAM and self._is_complete(projection_index, index):
+                    u = u + self._currents(projection_index, sums)
+        x = next(self._currents(i, sums) for i, (_, target, _) in enumerate(self._projections) if target == TO_READOUT)
+        y[:] = fused_multiply_add(self._readout_leak[:, None], y, x)
+        logits.reshape(lanes, -1)[:] = (y + self._bias[:, None]).T
+        if self._copy_head is not None:
+            rows = zip(
+                token,
+                context.reshape(lanes, -1),
+                match_lengths.reshape(lanes, -1),
+                logits.reshape(lanes, -1),
+                strict=True,
+            )
+            for row in itertools.compress(rows, is_active):
+                self.copies = self._copy_head.step(position, num_generated, *row)
+
+    def _is_complete(self, projection: int, population: int) -> bool:
+        """Return whether `population` is the projection's last source."""
+        return all(projection not in outgoing for *_, outgoing in self._populations[population + 1 :])
+
+    def _incoming_currents(self, population: int, sums: dict[int, Array]) -> Floats:
+        return next(self._currents(i, sums) for i, (_, to, _) in enumerate(self._projections) if to == population)
+
+    def _currents(self, projection: int, sums: dict[int, Array]) -> Floats:
+        scale = self._projections[projection][2]
+        return sums[projection] if scale is None else scale[:, None] * sums[projection].astype(np.float32)
+
+    def _input_currents(self, position: int, token: Array, tokens: Array) -> Floats:
+        """Record the new token and return the input currents of the residual stream [D, lanes]."""
+        tokens[position % len(tokens)] = token
+        u = self._delay_mix[0][:, None] * self._embedding[token].T
+        for k in range(1, len(self._delay_mix)):
+            past_token = tokens[(position - k) % len(tokens)]
+            delayed = self._delay_mix[k][:, None] * self._embedding[np.maximum(past_token, 0)].T
+            u = np.where(past_token >= 0, u + delayed, u)
+        u = np.asarray(u, np.float32)
+        history = np.roll(tokens, -1 - position, axis=0).astype(np.int64)
+        for order, first, rows in self._ngrams:
+            (chosen,) = lookup_rows(order, len(rows), history, length=1)
+            u[first : first + rows.shape[1]] += rows[chosen].T
+        return u
+
+
+class CopyHead:
+    """The copy head. Its state for one lane is `context` and `match_lengths` (see `EventState`)."""
+
+    def __init__(self, weight: Floats, decay: Floats, prior: float, gain: float) -> None:
+        self._weight, self._decay, self._prior, self._gain = weight, decay, np.float32(prior), np.float32(gain)
+
+    def step(
+        self, position: int, num_generated: int, token: int, context: Array, match_lengths: Array, logits: Floats
+    ) -> tuple[Array, Array]:
+        """Add the copy head's prediction for the next token to `logits` [256].
+
+        A match counts only if it is longer than every match among the last `num_generated` tokens, which the model
+        generated itself.
+
+        Returns:
+            How many tokens ago each copied byte occurred, and how much it added to its logit.
+        """
+        span = len(self._decay)
+        phase, num_distances = position % span, min(position, span)
+        if not phase:
+            context[span:] = context[:span]
+        latest = context[span - 1 - phase :]
+        latest[0] = token
+        extended = np.minimum(match_lengths[:num_distances].astype(int) + 1, len(self._weight) - 1)
+        match_lengths[:num_distances] = np.where(latest[1 : num_distances + 1] == latest[0], extended, 0)
+        ages = np.flatnonzero(
+            match_lengths[:num_distances] > match_lengths[:num_distances][:num_generated].max(initial=0)
+        )
+        weights = (self._weight[match_lengths[ages]] * self._decay[ages]).astype(np.float64)
+        total = np.add.accumulate(weights)[-1] if len(weights) else 0.0  # sequential, like `bincount`
+        if total == 0:
+            return ages, weights
+        scale = np.float64(self._gain) / (np.float64(self._prior) + total)
+        logits += (scale * np.bincount(latest[ages], weights, 256)).astype(np.float32)
+        return ages, scale * weights
+
+
+def _step_heads(x: Floats, heads: Floats, is_active: npt.NDArray[np.bool_]) -> Floats:
+    """Map `x` [97 * H, lanes] through H heads with states [lanes, H, 2112] to [32 * H, lanes]. Idle lanes get 0."""
+    outputs, state = (
+        np.zeros((len(heads), heads.shape[1] * HEAD_DIM), np.float32),
+        heads[is_active].reshape(-1, HEAD_STATE_SIZE),
+    )
+    outputs[is_active] = step_fast_weights(x.T[is_active].reshape(-1, HEAD_INPUTS), state).reshape(-1, outputs.shape[1])
+    heads[is_active] = state.reshape(-1, *heads.shape[1:])
+    return outputs.T
+
+
+def fire(x: Floats, v: Floats, leak: Floats, threshold: Floats, bursts: bool) -> npt.NDArray[np.uint32]:
+    """Update the potentials `v` in place and return the spike counts [N, lanes]."""
+    u, threshold = fused_multiply_add(leak[:, None], v, x), threshold[:, None]
+    v[:] = np.where(u >= threshold, np.float32(0), u)
+    thresholds = [np.float32(k) * threshold for k in ((1, 2, 3) if bursts else (1,))]
+    return np.asarray(np.sum([u >= level for level in thresholds], axis=0, dtype=np.uint32))
+
+
+def _pack_lanes(spikes: Array, bursts: bool) -> npt.NDArray[np.uint32]:
+    """Pack spike counts [N, lanes] into the format of `EventState.delay_buffer`, as [N, words]."""
+    if spikes.shape[1] == 1:
+        return spikes.astype(np.uint32)
+    lanes = np.arange(spikes.shape[1], dtype=np.uint32)
+    digits = [spikes >> digit & 1 for digit in range(1 + bursts)]
+    return np.stack([(digit.astype(np.uint32) << lanes).sum(axis=1, dtype=np.uint32) for digit in digits], axis=1)
+
+
+def _unpack_lanes(words: Array, num_lanes: int) -> npt.NDArray[np.uint32]:
+    """Invert `_pack_lanes`."""
+    if num_lanes == 1:
+        return words
+    lanes = np.arange(num_lanes, dtype=np.uint32)
+    return np.asarray(sum((words[:, [digit]] >> lanes & 1) << digit for digit in range(words.shape[1])), np.uint32)
+
+
+def _read_delayed(position: int, delay_buffer: Array) -> Array:
+    """Return the packed spikes [N, words] that arrive now, after each neuron's axon delay."""
+    num_delays, size, _ = delay_buffer.shape
+    words: Array = np.empty_like(delay_buffer[0])
+    for k in range(num_delays):
+        neurons = slice(size * k // num_delays, size * (k + 1) // num_delays)
+        words[neurons] = delay_buffer[(position - k) % num_delays, neurons]
+    return words
+
+
+class _Matrix:
+    """A population's synapses. Each target receives its inputs in source order."""
+
+    def __init__(self, synapses: tuple[Array, Array, Array], dtype: int, pull: bool) -> None:
+        starts, indices, raw = synapses
+        values: Array = raw.view(np.float32) if dtype == 0 else raw.view(np.int8)
+        if dtype == INT4:
+            values = np.stack([(values << 4) >> 4, values >> 4], axis=1).reshape(-1)
+        counts: Array = np.diff(starts.astype(np.int64))
+        owners, others = np.repeat(np.arange(len(counts)), counts), indices.astype(np.int64)
+        self._sources: Array = others if pull else owners
+        self._targets: Array = owners if pull else others
+        self._values = values if dtype == 0 else values.astype(np.int32)
+
+    def propagate(self, spikes: Array, initial: Array) -> Array:
+        """Return `initial` [N, lanes] plus the weights of the sources that spiked. `np.add.at` keeps their order."""
+        sums = initial.astype(self._values.dtype)
+        for lane in range(sums.shape[1]):
+            counts = spikes[self._sources, lane].astype(sums.dtype)
+            active = counts > 0
+            np.add.at(sums[:, lane], self._targets[active], counts[active] * self._values[active])
+        return sums
+
+
+def fused_multiply_add(a: Floats, b: Floats, c: Floats) -> Floats:
+    """Return a * b + c with a single rounding.
+
+    The product of two floats is exact in a double. The sum is then rounded to odd, which makes the final rounding to
+    float32 correct (Boldo & Melquiond 2008).
+    """
+    product, c64 = np.multiply(a, b, dtype=np.float64), c.astype(np.float64)
+    total = np.asarray(product + c64)
+    part = total - product
+    error = (product - (total - part)) + (c64 - part)
+    even = (total.view(np.int64) & 1) == 0
+    odd = np.where((error != 0) & even, np.nextafter(total, np.copysign(np.inf, error)), total)
+    return odd.astype(np.float32)

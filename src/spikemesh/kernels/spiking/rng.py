@@ -1,0 +1,79 @@
+"""Generate the random masks and weights of a new model, identically on every machine.
+
+The generator is Philox4x32-10 (Salmon et al. 2011), which maps a key and a counter to a block of four 32-bit words:
+
+    key     = seed
+    counter = (block index, row, CRC-32 of the tensor name, purpose)
+
+It keeps no state. Rows can therefore be generated in any order and on any number of threads, and a tensor's values do
+not depend on which other tensors exist.
+
+- Columns are chosen by Floyd's sampling algorithm. Each choice scales two consecutive words, read as a 64-bit number,
+  to its range by multiplication.
+- Normal values are the inverse normal CDF (algorithm AS 241, PPND7, Wichura 1988) of (word + 1/2) / 2**32.
+
+Only integer operations and correctly rounded IEEE 754 double operations are used, in a fixed order. The compiled
+kernels and `rng_reference` are bit-identical.
+"""
+
+from __future__ import annotations
+
+import zlib
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.kernels.dispatch import implementation
+
+Floats = npt.NDArray[np.float32]
+Columns = npt.NDArray[np.int32]
+
+COLUMNS = 0x6D61736B
+"""The counter's purpose word for column sampling."""
+NORMALS = 0x696E6974
+"""The counter's purpose word for normal values."""
+MAX_SEED = (1 << 64) - 1
+
+
+def sample_columns(
+    seed: int, tensor: str, rows: range, *, num_columns: int, fan_in: int, num_threads: int = 1
+) -> Columns:
+    """Sample `fan_in` distinct columns for each of `rows` of the tensor named `tensor`.
+
+    All subsets of `range(num_columns)` are equally likely, to within 2**-46. Each thread needs one bit of scratch
+    memory per column.
+
+    Returns:
+        Column indices as int32 [len(rows), fan_in], ascending within each row.
+    """
+    columns = np.empty(len(rows) * fan_in, np.int32)
+    implementation("spiking.rng_reference").sample_columns(
+        *_stream_arguments(seed, tensor, COLUMNS, rows), num_columns, columns, num_threads
+    )
+    return columns.reshape(len(rows), fan_in)
+
+
+def sample_normals(seed: int, tensor: str, rows: range, *, count: int, std: float, num_threads: int = 1) -> Floats:
+    """Sample `count` normal values with mean zero for each of `rows` of the tensor named `tensor`.
+
+    Returns:
+        Values with standard deviation `std`, as float32 [len(rows), count].
+    """
+    values = np.empty(len(rows) * count, np.float32)
+    implementation("spiking.rng_reference").sample_normals(
+        *_stream_arguments(seed, tensor, NORMALS, rows), std, values, num_threads
+    )
+    return values.reshape(len(rows), count)
+
+
+def hash_tensor_name(name: str) -> int:
+    """Return the counter word that identifies a tensor."""
+    return zlib.crc32(name.encode())
+
+
+def _stream_arguments(seed: int, tensor: str, purpose: int, rows: range) -> tuple[int, int, int, int, int]:
+    if not 0 <= seed <= MAX_SEED:
+        raise ValueError(f"expected a seed in 0..{MAX_SEED}, got {seed}")
+    if rows.step != 1:
+        raise ValueError(f"expected consecutive rows, got {rows}")
+    return seed, hash_tensor_name(tensor), purpose, rows.start, len(rows)
