@@ -1,11 +1,11 @@
-"""Three volunteers whose power fails again and again, in one process that `faults.c` is preloaded into.
+"""Simulate repeated power failures of three volunteers, in one process with `faults.c` preloaded.
 
     python -m tests.chaos.power SEED NUM_CUTS FOLDER
 
-They train for a while, and every call that changes a disk is written down. Then one of those calls is chosen: there the
-power failed. What came later has not happened, the folders are made as the disks could have kept them, and the next
-life begins there. Some of the three are only killed each time: what they had not synced is there, and may still be lost
-when their power fails.
+The volunteers train for a while, and every system call that modifies the disk is traced. The power then fails at a
+randomly chosen call: later calls are discarded, the folders are rebuilt in a state that a real disk could have kept,
+and the volunteers restart from there. Each time, some volunteers are only killed instead. Their unsynced data survives
+for now, but can still be lost in a later power failure.
 """
 
 from __future__ import annotations
@@ -27,79 +27,79 @@ from spikemesh.crdt import Record
 from spikemesh.node import Identity
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.open import OpenNode
-from tests.store.trace import Folder, calls
+from spikemesh.run.session import NodeSession
+from tests.store.trace import Folder, parse_calls
 from tests.volunteers.audit import audit
-from tests.volunteers.join import found_cheap_run
-from tests.volunteers.virtual import address_of, in_virtual_time, join
+from tests.volunteers.join import create_fake_run
+from tests.volunteers.virtual import get_address, in_virtual_time, join
 
 NUM_VOLUNTEERS = 3
-LIFE_S = 3.0
-"""Virtual seconds: a few rounds for each."""
+SESSION_S = 3.0
+"""Virtual seconds between two power failures, which is enough for a few rounds."""
 SETTLING_S = 30.0
-ONLY_KILLED = 0.3
+KILL_ONLY_PROBABILITY = 0.3
 
 
 @dataclass(frozen=True)
 class Member:
-    """As `audit` knows them: a folder, and the ids of what its node has told others."""
+    """A volunteer as `audit` needs it: its folder and the ids of the records that it has announced."""
 
     folder: RunFolder
-    told: set[bytes]
+    announced: set[bytes]
 
     @property
     def name(self) -> str:
         return self.folder.path.name
 
     def acknowledged(self) -> set[bytes]:
-        return self.told
+        return self.announced
 
 
-class Told(NamedTuple):
-    """A record that a member's node told others of, or would have if asked, and how long the trace was by then."""
+class Announcement(NamedTuple):
+    """A record that a node made available to peers, and the length of the trace at that moment."""
 
     member: Member
     record_id: bytes
     end: int
 
 
-class Story:
-    def __init__(self, place: Path, seed: int) -> None:
-        self.place, self.rng = place, random.Random(seed)
-        self.members = [Member(RunFolder(place / f"v{number}"), set()) for number in range(NUM_VOLUNTEERS)]
+class PowerCutSimulation:
+    def __init__(self, root: Path, seed: int) -> None:
+        self.root, self.rng = root, random.Random(seed)
+        self.members = [Member(RunFolder(root / f"v{number}"), set()) for number in range(NUM_VOLUNTEERS)]
         with in_virtual_time(self.rng):
-            founder = found_cheap_run(self.members[0].folder.path)
-        self.contact: Contact = founder.run_id(), address_of(Identity.load_or_create(founder.path))
-        self.disk = Folder.read(place)
+            founder = create_fake_run(self.members[0].folder.path)
+        self.contact: Contact = founder.read_run_id(), get_address(Identity.load_or_create(founder.path))
+        self.disk = Folder.read(root)
 
-    def live(self, trace: int) -> list[Told]:
-        """All start, train for a while, and leave; `trace` is a new file."""
-        told: list[Told] = []
+    def run_traced_session(self, trace: int) -> list[Announcement]:
+        """Start all volunteers, train for a while and stop them, tracing disk calls to the file `trace`."""
+        announcements: list[Announcement] = []
 
-        def watch(opened: OpenNode) -> None:
-            member = next(one for one in self.members if one.folder.path == opened.folder.path)
-            announce = opened.node.gossip.announce
+        def watch(session: NodeSession) -> None:
+            member = next(candidate for candidate in self.members if candidate.folder.path == session.folder.path)
+            announce = session.node.gossip.announce
 
-            def tell(records: Iterable[Record]) -> None:
+            def log(records: Iterable[Record]) -> None:
                 end = os.fstat(trace).st_size
-                told.extend(Told(member, record.id, end) for record in records)
+                announcements.extend(Announcement(member, record.id, end) for record in records)
 
-            def tell_and_announce(records: Sequence[Record]) -> None:
-                tell(records)
+            def log_and_announce(records: Sequence[Record]) -> None:
+                log(records)
                 announce(records)
 
-            opened.node.gossip.announce = tell_and_announce  # type: ignore[method-assign]
-            tell(opened.node.ledger.replica.records)  # whoever asks hears of these
+            session.node.gossip.announce = log_and_announce  # type: ignore[method-assign]
+            log(session.node.ledger.replica.records)  # Peers can download these from now on.
 
         LIBRARY.faults_trace(trace)
-        self._take_part(LIFE_S, watch)
+        self._run_all(SESSION_S, watch)
         LIBRARY.faults_trace(-1)
-        return told
+        return announcements
 
-    def _take_part(self, duration_s: float, watch: Callable[[OpenNode], None] | None) -> None:
-        """All of them, who train if somebody watches."""
+    def _run_all(self, duration_s: float, watch: Callable[[NodeSession], None] | None) -> None:
+        """Run all volunteers for `duration_s`. They train only if `watch` is given."""
 
-        async def all_take_part() -> None:
+        async def run_all() -> None:
             leaving = asyncio.Event()
             async with asyncio.TaskGroup() as group:
                 for number, member in enumerate(self.members):
@@ -110,51 +110,53 @@ class Story:
                 leaving.set()
 
         with in_virtual_time(self.rng, watch) as runner:
-            runner.run(all_take_part())
+            runner.run(run_all())
 
     def lose_power(self) -> None:
-        """Live, and let the power fail at one of the calls."""
+        """Run one session, then rewind the folders to a power failure at a random disk call."""
         with tempfile.TemporaryFile() as trace:
-            told = self.live(trace.fileno())
+            announcements = self.run_traced_session(trace.fileno())
             trace.seek(0)
-            made = [*calls(trace.read())]
-        num_made = self.rng.randint(1, len(made))
-        for call in made[:num_made]:
-            self.disk.apply(call, self.place)
-        left = self.disk.after_a_power_cut(self.rng)
+            traced = [*parse_calls(trace.read())]
+        num_completed = self.rng.randint(1, len(traced))
+        for call in traced[:num_completed]:
+            self.disk.apply(call, self.root)
+        surviving = self.disk.after_a_power_cut(self.rng)
         for name, folder in self.disk.entries.items():
-            if self.rng.random() < ONLY_KILLED:
-                left.entries[name] = left.synced[name] = copy.deepcopy(folder)
-        for one in told:
-            if one.end <= made[num_made - 1].end:
-                one.member.told.add(one.record_id)
-        for call in made[num_made:]:
-            self.disk.apply(call, self.place)
-        assert self.disk.is_equal(self.place), "faults.c has missed a call that changes the disk"
-        shutil.rmtree(self.place)
-        left.write(self.place)
-        self.disk = left
+            if self.rng.random() < KILL_ONLY_PROBABILITY:
+                surviving.entries[name] = surviving.synced[name] = copy.deepcopy(folder)
+        for announcement in announcements:
+            if announcement.end <= traced[num_completed - 1].end:
+                announcement.member.announced.add(announcement.record_id)
+        for call in traced[num_completed:]:
+            self.disk.apply(call, self.root)
+        assert self.disk.is_equal(self.root), "faults.c has missed a call that changes the disk"
+        shutil.rmtree(self.root)
+        surviving.write(self.root)
+        self.disk = surviving
 
     def settle(self) -> int:
-        """Everybody comes back and trains no more. How many contributions count then."""
-        self._take_part(SETTLING_S, None)
+        """Restart all volunteers without training, audit them, and return the number of visible contributions."""
+        self._run_all(SETTLING_S, None)
         replica = audit(self.members)
-        assert not replica.records.equivocations, "a number was signed twice"
-        assert not [*self.place.glob("*/identity-*.key")], "a power cut cost an identity"
-        seen = [member.folder.statistics() for member in self.members]
-        assert not any(one is None or one.signed_elsewhere for one in seen), "a node took itself for a copy"
+        assert not replica.records.equivocations, "a sequence number was reused"
+        assert not [*self.root.glob("*/identity-*.key")], "a power failure invalidated a key"
+        statuses = [member.folder.read_statistics() for member in self.members]
+        assert not any(status is None or status.has_duplicate_key for status in statuses), (
+            "a node falsely detected a duplicate key"
+        )
         return len(replica.records.visible)
 
 
-def main(seed: int, num_cuts: int, place: Path) -> None:
-    story = Story(place, seed)
+def main(seed: int, num_cuts: int, root: Path) -> None:
+    simulation = PowerCutSimulation(root, seed)
     for number in range(num_cuts):
         try:
-            story.lose_power()
+            simulation.lose_power()
         except BaseException as error:
             error.add_note(f"seed {seed}, after {number} power cuts")
             raise
-    print(story.settle())  # noqa: T201
+    print(simulation.settle())  # noqa: T201
 
 
 if __name__ == "__main__":

@@ -1,9 +1,8 @@
-"""Volunteers are killed two hundred times while they train: at random moments, at random calls that change the disk,
-in the middle of writes; disks fill up and become read-only, clocks jump by years. A life ends at one of its own calls,
-or at a moment after one: nothing is timed.
+"""Kill training volunteers up to 200 times, while their disks fill up or turn read-only and their clocks jump.
 
-At the end everybody starts once more, and then: nothing that was acknowledged is lost, no contribution counts twice,
-all have the same digests. `SEED` chooses every kill and every fault.
+A kill happens at a random disk call, in the middle of a write, or shortly after a call. At the end, all volunteers
+restart without faults. They must converge with no acknowledged contribution lost or applied twice. `SEED` determines
+every kill and fault.
 """
 
 from __future__ import annotations
@@ -24,26 +23,26 @@ import pytest
 
 from spikemesh.node import NodeStatistics
 from spikemesh.run.folder import RunFolder
-from tests.chaos.nursery import MOMENT, Life, Signal
-from tests.hang import HANG_S, until
+from tests.chaos.fork_server import MOMENT, Launch, Signal
+from tests.hang import HANG_S, wait_until
 from tests.machine import faults_library, make_read_only, small_disk
 from tests.volunteers.audit import audit
-from tests.volunteers.crew import Crewman
-from tests.volunteers.join import found_cheap_run
+from tests.volunteers.join import create_fake_run
+from tests.volunteers.processes import ControlledVolunteer
 
 ROOT = Path(__file__).parent.parent.parent
 SEED = 5
 NUM_VOLUNTEERS = 5
 
 LAST_CALL = 350
-"""Faults strike at a call up to this: a start makes a few dozen, a round ten or so."""
+"""The latest disk call at which a fault occurs. Startup makes a few dozen calls, and a round about ten."""
 
 FIRST_KILLS = 10
-"""Of the others, before the one that all have their ticket from may die."""
+"""Kills among the other volunteers before the first one, whose ticket they all use, is killed too."""
 
 EXIT_CODES = {errno.ENOSPC: 5, errno.EROFS: 7}
-LONELY = 4
-"""Ended because no peer answered: all the others were dead just then."""
+EXIT_NO_PEER = 4
+"""Exit code of a volunteer that could not reach any peer, because all were down at that moment."""
 
 
 @pytest.fixture(scope="module")
@@ -51,12 +50,12 @@ def faults(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return faults_library(tmp_path_factory.mktemp("faults"))
 
 
-class Nursery:
-    """The process that starts volunteers, and what it said of them."""
+class ForkServer:
+    """The client of `tests.chaos.fork_server`. It tracks which volunteers are running and how the others exited."""
 
     def __init__(self, faults: Path) -> None:
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "tests.chaos.nursery"],
+            [sys.executable, "-m", "tests.chaos.fork_server"],
             cwd=ROOT,
             env=os.environ | {"LD_PRELOAD": str(faults), "OPENBLAS_NUM_THREADS": "1"},
             stdin=subprocess.PIPE,
@@ -68,30 +67,30 @@ class Nursery:
         self.running = set[str]()
         self.ended: dict[str, int] = {}
 
-    def start(self, life: Life) -> None:
-        self.ended.pop(life.name, None)
-        self.running.add(life.name)
-        self._tell(life)
+    def start(self, launch: Launch) -> None:
+        self.ended.pop(launch.name, None)
+        self.running.add(launch.name)
+        self._send(launch)
 
     def signal(self, name: str, number: signal.Signals) -> None:
-        """Nothing happens if it has ended."""
-        self._tell(Signal(name, number))
+        """Send a signal to a volunteer, unless it has already exited."""
+        self._send(Signal(name, number))
 
-    def _tell(self, what: Life | Signal) -> None:
+    def _send(self, command: Launch | Signal) -> None:
         assert self._process.stdin is not None
-        self._process.stdin.write(msgspec.json.encode(what) + b"\n")
+        self._process.stdin.write(msgspec.json.encode(command) + b"\n")
         self._process.stdin.flush()
 
-    def look(self) -> None:
-        """Take in what was said since the last look."""
-        assert self._process.stdout is not None and self._process.poll() is None, "the nursery is gone"
+    def poll(self) -> None:
+        """Read the exit statuses that the server has reported since the last call."""
+        assert self._process.stdout is not None and self._process.poll() is None, "the fork server exited"
         *lines, self._unread = (self._unread + (self._process.stdout.read() or b"")).split(b"\n")
         for name, status in map(msgspec.json.decode, lines):
             self.running.remove(name)
             self.ended[name] = status
 
     def is_empty(self) -> bool:
-        self.look()
+        self.poll()
         return not self.running
 
     def close(self) -> None:
@@ -99,41 +98,41 @@ class Nursery:
 
 
 @pytest.fixture
-def nursery(faults: Path) -> Iterator[Nursery]:
-    nursery = Nursery(faults)
+def server(faults: Path) -> Iterator[ForkServer]:
+    server = ForkServer(faults)
     try:
-        yield nursery
+        yield server
     finally:
-        nursery.close()
+        server.close()
 
 
 class Swarm:
-    """The five, and how many of their lives ended in which way."""
+    """Five volunteers, with a count of how their processes ended."""
 
-    def __init__(self, place: Path, nursery: Nursery) -> None:
-        self.nursery, self.rng = nursery, random.Random(SEED)
-        found_cheap_run(place / "v0")
-        self.members = [Crewman(place / f"v{number}") for number in range(NUM_VOLUNTEERS)]
-        self.lives: dict[str, Life] = {}
+    def __init__(self, root: Path, server: ForkServer) -> None:
+        self.server, self.rng = server, random.Random(SEED)
+        create_fake_run(root / "v0")
+        self.members = [ControlledVolunteer(root / f"v{number}") for number in range(NUM_VOLUNTEERS)]
+        self.launches: dict[str, Launch] = {}
         self.ends: Counter[str] = Counter()
         self.num_started = 0
 
-    def start(self, member: Crewman, *, fated: bool) -> None:
+    def start(self, member: ControlledVolunteer, *, with_fault: bool) -> None:
         self.num_started += 1
-        place = member.folder
-        life = Life(
+        folder = member.folder
+        launch = Launch(
             name=member.name,
-            folder=str(place.path),
-            run=str(place.path) if place.has_genesis else self.members[0].folder.ticket_path.read_text().strip(),
+            folder=str(folder.path),
+            run=str(folder.path) if folder.has_genesis else self.members[0].folder.ticket_path.read_text().strip(),
             seed=self.num_started,
-            **(self._fate() if fated else {"clock_jumps": False}),
+            **(self._draw_fault() if with_fault else {"clock_jumps": False}),
         )
-        if not fated:
-            place.status_path.unlink(missing_ok=True)
-        self.lives[member.name] = life
-        self.nursery.start(life)
+        if not with_fault:
+            folder.status_path.unlink(missing_ok=True)
+        self.launches[member.name] = launch
+        self.server.start(launch)
 
-    def _fate(self) -> dict[str, int | bool]:
+    def _draw_fault(self) -> dict[str, int | bool]:
         kind = self.rng.choices(["moment", "call", "write", "full", "read-only"], [3, 4, 2, 1, 1])[0]
         fault = {"moment": MOMENT, "call": 0, "write": -1, "full": errno.ENOSPC, "read-only": errno.EROFS}
         return {"at": self.rng.randint(1, LAST_CALL), "fault": fault[kind], "keeps_failing": fault[kind] > 0}
@@ -142,66 +141,66 @@ class Swarm:
     def num_killed(self) -> int:
         return self.ends["killed at a moment"] + self.ends["killed at a call"]
 
-    def torment(self, members: list[Crewman], num_kills: int) -> None:
-        """Who ends is started again, until so many have been killed in all."""
+    def kill_repeatedly(self, members: list[ControlledVolunteer], num_kills: int) -> None:
+        """Restart each volunteer that exits, until there have been `num_kills` kills in total."""
         for number in range(self.num_killed + 1, num_kills + 1):
-            until(lambda number=number: self._have_killed(members, number), self.told)  # type: ignore[misc]
+            wait_until(lambda number=number: self._have_killed(members, number), self.describe)  # type: ignore[misc]
 
-    def _have_killed(self, members: list[Crewman], number: int) -> bool:
-        self.nursery.look()
+    def _have_killed(self, members: list[ControlledVolunteer], number: int) -> bool:
+        self.server.poll()
         for member in members:
-            if member.name in self.nursery.ended:
-                self._judge(member, self.nursery.ended[member.name])
-                self.start(member, fated=True)
+            if member.name in self.server.ended:
+                self._check_exit(member, self.server.ended[member.name])
+                self.start(member, with_fault=True)
         return self.num_killed >= number
 
-    def _judge(self, member: Crewman, status: int) -> None:
-        """A life may end by the kill that was meant for it, or with the exit code and sentence of its fault."""
-        life = self.lives[member.name]
+    def _check_exit(self, member: ControlledVolunteer, status: int) -> None:
+        """Check that a process ended by its planned kill, or with the exit code and message of its fault."""
+        launch = self.launches[member.name]
         if os.WIFSIGNALED(status):
             assert os.WTERMSIG(status) == signal.SIGKILL, f"{member.name}: signal {os.WTERMSIG(status)}"
-            self.ends["killed at a call" if life.at and life.fault != MOMENT else "killed at a moment"] += 1
+            self.ends["killed at a call" if launch.at and launch.fault != MOMENT else "killed at a moment"] += 1
             return
         code = os.waitstatus_to_exitcode(status)
         last = member.log_path.read_text().strip().splitlines()[-1]
-        expected = {EXIT_CODES.get(life.fault, LONELY), LONELY}
-        assert code in expected, f"{member.name} {life}: code {code}, {last}"
+        expected = {EXIT_CODES.get(launch.fault, EXIT_NO_PEER), EXIT_NO_PEER}
+        assert code in expected, f"{member.name} {launch}: code {code}, {last}"
         assert last.startswith("spikemesh: "), last
-        self.ends[{5: "disk full", 7: "disk read-only", LONELY: "lonely"}[code]] += 1
+        self.ends[{5: "disk full", 7: "disk read-only", EXIT_NO_PEER: "no peer"}[code]] += 1
 
     def wait_until(self, condition: Callable[[], bool]) -> float:
-        """While nobody ends."""
+        """Wait for `condition`, and fail if a volunteer exits in the meantime."""
 
-        def look() -> None:
-            self.nursery.look()
-            assert not self.nursery.ended, [m.log_path.read_text()[-2000:] for m in self.members]
+        def check_alive() -> None:
+            self.server.poll()
+            assert not self.server.ended, [m.log_path.read_text()[-2000:] for m in self.members]
 
-        return until(condition, self.told, look)
+        return wait_until(condition, self.describe, check_alive)
 
-    def told(self) -> object:
+    def describe(self) -> object:
         return self.ends, [member.statistics() for member in self.members]
 
 
 @pytest.mark.parametrize("num_kills", [20, pytest.param(200, marks=pytest.mark.long)])
-def test_however_often_they_are_killed_nothing_is_lost_or_counted_twice(
-    nursery: Nursery, tmp_path: Path, capsys: pytest.CaptureFixture[str], num_kills: int
+def test_repeated_kills_lose_and_duplicate_nothing(
+    server: ForkServer, tmp_path: Path, capsys: pytest.CaptureFixture[str], num_kills: int
 ) -> None:
     start_s = time.monotonic()
-    swarm = Swarm(tmp_path, nursery)
+    swarm = Swarm(tmp_path, server)
     first, *others = swarm.members
-    swarm.start(first, fated=False)
+    swarm.start(first, with_fault=False)
     swarm.wait_until(first.folder.ticket_path.exists)
     for member in others:
-        swarm.start(member, fated=True)
-    swarm.torment(others, FIRST_KILLS)
-    nursery.signal(first.name, signal.SIGKILL)
-    swarm.torment(swarm.members, num_kills)
-    took_s = swarm_end(swarm)
+        swarm.start(member, with_fault=True)
+    swarm.kill_repeatedly(others, FIRST_KILLS)
+    server.signal(first.name, signal.SIGKILL)
+    swarm.kill_repeatedly(swarm.members, num_kills)
+    took_s = restart_and_converge(swarm)
     replica = audit(swarm.members)
     assert not replica.records.equivocations
     with capsys.disabled():
         print(  # noqa: T201
-            f"\n{swarm.num_started} lives of {NUM_VOLUNTEERS} volunteers: {dict(swarm.ends)}; "
+            f"\n{swarm.num_started} starts of {NUM_VOLUNTEERS} volunteers: {dict(swarm.ends)}; "
             f"{sum(len(m.acknowledged()) for m in swarm.members)} acknowledged, {len(replica.records.visible)} held, "
             f"equal {took_s:.1f} s after the last start; {time.monotonic() - start_s:.0f} s in all"
         )
@@ -210,29 +209,29 @@ def test_however_often_they_are_killed_nothing_is_lost_or_counted_twice(
     assert len(replica.records.visible) > num_kills
 
 
-def swarm_end(swarm: Swarm) -> float:
-    """Everybody dies once more and starts without faults; seconds until all are equal. Then all leave in order."""
-    nursery = swarm.nursery
+def restart_and_converge(swarm: Swarm) -> float:
+    """Restart all volunteers without faults, wait for convergence, and stop them. Return the waiting time."""
+    server = swarm.server
     for member in swarm.members:
-        nursery.signal(member.name, signal.SIGKILL)
-    until(nursery.is_empty, swarm.told)
+        server.signal(member.name, signal.SIGKILL)
+    wait_until(server.is_empty, swarm.describe)
     for member in swarm.members:
         member.hold()
-        swarm.start(member, fated=False)
+        swarm.start(member, with_fault=False)
     took_s = swarm.wait_until(lambda: all_same([m.statistics() for m in swarm.members]))
     for member in swarm.members:
-        nursery.signal(member.name, signal.SIGINT)
-    until(nursery.is_empty, swarm.told)
-    assert set(nursery.ended.values()) == {0}, nursery.ended
+        server.signal(member.name, signal.SIGINT)
+    wait_until(server.is_empty, swarm.describe)
+    assert set(server.ended.values()) == {0}, server.ended
     return took_s
 
 
-def all_same(seen: list[NodeStatistics | None]) -> bool:
-    """All are there and hold the same. Numbers may have been skipped, so they do not say how many there are."""
-    return None not in seen and len({(s.set_digest, s.digest) for s in seen if s}) == 1
+def all_same(statuses: list[NodeStatistics | None]) -> bool:
+    """Return whether all digests match. Counts are not checked, because sequence numbers may have gaps."""
+    return None not in statuses and len({(s.set_digest, s.digest) for s in statuses if s}) == 1
 
 
-def test_the_clock_of_a_preloaded_process_jumps(faults: Path) -> None:
+def test_fault_library_moves_only_the_wall_clock(faults: Path) -> None:
     code = (
         "import ctypes, time; wall, steady = time.time(), time.monotonic();"
         "ctypes.CDLL(None).faults_jump(ctypes.c_long(-86400));"
@@ -244,11 +243,11 @@ def test_the_clock_of_a_preloaded_process_jumps(faults: Path) -> None:
     assert done.stdout.split() == ["-86400", "0"]
 
 
-def test_a_read_only_disk_ends_a_join_with_a_sentence(tmp_path: Path) -> None:
+def test_join_on_a_read_only_disk_prints_a_one_line_error(tmp_path: Path) -> None:
     with small_disk(tmp_path, "8m"):
-        folder = RunFolder(found_cheap_run(tmp_path / "node").path)
+        folder = RunFolder(create_fake_run(tmp_path / "node").path)
         make_read_only(tmp_path)
         command = [sys.executable, "-m", "spikemesh", "join", str(folder.path), "--bind", "127.0.0.1:0"]
         done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S)
         assert done.returncode == 7
-        assert "Make the folder writable" in done.stderr and len(done.stderr.strip().splitlines()) == 1
+        assert "Fix the permissions" in done.stderr and len(done.stderr.strip().splitlines()) == 1

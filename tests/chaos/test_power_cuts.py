@@ -1,4 +1,4 @@
-"""The power of three volunteers fails again and again while they train, start and leave: `power.py`."""
+"""Repeated power failures lose no record and reuse no sequence number. `power.py` runs the simulation."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from tests.hang import HANG_S
 from tests.machine import faults_library
-from tests.store.conftest import folder  # noqa: F401  in memory: what is synced is known from the calls
+from tests.store.conftest import folder  # noqa: F401  A RAM disk is enough, because the trace shows what was synced.
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -19,7 +19,7 @@ ROOT = Path(__file__).parent.parent.parent
 @pytest.mark.parametrize(
     ("seed", "num_cuts"), [(0, 8), *(pytest.param(seed, 20, marks=pytest.mark.long) for seed in range(1, 11))]
 )
-def test_whatever_a_power_cut_leaves_nothing_is_lost_or_signed_twice(
+def test_power_cuts_lose_no_record_and_reuse_no_sequence_number(
     tmp_path: Path,
     folder: Path,  # noqa: F811
     seed: int,

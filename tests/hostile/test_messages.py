@@ -1,4 +1,4 @@
-"""Every kind of message has its bounds written down, so that none is added without any."""
+"""Every message type has a row in docs/design/limits.md, so that none is added without size limits."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from spikemesh.crdt import SyncMessage
 LIMITS = Path(__file__).parents[2] / "docs" / "design" / "limits.md"
 
 
-def test_each_message_has_a_row_in_the_table_of_limits() -> None:
+def test_every_message_type_has_documented_limits() -> None:
     kinds = {"sync" if kind is SyncMessage else kind.__struct_config__.tag for kind in get_args(Message)}
     table = LIMITS.read_text().partition("| message | at most |")[2]
     rows = {

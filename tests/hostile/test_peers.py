@@ -1,4 +1,4 @@
-"""Whom a node knows, and where: liars can neither part those who know each other nor keep anybody out."""
+"""Attackers cannot use the peer table to separate honest nodes or to lock any node out."""
 
 from __future__ import annotations
 
@@ -8,68 +8,68 @@ from pathlib import Path
 import pytest
 
 from spikemesh.node import peers
-from spikemesh.sim.fixtures import contribution, identity
+from spikemesh.sim.fixtures import make_contribution, make_identity
 from spikemesh.transport import PeerAddress
-from tests.hostile.moves import LIAR, misdirect, still_equal, surround
-from tests.node.test_peers import table
-from tests.node.world import World, in_world, publish
+from tests.hostile.attacks import ATTACKER, assert_still_syncing, connect_sybils, forge_addresses
+from tests.node.cluster import Cluster, publish, run_in_cluster
+from tests.node.test_peers import make_table
 
 ID = (1).to_bytes(32, "big")
-THERE, ELSEWHERE, NOWHERE = (PeerAddress(id=ID, addresses=(f"127.0.0.1:{port}",)) for port in (1, 2, 3))
+ORIGINAL, MOVED, FORGED = (PeerAddress(id=ID, addresses=(f"127.0.0.1:{port}",)) for port in (1, 2, 3))
 
 
 @pytest.mark.parametrize("cut", [False, True])
-def test_lies_about_others_part_nobody(tmp_path: Path, cut: bool) -> None:
-    """Two hear them from one whom they greet again and again, also while they cannot reach each other."""
+def test_forged_addresses_do_not_separate_honest_nodes(tmp_path: Path, cut: bool) -> None:
+    """Two nodes keep receiving forged addresses for each other, with or without a partition between them."""
 
     def link(sender: bytes, receiver: bytes, rng: random.Random) -> float | None:
-        return None if cut and {sender, receiver} == {identity(1).id, identity(2).id} else 0.01
+        return None if cut and {sender, receiver} == {make_identity(1).id, make_identity(2).id} else 0.01
 
-    async def story(world: World) -> None:
+    async def scenario(cluster: Cluster) -> None:
         nonlocal cut
         is_cut, cut = cut, False
-        first = await world.start(1)
-        second = await world.start(2, first)
-        await world.start(LIAR, first, second, prepare=misdirect)
+        first = await cluster.start(1)
+        second = await cluster.start(2, first)
+        await cluster.start(ATTACKER, first, second, prepare=forge_addresses)
         cut = is_cut
-        await world.clock.sleep(300)
+        await cluster.clock.sleep(300)
         cut = False
-        await world.stop(LIAR)
-        await still_equal(world, first, second)
+        await cluster.stop(ATTACKER)
+        await assert_still_syncing(cluster, first, second)
 
-    in_world(tmp_path, story, link=link)
-
-
-def test_who_fell_silent_is_looked_for_where_it_was_and_where_others_say() -> None:
-    known, _ = table(1, 0)
-    known.learn(THERE)
-    known.succeeded(ID)
-    known.learn(NOWHERE, hearsay=True)
-    assert known.addresses() == (THERE,)
-    known.failed(ID)
-    for heard in (NOWHERE, ELSEWHERE):
-        known.learn(heard, hearsay=True)
-        assert known.addresses() == (PeerAddress(id=ID, addresses=THERE.addresses + heard.addresses),)
-    known.learn(ELSEWHERE)
-    assert known.addresses() == (ELSEWHERE,)
+    run_in_cluster(tmp_path, scenario, link=link)
 
 
-def test_free_keys_around_a_node_keep_nobody_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither one who comes back, nor a newcomer."""
+def test_lost_peer_is_dialed_at_its_confirmed_and_reported_addresses() -> None:
+    known, _ = make_table(1, 0)
+    known.add(ORIGINAL)
+    known.record_success(ID)
+    known.add(FORGED, secondhand=True)
+    assert known.addresses() == (ORIGINAL,)
+    known.record_failure(ID)
+    for reported in (FORGED, MOVED):
+        known.add(reported, secondhand=True)
+        assert known.addresses() == (PeerAddress(id=ID, addresses=ORIGINAL.addresses + reported.addresses),)
+    known.add(MOVED)
+    assert known.addresses() == (MOVED,)
+
+
+def test_sybils_filling_the_peer_table_do_not_lock_nodes_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both a returning node and a new node must be able to connect."""
     monkeypatch.setattr(peers, "MAX_PEERS", 16)
 
-    async def story(world: World) -> None:
-        first = await world.start(1)
-        second = await world.start(2, first)
-        await publish(second, *contribution(2, 1))
-        await world.until_equal(first, second)
-        await world.stop(2)
-        await world.clock.sleep(30)
-        await surround(world, first, 20)
-        assert first.peers.num_alive() >= 15
+    async def scenario(cluster: Cluster) -> None:
+        first = await cluster.start(1)
+        second = await cluster.start(2, first)
+        await publish(second, *make_contribution(2, 1))
+        await cluster.wait_until_equal(first, second)
+        await cluster.stop(2)
+        await cluster.clock.sleep(30)
+        await connect_sybils(cluster, first, 20)
+        assert first.peers.num_reachable() >= 15
         for number in (2, 3):
-            node = await world.start(number, first)
-            await publish(node, *contribution(number, 2))
-            await world.until_equal(first, node)
+            node = await cluster.start(number, first)
+            await publish(node, *make_contribution(number, 2))
+            await cluster.wait_until_equal(first, node)
 
-    in_world(tmp_path, story)
+    run_in_cluster(tmp_path, scenario)

@@ -1,7 +1,6 @@
-"""Liars among real processes: `spikemesh join` as its users start it, with its disk, its sockets and its words.
+"""Attacks on real `spikemesh join` processes, with real disks, sockets and log output.
 
-Whatever is done to them, every volunteer stays, all come to one sum, and that is what their deltas add up to, each
-once. What their users read on the way is short.
+Every volunteer must stay alive, converge to the exact sum of the deltas, and keep its log short.
 """
 
 from __future__ import annotations
@@ -24,236 +23,265 @@ from blake3 import blake3
 from spikemesh.codec import decode_ticket
 from spikemesh.crdt import Replica
 from spikemesh.crdt.records import MAX_SEQ
-from spikemesh.demo.processes import Processes
-from spikemesh.node import address_of, fetch_blob
+from spikemesh.demo.processes import LocalSwarm
+from spikemesh.node import fetch_blob, to_peer_address
 from spikemesh.node.events import PERIOD_S
-from spikemesh.sim.fixtures import identity, make_delta
+from spikemesh.sim.fixtures import make_delta, make_identity
 from spikemesh.store import Store
 from spikemesh.transport import Limits, PeerAddress
 from tests.hang import HANG_S
-from tests.hostile.liars import Key, beside, claim, taking_part, tell
-from tests.hostile.moves import LIAR, naming, plant
+from tests.hostile.attackers import Sybil, claim_records, in_background, push_with_retry, run_attacker_node
+from tests.hostile.attacks import ATTACKER, forge_contribution, forge_replica
 from tests.volunteers.audit import audit
-from tests.volunteers.crew import Crewman, more_rounds, start_all, until, until_equal
-from tests.volunteers.join import found_cheap_run
+from tests.volunteers.join import create_fake_run
+from tests.volunteers.processes import ControlledVolunteer, start_all, train_more_rounds, wait_for, wait_until_equal
 
 MAX_LINES_A_MINUTE = 50
-"""That a volunteer reads, its own start and end among them, whatever is sent by the thousand."""
+"""Maximum log lines per minute under attack, including those for startup and shutdown."""
 
 NUM_ROUNDS = 1000
 NUM_HONEST = 3
-"""Contributions of the one who lies later."""
+"""Number of valid contributions that the attacker makes before it attacks."""
 
 NUM_CONNECTIONS = Limits().max_connections
-NUM_LONG, NUM_SILENT = 5, 40
-"""Free keys that announce long requests, and deltas."""
+NUM_STALLING, NUM_WITHHOLDING = 5, 40
+"""Numbers of Sybil identities that stall large requests and that withhold deltas."""
 
 pytestmark = pytest.mark.long
 
 
 @dataclass(frozen=True)
-class Scene:
-    """Honest volunteers whose work counts. What waits for them leaves the liars their event loop."""
+class HonestSwarm:
+    """A group of honest volunteer processes. Waits run in threads, so the attackers' event loop keeps running."""
 
-    place: Path
-    crew: list[Crewman]
+    root: Path
+    members: list[ControlledVolunteer]
 
     @property
     def ticket(self) -> str:
-        return self.crew[0].folder.ticket_path.read_text().strip()
+        return self.members[0].folder.ticket_path.read_text().strip()
 
     @property
     def run_id(self) -> bytes:
-        return self.crew[0].folder.run_id()
+        return self.members[0].folder.read_run_id()
 
     @property
     def addresses(self) -> list[PeerAddress]:
-        tickets = [member.folder.ticket_path.read_text().strip() for member in self.crew]
-        return [address_of(decode_ticket(ticket).peer) for ticket in tickets]
+        tickets = [member.folder.ticket_path.read_text().strip() for member in self.members]
+        return [to_peer_address(decode_ticket(ticket).peer) for ticket in tickets]
 
-    async def until(self, condition: Callable[[Crewman], bool]) -> None:
-        await asyncio.to_thread(until, lambda: all(map(condition, self.crew)), self.crew)
+    async def wait_for_all(self, condition: Callable[[ControlledVolunteer], bool]) -> None:
+        await asyncio.to_thread(wait_for, lambda: all(map(condition, self.members)), self.members)
 
-    async def train_on(self, *, num_others: int = 0) -> None:
-        """Everybody publishes, then all are equal, with `num_others` contributions of nobody among them."""
-        await asyncio.to_thread(more_rounds, self.crew)
-        await asyncio.to_thread(until_equal, self.crew, num_others=num_others)
+    async def train_and_converge(self, *, num_others: int = 0) -> None:
+        """Let all volunteers publish, then wait until they converge with `num_others` outside contributions."""
+        await asyncio.to_thread(train_more_rounds, self.members)
+        await asyncio.to_thread(wait_until_equal, self.members, num_others=num_others)
 
-    async def start_again(self) -> None:
-        for member in self.crew:
-            member.ask_to_stop()
-        for member in self.crew:
+    async def restart_all(self) -> None:
+        for member in self.members:
+            member.request_stop()
+        for member in self.members:
             await asyncio.to_thread(member.wait_until_stopped)
             member.start(str(member.folder.path))
-        for member in self.crew:
+        for member in self.members:
             await asyncio.to_thread(member.wait_for_ticket)
 
-    async def let_in(self) -> None:
-        """A newcomer, by the first one's ticket."""
-        newcomer = volunteer(self.place, len(self.crew) + 1)
-        self.crew.append(newcomer)
-        newcomer.start(self.ticket)
-        await asyncio.to_thread(newcomer.wait_for_ticket)
+    async def add_volunteer(self) -> None:
+        """Start a new volunteer with the first volunteer's ticket."""
+        joiner = make_volunteer(self.root, len(self.members) + 1)
+        self.members.append(joiner)
+        joiner.start(self.ticket)
+        await asyncio.to_thread(joiner.wait_for_ticket)
 
 
-def volunteer(place: Path, number: int, *options: str, step_s: float | None = 0.1) -> Crewman:
-    return Crewman(
-        place / f"volunteer-{number}", ["--seed", str(number), "--bind", "127.0.0.1:0", *options], step_s=step_s
+def make_volunteer(root: Path, number: int, *options: str, step_s: float | None = 0.1) -> ControlledVolunteer:
+    return ControlledVolunteer(
+        root / f"volunteer-{number}", ["--seed", str(number), "--bind", "127.0.0.1:0", *options], step_s=step_s
     )
 
 
-def among(crew: list[Crewman], story: Callable[[Scene], Coroutine[None, None, None]]) -> Replica:
-    """What all hold after the story, and after their orderly end."""
-    place = crew[0].folder.path.parent
-    begun = time.monotonic()
-    with Processes(crew):  # type: ignore[arg-type]
-        start_all(crew)
-        more_rounds(crew)
-        until_equal(crew)
-        asyncio.run(story(Scene(place, crew)))
-    max_lines = MAX_LINES_A_MINUTE * math.ceil((time.monotonic() - begun) / PERIOD_S)
-    for member in crew:
+def run_attack(
+    members: list[ControlledVolunteer], scenario: Callable[[HonestSwarm], Coroutine[None, None, None]]
+) -> Replica:
+    """Run `scenario` against these volunteers, stop them cleanly, and return their audited replica."""
+    root = members[0].folder.path.parent
+    start_s = time.monotonic()
+    with LocalSwarm(members):  # type: ignore[arg-type]
+        start_all(members)
+        train_more_rounds(members)
+        wait_until_equal(members)
+        asyncio.run(scenario(HonestSwarm(root, members)))
+    max_lines = MAX_LINES_A_MINUTE * math.ceil((time.monotonic() - start_s) / PERIOD_S)
+    for member in members:
         lines = member.log_path.read_text().splitlines()
-        assert lines[-1].startswith("left with ") and len(lines) <= max_lines, lines
-    return audit(crew)
+        assert lines[-1].startswith("stopped with ") and len(lines) <= max_lines, lines
+    return audit(members)
 
 
-def among_three(place: Path, story: Callable[[Scene], Coroutine[None, None, None]]) -> Replica:
-    found_cheap_run(place / "volunteer-1")
-    return among([volunteer(place, number) for number in (1, 2, 3)], story)
+def attack_three_volunteers(root: Path, scenario: Callable[[HonestSwarm], Coroutine[None, None, None]]) -> Replica:
+    create_fake_run(root / "volunteer-1")
+    return run_attack([make_volunteer(root, number) for number in (1, 2, 3)], scenario)
 
 
-def is_asked_to_believe(member: Crewman) -> bool:
-    """It was offered a sum, and has said why it does not take it."""
+def has_rejected_snapshot(member: ControlledVolunteer) -> bool:
+    """Return whether the volunteer has logged that it rejected an untrusted snapshot."""
     events = map(json.loads, (member.folder.path / "events.jsonl").read_text().splitlines())
-    return any(event["event"] == "trouble" and "vouch for it" in event["why"] for event in events)
+    return any(event["event"] == "important_failure" and "attest to it" in event["reason"] for event in events)
 
 
-def num_refused(member: Crewman) -> int:
-    return 0 if (seen := member.statistics()) is None else seen.num_refused
+def count_rejected(member: ControlledVolunteer) -> int:
+    return 0 if (statistics := member.statistics()) is None else statistics.num_rejected
 
 
-def num_peers(member: Crewman) -> int:
-    return 0 if (seen := member.statistics()) is None else seen.num_peers
+def count_peers(member: ControlledVolunteer) -> int:
+    return 0 if (statistics := member.statistics()) is None else statistics.num_peers
 
 
-def test_a_planted_sum_moves_nobody(tmp_path: Path) -> None:
-    """A delta that is withheld, a sum that is said to hold it, and a second key that vouches for that."""
+def test_forged_accumulator_is_rejected(tmp_path: Path) -> None:
+    """Two attackers attest to a forged accumulator that supposedly includes a withheld delta."""
 
-    async def story(scene: Scene) -> None:
-        async with taking_part(tmp_path, scene.ticket) as liar, taking_part(tmp_path, scene.ticket, LIAR + 1) as ally:
-            planted = plant(liar.ledger.replica, naming(b"nobody has this", 1, run_id=scene.run_id))
-            for node in (liar, ally):
-                await node.admission.adopt(planted)
-            await scene.until(is_asked_to_believe)
-            await scene.train_on()
+    async def scenario(swarm: HonestSwarm) -> None:
+        async with (
+            run_attacker_node(tmp_path, swarm.ticket) as attacker,
+            run_attacker_node(tmp_path, swarm.ticket, ATTACKER + 1) as ally,
+        ):
+            forged_replica = forge_replica(
+                attacker.ledger.replica, forge_contribution(b"nobody has this", 1, run_id=swarm.run_id)
+            )
+            for node in (attacker, ally):
+                await node.admission.adopt(forged_replica)
+            await swarm.wait_for_all(has_rejected_snapshot)
+            await swarm.train_and_converge()
 
-    among_three(tmp_path, story)
+    attack_three_volunteers(tmp_path, scenario)
 
 
-def test_no_record_ends_anybody_whatever_blob_and_length_it_names(tmp_path: Path) -> None:
-    """The run's start, which everybody has, and somebody's delta under other lengths; and again after a restart."""
+def test_records_with_wrong_blobs_crash_no_volunteer(tmp_path: Path) -> None:
+    """The records claim the initial weights as a delta, or a real delta with a wrong length."""
 
-    async def story(scene: Scene) -> None:
-        async with taking_part(tmp_path, scene.ticket) as liar:
-            start = liar.ledger.store.blobs.get(liar.ledger.genesis.init_hash)
-            last = max(liar.ledger.replica.records.visible.values(), key=lambda contribution: contribution.seq)
-            delta = await fetch_blob(liar.transport, scene.addresses, last.delta_hash, last.delta_bytes)
+    async def scenario(swarm: HonestSwarm) -> None:
+        async with run_attacker_node(tmp_path, swarm.ticket) as attacker:
+            start = attacker.ledger.store.blobs.get(attacker.ledger.genesis.init_hash)
+            last = max(attacker.ledger.replica.records.visible.values(), key=lambda contribution: contribution.seq)
+            delta = await fetch_blob(attacker.transport, swarm.addresses, last.delta_hash, last.delta_bytes)
             sizes = [(start, len(start)), (start, len(delta)), (delta, len(start)), (delta, len(delta) + 1)]
-            false = [naming(blob, seq, size, run_id=scene.run_id) for seq, (blob, size) in enumerate(sizes, 1)]
-            await claim(liar, *false)
-            await scene.until(lambda member: num_refused(member) >= len(false))
-            await scene.start_again()
-            await scene.until(lambda member: num_refused(member) >= len(false))
-        await scene.let_in()
-        await scene.train_on()
+            forged = [
+                forge_contribution(blob, seq, size, run_id=swarm.run_id) for seq, (blob, size) in enumerate(sizes, 1)
+            ]
+            await claim_records(attacker, *forged)
+            await swarm.wait_for_all(lambda member: count_rejected(member) >= len(forged))
+            await swarm.restart_all()
+            await swarm.wait_for_all(lambda member: count_rejected(member) >= len(forged))
+        await swarm.add_volunteer()
+        await swarm.train_and_converge()
 
-    among_three(tmp_path, story)
+    attack_three_volunteers(tmp_path, scenario)
 
 
-def test_high_numbers_end_no_training(tmp_path: Path) -> None:
-    """The last round's, and the last there is. Everything is as users have it: `init`, text, a model that learns."""
+def test_high_sequence_numbers_do_not_end_training(tmp_path: Path) -> None:
+    """The attacker claims the last round and the highest sequence number, in a run with a real model."""
     options = ("--data", argparse.__file__)
     command = [sys.executable, "-m", "spikemesh", "init", str(tmp_path / "volunteer-1"), "--preset", "tiny", *options]
     subprocess.run([*command, "--rounds", str(NUM_ROUNDS)], check=True, capture_output=True, timeout=HANG_S)
 
-    async def story(scene: Scene) -> None:
-        async with taking_part(tmp_path, scene.ticket) as liar:
-            last = max(liar.ledger.replica.records.visible.values(), key=lambda contribution: contribution.seq)
-            delta = await fetch_blob(liar.transport, scene.addresses, last.delta_hash, last.delta_bytes)
+    async def scenario(swarm: HonestSwarm) -> None:
+        async with run_attacker_node(tmp_path, swarm.ticket) as attacker:
+            last = max(attacker.ledger.replica.records.visible.values(), key=lambda contribution: contribution.seq)
+            delta = await fetch_blob(attacker.transport, swarm.addresses, last.delta_hash, last.delta_bytes)
             for seq in (NUM_ROUNDS, MAX_SEQ):
-                await liar.publish(naming(delta, seq, run_id=scene.run_id), {last.delta_hash: delta})
-            await scene.train_on(num_others=2)
+                await attacker.publish(forge_contribution(delta, seq, run_id=swarm.run_id), {last.delta_hash: delta})
+            await swarm.train_and_converge(num_others=2)
 
-    among([volunteer(tmp_path, number, *options, "--threads", "1", step_s=None) for number in (1, 2)], story)
+    run_attack(
+        [make_volunteer(tmp_path, number, *options, "--threads", "1", step_s=None) for number in (1, 2)], scenario
+    )
 
 
-def test_free_keys_that_deliver_nothing_keep_nobody_out(tmp_path: Path) -> None:
-    """A newcomer is let in where all connections are taken, and long requests begin that never end. Then deltas are
-    announced that never come: honest work arrives before most of them are even asked for."""
+def test_sybils_cannot_lock_out_or_starve_volunteers(tmp_path: Path) -> None:
+    """A new node can join while Sybils hold all connections and stall large requests.
 
-    async def story(scene: Scene) -> None:
-        first = scene.addresses[0]
-        numbers = range(LIAR, LIAR + NUM_LONG + NUM_CONNECTIONS + NUM_SILENT)
-        keys = [Key(number, scene.run_id) for number in numbers]
-        long, holding, silent = keys[:NUM_LONG], keys[NUM_LONG:-NUM_SILENT], keys[-NUM_SILENT:]
+    Then other Sybils announce deltas and withhold them. Honest updates must arrive before most of those are requested.
+    """
 
-        def num_asked(member: Crewman) -> int:
-            me = member.statistics()
-            return len({blob for key in silent for peer, blob in key.asked if me is not None and peer.hex() == me.id})
+    async def scenario(swarm: HonestSwarm) -> None:
+        first = swarm.addresses[0]
+        numbers = range(ATTACKER, ATTACKER + NUM_STALLING + NUM_CONNECTIONS + NUM_WITHHOLDING)
+        keys = [Sybil(number, swarm.run_id) for number in numbers]
+        stalling, holding, withholding = (
+            keys[:NUM_STALLING],
+            keys[NUM_STALLING:-NUM_WITHHOLDING],
+            keys[-NUM_WITHHOLDING:],
+        )
 
-        async with beside(
-            *(key.run(key.announce_bodies(first)) for key in long), *(key.run(key.hold(first)) for key in holding)
+        def count_requested(member: ControlledVolunteer) -> int:
+            status = member.statistics()
+            return len(
+                {
+                    blob
+                    for key in withholding
+                    for peer, blob in key.requested
+                    if status is not None and peer.hex() == status.id
+                }
+            )
+
+        async with in_background(
+            *(key.run(key.stall_requests(first)) for key in stalling),
+            *(key.run(key.hold_connection(first)) for key in holding),
         ):
-            await asyncio.to_thread(until, lambda: num_peers(scene.crew[0]) >= NUM_CONNECTIONS, scene.crew)
-            await scene.let_in()
-            await scene.train_on()
-            async with beside(*(key.run(*map(key.announce_a_delta, scene.addresses)) for key in silent)):
-                await scene.until(lambda member: num_asked(member) > 0)
-                await scene.train_on()
-                assert max(map(num_asked, scene.crew)) < NUM_SILENT
+            await asyncio.to_thread(wait_for, lambda: count_peers(swarm.members[0]) >= NUM_CONNECTIONS, swarm.members)
+            await swarm.add_volunteer()
+            await swarm.train_and_converge()
+            async with in_background(*(key.run(*map(key.withhold_delta, swarm.addresses)) for key in withholding)):
+                await swarm.wait_for_all(lambda member: count_requested(member) > 0)
+                await swarm.train_and_converge()
+                assert max(map(count_requested, swarm.members)) < NUM_WITHHOLDING
 
-    among_three(tmp_path, story)
+    attack_three_volunteers(tmp_path, scenario)
 
 
 def test_thousands_of_records_fill_neither_disk_nor_log(tmp_path: Path) -> None:
-    """Signed under one number, in the order that displaces most; and bytes that are no records."""
+    """The attacker sends 2,000 equivocations in the worst order, and 10,000 invalid records."""
 
-    async def story(scene: Scene) -> None:
-        signed = [naming(b"%d" % number, 1, run_id=scene.run_id) for number in range(2000)]
+    async def scenario(swarm: HonestSwarm) -> None:
+        signed = [forge_contribution(b"%d" % number, 1, run_id=swarm.run_id) for number in range(2000)]
         proofs = [record.wire for record in sorted(signed, key=lambda record: record.id, reverse=True)]
         junk = [random.Random(number).randbytes(100) for number in range(10_000)]
-        async with taking_part(tmp_path, scene.ticket) as liar:
-            for address in scene.addresses:
+        async with run_attacker_node(tmp_path, swarm.ticket) as attacker:
+            for address in swarm.addresses:
                 for wires in (proofs, junk[::2], junk[1::2]):
-                    await tell(liar.transport, address, wires)
-            await scene.until(lambda member: num_refused(member) >= len(junk))
-            await scene.train_on()
+                    await push_with_retry(attacker.transport, address, wires)
+            await swarm.wait_for_all(lambda member: count_rejected(member) >= len(junk))
+            await swarm.train_and_converge()
 
-    assert len(among_three(tmp_path, story).records.equivocations) == 1
+    assert len(attack_three_volunteers(tmp_path, scenario).records.equivocations) == 1
     for path in tmp_path.glob("volunteer-*/"):
         with Store.open(path, create=False) as store:
-            assert sum(row.author == identity(LIAR).id for row in store.records()) == 2
+            assert sum(row.author == make_identity(ATTACKER).id for row in store.records()) == 2
 
 
-def test_who_lies_after_honest_work_loses_the_lies_alone(tmp_path: Path) -> None:
-    """Two contributions under one number, each told to others, and then a planted sum."""
+def test_attacker_keeps_only_its_valid_contributions(tmp_path: Path) -> None:
+    """After valid contributions, the attacker equivocates between peers and then forges an accumulator."""
 
-    async def story(scene: Scene) -> None:
-        async with taking_part(tmp_path, scene.ticket) as liar:
+    async def scenario(swarm: HonestSwarm) -> None:
+        async with run_attacker_node(tmp_path, swarm.ticket) as attacker:
             for seq in range(1, 1 + NUM_HONEST):
                 delta = make_delta(seq)
-                await liar.publish(naming(delta, seq, run_id=scene.run_id), {blake3(delta).digest(): delta})
-            await scene.train_on(num_others=NUM_HONEST)
-            for address, seed in zip(scene.addresses, (11, 12, 11), strict=True):
+                await attacker.publish(
+                    forge_contribution(delta, seq, run_id=swarm.run_id), {blake3(delta).digest(): delta}
+                )
+            await swarm.train_and_converge(num_others=NUM_HONEST)
+            for address, seed in zip(swarm.addresses, (11, 12, 11), strict=True):
                 delta = make_delta(seed)
-                liar.ledger.store.blobs.put(delta)
-                await tell(liar.transport, address, [naming(delta, NUM_HONEST + 1, run_id=scene.run_id).wire])
-            withheld = naming(b"nobody has this", NUM_HONEST + 2, run_id=scene.run_id)
-            await liar.admission.adopt(plant(liar.ledger.replica, withheld))
-            await scene.until(is_asked_to_believe)
-            await scene.train_on(num_others=NUM_HONEST)
+                attacker.ledger.store.blobs.put(delta)
+                await push_with_retry(
+                    attacker.transport, address, [forge_contribution(delta, NUM_HONEST + 1, run_id=swarm.run_id).wire]
+                )
+            withheld = forge_contribution(b"nobody has this", NUM_HONEST + 2, run_id=swarm.run_id)
+            await attacker.admission.adopt(forge_replica(attacker.ledger.replica, withheld))
+            await swarm.wait_for_all(has_rejected_snapshot)
+            await swarm.train_and_converge(num_others=NUM_HONEST)
 
-    records = among_three(tmp_path, story).records
-    assert records.num_visible[identity(LIAR).id] == NUM_HONEST
+    records = attack_three_volunteers(tmp_path, scenario).records
+    assert records.num_visible[make_identity(ATTACKER).id] == NUM_HONEST
     assert len(records.equivocations) == 1

@@ -1,4 +1,4 @@
-"""Who takes up room without delivering anything: those whose work counts are not kept waiting by it."""
+"""Sybil identities that occupy slots without delivering anything do not delay contributors."""
 
 from __future__ import annotations
 
@@ -9,94 +9,98 @@ from pathlib import Path
 import pytest
 
 from spikemesh.node import GossipConfig, Node
-from spikemesh.sim.fixtures import RUN_ID, contribution, identity
-from spikemesh.transport import Slots
-from tests.hostile.liars import Key, beside
-from tests.hostile.moves import LIAR, delivering_after, naming, send
-from tests.node.world import World, in_world, publish
+from spikemesh.sim.fixtures import RUN_ID, make_contribution, make_identity
+from spikemesh.transport import FairSlots
+from tests.hostile.attackers import Sybil, in_background
+from tests.hostile.attacks import ATTACKER, delay_replies, forge_contribution, push_records
+from tests.node.cluster import Cluster, publish, run_in_cluster
 from tests.transport.memory import MemoryTransport
 
-NUM_KEYS = 40
+NUM_SYBILS = 40
 
 
-def delivery_s(folder: Path, prepare: Callable[[Node], None], num_announced: int) -> float:
-    """Virtual seconds until two who work have each other's ten contributions, among many peers."""
+def measure_delivery_s(folder: Path, prepare: Callable[[Node], None], num_announced: int) -> float:
+    """Return the virtual time for two contributors to exchange ten contributions each, among many Sybils."""
     spent_s = 0.0
 
-    async def story(world: World) -> None:
+    async def scenario(cluster: Cluster) -> None:
         nonlocal spent_s
-        first = await world.start(1)
-        second = await world.start(2, first)
+        first = await cluster.start(1)
+        second = await cluster.start(2, first)
         for number, node in enumerate((first, second), 1):
-            await publish(node, *contribution(number, 1))
-        await world.until_equal(first, second)
-        others = [await world.start(LIAR + n, first, second, prepare=prepare) for n in range(NUM_KEYS)]
+            await publish(node, *make_contribution(number, 1))
+        await cluster.wait_until_equal(first, second)
+        others = [await cluster.start(ATTACKER + n, first, second, prepare=prepare) for n in range(NUM_SYBILS)]
         announced = [
-            asyncio.ensure_future(send(other, node, naming(b"never sent %d" % n, 1, author=LIAR + n)))
+            asyncio.ensure_future(
+                push_records(other, node, forge_contribution(b"never sent %d" % n, 1, author=ATTACKER + n))
+            )
             for n, other in enumerate(others[:num_announced])
             for node in (first, second)
         ]
-        await world.clock.sleep(1)
-        start_s = world.clock.monotonic_s()
+        await cluster.clock.sleep(1)
+        start_s = cluster.clock.monotonic_s()
         for seq in range(2, 12):
             for number, node in enumerate((first, second), 1):
-                await publish(node, *contribution(number, seq))
-            await world.until_equal(first, second)
-        spent_s = world.clock.monotonic_s() - start_s
+                await publish(node, *make_contribution(number, seq))
+            await cluster.wait_until_equal(first, second)
+        spent_s = cluster.clock.monotonic_s() - start_s
         for task in announced:
             task.cancel()
 
-    in_world(folder, story)
+    run_in_cluster(folder, scenario)
     return spent_s
 
 
-def test_deltas_that_never_come_hold_up_nobody_whose_work_counts(tmp_path: Path) -> None:
-    """Each of many free keys tells everybody of a contribution, and is silent when asked for its delta."""
-    calm_s = delivery_s(tmp_path / "calm", lambda node: None, 0)
-    assert delivery_s(tmp_path / "attacked", delivering_after(3600), NUM_KEYS) <= 3 * calm_s
+def test_withheld_deltas_do_not_delay_contributors(tmp_path: Path) -> None:
+    """Each Sybil announces a contribution to both nodes and ignores requests for its delta."""
+    baseline_s = measure_delivery_s(tmp_path / "calm", lambda node: None, 0)
+    assert measure_delivery_s(tmp_path / "attacked", delay_replies(3600), NUM_SYBILS) <= 3 * baseline_s
 
 
-def test_free_keys_that_agree_with_everybody_keep_no_news_from_those_who_work(tmp_path: Path) -> None:
-    """They answer, hold nothing and pass nothing on. Four who work know forty of them."""
+def test_sybils_do_not_absorb_pushes_between_contributors(tmp_path: Path) -> None:
+    """Four contributors are connected to forty Sybils that respond but forward nothing."""
 
-    async def story(world: World) -> None:
-        first = await world.start(1)
-        honest = [first, *[await world.start(number, first) for number in (2, 3, 4)]]
+    async def scenario(cluster: Cluster) -> None:
+        first = await cluster.start(1)
+        honest = [first, *[await cluster.start(number, first) for number in (2, 3, 4)]]
         for number, node in enumerate(honest, 1):
-            await publish(node, *contribution(number, 1))
-        await world.until_equal(*honest)
+            await publish(node, *make_contribution(number, 1))
+        await cluster.wait_until_equal(*honest)
         spent_s = 0.0
-        numbers = range(LIAR, LIAR + NUM_KEYS)
-        keys = [Key(n, RUN_ID, MemoryTransport(world.network, id=identity(n).id)) for n in numbers]
-        async with beside(*(key.run(*(key.hold(node.transport.address) for node in honest)) for key in keys)):
-            await world.clock.sleep(1)
+        numbers = range(ATTACKER, ATTACKER + NUM_SYBILS)
+        keys = [Sybil(n, RUN_ID, MemoryTransport(cluster.network, id=make_identity(n).id)) for n in numbers]
+        async with in_background(
+            *(key.run(*(key.hold_connection(node.transport.address) for node in honest)) for key in keys)
+        ):
+            await cluster.clock.sleep(1)
             for seq in range(2, 7):
                 for number, node in enumerate(honest, 1):
-                    await publish(node, *contribution(number, seq))
-                spent_s += await world.until_equal(*honest)
+                    await publish(node, *make_contribution(number, seq))
+                spent_s += await cluster.wait_until_equal(*honest)
         assert spent_s <= 5 * GossipConfig().period_s
 
-    in_world(tmp_path, story)
+    run_in_cluster(tmp_path, scenario)
 
 
 @pytest.mark.parametrize("counts", [True, False])
-def test_one_kind_leaves_the_other_a_third(counts: bool) -> None:
-    slots = Slots(9)
-    while slots.has_room(counts=counts):
-        slots.take(counts=counts)
+def test_each_class_of_peers_has_a_third_of_the_slots_reserved(counts: bool) -> None:
+    slots = FairSlots(9)
+    while slots.is_available(is_contributor=counts):
+        slots.acquire_nowait(is_contributor=counts)
     for _ in range(3):
-        assert slots.has_room(counts=not counts)
-        slots.take(counts=not counts)
-    assert not slots.has_room(counts=not counts)
+        assert slots.is_available(is_contributor=not counts)
+        slots.acquire_nowait(is_contributor=not counts)
+    assert not slots.is_available(is_contributor=not counts)
 
 
-def test_a_place_goes_to_whoever_waits_and_to_nobody_who_left() -> None:
-    async def story() -> None:
-        slots, order = Slots(3), list[int]()
+def test_freed_slot_skips_canceled_waiters() -> None:
+    async def scenario() -> None:
+        slots, order = FairSlots(3), list[int]()
         blocked = asyncio.Event()
 
         async def hold(number: int) -> None:
-            async with slots.slot(counts=False):
+            async with slots.slot(is_contributor=False):
                 order.append(number)
                 await blocked.wait()
 
@@ -108,7 +112,7 @@ def test_a_place_goes_to_whoever_waits_and_to_nobody_who_left() -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
         assert order == [0, 1, 3, 4]
         for _ in range(2):
-            assert slots.has_room(counts=False)
-            slots.take(counts=False)
+            assert slots.is_available(is_contributor=False)
+            slots.acquire_nowait(is_contributor=False)
 
-    asyncio.run(story())
+    asyncio.run(scenario())

@@ -1,4 +1,4 @@
-"""The stream of events: everything is counted, and nobody can flood it."""
+"""The event bus counts every event and cannot be flooded."""
 
 from __future__ import annotations
 
@@ -6,52 +6,59 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.node import Event, Events
-from spikemesh.node.events import MAX_OF_A_KIND, MAX_REMEMBERED, PERIOD_S, Diverged, Joined, Refused
+from spikemesh.node import Event, EventBus
+from spikemesh.node.events import (
+    MAX_EVENTS_PER_TYPE,
+    MAX_TRACKED_PAIRS,
+    PERIOD_S,
+    PeerConnected,
+    PeerDiverged,
+    RecordRejected,
+)
 
 
-class Clock:
+class FakeClock:
     now_s = 0.0
 
     def monotonic_s(self) -> float:
         return self.now_s
 
 
-def stream() -> tuple[Events, Clock, list[Event]]:
-    clock, told = Clock(), list[Event]()
-    return Events(clock, told.append), clock, told  # type: ignore[arg-type]
+def make_bus() -> tuple[EventBus, FakeClock, list[Event]]:
+    clock, delivered = FakeClock(), list[Event]()
+    return EventBus(clock, delivered.append), clock, delivered  # type: ignore[arg-type]
 
 
 @given(st.lists(st.tuples(st.integers(0, 60), st.integers(0, 29)), max_size=300))
-def test_every_event_is_told_or_counted_and_few_are_told(happened: list[tuple[int, int]]) -> None:
-    """`happened`: seconds after the one before, and about whom."""
-    events, clock, told = stream()
-    last: dict[str, int] = {}
-    for wait_s, peer in happened:
+def test_every_event_is_delivered_or_counted_within_the_rate_limit(occurrences: list[tuple[int, int]]) -> None:
+    """Each of `occurrences` is (seconds since the previous event, peer)."""
+    events, clock, delivered = make_bus()
+    counts: dict[str, int] = {}
+    for wait_s, peer in occurrences:
         clock.now_s += wait_s
-        events.tell(Diverged(peer=str(peer)))
-        last[str(peer)] = last.get(str(peer), 0) + 1
-    for peer in last:
-        clock.now_s += PERIOD_S  # everybody has the room to be told of once more, with all that was missed
-        events.tell(Diverged(peer=peer))
-        assert sum(event.times for event in told if event.peer == peer) == last[peer] + 1
-    assert len(told) <= (clock.now_s // PERIOD_S + 1) * MAX_OF_A_KIND
+        events.emit(PeerDiverged(peer=str(peer)))
+        counts[str(peer)] = counts.get(str(peer), 0) + 1
+    for peer in counts:
+        clock.now_s += PERIOD_S  # In a new period, the next event is delivered with the suppressed count.
+        events.emit(PeerDiverged(peer=peer))
+        assert sum(event.count for event in delivered if event.peer == peer) == counts[peer] + 1
+    assert len(delivered) <= (clock.now_s // PERIOD_S + 1) * MAX_EVENTS_PER_TYPE
 
 
-def test_a_flood_by_many_is_a_few_lines_a_minute() -> None:
-    events, clock, told = stream()
-    for peer in range(3 * MAX_REMEMBERED):
-        events.tell(Refused(peer=str(peer), what="record", why="junk"))
-    assert len(told) == MAX_OF_A_KIND
-    events.tell(Joined(peer="1", name="Ada"))
-    assert len(told) == MAX_OF_A_KIND + 1  # another kind
+def test_flood_from_many_peers_is_rate_limited() -> None:
+    events, clock, delivered = make_bus()
+    for peer in range(3 * MAX_TRACKED_PAIRS):
+        events.emit(RecordRejected(peer=str(peer), kind="record", reason="junk"))
+    assert len(delivered) == MAX_EVENTS_PER_TYPE
+    events.emit(PeerConnected(peer="1", name="Ada"))
+    assert len(delivered) == MAX_EVENTS_PER_TYPE + 1  # Each type has its own limit.
     clock.now_s = PERIOD_S
-    events.tell(Refused(peer="0", what="record", why="junk"))
-    assert len(told) == MAX_OF_A_KIND + 2
-    assert len(events._of_peers) <= MAX_REMEMBERED
+    events.emit(RecordRejected(peer="0", kind="record", reason="junk"))
+    assert len(delivered) == MAX_EVENTS_PER_TYPE + 2
+    assert len(events._peer_limits) <= MAX_TRACKED_PAIRS
 
 
-def test_an_event_is_an_object_with_its_kind_and_a_sentence() -> None:
-    event = Joined(peer="ab" * 32, name="Ada")
-    assert msgspec.to_builtins(event) == {"event": "joined", "peer": "ab" * 32, "times": 1, "name": "Ada"}
-    assert str(event) == "ababababab (Ada) is there"
+def test_event_has_a_json_form_and_a_log_line() -> None:
+    event = PeerConnected(peer="ab" * 32, name="Ada")
+    assert msgspec.to_builtins(event) == {"event": "peer_connected", "peer": "ab" * 32, "count": 1, "name": "Ada"}
+    assert str(event) == "connected to peer ababababab (Ada)"

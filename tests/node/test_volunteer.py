@@ -1,4 +1,4 @@
-"""A volunteer's rounds: what it publishes, what it takes in meanwhile, and where it goes on after any crash."""
+"""A volunteer publishes its rounds, rebases on updates from peers, and resumes after pauses and crashes."""
 
 from __future__ import annotations
 
@@ -15,351 +15,358 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.crdt import MAX_SEQ, RecordSet
-from spikemesh.node import Node, Plan, Volunteer, giving_way
-from spikemesh.node.clock import NICENESS, in_thread
-from spikemesh.node.rounds import crowd, never, run_round
-from spikemesh.sim.fixtures import THETA0, contribution, identity
-from tests.node.world import NumpyTrainer, World, digests, in_world, publish
+from spikemesh.node import Node, TrainingPlan, Volunteer, make_low_priority_offload
+from spikemesh.node.clock import NICENESS, run_in_thread
+from spikemesh.node.rounds import estimate_completed_rounds, estimate_participation, never_pause
+from spikemesh.sim.fixtures import THETA0, make_contribution, make_identity
+from tests.node.cluster import Cluster, NumpyTrainer, get_digests, publish, run_in_cluster
 
 
-def volunteer(
-    world: World, node: Node, number: int, *, num_rounds: int = 4, why_paused: Callable[[], str] = never
+def make_volunteer(
+    cluster: Cluster, node: Node, number: int, *, num_rounds: int = 4, get_pause_reason: Callable[[], str] = never_pause
 ) -> tuple[Volunteer, NumpyTrainer]:
-    learner = NumpyTrainer(number)
-    folder = world.folder / f"node-{number}"
-    plan = Plan(num_rounds=num_rounds, steps_per_round=3)
+    trainer = NumpyTrainer(number)
+    folder = cluster.folder / f"node-{number}"
+    plan = TrainingPlan(num_rounds=num_rounds, inner_steps=3)
     return (
         Volunteer(
             node=node,
-            signer=world.signers[number],
-            learner=learner,
+            signer=cluster.signers[number],
+            trainer=trainer,
             plan=plan,
             folder=folder,
-            clock=world.clock,
-            why_paused=why_paused,
+            clock=cluster.clock,
+            get_pause_reason=get_pause_reason,
         ),
-        learner,
+        trainer,
     )
 
 
-def test_rounds_are_published_and_come_back_through_the_merge(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
-        node = await world.start(1)
-        worker, learner = volunteer(world, node, 1)
+def test_rounds_are_published_and_change_the_merged_weights(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        worker, trainer = make_volunteer(cluster, node, 1)
         await worker.run()
-        assert [one.round for one in node.ledger.replica.records.visible.values()] == [1, 2, 3, 4]
+        assert [contribution.round for contribution in node.ledger.replica.records.visible.values()] == [1, 2, 3, 4]
         assert worker.statistics().state == "done"
         assert worker.statistics().num_tokens == 4 * 3 * 2
         theta = node.ledger.materialize(node.ledger.replica)
         assert not np.array_equal(theta, THETA0)
-        np.testing.assert_array_equal(learner.absorbed[0], THETA0)
+        np.testing.assert_array_equal(trainer.rebased_on[0], THETA0)
 
-    in_world(tmp_path, story)
+    run_in_cluster(tmp_path, scenario)
 
 
-def test_two_volunteers_end_with_the_same_model_and_count_each_other(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
-        first = await world.start(1)
-        second = await world.start(2, first)
-        workers = [volunteer(world, first, 1), volunteer(world, second, 2)]
+def test_two_volunteers_converge_and_count_each_other_as_authors(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        first = await cluster.start(1)
+        second = await cluster.start(2, first)
+        workers = [make_volunteer(cluster, first, 1), make_volunteer(cluster, second, 2)]
         await asyncio.gather(*(worker.run() for worker, _ in workers))
-        await world.until_equal(first, second)
-        assert {n for _, learner in workers for n, _ in learner.extracted} <= {1, 2}
-        assert any(n == 2 for _, learner in workers for n, _ in learner.extracted)
+        await cluster.wait_until_equal(first, second)
+        assert {n for _, trainer in workers for n, _ in trainer.updates} <= {1, 2}
+        assert any(n == 2 for _, trainer in workers for n, _ in trainer.updates)
 
-    in_world(tmp_path, story)
+    run_in_cluster(tmp_path, scenario)
 
 
-def test_it_names_the_contributions_after_which_the_merged_model_got_worse(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
-        node = await world.start(1)
-        worker, learner = volunteer(world, node, 1)
-        bad, delta = contribution(5, 1)
+def test_regression_lists_the_new_contributions(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        worker, trainer = make_volunteer(cluster, node, 1)
+        bad, delta = make_contribution(5, 1)
 
         async def spoil() -> None:
             await publish(node, bad, delta)
-            learner.loss = 3.0
+            trainer.loss = 3.0
 
-        learner.loss, train = 2.0, learner.train
+        trainer.loss, train = 2.0, trainer.train
 
         def train_and_spoil(*args: Any) -> None:
-            if learner.step == 3:
+            if trainer.step == 3:
                 asyncio.get_running_loop().create_task(spoil())
             train(*args)
 
-        learner.train = train_and_spoil  # type: ignore[method-assign]
+        trainer.train = train_and_spoil  # type: ignore[method-assign]
         await worker.run()
-        (setback,) = worker.statistics().setbacks
-        assert (setback.before, setback.after) == (2.0, 3.0)
-        assert f"{identity(5).id.hex()}:1" in setback.contributions
-        assert setback.num_contributions == len(setback.contributions) == 2
+        (regression,) = worker.statistics().regressions
+        assert (regression.loss_before_nats, regression.loss_after_nats) == (2.0, 3.0)
+        assert f"{make_identity(5).id.hex()}:1" in regression.contributions
+        assert regression.num_contributions == len(regression.contributions) == 2
 
-    in_world(tmp_path, story)
+    run_in_cluster(tmp_path, scenario)
 
 
-def test_what_others_send_is_added_between_two_steps_and_own_progress_is_kept(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
-        node = await world.start(1)
-        worker, learner = volunteer(world, node, 1)
-        record, delta = contribution(5, 1)
+def test_rebase_between_steps_preserves_the_local_update(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        worker, trainer = make_volunteer(cluster, node, 1)
+        record, delta = make_contribution(5, 1)
         seen: list[Any] = []
-        original = learner.train
+        original = trainer.train
 
         def train(num_steps: int, progress: float, poll: Any, on_step: Any) -> None:
             original(1, progress, poll, on_step)
-            before, base = learner.live.copy(), learner.base.copy()
+            before, base = trainer.live.copy(), trainer.base.copy()
             node.ledger.insert([record], {record.body.delta_hash: delta})  # type: ignore[union-attr]
-            assert learner.live is not None
+            assert trainer.live is not None
             theta = poll()
-            learner.rebase(theta)
-            seen.append((before - base, learner.live - learner.base))
+            trainer.rebase(theta)
+            seen.append((before - base, trainer.live - trainer.base))
 
-        learner.train = train  # type: ignore[method-assign]
+        trainer.train = train  # type: ignore[method-assign]
         await worker._rounds.train(node.offload, worker._train, 0.0)
         own_before, own_after = seen[0]
         np.testing.assert_allclose(own_after, own_before, atol=1e-6)
 
-    in_world(tmp_path, story)
+    run_in_cluster(tmp_path, scenario)
 
 
 @pytest.mark.parametrize("lost", ["nothing", "the record of the last round", "the newest state"])
-def test_a_restart_goes_on_after_the_last_published_round(tmp_path: Path, lost: str) -> None:
-    """Killed after publishing, between writing the state and publishing, or with a disk that lost the state."""
+def test_restart_resumes_after_the_last_published_round(tmp_path: Path, lost: str) -> None:
+    """The crash comes after publishing, between saving the state and publishing, or loses the saved state."""
 
-    async def story(world: World) -> None:
-        node = await world.start(1)
-        worker, learner = volunteer(world, node, 1, num_rounds=3)
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        worker, trainer = make_volunteer(cluster, node, 1, num_rounds=3)
         if lost == "the record of the last round":
             await _fail_to_publish(node, worker, after=2)
         else:
             await worker.run()
-        published = node.ledger.replica.records.context.last(node.id)
-        state = learner.state()
-        await world.stop(1)
+        published = node.ledger.replica.records.context.last_seq(node.id)
+        state = trainer.state()
+        await cluster.stop(1)
         if lost == "the newest state":
-            (tmp_path / "node-1" / "author" / f"{published}.safetensors").unlink()
-        node = await world.start(1)
-        worker, again = volunteer(world, node, 1, num_rounds=5)
-        worker._rounds.begin()
-        assert again.step == {"nothing": 9, "the record of the last round": 9, "the newest state": 0}[lost]
+            (tmp_path / "node-1" / "optimizer" / f"{published}.safetensors").unlink()
+        node = await cluster.start(1)
+        worker, restarted = make_volunteer(cluster, node, 1, num_rounds=5)
+        worker._rounds.start()
+        assert restarted.step == {"nothing": 9, "the record of the last round": 9, "the newest state": 0}[lost]
         if lost == "nothing":
-            np.testing.assert_array_equal(again.live - again.base, state["live"] - state["base"])
+            np.testing.assert_array_equal(restarted.live - restarted.base, state["live"] - state["base"])
         await worker.run()
         records = node.ledger.replica.records
         assert not records.equivocations
         assert records.context.prefix(node.id) == 5
 
-    in_world(tmp_path, story)
+    run_in_cluster(tmp_path, scenario)
 
 
 class Died(BaseException):
-    """Nothing catches it, as nothing outlives a kill."""
+    """Simulates a kill. No `except Exception` clause catches it."""
 
 
 async def _fail_to_publish(node: Node, worker: Volunteer, *, after: int) -> None:
-    """Run until `after` rounds are published; the process dies before the next record is on the disk."""
-    publish_really = node.publish
+    """Publish `after` rounds, then crash before the next record reaches the disk."""
+    real_publish = node.publish
 
     async def publish_or_die(record: Any, blobs: Any) -> None:
         if record.seq > after:
             raise Died
-        await publish_really(record, blobs)
+        await real_publish(record, blobs)
 
     node.publish = publish_or_die  # type: ignore[method-assign]
     try:
         await worker.run()
     except Died:
         return
-    raise AssertionError("it should have died")
+    raise AssertionError("expected a simulated crash")
 
 
-def test_stopped_in_order_it_goes_on_in_the_middle_of_the_round(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
-        node = await world.start(1)
+def test_clean_shutdown_resumes_mid_round(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
         node.offload = _yielding  # type: ignore[assignment]
-        worker, learner = volunteer(world, node, 1, num_rounds=2)
-        original = learner.train
+        worker, trainer = make_volunteer(cluster, node, 1, num_rounds=2)
+        original = trainer.train
 
         def cancelled_after_two_steps(num_steps: int, progress: float, poll: Any, on_step: Any) -> None:
             original(2, progress, poll, on_step)
             task.cancel()
-            worker._rounds._stopping = True  # what the cancelled task is about to say, while a thread would still train
+            worker._rounds._stopping = True  # Cancellation would set this while a real thread is still training.
             original(1, progress, poll, on_step)
 
-        learner.train = cancelled_after_two_steps  # type: ignore[method-assign]
+        trainer.train = cancelled_after_two_steps  # type: ignore[method-assign]
         task = asyncio.ensure_future(worker.run())
         await asyncio.wait({task})
         assert task.cancelled()
         assert len(node.ledger.replica.records) == 0
-        await world.stop(1)
-        node = await world.start(1)
-        worker, again = volunteer(world, node, 1, num_rounds=1)
-        worker._rounds.begin()
-        assert again.round_steps == again.step == 2
-        np.testing.assert_allclose(again.live, learner.live, atol=1e-8)
+        await cluster.stop(1)
+        node = await cluster.start(1)
+        worker, restarted = make_volunteer(cluster, node, 1, num_rounds=1)
+        worker._rounds.start()
+        assert restarted.round_steps == restarted.step == 2
+        np.testing.assert_allclose(restarted.live, trainer.live, atol=1e-8)
         await worker.run()
-        assert again.step == 3  # the rest of the round
+        assert restarted.step == 3  # Only the rest of the round is trained.
 
-    in_world(tmp_path, story)
+    run_in_cluster(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("leaves", [False, True], ids=["goes on", "leaves meanwhile"])
-def test_paused_it_stops_between_two_steps_and_goes_on_there(tmp_path: Path, leaves: bool) -> None:
-    async def story(world: World) -> None:
-        node, why = await world.start(1), ""
-        worker, learner = volunteer(world, node, 1, num_rounds=2, why_paused=lambda: why)
+@pytest.mark.parametrize("restart", [False, True], ids=["resumed", "restarted while paused"])
+def test_pause_stops_between_steps_and_resumes_there(tmp_path: Path, restart: bool) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node, reason = await cluster.start(1), ""
+        worker, trainer = make_volunteer(cluster, node, 1, num_rounds=2, get_pause_reason=lambda: reason)
 
         def pause_after_two_steps(report: Any) -> None:
-            nonlocal why
+            nonlocal reason
             on_step(report)
-            why = "since noon" if learner.step == 2 else ""
+            reason = "since noon" if trainer.step == 2 else ""
 
         on_step, worker._on_step = worker._on_step, pause_after_two_steps  # type: ignore[method-assign]
         task = asyncio.ensure_future(worker.run())
-        await world.clock.sleep(3600.0)
-        told = worker.statistics()
-        assert (learner.step, told.state, told.paused) == (2, "paused", "since noon")
-        assert not learner.extracted
-        if leaves:
+        await cluster.clock.sleep(3600.0)
+        statistics = worker.statistics()
+        assert (trainer.step, statistics.state, statistics.pause_reason) == (2, "paused", "since noon")
+        assert not trainer.updates
+        if restart:
             task.cancel()
             await asyncio.wait({task})
-            worker, learner = volunteer(world, node, 1, num_rounds=2)
+            worker, trainer = make_volunteer(cluster, node, 1, num_rounds=2)
             task = asyncio.ensure_future(worker.run())
-        why = ""
+        reason = ""
         await task
-        told = worker.statistics()
-        assert (learner.step, len(learner.extracted), told.state, told.paused) == (6, 2, "done", "")
-        assert learner.begun_at[-2:] == pytest.approx([2 / 6, 3 / 6])  # the schedule goes on there, too
+        statistics = worker.statistics()
+        assert (trainer.step, len(trainer.updates), statistics.state, statistics.pause_reason) == (6, 2, "done", "")
+        assert trainer.start_progress[-2:] == pytest.approx([2 / 6, 3 / 6])  # The learning rate schedule resumes too.
 
-    in_world(tmp_path, story)
+    run_in_cluster(tmp_path, scenario)
 
 
 async def _yielding(work: Any, *args: Any) -> Any:
-    """Like a thread in that the caller can be cancelled meanwhile."""
+    """Run `work` after yielding once, so that the caller can be canceled as with a real thread."""
     await asyncio.sleep(0)
     return work(*args)
 
 
-def test_a_latecomer_leaves_out_the_rounds_that_the_run_has_behind_it(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
-        first = await world.start(1)
+def test_late_joiner_skips_completed_rounds(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        first = await cluster.start(1)
         for seq in range(1, 4):
-            await publish(first, *contribution(1, seq))
-        late = await world.start(2, first)
-        worker, learner = volunteer(world, late, 2, num_rounds=5)
+            await publish(first, *make_contribution(1, seq))
+        late = await cluster.start(2, first)
+        worker, trainer = make_volunteer(cluster, late, 2, num_rounds=5)
         await worker.run()
-        assert len(learner.extracted) == 2
+        assert len(trainer.updates) == 2
         assert worker.statistics().round == 5
-        await world.until_equal(first, late)
-        assert digests(first) == digests(late)
+        await cluster.wait_until_equal(first, late)
+        assert get_digests(first) == get_digests(late)
 
-    in_world(tmp_path, story)
+    run_in_cluster(tmp_path, scenario)
 
 
 @pytest.mark.parametrize("seqs", [(MAX_SEQ,), (1, MAX_SEQ), range(1, 9)])
-def test_nobody_ends_the_rounds_of_others(tmp_path: Path, seqs: Sequence[int]) -> None:
-    """By one record with a high number, by a few that say to end the last round, or by as many as there are rounds."""
+def test_attacker_cannot_end_training_early(tmp_path: Path, seqs: Sequence[int]) -> None:
+    """An attacker signs one very high round, a few records up to the last round, or a record for every round."""
 
-    async def story(world: World) -> None:
-        node = await world.start(1)
-        worker, learner = volunteer(world, node, 1)
-        train = learner.train
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        worker, trainer = make_volunteer(cluster, node, 1)
+        train = trainer.train
 
-        def lie_first(*step: Any) -> None:
-            for record, delta in [contribution(9, seq) for seq in seqs]:
+        def attack_then_train(*step: Any) -> None:
+            for record, delta in [make_contribution(9, seq) for seq in seqs]:
                 node.ledger.insert([record], {blake3(delta).digest(): delta})
             train(*step)
 
-        learner.train = lie_first  # type: ignore[method-assign]
+        trainer.train = attack_then_train  # type: ignore[method-assign]
         await worker.run()
-        assert len(learner.extracted) == 4
+        assert len(trainer.updates) == 4
 
-    in_world(tmp_path, story)
-
-
-def test_a_newcomer_asks_those_who_are_there(tmp_path: Path) -> None:
-    gone, present, liar = 1, (2, 3), 4
-    ended = {gone: 40, 2: 8, 3: 9, liar: MAX_SEQ}
-    records = RecordSet().insert(contribution(who, seq)[0] for who, last in ended.items() for seq in (1, last))
-    assert run_round(records, {identity(who).id for who in (*present, liar)}) == 9
-    assert run_round(records, set()) == run_round(records, {identity(5).id}) == 9
-    assert run_round(RecordSet().insert([contribution(liar, MAX_SEQ)[0]]), {identity(liar).id}) == 0
+    run_in_cluster(tmp_path, scenario)
 
 
-def counts(**num_visible: int) -> dict[bytes, int]:
+def test_completed_rounds_are_the_median_of_reachable_authors(tmp_path: Path) -> None:
+    gone, present, attacker = 1, (2, 3), 4
+    ended = {gone: 40, 2: 8, 3: 9, attacker: MAX_SEQ}
+    records = RecordSet().insert(
+        make_contribution(author, seq)[0] for author, last in ended.items() for seq in (1, last)
+    )
+    assert estimate_completed_rounds(records, {make_identity(author).id for author in (*present, attacker)}) == 9
+    assert estimate_completed_rounds(records, set()) == estimate_completed_rounds(records, {make_identity(5).id}) == 9
+    assert (
+        estimate_completed_rounds(
+            RecordSet().insert([make_contribution(attacker, MAX_SEQ)[0]]), {make_identity(attacker).id}
+        )
+        == 0
+    )
+
+
+def make_counts(**num_visible: int) -> dict[bytes, int]:
     return {name.encode().ljust(32): number for name, number in num_visible.items()}
 
 
 @pytest.mark.parametrize(
-    ("starts", "now", "alive", "expected"),
+    ("starts", "now", "num_reachable", "expected"),
     [
-        ([counts(), counts()], counts(), 0, (1, 0.0)),
-        ([counts(), counts()], counts(), 3, (4, 0.0)),
-        ([counts(me=1, a=1), counts(me=2, a=2)], counts(me=2, a=3), 5, (2, 0.0)),
-        ([counts(a=1, b=1), counts(a=2, b=2)], counts(a=3, b=3, c=1), 5, (4, 0.0)),
-        ([counts(a=1), counts(a=4)], counts(a=7), 1, (2, 2.0)),
-        ([counts(a=5), counts(a=5)], counts(a=5), 1, (2, 0.0)),
-        ([counts(a=1, b=1), counts(a=2, b=2)], counts(a=4, b=3), 1, (3, 0.0)),
+        ([make_counts(), make_counts()], make_counts(), 0, (1, 0.0)),
+        ([make_counts(), make_counts()], make_counts(), 3, (4, 0.0)),
+        ([make_counts(me=1, a=1), make_counts(me=2, a=2)], make_counts(me=2, a=3), 5, (2, 0.0)),
+        ([make_counts(a=1, b=1), make_counts(a=2, b=2)], make_counts(a=3, b=3, c=1), 5, (4, 0.0)),
+        ([make_counts(a=1), make_counts(a=4)], make_counts(a=7), 1, (2, 2.0)),
+        ([make_counts(a=5), make_counts(a=5)], make_counts(a=5), 1, (2, 0.0)),
+        ([make_counts(a=1, b=1), make_counts(a=2, b=2)], make_counts(a=4, b=3), 1, (3, 0.0)),
     ],
 )
-def test_how_many_authors_share_a_round_and_how_late_it_is(
-    starts: list[dict[bytes, int]], now: dict[bytes, int], alive: int, expected: tuple[int, float]
+def test_participation_counts_authors_and_staleness(
+    starts: list[dict[bytes, int]], now: dict[bytes, int], num_reachable: int, expected: tuple[int, float]
 ) -> None:
-    assert crowd(starts, now, b"me".ljust(32), alive)[:2] == expected
+    assert estimate_participation(starts, now, b"me".ljust(32), num_reachable)[:2] == expected
 
 
-def test_peers_that_only_answer_are_no_company() -> None:
+def test_node_is_alone_if_its_peers_do_not_publish() -> None:
     before = {b"me": 1, b"you": 5}
-    assert crowd([before, before], before | {b"me": 2}, b"me", 3) == (4, 0.0, True)
-    assert crowd([before, before], before | {b"you": 6}, b"me", 3) == (2, 0.0, False)
+    assert estimate_participation([before, before], before | {b"me": 2}, b"me", 3) == (4, 0.0, True)
+    assert estimate_participation([before, before], before | {b"you": 6}, b"me", 3) == (2, 0.0, False)
 
 
-def test_a_record_whose_delta_rotted_comes_back_and_its_number_is_not_used_again(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
-        first = await world.start(1)
-        second = await world.start(2, first)
-        worker, _ = volunteer(world, second, 2, num_rounds=3)
+def test_record_with_a_corrupt_delta_is_restored_and_keeps_its_sequence_number(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        first = await cluster.start(1)
+        second = await cluster.start(2, first)
+        worker, _ = make_volunteer(cluster, second, 2, num_rounds=3)
         await worker.run()
-        await world.until_equal(first, second)
-        before = digests(second)
+        await cluster.wait_until_equal(first, second)
+        before = get_digests(second)
         last = next(r for r in second.ledger.replica.records if r.seq == 3)
-        await world.stop(2)
+        await cluster.stop(2)
         name = last.body.delta_hash.hex()  # type: ignore[union-attr]
         (tmp_path / "node-2" / "blobs" / name[:2] / name).write_bytes(b"rotten")
-        again = await world.start(2)
-        assert len(again.ledger.replica.records) == 2
-        assert again.ledger.next_seq(again.id) == 4
-        await again.enter((first.transport.address,))
-        await world.until_equal(first, again)
-        assert digests(again) == before
+        restarted = await cluster.start(2)
+        assert len(restarted.ledger.replica.records) == 2
+        assert restarted.ledger.next_seq(restarted.id) == 4
+        await restarted.bootstrap((first.transport.address,))
+        await cluster.wait_until_equal(first, restarted)
+        assert get_digests(restarted) == before
 
-    in_world(tmp_path, story)
+    run_in_cluster(tmp_path, scenario)
 
 
-def test_training_gives_way_and_nothing_else_does() -> None:
+def test_only_the_training_thread_has_low_priority() -> None:
     def niceness() -> int:
         return os.getpriority(os.PRIO_PROCESS, threading.get_native_id())
 
-    async def story() -> None:
+    async def scenario() -> None:
         before = niceness()
-        for wanted, training in ((NICENESS, giving_way()), (15, giving_way(15))):
-            expected = max(before, wanted) if sys.platform == "linux" else before
+        for requested, training in ((NICENESS, make_low_priority_offload()), (15, make_low_priority_offload(15))):
+            expected = max(before, requested) if sys.platform == "linux" else before
             assert await training(niceness) == await training(niceness) == expected
-        assert niceness() == await in_thread(niceness) == before
+        assert niceness() == await run_in_thread(niceness) == before
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_a_cancelled_round_is_waited_for() -> None:
+def test_canceled_offload_waits_for_its_work() -> None:
     ended = threading.Event()
 
     def work() -> None:
-        begun.set()
+        started.set()
         ended.wait(10)
 
-    async def story() -> None:
-        task = asyncio.ensure_future(giving_way()(work))
-        await asyncio.to_thread(begun.wait, 10)
+    async def scenario() -> None:
+        task = asyncio.ensure_future(make_low_priority_offload()(work))
+        await asyncio.to_thread(started.wait, 10)
         task.cancel()
         await asyncio.sleep(0)
         assert not task.done()
@@ -367,5 +374,5 @@ def test_a_cancelled_round_is_waited_for() -> None:
         with pytest.raises(asyncio.CancelledError):
             await task
 
-    begun = threading.Event()
-    asyncio.run(story())
+    started = threading.Event()
+    asyncio.run(scenario())

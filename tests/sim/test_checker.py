@@ -1,4 +1,4 @@
-"""The checker must be able to fail: each broken promise is seen, and says how to see it again."""
+"""The simulator's checker detects each kind of invariant violation and prints how to reproduce it."""
 
 from __future__ import annotations
 
@@ -7,98 +7,98 @@ from collections.abc import Iterable
 import pytest
 
 from spikemesh.crdt import Record, Replica
-from spikemesh.errors import PromiseBroken
+from spikemesh.errors import InvariantViolation
 from spikemesh.node import Ledger
-from spikemesh.sim import History, Swarm, run_virtually, scenarios, simulate
+from spikemesh.sim import History, Swarm, run_in_virtual_time, scenarios, simulate
 from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, contribution
+from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution
 from spikemesh.store import RecordRow
 
 
-def history_of(*numbers: int) -> tuple[History, list[Record]]:
+def make_history(*numbers: int) -> tuple[History, list[Record]]:
     history, records = History(), []
     for number in numbers:
-        record, delta = contribution(number, 1)
+        record, delta = make_contribution(number, 1)
         history.acknowledge(record, delta)
         records.append(record)
     return history, records
 
 
-def replica_of(history: History, records: Iterable[Record]) -> Replica:
+def make_replica(history: History, records: Iterable[Record]) -> Replica:
     ledger = Ledger.open(MemoryStore(), GENESIS, RUN_ID, THETA0)
     ledger.insert([*records], history.deltas)
     return ledger.replica
 
 
-def test_a_good_end() -> None:
-    history, records = history_of(1, 2, 3)
-    history.check_end({1: replica_of(history, records), 2: replica_of(history, records[::-1])})
+def test_converged_replicas_pass() -> None:
+    history, records = make_history(1, 2, 3)
+    history.check_convergence({1: make_replica(history, records), 2: make_replica(history, records[::-1])})
 
 
-def test_a_lost_contribution_is_seen() -> None:
-    history, records = history_of(1, 2, 3)
-    with pytest.raises(PromiseBroken, match="1 of 3 acknowledged contributions are lost"):
-        history.check_end({1: replica_of(history, records[:2])})
+def test_lost_contribution_is_detected() -> None:
+    history, records = make_history(1, 2, 3)
+    with pytest.raises(InvariantViolation, match="1 of 3 acknowledged contributions are lost"):
+        history.check_convergence({1: make_replica(history, records[:2])})
 
 
-def test_nodes_that_are_not_equal_are_seen() -> None:
-    history, records = history_of(1, 2)
-    with pytest.raises(PromiseBroken, match="2 nodes end with 2 sets"):
-        history.check_end({1: replica_of(history, records), 2: replica_of(history, records[:1])})
+def test_different_record_sets_are_detected() -> None:
+    history, records = make_history(1, 2)
+    with pytest.raises(InvariantViolation, match="2 nodes did not converge: they have 2 different record sets"):
+        history.check_convergence({1: make_replica(history, records), 2: make_replica(history, records[:1])})
 
 
-def test_one_that_counts_twice_is_seen_also_when_all_agree() -> None:
-    history, records = history_of(1, 2)
-    good = replica_of(history, records)
-    twice = Replica(good.records, replica_of(history, records[:1]).sum.fold(_terms(history, records)))
-    with pytest.raises(PromiseBroken, match="counted once"):
-        history.check_end({1: twice, 2: twice})
+def test_double_counting_is_detected_even_if_all_nodes_agree() -> None:
+    history, records = make_history(1, 2)
+    good = make_replica(history, records)
+    twice = Replica(good.records, make_replica(history, records[:1]).accumulator.accumulate(_terms(history, records)))
+    with pytest.raises(InvariantViolation, match="does not equal the sum of the visible contributions"):
+        history.check_convergence({1: twice, 2: twice})
     history.check_digests([twice])
-    with pytest.raises(PromiseBroken, match="same records and different sums"):
+    with pytest.raises(InvariantViolation, match="same records but different accumulators"):
         history.check_digests([good])
 
 
 def _terms(history: History, records: Iterable[Record]) -> list[tuple[object, int]]:
     ledger = Ledger.open(MemoryStore(), GENESIS, RUN_ID, THETA0)
     ledger.insert([*records], history.deltas)
-    return [(ledger.delta(body), body.weight) for body in ledger.replica.records.visible.values()]
+    return [(ledger.load_delta(body), body.weight) for body in ledger.replica.records.visible.values()]
 
 
 class ForgetfulStore(MemoryStore):
-    """A disk that acknowledges and does not keep."""
+    """A store that silently drops the first record of each write."""
 
     def add_records(self, rows: Iterable[RecordRow]) -> None:
         super().add_records([*rows][1:])
 
 
-def test_a_disk_that_forgets_is_seen_at_the_next_crash(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story() -> None:
+def test_lost_write_is_detected_at_the_next_crash(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
         async with Swarm() as swarm:
             await swarm.start(1)
             swarm.members[1].store = ForgetfulStore()
             swarm.node(1).ledger.store = swarm.members[1].store
             await swarm.publish(1)
-            with pytest.raises(PromiseBroken, match="lost 1 records in a crash"):
+            with pytest.raises(InvariantViolation, match="lost 1 records in a crash"):
                 await swarm.crash(1)
 
-    run_virtually(story())
+    run_in_virtual_time(scenario())
 
 
-def test_what_never_happens_is_seen() -> None:
-    async def story() -> None:
+def test_settle_times_out_during_a_partition() -> None:
+    async def scenario() -> None:
         async with Swarm() as swarm:
-            await scenarios.begin(swarm, 4)
-            swarm.links.cut(swarm.ids([0, 1]), swarm.ids([2, 3]))
+            await scenarios.start_swarm(swarm, 4)
+            swarm.links.partition(swarm.ids([0, 1]), swarm.ids([2, 3]))
             await swarm.publish(0)
-            with pytest.raises(PromiseBroken, match="within 30 virtual seconds"):
+            with pytest.raises(InvariantViolation, match="within 30 virtual seconds"):
                 await swarm.settle(within_s=30)
             swarm.links.heal()
             await swarm.settle()
 
-    run_virtually(story())
+    run_in_virtual_time(scenario())
 
 
-def test_a_failure_says_how_to_see_it_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("spikemesh.sim.history.History._oracle", lambda self, replica: 0)
-    with pytest.raises(PromiseBroken, match="simulate --scenario flapping-peer --nodes 4 --seed 9"):
+def test_failure_includes_the_command_to_reproduce_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("spikemesh.sim.history.History._compute_reference", lambda self, replica: 0)
+    with pytest.raises(InvariantViolation, match="simulate --scenario flapping-peer --nodes 4 --seed 9"):
         simulate("flapping-peer", num_nodes=4, seed=9)

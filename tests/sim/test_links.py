@@ -1,4 +1,4 @@
-"""What simulated links do to messages, and that a store in memory is a store."""
+"""The simulated network injects the configured faults, and the in-memory store behaves like the real one."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ import pytest
 
 from spikemesh.errors import BlobMissing, PeerUnreachable
 from spikemesh.node import Ledger
-from spikemesh.sim import Links, Weather, run_virtually
+from spikemesh.sim import Links, NetworkConditions, run_in_virtual_time
 from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, contribution
+from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution
 from spikemesh.sim.links import Network, SimulatedTransport
 from spikemesh.store import Store
 from spikemesh.transport import PeerAddress
@@ -21,20 +21,20 @@ from spikemesh.transport import PeerAddress
 A, B = bytes([1]) * 32, bytes([2]) * 32
 
 
-def asked(links: Links, times: int, timeout_s: float = 1.0) -> tuple[int, int]:
-    """B's number of requests and A's of replies, of `times` that A asks."""
+def send_requests(links: Links, num_requests: int, timeout_s: float = 1.0) -> tuple[int, int]:
+    """Send `num_requests` requests from A to B. Return how many B received and how many replies A received."""
     arrived: list[bytes] = []
 
     async def handler(_peer: bytes, request: bytes) -> bytes:
         arrived.append(request)
         return request
 
-    async def story() -> int:
+    async def scenario() -> int:
         network, answered = Network(links=links, rng=random.Random(1), observer=lambda *_: None), 0
         a, b = (SimulatedTransport(network, id=peer) for peer in (A, B))
         await a.start(handler)
         await b.start(handler)
-        for number in range(times):
+        for number in range(num_requests):
             with contextlib.suppress(PeerUnreachable):
                 await a.request(PeerAddress(id=B), b"%d" % number, timeout_s=timeout_s, max_reply_bytes=9)
                 answered += 1
@@ -43,51 +43,51 @@ def asked(links: Links, times: int, timeout_s: float = 1.0) -> tuple[int, int]:
         await b.close()
         return answered
 
-    answered = run_virtually(story())
+    answered = run_in_virtual_time(scenario())
     return len(arrived), answered
 
 
-def test_a_repeated_request_arrives_twice() -> None:
-    assert asked(Links(Weather(duplication=1.0)), 50) == (100, 50)
+def test_duplicated_request_arrives_twice() -> None:
+    assert send_requests(Links(NetworkConditions(duplication=1.0)), 50) == (100, 50)
 
 
-def test_half_of_all_requests_fail_when_a_third_of_all_messages_is_lost() -> None:
-    arrived, answered = asked(Links(Weather(loss=0.3)), 1000)
+def test_30_percent_loss_fails_half_of_the_requests() -> None:
+    arrived, answered = send_requests(Links(NetworkConditions(loss=0.3)), 1000)
     assert 650 < arrived < 750 and 440 < answered < 540
 
 
-def test_a_lost_request_is_sent_again_while_there_is_time() -> None:
-    arrived, answered = asked(Links(Weather(loss=0.3)), 1000, timeout_s=10.0)
-    assert arrived > 1000 and 830 < answered < 910  # half of the half of the half fail
+def test_lost_request_is_retransmitted_until_the_timeout() -> None:
+    arrived, answered = send_requests(Links(NetworkConditions(loss=0.3)), 1000, timeout_s=10.0)
+    assert arrived > 1000 and 830 < answered < 910  # Each of the three attempts fails half of the time.
 
 
-def test_who_is_not_there_is_known_at_once() -> None:
-    async def story() -> None:
-        network = Network(links=Links(Weather()), rng=random.Random(1), observer=lambda *_: None)
+def test_request_to_an_offline_peer_fails_quickly() -> None:
+    async def scenario() -> None:
+        network = Network(links=Links(NetworkConditions()), rng=random.Random(1), observer=lambda *_: None)
         a = SimulatedTransport(network, id=A)
         with pytest.raises(PeerUnreachable, match="not open"):
             await a.request(PeerAddress(id=B), b"x", timeout_s=10.0, max_reply_bytes=9)
         await a.start(lambda *_: asyncio.sleep(0, b""))
-        with pytest.raises(PeerUnreachable, match="is not there"):
+        with pytest.raises(PeerUnreachable, match="is offline"):
             await a.request(PeerAddress(id=B), b"x", timeout_s=10.0, max_reply_bytes=9)
         assert asyncio.get_running_loop().time() < 1.0
 
-    run_virtually(story())
+    run_in_virtual_time(scenario())
 
 
-def test_a_cut_link_carries_nothing_and_a_mute_peer_hears() -> None:
-    links = Links(Weather())
-    links.cut([A], [B])
-    assert asked(links, 3) == (0, 0)
+def test_partition_drops_both_directions_and_mute_drops_one() -> None:
+    links = Links(NetworkConditions())
+    links.partition([A], [B])
+    assert send_requests(links, 3) == (0, 0)
     links.heal()
-    links.mute.add(B)
-    assert asked(links, 3) == (3, 0)
+    links.muted.add(B)
+    assert send_requests(links, 3) == (3, 0)
     links.heal()
-    assert asked(links, 3) == (3, 3)
+    assert send_requests(links, 3) == (3, 3)
 
 
-def test_a_store_in_memory_keeps_what_one_on_a_disk_keeps(tmp_path: Path) -> None:
-    pairs = [contribution(author, seq) for author in (1, 2) for seq in range(1, 12)]
+def test_memory_store_matches_the_disk_store(tmp_path: Path) -> None:
+    pairs = [make_contribution(author, seq) for author in (1, 2) for seq in range(1, 12)]
     with Store.open(tmp_path) as on_disk:
         stores = (on_disk, MemoryStore())
         for store in stores:
@@ -95,7 +95,10 @@ def test_a_store_in_memory_keeps_what_one_on_a_disk_keeps(tmp_path: Path) -> Non
             for record, delta in pairs:
                 assert record.body.delta_hash not in ledger.replica.records.visible
                 ledger.insert([record], {record.body.delta_hash: delta})
-        (rows, other_rows), (saved, other_saved) = ([*s.records()] for s in stores), (s.load_sum() for s in stores)
+        (rows, other_rows), (saved, other_saved) = (
+            ([*s.records()] for s in stores),
+            (s.load_accumulator() for s in stores),
+        )
         assert rows == other_rows
         assert saved == other_saved and saved is not None
         first, second = (Ledger.open(store, GENESIS, RUN_ID, THETA0).replica for store in stores)

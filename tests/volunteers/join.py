@@ -1,13 +1,13 @@
-"""`spikemesh join` as it is, with what a test needs beside it: a gate between two rounds, a list of what was
-acknowledged, and, with `--cheap SECONDS` before the arguments, a learner without torch that takes that for a step.
+"""Run `spikemesh join` with hooks that let a test control and observe it.
 
-A node's folder then also holds
+If the first arguments are `--cheap SECONDS`, a fake trainer without torch takes that long per step. The hooks use these
+files in the node's folder:
 
-    gate           made by the test: while it is there, the volunteer waits before its next round, or before the one
-                   after as many rounds of this process as it says
-    waiting        there while the volunteer waits
-    acknowledged   32 bytes for each contribution of this volunteer whose `publish` has returned
-    periods        a byte for each gossip period that has begun
+    gate           Created by the test. While it exists, the volunteer waits before its next round. If it
+                   contains a number, the process first runs that many rounds in total.
+    waiting        Exists while the volunteer waits at the gate.
+    acknowledged   The 32-byte id of each contribution for which `publish` has returned.
+    periods        One byte for each gossip period that has started.
 """
 
 from __future__ import annotations
@@ -26,22 +26,22 @@ from spikemesh.cli import main
 from spikemesh.codec import write_tensors
 from spikemesh.coordinates import TensorSpec
 from spikemesh.crdt import Genesis, Record
-from spikemesh.node import Identity, Plan, SystemClock, Volunteer
+from spikemesh.node import Identity, SystemClock, TrainingPlan, Volunteer
 from spikemesh.run import volunteer as training_side
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.open import OpenNode
-from spikemesh.run.volunteer import Training
+from spikemesh.run.session import NodeSession
+from spikemesh.run.volunteer import TrainingSetup
 from spikemesh.sim.fixtures import NUM_COORDINATES, THETA0
 from spikemesh.store import Store
-from tests.node.world import NumpyTrainer
+from tests.node.cluster import NumpyTrainer
 
 GATE, WAITING, ACKNOWLEDGED, PERIODS = "gate", "waiting", "acknowledged", "periods"
-LOOK_S = 0.02
+POLL_S = 0.02
 NUM_ROUNDS = 1 << 20
 
 
-class Gated:
-    """A learner that waits at the gate before each round, unless it `is_leaving`. All else is the inner learner's."""
+class GatedTrainer:
+    """Wraps a trainer so that it waits at the gate before each round, unless the node is shutting down."""
 
     def __init__(self, inner: Any, folder: Path, is_leaving: Callable[[], bool]) -> None:
         self._inner, self._gate, self._waiting = inner, folder / GATE, folder / WAITING
@@ -53,20 +53,20 @@ class Gated:
     def train(self, num_steps: int, progress: float, poll: Any, on_step: Any) -> None:
         while self._is_held() and not self._is_leaving():
             self._waiting.touch()
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         self._waiting.unlink(missing_ok=True)
         self._num_rounds += 1
         self._inner.train(num_steps, progress, poll, on_step)
 
     def _is_held(self) -> bool:
-        """Not any more when the test is gone: nobody would open the gate."""
+        """Return whether the gate is closed. It opens when the test process exits, to avoid waiting forever."""
         with suppress(FileNotFoundError):
             return os.getppid() == self._parent and self._num_rounds >= int(self._gate.read_text() or 0)
         return False
 
 
-class Cheap(NumpyTrainer):
-    """Noise, without torch, at the pace of a model that takes `step_s` for a step."""
+class FakeTrainer(NumpyTrainer):
+    """A `NumpyTrainer` that takes `step_s` seconds per step."""
 
     step_s = 0.005
 
@@ -78,83 +78,84 @@ class Cheap(NumpyTrainer):
         super().train(num_steps, progress, poll, paced)
 
 
-def found_cheap_run(path: Path) -> RunFolder:
-    """The folder of a new run's first node, as `spikemesh init` makes it, for `Cheap` volunteers."""
+def create_fake_run(path: Path) -> RunFolder:
+    """Create the founder's folder for a run with `FakeTrainer` volunteers, like `spikemesh init`."""
     folder = RunFolder(path)
-    start = write_tensors({"theta0": THETA0})
+    initial_weights = write_tensors({"theta0": THETA0})
     with Store.open(path) as store:
-        store.blobs.put(start)
+        store.blobs.put(initial_weights)
         founder = Identity.load_or_create(path).id
-    folder.set_genesis(
+    folder.write_genesis(
         Genesis(
             name="cheap",
             founder=founder,
             family="none",
             model={},
-            recipe={},
+            train={},
+            outer={},
             tensors=(TensorSpec("w", (NUM_COORDINATES,), NUM_COORDINATES, False),),
-            init_hash=blake3(start).digest(),
-            init_bytes=len(start),
+            init_hash=blake3(initial_weights).digest(),
+            init_bytes=len(initial_weights),
         )
     )
     return folder
 
 
-def _cheap_volunteer(opened: OpenNode, training: Training) -> Volunteer:
+def _make_fake_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
     return Volunteer(
-        node=opened.node,
-        signer=opened.signer,
-        learner=Cheap(training.settings.seed),
-        plan=Plan(num_rounds=NUM_ROUNDS, steps_per_round=3),
-        folder=opened.folder.path,
+        node=session.node,
+        signer=session.signer,
+        trainer=FakeTrainer(training.config.seed),
+        plan=TrainingPlan(num_rounds=NUM_ROUNDS, inner_steps=3),
+        folder=session.folder.path,
         clock=SystemClock(),
     )
 
 
-Make = Callable[[OpenNode, Training], Volunteer]
+VolunteerFactory = Callable[[NodeSession, TrainingSetup], Volunteer]
 
 
-def _watched(make: Make) -> Make:
-    def volunteer(opened: OpenNode, training: Training) -> Volunteer:
-        made = make(opened, training)
-        made._learner = Gated(made._learner, opened.folder.path, lambda: made._rounds._stopping)
-        publish = opened.node.publish
-        log = os.open(opened.folder.path / ACKNOWLEDGED, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-        os.ftruncate(log, os.fstat(log).st_size // 32 * 32)  # the last may have been cut by a kill
+def _add_hooks(make: VolunteerFactory) -> VolunteerFactory:
+    def volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
+        instance = make(session, training)
+        instance._trainer = GatedTrainer(instance._trainer, session.folder.path, lambda: instance._rounds._stopping)
+        publish = session.node.publish
+        log = os.open(session.folder.path / ACKNOWLEDGED, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+        os.ftruncate(log, os.fstat(log).st_size // 32 * 32)  # A kill may have truncated the last id.
 
-        async def publish_and_say(record: Record, blobs: dict[bytes, bytes]) -> None:
+        async def publish_and_log(record: Record, blobs: dict[bytes, bytes]) -> None:
             await publish(record, blobs)
             os.write(log, record.id)
 
-        opened.node.publish = publish_and_say  # type: ignore[method-assign]
-        _count_periods(opened)
-        return made
+        session.node.publish = publish_and_log  # type: ignore[method-assign]
+        _count_periods(session)
+        return instance
 
     return volunteer
 
 
-def _count_periods(opened: OpenNode) -> None:
-    gossip, choose = opened.node.gossip, opened.node.gossip._choose
-    periods = os.open(opened.folder.path / PERIODS, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+def _count_periods(session: NodeSession) -> None:
+    gossip, choose = session.node.gossip, session.node.gossip._choose_partners
+    periods = os.open(session.folder.path / PERIODS, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
 
     def choose_and_count() -> Any:
         os.write(periods, b".")
         return choose()
 
-    gossip._choose = choose_and_count  # type: ignore[method-assign]
+    gossip._choose_partners = choose_and_count  # type: ignore[method-assign]
 
 
 def instrument(*, cheap: bool) -> None:
-    """Make this process's `spikemesh join` one that tests can watch."""
-    training_side.make_volunteer = _watched(_cheap_volunteer if cheap else training_side.make_volunteer)
+    """Install the test hooks in this process."""
+    training_side.make_volunteer = _add_hooks(_make_fake_volunteer if cheap else training_side.make_volunteer)
     if cheap:
-        training_side.export_model = lambda opened: None
+        training_side.export_model = lambda session: None
 
 
 if __name__ == "__main__":
     cheap = sys.argv[1] == "--cheap"
     instrument(cheap=cheap)
     if cheap:
-        Cheap.step_s = float(sys.argv[2])
+        FakeTrainer.step_s = float(sys.argv[2])
         del sys.argv[1:3]
     main()

@@ -1,6 +1,6 @@
-"""`spikemesh join` for several volunteers in one process, from its start to its end: real folders and virtual time.
+"""Run `spikemesh join` for several volunteers in one process, with real folders and virtual time.
 
-The network is in memory, the learner a cheap one, and what runs in threads runs at once. Chance comes from a seed.
+The network is in memory, the trainer is fake, and thread work runs inline. All randomness comes from one generator.
 """
 
 from __future__ import annotations
@@ -14,90 +14,90 @@ from unittest import mock
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from spikemesh.node import Identity, Plan, Volunteer
+from spikemesh.node import Identity, TrainingPlan, Volunteer
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.join import Joining, take_part
-from spikemesh.run.open import OpenNode
-from spikemesh.run.volunteer import Training
+from spikemesh.run.join import JoinPlan, run_node
+from spikemesh.run.session import NodeSession
+from spikemesh.run.volunteer import TrainingSetup
 from spikemesh.sim.clock import VirtualClock, VirtualTimeLoop
 from spikemesh.transport import PeerAddress
-from tests.node.world import NumpyTrainer
+from tests.node.cluster import NumpyTrainer
 from tests.transport.memory import MemoryNetwork, MemoryTransport
 
 NUM_ROUNDS = 1 << 20
-LONGEST_ROUND_S = 1.0
+MAX_ROUND_S = 1.0
 
 
-class Loop(VirtualTimeLoop):
-    """Without threads: what they would do is done at once."""
+class ThreadlessLoop(VirtualTimeLoop):
+    """A virtual-time loop that runs executor jobs inline instead of in threads."""
 
     def run_in_executor(self, executor: object, work: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
         done = self.create_future()
         try:
             done.set_result(work(*args))
-        except Exception as error:  # noqa: BLE001  whoever awaits it gets it
+        except Exception as error:  # noqa: BLE001  The future passes it on.
             done.set_exception(error)
         return done
 
 
-def address_of(identity: Identity) -> PeerAddress:
-    """Where a node with this key always is."""
+def get_address(identity: Identity) -> PeerAddress:
+    """Return the fixed network address of the node with this identity."""
     return PeerAddress(id=identity.id, addresses=(f"127.0.0.1:{1024 + identity.id[0]}",))
 
 
 @contextmanager
-def in_virtual_time(rng: random.Random, watch: Callable[[OpenNode], None] | None = None) -> Iterator[asyncio.Runner]:
-    """A runner for stories of `take_part`; `watch` gets every node before it trains."""
+def in_virtual_time(rng: random.Random, watch: Callable[[NodeSession], None] | None = None) -> Iterator[asyncio.Runner]:
+    """Yield a runner for coroutines that call `join`. `watch` is called with each session before it trains."""
     network = MemoryNetwork(rng=rng)
 
     def transport(*, secret_key: bytes, **_: object) -> MemoryTransport:
-        address = address_of(Identity(secret_key))
+        address = get_address(Identity(secret_key))
         return MemoryTransport(network, id=address.id, addresses=address.addresses)
 
     async def train(work: Callable[..., Any], *args: Any) -> Any:
-        await asyncio.sleep(rng.uniform(0, LONGEST_ROUND_S))
+        await asyncio.sleep(rng.uniform(0, MAX_ROUND_S))
         return work(*args)
 
-    def volunteer(opened: OpenNode, training: Training) -> Volunteer:
+    def volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
         if watch is not None:
-            watch(opened)
+            watch(session)
         return Volunteer(
-            node=opened.node,
-            signer=opened.signer,
-            learner=NumpyTrainer(rng.getrandbits(32)),  # whatever is signed anew is something else
-            plan=Plan(num_rounds=NUM_ROUNDS, steps_per_round=1),
-            folder=opened.folder.path,
+            node=session.node,
+            signer=session.signer,
+            trainer=NumpyTrainer(rng.getrandbits(32)),  # A new seed makes a round that is signed again differ.
+            plan=TrainingPlan(num_rounds=NUM_ROUNDS, inner_steps=1),
+            folder=session.folder.path,
             clock=VirtualClock(),
-            training=train,
+            training_offload=train,
         )
 
     with (
         mock.patch("spikemesh.transport.p2p.P2PTransport", transport),
-        mock.patch("spikemesh.run.open.SystemClock", VirtualClock),
+        mock.patch("spikemesh.run.session.SystemClock", VirtualClock),
         mock.patch("spikemesh.run.volunteer.make_volunteer", volunteer),
-        mock.patch("spikemesh.run.volunteer.export_model", lambda opened: None),
+        mock.patch("spikemesh.run.volunteer.export_model", lambda session: None),
         mock.patch.object(
             Ed25519PrivateKey, "generate", lambda: Ed25519PrivateKey.from_private_bytes(rng.randbytes(32))
         ),
-        asyncio.Runner(loop_factory=Loop) as runner,
+        asyncio.Runner(loop_factory=ThreadlessLoop) as runner,
     ):
         yield runner
 
 
-async def join(folder: RunFolder, contact: Contact | None, leaving: asyncio.Event, *, trains: bool = True) -> None:
-    """Take part until `leaving` is set. Whatever ends it before that is raised."""
+async def join(folder: RunFolder, contact: Contact | None, stop: asyncio.Event, *, trains: bool = True) -> None:
+    """Run a node until `stop` is set. Re-raise any error that ends it earlier."""
 
-    async def until_left(work: Coroutine[None, None, None]) -> None:
-        working, left = asyncio.ensure_future(work), asyncio.ensure_future(leaving.wait())
-        await asyncio.wait({working, left}, return_when=asyncio.FIRST_COMPLETED)
-        left.cancel()
+    async def run_until_stopped(work: Coroutine[None, None, None]) -> None:
+        working, stopped = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
+        await asyncio.wait({working, stopped}, return_when=asyncio.FIRST_COMPLETED)
+        stopped.cancel()
         working.cancel()
         await asyncio.wait({working})
         if not working.cancelled():
             working.result()
 
-    settings = NodeConfig(bind="127.0.0.1:0")
-    training = Training(settings=settings) if trains else None
-    await take_part(Joining(folder=folder, settings=settings, contact=contact, training=training), until=until_left)
+    config = NodeConfig(bind="127.0.0.1:0")
+    training = TrainingSetup(config=config) if trains else None
+    await run_node(JoinPlan(folder=folder, config=config, contact=contact, training=training), until=run_until_stopped)

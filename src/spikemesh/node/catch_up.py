@@ -1,4 +1,8 @@
-"""How a node takes over the run as it stands, instead of its history: at its start, and after a long absence."""
+"""Catch up with a run by downloading a snapshot instead of replaying every delta.
+
+A node does this when it first joins, and after an absence so long that its peers have pruned the deltas that it missed.
+This module decides when to take a snapshot and from which peer. `node.snapshot` downloads and validates it.
+"""
 
 from __future__ import annotations
 
@@ -27,30 +31,37 @@ from spikemesh.transport import PeerAddress, Transport
 
 SNAPSHOT_TRIES = 5
 SNAPSHOT_SOURCES = 3
-"""Contacts that are asked for a snapshot, one after the other; what none of these delivers comes by gossip."""
+"""Number of contacts to ask for a snapshot, in turn. If all fail, the history arrives by gossip."""
 
 CATCH_UP_PAUSE_S = 5.0
 MAX_CATCH_UP_PAUSE_S = 320.0
-"""Between two snapshots that a node which is behind takes over: the first, doubled every time until none was needed for
-the longest. Each may cost the whole sum, and whoever names a record and withholds its delta makes us ask."""
+"""Upper limit of the pause between two snapshot downloads.
+
+The pause doubles after each download, and resets once no snapshot was needed for this long. It limits the damage from a
+peer that triggers full downloads by announcing records and withholding their deltas.
+"""
 
 MIN_SNAPSHOT_RECORD_BYTES = 2048
-"""Of records, about eight. The deltas of fewer are fetched one by one: less to download than a sum of 8 bytes a
-coordinate, of which a delta of the top quarter has 0.23."""
+"""Skip the snapshot if its records take fewer bytes than this (about eight records).
+
+Downloading so few deltas is cheaper: a snapshot has 8 bytes per parameter, and a top-25% delta has 0.23.
+"""
 
 
 UNTRUSTED_MESSAGE = (
-    "neither the founder nor those who made most of what counts here vouch for it. This node keeps its sum and goes "
-    "on. Only if it was away for long: join again in an empty folder, with a ticket of somebody whom you trust."
+    "neither the founder nor the authors of most contributions attest to it, so this node keeps its current state. "
+    "If this node was offline for a long time, join again in an empty folder with a ticket from someone you trust."
 )
 
 CONFLICT_MESSAGE = (
-    "another peer holds another sum for the same records. One of the two is wrong, so neither is taken; what happened "
-    "is fetched record by record where that is still possible."
+    "two peers report different accumulators for the same records, so neither is used. This node will download the "
+    "contributions one by one, as far as they are still available."
 )
 
 
 class CatchUp:
+    """Chooses a trustworthy snapshot and adopts it, at startup and whenever the node falls behind."""
+
     def __init__(self, context: NodeContext, transport: Transport, peers: PeerTable) -> None:
         self._context, self._transport, self._peers = context, transport, peers
         self._own_id = context.identity.id
@@ -60,24 +71,26 @@ class CatchUp:
         self.started_from_snapshot = False
 
     async def load_first_snapshot(self, contacts: Sequence[PeerAddress], buckets: Sequence[BucketBackend]) -> None:
-        """Take the first snapshot that anybody delivers: a peer, else a bucket."""
+        """Adopt the first snapshot that can be downloaded, trying `contacts` before `buckets`."""
         for address in contacts[:SNAPSHOT_SOURCES]:
             try:
                 return await self._adopt(address)
             except (PeerUnreachable, InvalidData, BlobMissing, AccumulatorFull) as error:
-                self._context.events.emit(Failure(peer=address.id.hex(), summary="no snapshot", reason=str(error)))
+                self._context.events.emit(
+                    Failure(peer=address.id.hex(), summary="snapshot download failed", reason=str(error))
+                )
         for bucket in buckets:
             if await bucket.adopt_snapshot():
                 self.started_from_snapshot, self.num_attestations = True, bucket.num_attestations
                 return
 
     def report_behind(self, peer: PeerAddress) -> None:
-        """This peer counts deltas that nobody delivers."""
+        """Schedule a snapshot download, because `peer` has contributions whose deltas are unavailable."""
         self._peers_ahead[peer.id] = peer
         self._is_behind.set()
 
     async def run(self) -> None:
-        """After a long time without news the deltas in between are kept by nobody: take a snapshot."""
+        """Download a snapshot whenever `report_behind` has been called. Run until canceled."""
         pause_s, clock = CATCH_UP_PAUSE_S, self._context.clock
         while True:
             start_s = clock.monotonic_s()
@@ -85,25 +98,23 @@ class CatchUp:
             if clock.monotonic_s() - start_s > MAX_CATCH_UP_PAUSE_S:
                 pause_s = CATCH_UP_PAUSE_S
             self._is_behind.clear()
-            peer, self._peers_ahead = (
-                self._rank_by_trust(self._peers_ahead.values())[0],
-                {},
-            )  # the next exchange names others again
+            peer = self._rank_by_trust(self._peers_ahead.values())[0]
+            self._peers_ahead = {}  # Later exchanges report the other peers again if we are still behind.
             self._context.events.emit(FellBehind(peer=peer.id.hex()))
             try:
                 await self._adopt(peer)
             except (PeerUnreachable, InvalidData, BlobMissing, AccumulatorFull) as error:
-                summary = f"no snapshot from {peer.id.hex()[:10]}"
+                summary = f"could not use the snapshot from {peer.id.hex()[:10]}"
                 self._context.events.emit(ImportantFailure(peer=peer.id.hex(), summary=summary, reason=str(error)))
             await clock.sleep(pause_s)
             pause_s = min(2 * pause_s, MAX_CATCH_UP_PAUSE_S)
 
     async def _adopt(self, peer: PeerAddress) -> None:
-        """Take over a peer's sum, if those whom this node believes give their word for it."""
+        """Download and adopt the peer's snapshot, if trusted nodes attest to it."""
         ledger, offload = self._context.ledger, self._context.offload
         others = self._rank_by_trust(address for address in self._peers.addresses() if address.id != peer.id)
         if not is_trusted(ledger, self._own_id, Votes(frozenset(p.id for p in (peer, *others[:MAX_ATTESTERS])))):
-            raise InvalidData(UNTRUSTED_MESSAGE)  # whatever they would say
+            raise InvalidData(UNTRUSTED_MESSAGE)  # Even unanimous attestations from these peers would not suffice.
         chosen = await self._choose_offer(peer, others)
         if chosen is None:
             return
@@ -122,10 +133,15 @@ class CatchUp:
     async def _choose_offer(
         self, peer: PeerAddress, others: tuple[PeerAddress, ...]
     ) -> tuple[Offer, tuple[PeerAddress, ...], int] | None:
-        """A peer's offer, who else answers, and how many of these vouch for it. None where there is nothing to take.
+        """Request a snapshot offer from `peer` and collect attestations for it from `others`.
 
-        A newcomer tries to find one that another peer vouches for, since it passed through the same set of records, and
-        takes the newest if there is none. `InvalidData` if this node does not believe those who offer and vouch.
+        A node without history retries until a second peer attests to the offer, and otherwise accepts the latest one.
+
+        Returns:
+            The offer, the peers that responded, and the number of attestations. None if a snapshot is not worthwhile.
+
+        Raises:
+            InvalidData: The offer is not trusted.
         """
         ledger, has_history = self._context.ledger, len(self._context.ledger.replica.records.visible) > 0
         pending_digest = await self._context.offload(get_pending_snapshot, ledger.store)
@@ -141,7 +157,7 @@ class CatchUp:
             if trusted and has_history:
                 break
             if len(others) < len(attesters):
-                continue  # waiting for the silent took so long that the offer may be gone
+                continue  # The offer may have expired while we waited for unresponsive peers.
             if votes.agreeing or not others:
                 break
             await self._context.clock.sleep(0.2 * 2**attempt)
@@ -150,6 +166,6 @@ class CatchUp:
         return offer, others, len(votes.agreeing)
 
     def _rank_by_trust(self, addresses: Iterable[PeerAddress]) -> tuple[PeerAddress, ...]:
-        """The founder, then those of whom most contributions count here."""
+        """Sort peers with the founder first, then by their number of visible contributions, descending."""
         founder, num_visible = self._context.ledger.genesis.founder, self._context.ledger.replica.records.num_visible
         return tuple(sorted(addresses, key=lambda peer: (peer.id != founder, -num_visible.get(peer.id, 0))))

@@ -18,7 +18,7 @@ from typing import ClassVar
 import msgspec
 
 from spikemesh.node.clock import Clock
-from spikemesh.units import format_bytes, nats_to_bpb
+from spikemesh.units import format_bytes, nats_to_bits
 
 PERIOD_S = 60.0
 MAX_EVENTS_PER_TYPE = 20
@@ -153,8 +153,8 @@ class LossRegressed(Event, frozen=True):
 
     def __str__(self) -> str:
         return (
-            f"the merged model's held-out loss rose from {nats_to_bpb(self.loss_before_nats):.3f} to "
-            f"{nats_to_bpb(self.loss_after_nats):.3f} bpb after {self.num_contributions} new contributions; "
+            f"the merged model's held-out loss rose from {nats_to_bits(self.loss_before_nats):.3f} to "
+            f"{nats_to_bits(self.loss_after_nats):.3f} bpb after {self.num_contributions} new contributions; "
             "run `spikemesh status` to list them"
         )
 

@@ -200,7 +200,7 @@ class Ledger:
         """Raise `InvalidData` unless `blob` matches the contribution and is a valid delta for this run."""
         if len(blob) != contribution.delta_bytes or blake3(blob).digest() != contribution.delta_hash:
             raise InvalidData(
-                f"the blob ({len(blob)} bytes) does not match the delta in the record ({contribution.delta_bytes} bytes)"
+                f"the blob ({len(blob)} bytes) is not the record's delta ({contribution.delta_bytes} bytes)"
             )
         read_delta(blob, num_coordinates=self.num_coordinates)
 

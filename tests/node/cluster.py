@@ -1,4 +1,4 @@
-"""A small run and its nodes in one process: real stores, in-process network, virtual time, a learner without torch."""
+"""A test cluster in one process: real nodes and stores, an in-memory network, virtual time, a NumPy trainer."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from spikemesh.codec import TOP_K, QuantisedDelta, encode_delta, select_top_k
+from spikemesh.codec import TOP_K, QuantizedDelta, encode_delta, select_top_k
 from spikemesh.crdt import Record
-from spikemesh.node import KEPT_BYTES, Ledger, Node, Signer
-from spikemesh.node.clock import inline
-from spikemesh.node.storage import Holdings
-from spikemesh.sim import VirtualClock, run_virtually
+from spikemesh.node import RETENTION_BYTES, Ledger, Node, Signer
+from spikemesh.node.clock import run_inline
+from spikemesh.node.storage import NodeStorage
+from spikemesh.sim import VirtualClock, run_in_virtual_time
 from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, identity
+from spikemesh.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, make_identity
 from spikemesh.store import Store
 from tests.transport.memory import Link, MemoryNetwork, MemoryTransport
 
@@ -30,13 +30,13 @@ async def publish(node: Node, record: Record, delta: bytes | None = None) -> Non
     await node.publish(record, {} if delta is None else {blake3(delta).digest(): delta})
 
 
-def digests(node: Node) -> tuple[bytes, bytes]:
+def get_digests(node: Node) -> tuple[bytes, bytes]:
     replica = node.ledger.replica
-    return replica.records.digest, replica.sum.digest
+    return replica.records.digest, replica.accumulator.digest
 
 
-class World:
-    """Opens nodes; leaving it closes all of them. Without a folder their disks are in memory."""
+class Cluster:
+    """Starts nodes, and stops them all on exit. If `folder` is None, their stores are in memory."""
 
     def __init__(self, folder: Path | None, link: Link | None = None, seed: int = 0) -> None:
         self.folder = folder
@@ -44,12 +44,12 @@ class World:
         rng = random.Random(seed)
         self.network = MemoryNetwork(rng=rng) if link is None else MemoryNetwork(link=link, rng=rng)
         self.running: dict[int, asyncio.Task[None]] = {}
-        """What `Node.run` does, by number; it ends when the node is stopped, and never else."""
+        """The `Node.run` task of each node. It must end only when the node is stopped."""
         self.signers: dict[int, Signer] = {}
         self._open: dict[int, AsyncExitStack] = {}
         self._disks: dict[str, MemoryStore] = {}
 
-    async def __aenter__(self) -> World:
+    async def __aenter__(self) -> Cluster:
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -62,46 +62,49 @@ class World:
         *contacts: Node,
         folder: str | None = None,
         prepare: Callable[[Node], None] = lambda node: None,
-        kept_bytes: int = KEPT_BYTES,
+        retention_bytes: int = RETENTION_BYTES,
     ) -> Node:
-        """Node `number`, from its folder if it has one, in touch with `contacts`, gossiping."""
+        """Start or restart node `number`, and bootstrap it from `contacts`. `prepare` can modify it first."""
         stack = AsyncExitStack()
         store = self._store(folder or f"node-{number}", stack)
         signer = None
         if self.folder is not None:
-            place = self.folder / (folder or f"node-{number}")
-            signer = Signer.open(place, identity(number)) or Signer.begin(place, identity(number))
+            path = self.folder / (folder or f"node-{number}")
+            signer = Signer.open(path, make_identity(number)) or Signer.create(path, make_identity(number))
             self.signers[number] = signer
-        transport = MemoryTransport(self.network, id=identity(number).id, addresses=(f"127.0.0.1:{1000 + number}",))
+        transport = MemoryTransport(
+            self.network, id=make_identity(number).id, addresses=(f"127.0.0.1:{1000 + number}",)
+        )
         node = Node(
-            identity=identity(number),
-            ledger=Ledger.open(store, GENESIS, RUN_ID, THETA0, kept_bytes, signer.newest if signer else b""),
+            identity=make_identity(number),
+            ledger=Ledger.open(store, GENESIS, RUN_ID, THETA0, retention_bytes, signer.last_record if signer else b""),
             transport=transport,
             clock=self.clock,
             rng=random.Random(number),
-            offload=inline,
+            offload=run_inline,
             signer=signer,
         )
         prepare(node)
-        await transport.start(lambda peer_id, request: node.serve(peer_id, request))  # as it is then: liars change it
+        # Look up the handler on each request, because tests replace it.
+        await transport.start(lambda peer_id, request: node.handler(peer_id, request))
         stack.push_async_callback(transport.close)
         running = self.running[number] = asyncio.ensure_future(node.run())
-        stack.push_async_callback(_cancelled, running)
+        stack.push_async_callback(_cancel_and_wait, running)
         self._open[number] = stack
-        await node.enter(tuple(contact.transport.address for contact in contacts))
+        await node.bootstrap(tuple(contact.transport.address for contact in contacts))
         return node
 
-    def _store(self, name: str, stack: AsyncExitStack) -> Holdings:
+    def _store(self, name: str, stack: AsyncExitStack) -> NodeStorage:
         if self.folder is None:
             return self._disks.setdefault(name, MemoryStore())
         return stack.enter_context(Store.open(self.folder / name))
 
     async def stop(self, number: int) -> None:
-        """As if the process were gone: nothing is saved on the way out."""
+        """Stop a node as if it were killed, without saving anything."""
         await self._open.pop(number).aclose()
 
-    async def until(self, condition: Callable[[], bool], *, timeout_s: float) -> float:
-        """Virtual seconds until `condition` holds; fails after `timeout_s`."""
+    async def wait_until(self, condition: Callable[[], bool], *, timeout_s: float) -> float:
+        """Wait until `condition` holds and return the elapsed virtual seconds. Fail after `timeout_s`."""
         start_s = self.clock.monotonic_s()
         while not condition():
             if self.clock.monotonic_s() - start_s > timeout_s:
@@ -109,31 +112,31 @@ class World:
             await self.clock.sleep(0.1)
         return self.clock.monotonic_s() - start_s
 
-    async def until_equal(self, *nodes: Node, timeout_s: float = 60.0) -> float:
-        return await self.until(lambda: len({digests(node) for node in nodes}) == 1, timeout_s=timeout_s)
+    async def wait_until_equal(self, *nodes: Node, timeout_s: float = 60.0) -> float:
+        return await self.wait_until(lambda: len({get_digests(node) for node in nodes}) == 1, timeout_s=timeout_s)
 
 
-async def _cancelled(task: asyncio.Task[None]) -> None:
+async def _cancel_and_wait(task: asyncio.Task[None]) -> None:
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Round:
+class FakeUpdate:
     delta: bytes
     weight: int
     num_tokens: int = 8
 
 
 @dataclass(frozen=True, kw_only=True)
-class Step:
+class FakeStepReport:
     loss: float
     num_tokens: int = 2
     spike_rate: float = 0.1
 
 
 class NumpyTrainer:
-    """Moves its live weights by seeded noise: enough to see what is absorbed, kept, rewound and resumed."""
+    """A fake trainer that adds seeded noise to its weights and records the calls that it receives."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -141,9 +144,9 @@ class NumpyTrainer:
         self.live = THETA0.copy()
         self.step = 0
         self.round_steps = 0
-        self.absorbed: list[npt.NDArray[np.float32]] = []
-        self.extracted: list[tuple[int, float]] = []
-        self.begun_at: list[float] = []
+        self.rebased_on: list[npt.NDArray[np.float32]] = []
+        self.updates: list[tuple[int, float]] = []
+        self.start_progress: list[float] = []
         self.loss: float | None = None
 
     def evaluate(self) -> float | None:
@@ -151,10 +154,10 @@ class NumpyTrainer:
 
     def rebase(self, theta: npt.NDArray[np.float32]) -> None:
         self.live, self.base = theta + (self.live - self.base), theta.copy()
-        self.absorbed.append(theta)
+        self.rebased_on.append(theta)
 
     def train(self, num_steps: int, progress: float, poll: Any, on_step: Any) -> None:
-        self.begun_at.append(progress)
+        self.start_progress.append(progress)
         for _ in range(num_steps):
             if (theta := poll()) is not None:
                 self.rebase(theta)
@@ -162,15 +165,17 @@ class NumpyTrainer:
             self.live = self.live + noise.astype(np.float32) * np.float32(0.01)
             self.step += 1
             self.round_steps += 1
-            on_step(Step(loss=1.0 / self.step))
+            on_step(FakeStepReport(loss=1.0 / self.step))
 
-    def compute_update(self, num_authors: int, staleness: float, is_alone: bool) -> Round:
-        self.extracted.append((num_authors, staleness))
-        progress = self.live - self.base
-        indices = select_top_k(progress, 0.25)
-        delta = QuantisedDelta.of(progress[indices], indices, NUM_COORDINATES, TOP_K, GENESIS.grid_exponent)
+    def compute_update(self, num_authors: int, staleness: float, is_alone: bool) -> FakeUpdate:
+        self.updates.append((num_authors, staleness))
+        update = self.live - self.base
+        indices = select_top_k(update, 0.25)
+        delta = QuantizedDelta.from_values(
+            update[indices], indices, NUM_COORDINATES, TOP_K, GENESIS.fixed_point_exponent
+        )
         self.live, self.round_steps = self.base.copy(), 0
-        return Round(delta=encode_delta(delta), weight=max(1, 4096 // num_authors))
+        return FakeUpdate(delta=encode_delta(delta), weight=max(1, 4096 // num_authors))
 
     def state(self) -> dict[str, npt.NDArray[Any]]:
         return {"live": self.live.copy(), "base": self.base.copy(), "steps": np.array([self.step, self.round_steps])}
@@ -180,11 +185,13 @@ class NumpyTrainer:
         self.step, self.round_steps = (int(number) for number in state["steps"])
 
 
-def in_world(folder: Path | None, story: Callable[[World], Coroutine[Any, Any, None]], **options: Any) -> None:
-    """Run `story` in a new world, in virtual time."""
+def run_in_cluster(
+    folder: Path | None, scenario: Callable[[Cluster], Coroutine[Any, Any, None]], **options: Any
+) -> None:
+    """Run `scenario` with a new cluster in virtual time."""
 
-    async def tell() -> None:
-        async with World(folder, **options) as world:
-            await story(world)
+    async def main() -> None:
+        async with Cluster(folder, **options) as cluster:
+            await scenario(cluster)
 
-    run_virtually(tell())
+    run_in_virtual_time(main())
