@@ -1,4 +1,4 @@
-"""Runs a NIR graph step by step, from NIR's own equations and nothing of ours: forward Euler, float32 potentials."""
+"""An independent NIR interpreter. It applies forward Euler to NIR's equations, with float32 potentials."""
 
 from __future__ import annotations
 
@@ -21,13 +21,15 @@ class Interpreter:
         self._order = list(TopologicalSorter(self._sources).static_order())
         self._memory: dict[str, Any] = {}
 
-    def step(self, x: Floats, watched: dict[str, Floats] | None = None) -> Floats:
-        """One step of dt: the graph's output; `watched` receives what each node gives."""
-        given: dict[str, Floats] = {} if watched is None else watched
+    def step(self, x: Floats, node_outputs: dict[str, Floats] | None = None) -> Floats:
+        """Advance by `dt` and return the graph's output. `node_outputs` is filled with the output of each node."""
+        outputs: dict[str, Floats] = {} if node_outputs is None else node_outputs
         for name in self._order:
-            sources = [given[source] for source in self._sources[name]]
-            given[name] = self._node(name, self._graph.nodes[name], x if not sources else sum(sources[1:], sources[0]))
-        return given[next(name for name, node in self._graph.nodes.items() if isinstance(node, nir.Output))]
+            sources = [outputs[source] for source in self._sources[name]]
+            outputs[name] = self._node(
+                name, self._graph.nodes[name], x if not sources else sum(sources[1:], sources[0])
+            )
+        return outputs[next(name for name, node in self._graph.nodes.items() if isinstance(node, nir.Output))]
 
     def _node(self, name: str, node: Any, x: Floats) -> Floats:
         match node:
@@ -50,19 +52,19 @@ class Interpreter:
                 spikes = v > node.v_threshold.astype(np.float32)
                 self._memory[name] = np.where(spikes, node.v_reset, v).astype(np.float32)
                 return spikes.astype(np.float32)
-        raise TypeError(f"the interpreter knows no {type(node).__name__}")
+        raise TypeError(f"unsupported node type {type(node).__name__}")
 
     def _membrane(self, name: str, node: Any, x: Floats) -> Floats:
-        share = self._dt / node.tau
-        kept, taken = (1 - share).astype(np.float32), (share * node.r).astype(np.float32)
+        step_fraction = self._dt / node.tau
+        decay, input_gain = (1 - step_fraction).astype(np.float32), (step_fraction * node.r).astype(np.float32)
         v = self._memory.get(name, np.zeros(len(x), np.float32))
-        v = kept * v + taken * x + (share * node.v_leak).astype(np.float32)
+        v = decay * v + input_gain * x + (step_fraction * node.v_leak).astype(np.float32)
         self._memory[name] = v
         return np.asarray(v, np.float32)
 
     def _delayed(self, name: str, steps: npt.NDArray[np.int64], x: Floats) -> Floats:
         history = self._memory.setdefault(name, [np.zeros_like(x)] * int(steps.max(initial=0)))
         history.append(x)
-        late = np.array([history[-1 - step][n] for n, step in enumerate(steps)], np.float32)
+        delayed = np.array([history[-1 - step][n] for n, step in enumerate(steps)], np.float32)
         del history[0]
-        return late
+        return delayed

@@ -1,4 +1,4 @@
-"""The start fires at the target rate, has no STDP drift, and is the same for the same seed."""
+"""Tests that initialization reaches the target spike rate, balances STDP and is reproducible."""
 
 from __future__ import annotations
 
@@ -14,85 +14,90 @@ import torch
 from tests.kernels.implementations import ALL
 from torch import Tensor
 
-from spikemesh.coordinates import start_shapes
-from spikemesh.kernels import draw_columns
-from spikemesh.models import Layout, ModelConfig, SpikingLM, init, initialise, random_init, to_tensors
+from spikemesh.coordinates import get_initial_shapes
+from spikemesh.kernels import sample_columns
+from spikemesh.models import ModelConfig, SpikingLM, init, initialize, random_init, to_flat_tensors
 from spikemesh.models.burst import BurstConfig
+from spikemesh.outer import Layout
 from spikemesh.snn import LIF, MaskedLinear, StdpWindow, stdp_drift
 
 Spikes = dict[str, Tensor]
 
 
-def spikes_of(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> tuple[Spikes, Spikes]:
-    """(what every weight matrix reads, what every population fires) by module name, [L, B, .]."""
-    read: Spikes = {}
-    fired: Spikes = {}
+def record_spikes(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> tuple[Spikes, Spikes]:
+    """Return the input spikes of each linear layer and the output spikes of each population, by module name."""
+    layer_inputs: Spikes = {}
+    outputs: Spikes = {}
     hooks = []
     for name, module in model.named_modules():
         if isinstance(module, MaskedLinear):
-            note = lambda _m, x, _y, name=name: read.update({name: torch.cat(x, 2)})  # noqa: E731
-            hooks.append(module.register_forward_hook(note))
+            hook_fn = lambda _m, x, _y, name=name: layer_inputs.update({name: torch.cat(x, 2)})  # noqa: E731
+            hooks.append(module.register_forward_hook(hook_fn))
         if isinstance(module, LIF):
-            hooks.append(module.register_forward_hook(lambda _m, _x, y, name=name: fired.update({name: y[0]})))
+            hooks.append(module.register_forward_hook(lambda _m, _x, y, name=name: outputs.update({name: y[0]})))
     with torch.no_grad():
         model(torch.from_numpy(tokens))
     for hook in hooks:
         hook.remove()
-    return read, fired
+    return layer_inputs, outputs
 
 
 def relative_drifts(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> dict[str, Tensor]:
-    """By weight matrix: |drift| of each post-synaptic neuron, as a share of its potentiation alone, [N].
+    """Return each postsynaptic neuron's absolute STDP drift divided by its potentiation, by layer name.
 
-    A burst is one event here, as it is for the start.
+    A burst counts as one spike, as it does during initialization.
     """
-    read, fired = ({name: spikes.sign() for name, spikes in each.items()} for each in spikes_of(model, tokens))
+    layer_inputs, outputs = (
+        {name: spikes.sign() for name, spikes in each.items()} for each in record_spikes(model, tokens)
+    )
     posts = {"blocks.0.w_in": "blocks.0.hidden", "blocks.0.w_out": "blocks.1.stream"}
     posts |= {"blocks.1.w_in": "blocks.1.hidden", "blocks.1.w_out": "output"}
     window = StdpWindow()
-    shares = {}
+    drifts = {}
     for layer, population in posts.items():
         mask = model.get_submodule(layer).mask
-        drift = (stdp_drift(read[layer], fired[population], window) * mask).sum(1)
-        causal = (stdp_drift(read[layer], fired[population], StdpWindow(depression_ratio=0.0)) * mask).sum(1)
-        shares[layer] = drift.abs() / causal.clamp_min(1e-9)
-    return shares
+        drift = (stdp_drift(layer_inputs[layer], outputs[population], window) * mask).sum(1)
+        causal = (stdp_drift(layer_inputs[layer], outputs[population], StdpWindow(depression_ratio=0.0)) * mask).sum(1)
+        drifts[layer] = drift.abs() / causal.clamp_min(1e-9)
+    return drifts
 
 
 def test_every_population_fires_at_the_target_rate(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> None:
-    _, fired = spikes_of(model, tokens)
-    assert set(fired) == {*model.graph.neurons}
-    for name, spikes in fired.items():
-        population = model.graph.neurons[name]
-        # Of bursts the start decides how often they come, not how long they are.
-        often = population.rate / (init.SPIKES_OF_BURST if population.bursts else 1)
+    _, outputs = record_spikes(model, tokens)
+    assert set(outputs) == {*model.graph.populations}
+    for name, spikes in outputs.items():
+        population = model.graph.populations[name]
+        # Initialization controls how often bursts occur, but not their size.
+        expected_rate = population.target_rate / (init.MEAN_BURST_SIZE if population.bursts else 1)
         rates = (spikes > 0).double().mean((0, 1))
-        assert abs(float(rates.mean()) - often) < 0.02, name
-        assert float(rates.max()) < often + 0.1, name
+        assert abs(float(rates.mean()) - expected_rate) < 0.02, name
+        assert float(rates.max()) < expected_rate + 0.1, name
 
 
-def test_expected_stdp_drift_is_zero(
+def test_weight_offset_reduces_stdp_drift(
     config: ModelConfig, tokens: npt.NDArray[np.int64], model: SpikingLM, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(init, "MAX_OFFSET", 0.0)
-    uncentred = relative_drifts(initialise(config, tokens, seed=3), tokens)
-    centred = relative_drifts(model, tokens)
-    # The start takes a burst for one spike, so what it removes of their drift is not all.
-    left = 0.5 if any(population.bursts for population in model.graph.neurons.values()) else 0.2
-    for layer, before in uncentred.items():
+    unbalanced = relative_drifts(initialize(config, tokens, seed=3), tokens)
+    balanced = relative_drifts(model, tokens)
+    # Initialization counts a burst as one spike, so it removes less of the drift of bursting neurons.
+    max_ratio = 0.5 if any(population.bursts for population in model.graph.populations.values()) else 0.2
+    for layer, before in unbalanced.items():
         assert float(before.mean()) > 0.03, "the test needs a drift to remove"
-        assert float(centred[layer].mean()) < left * float(before.mean()), layer
+        assert float(balanced[layer].mean()) < max_ratio * float(before.mean()), layer
 
 
-def test_same_seed_same_bits(config: ModelConfig, tokens: npt.NDArray[np.int64], model: SpikingLM) -> None:
-    again, other = (to_tensors(initialise(config, tokens, seed=seed)) for seed in (3, 4))
-    start = to_tensors(model)
-    assert {k: v.tobytes() for k, v in again.items()} == {k: v.tobytes() for k, v in start.items()}
+def test_same_seed_gives_identical_weights(
+    config: ModelConfig, tokens: npt.NDArray[np.int64], model: SpikingLM
+) -> None:
+    repeated, other = (to_flat_tensors(initialize(config, tokens, seed=seed)) for seed in (3, 4))
+    start = to_flat_tensors(model)
+    assert {k: v.tobytes() for k, v in repeated.items()} == {k: v.tobytes() for k, v in start.items()}
     assert not np.array_equal(other["theta0"], start["theta0"])
 
 
 def test_first_predictions_are_close_to_uniform(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> None:
-    """But for what is recalled, which needs no training."""
+    """The copy head is turned off, because it makes predictions without any training."""
     with torch.no_grad():
         for name, gain in model.named_parameters():
             if name == "recall.gain":
@@ -101,86 +106,85 @@ def test_first_predictions_are_close_to_uniform(model: SpikingLM, tokens: npt.ND
     assert float(logits.abs().max()) < 3.0
 
 
-START = """
+DIGEST_SCRIPT = """
 import hashlib, numpy as np
 from spikemesh.codec import write_tensors
-from spikemesh.models import ClassicConfig, drawn, init
+from spikemesh.models import ClassicConfig, init, random_init
 from spikemesh.models.burst import BurstConfig
 text = np.arange(900) ** 2 % 251
 for num_threads in (1, 3):
     for config in (CONFIGS):
-        kept = drawn.KeptStart(config.graph)
-        init.write_start(config, text.reshape(18, 50), seed=11, sink=kept, num_threads=num_threads)
-        print(hashlib.sha256(write_tensors(kept.tensors)).hexdigest())
+        sink = random_init.InMemorySink(config.graph)
+        init.write_initial_weights(config, text.reshape(18, 50), seed=11, sink=sink, num_threads=num_threads)
+        print(hashlib.sha256(write_tensors(sink.tensors)).hexdigest())
 """
-START_DIGESTS = {
-    "ClassicConfig(width=24, hidden=40, num_blocks=2, density=0.25, mask_seed=5)": (
+GOLDEN_DIGESTS = {
+    "ClassicConfig(d_model=24, d_ff=40, num_layers=2, density=0.25, mask_seed=5)": (
         "f2d9bc63a0370daad8ce73aa6f7cba25d6a9e2056f83bb7f4fa7f505a41c60b2"
     ),
-    "BurstConfig(width=24, hidden=40, density=0.25, num_axon_delays=4, ngram_rows=9, ngram_width=9, memory_heads=2)": (
-        "2ba0a457b36582be7312731722b7ec7382c8f7eeccf099b1768aa15be4b42d6d"
-    ),
+    "BurstConfig(d_model=24, d_ff=40, density=0.25, num_axon_delays=4, ngram_rows=9, ngram_dim=9, "
+    "fast_weight_heads=2)": "2ba0a457b36582be7312731722b7ec7382c8f7eeccf099b1768aa15be4b42d6d",
 }
 
 
 @pytest.mark.parametrize("name", ALL)
-def test_the_start_is_the_one_it_was_whatever_runs_the_kernels(name: str) -> None:
-    """In a process of its own, as people run it: the choice is made when the package is loaded."""
-    code = START.replace("CONFIGS", ", ".join(START_DIGESTS))
+def test_golden_digests_on_every_kernel_backend(name: str) -> None:
+    """The backend is selected at import time, so each one needs its own process."""
+    code = DIGEST_SCRIPT.replace("CONFIGS", ", ".join(GOLDEN_DIGESTS))
     environment = os.environ | {"SPIKEMESH_KERNELS": name}
     result = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=False)
-    assert result.stdout.split() == 2 * [*START_DIGESTS.values()], result.stderr
+    assert result.stdout.split() == 2 * [*GOLDEN_DIGESTS.values()], result.stderr
 
 
-def test_the_layout_is_known_before_the_model_is_there(model: SpikingLM) -> None:
-    assert model.config.graph.table() == Layout.of(model).tensors
-    wanted = start_shapes(model.config.graph.table())
-    shapes = {name: (np.dtype(dtype), shape) for name, (dtype, shape) in wanted.items()}
-    assert shapes == {name: (array.dtype, array.shape) for name, array in to_tensors(model).items()}
+def test_tensor_specs_match_model_layout(model: SpikingLM) -> None:
+    assert model.config.graph.tensor_specs() == Layout.from_model(model).tensors
+    expected = get_initial_shapes(model.config.graph.tensor_specs())
+    shapes = {name: (np.dtype(dtype), shape) for name, (dtype, shape) in expected.items()}
+    assert shapes == {name: (array.dtype, array.shape) for name, array in to_flat_tensors(model).items()}
 
 
-def test_the_masks_of_a_start_are_those_of_its_config(model: SpikingLM) -> None:
-    start, fresh = to_tensors(model), to_tensors(SpikingLM(model.config))
+def test_initial_masks_match_config_masks(model: SpikingLM) -> None:
+    start, fresh = to_flat_tensors(model), to_flat_tensors(SpikingLM(model.config))
     for name in start.keys() - {"theta0"}:
         assert np.array_equal(start[name], fresh[name]), name
 
 
 @pytest.mark.parametrize(("rows", "columns", "fan_in"), [(8, 7, 3), (5, 3, 1), (16, 64, 64), (3, 9, 0), (0, 9, 2)])
-def test_mask_bits_are_those_of_the_mask(rows: int, columns: int, fan_in: int) -> None:
-    chosen = draw_columns(1, "x", range(rows), num_columns=columns, fan_in=fan_in)
+def test_pack_mask_matches_packbits(rows: int, columns: int, fan_in: int) -> None:
+    indices = sample_columns(1, "x", range(rows), num_columns=columns, fan_in=fan_in)
     mask = np.zeros((rows, columns), np.bool_)
-    np.put_along_axis(mask, chosen.astype(np.int64), True, axis=1)
-    assert random_init.mask_bits([chosen], columns).tobytes() == np.packbits(mask.reshape(-1)).tobytes()
+    np.put_along_axis(mask, indices.astype(np.int64), True, axis=1)
+    assert random_init.pack_mask([indices], columns).tobytes() == np.packbits(mask.reshape(-1)).tobytes()
 
 
-def test_a_start_in_small_pieces_is_the_same(
+def test_tile_size_does_not_change_weights(
     config: ModelConfig, tokens: npt.NDArray[np.int64], model: SpikingLM, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """How many rows settle together is a matter of memory."""
-    monkeypatch.setattr(random_init, "ROWS", 16)
-    again = to_tensors(initialise(config, tokens, seed=3, num_threads=2))
-    assert {k: v.tobytes() for k, v in again.items()} == {k: v.tobytes() for k, v in to_tensors(model).items()}
+    monkeypatch.setattr(random_init, "MAX_TILE_ROWS", 16)
+    repeated = to_flat_tensors(initialize(config, tokens, seed=3, num_threads=2))
+    assert {k: v.tobytes() for k, v in repeated.items()} == {k: v.tobytes() for k, v in to_flat_tensors(model).items()}
 
 
-def test_progress_comes_to_its_end(config: ModelConfig, tokens: npt.NDArray[np.int64]) -> None:
-    told: list[int] = []
+def test_progress_reaches_its_total(config: ModelConfig, tokens: npt.NDArray[np.int64]) -> None:
+    amounts: list[int] = []
 
-    class Told:
+    class RecordingProgress:
         def begin(self, label: str, total: int, unit: str = "bytes") -> None:
-            told.append(-total)
+            amounts.append(-total)
 
         def advance(self, amount: int) -> None:
-            told.append(amount)
+            amounts.append(amount)
 
-    init.write_start(config, tokens, seed=3, sink=random_init.KeptStart(config.graph), progress=Told())
-    assert len(told) > 4 and sum(told) == 0
+    init.write_initial_weights(
+        config, tokens, seed=3, sink=random_init.InMemorySink(config.graph), progress=RecordingProgress()
+    )
+    assert len(amounts) > 4 and sum(amounts) == 0
 
 
-def test_some_neurons_of_a_start_may_burst_and_others_not(tokens: npt.NDArray[np.int64]) -> None:
-    """A projection may read both."""
-    config = BurstConfig(width=24, hidden=40, density=0.25, ngram_width=8)
+def test_projection_can_read_bursting_and_binary_populations(tokens: npt.NDArray[np.int64]) -> None:
+    config = BurstConfig(d_model=24, d_ff=40, density=0.25, ngram_dim=8)
     parts = [replace(part, bursts=False) if part.name == "output" else part for part in config.graph.parts]
     config.__dict__["graph"] = replace(config.graph, parts=tuple(parts))
-    model = initialise(config, tokens, seed=1)
-    _, fired = spikes_of(model, tokens)
-    assert fired["output"].max() == 1 and fired["blocks.0.hidden"].max() > 1
+    model = initialize(config, tokens, seed=1)
+    _, outputs = record_spikes(model, tokens)
+    assert outputs["output"].max() == 1 and outputs["blocks.0.hidden"].max() > 1

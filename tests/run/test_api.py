@@ -24,7 +24,7 @@ from spikemesh.demo.processes import LocalSwarm
 from spikemesh.node import Identity, Signer
 from spikemesh.sim.fixtures import make_contribution
 from tests import hang
-from tests.volunteers.crew import ControlledVolunteer, start_all, wait_for
+from tests.volunteers.processes import ControlledVolunteer, start_all, wait_for
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "custom_loop.py"
 OPTIONS: dict[str, Any] = {"bind": "127.0.0.1:0", "threads": 1}

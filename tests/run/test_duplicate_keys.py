@@ -17,7 +17,7 @@ from spikemesh.node import Identity
 from spikemesh.run.identity import renew_identity
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
 from tests.volunteers.audit import audit
-from tests.volunteers.crew import ControlledVolunteer, start_all, wait_for
+from tests.volunteers.processes import ControlledVolunteer, start_all, wait_for
 from tests.volunteers.join import create_fake_run
 
 ROUNDS = 3
@@ -114,7 +114,7 @@ def test_copied_folder_checks_with_peers_and_stops_training(crew: list[Controlle
         copy.start(str(copy.folder.path))
         wait_for(lambda: has_stopped(copy), [first, copy])
         wait_until_synced([first, copy], 2 * ROUNDS + 2)
-        assert copy.log_path.read_text().count("somebody else signs with this node's key") == 1
+        assert copy.log_path.read_text().count("this node's key is in use elsewhere") == 1
         stop(copy)
         copy.start(str(copy.folder.path))  # It still refuses to train after a restart.
         wait_for(lambda: has_stopped(copy), [first, copy])

@@ -1,4 +1,4 @@
-"""The two running traces give the sum over all spike pairs."""
+"""Tests that the trace-based STDP drift equals the sum over all spike pairs."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ import math
 import torch
 
 from spikemesh.snn import StdpWindow, neuron_drift, stdp_drift
-from spikemesh.snn.plasticity import pre_trace
+from spikemesh.snn.plasticity import compute_pre_trace
 
 WINDOW = StdpWindow(potentiation=0.7, potentiation_tau=3.0, depression_tau=5.0, depression_ratio=1.1)
 
 
-def trains(seed: int, num_neurons: int, length: int = 20) -> torch.Tensor:
+def make_spike_trains(seed: int, num_neurons: int, length: int = 20) -> torch.Tensor:
     g = torch.Generator().manual_seed(seed)
     return (torch.rand(length, 2, num_neurons, generator=g) < 0.3).double()
 
 
 def pair_drift(pre: torch.Tensor, post: torch.Tensor) -> float:
-    """Every pair of one pre and one post train [L], by the window of the docstring."""
+    """Sum the STDP window over every spike pair of two spike trains [L]."""
     total = 0.0
     for t_pre in pre.nonzero().flatten().tolist():
         for t_post in post.nonzero().flatten().tolist():
@@ -30,8 +30,8 @@ def pair_drift(pre: torch.Tensor, post: torch.Tensor) -> float:
     return total
 
 
-def test_drift_is_the_window_summed_over_all_pairs() -> None:
-    pre, post = trains(1, 4), trains(2, 3)
+def test_drift_matches_sum_over_all_spike_pairs() -> None:
+    pre, post = make_spike_trains(1, 4), make_spike_trains(2, 3)
     drift = stdp_drift(pre, post, WINDOW)
     for i in range(3):
         for j in range(4):
@@ -39,10 +39,10 @@ def test_drift_is_the_window_summed_over_all_pairs() -> None:
             assert math.isclose(drift[i, j].item(), expected, rel_tol=1e-9, abs_tol=1e-12)
 
 
-def test_neuron_drift_is_the_row_sum_over_the_mask() -> None:
-    pre, post = trains(3, 6), trains(4, 5)
-    mask = trains(5, 6, length=5)[:, 0]
-    by_neuron = neuron_drift(pre @ mask.T, pre_trace(pre, WINDOW) @ mask.T, post, WINDOW)
+def test_neuron_drift_matches_masked_row_sum() -> None:
+    pre, post = make_spike_trains(3, 6), make_spike_trains(4, 5)
+    mask = make_spike_trains(5, 6, length=5)[:, 0]
+    by_neuron = neuron_drift(pre @ mask.T, compute_pre_trace(pre, WINDOW) @ mask.T, post, WINDOW)
     torch.testing.assert_close(by_neuron, (stdp_drift(pre, post, WINDOW) * mask).sum(1))
 
 
@@ -51,13 +51,13 @@ def test_causal_pairs_potentiate_and_the_reverse_depresses() -> None:
     pre[1], post[2] = 1.0, 1.0
     assert stdp_drift(pre, post, WINDOW).item() > 0
     assert stdp_drift(post, pre, WINDOW).item() < 0
-    assert stdp_drift(pre, pre, WINDOW).item() > 0, "a pre spike of the same token counts as earlier"
+    assert stdp_drift(pre, pre, WINDOW).item() > 0, "simultaneous spikes count as causal"
 
 
 def test_uncorrelated_trains_depress_by_the_ratio() -> None:
     g = torch.Generator().manual_seed(8)
     pre, post = ((torch.rand(4000, 20, 1, generator=g) < 0.2).double() for _ in range(2))
     window = StdpWindow(depression_ratio=1.5)
-    area = window.potentiation / (1 - window.potentiation_leak)
+    area = window.potentiation / (1 - window.potentiation_decay)
     expected = (1 - 1.5) * area * float(pre.mean() * post.mean())
     assert math.isclose(stdp_drift(pre, post, window).item(), expected, rel_tol=0.05)

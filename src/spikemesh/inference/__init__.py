@@ -1,4 +1,4 @@
-"""Subpackage."""
+"""Run trained models without torch: an event-driven engine, text sampling and a retrieval datastore."""
 
 import lazy_loader
 

@@ -1,5 +1,5 @@
 from .datastore import Datastore
-from .engine import EventEngine, Session, engine_loss
+from .engine import EventEngine, Session, compute_engine_loss
 from .sampling import generate, sample
 
-__all__ = ["Datastore", "EventEngine", "Session", "engine_loss", "generate", "sample"]
+__all__ = ["Datastore", "EventEngine", "Session", "compute_engine_loss", "generate", "sample"]

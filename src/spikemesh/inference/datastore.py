@@ -1,16 +1,14 @@
-"""Recall from a text of any length: a model goes by what stands there without having learned it.
+"""Retrieval from a reference text at generation time, without any training.
 
-The last bytes of what is written are looked up. What followed in the text, at the places where the most of them agree,
-comes before what the model expects; the more so, the more such places there are, the more alike they are and the more
-bytes agree:
+The datastore finds the longest suffix of the context that occurs in its text, counts the bytes that followed those
+occurrences, and mixes the counts with the model's prediction:
 
-    p(x) = (count(x) + escape * model(x)) / (places + escape)
-    escape = kinds * (EQUAL / agreeing)**3
+    p(x) = (count(x) + escape * model(x)) / (occurrences + escape)
+    escape = (number of distinct next bytes) * (BREAK_EVEN_MATCH / match length)**3
 
-with `kinds` the number of different bytes that followed: one place where `EQUAL` bytes agree has as much to say as the
-model. So compressors go back from a long context to a shorter one (PPM, Cleary and Witten 1984; its method C escapes by
-`kinds`), and so language models use a datastore (kNN-LM, Khandelwal et al. 2020). Nothing is learned for it. What a
-model recalls by itself, of its last 4,096 bytes, is in `snn/copy_head.py`.
+The text thus has more influence when its matches are longer, more frequent and more consistent. The escape term follows
+PPM method C (Cleary and Witten 1984), and the interpolation resembles kNN-LM (Khandelwal et al. 2020). The model's own
+copy head (`snn.copy_head`) is separate and sees only the last 4,096 bytes.
 """
 
 from __future__ import annotations
@@ -20,76 +18,76 @@ from bisect import bisect_left, bisect_right
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.models.graph import VOCAB
+from spikemesh.models.graph import VOCAB_SIZE
 
-EQUAL = 20
-"""Found by trial, with texts of 9 KB to 10 MB: docs/lab-notes.md, 2026-12-24."""
-LEAST, MOST = 4, 32
-"""Bytes that must agree, and that are compared."""
-MOST_COUNTED = 1 << 14
-"""Places; of more, the last ones of the text."""
+BREAK_EVEN_MATCH = 20
+"""Match length at which one occurrence weighs as much as the model. Tuned on 9 KB to 10 MB (docs/findings.md)."""
+MIN_MATCH, MAX_MATCH = 4, 32
+"""The shortest match that is used and the longest match that is searched for, in bytes."""
+MAX_OCCURRENCES = 1 << 14
+"""The maximum number of occurrences that are counted per lookup."""
 
 
 class Datastore:
-    """A text of N bytes, in which each place is found by the `MOST` bytes before it."""
+    """An index of a text that finds each position by the `MAX_MATCH` bytes before it."""
 
-    BYTES_EACH = 48
-    """Memory for each byte of the text while places are sorted. Six stay."""
-    MOST_BYTES = 1 << 31
+    PEAK_MEMORY_PER_BYTE = 48
+    """Bytes of memory per byte of text while the index is built. The finished index needs 6."""
+    MAX_BYTES = 1 << 31
 
     def __init__(self, text: bytes) -> None:
-        """Sorts the places, half a second for a megabyte. Before the text are line breaks."""
-        if len(text) > self.MOST_BYTES:
-            raise ValueError(f"expected at most {self.MOST_BYTES} bytes, got {len(text)}")
-        self._turned = (b"\n" * MOST + text)[::-1]  # so what stands before a place begins there
-        letters = np.frombuffer(self._turned, np.uint8)
-        places = _sorted_places(letters[1:])
-        self._followers, self._places = letters[places], places + np.uint32(1)
+        """Build the index, which takes about half a second per megabyte. The text is left-padded with newlines."""
+        if len(text) > self.MAX_BYTES:
+            raise ValueError(f"a datastore can hold at most {self.MAX_BYTES} bytes, got {len(text)}")
+        self._reversed = (b"\n" * MAX_MATCH + text)[::-1]  # reversing turns a suffix search into a prefix search
+        data = np.frombuffer(self._reversed, np.uint8)
+        positions = _build_suffix_array(data[1:])
+        self._next_bytes, self._positions = data[positions], positions + np.uint32(1)
 
-    def followers(self, written: bytes) -> tuple[npt.NDArray[np.uint8], int]:
-        """What followed at each place where the most last bytes of `written` agree, and how many do.
+    def lookup(self, context: bytes) -> tuple[npt.NDArray[np.uint8], int]:
+        """Find the longest suffix of `context` that occurs in the text.
 
-        None if that is fewer than `LEAST`.
+        Returns:
+            The byte that followed each occurrence, and the match length. The array is empty if the match is shorter
+            than `MIN_MATCH`.
         """
-        context = written[: -MOST - 1 : -1]
-        near = bisect_left(self._places, context, key=lambda place: self._turned[place : place + MOST])
-        beside = [self._turned[place : place + MOST] for place in self._places[max(0, near - 1) : near + 1]]
-        length = max((_num_alike(context, other) for other in beside), default=0)
-        if length < LEAST:
-            return self._followers[:0], length
+        query = context[: -MAX_MATCH - 1 : -1]
+        index = bisect_left(self._positions, query, key=lambda start: self._reversed[start : start + MAX_MATCH])
+        # In sorted order, the longest match is next to the query's insertion point.
+        neighbors = [self._reversed[i : i + MAX_MATCH] for i in self._positions[max(0, index - 1) : index + 1]]
+        length = max((_count_common_prefix(query, other) for other in neighbors), default=0)
+        if length < MIN_MATCH:
+            return self._next_bytes[:0], length
         first, last = (
-            bisect(self._places, context[:length], key=lambda place: self._turned[place : place + length])
+            bisect(self._positions, query[:length], key=lambda position: self._reversed[position : position + length])
             for bisect in (bisect_left, bisect_right)
         )
-        return self._followers[first : min(last, first + MOST_COUNTED)], length
+        return self._next_bytes[first : min(last, first + MAX_OCCURRENCES)], length
 
-    def blended(self, logits: npt.NDArray[np.floating], written: bytes) -> npt.NDArray[np.floating]:
-        """Logits [256] for the byte behind `written`, from those that the model has."""
-        followers, length = self.followers(written)
-        counts = np.bincount(followers, minlength=VOCAB)
+    def interpolate(self, logits: npt.NDArray[np.floating], context: bytes) -> npt.NDArray[np.floating]:
+        """Mix the model's `logits` [256] for the byte after `context` with the counts from the text."""
+        next_bytes, length = self.lookup(context)
+        counts = np.bincount(next_bytes, minlength=VOCAB_SIZE)
         if not counts.any():
             return logits
-        expected = np.exp(logits.astype(np.float64) - logits.max())
-        escape = np.count_nonzero(counts) * (EQUAL / length) ** 3
-        weights = counts + escape * expected / expected.sum()
-        blended: npt.NDArray[np.float64] = np.log(np.maximum(weights, np.finfo(np.float64).tiny))
-        return blended
+        model_weights = np.exp(logits.astype(np.float64) - logits.max())
+        escape = np.count_nonzero(counts) * (BREAK_EVEN_MATCH / length) ** 3
+        weights = counts + escape * model_weights / model_weights.sum()
+        mixed: npt.NDArray[np.float64] = np.log(np.maximum(weights, np.finfo(np.float64).tiny))
+        return mixed
 
 
-def _num_alike(one: bytes, other: bytes) -> int:
-    """First bytes that are the same in both."""
-    return next(
-        (place for place, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), min(len(one), len(other))
-    )
+def _count_common_prefix(left: bytes, right: bytes) -> int:
+    """Return the length of the common prefix."""
+    return next((i for i, (a, b) in enumerate(zip(left, right, strict=False)) if a != b), min(len(left), len(right)))
 
 
-def _sorted_places(text: npt.NDArray[np.uint8]) -> npt.NDArray[np.uint32]:
-    """Places of `text` [N] in the order of the `MOST` bytes from there on; the last ones, which have fewer, left out.
+def _build_suffix_array(text: npt.NDArray[np.uint8]) -> npt.NDArray[np.uint32]:
+    """Sort the positions of `text` by the `MAX_MATCH` bytes that start there, omitting those too close to the end.
 
-    Sorted by eight bytes first, then by the ranks of two halves, twice (Manber and Myers 1993). Equal ones keep their
-    order, whatever the machine.
+    This uses prefix doubling from 8 to 16 to 32 bytes (Manber and Myers 1993). Ties keep their order on every machine.
     """
-    if len(text) < MOST:
+    if len(text) < MAX_MATCH:
         return np.empty(0, np.uint32)
     ranks = np.zeros(len(text) - 7, np.uint64)
     for start in range(8):

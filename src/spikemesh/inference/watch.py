@@ -1,6 +1,6 @@
-"""A model watched while it reads a text and goes on with it: every spike, and what was recalled.
+"""Record every spike and the copy head's activity while a model reads a prompt and continues it.
 
-Shapes: L byte of the text (time), N neuron of a population.
+Shapes: L bytes of text (time), N neurons in a population.
 """
 
 from __future__ import annotations
@@ -20,47 +20,47 @@ if TYPE_CHECKING:
     from spikemesh.run.model_file import Tensors
 
 MAX_BYTES = 1000
-"""Of a text. Beyond that nobody looks at single spikes, and what is recalled grows with the square."""
+"""The longest text to record. Longer spike plots are unreadable, and `copy_logits` grows quadratically."""
 
 
-class Recalled(NamedTuple):
-    """An earlier byte of the text that was recalled."""
+class CopySource(NamedTuple):
+    """An earlier position in the text that the copy head copied from."""
 
     position: int
-    share: float
-    """Of all that was recalled at that time."""
+    fraction: float
+    """This position's fraction of the copy head's total output for that prediction."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Watched:
-    """What a model's neurons did at each byte of a text."""
+class SpikeTrace:
+    """The activity of a model's neurons at each byte of a text."""
 
     text: bytes
-    num_given: int
-    """So many of its bytes were given; the model wrote the others."""
+    prompt_length: int
+    """The length of the prompt at the start of `text`. The model generated the rest."""
     spikes: Mapping[str, npt.NDArray[np.uint8]]
-    """How often each neuron fired when a byte was read, [L, N] of each population, in the order in which they fire."""
-    recalled: npt.NDArray[np.float32] | None
-    """[L, L]: what the byte of a column, recalled before that of a row came, added to its own logit.
+    """Spike counts [L, N] by population name, in execution order."""
+    copy_logits: npt.NDArray[np.float32] | None
+    """The copy head's contributions [L, L], or None if the model has no copy head.
 
-    None if the model recalls nothing.
+    Entry [t, s] is how much position s raised the logit of its own byte when byte t was predicted.
     """
 
     @cached_property
     def rates(self) -> Mapping[str, float]:
-        """Spikes per neuron and byte, of each population."""
+        """The mean spikes per neuron and byte, by population name."""
         return {name: float(spikes.mean()) for name, spikes in self.spikes.items()}
 
-    def most_recalled(self, position: int, number: int) -> list[Recalled]:
-        """The earlier bytes that counted most when the one at `position` was to come, at most so many."""
-        if self.recalled is None or (total := float(self.recalled[position].sum())) <= 0:
+    def top_copy_sources(self, position: int, limit: int) -> list[CopySource]:
+        """Return up to `limit` positions that the copy head used most to predict the byte at `position`."""
+        if self.copy_logits is None or (total := float(self.copy_logits[position].sum())) <= 0:
             return []
-        row = self.recalled[position]
-        order = np.argsort(-row, kind="stable")[:number]
-        return [Recalled(int(one), float(row[one]) / total) for one in order if row[one] > 0]
+        row = self.copy_logits[position]
+        order = np.argsort(-row, kind="stable")[:limit]
+        return [CopySource(int(source), float(row[source]) / total) for source in order if row[source] > 0]
 
-    def binned(self, name: str, num_bins: int) -> npt.NDArray[np.float64]:
-        """Mean spikes of neighbours in a population, [L, at most `num_bins`]; each neuron's own where all have room."""
+    def bin_spikes(self, name: str, num_bins: int) -> npt.NDArray[np.float64]:
+        """Average the spikes of population `name` over bins of adjacent neurons: [L, min(num_bins, N)]."""
         spikes = self.spikes[name]
         size = spikes.shape[1]
         starts = np.arange(min(num_bins, size)) * size // min(num_bins, size)
@@ -78,30 +78,33 @@ def watch(
     seed: int = 0,
     weights: Literal["float", "int8", "int4"] = "float",
     progress: Progress = SILENT,
-) -> Watched:
-    """Have a model read `prompt` and write `num_bytes` more: those of `sample` with the same seed.
+) -> SpikeTrace:
+    """Generate `num_bytes` bytes after `prompt` and record the model's activity.
 
-    `ValueError` for a text of more than `MAX_BYTES`. NumPy runs the model, so a large one takes its time.
+    The text equals that of `sample` with the same seed. The model runs in NumPy, which is slow for large models.
+
+    Raises:
+        ValueError: The prompt and the output together exceed `MAX_BYTES`.
     """
     from spikemesh.inference import EventEngine, sample
 
-    given = prompt or b"\n"
-    if len(given) + num_bytes > MAX_BYTES:
+    prefix = prompt or b"\n"
+    if len(prefix) + num_bytes > MAX_BYTES:
         raise ValueError(
-            f"expected a text of at most {MAX_BYTES:,} bytes to watch, got a prompt of {len(given):,} and a length of "
-            f"{num_bytes:,}"
+            f"can watch at most {MAX_BYTES:,} bytes, but the prompt has {len(prefix):,} and the length is "
+            f"{num_bytes:,}. Shorten one of them"
         )
-    session = EventEngine(config, tensors, weights=weights).watched_session()
-    progress.begin("watching", len(given) + num_bytes, "bytes of text")
-    text = bytearray(given)
-    for byte in given[:-1]:
+    session = EventEngine(config, tensors, weights=weights).new_tracing_session()
+    progress.begin("watching", len(prefix) + num_bytes, "bytes of text")
+    text = bytearray(prefix)
+    for byte in prefix[:-1]:
         session.step([byte])
         progress.advance(1)
-    for byte in sample(session, given[-1:], num_bytes=num_bytes, temperature=temperature, seed=seed):
+    for byte in sample(session, prefix[-1:], num_bytes=num_bytes, temperature=temperature, seed=seed):
         text.append(byte)
         progress.advance(1)
-    session.step([text[-1]], written=num_bytes > 0)  # nobody has read it yet
-    recalled = session.recalled()
-    if recalled is not None:  # after a byte, which is before the next one
-        recalled = np.pad(recalled, ((1, 0), (0, 0)))[:-1]
-    return Watched(text=bytes(text), num_given=len(given), spikes=session.spikes(), recalled=recalled)
+    session.step([text[-1]], generated=num_bytes > 0)  # the last byte has not been fed yet
+    copy_logits = session.copy_logits()
+    if copy_logits is not None:  # row t - 1 of the session predicts byte t
+        copy_logits = np.pad(copy_logits, ((1, 0), (0, 0)))[:-1]
+    return SpikeTrace(text=bytes(text), prompt_length=len(prefix), spikes=session.spikes(), copy_logits=copy_logits)

@@ -1,6 +1,6 @@
-"""Spiking language models: families, what their graph is made from, and all that runs, starts and stores a graph.
+"""Spiking language models: configs, the graph that describes a model, its torch module and its initialization.
 
-Names are loaded when they are asked for: describing a model and running it event by event need no torch.
+Exports are loaded lazily, so that describing a model or running it with `spikemesh.inference` does not import torch.
 """
 
 import lazy_loader

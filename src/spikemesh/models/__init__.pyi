@@ -1,39 +1,38 @@
 from .classic import ClassicConfig
 from .config import ModelConfig
-from .graph import VOCAB, Graph, Population, Projection
-from .init import initialise, write_start
-from .layout import Layout, dense_tensors, model_from_dense, model_from_tensors, to_tensors
-from .metadata import MODEL_KEY, config_from_file, model_from_file, model_metadata
+from .graph import VOCAB_SIZE, Graph, Population, Projection
+from .init import initialize, write_initial_weights
+from .metadata import MODEL_KEY, build_model_metadata, config_from_file, model_from_file
 from .module import ModelState, SpikingLM
-from .random_init import StartSink, write_start_from
-from .registry import FAMILIES, read_config
-from .sparsity import SpikeMeter, spike_rates, weight_densities
+from .random_init import WeightSink, write_pretrained_weights
+from .registry import FAMILIES, parse_model_config
+from .serialization import model_from_dense_tensors, model_from_flat_tensors, to_dense_tensors, to_flat_tensors
+from .sparsity import SpikeMeter, compute_weight_densities, measure_spike_rates
 
 __all__ = [
     "FAMILIES",
     "MODEL_KEY",
-    "VOCAB",
+    "VOCAB_SIZE",
     "ClassicConfig",
     "Graph",
-    "Layout",
     "ModelConfig",
     "ModelState",
     "Population",
     "Projection",
     "SpikeMeter",
     "SpikingLM",
-    "StartSink",
+    "WeightSink",
+    "build_model_metadata",
+    "compute_weight_densities",
     "config_from_file",
-    "dense_tensors",
-    "initialise",
-    "model_from_dense",
+    "initialize",
+    "measure_spike_rates",
+    "model_from_dense_tensors",
     "model_from_file",
-    "model_from_tensors",
-    "model_metadata",
-    "read_config",
-    "spike_rates",
-    "to_tensors",
-    "weight_densities",
-    "write_start",
-    "write_start_from",
+    "model_from_flat_tensors",
+    "parse_model_config",
+    "to_dense_tensors",
+    "to_flat_tensors",
+    "write_initial_weights",
+    "write_pretrained_weights",
 ]

@@ -1,110 +1,117 @@
-"""The family `burst`: the blocks of `classic`, but neurons say how strongly; n-grams and words, and recall.
+"""The `burst` model family: the blocks of `classic` with bursting neurons and several optional additions.
 
-    neurons   fire once for each threshold that their potential holds, up to three times
-    n-grams   the last bytes together add currents of their own, and so do the word so far and the place in the line
-    memory    some neurons hear what the text itself wrote into their synapses
-    recall    what followed earlier, where the text agreed with its last bytes, is a part of the logits
-    bytes     that ASCII texts are not written with have few synapses, where the text is one
+- Bursts: a neuron emits one spike per multiple of its threshold, up to 3 per token.
+- Extra embeddings: hashed byte n-grams, the current word so far, and the column within the line.
+- Fast weights: a delta-rule memory in each block (`snn.fast_weights`).
+- Copy head: favors bytes that followed earlier occurrences of the current context (`snn.copy_head`).
+- ASCII mode: bytes that are rare in ASCII text get fewer synapses (unmasked weights).
 
-What each part is worth is measured: see docs/lab-notes.md.
+docs/findings.md reports how much each addition helps.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cached_property
 from typing import Annotated, ClassVar, Self
 
 import numpy as np
 import numpy.typing as npt
+from msgspec import Meta
 
-from spikemesh.kernels.spiking.fast_weights import FAST_CURRENTS, VALUES
+from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS
 from spikemesh.kernels.spiking.ngrams import LINE, WORD
-from spikemesh.models.classic import ClassicConfig
-from spikemesh.models.graph import MAX_AGREEING, STREAM, VOCAB, Graph, Ngrams, Population, Projection, Recall
-from spikemesh.snn.connectivity import balanced_fan_in
+from spikemesh.models.classic import AxonDelays, ClassicConfig, SurrogateSlope
+from spikemesh.models.graph import (
+    MAX_COPY_LENGTH,
+    STREAM,
+    VOCAB_SIZE,
+    CopyHeadSpec,
+    Graph,
+    NgramTable,
+    Population,
+    Projection,
+)
+from spikemesh.snn.connectivity import compute_fan_in
 
-PRINTED = (*b"\t\n\r", *range(ord(" "), ord("~") + 1))
-"""What ASCII texts are written with."""
-MOST_OTHERS = 0.02
-"""As a share of such a text."""
-LONGEST_LINE, LINE_CHANNELS = 127, 8
-"""Places in longer lines are all the same; so many channels say which it is."""
-MAX_HEADS, MAX_REACHED = 64, 1 << 16
-"""Of a block. The stream's neurons reach hidden ones and heads together."""
+PRINTABLE_BYTES = (*b"\t\n\r", *range(ord(" "), ord("~") + 1))
+"""The bytes that are common in ASCII text."""
+MAX_NON_ASCII_FRACTION = 0.02
+"""A dataset counts as ASCII if at most this fraction of its bytes is outside `PRINTABLE_BYTES`."""
+MAX_COLUMN, COLUMN_DIM = 127, 8
+"""The last column that has its own embedding (later columns share it), and the width of that embedding."""
+MAX_BLOCK_CHANNELS = 1 << 16
+"""Limit on the outputs of a block's input projections: the hidden neurons plus the fast-weight inputs."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class BurstConfig(ClassicConfig):
-    """The defaults are measured: see docs/lab-notes.md."""
+class BurstConfig(ClassicConfig, frozen=True, kw_only=True):
+    """Config of a `burst` model. docs/findings.md explains the defaults."""
 
     family: ClassVar[str] = "burst"
-    later: ClassVar[frozenset[str]] = frozenset({"ascii", "ngram_lines", "memory_heads", "leaky_readout"})
 
-    num_axon_delays: Annotated[int, "The axons of a stream population deliver 0..num_axon_delays-1 tokens late."] = 1
-    embedding_density: Annotated[float, "Share of the channels that a byte reaches."] = 0.4
-    bursts: Annotated[bool, "Whether neurons fire up to three times a token, or once."] = True
-    ngram_order: Annotated[int, "There is a table for each two, three .. so many last bytes; 1: none."] = 3
-    ngram_words: Annotated[bool, "Whether there is a table for the word so far."] = True
-    ngram_rows: Annotated[int, "Rows of each of these tables."] = 1024
-    ngram_width: Annotated[int, "Channels of the stream that they reach."] = 32
-    ngram_lines: Annotated[bool, "Whether the place in the line has a small table too."] = False
-    memory_heads: Annotated[int, "Each is 32 neurons of a block that hear fast weights, by 64 keys."] = 0
-    recall_length: Annotated[int, "What followed is recalled where up to so many last bytes agree; 0: nothing."] = 16
-    leaky_readout: Annotated[bool, "Whether the readout keeps a part of its potentials for the next token."] = True
-    ascii: Annotated[bool, "The text is mostly ASCII: all other bytes have an eighth of the synapses."] = False
-    sharpness: Annotated[float, "Of the arctangent surrogate: larger is narrower."] = 1.0
+    num_axon_delays: AxonDelays = 1
+    embedding_density: Annotated[float, Meta(ge=1e-4, le=1, description="Unmasked fraction of the embedding.")] = 0.4
+    bursts: Annotated[bool, Meta(description="Neurons emit 0 to 3 spikes per token instead of 0 or 1.")] = True
+    ngram_order: Annotated[int, Meta(ge=1, description="Embed byte n-grams for n = 2 to this. 1 disables them.")] = 3
+    word_embedding: Annotated[bool, Meta(description="Embed the letters of the current word so far.")] = True
+    ngram_rows: Annotated[int, Meta(ge=1, le=1 << 24, description="Hash buckets per n-gram or word table.")] = 1024
+    ngram_dim: Annotated[int, Meta(ge=1, description="Width of the n-gram and word embeddings.")] = 32
+    column_embedding: Annotated[bool, Meta(description="Embed the position within the current line.")] = False
+    fast_weight_heads: Annotated[int, Meta(ge=0, le=64, description="Delta-rule memory heads per block.")] = 0
+    copy_length: Annotated[
+        int, Meta(ge=0, le=MAX_COPY_LENGTH, description="Longest match of the copy head, in bytes. 0 disables it.")
+    ] = 16
+    leaky_readout: Annotated[bool, Meta(description="The readout carries part of its potential between tokens.")] = True
+    ascii: Annotated[bool, Meta(description="Give non-ASCII and control bytes 1/8 of the usual synapses.")] = False
+    surrogate_slope: SurrogateSlope = 1.0
 
-    def check_own(self) -> None:
-        super().check_own()
-        self.check_bounds(
-            ("width", 1 + LINE_CHANNELS * self.ngram_lines, 1 << 14),
-            ("embedding_density", 1e-4, 1.0),
-            ("ngram_order", 1, self.num_input_delays),
-            ("ngram_rows", 1, 1 << 24),
-            ("ngram_width", 1, self.width - LINE_CHANNELS * self.ngram_lines),
-            ("memory_heads", 0, MAX_HEADS),
-            ("hidden", 1, MAX_REACHED - self.memory_heads * FAST_CURRENTS),
-            ("recall_length", 0, MAX_AGREEING),
-        )
+    def validate(self) -> None:
+        if self.ngram_order > self.conv_size:
+            raise ValueError(f"ngram_order must be at most conv_size ({self.conv_size}), got {self.ngram_order}")
+        if self.d_model < (needed := self.ngram_dim + COLUMN_DIM * self.column_embedding):
+            raise ValueError(f"d_model must be at least {needed} to hold the embeddings; raise it or reduce ngram_dim")
+        if self.d_ff > (limit := MAX_BLOCK_CHANNELS - self.fast_weight_heads * HEAD_INPUTS):
+            raise ValueError(f"d_ff must be at most {limit} with this many fast_weight_heads, got {self.d_ff}")
 
-    def suited_to(self, text: npt.NDArray[np.integer]) -> Self:
-        """Without `ascii` if it is not, as in most languages."""
-        is_ascii = np.count_nonzero(np.isin(text, PRINTED)) >= (1 - MOST_OTHERS) * text.size
-        return self if is_ascii else replace(self, ascii=False)
+    def adapt_to_data(self, sample: npt.NDArray[np.integer]) -> Self:
+        """Turn off `ascii` unless the sample is almost entirely ASCII, which is not the case in most languages."""
+        is_ascii = np.count_nonzero(np.isin(sample, PRINTABLE_BYTES)) >= (1 - MAX_NON_ASCII_FRACTION) * sample.size
+        return self if is_ascii else self.replace(ascii=False)
 
     @cached_property
     def graph(self) -> Graph:
-        orders = [*[WORD] * self.ngram_words, *range(2, self.ngram_order + 1)]
-        tables = [Ngrams(order=order, num_rows=self.ngram_rows, width=self.ngram_width) for order in orders]
-        if self.ngram_lines:
-            place = Ngrams(order=LINE, num_rows=LONGEST_LINE + 1, width=LINE_CHANNELS, first=self.ngram_width)
-            tables.insert(0, place)
+        orders = [*[WORD] * self.word_embedding, *range(2, self.ngram_order + 1)]
+        tables = [NgramTable(order=order, num_rows=self.ngram_rows, width=self.ngram_dim) for order in orders]
+        if self.column_embedding:
+            column = NgramTable(order=LINE, num_rows=MAX_COLUMN + 1, width=COLUMN_DIM, first_channel=self.ngram_dim)
+            tables.insert(0, column)
         return replace(
             super().graph,
-            readout_leak=self.initial_leak if self.leaky_readout else 0.0,
+            readout_beta=self.beta_init if self.leaky_readout else 0.0,
             ngrams=tuple(tables),
-            recall=Recall(longest=self.recall_length) if self.recall_length else None,
-            embedding_fan_out=balanced_fan_in(self.width, self.embedding_density),
-            rare_bytes=frozenset(range(VOCAB)).difference(PRINTED) if self.ascii else frozenset(),
+            copy_head=CopyHeadSpec(max_match=self.copy_length) if self.copy_length else None,
+            embedding_fan_out=compute_fan_in(self.d_model, self.embedding_density),
+            rare_bytes=frozenset(range(VOCAB_SIZE)).difference(PRINTABLE_BYTES) if self.ascii else frozenset(),
         )
 
-    def _parts(self) -> Iterator[Population | Projection]:
-        for part in super()._parts():
+    def _build_parts(self) -> Iterator[Population | Projection]:
+        for part in super()._build_parts():
             if isinstance(part, Population):
                 yield replace(part, bursts=self.bursts)
-            elif part.target == STREAM:
-                yield replace(part, gain=part.gain / self.num_blocks**0.5)
+            elif part.target == STREAM:  # keep the variance of the residual stream independent of the depth
+                yield replace(part, gain=part.gain / self.num_layers**0.5)
             else:
                 yield part
 
-    def _inner(self, block: str, stream: str, neurons: Callable[..., Population]) -> Iterator[Population | Projection]:
-        w_in, hidden = super()._inner(block, stream, neurons)
+    def _build_block(
+        self, block: str, stream: str, make_population: Callable[..., Population]
+    ) -> Iterator[Population | Projection]:
+        w_in, hidden = super()._build_block(block, stream, make_population)
         yield w_in
-        if self.memory_heads:  # before anything fires that it does not read
-            fan_in = self._fan_in(self.width)
+        if self.fast_weight_heads:  # `Graph` requires a projection to directly follow its last source
+            fan_in = self._compute_fan_in(self.d_model)
             yield Projection(name=f"{block}.w_memory", sources=(stream,), target=f"{block}.memory", fan_in=fan_in)
         yield hidden
-        if self.memory_heads:
-            yield neurons(name=f"{block}.memory", size=VALUES * self.memory_heads, fast_weights=True)
+        if self.fast_weight_heads:
+            yield make_population(name=f"{block}.memory", size=HEAD_DIM * self.fast_weight_heads, fast_weights=True)

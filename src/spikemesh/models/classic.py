@@ -1,104 +1,99 @@
-"""The family `classic`: blocks of two populations between a stream of currents and itself.
+"""The `classic` model family: residual blocks of binary leaky integrate-and-fire (LIF) neurons.
 
-    block     a = LIF(u), delayed per axon;  h = LIF(W_in a);  u = u + W_out h
-    head      reads the hidden spikes of every block, and LIF(u) behind the last
+With u the residual stream, the model computes:
 
-The stream of currents is the membrane shortcut of Hu et al. 2021 (MS-ResNet): real-valued, but only neurons read it.
+    each block:  a = delay(LIF(u));  h = LIF(W_in a);  u = u + W_out h
+    output head: logits = readout(W_head [h of every block, LIF(u)])
+
+The residual stream carries real-valued currents, but only neurons read it, so every weight matrix multiplies spikes.
+This is the membrane shortcut of MS-ResNet (Hu et al. 2021).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Annotated, ClassVar
 
+from msgspec import Meta
+
 from spikemesh.models.config import ModelConfig
 from spikemesh.models.graph import READOUT, STREAM, Graph, Population, Projection
-from spikemesh.snn.connectivity import balanced_fan_in
+from spikemesh.snn.connectivity import compute_fan_in
 
 STREAM_GAIN = 0.5
+"""Initial standard deviation of each block's contribution to the residual stream."""
 HEAD_GAIN = 0.1
-"""Small, so that the first predictions are close to uniform."""
+"""Initial standard deviation of the logits. It is small so that the first predictions are nearly uniform."""
+
+AxonDelays = Annotated[int, Meta(ge=1, le=32, description="Spike delays range from 0 to this - 1 tokens.")]
+SurrogateSlope = Annotated[float, Meta(ge=1e-3, le=1e3, description="Larger values narrow the surrogate gradient.")]
 
 
-@dataclass(frozen=True, kw_only=True)
-class ClassicConfig(ModelConfig):
-    """The defaults are measured: see docs/lab-notes.md."""
+class ClassicConfig(ModelConfig, frozen=True, kw_only=True):
+    """Config of a `classic` model. docs/findings.md explains the defaults."""
 
     family: ClassVar[str] = "classic"
 
-    width: Annotated[int, "Channels of the stream of currents, D."] = 512
-    hidden: Annotated[int, "Neurons of each block's hidden population, H."] = 1024
-    num_blocks: int = 1
-    num_input_delays: Annotated[int, "How many of the last tokens each channel's input current mixes."] = 4
-    num_axon_delays: Annotated[int, "The axons of a stream population deliver 0..num_axon_delays-1 tokens late."] = 4
-    density: Annotated[float, "Share of a weight matrix that are synapses; the rest is masked."] = 0.07
-    mask_seed: int = 0
-    target_rate: Annotated[float, "Spikes per neuron and token at the start."] = 0.2
-    initial_leak: float = 0.15
-    sharpness: Annotated[float, "Of the arctangent surrogate: larger is narrower."] = 0.5
+    d_model: Annotated[int, Meta(ge=1, le=1 << 14, description="Width of the residual stream.")] = 512
+    d_ff: Annotated[int, Meta(ge=1, le=1 << 16, description="Hidden neurons per block.")] = 1024
+    num_layers: Annotated[int, Meta(ge=1, le=64, description="Number of blocks.")] = 1
+    conv_size: Annotated[int, Meta(ge=1, le=32, description="Kernel size of the causal input convolution.")] = 4
+    num_axon_delays: AxonDelays = 4
+    density: Annotated[float, Meta(ge=1e-4, le=1, description="Unmasked fraction of each weight matrix.")] = 0.07
+    mask_seed: Annotated[int, Meta(ge=0, le=1 << 53, description="Seed of the random sparsity masks.")] = 0
+    target_rate: Annotated[float, Meta(ge=1e-3, le=0.9, description="Initial spikes per neuron and token.")] = 0.2
+    beta_init: Annotated[float, Meta(ge=1e-3, le=0.999, description="Initial fraction of potential retained.")] = 0.15
+    surrogate_slope: SurrogateSlope = 0.5
 
     def __post_init__(self) -> None:
-        self.check_own()
-        _ = self.graph  # refuses one that is too large
+        super().__post_init__()
+        self.validate()
+        _ = self.graph  # building the graph rejects a model with too many weights
 
-    def check_own(self) -> None:
-        """`ValueError` for a setting out of bounds."""
-        self.check_bounds(
-            ("width", 1, 1 << 14),
-            ("hidden", 1, 1 << 16),
-            ("num_blocks", 1, 64),
-            ("num_input_delays", 1, 32),
-            ("num_axon_delays", 1, 32),
-            ("mask_seed", 0, 1 << 53),
-            ("density", 1e-4, 1.0),
-            ("target_rate", 1e-3, 0.9),
-            ("initial_leak", 1e-3, 0.999),
-            ("sharpness", 1e-3, 1e3),
-        )
+    def validate(self) -> None:
+        """Raise `ValueError` if fields contradict each other. Subclasses override this to add constraints."""
 
     @cached_property
     def graph(self) -> Graph:
         return Graph(
-            width=self.width,
-            num_input_delays=self.num_input_delays,
-            readout_leak=self.initial_leak,
+            d_model=self.d_model,
+            conv_size=self.conv_size,
+            readout_beta=self.beta_init,
             mask_seed=self.mask_seed,
-            parts=tuple(self._parts()),
+            parts=tuple(self._build_parts()),
         )
 
-    def _parts(self) -> Iterator[Population | Projection]:
-        neurons = partial(Population, rate=self.target_rate, leak=self.initial_leak, sharpness=self.sharpness)
-        heard = dict[str, int]()
-        for b in range(self.num_blocks):
+    def _build_parts(self) -> Iterator[Population | Projection]:
+        make_population = partial(
+            Population, target_rate=self.target_rate, beta=self.beta_init, surrogate_slope=self.surrogate_slope
+        )
+        head_inputs = dict[str, int]()
+        for b in range(self.num_layers):
             stream = f"blocks.{b}.stream"
-            yield neurons(
-                name=stream,
-                size=self.width,
-                reads=STREAM,
-                num_axon_delays=self.num_axon_delays,
-            )
-            inner = [*self._inner(f"blocks.{b}", stream, neurons)]
+            yield make_population(name=stream, size=self.d_model, reads=STREAM, num_axon_delays=self.num_axon_delays)
+            inner = [*self._build_block(f"blocks.{b}", stream, make_population)]
             yield from inner
-            reading = {part.name: part.size for part in inner if isinstance(part, Population)}
+            block_outputs = {part.name: part.size for part in inner if isinstance(part, Population)}
             yield Projection(
                 name=f"blocks.{b}.w_out",
-                sources=tuple(reading),
+                sources=tuple(block_outputs),
                 target=STREAM,
-                fan_in=self._fan_in(sum(reading.values())),
+                fan_in=self._compute_fan_in(sum(block_outputs.values())),
                 gain=STREAM_GAIN,
             )
-            heard |= reading
-        yield neurons(name="output", size=self.width, reads=STREAM)
-        fan_in = self._fan_in(sum(heard.values()) + self.width)
-        yield Projection(name="head", sources=(*heard, "output"), target=READOUT, fan_in=fan_in, gain=HEAD_GAIN)
+            head_inputs |= block_outputs
+        yield make_population(name="output", size=self.d_model, reads=STREAM)
+        fan_in = self._compute_fan_in(sum(head_inputs.values()) + self.d_model)
+        yield Projection(name="head", sources=(*head_inputs, "output"), target=READOUT, fan_in=fan_in, gain=HEAD_GAIN)
 
-    def _inner(self, block: str, stream: str, neurons: Callable[..., Population]) -> Iterator[Population | Projection]:
-        """What reads the stream's neurons in a block; its populations add to the stream, and the readout hears them."""
-        hidden = f"{block}.hidden"
-        yield Projection(name=f"{block}.w_in", sources=(stream,), target=hidden, fan_in=self._fan_in(self.width))
-        yield neurons(name=hidden, size=self.hidden)
+    def _build_block(
+        self, block: str, stream: str, make_population: Callable[..., Population]
+    ) -> Iterator[Population | Projection]:
+        """Yield the inside of a block. Its populations feed both the block's `w_out` and the output head."""
+        hidden, fan_in = f"{block}.hidden", self._compute_fan_in(self.d_model)
+        yield Projection(name=f"{block}.w_in", sources=(stream,), target=hidden, fan_in=fan_in)
+        yield make_population(name=hidden, size=self.d_ff)
 
-    def _fan_in(self, num_inputs: int) -> int:
-        return balanced_fan_in(num_inputs, self.density)
+    def _compute_fan_in(self, num_inputs: int) -> int:
+        return compute_fan_in(num_inputs, self.density)

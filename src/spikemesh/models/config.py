@@ -1,4 +1,4 @@
-"""What every family of models says about one of its models."""
+"""The base class of model configs. Each model family (architecture) is one subclass."""
 
 from __future__ import annotations
 
@@ -9,24 +9,25 @@ from typing import ClassVar, Self
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.models.base_config import BaseConfig
+from spikemesh.config import BaseConfig
 from spikemesh.models.graph import Graph
 
 
-class ModelConfig(BaseConfig):
-    """What a model is, apart from its weights. Stored in the genesis, so every field is a plain scalar.
+class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
+    """The architecture and size of a model, stored in the genesis and in model files.
 
-    It may come from a stranger and decides what is allocated: a family bounds each field when it is made.
+    A config can come from an untrusted peer and decides how much memory is allocated, so a subclass must bound every
+    field.
     """
 
     family: ClassVar[str]
-    """The name by which a genesis and a model file know the family."""
+    """The name that identifies the subclass in a genesis or a model file."""
 
-    def suited_to(self, text: npt.NDArray[np.integer]) -> Self:
-        """With what has to be otherwise for a text like this sample of bytes."""
+    def adapt_to_data(self, sample: npt.NDArray[np.integer]) -> Self:
+        """Return this config, adjusted if necessary to a sample of bytes from the training data."""
         return self
 
     @cached_property
     @abstractmethod
     def graph(self) -> Graph:
-        """The model's parts; all else follows from them."""
+        """The structure of the model. The torch module, the initializer and the inference engine are built from it."""

@@ -1,16 +1,18 @@
-"""One description of a model, which its torch module, its event engine, its start, its NIR graph and all checks read.
+"""A framework-independent description of a model's structure.
 
-A family's settings make a graph of *populations*, which read a current and fire, and *projections*, the weight matrices
-that turn spikes into currents. They stand in the order in which currents flow, so whoever runs a model goes through
-`Graph.parts` once for each token:
+The torch module, the inference engine, the initializer and the NIR export are all built from one `Graph`. Its terms
+come from PyNN (Davison et al. 2009): a *population* is a layer of spiking neurons, a *projection* is a sparse weight
+matrix, a *synapse* is an unmasked weight, and a *current* is a real-valued input to neurons.
 
-    current "stream"    = sum over k of delay_mix[k] * embedding[token[t-k]] + a row of each table of n-grams
-    a population          reads a current and fires; its axons deliver up to a few tokens late
-    a projection          adds (weights * spikes that arrive from its sources) to a current
-    logits              = leaky integral of the current "readout" + bias + what is recalled
+To process a token, compute the residual stream and then run `Graph.parts` in order:
 
-No torch, so that a model can be described, checked and run without it. The words are those of PyNN (Davison et al.
-2009).
+    stream      = sum_k delay_mix[k] * embedding[token[t - k]] + one row of each n-gram table
+    population:   turns its input current into spikes, which may be delayed by a few tokens
+    projection:   adds weights @ (spikes of its sources) to its target current
+    logits      = leaky integral of the readout current + bias + copy head
+
+Tensor names such as `delay_mix` (the input convolution), `leak_logit` and `recall.*` (the copy head) seed the random
+masks and initial weights, so they cannot be changed.
 """
 
 from __future__ import annotations
@@ -26,95 +28,98 @@ import numpy.typing as npt
 
 from spikemesh.coordinates import TensorSpec
 from spikemesh.errors import InvalidData
-from spikemesh.kernels.spiking.fast_weights import FAST_CURRENTS, VALUES
-from spikemesh.kernels.spiking.ngrams import LINE, WORD, num_looked_at, table_rows
-from spikemesh.snn.connectivity import SPAN, delay_bounds
+from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS
+from spikemesh.kernels.spiking.ngrams import LINE, WORD, context_length, lookup_rows
+from spikemesh.snn.connectivity import COPY_WINDOW, compute_delay_bounds
 
-VOCAB = 256
-"""Bytes are tokens."""
+VOCAB_SIZE = 256
+"""Tokens are bytes."""
 
 STREAM = "stream"
-"""The current that bytes bring. Projections may add to it, so that it runs through the whole depth."""
+"""Name of the residual stream: the current that starts as the embedding and that projections add to."""
 READOUT = "readout"
-"""The current of the readout's 256 neurons."""
+"""Name of the current that drives the 256 output neurons."""
 
 MAX_WEIGHTS = 1 << 31
-MAX_AGREEING = 255
-"""Bytes that recall can tell apart."""
-RARE_SHARE = 8
-"""Rare bytes have so many times fewer synapses."""
+MAX_COPY_LENGTH = 255
+"""The longest match that the copy head can represent, in bytes."""
+RARE_BYTE_DIVISOR = 8
+"""The fan-in and fan-out of rare bytes are divided by this."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Population:
-    """LIF neurons. Tensors: `<name>.leak_logit` and `<name>.threshold`, one of each per neuron."""
+    """A layer of leaky integrate-and-fire neurons, with tensors `<name>.leak_logit` and `<name>.threshold` [size]."""
 
     name: str
     size: int
     reads: str = ""
-    """The current that drives the neurons, one channel each: `STREAM`, or one of their own, which has their name."""
+    """`STREAM` to read the residual stream, or empty to read a private current named after the population."""
     num_axon_delays: int = 1
-    """Neuron n's spikes arrive n * num_axon_delays // size tokens late."""
-    rate: float = 0.2
-    """Spikes per neuron and token at the start."""
-    leak: float = 0.15
-    """At the start: what a potential keeps from one token to the next."""
-    sharpness: float = 0.5
-    """Of the arctangent surrogate: larger is narrower."""
+    """The neurons form this many equal groups, and the spikes of group k are delayed by k tokens."""
+    target_rate: float = 0.2
+    """Spikes per neuron and token at initialization."""
+    beta: float = 0.15
+    """Initial fraction of the membrane potential that is retained from one token to the next."""
+    surrogate_slope: float = 0.5
+    """Larger values narrow the arctangent surrogate gradient."""
     bursts: bool = False
-    """Whether a neuron fires once for each threshold that its potential holds, up to three times a token."""
+    """Whether a neuron emits one spike per multiple of its threshold, up to 3 per token."""
     fast_weights: bool = False
-    """Whether it hears what heads of 32 neurons remember; their own current is what `snn/fast_weights.py` reads."""
+    """Whether the private current first passes through `snn.fast_weights`, with one head per 32 neurons."""
 
     @property
     def current(self) -> str:
+        """The name of the input current."""
         return self.reads or self.name
 
     @property
     def num_heads(self) -> int:
-        """Of fast weights."""
-        return self.size // VALUES if self.fast_weights else 0
+        """The number of fast-weight heads."""
+        return self.size // HEAD_DIM if self.fast_weights else 0
 
     def delays(self) -> npt.NDArray[np.int64]:
-        """How many tokens late each neuron's spikes arrive, [N]."""
-        return np.repeat(np.arange(self.num_axon_delays), np.diff(delay_bounds(self.size, self.num_axon_delays)))
+        """Return each neuron's axonal delay in tokens, [size]."""
+        bounds = compute_delay_bounds(self.size, self.num_axon_delays)
+        return np.repeat(np.arange(self.num_axon_delays), np.diff(bounds))
 
 
 @dataclass(frozen=True, kw_only=True)
 class Projection:
-    """Synapses from some populations, side by side, to one current. Tensor: `<name>.weight` [outputs, inputs].
+    """A sparse weight matrix `<name>.weight` [outputs, inputs] from the concatenated `sources` to one current.
 
-    It stands directly behind the last population that it reads. To the stream may lead several, elsewhere one.
+    In `Graph.parts` it must follow its last source, with no other population in between. Only the residual stream can
+    be the target of more than one projection.
     """
 
     name: str
     sources: tuple[str, ...]
     target: str
-    """`STREAM`, `READOUT` or the own current of a population."""
+    """`STREAM`, `READOUT`, or the name of a population that has a private current."""
     fan_in: int
-    """Synapses of each output in a run's start; neurons of the readout for rare bytes have fewer."""
+    """Synapses per output. The readout neurons of rare bytes have fewer."""
     gain: float = 1.0
-    """How strongly the current fluctuates that it brings at the start; the embedding's is 1."""
+    """Standard deviation of the output at initialization. The embedding's is 1."""
 
     @property
-    def weight(self) -> str:
+    def weight_name(self) -> str:
         return f"{self.name}.weight"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Ngrams:
-    """A table of currents: a row for the last `order` bytes, which goes into `width` channels of the stream.
+class NgramTable:
+    """An embedding table [num_rows, width] that is added to some channels of the residual stream.
 
-    Bytes find their row by a hash (`ngram_rows`), so several share one. Of order `WORD` it is the letters since the
-    last byte that is none (`word_rows`), and of order `LINE` how many bytes the line has so far (`line_rows`).
-    Tensor: `ngrams.<order>`, `ngrams.word` or `ngrams.line`, [num_rows, width].
+    The row is chosen by a hash of the last `order` bytes, so different n-grams can share a row. There are two special
+    orders: `WORD` hashes the letters of the current word, and `LINE` uses the column within the current line. The
+    tensor is named `ngrams.<order>`, `ngrams.word` or `ngrams.line`.
     """
 
     order: int
     num_rows: int
     width: int
-    first: int = 0
-    """Of the channels that it reaches."""
+    first_channel: int = 0
+    """The first channel of the residual stream that the table is added to."""
 
     @property
     def name(self) -> str:
@@ -122,163 +127,169 @@ class Ngrams:
 
     @property
     def channels(self) -> slice:
-        return slice(self.first, self.first + self.width)
+        return slice(self.first_channel, self.first_channel + self.width)
 
-    def rows(self, known: Any, length: int) -> Any:
-        """As `table_rows`."""
-        return table_rows(self.order, self.num_rows, known, length=length)
+    def lookup_rows(self, context: Any, length: int) -> Any:
+        """Return the row indices [length, B] for the last `length` tokens of `context` (a NumPy array or a tensor)."""
+        return lookup_rows(self.order, self.num_rows, context, length=length)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Recall:
-    """What followed earlier, where the text agreed with its last bytes, as a part of the logits; see `snn/copy_head.py`.
+class CopyHeadSpec:
+    """The copy head of `snn.copy_head`.
 
-    Tensors: `recall.agreement` [longest], `recall.decay_logit`, `recall.prior` and `recall.gain`, [1].
+    Its tensors are `recall.agreement` [max_match] and the scalars `recall.decay_logit`, `recall.prior` and
+    `recall.gain`.
     """
 
-    longest: int
-    """Bytes that are compared."""
+    max_match: int
+    """The longest suffix that is compared, in bytes."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Graph:
-    """A model, apart from its weights. `ValueError` if its parts do not fit together."""
+    """The structure of a model, without weights. The constructor raises `ValueError` if the parts are inconsistent."""
 
-    width: int
-    """Channels of the stream, D."""
-    num_input_delays: int
-    """How many of the last tokens each channel's input current mixes, K."""
-    readout_leak: float
-    """At the start. With 0 the readout keeps nothing for good, and there is no tensor `readout.leak_logit`."""
+    d_model: int
+    """Width of the residual stream."""
+    conv_size: int
+    """Kernel size of the depthwise causal convolution over the token embeddings."""
+    readout_beta: float
+    """Initial `beta` of the readout. If 0, the readout is stateless and has no `readout.leak_logit` tensor."""
     mask_seed: int
     parts: tuple[Population | Projection, ...]
-    ngrams: tuple[Ngrams, ...] = ()
-    recall: Recall | None = None
+    ngrams: tuple[NgramTable, ...] = ()
+    copy_head: CopyHeadSpec | None = None
     embedding_fan_out: int | None = None
-    """How many channels each byte reaches, by synapses; None: all."""
+    """Unmasked channels in each byte's embedding. None means a dense embedding."""
     rare_bytes: frozenset[int] = frozenset()
-    """These reach an eighth as many channels, and their neurons of the readout have an eighth of the synapses."""
+    """Bytes whose embedding rows and readout neurons have 1/8 of the usual synapses."""
 
     def __post_init__(self) -> None:
         orders = [table.order for table in self.ngrams]
-        possible = {LINE, WORD, *range(2, self.num_input_delays + 1)}
-        _require(orders == sorted({*orders} & possible), f"it has n-grams of {orders} of {self.num_input_delays} bytes")
-        inside = all(0 <= table.first < table.channels.stop <= self.width for table in self.ngrams)
-        _require(inside, "a table reaches channels that the stream does not have")
-        _require(self.embedding_fan_out is None or 0 < self.embedding_fan_out <= self.width, "a byte reaches too much")
-        fired, fed = dict[str, None](), {STREAM}
+        possible = {LINE, WORD, *range(2, self.conv_size + 1)}
+        _require(orders == sorted({*orders} & possible), f"n-gram orders {orders} are unsorted, repeated or too long")
+        inside = all(0 <= table.first_channel < table.channels.stop <= self.d_model for table in self.ngrams)
+        _require(inside, "an n-gram table extends beyond the residual stream")
+        fan_out = self.embedding_fan_out
+        _require(fan_out is None or 0 < fan_out <= self.d_model, "embedding_fan_out must be between 1 and d_model")
+        # Populations seen so far (a dict, to keep their order), and currents that already have an input.
+        defined, driven = dict[str, None](), {STREAM}
         for part in self.parts:
             if isinstance(part, Population):
-                _require(part.name not in {STREAM, READOUT, *fired}, f"there are two {part.name!r}")
-                _require(part.reads in ("", STREAM), f"{part.name} reads {part.reads!r}, which is no current")
-                _require(part.current in fed, f"nothing leads to {part.name} before it fires")
-                fits = not part.fast_weights or (part.reads == "" and part.size % VALUES == 0)
-                _require(fits, f"{part.name} has fast weights and no own current of whole heads")
-                _require(part.reads == "" or part.size == self.width, f"{part.name} is not as wide as the stream")
-                fired[part.name] = None
+                _require(part.name not in {STREAM, READOUT, *defined}, f"the name {part.name!r} is already in use")
+                _require(part.reads in ("", STREAM), f"{part.name} reads the unknown current {part.reads!r}")
+                _require(part.current in driven, f"no earlier projection drives {part.name}")
+                fits = not part.fast_weights or (part.reads == "" and part.size % HEAD_DIM == 0)
+                _require(fits, f"fast weights need a private current and a size divisible by 32 in {part.name}")
+                _require(part.reads == "" or part.size == self.d_model, f"the size of {part.name} must be d_model")
+                defined[part.name] = None
             else:
-                read = [name for name in fired if name in part.sources]
-                _require(read == [*part.sources], f"{part.name} reads populations out of their order")
-                _require(read[-1:] == [*fired][-1:], f"{part.name} does not stand behind the last that it reads")
-                known = {STREAM, READOUT, *self.neurons} - fired.keys()
-                _require(part.target in known, f"{part.name} leads to {part.target!r}, which nothing reads afterwards")
-                _require(part.target == STREAM or part.target not in fed, f"two lead to {part.target!r}")
+                sources = [name for name in defined if name in part.sources]
+                _require(sources == [*part.sources], f"the sources of {part.name} are undefined or out of order")
+                _require(sources[-1:] == [*defined][-1:], f"{part.name} does not directly follow its last source")
+                targets = {STREAM, READOUT, *self.populations} - defined.keys()
+                _require(part.target in targets, f"no later part reads {part.target!r}, the target of {part.name}")
+                _require(part.target == STREAM or part.target not in driven, f"two projections target {part.target!r}")
                 _require(0 < part.fan_in <= self.shape(part)[1], f"{part.name} has a fan-in of {part.fan_in}")
-                fed.add(part.target)
-        _require(READOUT in fed, f"nothing leads to {READOUT!r}")
-        _require(self.recall is None or 0 < self.recall.longest <= MAX_AGREEING, "it compares too many bytes or none")
+                driven.add(part.target)
+        _require(READOUT in driven, f"no projection targets {READOUT!r}")
+        max_match = 1 if self.copy_head is None else self.copy_head.max_match
+        _require(0 < max_match <= MAX_COPY_LENGTH, f"the copy head's max_match must be in 1..{MAX_COPY_LENGTH}")
         _require(self.num_weights <= MAX_WEIGHTS, f"it has {self.num_weights} weights, more than {MAX_WEIGHTS}")
 
     @cached_property
-    def neurons(self) -> Mapping[str, Population]:
-        """The populations by name, in the order in which they fire."""
+    def populations(self) -> Mapping[str, Population]:
+        """The populations by name, in execution order."""
         return {part.name: part for part in self.parts if isinstance(part, Population)}
 
     @cached_property
     def projections(self) -> Mapping[str, Projection]:
-        """By the name of their weights, in the order in which currents flow."""
-        return {part.weight: part for part in self.parts if isinstance(part, Projection)}
+        """The projections by the name of their weight tensor, in execution order."""
+        return {part.weight_name: part for part in self.parts if isinstance(part, Projection)}
 
-    def channels(self, current: str) -> int:
-        """How many numbers a current is."""
+    def num_channels(self, current: str) -> int:
+        """Return the width of the named current."""
         if current in (STREAM, READOUT):
-            return self.width if current == STREAM else VOCAB
-        neurons = self.neurons[current]
-        return neurons.num_heads * FAST_CURRENTS or neurons.size
+            return self.d_model if current == STREAM else VOCAB_SIZE
+        population = self.populations[current]
+        return population.num_heads * HEAD_INPUTS or population.size
 
     def shape(self, projection: Projection) -> tuple[int, int]:
-        """(outputs, inputs)."""
-        return self.channels(projection.target), sum(self.neurons[name].size for name in projection.sources)
+        """Return the shape (outputs, inputs) of a projection's weight matrix."""
+        return self.num_channels(projection.target), sum(self.populations[name].size for name in projection.sources)
 
     @cached_property
-    def num_earlier_tokens(self) -> int:
-        """How many tokens before the latest one have a part in what the model says at once."""
-        looked_at = [num_looked_at(table.order, table.num_rows) for table in self.ngrams]
-        recalled = 1 if self.recall is None else SPAN + self.recall.longest
-        return max([self.num_input_delays, recalled, *looked_at]) - 1
+    def history_length(self) -> int:
+        """How many previous tokens the convolution, the n-gram tables and the copy head need."""
+        ngram_lengths = [context_length(table.order, table.num_rows) for table in self.ngrams]
+        copy_context = 1 if self.copy_head is None else COPY_WINDOW + self.copy_head.max_match
+        return max([self.conv_size, copy_context, *ngram_lengths]) - 1
 
     @property
     def num_weights(self) -> int:
-        """Elements of all tensors, masked ones included."""
-        return sum(math.prod(shape) for shape in self.tensors.values())
+        """The dense weight count: all tensor elements, including masked ones."""
+        return sum(math.prod(shape) for shape in self.tensor_shapes.values())
 
     @property
-    def embedding(self) -> str:
-        """The name of its tensor [256, width]."""
+    def embedding_name(self) -> str:
+        """The name of the embedding tensor [256, d_model]."""
         return "embedding" if self.embedding_fan_out is None else "embedding.weight"
 
     @cached_property
     def fan_ins(self) -> Mapping[str, npt.NDArray[np.int64]]:
-        """Of each tensor with a mask: how many synapses stand in each row of it."""
+        """The number of synapses in each row of each masked tensor, by tensor name."""
         fan_ins = {
-            name: self._of_bytes(one.fan_in) if one.target == READOUT else np.full(self.shape(one)[0], one.fan_in)
-            for name, one in self.projections.items()
+            name: self._compute_byte_fan_ins(projection.fan_in)
+            if projection.target == READOUT
+            else np.full(self.shape(projection)[0], projection.fan_in)
+            for name, projection in self.projections.items()
         }
         if self.embedding_fan_out is not None:
-            fan_ins[self.embedding] = self._of_bytes(self.embedding_fan_out)
+            fan_ins[self.embedding_name] = self._compute_byte_fan_ins(self.embedding_fan_out)
         return fan_ins
 
-    def _of_bytes(self, fan_in: int) -> npt.NDArray[np.int64]:
-        counts = np.full(VOCAB, fan_in)
-        counts[sorted(self.rare_bytes)] = max(1, fan_in // RARE_SHARE)
+    def _compute_byte_fan_ins(self, fan_in: int) -> npt.NDArray[np.int64]:
+        counts = np.full(VOCAB_SIZE, fan_in)
+        counts[sorted(self.rare_bytes)] = max(1, fan_in // RARE_BYTE_DIVISOR)
         return counts
 
     @cached_property
-    def tensors(self) -> Mapping[str, tuple[int, ...]]:
-        """Shape of every tensor of a model file, by name."""
+    def tensor_shapes(self) -> Mapping[str, tuple[int, ...]]:
+        """The shape of every tensor in a model file, by name."""
         shapes: dict[str, tuple[int, ...]] = {
-            self.embedding: (VOCAB, self.width),
-            "delay_mix": (self.num_input_delays, self.width),
-            **({"readout.leak_logit": (VOCAB,)} if self.readout_leak else {}),
-            "readout.bias": (VOCAB,),
+            self.embedding_name: (VOCAB_SIZE, self.d_model),
+            "delay_mix": (self.conv_size, self.d_model),
+            **({"readout.leak_logit": (VOCAB_SIZE,)} if self.readout_beta else {}),
+            "readout.bias": (VOCAB_SIZE,),
         }
         shapes |= {table.name: (table.num_rows, table.width) for table in self.ngrams}
-        if self.recall is not None:
+        if self.copy_head is not None:
             shapes |= dict.fromkeys(("recall.decay_logit", "recall.prior", "recall.gain"), (1,))
-            shapes["recall.agreement"] = (self.recall.longest,)
-        for name, population in self.neurons.items():
+            shapes["recall.agreement"] = (self.copy_head.max_match,)
+        for name, population in self.populations.items():
             shapes |= {f"{name}.leak_logit": (population.size,), f"{name}.threshold": (population.size,)}
         return shapes | {name: self.shape(projection) for name, projection in self.projections.items()}
 
-    def table(self) -> tuple[TensorSpec, ...]:
-        """The tensors of a run that starts with this model, in coordinate order: of a weight matrix, its synapses."""
+    def tensor_specs(self) -> tuple[TensorSpec, ...]:
+        """Return the layout of the flat parameter vector: tensors in name order, counting only unmasked weights."""
         return tuple(
             TensorSpec(name, shape, int(self.fan_ins[name].sum()), True)
             if name in self.fan_ins
             else TensorSpec(name, shape, math.prod(shape), False)
-            for name, shape in sorted(self.tensors.items())
+            for name, shape in sorted(self.tensor_shapes.items())
         )
 
-    def check(self, tensors: Mapping[str, npt.NDArray[Any]]) -> None:
-        """`InvalidData` unless these are the finite float32 tensors of such a model."""
-        seen = {name: array.shape for name, array in tensors.items() if array.dtype == np.float32}
-        if seen != self.tensors or len(tensors) != len(self.tensors):
-            raise InvalidData(f"expected the float32 tensors {self.tensors!s:.500}, got {seen!s:.500}")
+    def validate_tensors(self, tensors: Mapping[str, npt.NDArray[Any]]) -> None:
+        """Raise `InvalidData` unless `tensors` have this model's names and shapes and are finite float32 arrays."""
+        shapes_found = {name: array.shape for name, array in tensors.items() if array.dtype == np.float32}
+        if shapes_found != self.tensor_shapes or len(tensors) != len(self.tensor_shapes):
+            raise InvalidData(f"expected the float32 tensors {self.tensor_shapes!s:.500}, got {shapes_found!s:.500}")
         for name, array in tensors.items():
             if not bool(np.isfinite(array).all()):
                 raise InvalidData(f"expected finite weights in {name}, got an infinity or NaN")
 
 
-def _require(holds: bool, otherwise: str) -> None:
-    if not holds:
-        raise ValueError(f"this is no model: {otherwise}")
+def _require(condition: bool, problem: str) -> None:
+    if not condition:
+        raise ValueError(f"invalid model: {problem}")

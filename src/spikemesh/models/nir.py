@@ -1,24 +1,24 @@
-"""A model as a graph of the Neuromorphic Intermediate Representation (Pedersen et al. 2024), for other tools and chips.
+"""Export a model to the Neuromorphic Intermediate Representation (NIR, Pedersen et al. 2024).
 
-A token is one step of `dt` seconds. NIR's neurons are differential equations; stepped by forward Euler they are ours:
+NIR defines neurons by differential equations. One forward Euler step of `dt` seconds reproduces spikemesh's update:
 
-    NIR     tau dv/dt = (v_leak - v) + r * x,   spike if v > v_threshold, then v = v_reset
-    step    v' = v + dt/tau * (v_leak - v + r * x)
-    ours    v' = leak * v + x,                  spike if v' >= threshold, then v = 0
+    NIR         tau dv/dt = (v_leak - v) + r * x;   spike if v > v_threshold, then v = v_reset
+    Euler step  v' = v + dt/tau * (v_leak - v + r * x)
+    spikemesh   v' = beta * v + x;                  spike if v' >= threshold, then v = 0
 
-so  tau = dt / (1 - leak),  r = 1 / (1 - leak),  v_leak = v_reset = 0, and v_threshold is the largest float32 below our
-threshold: for float32 potentials, "above it" is "at or above ours".
+This holds for tau = dt / (1 - beta), r = 1 / (1 - beta) and v_leak = v_reset = 0. `v_threshold` is the largest float32
+below `threshold`, which makes > equivalent to >= for float32 potentials.
 
-`nir_graph` says the whole model. A byte is a spike on one of 256 input lines; the embedding is a Linear node for every
-input delay, a Delay node before it; a sum is several edges into one node; axonal delays are Delay nodes; the readout is
-an LI node and, for the bias, an Affine one.
+`to_nir_graph` exports the whole model. A byte is a spike on one of 256 input lines. Each tap of the input convolution
+is a Delay node followed by a Linear node. Axonal delays are Delay nodes, and the readout is an LI node followed by an
+Affine node for the bias. Several edges into one node are summed.
 
-NIR's neurons fire once a step, so one that bursts is three of them, with one, two and three times its threshold, and a
-token is two *micro-steps*. In the first the byte comes, they fire, and the logits go out. In the second nothing comes,
-and the lowest one's spike drives the other two to their reset. Each micro-step keeps the square root of the leak.
+A NIR neuron fires at most once per step. A bursting neuron therefore becomes three neurons with 1, 2 and 3 times its
+threshold, and a token takes two steps that each retain sqrt(beta). In the first step the byte arrives, the neurons fire
+and the logits are read. In the second step, the spike of the lowest-threshold neuron forces the other two to reset.
 
-`nir_core` says the spiking core in what every importer takes: Linear nodes, and LIF nodes whose neurons are all alike,
-so neurons that differ are separate nodes inside the subgraph of their population. Delays lie outside: see there.
+`to_nir_core` exports only the spiking layers, in a subset of NIR that all importers support: Linear nodes, and LIF
+nodes whose neurons have identical parameters. Neurons that differ become separate nodes in a subgraph.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.errors import InvalidData, SpikemeshError, require
+from spikemesh.errors import InvalidData, SpikemeshError, require_extras
 from spikemesh.inference.engine import sigmoid
 from spikemesh.kernels import MAX_BURST
 from spikemesh.models.config import ModelConfig
-from spikemesh.models.graph import READOUT, STREAM, VOCAB, Graph, Population, Projection
-from spikemesh.models.metadata import model_metadata
+from spikemesh.models.graph import READOUT, STREAM, VOCAB_SIZE, Graph, Population, Projection
+from spikemesh.models.metadata import build_model_metadata
 
 Tensors = Mapping[str, npt.NDArray[Any]]
 Floats = npt.NDArray[np.floating[Any]]
@@ -44,273 +44,286 @@ Nodes = dict[str, Any]
 Edges = list[tuple[str, str]]
 
 DEFAULT_DT = 1e-4
-"""Seconds of one step: what NIR's importers assume unless told otherwise."""
+"""Step length in seconds that NIR importers assume by default."""
 STEP_KEY = "spikemesh.step"
 OUTPUTS_KEY = "spikemesh.outputs"
 MAX_CORE_NEURONS = 1 << 13
 
 
-class Steps(NamedTuple):
-    """A token is `per_token` steps of `dt` seconds."""
+class Timing(NamedTuple):
+    """The simulation timing: one token takes `steps_per_token` steps of `dt` seconds."""
 
     dt: float
-    per_token: int
+    steps_per_token: int
 
     @classmethod
-    def of(cls, graph: Graph, dt: float = DEFAULT_DT) -> Steps:
-        return cls(dt, 2 if any(population.bursts for population in graph.neurons.values()) else 1)
+    def from_graph(cls, graph: Graph, dt: float = DEFAULT_DT) -> Timing:
+        return cls(dt, 2 if any(population.bursts for population in graph.populations.values()) else 1)
 
     @property
     def token_s(self) -> float:
-        return self.dt * self.per_token
+        return self.dt * self.steps_per_token
 
     def __str__(self) -> str:
-        if self.per_token == 1:
+        if self.steps_per_token == 1:
             return f"one token is dt = {self.dt} s"
-        return f"one token is {self.per_token} steps of dt = {self.dt} s, with its byte and its logits in the first"
+        return (
+            f"one token is {self.steps_per_token} steps of dt = {self.dt} s, with its byte and its logits in the first"
+        )
 
 
-def nir_graph(config: ModelConfig, tensors: Tensors, *, dt: float = DEFAULT_DT) -> Any:
-    """A `nir.NIRGraph` of the model: spikes [256] in, one line for each byte, logits [256] of the next byte out.
+def to_nir_graph(config: ModelConfig, tensors: Tensors, *, dt: float = DEFAULT_DT) -> Any:
+    """Convert a model to a `nir.NIRGraph` from a one-hot byte [256] to the logits [256] of the next byte.
 
-    Raises `InvalidData` for tensors that do not fit `config`, a leak of 1, which has no tau, or among bursts a
-    threshold that is not above 0; `SpikemeshError` for parts that NIR has no nodes for.
+    Args:
+        tensors: The dense tensors of a model file.
+        dt: Step length in seconds.
+
+    Raises:
+        InvalidData: The tensors do not match `config`, a neuron has beta = 1, or a bursting neuron's threshold is not
+            positive.
+        SpikemeshError: The model has n-gram tables, fast weights or a copy head, which NIR cannot express.
     """
-    nir, graph, steps = _nir(), config.graph, Steps.of(config.graph, dt)
-    _check_words(graph)
-    graph.check(tensors)
-    nodes: Nodes = {"input": nir.Input(input_type={"input": np.array([VOCAB])})}
+    nir, graph, timing = _import_nir(), config.graph, Timing.from_graph(config.graph, dt)
+    _check_supported(graph)
+    graph.validate_tensors(tensors)
+    nodes: Nodes = {"input": nir.Input(input_type={"input": np.array([VOCAB_SIZE])})}
     edges: Edges = []
-    sources = {STREAM: _input_currents(graph, tensors, steps, nodes, edges)}
-    arriving: dict[str, str] = {}
+    sources = {STREAM: _add_embedding(graph, tensors, timing, nodes, edges)}
+    outputs: dict[str, str] = {}
     for part in graph.parts:
-        name = node_name(part.name)
+        name = to_node_name(part.name)
         if isinstance(part, Population):
-            neurons = _bursting if part.bursts else _lif
-            _add(nodes, edges, name, neurons(tensors, part.name, steps), *sources[part.current])
-            arriving[part.name] = name
+            make_neurons = _make_burst_subgraph if part.bursts else _make_lif
+            _add_node(nodes, edges, name, make_neurons(tensors, part.name, timing), *sources[part.current])
+            outputs[part.name] = name
             if part.num_axon_delays > 1:
-                arriving[part.name] = f"{name}_axons"
-                _add(nodes, edges, f"{name}_axons", nir.Delay(delay=part.delays() * steps.token_s), name)
+                outputs[part.name] = f"{name}_axons"
+                _add_node(nodes, edges, f"{name}_axons", nir.Delay(delay=part.delays() * timing.token_s), name)
         else:
-            for source, weight in _by_source(graph, part, tensors):
-                one = name if len(part.sources) == 1 else f"{name}_of_{node_name(source)}"
-                _add(nodes, edges, one, nir.Linear(weight=weight), arriving[source])
-                sources.setdefault(part.target, []).append(one)
-    if graph.readout_leak:
-        tau, r = _time_constants(tensors, "readout", steps)
-        _add(nodes, edges, "readout", nir.LI(tau=tau, r=r, v_leak=np.zeros(VOCAB)), *sources[READOUT])
+            for source, weight in _split_by_source(graph, part, tensors):
+                node_id = name if len(part.sources) == 1 else f"{name}_of_{to_node_name(source)}"
+                _add_node(nodes, edges, node_id, nir.Linear(weight=weight), outputs[source])
+                sources.setdefault(part.target, []).append(node_id)
+    if graph.readout_beta:
+        tau, r = _compute_time_constants(tensors, "readout", timing)
+        _add_node(nodes, edges, "readout", nir.LI(tau=tau, r=r, v_leak=np.zeros(VOCAB_SIZE)), *sources[READOUT])
         sources[READOUT] = ["readout"]
-    bias = nir.Affine(weight=np.eye(VOCAB, dtype=np.float32), bias=tensors["readout.bias"])
-    _add(nodes, edges, "logits", bias, *sources[READOUT])
-    _add(nodes, edges, "output", nir.Output(output_type={"output": np.array([VOCAB])}), "logits")
-    return nir.NIRGraph(nodes=nodes, edges=edges, metadata=_metadata(config, steps))
+    bias = nir.Affine(weight=np.eye(VOCAB_SIZE, dtype=np.float32), bias=tensors["readout.bias"])
+    _add_node(nodes, edges, "logits", bias, *sources[READOUT])
+    _add_node(nodes, edges, "output", nir.Output(output_type={"output": np.array([VOCAB_SIZE])}), "logits")
+    return nir.NIRGraph(nodes=nodes, edges=edges, metadata=_build_metadata(config, timing))
 
 
-def nir_core(config: ModelConfig, tensors: Tensors, *, dt: float = DEFAULT_DT) -> Any:
-    """A `nir.NIRGraph` of the spiking core: currents of a token in, the spikes of all populations out.
+def to_nir_core(config: ModelConfig, tensors: Tensors, *, dt: float = DEFAULT_DT) -> Any:
+    """Convert the spiking layers of a model to a `nir.NIRGraph`. The caller runs the embedding, delays and readout.
 
-    In: the input currents [D]; then, for each population with axonal delays, its spikes [N] that arrive now from
-    earlier tokens (0 for axons without delay, which the graph connects itself).
-    Out: the spikes of every population, in the order in which they fire.
+    The graph's input is the residual stream [d_model], followed by the delayed spikes [size] of each population that
+    has axonal delays. Pass 0 for neurons with no delay, which are connected inside the graph. The output is the spikes
+    of all populations, concatenated in execution order.
 
-    Embedding, delays and readout are left to whoever runs it. Raises as `nir_graph`, also for bursts or a leak of 0.
+    Raises:
+        InvalidData: The tensors do not match `config`, or a neuron has beta = 0 or beta = 1.
+        SpikemeshError: The model has bursts, more than `MAX_CORE_NEURONS` neurons, or parts that NIR cannot express.
     """
-    nir, graph, steps = _nir(), config.graph, Steps.of(config.graph, dt)
-    _check_words(graph)
-    graph.check(tensors)
-    if steps.per_token > 1:
-        raise SpikemeshError("this model's neurons burst, which takes nodes that no core has. Take the format nir")
-    num_neurons = sum(population.size for population in graph.neurons.values())
+    nir, graph, timing = _import_nir(), config.graph, Timing.from_graph(config.graph, dt)
+    _check_supported(graph)
+    graph.validate_tensors(tensors)
+    if timing.steps_per_token > 1:
+        raise SpikemeshError("the nir-core format cannot express this model's bursting neurons. Use the nir format")
+    num_neurons = sum(population.size for population in graph.populations.values())
     if num_neurons > MAX_CORE_NEURONS:
         raise SpikemeshError(
-            f"expected a core of at most {MAX_CORE_NEURONS} neurons, got {num_neurons}: nodes that put neurons side "
-            "by side grow with the square of that. Take the format nir"
+            f"the nir-core format supports at most {MAX_CORE_NEURONS} neurons because its size grows quadratically, "
+            f"and this model has {num_neurons}. Use the nir format"
         )
-    late_ones = [population for population in graph.neurons.values() if population.num_axon_delays > 1]
-    num_inputs = graph.width + sum(population.size for population in late_ones)
+    delayed_populations = [population for population in graph.populations.values() if population.num_axon_delays > 1]
+    num_inputs = graph.d_model + sum(population.size for population in delayed_populations)
     nodes: Nodes = {"input": nir.Input(input_type={"input": np.array([num_inputs])})}
     edges: Edges = []
     sources = {STREAM: ["input"]}
-    if late_ones:
-        _add(nodes, edges, "currents", nir.Linear(weight=_places(range(graph.width), num_inputs)), "input")
+    if delayed_populations:
+        selection = _make_selection_matrix(range(graph.d_model), num_inputs)
+        _add_node(nodes, edges, "currents", nir.Linear(weight=selection), "input")
         sources = {STREAM: ["currents"]}
-    arriving: dict[str, list[str]] = {}
-    first = graph.width
+    outputs: dict[str, list[str]] = {}
+    first = graph.d_model
     for part in graph.parts:
-        name = node_name(part.name)
+        name = to_node_name(part.name)
         if isinstance(part, Population):
-            _add(nodes, edges, name, _uniform_population(tensors, part.name, steps), *sources[part.current])
-            arriving[part.name] = [name]
+            _add_node(nodes, edges, name, _make_uniform_population(tensors, part.name, timing), *sources[part.current])
+            outputs[part.name] = [name]
             if part.num_axon_delays > 1:
-                at_once = np.diag(part.delays() == 0).astype(np.float32)
-                _add(nodes, edges, f"{name}_at_once", nir.Linear(weight=at_once), name)
-                late = _places(range(first, first + part.size), num_inputs)
-                _add(nodes, edges, f"{name}_late", nir.Linear(weight=late), "input")
-                arriving[part.name] = [f"{name}_at_once", f"{name}_late"]
+                undelayed = np.diag(part.delays() == 0).astype(np.float32)
+                _add_node(nodes, edges, f"{name}_at_once", nir.Linear(weight=undelayed), name)
+                delayed = _make_selection_matrix(range(first, first + part.size), num_inputs)
+                _add_node(nodes, edges, f"{name}_late", nir.Linear(weight=delayed), "input")
+                outputs[part.name] = [f"{name}_at_once", f"{name}_late"]
                 first += part.size
         elif part.target != READOUT:
-            for source, weight in _by_source(graph, part, tensors):
-                one = name if len(part.sources) == 1 else f"{name}_of_{node_name(source)}"
-                _add(nodes, edges, one, nir.Linear(weight=weight), *arriving[source])
-                sources.setdefault(part.target, []).append(one)
-    populations = {node_name(name): population.size for name, population in graph.neurons.items()}
-    _join(nodes, edges, populations)
-    metadata = _metadata(config, steps) | {OUTPUTS_KEY: json.dumps(populations)}
-    return nir.NIRGraph(*_numbered(nodes, edges), metadata=metadata)
+            for source, weight in _split_by_source(graph, part, tensors):
+                node_id = name if len(part.sources) == 1 else f"{name}_of_{to_node_name(source)}"
+                _add_node(nodes, edges, node_id, nir.Linear(weight=weight), *outputs[source])
+                sources.setdefault(part.target, []).append(node_id)
+    populations = {to_node_name(name): population.size for name, population in graph.populations.items()}
+    _add_output(nodes, edges, populations)
+    metadata = _build_metadata(config, timing) | {OUTPUTS_KEY: json.dumps(populations)}
+    return nir.NIRGraph(*_number_nodes(nodes, edges), metadata=metadata)
 
 
-def _check_words(graph: Graph) -> None:
-    """`SpikemeshError` for a model with parts that NIR has no nodes for."""
+def _check_supported(graph: Graph) -> None:
+    """Raise `SpikemeshError` if the model has parts that NIR cannot express."""
     parts = {
-        "tables of n-grams": bool(graph.ngrams),
-        "fast weights": any(population.fast_weights for population in graph.neurons.values()),
-        "recall": graph.recall is not None,
+        "n-gram tables": bool(graph.ngrams),
+        "fast weights": any(population.fast_weights for population in graph.populations.values()),
+        "a copy head": graph.copy_head is not None,
     }
-    unsaid = [part for part, there in parts.items() if there]
-    if unsaid:
+    unsupported = [part for part, present in parts.items() if present]
+    if unsupported:
         raise SpikemeshError(
-            f"NIR has no nodes for {' and '.join(unsaid)}, which this model has. Export it as safetensors, or "
-            "train one without for tools and chips that read NIR: docs/models.md says how"
+            f"this model has {' and '.join(unsupported)}, which NIR cannot express. Export it as safetensors, or "
+            "train a model without them (see docs/concepts/models.md)"
         )
 
 
-def node_name(name: str) -> str:
-    """Of a part: without dots, which importers make modules of, and none of NIR's own two names."""
+def to_node_name(name: str) -> str:
+    """Convert a part's name to a node name. Importers treat dots as module paths, and NIR reserves "output"."""
     return "output_neurons" if name == "output" else name.replace(".", "_")
 
 
-def _by_source(graph: Graph, projection: Projection, tensors: Tensors) -> Iterator[tuple[str, npt.NDArray[Any]]]:
-    """The weights from each population that a projection reads: NIR has no node that puts neurons side by side."""
-    places = np.cumsum([graph.neurons[name].size for name in projection.sources])[:-1]
-    for name, weight in zip(projection.sources, np.split(tensors[projection.weight], places, axis=1), strict=True):
+def _split_by_source(graph: Graph, projection: Projection, tensors: Tensors) -> Iterator[tuple[str, npt.NDArray[Any]]]:
+    """Split a projection's weight matrix by source population, because NIR has no concatenation node."""
+    boundaries = np.cumsum([graph.populations[name].size for name in projection.sources])[:-1]
+    for name, weight in zip(
+        projection.sources, np.split(tensors[projection.weight_name], boundaries, axis=1), strict=True
+    ):
         yield name, np.ascontiguousarray(weight)
 
 
-def _nir() -> Any:
-    if sys.modules.get("nir") is None:  # asked only once: every population comes here
-        require("nir", what="a NIR graph")
+def _import_nir() -> Any:
+    if sys.modules.get("nir") is None:  # this runs for every population, so check only once
+        require_extras("nir", what="a NIR graph")
     import nir
 
     return nir
 
 
-def _metadata(config: ModelConfig, steps: Steps) -> dict[str, Any]:
-    step = f"{steps}; forward Euler: v += dt / tau * (v_leak - v + r * x)"
-    return model_metadata(config) | {STEP_KEY: step}
+def _build_metadata(config: ModelConfig, timing: Timing) -> dict[str, Any]:
+    step = f"{timing}; forward Euler: v += dt / tau * (v_leak - v + r * x)"
+    return build_model_metadata(config) | {STEP_KEY: step}
 
 
-def _add(nodes: Nodes, edges: Edges, name: str, node: Any, *sources: str) -> None:
+def _add_node(nodes: Nodes, edges: Edges, name: str, node: Any, *sources: str) -> None:
     nodes[name] = node
     edges.extend((source, name) for source in sources)
 
 
-def _input_currents(graph: Graph, tensors: Tensors, steps: Steps, nodes: Nodes, edges: Edges) -> list[str]:
-    """One Linear node for each input delay; their sum is the currents."""
-    nir, names = _nir(), []
-    for k in range(graph.num_input_delays):
+def _add_embedding(graph: Graph, tensors: Tensors, timing: Timing, nodes: Nodes, edges: Edges) -> list[str]:
+    """Add one Linear node per tap of the input convolution, and return their names."""
+    nir, names = _import_nir(), []
+    for k in range(graph.conv_size):
         last = "input"
         if k:
-            _add(nodes, edges, f"delay_{k}", nir.Delay(delay=np.full(VOCAB, k * steps.token_s)), "input")
+            _add_node(nodes, edges, f"delay_{k}", nir.Delay(delay=np.full(VOCAB_SIZE, k * timing.token_s)), "input")
             last = f"delay_{k}"
-        weight = tensors["delay_mix"][k][:, None] * tensors[graph.embedding].T
-        _add(nodes, edges, f"embedding_{k}", nir.Linear(weight=np.ascontiguousarray(weight)), last)
+        weight = tensors["delay_mix"][k][:, None] * tensors[graph.embedding_name].T
+        _add_node(nodes, edges, f"embedding_{k}", nir.Linear(weight=np.ascontiguousarray(weight)), last)
         names.append(f"embedding_{k}")
     return names
 
 
-def _time_constants(tensors: Tensors, name: str, steps: Steps) -> tuple[Floats, Floats]:
-    """tau and r, in double precision: 1 - dt / tau is then a step's leak again, to the bit of its float32."""
-    leak = sigmoid(tensors[f"{name}.leak_logit"]).astype(np.float64)
-    if bool((leak >= 1).any()):
-        raise InvalidData(f"expected leaks below 1 in {name}, got 1: a membrane that never leaks has no tau in NIR")
-    lost = 1 - leak ** (1 / steps.per_token)
-    return steps.dt / lost, 1 / lost
+def _compute_time_constants(tensors: Tensors, name: str, timing: Timing) -> tuple[Floats, Floats]:
+    """Return tau and r in float64, so that 1 - dt / tau reproduces the float32 decay of a step exactly."""
+    beta = sigmoid(tensors[f"{name}.leak_logit"]).astype(np.float64)
+    if bool((beta >= 1).any()):
+        raise InvalidData(f"{name} has a neuron with beta = 1. NIR needs beta below 1 to get a finite time constant")
+    leak_per_step = 1 - beta ** (1 / timing.steps_per_token)
+    return timing.dt / leak_per_step, 1 / leak_per_step
 
 
-def _lif(tensors: Tensors, name: str, steps: Steps, multiple: int = 1) -> Any:
-    """Neurons that fire at this `multiple` of their thresholds."""
-    tau, r = _time_constants(tensors, name, steps)
-    ours = tensors[f"{name}.threshold"]
-    if steps.per_token > 1 and ours.min() <= 0:
+def _make_lif(tensors: Tensors, name: str, timing: Timing, multiple: int = 1) -> Any:
+    """Build a LIF node whose thresholds are `multiple` times those of the population `name`."""
+    tau, r = _compute_time_constants(tensors, name, timing)
+    trained_threshold = tensors[f"{name}.threshold"]
+    if timing.steps_per_token > 1 and trained_threshold.min() <= 0:
         raise InvalidData(
-            f"expected thresholds above 0 in {name}, got {ours.min():.3g}: in NIR such a neuron would fire between two "
-            "tokens too. Runs of a few rounds leave such thresholds: train for longer, or export it as safetensors"
+            f"expected thresholds above 0 in {name}, got {trained_threshold.min():.3g}. In NIR such a neuron would "
+            "also fire between tokens. This happens in very short runs: train for longer, or export as safetensors"
         )
-    threshold = np.nextafter(np.float32(multiple) * ours, np.float32(-np.inf)).astype(np.float64)
-    return _nir().LIF(tau=tau, r=r, v_leak=np.zeros_like(tau), v_threshold=threshold, v_reset=np.zeros_like(tau))
+    threshold = np.nextafter(np.float32(multiple) * trained_threshold, np.float32(-np.inf)).astype(np.float64)
+    return _import_nir().LIF(tau=tau, r=r, v_leak=np.zeros_like(tau), v_threshold=threshold, v_reset=np.zeros_like(tau))
 
 
-def _bursting(tensors: Tensors, name: str, steps: Steps) -> Any:
-    """A subgraph from currents [N] to how often each neuron fires: in a token's first step, and 0 in its second."""
-    nir, threshold = _nir(), tensors[f"{name}.threshold"]
+def _make_burst_subgraph(tensors: Tensors, name: str, timing: Timing) -> Any:
+    """Build a subgraph from currents [N] to spike counts [N], which are 0 in the second step of each token."""
+    nir, threshold = _import_nir(), tensors[f"{name}.threshold"]
     size, levels = len(threshold), [f"level_{k}" for k in range(1, MAX_BURST + 1)]
     nodes: Nodes = {"input": nir.Input(input_type={"input": np.array([size])})}
     edges: Edges = []
-    _add(nodes, edges, levels[0], _lif(tensors, name, steps), "input")
-    _add(nodes, edges, "has_fired", nir.Delay(delay=np.full(size, steps.dt)), levels[0])
-    _add(nodes, edges, "reset", nir.Scale(scale=(MAX_BURST + 1) * threshold), "has_fired")
+    _add_node(nodes, edges, levels[0], _make_lif(tensors, name, timing), "input")
+    _add_node(nodes, edges, "has_fired", nir.Delay(delay=np.full(size, timing.dt)), levels[0])
+    _add_node(nodes, edges, "reset", nir.Scale(scale=(MAX_BURST + 1) * threshold), "has_fired")
     for k, level in enumerate(levels[1:], 2):
-        _add(nodes, edges, level, _lif(tensors, name, steps, k), "input", "reset")
-    _add(nodes, edges, "without_resets", nir.Scale(scale=np.full(size, 1 - MAX_BURST, np.float32)), "has_fired")
-    _add(nodes, edges, "counts", nir.Scale(scale=np.ones(size, np.float32)), *levels, "without_resets")
-    _add(nodes, edges, "output", nir.Output(output_type={"output": np.array([size])}), "counts")
+        _add_node(nodes, edges, level, _make_lif(tensors, name, timing, k), "input", "reset")
+    _add_node(nodes, edges, "without_resets", nir.Scale(scale=np.full(size, 1 - MAX_BURST, np.float32)), "has_fired")
+    _add_node(nodes, edges, "counts", nir.Scale(scale=np.ones(size, np.float32)), *levels, "without_resets")
+    _add_node(nodes, edges, "output", nir.Output(output_type={"output": np.array([size])}), "counts")
     return nir.NIRGraph(nodes=nodes, edges=edges)
 
 
-def _uniform_population(tensors: Tensors, name: str, steps: Steps) -> Any:
-    """A LIF node if all neurons are alike, else a subgraph with one node for each kind of neuron.
+def _make_uniform_population(tensors: Tensors, name: str, timing: Timing) -> Any:
+    """Build one LIF node if all neurons have the same parameters, and otherwise a subgraph with a node per group.
 
-    Kinds gather their currents from the population's, and their spikes are put in place and added up again.
+    Selection matrices gather each group's currents and scatter its spikes back.
     """
-    nir, whole = _nir(), _lif(tensors, name, steps)
-    if bool((whole.tau <= steps.dt).any()):
-        raise InvalidData(f"expected leaks above 0 in {name}, got 0: importers want tau above dt")
-    kinds, kind_of = np.unique(np.stack([whole.tau, whole.v_threshold], axis=1), axis=0, return_inverse=True)
-    if len(kinds) == 1:
-        return whole
-    size = len(whole.tau)
+    nir, lif = _import_nir(), _make_lif(tensors, name, timing)
+    if bool((lif.tau <= timing.dt).any()):
+        raise InvalidData(f"{name} has a neuron with beta = 0. Importers need beta above 0, so that tau exceeds dt")
+    groups, group_ids = np.unique(np.stack([lif.tau, lif.v_threshold], axis=1), axis=0, return_inverse=True)
+    if len(groups) == 1:
+        return lif
+    size = len(lif.tau)
     nodes: Nodes = {"input": nir.Input(input_type={"input": np.array([size])})}
     edges: Edges = []
-    for kind in range(len(kinds)):
-        alike = np.flatnonzero(kind_of.reshape(-1) == kind)
-        places = _places(alike, size)
-        parts = {key: getattr(whole, key)[alike] for key in ("tau", "r", "v_leak", "v_threshold", "v_reset")}
-        _add(nodes, edges, f"gather_{kind}", nir.Linear(weight=places), "input")
-        _add(nodes, edges, f"neurons_{kind}", nir.LIF(**parts), f"gather_{kind}")
-        _add(nodes, edges, f"scatter_{kind}", nir.Linear(weight=np.ascontiguousarray(places.T)), f"neurons_{kind}")
-    everyone = [f"scatter_{kind}" for kind in range(len(kinds))]
-    _add(nodes, edges, "spikes", nir.Linear(weight=np.eye(size, dtype=np.float32)), *everyone)
-    _add(nodes, edges, "output", nir.Output(output_type={"output": np.array([size])}), "spikes")
+    for group in range(len(groups)):
+        members = np.flatnonzero(group_ids.reshape(-1) == group)
+        selection = _make_selection_matrix(members, size)
+        parts = {key: getattr(lif, key)[members] for key in ("tau", "r", "v_leak", "v_threshold", "v_reset")}
+        _add_node(nodes, edges, f"gather_{group}", nir.Linear(weight=selection), "input")
+        _add_node(nodes, edges, f"neurons_{group}", nir.LIF(**parts), f"gather_{group}")
+        scatter = np.ascontiguousarray(selection.T)
+        _add_node(nodes, edges, f"scatter_{group}", nir.Linear(weight=scatter), f"neurons_{group}")
+    scatter_nodes = [f"scatter_{group}" for group in range(len(groups))]
+    _add_node(nodes, edges, "spikes", nir.Linear(weight=np.eye(size, dtype=np.float32)), *scatter_nodes)
+    _add_node(nodes, edges, "output", nir.Output(output_type={"output": np.array([size])}), "spikes")
     return nir.NIRGraph(nodes=nodes, edges=edges)
 
 
-def _numbered(nodes: Nodes, edges: Edges) -> tuple[Nodes, Edges]:
-    """The same with names whose alphabetical order is that of the graph.
+def _number_nodes(nodes: Nodes, edges: Edges) -> tuple[Nodes, Edges]:
+    """Prefix the node names with numbers, so that alphabetical order is execution order.
 
-    A NIR file lists its nodes by name, and nirtorch 2.6, which importers build on, fails on a subgraph that stands
-    before what leads to it.
+    A NIR file sorts nodes by name, and nirtorch 2.6 (which importers use) fails if a subgraph precedes its inputs.
     """
     names = {name: f"n{number:03}_{name}" for number, name in enumerate(nodes)}
     named = {names[name]: node for name, node in nodes.items()}
     return named, [(names[source], names[target]) for source, target in edges]
 
 
-def _places(chosen: Any, size: int) -> npt.NDArray[np.float32]:
-    """Zeros and ones [chosen, size] that pick out some elements of a vector."""
-    indices = np.asarray(chosen)
-    places = np.zeros((len(indices), size), np.float32)
-    places[np.arange(len(indices)), indices] = 1
-    return places
+def _make_selection_matrix(selected: Any, size: int) -> npt.NDArray[np.float32]:
+    """Return the 0/1 matrix [len(selected), size] that picks the `selected` elements of a vector."""
+    indices = np.asarray(selected)
+    matrix = np.zeros((len(indices), size), np.float32)
+    matrix[np.arange(len(indices)), indices] = 1
+    return matrix
 
 
-def _join(nodes: Nodes, edges: Edges, populations: Mapping[str, int]) -> None:
-    """All populations side by side as the output; importers add up what meets in a node, but not in an output."""
-    nir, total, start = _nir(), sum(populations.values()), 0
+def _add_output(nodes: Nodes, edges: Edges, populations: Mapping[str, int]) -> None:
+    """Concatenate all populations into the output. Importers do not sum at an Output node, so an identity node does."""
+    nir, total, start = _import_nir(), sum(populations.values()), 0
     for name, size in populations.items():
-        place = np.ascontiguousarray(_places(range(start, start + size), total).T)
-        _add(nodes, edges, f"place_{name}", nir.Linear(weight=place), name)
+        scatter = np.ascontiguousarray(_make_selection_matrix(range(start, start + size), total).T)
+        _add_node(nodes, edges, f"place_{name}", nir.Linear(weight=scatter), name)
         start += size
     eye = nir.Linear(weight=np.eye(total, dtype=np.float32))
-    _add(nodes, edges, "spikes", eye, *(f"place_{name}" for name in populations))
-    _add(nodes, edges, "output", nir.Output(output_type={"output": np.array([total])}), "spikes")
+    _add_node(nodes, edges, "spikes", eye, *(f"place_{name}" for name in populations))
+    _add_node(nodes, edges, "output", nir.Output(output_type={"output": np.array([total])}), "spikes")

@@ -1,8 +1,9 @@
-"""What a start is drawn from: where the synapses of a run are, and random weights on them, by their place.
+"""Sample sparsity masks and random weights, and stream them to a sink.
 
-Rows (neurons) of a matrix are drawn some at a time and handed to a sink, so that a start needs little memory.
+Matrices are processed in tiles of a few rows, so that initializing a large model needs little memory. Each random
+number depends only on the seed, the tensor name and its position, so the tile size does not affect the result.
 
-Shapes: R some rows of a matrix, K synapse of one.
+Shapes: R rows (neurons) in a tile, K synapses (unmasked weights) per row.
 """
 
 from __future__ import annotations
@@ -14,149 +15,162 @@ from typing import Any, Protocol
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.coordinates import MASK_PREFIX, THETA0, start_shapes
+from spikemesh.coordinates import INITIAL_WEIGHTS_KEY, MASK_PREFIX, get_initial_shapes
 from spikemesh.errors import InvalidData
-from spikemesh.kernels import draw_columns, draw_normals
+from spikemesh.kernels import sample_columns, sample_normals
 from spikemesh.models.config import ModelConfig
 from spikemesh.models.graph import Graph
 from spikemesh.progress import SILENT, Progress
-from spikemesh.snn.connectivity import alike
+from spikemesh.snn.connectivity import group_by_fan_in
 
 Floats = npt.NDArray[np.float32]
 Bits = npt.NDArray[np.uint8]
 Columns = npt.NDArray[np.int32]
 
-ROWS = 256
-"""Neurons that are drawn at once, a multiple of 8 so that their masks are whole bytes; fewer if they have many"""
-SYNAPSES = 1 << 19
-"""synapses, so that these stay below so many."""
+MAX_TILE_ROWS = 256
+"""Maximum rows per tile. Tiles have a multiple of 8 rows, so that their packed masks start at whole bytes."""
+MAX_TILE_SYNAPSES = 1 << 19
+"""Tiles with a large fan-in have fewer rows, in order to stay below this number of synapses."""
 
 
-class StartSink(Protocol):
-    """Where a start goes, piece by piece and in no order; every place is written once."""
+class WeightSink(Protocol):
+    """Receives a run's initial weights in pieces. Pieces arrive in any order, and each element is written once."""
 
     def put(self, name: str, first: int, values: npt.NDArray[Any]) -> None:
-        """Elements first.. of "theta0" or of a mask's bytes; `values` is one-dimensional and used at once."""
+        """Store the 1-D array `values` at offset `first` of the tensor `name`.
+
+        The tensor is the flat parameter vector or a packed mask. `values` is valid only during the call.
+        """
 
 
-class KeptStart:
-    """A start in memory."""
+class InMemorySink:
+    """A `WeightSink` that collects the initial weights in `tensors`."""
 
     def __init__(self, graph: Graph) -> None:
-        self.tensors = {name: np.zeros(shape, dtype) for name, (dtype, shape) in start_shapes(graph.table()).items()}
+        self.tensors = {
+            name: np.zeros(shape, dtype) for name, (dtype, shape) in get_initial_shapes(graph.tensor_specs()).items()
+        }
 
     def put(self, name: str, first: int, values: npt.NDArray[Any]) -> None:
         self.tensors[name][first : first + len(values)] = values
 
 
-class Drawn:
-    """The tensors of a start: draws their masks and weights, and puts them at their places in the sink.
+class WeightWriter:
+    """Samples a graph's masks and weights, and writes them to a sink at their offsets in the flat parameter vector.
 
-    Masks are those of the graph; `seed` is that of the weights.
+    `seed` determines the weights. The masks are determined by `graph.mask_seed`.
     """
 
     def __init__(
-        self, graph: Graph, sink: StartSink, *, seed: int = 0, num_threads: int = 1, progress: Progress = SILENT
+        self, graph: Graph, sink: WeightSink, *, seed: int = 0, num_threads: int = 1, progress: Progress = SILENT
     ) -> None:
         self.graph, self.sink, self.seed = graph, sink, seed
         self.num_threads, self.progress = num_threads, progress
-        self.tensors = {tensor.name: tensor for tensor in graph.table()}
-        self._first: dict[str, int] = {}
+        self.tensors = {tensor.name: tensor for tensor in graph.tensor_specs()}
+        self._offsets: dict[str, int] = {}
         end = 0
         for name, tensor in self.tensors.items():
-            self._first[name] = end
+            self._offsets[name] = end
             end += tensor.num_coordinates
 
     def put(self, name: str, first: int, values: Floats) -> None:
-        """Elements of a tensor, as coordinates of "theta0"."""
-        self.sink.put(THETA0, self._first[name] + first, values.reshape(-1))
+        """Write `values` to the tensor `name`, starting at index `first` of its unmasked elements."""
+        self.sink.put(INITIAL_WEIGHTS_KEY, self._offsets[name] + first, values.reshape(-1))
 
-    def normals(self, name: str, rows: range, count: int, std: float) -> Floats:
-        """N(0, std) for `count` numbers of each row."""
-        return draw_normals(self.seed, name, rows, count=count, std=std, num_threads=self.num_threads)
+    def sample_normals(self, name: str, rows: range, count: int, std: float) -> Floats:
+        """Sample `count` values from N(0, std**2) for each of `rows`, without writing them."""
+        return sample_normals(self.seed, name, rows, count=count, std=std, num_threads=self.num_threads)
 
-    def synapses(self, name: str, rows: range) -> list[tuple[range, Columns]]:
-        """Where those of some rows are: their columns [R, K], for runs of rows that have as many each.
+    def write_mask(self, name: str, rows: range) -> list[tuple[range, Columns]]:
+        """Sample and write the mask of `rows`, which must be a tile from `iter_tiles`.
 
-        Their mask is written, so `rows` must begin at a whole byte of it (`stretches`).
+        Returns:
+            For each group of rows with equal fan-in, the rows and the column indices [R, K] of their synapses.
         """
-        num_columns = self.tensors[name].shape[1]
-        draw = partial(draw_columns, self.graph.mask_seed, name, num_columns=num_columns, num_threads=self.num_threads)
-        found = [(run, draw(run, fan_in=fan_in)) for run, fan_in in alike(self.graph.fan_ins[name], rows)]
-        bits = mask_bits([columns for _, columns in found], num_columns)
+        num_columns, seed = self.tensors[name].shape[1], self.graph.mask_seed
+        sample = partial(sample_columns, seed, name, num_columns=num_columns, num_threads=self.num_threads)
+        groups = [(group, sample(group, fan_in=k)) for group, k in group_by_fan_in(self.graph.fan_ins[name], rows)]
+        bits = pack_mask([columns for _, columns in groups], num_columns)
         self.sink.put(MASK_PREFIX + name, rows.start * num_columns // 8, bits)
-        self.progress.advance(sum(columns.size for _, columns in found))
-        return found
+        self.progress.advance(sum(columns.size for _, columns in groups))
+        return groups
 
-    def matrix(self, name: str, std: Callable[[int], float]) -> Iterator[tuple[range, Columns, Floats]]:
-        """Draw all of one, with weights of `std` by a row's number of synapses: rows, their columns, their weights."""
+    def write_matrix(self, name: str, std: Callable[[int], float]) -> Iterator[tuple[range, Columns, Floats]]:
+        """Sample and write a whole masked matrix, yielding (rows, column indices, weights) for each group of rows.
+
+        `std` maps the fan-in of a row to the standard deviation of its weights.
+        """
         first = 0
-        for stretch in self.stretches(name):
-            for rows, columns in self.synapses(name, stretch):
-                weights = self.normals(name, rows, columns.shape[1], std(columns.shape[1]))
+        for tile in self.iter_tiles(name):
+            for rows, columns in self.write_mask(name, tile):
+                weights = self.sample_normals(name, rows, columns.shape[1], std(columns.shape[1]))
                 self.put(name, first, weights)
                 first += weights.size
                 yield rows, columns, weights
 
-    def stretches(self, name: str) -> Iterator[range]:
-        """The rows of a matrix, as many as are drawn together."""
-        return stretches(self.tensors[name].shape[0], self.graph.fan_ins[name].max())
+    def iter_tiles(self, name: str) -> Iterator[range]:
+        """Yield the row ranges in which the matrix `name` is processed."""
+        return iter_tiles(self.tensors[name].shape[0], self.graph.fan_ins[name].max())
 
 
-def write_start_from(
+def write_pretrained_weights(
     config: ModelConfig,
     tensors: Mapping[str, npt.NDArray[Any]],
     *,
-    sink: StartSink,
+    sink: WeightSink,
     num_threads: int = 1,
     progress: Progress = SILENT,
 ) -> None:
-    """The start of a run that goes on with the weights of another: `tensors` are those of a model file of `config`.
+    """Write the dense `tensors` of a model file to `sink`, as the initial weights of a new run.
 
-    `InvalidData` if there are weights at places where a run with `config` has no synapse.
+    Raises:
+        InvalidData: The tensors do not match `config`, or have non-zero weights outside its masks.
     """
-    config.graph.check(tensors)
-    progress.begin("writing the start", sum(t.num_coordinates for t in config.graph.table()), "weights")
-    drawn = Drawn(config.graph, sink, num_threads=num_threads, progress=progress)
-    for name, tensor in drawn.tensors.items():
+    config.graph.validate_tensors(tensors)
+    progress.begin("writing initial weights", sum(t.num_coordinates for t in config.graph.tensor_specs()), "weights")
+    writer = WeightWriter(config.graph, sink, num_threads=num_threads, progress=progress)
+    for name, tensor in writer.tensors.items():
         values = tensors[name]
         if not tensor.masked:
-            drawn.put(name, 0, np.ascontiguousarray(values))
+            writer.put(name, 0, np.ascontiguousarray(values))
             progress.advance(tensor.num_coordinates)
             continue
         first = 0
-        for rows in drawn.stretches(name):
-            num_found = 0
-            for run, columns in drawn.synapses(name, rows):
-                weights = np.take_along_axis(values[run.start : run.stop], columns, axis=1)
-                drawn.put(name, first, weights)
+        for rows in writer.iter_tiles(name):
+            num_copied = 0
+            for group, columns in writer.write_mask(name, rows):
+                weights = np.take_along_axis(values[group.start : group.stop], columns, axis=1)
+                writer.put(name, first, weights)
                 first += weights.size
-                num_found += int(np.count_nonzero(weights))
-            if num_found != np.count_nonzero(values[rows.start : rows.stop]):
+                num_copied += int(np.count_nonzero(weights))
+            if num_copied != np.count_nonzero(values[rows.start : rows.stop]):
                 raise InvalidData(
-                    f"{name} has weights where a run with these settings has no synapse: it was merged from "
-                    "models with different masks, and no run can go on from it"
+                    f"{name} has non-zero weights outside the mask of this config. The model was merged from models "
+                    "with different masks, so it cannot be used to initialize a run"
                 )
 
 
-def stretches(size: int, fan_in: int) -> Iterator[range]:
-    """Rows of `fan_in` synapses that are drawn together."""
-    step = max(8, min(ROWS, SYNAPSES // max(1, fan_in) // 8 * 8))
+def iter_tiles(size: int, fan_in: int) -> Iterator[range]:
+    """Split `size` rows with `fan_in` synapses each into tiles."""
+    step = max(8, min(MAX_TILE_ROWS, MAX_TILE_SYNAPSES // max(1, fan_in) // 8 * 8))
     return (range(first, min(size, first + step)) for first in range(0, size, step))
 
 
-def mask_bits(runs: Sequence[Columns], num_columns: int) -> Bits:
-    """The mask [R, num_columns] with ones at these columns, as packed bits: row-major, high bit first.
+def pack_mask(row_groups: Sequence[Columns], num_columns: int) -> Bits:
+    """Pack a mask into bits (row-major, most significant bit first) without building the dense mask.
 
-    `runs` are [., K] for some of the rows each, in order. Goes through the ones only, which must rise in each row.
+    Args:
+        row_groups: Column indices [R, K] of the ones, for consecutive groups of rows. They must ascend in each row.
     """
     num_rows, ones = 0, []
-    for columns in runs:
+    for columns in row_groups:
         ones.append((np.arange(num_rows, num_rows + len(columns))[:, None] * num_columns + columns).reshape(-1))
         num_rows += len(columns)
-    places = np.concatenate(ones)
-    bits, of_byte = np.zeros(-(-num_rows * num_columns // 8), np.uint8), places >> 3
-    firsts = np.flatnonzero(np.diff(of_byte, prepend=-1))
-    if len(firsts):
-        bits[of_byte[firsts]] = np.bitwise_or.reduceat(np.right_shift(128, places & 7).astype(np.uint8), firsts)
+    positions = np.concatenate(ones)
+    bits, byte_indices = np.zeros(-(-num_rows * num_columns // 8), np.uint8), positions >> 3
+    byte_starts = np.flatnonzero(np.diff(byte_indices, prepend=-1))
+    if len(byte_starts):
+        bits[byte_indices[byte_starts]] = np.bitwise_or.reduceat(
+            np.right_shift(128, positions & 7).astype(np.uint8), byte_starts
+        )
     return bits

@@ -1,33 +1,32 @@
-"""The families of models that this version knows. To add one is a file and a line: see docs/adding.md."""
+"""The registry of model families. docs/how-to/extend.md explains how to add one."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-from spikemesh.errors import OtherFormat
+from spikemesh.errors import UnsupportedFormat
 from spikemesh.models.burst import BurstConfig
 from spikemesh.models.classic import ClassicConfig
 from spikemesh.models.config import ModelConfig
 
-FAMILIES: dict[str, type[ModelConfig]] = {kind.family: kind for kind in (ClassicConfig, BurstConfig)}
+FAMILIES: dict[str, type[ModelConfig]] = {cls.family: cls for cls in (ClassicConfig, BurstConfig)}
 
-UNNAMED = "classic"
-"""The family of descriptions that name none: when they were written there was one."""
-
-ADVICE = "Install a newer one, or take part in its run with --no-train, which keeps and passes on."
+UPGRADE_ADVICE = "Upgrade spikemesh, or join the run with --no-train to store and relay updates without training."
 
 
-def read_config(family: str, values: Mapping[str, object]) -> ModelConfig:
-    """The model of that family with these settings.
+def parse_model_config(family: str, values: Mapping[str, object]) -> ModelConfig:
+    """Build the config of a model family from untrusted values.
 
-    `OtherFormat` for a family or a setting that this version does not have, `InvalidData` for values that it refuses.
+    Raises:
+        UnsupportedFormat: This version of spikemesh does not know the family or one of the keys.
+        InvalidData: A value has the wrong type or is out of bounds.
     """
     if family not in FAMILIES:
         known = " and ".join(map(repr, FAMILIES))
-        raise OtherFormat(
-            f"the model is of the family {family[:40]!r}, and this version of spikemesh has {known} only. {ADVICE}"
+        raise UnsupportedFormat(
+            f"unknown model family {family[:40]!r}: this version of spikemesh supports {known}. {UPGRADE_ADVICE}"
         )
-    unknown = sorted(values.keys() - FAMILIES[family]().to_dict().keys())
+    unknown = sorted(values.keys() - FAMILIES[family].__struct_fields__)
     if unknown:
-        raise OtherFormat(f"the model has {unknown[0][:40]!r}, which this version of spikemesh does not know. {ADVICE}")
+        raise UnsupportedFormat(f"unknown model config key {unknown[0][:40]!r}. {UPGRADE_ADVICE}")
     return FAMILIES[family].from_dict(values)

@@ -1,4 +1,4 @@
-"""Two different sparsities, reported side by side and never mixed up: of weights (masks) and of activity (spikes)."""
+"""Measure the two kinds of sparsity in a model: weight density (masks) and spike rate (activity)."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ from spikemesh.snn.packed import PackedSpikes
 
 
 class SpikeMeter:
-    """While open, notes the share of ones among the spikes of every population: spikes per neuron and token.
+    """A context manager that records each population's spikes per neuron and token in the latest forward pass.
 
-    with SpikeMeter(model) as meter:
-        model(tokens)
-    meter.rates, meter.mean_rate
+    Example:
+        with SpikeMeter(model) as meter:
+            model(tokens)
+        print(meter.rates, meter.mean_rate)
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -29,13 +30,13 @@ class SpikeMeter:
 
     @property
     def mean_rate(self) -> float:
-        """Over all neurons, whatever their population; 0 before any forward pass."""
+        """The spike rate averaged over all neurons, or 0 before the first forward pass."""
         sizes = {name: population.num_neurons for name, population in self._populations.items()}
         return sum(rate * sizes[name] for name, rate in self.rates.items()) / sum(sizes.values())
 
     def __enter__(self) -> SpikeMeter:
         for name, population in self._populations.items():
-            self._handles.append(population.register_forward_hook(self._noting(name)))
+            self._handles.append(population.register_forward_hook(self._make_hook(name)))
         return self
 
     def __exit__(
@@ -45,24 +46,24 @@ class SpikeMeter:
             handle.remove()
         self._handles.clear()
 
-    def _noting(self, name: str) -> Any:
-        def note(_module: nn.Module, _inputs: tuple[Tensor, ...], outputs: tuple[Spikes, Tensor]) -> None:
+    def _make_hook(self, name: str) -> Any:
+        def hook(_module: nn.Module, _inputs: tuple[Tensor, ...], outputs: tuple[Spikes, Tensor]) -> None:
             spikes = outputs[0]
             self.rates[name] = spikes.rate if isinstance(spikes, PackedSpikes) else float(spikes.detach().mean())
 
-        return note
+        return hook
 
 
-def spike_rates(model: SpikingLM, tokens: Tensor) -> dict[str, float]:
-    """True spike rate of every population on `tokens` [B, L]: mean of its zeros and ones."""
+def measure_spike_rates(model: SpikingLM, tokens: Tensor) -> dict[str, float]:
+    """Return the mean spikes per neuron and token of each population on `tokens` [B, L]."""
     with torch.no_grad(), SpikeMeter(model) as meter:
         model(tokens)
     return meter.rates
 
 
-def weight_densities(model: nn.Module) -> dict[str, float]:
-    """Synapses over elements for every weight matrix, and "total" over all of them."""
+def compute_weight_densities(model: nn.Module) -> dict[str, float]:
+    """Return the unmasked fraction of each weight matrix, and of all matrices together under "total"."""
     layers = {name: m for name, m in model.named_modules() if isinstance(m, MaskedLinear | SparseLinear)}
-    densities = {name: layer.num_alive / math.prod(layer.shape) for name, layer in layers.items()}
-    alive = sum(layer.num_alive for layer in layers.values())
-    return densities | {"total": alive / sum(math.prod(layer.shape) for layer in layers.values())}
+    densities = {name: layer.num_synapses / math.prod(layer.shape) for name, layer in layers.items()}
+    num_synapses = sum(layer.num_synapses for layer in layers.values())
+    return densities | {"total": num_synapses / sum(math.prod(layer.shape) for layer in layers.values())}

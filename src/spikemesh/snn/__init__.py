@@ -1,6 +1,6 @@
-"""What spiking models are made of: neurons, masked layers, delays, plasticity. No network, no files.
+"""Building blocks of spiking neural networks: neurons, sparse linear layers, axonal delays and plasticity.
 
-Names are loaded when they are asked for: how synapses lie is asked by many who need no torch.
+Exports are loaded lazily, so that code which only needs `connectivity` does not import torch.
 """
 
 import lazy_loader

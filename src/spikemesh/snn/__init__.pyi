@@ -1,25 +1,25 @@
 from .compiled import prefers_sparse
-from .connectivity import balanced_fan_in, balanced_mask
+from .connectivity import compute_fan_in, make_balanced_mask
 from .functional import arctan_surrogate, leaky_integral, lif, lif_step
-from .modules import LIF, AnyLinear, AxonDelay, LeakyReadout, MaskedLinear, Readers, SparseLinear, Spikes
+from .modules import LIF, AnyLinear, AxonDelay, FusedProjections, LeakyReadout, MaskedLinear, SparseLinear, Spikes
 from .plasticity import StdpWindow, neuron_drift, stdp_drift
 
 __all__ = [
     "LIF",
     "AnyLinear",
     "AxonDelay",
+    "FusedProjections",
     "LeakyReadout",
     "MaskedLinear",
-    "Readers",
     "SparseLinear",
     "Spikes",
     "StdpWindow",
     "arctan_surrogate",
-    "balanced_fan_in",
-    "balanced_mask",
+    "compute_fan_in",
     "leaky_integral",
     "lif",
     "lif_step",
+    "make_balanced_mask",
     "neuron_drift",
     "prefers_sparse",
     "stdp_drift",

@@ -1,6 +1,7 @@
-"""The compiled kernels as functions that autograd can use: CPU, float32, no copies of activations.
+"""Autograd wrappers around the compiled CPU kernels. They take float32 tensors and do not copy activations.
 
-Shapes: L token (time), B batch, N neuron, I input neuron, S synapse. Activations lie as `memory` says.
+Shapes: L tokens (time), B batch, N neurons, I input neurons, S synapses (unmasked weights), D model width, K
+convolution size. `memory_format` defines the terms time-major and feature-major.
 """
 
 from __future__ import annotations
@@ -15,176 +16,177 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 
 from spikemesh.kernels import (
-    Pattern,
+    SparsityPattern,
+    copy_head_backward,
+    copy_head_forward,
     currents_backward,
     currents_forward,
     lif_backward,
     lif_forward,
     native,
-    recall_backward,
-    recall_forward,
 )
 from spikemesh.snn.memory_format import (
+    concat_neurons,
     empty_feature_major,
     empty_like,
-    feature_major,
-    in_huge_pages,
+    get_shape,
     is_feature_major,
-    join,
-    laid_like,
-    shape_of,
+    match_format,
+    to_feature_major,
+    use_huge_pages,
 )
-from spikemesh.snn.packed import carrier_of, room_for_bits
+from spikemesh.snn.packed import empty_bits, make_carrier
 
-Floats = npt.NDArray[np.float32]
+FloatArray = npt.NDArray[np.float32]
 
 
 def prefers_sparse() -> bool:
-    """Whether a model runs faster on this CPU with nothing but its synapses: where the kernels are compiled."""
+    """Return whether `SparseLinear` is faster than `MaskedLinear` on this CPU, which needs the compiled kernels."""
     return native is not None
 
 
 def has_kernels(*tensors: Tensor) -> bool:
-    """Whether the kernels can work on these tensors."""
+    """Return whether the compiled kernels are available and all tensors are float32 tensors on the CPU."""
     return native is not None and all(x.device.type == "cpu" and x.dtype == torch.float32 for x in tensors)
 
 
-def _array(x: Tensor) -> Floats:
-    """The tensor's own memory."""
-    array: Floats = x.detach().numpy()
+def _as_numpy(x: Tensor) -> FloatArray:
+    """Return a NumPy view that shares the tensor's memory."""
+    array: FloatArray = x.detach().numpy()
     return array
 
 
-def _maybe(x: Tensor | None) -> Floats | None:
-    return None if x is None else _array(x)
+def _maybe_numpy(x: Tensor | None) -> FloatArray | None:
+    return None if x is None else _as_numpy(x)
 
 
-def _potentials(v: Tensor | None, x: Tensor) -> Tensor | None:
-    """[B, N] potentials, lying as the currents `x` do."""
+def _match_state_format(v: Tensor | None, x: Tensor) -> Tensor | None:
+    """Convert potentials `v` [B, N] to the memory format of the currents `x` [L, B, N]."""
     if v is None:
         return None
     return v.T.contiguous().T if is_feature_major(x) else v.contiguous()
 
 
-def _room_for_potentials(x: Tensor) -> Tensor:
+def _empty_state(x: Tensor) -> Tensor:
     _, batch, neurons = x.shape
     if is_feature_major(x):
-        return in_huge_pages(x.new_empty(neurons, batch)).T
-    return in_huge_pages(x.new_empty(batch, neurons))
+        return use_huge_pages(x.new_empty(neurons, batch)).T
+    return use_huge_pages(x.new_empty(batch, neurons))
 
 
 class CompiledLif(torch.autograd.Function):
-    """`functional.lif`; without a threshold `functional.leaky_integral`, whose potentials stand for the spikes."""
+    """Compiled `functional.lif`. If `threshold` is None, it computes `functional.leaky_integral` instead."""
 
     @staticmethod
     def forward(
         ctx: Any,
         x: Tensor,
         v0: Tensor | None,
-        leak: Tensor,
+        beta: Tensor,
         threshold: Tensor | None,
-        sharpness: float,
+        surrogate_slope: float,
         bursts: bool,
     ) -> tuple[Tensor, Tensor]:
         x = x if is_feature_major(x) else x.contiguous()
-        v0, leak = _potentials(v0, x), leak.contiguous()
+        v0, beta = _match_state_format(v0, x), beta.contiguous()
         threshold = None if threshold is None else threshold.contiguous()
-        y, v = empty_like(x), _room_for_potentials(x)
+        y, v = empty_like(x), _empty_state(x)
         lif_forward(
-            _array(x),
-            _maybe(v0),
-            _array(leak),
-            _maybe(threshold),
+            _as_numpy(x),
+            _maybe_numpy(v0),
+            _as_numpy(beta),
+            _maybe_numpy(threshold),
             bursts=bursts,
-            y=_array(y),
-            v=_array(v),
+            y=_as_numpy(y),
+            v=_as_numpy(v),
             num_threads=torch.get_num_threads(),
         )
-        ctx.save_for_backward(x, v0, leak, threshold)
+        ctx.save_for_backward(x, v0, beta, threshold)
         ctx.set_materialize_grads(False)
-        ctx.sharpness, ctx.bursts = sharpness, bursts
+        ctx.surrogate_slope, ctx.bursts = surrogate_slope, bursts
         return y, v
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, grad_y: Tensor | None, grad_v: Tensor | None) -> tuple[Tensor | None, ...]:
-        return *_lif_gradients(ctx, grad_y, grad_v), None
+        return *_compute_lif_gradients(ctx, grad_y, grad_v), None
 
 
-def _lif_gradients(ctx: Any, grad_y: Tensor | None, grad_v: Tensor | None) -> tuple[Tensor | None, ...]:
-    """Of x, v0, leak and threshold, and None for the sharpness."""
-    x, v0, leak, threshold = ctx.saved_tensors
-    grad_x, grad_leak = empty_like(x), torch.empty_like(leak)
+def _compute_lif_gradients(ctx: Any, grad_y: Tensor | None, grad_v: Tensor | None) -> tuple[Tensor | None, ...]:
+    """Return the gradients of `x`, `v0`, `beta` and `threshold`, followed by None for `surrogate_slope`."""
+    x, v0, beta, threshold = ctx.saved_tensors
+    grad_x, grad_beta = empty_like(x), torch.empty_like(beta)
     grad_v0 = torch.empty_like(v0) if ctx.needs_input_grad[1] else None
     grad_threshold = None if threshold is None else torch.empty_like(threshold)
     lif_backward(
-        _array(x),
-        _maybe(v0),
-        _array(leak),
-        _maybe(threshold),
-        ctx.sharpness,
-        _array(torch.zeros_like(x) if grad_y is None else laid_like(grad_y, x)),
-        _maybe(_potentials(grad_v, x)),
+        _as_numpy(x),
+        _maybe_numpy(v0),
+        _as_numpy(beta),
+        _maybe_numpy(threshold),
+        ctx.surrogate_slope,
+        _as_numpy(torch.zeros_like(x) if grad_y is None else match_format(grad_y, x)),
+        _maybe_numpy(_match_state_format(grad_v, x)),
         bursts=ctx.bursts,
-        grad_x=_array(grad_x),
-        grad_v0=_maybe(grad_v0),
-        grad_leak=_array(grad_leak),
-        grad_threshold=_maybe(grad_threshold),
+        grad_x=_as_numpy(grad_x),
+        grad_v0=_maybe_numpy(grad_v0),
+        grad_leak=_as_numpy(grad_beta),
+        grad_threshold=_maybe_numpy(grad_threshold),
         num_threads=torch.get_num_threads(),
     )
-    return grad_x, grad_v0, grad_leak, grad_threshold, None
+    return grad_x, grad_v0, grad_beta, grad_threshold, None
 
 
-class PackingLif(torch.autograd.Function):
-    """`functional.lif` with its spikes as bits: (what carries their gradient, bits, potentials); see `packed`."""
+class PackedLif(torch.autograd.Function):
+    """Compiled `functional.lif` with bit-packed output. Returns (carrier, bits, potentials); see `PackedSpikes`."""
 
     @staticmethod
     def forward(
-        ctx: Any, x: Tensor, v0: Tensor, leak: Tensor, threshold: Tensor, sharpness: float, bursts: bool
+        ctx: Any, x: Tensor, v0: Tensor, beta: Tensor, threshold: Tensor, surrogate_slope: float, bursts: bool
     ) -> tuple[Tensor, Tensor, Tensor]:
-        x = feature_major(x)
-        v0, leak, threshold = v0.T.contiguous().T, leak.contiguous(), threshold.contiguous()
-        bits, v = room_for_bits(shape_of(x), 2 if bursts else 1), torch.empty_like(v0)
+        x = to_feature_major(x)
+        v0, beta, threshold = v0.T.contiguous().T, beta.contiguous(), threshold.contiguous()
+        bits, v = empty_bits(get_shape(x), 2 if bursts else 1), torch.empty_like(v0)
         lif_forward(
-            _array(x),
-            _array(v0),
-            _array(leak),
-            _array(threshold),
+            _as_numpy(x),
+            _as_numpy(v0),
+            _as_numpy(beta),
+            _as_numpy(threshold),
             bursts=bursts,
             bits=bits.numpy(),
-            v=_array(v),
+            v=_as_numpy(v),
             num_threads=torch.get_num_threads(),
         )
-        ctx.save_for_backward(x, v0, leak, threshold)
+        ctx.save_for_backward(x, v0, beta, threshold)
         ctx.set_materialize_grads(False)
-        ctx.sharpness, ctx.bursts = sharpness, bursts
+        ctx.surrogate_slope, ctx.bursts = surrogate_slope, bursts
         ctx.mark_non_differentiable(bits)
-        return carrier_of(shape_of(x)), bits, v
+        return make_carrier(get_shape(x)), bits, v
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, grad_y: Tensor | None, _grad_bits: None, grad_v: Tensor | None) -> tuple[Tensor | None, ...]:
-        return *_lif_gradients(ctx, grad_y, grad_v), None
+        return *_compute_lif_gradients(ctx, grad_y, grad_v), None
 
 
 class InputCurrents(torch.autograd.Function):
-    """u[t] = sum over k of mix[k] * embedding[token[t - k]]: history [K - 1 + L, B] -> u [L, B, D], feature-major.
+    """Embedding lookup fused with a depthwise causal convolution: u[t] = sum_k mix[k] * embedding[token[t - k]].
 
-    `more` [L, B, M] is added to the first M channels.
+    `history` [K - 1 + L, B] holds the tokens, preceded by K - 1 earlier ones. `extra` [L, B, M] is added to the first M
+    channels. The output u [L, B, D] is feature-major.
     """
 
     @staticmethod
-    def forward(ctx: Any, history: Tensor, embedding: Tensor, mix: Tensor, more: Tensor | None) -> Tensor:
+    def forward(ctx: Any, history: Tensor, embedding: Tensor, mix: Tensor, extra: Tensor | None) -> Tensor:
         history, embedding, mix = history.contiguous(), embedding.contiguous(), mix.contiguous()
-        (delays, channels), (length, batch) = mix.shape, history.shape
-        u = empty_feature_major((length - delays + 1, batch, channels), embedding)
+        (conv_size, channels), (length, batch) = mix.shape, history.shape
+        u = empty_feature_major((length - conv_size + 1, batch, channels), embedding)
         currents_forward(
-            history.numpy(), _array(embedding), _array(mix), u=_flat(u), num_threads=torch.get_num_threads()
+            history.numpy(), _as_numpy(embedding), _as_numpy(mix), u=_as_matrix(u), num_threads=torch.get_num_threads()
         )
-        if more is not None:
-            u[:, :, : more.shape[2]] += more
+        if extra is not None:
+            u[:, :, : extra.shape[2]] += extra
         ctx.save_for_backward(history, embedding, mix)
-        ctx.num_more = None if more is None else more.shape[2]
+        ctx.extra_width = None if extra is None else extra.shape[2]
         return u
 
     @staticmethod
@@ -194,55 +196,59 @@ class InputCurrents(torch.autograd.Function):
         grad_embedding, grad_mix = torch.empty_like(embedding), torch.empty_like(mix)
         currents_backward(
             history.numpy(),
-            _array(embedding),
-            _array(mix),
-            _flat(feature_major(grad_u)),
-            grad_embedding=_array(grad_embedding),
-            grad_mix=_array(grad_mix),
+            _as_numpy(embedding),
+            _as_numpy(mix),
+            _as_matrix(to_feature_major(grad_u)),
+            grad_embedding=_as_numpy(grad_embedding),
+            grad_mix=_as_numpy(grad_mix),
             num_threads=torch.get_num_threads(),
         )
-        grad_more = None if ctx.num_more is None else grad_u[:, :, : ctx.num_more].contiguous()
-        return None, grad_embedding, grad_mix, grad_more
+        grad_extra = None if ctx.extra_width is None else grad_u[:, :, : ctx.extra_width].contiguous()
+        return None, grad_embedding, grad_mix, grad_extra
 
 
-class CompiledRecall(torch.autograd.Function):
-    """`recall.Recall`: (tokens [T, B], L, weight [K + 1], decayed [D], prior [1], gain [1]) -> recalled [L, B, 256]."""
+class CompiledCopyHead(torch.autograd.Function):
+    """Compiled `copy_head.CopyHead`. Returns logits [num_steps, B, 256] for the last `num_steps` of `tokens`.
+
+    `weight` is indexed by match length and `decay` by distance. `prior` and `gain` have one element each.
+    """
 
     @staticmethod
     def forward(
-        ctx: Any, tokens: Tensor, num_steps: int, weight: Tensor, decayed: Tensor, prior: Tensor, gain: Tensor
+        ctx: Any, tokens: Tensor, num_steps: int, weight: Tensor, decay: Tensor, prior: Tensor, gain: Tensor
     ) -> Tensor:
-        recalled = weight.new_empty(num_steps, tokens.shape[1], 256)
-        ctx.given = tokens.contiguous().numpy(), _array(weight), _array(decayed), prior.item(), gain.item()
-        recall_forward(*ctx.given, recalled=recalled.numpy())
-        return recalled
+        logits = weight.new_empty(num_steps, tokens.shape[1], 256)
+        ctx.inputs = tokens.contiguous().numpy(), _as_numpy(weight), _as_numpy(decay), prior.item(), gain.item()
+        copy_head_forward(*ctx.inputs, logits=logits.numpy())
+        return logits
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
-        tokens, weight, decayed, prior, gain = ctx.given
-        gradients = recall_backward(tokens, weight, decayed, prior, gain, _array(grad.contiguous()))
-        grad_weight, grad_decayed, grad_others = map(torch.from_numpy, gradients)
-        return None, None, grad_weight, grad_decayed, grad_others[:1], grad_others[1:]
+        tokens, weight, decay, prior, gain = ctx.inputs
+        gradients = copy_head_backward(tokens, weight, decay, prior, gain, _as_numpy(grad.contiguous()))
+        grad_weight, grad_decay, grad_scalars = map(torch.from_numpy, gradients)
+        return None, None, grad_weight, grad_decay, grad_scalars[:1], grad_scalars[1:]
 
 
 class SparseProduct(torch.autograd.Function):
-    """y = synapses x: values [S] at the places of `pattern` -> y [L, B, N], feature-major.
+    """Sparse matrix product y = W x, where W has the `values` [S] at the positions in `pattern`.
 
-    x [L, B, I] comes in parts, populations side by side: their spikes as `bits`, their carriers as the parts; or, with
-    no bits, as values of any kind. What is kept for the backward pass is the bits, or the values.
+    The input x [L, B, I] is the concatenation of `parts`, one per population. If `bits` is given, it holds the packed
+    spikes of all parts, the parts are only their carriers (see `PackedSpikes`), and only the bits are saved for the
+    backward pass. The output y [L, B, N] is feature-major.
     """
 
     @staticmethod
-    def forward(ctx: Any, pattern: Pattern, values: Tensor, bits: Tensor | None, *parts: Tensor) -> Tensor:
+    def forward(ctx: Any, pattern: SparsityPattern, values: Tensor, bits: Tensor | None, *parts: Tensor) -> Tensor:
         length, batch, _ = parts[0].shape
         y = empty_feature_major((length, batch, pattern.num_rows), values)
         if bits is None:
-            x = feature_major(join(parts))
-            pattern.multiply(_array(values), _flat(x), _flat(y), num_threads=torch.get_num_threads())
+            x = to_feature_major(concat_neurons(parts))
+            pattern.multiply(_as_numpy(values), _as_matrix(x), _as_matrix(y), num_threads=torch.get_num_threads())
         else:
             x = bits
-            pattern.multiply_spikes(_array(values), bits.numpy(), _flat(y), num_threads=torch.get_num_threads())
+            pattern.multiply_spikes(_as_numpy(values), bits.numpy(), _as_matrix(y), num_threads=torch.get_num_threads())
         ctx.save_for_backward(values, x)
         ctx.pattern, ctx.is_packed, ctx.sizes = pattern, bits is not None, [part.shape[2] for part in parts]
         return y
@@ -251,34 +257,34 @@ class SparseProduct(torch.autograd.Function):
     @once_differentiable
     def backward(ctx: Any, grad_y: Tensor) -> tuple[Tensor | None, ...]:
         values, x = ctx.saved_tensors
-        pattern, threads, grad = ctx.pattern, torch.get_num_threads(), _flat(feature_major(grad_y))
+        pattern, threads, grad = ctx.pattern, torch.get_num_threads(), _as_matrix(to_feature_major(grad_y))
         grad_parts: tuple[Tensor | None, ...] = (None,) * len(ctx.sizes)
         grad_values = None
         if any(ctx.needs_input_grad[3:]):
             grad_x = empty_feature_major((*grad_y.shape[:2], pattern.num_columns), grad_y)
-            pattern.multiply_transposed(_array(values), grad, _flat(grad_x), num_threads=threads)
+            pattern.multiply_transposed(_as_numpy(values), grad, _as_matrix(grad_x), num_threads=threads)
             grad_parts = torch.split(grad_x, ctx.sizes, 2)
         if ctx.needs_input_grad[1]:
             grad_values = torch.empty_like(values)
             if ctx.is_packed:
-                pattern.correlate_spikes(grad, x.numpy(), _array(grad_values), num_threads=threads)
+                pattern.correlate_spikes(grad, x.numpy(), _as_numpy(grad_values), num_threads=threads)
             else:
-                pattern.correlate(grad, _flat(x), _array(grad_values), num_threads=threads)
+                pattern.correlate(grad, _as_matrix(x), _as_numpy(grad_values), num_threads=threads)
         return None, grad_values, None, *grad_parts
 
 
-def pack_parts(pattern: Pattern, parts: Sequence[Tensor]) -> Tensor | None:
-    """Spikes that came as floats, as bits; None if there are other values than zeros and ones."""
+def pack_spikes(pattern: SparsityPattern, parts: Sequence[Tensor]) -> Tensor | None:
+    """Pack float spikes into bits. Return None if any value is neither 0 nor 1."""
     bits, first = pattern.empty_bits(parts[0].shape[0] * parts[0].shape[1]), 0
     for part in parts:
-        x = _flat(feature_major(part))
+        x = _as_matrix(to_feature_major(part))
         if not pattern.pack(x, bits, first=first, num_threads=torch.get_num_threads()):
             return None
         first += len(x)
     return torch.from_numpy(bits)
 
 
-def _flat(x: Tensor) -> Floats:
-    """Feature-major [L, B, N] as [N, L * B]: a view."""
+def _as_matrix(x: Tensor) -> FloatArray:
+    """View a feature-major tensor [L, B, N] as an array [N, L * B]."""
     length, batch, neurons = x.shape
-    return _array(x.permute(2, 0, 1)).reshape(neurons, length * batch)
+    return _as_numpy(x.permute(2, 0, 1)).reshape(neurons, length * batch)

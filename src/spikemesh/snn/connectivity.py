@@ -1,4 +1,8 @@
-"""Where synapses are, how late axons deliver, the bounds of recall. No torch: a model is described by these too."""
+"""Sparsity masks, axonal delay groups and constants of the copy head.
+
+A synapse is an unmasked weight, and a neuron's fan-in is its number of incoming synapses. This module does not import
+torch, because model descriptions and the inference engine use it too.
+"""
 
 from __future__ import annotations
 
@@ -8,45 +12,49 @@ from itertools import pairwise
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.kernels import draw_columns
+from spikemesh.kernels import sample_columns
 
-GAIN_UNIT = 8.0
-"""The gain of recall is this times its parameter, which so learns as fast as others."""
-SPAN = 4096
-"""Distances at which recall looks, in tokens."""
-MOST_AGREEMENT = 40.0
-"""Of the logarithm of what a place counts for recall: sums of more would be infinite, whatever a merge brings."""
-LEAST_PRIOR = -20.0
-"""Of the logarithm: with nothing to recall yet, nothing is divided by nothing."""
+COPY_GAIN_SCALE = 8.0
+"""Multiplier of the copy head's `gain` parameter, so that it learns as fast as the other parameters."""
+COPY_WINDOW = 4096
+"""How many tokens back the copy head searches for matches."""
+MAX_MATCH_LOGIT = 40.0
+"""Upper clamp on the log weight of a match. It keeps sums finite, whatever values a merge produces."""
+MIN_LOG_PRIOR = -20.0
+"""Lower clamp on the copy head's log prior. It prevents 0 / 0 when there is no match."""
 
 
-def balanced_fan_in(num_inputs: int, density: float) -> int:
-    """Synapses per neuron: round(density * num_inputs), at least 1."""
+def compute_fan_in(num_inputs: int, density: float) -> int:
+    """Return the number of synapses per neuron at the given density, at least 1."""
     return max(1, round(density * num_inputs))
 
 
-def balanced_mask(
+def make_balanced_mask(
     num_outputs: int, num_inputs: int, fan_in: int | npt.NDArray[np.int64], *, seed: int = 0, name: str = ""
 ) -> npt.NDArray[np.bool_]:
-    """A random mask [N, I] with `fan_in` ones in every row, or as many as [N] says: that of the tensor `name` in a
-    run's start.
+    """Sample a boolean mask [num_outputs, num_inputs] with an exact number of ones in each row.
 
-    Neurons with the same fan-in can share one scale of their weights.
+    Neurons with equal fan-in can use the same weight scale, which is why rows are balanced.
+
+    Args:
+        fan_in: Ones per row, as one number or as an array [num_outputs].
+        seed: The run's mask seed.
+        name: Name of the weight tensor. Together with `seed` it determines the mask.
     """
     mask = np.zeros((num_outputs, num_inputs), np.bool_)
-    for rows, count in alike(np.broadcast_to(fan_in, num_outputs), range(num_outputs)):
-        chosen = draw_columns(seed, name, rows, num_columns=num_inputs, fan_in=count)
-        np.put_along_axis(mask[rows.start : rows.stop], chosen, True, axis=1)
+    for rows, count in group_by_fan_in(np.broadcast_to(fan_in, num_outputs), range(num_outputs)):
+        columns = sample_columns(seed, name, rows, num_columns=num_inputs, fan_in=count)
+        np.put_along_axis(mask[rows.start : rows.stop], columns, True, axis=1)
     return mask
 
 
-def alike(fan_ins: npt.NDArray[np.int64], rows: range) -> Iterator[tuple[range, int]]:
-    """Some rows of a matrix in runs that have as many synapses each, with that number."""
-    some = fan_ins[rows.start : rows.stop]
-    for first, end in pairwise(np.flatnonzero(np.diff(some, prepend=-1, append=-1)).tolist()):
-        yield range(rows.start + first, rows.start + end), int(some[first])
+def group_by_fan_in(fan_ins: npt.NDArray[np.int64], rows: range) -> Iterator[tuple[range, int]]:
+    """Split `rows` into consecutive ranges of equal fan-in, and yield each range with that fan-in."""
+    counts = fan_ins[rows.start : rows.stop]
+    for first, end in pairwise(np.flatnonzero(np.diff(counts, prepend=-1, append=-1)).tolist()):
+        yield range(rows.start + first, rows.start + end), int(counts[first])
 
 
-def delay_bounds(num_neurons: int, num_delays: int) -> list[int]:
-    """Neurons bounds[k]..bounds[k + 1] of a population deliver their spikes k tokens late: equal shares, in order."""
+def compute_delay_bounds(num_neurons: int, num_delays: int) -> list[int]:
+    """Split neurons into equal groups: `bounds[k]:bounds[k + 1]` are the neurons with a delay of k tokens."""
     return [num_neurons * k // num_delays for k in range(num_delays + 1)]

@@ -1,17 +1,17 @@
-"""Recall: what followed earlier, where the text agreed with its last bytes.
+"""A copy head: it raises the logits of bytes that followed earlier occurrences of the current context.
 
-Each earlier place of the text is compared with its end. The more bytes agree, the more counts what followed there, and
-places that are far away may count less. With n[t, d] the number of last bytes that agree, at most K, between the text
-up to token t and the text up to the token d before it:
+The head compares the end of the text with each of the last `COPY_WINDOW` positions. Let n[t, d] be the length of the
+common suffix (at most K bytes) of the text up to token t and the text up to token t - d. Longer matches weigh more, and
+distant matches can weigh less:
 
-    weight[t, d] = exp(agreement[n[t, d]]) * decay**d, or 0 where none agrees
-    recalled[t][x] = gain * sum of weight[t, d] where token[t - d + 1] == x / (exp(prior) + sum of weight[t, d])
+    weight[t, d] = exp(agreement[n[t, d]]) * decay**d, or 0 if n[t, d] = 0
+    logits[t, x] = gain * (sum of weight[t, d] where token[t - d + 1] == x) / (exp(prior) + sum of weight[t, d])
 
-What is recalled is thus a share of the logits between 0 and `gain`, however often a text repeats itself. Transformers
-learn to do the same, late, in what is called induction heads (Olsson et al. 2022); compressors look for such matches.
-Here the text itself is the memory, of `SPAN` tokens, and K + 3 numbers are learned.
+The output stays between 0 and `gain`, however often the text repeats itself. The head has only K + 3 parameters. It
+plays the role of the induction heads that transformers develop late in training (Olsson et al. 2022), and of the match
+model in a compressor.
 
-Shapes: T tokens that are known, L last ones of them for which something is recalled, B batch, D distance.
+Shapes: T context tokens, B batch, D distances, K maximum match length.
 """
 
 from __future__ import annotations
@@ -19,61 +19,68 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-from spikemesh.snn.compiled import CompiledRecall, has_kernels
-from spikemesh.snn.connectivity import GAIN_UNIT, LEAST_PRIOR, MOST_AGREEMENT, SPAN
+from spikemesh.snn.compiled import CompiledCopyHead, has_kernels
+from spikemesh.snn.connectivity import COPY_GAIN_SCALE, COPY_WINDOW, MAX_MATCH_LOGIT, MIN_LOG_PRIOR
 
 NUM_BYTES = 256
-STRETCH = 256
-"""Tokens that are compared at once in torch: their memory is this times the distances."""
+CHUNK_TOKENS = 256
+"""Tokens per chunk in the torch implementation, whose memory grows with this times `COPY_WINDOW`."""
 
 
-class Recall(nn.Module):
-    """`forward(tokens [T, B], num_steps) -> a part of the logits [num_steps, B, 256]`: of the last tokens.
+class CopyHead(nn.Module):
+    """Copy head whose output is added to a model's logits. The module docstring has the equations.
 
-    Of these, a model that goes on has written the last `num_written` itself. What followed is recalled only where more
-    bytes agree than anywhere in those: neither what it wrote, nor what it has repeated already.
+    Args:
+        max_match: Longest suffix that is compared, in bytes (K).
     """
 
-    def __init__(self, longest: int) -> None:
+    def __init__(self, max_match: int) -> None:
         super().__init__()
-        self.agreement = nn.Parameter(torch.zeros(longest))
-        """Logarithm of how much a place counts where 1, 2 .. K bytes agree."""
+        self.agreement = nn.Parameter(torch.zeros(max_match))
+        """Log weight of a match of length 1 to K. The attribute name is fixed because it is a tensor name."""
         self.decay_logit = nn.Parameter(torch.zeros(1))
         self.prior = nn.Parameter(torch.zeros(1))
-        """Logarithm of what is added below the fraction line: how much must be remembered before it counts."""
+        """Log of the constant in the denominator. Matches have little effect until their total weight exceeds it."""
         self.gain = nn.Parameter(torch.zeros(1))
 
-    def forward(self, tokens: Tensor, num_steps: int, num_written: int = 0) -> Tensor:
-        """Token -1 is none, before a text begins."""
-        distances = torch.arange(1, max(1, min(SPAN, len(tokens) - 1)) + 1, device=tokens.device)
-        weight = torch.cat([self.agreement.new_zeros(1), torch.exp(self.agreement.clamp_max(MOST_AGREEMENT))])
-        decayed = torch.sigmoid(self.decay_logit) ** distances
-        prior, gain = torch.exp(self.prior.clamp_min(LEAST_PRIOR)), GAIN_UNIT * self.gain
-        if has_kernels(weight) and not num_written:
-            recalled: Tensor = CompiledRecall.apply(tokens, num_steps, weight, decayed, prior, gain)  # type: ignore[no-untyped-call]
-            return recalled
-        first, numbers = len(tokens) - num_steps, (weight, decayed, prior, gain)
-        ends = [*range(first + STRETCH, len(tokens), STRETCH), len(tokens)]
-        parts = [self._recalled(tokens[:end], (end - first - 1) % STRETCH + 1, num_written, *numbers) for end in ends]
+    def forward(self, tokens: Tensor, num_steps: int, num_generated: int = 0) -> Tensor:
+        """Compute the copy logits [num_steps, B, 256] at the last `num_steps` positions.
+
+        Args:
+            tokens: The context [T, B]. -1 pads positions before the start of a text.
+            num_generated: How many of the last tokens the model generated itself. A match then counts only if it is
+                longer than every match within those tokens. This stops the model from copying its own output, or from
+                copying the same passage twice.
+        """
+        distances = torch.arange(1, max(1, min(COPY_WINDOW, len(tokens) - 1)) + 1, device=tokens.device)
+        weight = torch.cat([self.agreement.new_zeros(1), torch.exp(self.agreement.clamp_max(MAX_MATCH_LOGIT))])
+        decay = torch.sigmoid(self.decay_logit) ** distances
+        prior, gain = torch.exp(self.prior.clamp_min(MIN_LOG_PRIOR)), COPY_GAIN_SCALE * self.gain
+        if has_kernels(weight) and not num_generated:
+            logits: Tensor = CompiledCopyHead.apply(tokens, num_steps, weight, decay, prior, gain)  # type: ignore[no-untyped-call]
+            return logits
+        first, args = len(tokens) - num_steps, (num_generated, weight, decay, prior, gain)
+        ends = [*range(first + CHUNK_TOKENS, len(tokens), CHUNK_TOKENS), len(tokens)]
+        parts = [self._forward_torch(tokens[:n], (n - first - 1) % CHUNK_TOKENS + 1, *args) for n in ends]
         return torch.cat(parts)
 
-    def _recalled(self, tokens: Tensor, num_steps: int, num_written: int, *numbers: Tensor) -> Tensor:
-        """All steps and distances at once."""
-        weight, decayed, prior, gain = numbers
-        longest = len(self.agreement)
-        first = max(0, len(tokens) - num_steps - longest + 1)  # what agreed before counts too
-        now = torch.arange(first, len(tokens), device=tokens.device)
-        then = now.unsqueeze(1) - torch.arange(1, len(decayed) + 1, device=tokens.device)
-        earlier = tokens[then.clamp_min(0)]  # [., D, B]
-        same = (earlier == tokens[first:].unsqueeze(1)) & (then >= 0).unsqueeze(2) & (earlier >= 0)
-        agreed, so_far = same.long(), same
-        for _ in range(1, longest):
-            so_far = same & torch.cat([torch.zeros_like(so_far[:1]), so_far[:-1]])
-            agreed = agreed + so_far
-        if num_written:
-            agreed = agreed * (agreed > agreed[:, :num_written].amax(1, keepdim=True))
-        each = (weight[agreed] * decayed.unsqueeze(1))[-num_steps:]
-        each = each * (gain / (prior + each.sum(1, keepdim=True)))
-        followers = tokens[(then + 1).clamp_min(0)][-num_steps:].clamp_min(0)
-        recalled = each.new_zeros(num_steps, tokens.shape[1], NUM_BYTES)
-        return recalled.scatter_add(2, followers.transpose(1, 2), each.transpose(1, 2))
+    def _forward_torch(self, tokens: Tensor, num_steps: int, num_generated: int, *params: Tensor) -> Tensor:
+        """Compute the logits in plain torch, for all steps and distances at once."""
+        weight, decay, prior, gain = params
+        max_match = len(self.agreement)
+        first = max(0, len(tokens) - num_steps - max_match + 1)  # a match can start before the first step
+        positions = torch.arange(first, len(tokens), device=tokens.device)
+        sources = positions.unsqueeze(1) - torch.arange(1, len(decay) + 1, device=tokens.device)
+        source_tokens = tokens[sources.clamp_min(0)]  # [., D, B]
+        is_equal = (source_tokens == tokens[first:].unsqueeze(1)) & (sources >= 0).unsqueeze(2) & (source_tokens >= 0)
+        match_lengths, still_matching = is_equal.long(), is_equal
+        for _ in range(1, max_match):
+            still_matching = is_equal & torch.cat([torch.zeros_like(still_matching[:1]), still_matching[:-1]])
+            match_lengths = match_lengths + still_matching
+        if num_generated:
+            match_lengths = match_lengths * (match_lengths > match_lengths[:, :num_generated].amax(1, keepdim=True))
+        scores = (weight[match_lengths] * decay.unsqueeze(1))[-num_steps:]
+        scores = scores * (gain / (prior + scores.sum(1, keepdim=True)))
+        next_tokens = tokens[(sources + 1).clamp_min(0)][-num_steps:].clamp_min(0)
+        logits = scores.new_zeros(num_steps, tokens.shape[1], NUM_BYTES)
+        return logits.scatter_add(2, next_tokens.transpose(1, 2), scores.transpose(1, 2))

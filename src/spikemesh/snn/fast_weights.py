@@ -1,17 +1,19 @@
-"""Fast weights: a memory that the text itself writes, by the delta rule (Schlag, Irie & Schmidhuber 2021).
+"""Fast weights: an associative memory that is updated at every token by the delta rule.
 
-A head has 64 keys in eight groups, and a row of 32 numbers for each. At every token the key of each group wins that
-hears most, so eight fire together. What comes is written behind the eight that won a token ago, as far as their rows
-do not say it already; the eight that win now say what followed them before:
+The method follows Schlag, Irie & Schmidhuber 2021, with sparse keys. Each head stores a matrix of 64 rows (one per key)
+and 32 columns. The keys form 8 groups of 8, and at each token the highest-scoring key of each group wins. The current
+value is written to the rows of the previous token's winners, so reading the current winners' rows returns what followed
+them earlier:
 
-    error[t]  = value[t] - mean of the rows of the keys that won at t - 1
-    rows      = 63/64 * rows + error[t] / (1 + (1 + gate[t])**2), those of the same keys
-    y[t]      = 2 * mean of the rows of the keys that win at t
+    error[t] = value[t] - mean(rows[winners[t - 1]])
+    rows[winners[t - 1]] = 63/64 * rows[winners[t - 1]] + error[t] / (1 + (1 + gate[t])**2)
+    y[t] = 2 * mean(rows[winners[t]])
 
-Keys [64], value [32] and gate are currents of synapses, trained as all others. The gradient of who wins is that of a
-softmax over the group. Without the 63/64 rows grow in long texts, against each other, and say less.
+An ordinary trained projection supplies the 97 inputs of a head: 64 key scores, 32 values and 1 gate. The backward pass
+treats winner selection as a softmax over each group (a straight-through estimator). Without the 63/64 decay, rows grow
+in opposite directions on long texts and become less informative.
 
-Shapes: L token (time), B batch, H head.
+Shapes: L tokens (time), B batch, H heads.
 """
 
 from __future__ import annotations
@@ -23,107 +25,116 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 
 from spikemesh.kernels.spiking.fast_weights import (
-    FAST_CURRENTS,
-    FAST_STATE,
-    GROUPS,
-    KEPT,
-    KEYS,
-    KEYS_OF_GROUP,
-    VALUES,
+    HEAD_DIM,
+    HEAD_INPUTS,
+    HEAD_STATE_SIZE,
+    KEYS_PER_GROUP,
+    NUM_KEY_GROUPS,
+    NUM_KEYS,
+    ROW_DECAY,
     fast_weights_backward,
     fast_weights_forward,
 )
 from spikemesh.snn.compiled import has_kernels
-from spikemesh.snn.memory_format import feature_major, is_feature_major, time_major
+from spikemesh.snn.memory_format import is_feature_major, to_feature_major, to_time_major
 
-STRETCH = 128
-"""Tokens whose errors are solved for at once in torch."""
+CHUNK_TOKENS = 128
+"""Tokens per triangular solve in the torch implementation."""
 
 
 def fast_weights(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
-    """Currents x [L, B, H * 97], `state` [B, H, 2112] -> (currents [L, B, H * 32], state). At rest a state is zeros."""
-    lay = feature_major if is_feature_major(x) else time_major
-    x = time_major(x)
+    """Run the fast-weight memory over a sequence.
+
+    Args:
+        x: Key scores, values and gate of each head, [L, B, H * 97].
+        state: The 64 x 32 matrix and the 64 winner flags of each head, [B, H, 2112]. See `initial_state`.
+
+    Returns:
+        The output [L, B, H * 32] in the memory format of `x`, and the new state.
+    """
+    restore_format = to_feature_major if is_feature_major(x) else to_time_major
+    x = to_time_major(x)
     if has_kernels(x):
-        y, state = _Compiled.apply(x, state)  # type: ignore[no-untyped-call]
-        return lay(y), state
+        y, state = _CompiledFastWeights.apply(x, state)  # type: ignore[no-untyped-call]
+        return restore_format(y), state
     with torch.autocast(x.device.type, enabled=False):
-        said = []
-        for part in torch.split(x.to(state.dtype), STRETCH):
-            y, state = _stretch(part, state)
-            said.append(y)
-        return lay(torch.cat(said)), state
+        outputs = []
+        for part in torch.split(x.to(state.dtype), CHUNK_TOKENS):
+            y, state = _forward_chunk(part, state)
+            outputs.append(y)
+        return restore_format(torch.cat(outputs)), state
 
 
 def initial_state(like: Tensor, batch_size: int, num_heads: int) -> Tensor:
-    """At rest: nothing was written yet, and no key has won."""
-    return like.new_zeros(batch_size, num_heads, FAST_STATE)
+    """Return an empty memory with no previous winners, on the device and with the dtype of `like`."""
+    return like.new_zeros(batch_size, num_heads, HEAD_STATE_SIZE)
 
 
-def _stretch(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
-    """All tokens at once: the errors are the solution of a triangular system, as each is made of those before."""
-    heads = x.reshape(*x.shape[:2], -1, FAST_CURRENTS).permute(1, 2, 0, 3)  # [B, H, L, 97]
-    heard, values, gate = torch.split(heads, [KEYS, VALUES, 1], 3)
-    keys = _winners(heard)
-    rows, won = state[:, :, : KEYS * VALUES].reshape(*state.shape[:2], KEYS, VALUES), state[:, :, KEYS * VALUES :]
-    last = torch.cat([won.unsqueeze(2), keys[:, :, :-1]], 2)
-    share = 1 / (1 + (1 + gate).square())
-    # What is left of a row at each token, [B, H, L, 64]; what was written since has faded less by what was left then.
-    left = KEPT ** last.detach().cumsum(2)
-    reading, writing = last * left / KEPT ** last.detach(), last / left
-    # What is written at a token is share * (value - what the rows said at first - what was written to them since).
-    earlier = (reading @ writing.mT).tril(-1) * share / GROUPS
-    at_first = share * (values - reading @ rows / GROUPS)
-    written = torch.linalg.solve_triangular(earlier, at_first, upper=False, unitriangular=True)
-    y = (keys * left @ rows + (keys * left @ writing.mT).tril() @ written) * (2 / GROUPS)
-    rows = (rows + writing.mT @ written) * left[:, :, -1].unsqueeze(3)
+def _forward_chunk(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
+    """Process a chunk in parallel. Each update depends linearly on earlier ones, which gives a triangular system."""
+    heads = x.reshape(*x.shape[:2], -1, HEAD_INPUTS).permute(1, 2, 0, 3)  # [B, H, L, 97]
+    key_scores, values, gate = torch.split(heads, [NUM_KEYS, HEAD_DIM, 1], 3)
+    keys = _select_winners(key_scores)
+    matrix, last_winners = torch.split(state, [NUM_KEYS * HEAD_DIM, NUM_KEYS], 2)
+    rows = matrix.reshape(*state.shape[:2], NUM_KEYS, HEAD_DIM)
+    previous_keys = torch.cat([last_winners.unsqueeze(2), keys[:, :, :-1]], 2)
+    write_rate = 1 / (1 + (1 + gate).square())
+    # Cumulative decay of each row, [B, H, L, 64]. A write at token s has decayed by decay[t] / decay[s] at token t.
+    decay = ROW_DECAY ** previous_keys.detach().cumsum(2)
+    read_keys, write_keys = previous_keys * decay / ROW_DECAY ** previous_keys.detach(), previous_keys / decay
+    # update[t] = write_rate[t] * (value[t] - read of the initial rows - read of this chunk's earlier updates)
+    coupling = (read_keys @ write_keys.mT).tril(-1) * write_rate / NUM_KEY_GROUPS
+    initial_errors = write_rate * (values - read_keys @ rows / NUM_KEY_GROUPS)
+    updates = torch.linalg.solve_triangular(coupling, initial_errors, upper=False, unitriangular=True)
+    y = (keys * decay @ rows + (keys * decay @ write_keys.mT).tril() @ updates) * (2 / NUM_KEY_GROUPS)
+    rows = (rows + write_keys.mT @ updates) * decay[:, :, -1].unsqueeze(3)
     state = torch.cat([rows.flatten(2), keys[:, :, -1]], 2)
     return y.permute(2, 0, 1, 3).flatten(2), state
 
 
-def _winners(heard: Tensor) -> Tensor:
-    """Currents [..., 64] -> a one for the key that wins in each group. Its gradient is that of a softmax."""
-    groups = _groups(heard)
+def _select_winners(key_scores: Tensor) -> Tensor:
+    """One-hot encode the highest score in each group of `key_scores` [..., 64], with a softmax gradient."""
+    groups = _split_groups(key_scores)
     soft = torch.softmax(groups, -1)
     hard = torch.zeros_like(soft).scatter(-1, groups.argmax(-1, keepdim=True), 1.0)
     return (hard + (soft - soft.detach())).flatten(-2)
 
 
-def _groups(keys: Tensor) -> Tensor:
-    """[..., 64] -> [..., 8, 8], a view."""
-    return keys.view(*keys.shape[:-1], GROUPS, KEYS_OF_GROUP)
+def _split_groups(keys: Tensor) -> Tensor:
+    """View [..., 64] as [..., 8, 8]."""
+    return keys.view(*keys.shape[:-1], NUM_KEY_GROUPS, KEYS_PER_GROUP)
 
 
-class _Compiled(torch.autograd.Function):
-    """`fast_weights` time-major, on the CPU."""
+class _CompiledFastWeights(torch.autograd.Function):
+    """Compiled `fast_weights` for time-major CPU tensors."""
 
     @staticmethod
-    def forward(ctx: Any, x: Tensor, before: Tensor) -> tuple[Tensor, Tensor]:
+    def forward(ctx: Any, x: Tensor, state_in: Tensor) -> tuple[Tensor, Tensor]:
         length, batch, currents = x.shape
-        y, state = x.new_empty(length, batch, currents // FAST_CURRENTS * VALUES), before.detach().clone()
+        y, state = x.new_empty(length, batch, currents // HEAD_INPUTS * HEAD_DIM), state_in.detach().clone()
         fast_weights_forward(x.detach().numpy(), state.numpy(), y=y.numpy(), num_threads=torch.get_num_threads())
-        ctx.save_for_backward(x, before)
+        ctx.save_for_backward(x, state_in)
         ctx.set_materialize_grads(False)
         return y, state
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, grad_y: Tensor | None, grad_state: Tensor | None) -> tuple[Tensor, Tensor]:
-        x, before = ctx.saved_tensors
+        x, state_in = ctx.saved_tensors
         grad_x = torch.empty_like(x)
         if grad_y is None:
-            grad_y = x.new_zeros(*x.shape[:2], x.shape[2] // FAST_CURRENTS * VALUES)
-        grad_state = torch.zeros_like(before) if grad_state is None else grad_state.clone()
+            grad_y = x.new_zeros(*x.shape[:2], x.shape[2] // HEAD_INPUTS * HEAD_DIM)
+        grad_state = torch.zeros_like(state_in) if grad_state is None else grad_state.clone()
         fast_weights_backward(
             x.numpy(),
-            before.detach().numpy(),
+            state_in.detach().numpy(),
             grad_y.contiguous().numpy(),
             grad_state=grad_state.numpy(),
             grad_x=grad_x.numpy(),
             num_threads=torch.get_num_threads(),
         )
-        heard, grad_keys = (_groups(each.view(-1, FAST_CURRENTS)[:, :KEYS]) for each in (x, grad_x))
-        soft = torch.softmax(heard, -1)
-        weighed = soft * grad_keys
-        grad_keys.copy_(weighed - soft * weighed.sum(-1, keepdim=True))
+        key_scores, grad_keys = (_split_groups(tensor.view(-1, HEAD_INPUTS)[:, :NUM_KEYS]) for tensor in (x, grad_x))
+        soft = torch.softmax(key_scores, -1)
+        weighted = soft * grad_keys
+        grad_keys.copy_(weighted - soft * weighted.sum(-1, keepdim=True))
         return grad_x, grad_state

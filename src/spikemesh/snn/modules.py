@@ -1,6 +1,9 @@
-"""Thin modules around `functional`: they hold parameters, never state. State goes in and comes out of `forward`.
+"""Layers of a spiking network. They hold parameters only: recurrent state is passed to `forward` and returned.
 
-Shapes: L token (time), B batch, N neuron, I input, S synapse. Activations are [L, B, N], lying as `memory` says.
+A population is a layer of neurons, and a synapse is an unmasked weight.
+
+Shapes: L tokens (time), B batch, N neurons, I inputs, S synapses. Activations are [L, B, N] in either format of
+`memory_format`.
 """
 
 from __future__ import annotations
@@ -17,86 +20,98 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
-from spikemesh.kernels import MAX_BURST, Pattern
-from spikemesh.snn.compiled import PackingLif, SparseProduct, has_kernels, pack_parts
-from spikemesh.snn.connectivity import delay_bounds
+from spikemesh.kernels import MAX_BURST, SparsityPattern
+from spikemesh.snn.compiled import PackedLif, SparseProduct, has_kernels, pack_spikes
+from spikemesh.snn.connectivity import compute_delay_bounds
 from spikemesh.snn.functional import leaky_integral, lif
-from spikemesh.snn.memory_format import Split, join
-from spikemesh.snn.packed import PackedSpikes, side_by_side
+from spikemesh.snn.memory_format import SplitNeurons, concat_neurons
+from spikemesh.snn.packed import PackedSpikes, concat_bits
 
 Spikes = Tensor | PackedSpikes
-"""Of one population, [L, B, N]: how often each neuron fired, or bits."""
+"""The output of one population [L, B, N], as spike counts or packed into bits."""
 
 
 class LIF(nn.Module):
-    """A population of `num_neurons` with a learnable leak and threshold each; see `functional.lif`.
+    """A population of leaky integrate-and-fire neurons, each with a learnable decay and threshold.
 
-    leak = sigmoid(leak_logit) stays in (0, 1), whatever the optimiser or a merge does to the logit.
+    `functional.lif_step` has the equations. The decay is beta = sigmoid(leak_logit), so it stays in (0, 1) whatever an
+    optimizer or a merge does. The attribute name `leak_logit` is fixed because it is a tensor name.
+
+    Args:
+        beta: Initial fraction of the potential that is retained per token, in (0, 1).
+        surrogate_slope: Larger values narrow the surrogate gradient.
+        bursts: Emit up to 3 spikes per token instead of 1.
     """
 
-    def __init__(self, num_neurons: int, *, leak: float, sharpness: float, bursts: bool = False) -> None:
+    def __init__(self, num_neurons: int, *, beta: float, surrogate_slope: float, bursts: bool = False) -> None:
         super().__init__()
         self.num_neurons = num_neurons
-        self.sharpness = sharpness
+        self.surrogate_slope = surrogate_slope
         self.bursts = bursts
-        self.leak_logit = nn.Parameter(torch.full((num_neurons,), _logit(leak)))
+        self.leak_logit = nn.Parameter(torch.full((num_neurons,), _logit(beta)))
         self.threshold = nn.Parameter(torch.ones(num_neurons))
 
     @property
     def max_spikes(self) -> int:
-        """At one token."""
+        """The most spikes that a neuron can emit per token."""
         return MAX_BURST if self.bursts else 1
 
     def initial_state(self, batch_size: int) -> Tensor:
-        """Potentials at rest: zeros [B, N]."""
+        """Return resting potentials: zeros [B, N]."""
         return self.threshold.new_zeros(batch_size, self.num_neurons)
 
     def forward(self, x: Tensor, v: Tensor | None = None, *, packed: bool = False) -> tuple[Spikes, Tensor]:
-        """Currents x [L, B, N], potential v [B, N] -> (spikes [L, B, N], as bits if `packed`, potential [B, N]).
+        """Run the neurons over a sequence.
 
-        Without `v` the neurons start at rest.
+        Args:
+            x: Input currents [L, B, N].
+            v: Initial potentials [B, N], or None for zeros.
+            packed: Return the spikes as `PackedSpikes`. This needs the compiled kernels.
+
+        Returns:
+            The spikes [L, B, N] and the final potentials [B, N].
         """
-        neurons = (torch.sigmoid(self.leak_logit), self.threshold, self.sharpness)
+        params = (torch.sigmoid(self.leak_logit), self.threshold, self.surrogate_slope)
         if not packed:
-            return lif(x, v, *neurons, bursts=self.bursts)
+            return lif(x, v, *params, bursts=self.bursts)
         v = self.initial_state(x.shape[1]) if v is None else v
-        carrier, bits, v = PackingLif.apply(x, v, *neurons, self.bursts)  # type: ignore[no-untyped-call]
+        carrier, bits, v = PackedLif.apply(x, v, *params, self.bursts)  # type: ignore[no-untyped-call]
         return PackedSpikes(bits, carrier, 2 if self.bursts else 1), v
 
 
-def _logit(leak: float) -> float:
-    if not 0 < leak < 1:
-        raise ValueError(f"expected a leak above 0 and below 1, the part of a potential that a step leaves, got {leak}")
-    return math.log(leak / (1 - leak))
+def _logit(beta: float) -> float:
+    if not 0 < beta < 1:
+        raise ValueError(f"beta, the fraction of the potential retained per step, must be in (0, 1), got {beta}")
+    return math.log(beta / (1 - beta))
 
 
 class LeakyReadout(nn.Module):
-    """`num_neurons` membranes that integrate and never spike, plus a bias; see `functional.leaky_integral`.
+    """Non-spiking output neurons with a bias. See `functional.leaky_integral`.
 
-    With a `leak` of 0 they keep nothing, and do not learn to.
+    With `beta=0` the neurons keep no state between tokens, and the layer has no `leak_logit` parameter.
     """
 
-    def __init__(self, num_neurons: int, *, leak: float) -> None:
+    def __init__(self, num_neurons: int, *, beta: float) -> None:
         super().__init__()
         self.num_neurons = num_neurons
-        self.leak_logit = nn.Parameter(torch.full((num_neurons,), _logit(leak))) if leak else None
+        self.leak_logit = nn.Parameter(torch.full((num_neurons,), _logit(beta))) if beta else None
         self.bias = nn.Parameter(torch.zeros(num_neurons))
 
     def initial_state(self, batch_size: int) -> Tensor:
-        """Potentials at rest: zeros [B, N]."""
+        """Return resting potentials: zeros [B, N]."""
         return self.bias.new_zeros(batch_size, self.num_neurons)
 
     def forward(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Currents x [L, B, N], potential y [B, N] -> (bias + potentials [L, B, N], last potential [B, N])."""
+        """Integrate `x` [L, B, N] from `y` [B, N]. Return potentials + bias [L, B, N] and the final potentials."""
         potentials = x.to(y.dtype) if self.leak_logit is None else leaky_integral(x, y, torch.sigmoid(self.leak_logit))
         return potentials + self.bias, potentials[-1]
 
 
 class MaskedLinear(nn.Module):
-    """y = (weight * mask) x, with a fixed boolean mask: synapses exist where it is True.
+    """A linear layer with a fixed sparsity mask [N, I]: y = (weight * mask) x.
 
-    Multiplying in the forward pass masks the gradient as well. A masked weight starts at zero and its gradient is
-    zero, so Adam's moments, its step and weight decay leave it at exactly zero.
+    Masking in the forward pass also masks the gradient. Masked weights start at zero, so Adam and weight decay leave
+    them at exactly zero.
     """
 
     mask: Tensor
@@ -107,25 +122,26 @@ class MaskedLinear(nn.Module):
         self.weight = nn.Parameter(torch.zeros(self.mask.shape))
 
     def forward(self, *populations: Tensor) -> Tensor:
-        """Spikes [L, B, I], in one tensor or side by side in several -> currents [L, B, N]."""
-        return F.linear(join(populations), self.weight * self.mask)
+        """Concatenate the spikes of `populations` to [L, B, I] and project them to currents [L, B, N]."""
+        return F.linear(concat_neurons(populations), self.weight * self.mask)
 
-    def full(self, values: Tensor) -> Tensor:
-        """Values that lie like `weight`, as a matrix [N, I] with zeros where there is no synapse."""
+    def to_matrix(self, values: Tensor) -> Tensor:
+        """Convert a tensor shaped like `weight` to a matrix [N, I] with zeros at masked positions."""
         return values * self.mask
 
-    def synaptic(self, values: Tensor) -> Tensor:
-        """Values that lie like `weight`, those of the synapses only [S], row-major."""
+    def to_synapses(self, values: Tensor) -> Tensor:
+        """Extract the unmasked entries [S], in row-major order, from a tensor shaped like `weight`."""
         return values[self.mask]
 
-    def laid(self, synapses: Tensor) -> Tensor:
-        """The inverse of `synaptic`; zeros where there is no synapse."""
+    def from_synapses(self, synapses: Tensor) -> Tensor:
+        """Invert `to_synapses`, filling masked positions with zeros."""
         return synapses.new_zeros(self.shape).masked_scatter_(self.mask, synapses)
 
     def to_sparse(self) -> SparseLinear:
+        """Return an equivalent `SparseLinear`."""
         layer = SparseLinear(self.mask.numpy())
         with torch.no_grad():
-            layer.weight.copy_(self.synaptic(self.weight))
+            layer.weight.copy_(self.to_synapses(self.weight))
         return layer
 
     @property
@@ -133,16 +149,16 @@ class MaskedLinear(nn.Module):
         return self.mask.shape[0], self.mask.shape[1]
 
     @property
-    def num_alive(self) -> int:
+    def num_synapses(self) -> int:
         return int(self.mask.sum())
 
 
 class SparseLinear(nn.Module):
-    """`MaskedLinear` with nothing kept but its synapses: `weight` is [S], in row-major order of the mask's ones.
+    """A `MaskedLinear` in compressed sparse row format: `weight` [S] holds only the synapses, in row-major order.
 
-    So are its gradient and an optimiser's moments, and no masked weight is there to be multiplied. On a CPU it runs in
-    compiled code (`compiled.SparseProduct`); elsewhere, and in other precisions, it multiplies by the full matrix.
-    Where a model around it is given to `torch.compile`, leave it out: `torch.compiler.disable(layer)`.
+    Gradients and optimizer state have the same size, and no time is spent on masked weights. In float32 on a CPU the
+    layer uses the compiled kernels. Otherwise it builds the dense matrix for each call. Under `torch.compile`, exclude
+    the layer with `torch.compiler.disable(layer)`.
     """
 
     starts: Tensor
@@ -151,166 +167,168 @@ class SparseLinear(nn.Module):
     def __init__(self, mask: npt.NDArray[np.bool_]) -> None:
         super().__init__()
         self.shape: tuple[int, int] = (mask.shape[0], mask.shape[1])
-        pattern = Pattern.of(np.asarray(mask, np.bool_))
+        pattern = SparsityPattern.from_mask(np.asarray(mask, np.bool_))
         self.register_buffer("starts", torch.from_numpy(pattern.starts))
         self.register_buffer("columns", torch.from_numpy(pattern.columns))
         self.weight = nn.Parameter(torch.zeros(pattern.num_synapses))
-        self._pattern: tuple[Any, Pattern] = (self._place(), pattern)
+        self._pattern: tuple[Any, SparsityPattern] = (self._get_buffer_versions(), pattern)
 
     def forward(self, *populations: Spikes) -> Tensor:
-        """As `MaskedLinear.forward`; the spikes may be packed."""
+        """Project the concatenated spikes [L, B, I] to currents [L, B, N]. The spikes may be packed."""
         packed = [spikes for spikes in populations if isinstance(spikes, PackedSpikes)]
-        plain = [spikes for spikes in populations if isinstance(spikes, Tensor)]
-        if packed and plain:
-            raise ValueError("expected spikes that are all packed, or none")
+        unpacked = [spikes for spikes in populations if isinstance(spikes, Tensor)]
+        if packed and unpacked:
+            raise ValueError("cannot mix packed and unpacked spikes in one call")
         if packed:
-            return self._product(side_by_side(packed), [spikes.carrier for spikes in packed])
-        if sum(spikes.shape[-1] for spikes in plain) != self.shape[1]:
-            sizes = " and ".join(str([*spikes.shape]) for spikes in plain)
+            return self._multiply(concat_bits(packed), [spikes.carrier for spikes in packed])
+        if sum(spikes.shape[-1] for spikes in unpacked) != self.shape[1]:
+            sizes = " and ".join(str([*spikes.shape]) for spikes in unpacked)
             raise ValueError(f"expected spikes [token, batch, neuron] of {self.shape[1]} neurons, got {sizes}")
-        if has_kernels(self.weight, *plain) and all(spikes.ndim == 3 for spikes in plain):
-            return self._product(pack_parts(self.pattern, plain), plain)
-        return F.linear(join(plain), self.full(self.weight))
+        if has_kernels(self.weight, *unpacked) and all(spikes.ndim == 3 for spikes in unpacked):
+            return self._multiply(pack_spikes(self.pattern, unpacked), unpacked)
+        return F.linear(concat_neurons(unpacked), self.to_matrix(self.weight))
 
-    def _product(self, bits: Tensor | None, parts: list[Tensor]) -> Tensor:
+    def _multiply(self, bits: Tensor | None, parts: list[Tensor]) -> Tensor:
         y: Tensor = SparseProduct.apply(self.pattern, self.weight, bits, *parts)  # type: ignore[no-untyped-call]
         return y
 
     @property
-    def pattern(self) -> Pattern:
-        """Where the synapses are; made anew when the buffers have been written to, as `load_state_dict` does."""
-        place, pattern = self._pattern
-        if place != self._place():
+    def pattern(self) -> SparsityPattern:
+        """The positions of the synapses. It is rebuilt when the buffers change, as in `load_state_dict`."""
+        versions, pattern = self._pattern
+        if versions != self._get_buffer_versions():
             starts, columns = self.starts.cpu().numpy().copy(), self.columns.cpu().numpy().copy()
-            pattern = Pattern(starts, columns, self.shape[1])
-            self._pattern = (self._place(), pattern)
+            pattern = SparsityPattern(starts, columns, self.shape[1])
+            self._pattern = (self._get_buffer_versions(), pattern)
         return pattern
 
-    def _place(self) -> tuple[int, ...]:
-        """Changes whenever the buffers do."""
+    def _get_buffer_versions(self) -> tuple[int, ...]:
+        """Return a key that changes whenever a buffer is replaced or modified."""
         return tuple(n for part in (self.starts, self.columns) for n in (part.data_ptr(), part._version))
 
-    def full(self, values: Tensor) -> Tensor:
-        """As `MaskedLinear.full`."""
+    def to_matrix(self, values: Tensor) -> Tensor:
+        """Convert a tensor shaped like `weight` to a matrix [N, I] with zeros at masked positions."""
         pattern = self.pattern
-        place = torch.from_numpy(pattern.rows() * self.shape[1] + pattern.columns).to(values.device)
-        return values.new_zeros(self.shape[0] * self.shape[1]).scatter(0, place, values).view(self.shape)
+        indices = torch.from_numpy(pattern.rows() * self.shape[1] + pattern.columns).to(values.device)
+        return values.new_zeros(self.shape[0] * self.shape[1]).scatter(0, indices, values).view(self.shape)
 
-    def synaptic(self, values: Tensor) -> Tensor:
-        """As `MaskedLinear.synaptic`: here they lie so."""
+    def to_synapses(self, values: Tensor) -> Tensor:
+        """Return `values` unchanged, because `weight` already holds only the synapses."""
         return values
 
-    def laid(self, synapses: Tensor) -> Tensor:
+    def from_synapses(self, synapses: Tensor) -> Tensor:
+        """Invert `to_synapses`, returning a copy."""
         return synapses.clone()
 
     def to_dense(self) -> MaskedLinear:
+        """Return an equivalent `MaskedLinear`."""
         layer = MaskedLinear(self.pattern.mask())
         with torch.no_grad():
-            layer.weight.copy_(self.full(self.weight))
+            layer.weight.copy_(self.to_matrix(self.weight))
         return layer
 
     @property
     def mask(self) -> Tensor:
-        """[N, I], True where a synapse is; made when asked for."""
+        """The boolean mask [N, I], built on each access."""
         return torch.from_numpy(self.pattern.mask())
 
     @property
-    def num_alive(self) -> int:
+    def num_synapses(self) -> int:
         return self.weight.numel()
 
 
 AnyLinear = MaskedLinear | SparseLinear
-"""A weight matrix in either form. `full`, `synaptic` and `laid` translate whatever lies like its weights."""
+"""Either kind of linear layer. `to_matrix`, `to_synapses` and `from_synapses` hide the difference in storage."""
 
 
-class Readers:
-    """Layers that read the same populations. Bits are read, and their gradient is written, once for all of them."""
+class FusedProjections:
+    """Runs several layers with the same input as one sparse product, which reads the packed spikes only once."""
 
     def __init__(self) -> None:
-        self._stacked: tuple[list[Pattern], Pattern] | None = None
+        self._stacked: tuple[list[SparsityPattern], SparsityPattern] | None = None
 
-    def currents(self, layers: Sequence[AnyLinear], populations: Sequence[Spikes]) -> Sequence[Tensor]:
-        """What each layer makes of the spikes."""
+    def project(self, layers: Sequence[AnyLinear], populations: Sequence[Spikes]) -> Sequence[Tensor]:
+        """Return each layer's output for the concatenated `populations`. Only packed, sparse inputs are fused."""
         packed = [spikes for spikes in populations if isinstance(spikes, PackedSpikes)]
         sparse = [layer for layer in layers if isinstance(layer, SparseLinear)]
         if len(layers) == 1:
             return [layers[0](*populations)]
         if len(packed) < len(populations) or len(sparse) < len(layers):
-            spikes = join([spikes for spikes in populations if isinstance(spikes, Tensor)])
+            spikes = concat_neurons([spikes for spikes in populations if isinstance(spikes, Tensor)])
             return [layer(spikes) for layer in layers]
         values = torch.cat([layer.weight for layer in sparse])
         carriers = [spikes.carrier for spikes in packed]
-        y: Tensor = SparseProduct.apply(self._pattern(sparse), values, side_by_side(packed), *carriers)  # type: ignore[no-untyped-call]
-        parts: tuple[Tensor, ...] = Split.apply(y, *(layer.shape[0] for layer in sparse))  # type: ignore[no-untyped-call]
+        y: Tensor = SparseProduct.apply(self._get_stacked_pattern(sparse), values, concat_bits(packed), *carriers)  # type: ignore[no-untyped-call]
+        parts: tuple[Tensor, ...] = SplitNeurons.apply(y, *(layer.shape[0] for layer in sparse))  # type: ignore[no-untyped-call]
         return parts
 
-    def _pattern(self, layers: Sequence[SparseLinear]) -> Pattern:
-        """Made anew when one of theirs was."""
+    def _get_stacked_pattern(self, layers: Sequence[SparseLinear]) -> SparsityPattern:
+        """Return the layers' patterns stacked by rows, cached until one of them changes."""
         patterns = [layer.pattern for layer in layers]
         if self._stacked is None or any(a is not b for a, b in zip(patterns, self._stacked[0], strict=True)):
-            self._stacked = patterns, Pattern.stacked(patterns)
+            self._stacked = patterns, SparsityPattern.stack(patterns)
         return self._stacked[1]
 
 
 class AxonDelay(nn.Module):
-    """Each axon delivers its spikes a fixed number of tokens late: neuron n waits `n * num_delays // N` tokens.
+    """Delays each neuron's spikes by a fixed number of tokens.
 
-    The delays of one population thus cover 0..num_delays-1 in equal shares: whoever reads it sees the last few
-    tokens, while the state stays num_delays - 1 spikes per neuron.
+    The neurons form `num_delays` equal groups with delays of 0 to `num_delays - 1` tokens. The next layer thus sees the
+    last few tokens, at the cost of buffering `num_delays - 1` values per neuron.
     """
 
     def __init__(self, num_neurons: int, *, num_delays: int) -> None:
         super().__init__()
         self.num_neurons = num_neurons
         self.num_delays = num_delays
-        self.bounds = delay_bounds(num_neurons, num_delays)
+        self.bounds = compute_delay_bounds(num_neurons, num_delays)
 
     def initial_state(self, like: Tensor, batch_size: int) -> Tensor:
-        """Spikes on their way, none yet: zeros [num_delays - 1, B, N]."""
+        """Return an empty delay buffer: zeros [num_delays - 1, B, N]."""
         return like.new_zeros(self.num_delays - 1, batch_size, self.num_neurons)
 
-    def forward(self, spikes: Spikes, sent: Tensor) -> tuple[Spikes, Tensor]:
-        """Spikes [L, B, N], the last ones before them `sent` [num_delays - 1, B, N] -> (arriving [L, B, N], sent)."""
+    def forward(self, spikes: Spikes, buffer: Tensor) -> tuple[Spikes, Tensor]:
+        """Return the delayed `spikes` [L, B, N] and the new `buffer`, which holds the most recent input steps."""
         if self.num_delays == 1:
-            return spikes, sent
+            return spikes, buffer
         if isinstance(spikes, PackedSpikes):
-            if not (sent.requires_grad or sent.any()):
-                last = spikes.last(min(spikes.shape[0], self.num_delays - 1))
-                return spikes.delayed(self.bounds), torch.cat([sent[len(last) :], last])
-            spikes = spikes.unpacked()
-        arriving, sent = _Delay.apply(spikes, sent, self.bounds)  # type: ignore[no-untyped-call]
-        return arriving, sent
+            if not (buffer.requires_grad or buffer.any()):
+                last = spikes.unpack_last(min(spikes.shape[0], self.num_delays - 1))
+                return spikes.delay(self.bounds), torch.cat([buffer[len(last) :], last])
+            spikes = spikes.unpack()
+        delayed, buffer = _Delay.apply(spikes, buffer, self.bounds)  # type: ignore[no-untyped-call]
+        return delayed, buffer
 
 
 class _Delay(torch.autograd.Function):
-    """`AxonDelay`: each group of neurons shifted, and shifted back. Autograd on slices would add up full tensors."""
+    """Shifts each delay group in time. Autograd over slices would add up a full-size gradient for every group."""
 
     @staticmethod
-    def forward(ctx: Any, spikes: Tensor, sent: Tensor, bounds: list[int]) -> tuple[Tensor, Tensor]:
-        arriving = torch.empty_like(spikes)
-        for k, group in _groups(bounds):
-            late = min(k, len(spikes))
-            arriving[late:, :, group] = spikes[: len(spikes) - late, :, group]
-            arriving[:late, :, group] = sent[len(sent) - k : len(sent) - k + late, :, group]
+    def forward(ctx: Any, spikes: Tensor, buffer: Tensor, bounds: list[int]) -> tuple[Tensor, Tensor]:
+        delayed = torch.empty_like(spikes)
+        for k, group in _iter_delay_groups(bounds):
+            shift = min(k, len(spikes))
+            delayed[shift:, :, group] = spikes[: len(spikes) - shift, :, group]
+            delayed[:shift, :, group] = buffer[len(buffer) - k : len(buffer) - k + shift, :, group]
         ctx.bounds = bounds
-        return arriving, torch.cat([sent, spikes[-len(sent) :]])[-len(sent) :]
+        return delayed, torch.cat([buffer, spikes[-len(buffer) :]])[-len(buffer) :]
 
     @staticmethod
     @once_differentiable
-    def backward(ctx: Any, grad_arriving: Tensor, grad_last: Tensor) -> tuple[Tensor, Tensor, None]:
-        length, waiting = len(grad_arriving), len(grad_last)
-        grad, grad_sent = torch.empty_like(grad_arriving), torch.zeros_like(grad_last)
-        for k, group in _groups(ctx.bounds):
-            late = min(k, length)
-            grad[: length - late, :, group] = grad_arriving[late:, :, group]
-            grad[length - late :, :, group] = 0
-            grad_sent[waiting - k : waiting - k + late, :, group] = grad_arriving[:late, :, group]
-        kept = min(length, waiting)
-        grad[length - kept :] += grad_last[waiting - kept :]
-        grad_sent[length:] += grad_last[: waiting - kept]
-        return grad, grad_sent, None
+    def backward(ctx: Any, grad_delayed: Tensor, grad_last: Tensor) -> tuple[Tensor, Tensor, None]:
+        length, buffer_len = len(grad_delayed), len(grad_last)
+        grad, grad_buffer = torch.empty_like(grad_delayed), torch.zeros_like(grad_last)
+        for k, group in _iter_delay_groups(ctx.bounds):
+            shift = min(k, length)
+            grad[: length - shift, :, group] = grad_delayed[shift:, :, group]
+            grad[length - shift :, :, group] = 0
+            grad_buffer[buffer_len - k : buffer_len - k + shift, :, group] = grad_delayed[:shift, :, group]
+        num_buffered = min(length, buffer_len)
+        grad[length - num_buffered :] += grad_last[buffer_len - num_buffered :]
+        grad_buffer[length:] += grad_last[: buffer_len - num_buffered]
+        return grad, grad_buffer, None
 
 
-def _groups(bounds: list[int]) -> Iterator[tuple[int, slice]]:
-    """(tokens of delay, the neurons that have it)."""
+def _iter_delay_groups(bounds: list[int]) -> Iterator[tuple[int, slice]]:
+    """Yield each delay in tokens with the slice of neurons that have it."""
     return enumerate(slice(start, stop) for start, stop in pairwise(bounds))

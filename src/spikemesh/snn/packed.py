@@ -1,6 +1,6 @@
-"""Spikes as bits between layers, where compiled kernels make and read them: 1/32 of the memory of floats.
+"""Bit-packed spikes, which the compiled kernels pass between layers. A bit takes 1/32 of the memory of a float.
 
-Shapes: L token (time), B batch, N neuron.
+Shapes: L tokens (time), B batch, N neurons.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 
 from spikemesh.kernels import count_spikes, delay_spikes, join_spikes, num_bit_bytes, unpack_spikes
-from spikemesh.snn.memory_format import empty_feature_major, feature_major
+from spikemesh.snn.memory_format import empty_feature_major, to_feature_major
 
 
 @dataclass(frozen=True, eq=False)
 class PackedSpikes:
-    """A population's spikes [L, B, N].
+    """The spikes [L, B, N] of one population, packed into bits.
 
-    Autograd hangs gradients on float tensors, so a `carrier` [L, B, N] goes along. It has the memory of one element,
-    NaN, as nobody may read it; its gradient is that of the spikes.
+    Autograd tracks only float tensors, so the bits come with a `carrier`: a placeholder of shape [L, B, N] that
+    receives the gradient of the spikes. It is a single NaN expanded to that shape, and its values must not be read.
     """
 
     bits: Tensor
-    """uint8, see `kernels.spiking.spikes`; the tokens are those of all batch rows, step by step."""
+    """uint8 in the layout of `kernels.spiking.spikes`. The token index is step * B + batch row."""
     carrier: Tensor
     num_planes: int = 1
-    """Of bits; 2 if the neurons burst."""
+    """Bits per spike count: 2 for bursting neurons, otherwise 1."""
 
     @property
     def shape(self) -> tuple[int, int, int]:
@@ -40,80 +40,82 @@ class PackedSpikes:
 
     @property
     def rate(self) -> float:
-        """Spikes per neuron and token."""
+        """The mean number of spikes per neuron and token."""
         return count_spikes(self.bits.numpy(), self.num_planes) / max(1, self.carrier.numel())
 
-    def last(self, num_steps: int) -> Tensor:
-        """How often neurons fired at the last steps [num_steps, B, N], feature-major."""
-        spikes: Tensor = _Last.apply(self.carrier, self.bits, num_steps)  # type: ignore[no-untyped-call]
+    def unpack_last(self, num_steps: int) -> Tensor:
+        """Return the spike counts of the last steps as feature-major floats [num_steps, B, N]."""
+        spikes: Tensor = _UnpackLast.apply(self.carrier, self.bits, num_steps)  # type: ignore[no-untyped-call]
         return spikes
 
-    def unpacked(self) -> Tensor:
-        """How often neurons fired [L, B, N], feature-major."""
-        return self.last(self.shape[0])
+    def unpack(self) -> Tensor:
+        """Return all spike counts as feature-major floats [L, B, N]."""
+        return self.unpack_last(self.shape[0])
 
-    def delayed(self, bounds: Sequence[int]) -> PackedSpikes:
-        """The neurons bounds[k]..bounds[k+1]-1 are k tokens late, after silence."""
-        carrier, bits = _Delayed.apply(self.carrier, self.bits, bounds)  # type: ignore[no-untyped-call]
+    def delay(self, bounds: Sequence[int]) -> PackedSpikes:
+        """Delay the neurons `bounds[k]:bounds[k + 1]` by k tokens, padding the start with zeros."""
+        carrier, bits = _DelayBits.apply(self.carrier, self.bits, bounds)  # type: ignore[no-untyped-call]
         return replace(self, bits=bits, carrier=carrier)
 
 
-def room_for_bits(shape: tuple[int, int, int], num_planes: int) -> Tensor:
+def empty_bits(shape: tuple[int, int, int], num_planes: int) -> Tensor:
+    """Allocate an uninitialized bit buffer for spikes of shape [L, B, N]."""
     length, batch, neurons = shape
     return torch.empty(num_bit_bytes(neurons, length * batch, num_planes), dtype=torch.uint8)
 
 
-def carrier_of(shape: tuple[int, int, int]) -> Tensor:
+def make_carrier(shape: tuple[int, int, int]) -> Tensor:
+    """Create the gradient placeholder of `PackedSpikes`."""
     return torch.full((), float("nan")).expand(shape)
 
 
-def side_by_side(populations: Sequence[PackedSpikes]) -> Tensor:
-    """The bits of several populations as those of one."""
+def concat_bits(populations: Sequence[PackedSpikes]) -> Tensor:
+    """Concatenate the bits of several populations along the neuron axis."""
     joined = join_spikes(
-        [one.bits.numpy() for one in populations],
-        [one.shape[2] for one in populations],
-        [one.num_planes for one in populations],
+        [spikes.bits.numpy() for spikes in populations],
+        [spikes.shape[2] for spikes in populations],
+        [spikes.num_planes for spikes in populations],
     )
     return torch.from_numpy(joined)
 
 
-class _Last(torch.autograd.Function):
-    """`PackedSpikes.last`: the gradient of the steps that are not asked for is zero."""
+class _UnpackLast(torch.autograd.Function):
+    """Implements `PackedSpikes.unpack_last`. Earlier steps get a zero gradient."""
 
     @staticmethod
     def forward(ctx: Any, carrier: Tensor, bits: Tensor, num_steps: int) -> Tensor:
         length, batch, neurons = ctx.shape = carrier.shape
         spikes = empty_feature_major((num_steps, batch, neurons), carrier)
-        room = spikes.permute(2, 0, 1).numpy()
-        unpack_spikes(bits.numpy(), neurons, length * batch, (length - num_steps) * batch, room)
+        out = spikes.permute(2, 0, 1).numpy()
+        unpack_spikes(bits.numpy(), neurons, length * batch, (length - num_steps) * batch, out)
         return spikes
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, None, None]:
-        full = feature_major(grad.new_zeros(ctx.shape))
-        full[len(full) - len(grad) :] = grad
-        return full, None, None
+        grad_all = to_feature_major(grad.new_zeros(ctx.shape))
+        grad_all[len(grad_all) - len(grad) :] = grad
+        return grad_all, None, None
 
 
-class _Delayed(torch.autograd.Function):
-    """`PackedSpikes.delayed`: bits shifted one way, the gradient the other."""
+class _DelayBits(torch.autograd.Function):
+    """Implements `PackedSpikes.delay`. The backward pass shifts the gradient in the opposite direction."""
 
     @staticmethod
     def forward(ctx: Any, carrier: Tensor, bits: Tensor, bounds: Sequence[int]) -> tuple[Tensor, Tensor]:
         length, batch, _ = carrier.shape
-        ctx.bounds, late = bounds, torch.empty_like(bits)
+        ctx.bounds, delayed_bits = bounds, torch.empty_like(bits)
         delays = np.repeat(np.arange(len(bounds) - 1) * batch, np.diff(bounds))
-        delay_spikes(bits.numpy(), delays, length * batch, late.numpy())
-        ctx.mark_non_differentiable(late)
-        return carrier_of((length, batch, len(delays))), late
+        delay_spikes(bits.numpy(), delays, length * batch, delayed_bits.numpy())
+        ctx.mark_non_differentiable(delayed_bits)
+        return make_carrier((length, batch, len(delays))), delayed_bits
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, grad: Tensor, _grad_bits: None) -> tuple[Tensor, None, None]:
-        back = torch.empty_like(grad)
+        grad_carrier = torch.empty_like(grad)
         for k, (start, stop) in enumerate(pairwise(ctx.bounds)):
-            late = min(k, len(grad))
-            back[: len(grad) - late, :, start:stop] = grad[late:, :, start:stop]
-            back[len(grad) - late :, :, start:stop] = 0
-        return back, None, None
+            shift = min(k, len(grad))
+            grad_carrier[: len(grad) - shift, :, start:stop] = grad[shift:, :, start:stop]
+            grad_carrier[len(grad) - shift :, :, start:stop] = 0
+        return grad_carrier, None, None

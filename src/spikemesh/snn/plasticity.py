@@ -1,21 +1,22 @@
-"""Pair-based spike-timing-dependent plasticity: what it would do to a synapse, in expectation.
+"""The expected weight change ("drift") under pair-based spike-timing-dependent plasticity (STDP).
 
-Training here is by gradient; STDP decides only where it starts (see `init`). A synapse whose pre-synaptic spikes come
-before the post-synaptic ones is potentiated, the other order depresses (Song, Miller & Abbott 2000):
+Models are trained by gradient descent. STDP is used only to choose the initial weights (see `models.init`). It
+strengthens a synapse when the presynaptic spike comes first, and weakens it otherwise (Song, Miller & Abbott 2000):
 
     dw = +potentiation * exp(-d / potentiation_tau)      for a pre spike d >= 0 tokens before a post spike
     dw = -depression * exp(-(d - 1) / depression_tau)    for a pre spike d >= 1 tokens after a post spike
 
-Summed over all pairs, the expected drift per token is the window integrated against the cross-correlation of the two
-spike trains (Kempter, Gerstner & van Hemmen 1999, eq. 6); with exponential windows, two running traces give it:
+Summed over all pairs, the drift per token is this window integrated against the cross-correlation of the two spike
+trains (Kempter, Gerstner & van Hemmen 1999, eq. 6). For exponential windows, it can be computed from two running traces
+of the presynaptic spikes s and the postsynaptic spikes S:
 
     drift[i, j] = potentiation * mean S_i[t] * p_j[t]  -  depression * mean s_j[t] * q_i[t-1]
-    p_j[t] = exp(-1 / potentiation_tau) * p_j[t-1] + s_j[t]     (pre trace, this token included)
-    q_i[t] = exp(-1 / depression_tau) * q_i[t-1] + S_i[t]       (post trace)
+    p_j[t] = exp(-1 / potentiation_tau) * p_j[t-1] + s_j[t]     (presynaptic trace)
+    q_i[t] = exp(-1 / depression_tau) * q_i[t-1] + S_i[t]       (postsynaptic trace)
 
-A pre spike of the same token counts as earlier: its current is what the post-synaptic neuron integrates in that step.
+A presynaptic spike at the same token counts as earlier, because the postsynaptic neuron integrates it in that step.
 
-Shapes: L token, B batch, N post-synaptic neuron, I pre-synaptic neuron (axonal delays already applied).
+Shapes: L tokens, B batch, N postsynaptic neurons, I presynaptic neurons (after axonal delays).
 """
 
 from __future__ import annotations
@@ -31,10 +32,10 @@ from spikemesh.snn.functional import leaky_integral
 
 @dataclass(frozen=True)
 class StdpWindow:
-    """Amplitudes (dimensionless) and time constants (tokens) of the two exponential halves.
+    """Amplitudes (dimensionless) and time constants (in tokens) of the two halves of the STDP window.
 
-    The default depresses slightly more than it potentiates in total, 1.02 to 1 (1.05 in Song, Miller & Abbott 2000):
-    uncorrelated activity alone weakens a synapse.
+    By default, total depression is 1.02 times total potentiation (1.05 in Song, Miller & Abbott 2000), so uncorrelated
+    activity weakens a synapse.
     """
 
     potentiation: float = 1.0
@@ -43,55 +44,59 @@ class StdpWindow:
     depression_ratio: float = 1.02
 
     @property
-    def potentiation_leak(self) -> float:
-        return _decay(self.potentiation_tau)
+    def potentiation_decay(self) -> float:
+        return _compute_decay(self.potentiation_tau)
 
     @property
-    def depression_leak(self) -> float:
-        return _decay(self.depression_tau)
+    def depression_decay(self) -> float:
+        return _compute_decay(self.depression_tau)
 
     @property
     def depression(self) -> float:
-        """The amplitude that makes the summed depression `depression_ratio` times the summed potentiation."""
-        potentiated = self.potentiation / (1 - self.potentiation_leak)
-        return self.depression_ratio * potentiated * (1 - self.depression_leak)
+        """The amplitude at which total depression is `depression_ratio` times total potentiation."""
+        total_potentiation = self.potentiation / (1 - self.potentiation_decay)
+        return self.depression_ratio * total_potentiation * (1 - self.depression_decay)
 
 
-def _decay(tau: float) -> float:
-    """exp(-1 / tau), rounded correctly, which the system's exponential need not be."""
+def _compute_decay(tau: float) -> float:
+    """Return exp(-1 / tau), correctly rounded. `math.exp` can differ between platforms."""
     return float((-1 / Decimal(tau)).exp())
 
 
-def pre_trace(spikes: Tensor, window: StdpWindow) -> Tensor:
-    """p[t] of every pre-synaptic neuron, spikes [L, B, I] -> [L, B, I]."""
-    return _trace(spikes, window.potentiation_leak)
+def compute_pre_trace(spikes: Tensor, window: StdpWindow) -> Tensor:
+    """Return the presynaptic trace p[t] of `spikes` [L, B, I], in the same shape."""
+    return _compute_trace(spikes, window.potentiation_decay)
 
 
-def post_trace_before(spikes: Tensor, window: StdpWindow) -> Tensor:
-    """q[t-1] of every post-synaptic neuron, spikes [L, B, N] -> [L, B, N]; zero at the first token."""
-    trace = _trace(spikes, window.depression_leak)
+def compute_post_trace(spikes: Tensor, window: StdpWindow) -> Tensor:
+    """Return the previous step's postsynaptic trace q[t-1] of `spikes` [L, B, N]. It is zero at t = 0."""
+    trace = _compute_trace(spikes, window.depression_decay)
     return torch.cat([torch.zeros_like(trace[:1]), trace[:-1]])
 
 
 def stdp_drift(pre: Tensor, post: Tensor, window: StdpWindow) -> Tensor:
-    """Expected drift per token of every pair: pre [L, B, I], post [L, B, N] -> [N, I]."""
+    """Return the drift per token [N, I] of every pair of neurons, from spikes `pre` [L, B, I] and `post` [L, B, N]."""
     num_samples = post.shape[0] * post.shape[1]
-    causal = post.flatten(0, 1).T @ pre_trace(pre, window).flatten(0, 1)
-    anticausal = post_trace_before(post, window).flatten(0, 1).T @ pre.flatten(0, 1)
+    causal = post.flatten(0, 1).T @ compute_pre_trace(pre, window).flatten(0, 1)
+    anticausal = compute_post_trace(post, window).flatten(0, 1).T @ pre.flatten(0, 1)
     return (window.potentiation * causal - window.depression * anticausal) / num_samples
 
 
 def neuron_drift(pre_sum: Tensor, pre_trace_sum: Tensor, post: Tensor, window: StdpWindow) -> Tensor:
-    """Expected drift summed over a neuron's synapses: the row sums of mask * `stdp_drift` -> [N].
+    """Return each neuron's drift [N] summed over its synapses: the row sums of mask * `stdp_drift`.
 
-    The drift is linear in the pre-synaptic trains, so it needs only their sums over each neuron's synapses,
-    `pre_sum` = mask s and `pre_trace_sum` = mask p, both [L, B, N].
+    The drift is linear in the presynaptic spikes, so only their sums over each neuron's synapses are needed.
+
+    Args:
+        pre_sum: mask @ presynaptic spikes, [L, B, N].
+        pre_trace_sum: mask @ presynaptic traces, [L, B, N].
+        post: Postsynaptic spikes [L, B, N].
     """
     causal = (post * pre_trace_sum).mean((0, 1))
-    anticausal = (post_trace_before(post, window) * pre_sum).mean((0, 1))
+    anticausal = (compute_post_trace(post, window) * pre_sum).mean((0, 1))
     return window.potentiation * causal - window.depression * anticausal
 
 
-def _trace(spikes: Tensor, leak: float) -> Tensor:
+def _compute_trace(spikes: Tensor, decay: float) -> Tensor:
     start = torch.zeros_like(spikes[0])
-    return leaky_integral(spikes, start, torch.full_like(start[0], leak))
+    return leaky_integral(spikes, start, torch.full_like(start[0], decay))

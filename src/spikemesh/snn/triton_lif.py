@@ -1,12 +1,12 @@
-"""The neurons of `functional` as one kernel on a GPU (Triton): currents are read once, membranes stay in registers.
+"""Fused Triton kernels for `functional.lif` on a GPU. Currents are read once and potentials stay in registers.
 
-What is different here: backward keeps nothing but the currents and runs the neurons again. Their potentials go where
-the gradient of the currents will be, which then overwrites them from the last step to the first. Currents and spikes
-may be bfloat16 or float16; potentials, parameters and sums are float32.
+Instead of saving the potentials, the backward pass recomputes them from the currents. It stores them in the buffer of
+the input gradient, which then overwrites them from the last step to the first. Currents and spikes may be bfloat16 or
+float16. Potentials, parameters and sums are float32.
 
-Unmeasured: this has run in Triton's interpreter only, on no GPU yet.
+These kernels have been tested only in Triton's interpreter, never on a GPU.
 
-Shapes: L token (time), B batch, N neuron; a *lane* is one neuron in one batch row. Arrays are contiguous.
+Shapes: L tokens (time), B batch, N neurons. A lane is one neuron in one batch row. All arrays are contiguous.
 """
 
 from __future__ import annotations
@@ -22,157 +22,164 @@ from torch.autograd.function import once_differentiable
 
 from spikemesh.kernels import MAX_BURST
 
-NUM_LANES = 128
-"""Of one program: few, so that a small batch is spread over a whole GPU too."""
+BLOCK_SIZE = 128
+"""Lanes per Triton program. It is small so that even a small batch occupies the whole GPU."""
 
 
 @triton.jit  # type: ignore[untyped-decorator]
 def _forward(
     x: Any,
     v0: Any,
-    leak: Any,
+    beta: Any,
     threshold: Any,
     y: Any,
     v_last: Any,
     num_steps: Any,
     num_lanes: Any,
     num_neurons: Any,
-    most: tl.constexpr,
-    size: tl.constexpr,
+    max_spikes: tl.constexpr,
+    block_size: tl.constexpr,
 ) -> None:
-    lane = tl.program_id(0) * size + tl.arange(0, size)
-    inside = lane < num_lanes
-    decay = tl.load(leak + lane % num_neurons)
-    limit = tl.load(threshold + lane % num_neurons)
-    v = tl.load(v0 + lane, mask=inside, other=0.0)
+    """Run the neurons. `max_spikes` is 1 for binary neurons, 3 for bursts and 0 for a non-spiking integrator."""
+    lane = tl.program_id(0) * block_size + tl.arange(0, block_size)
+    in_bounds = lane < num_lanes
+    decay = tl.load(beta + lane % num_neurons)
+    theta = tl.load(threshold + lane % num_neurons)
+    v = tl.load(v0 + lane, mask=in_bounds, other=0.0)
     x += lane
     y += lane
     for _ in range(num_steps):
-        v = tl.load(x, mask=inside, other=0.0).to(tl.float32) + decay * v
-        if most > 0:
-            spikes = tl.where(v >= limit, 1.0, 0.0)
-            for k in tl.static_range(2, most + 1):
-                spikes += tl.where(v >= k * limit, 1.0, 0.0)
-            tl.store(y, spikes, mask=inside)
-            v = tl.where(v >= limit, 0.0, v)
+        v = tl.load(x, mask=in_bounds, other=0.0).to(tl.float32) + decay * v
+        if max_spikes > 0:
+            spikes = tl.where(v >= theta, 1.0, 0.0)
+            for k in tl.static_range(2, max_spikes + 1):
+                spikes += tl.where(v >= k * theta, 1.0, 0.0)
+            tl.store(y, spikes, mask=in_bounds)
+            v = tl.where(v >= theta, 0.0, v)
         else:
-            tl.store(y, v, mask=inside)
+            tl.store(y, v, mask=in_bounds)
         x += num_lanes
         y += num_lanes
-    tl.store(v_last + lane, v, mask=inside)
+    tl.store(v_last + lane, v, mask=in_bounds)
 
 
 @triton.jit  # type: ignore[untyped-decorator]
 def _backward(
     x: Any,
     v0: Any,
-    leak: Any,
+    beta: Any,
     threshold: Any,
     grad_y: Any,
     grad_v: Any,
     potentials: Any,
     grad_x: Any,
     grad_v0: Any,
-    grad_leak: Any,
+    grad_beta: Any,
     grad_threshold: Any,
     slope: Any,
     height: Any,
     num_steps: Any,
     num_lanes: Any,
     num_neurons: Any,
-    most: tl.constexpr,
-    size: tl.constexpr,
+    max_spikes: tl.constexpr,
+    block_size: tl.constexpr,
 ) -> None:
-    """`grad_leak` and `grad_threshold` are of each lane; `potentials` may be the memory of `grad_x`."""
-    lane = tl.program_id(0) * size + tl.arange(0, size)
-    inside = lane < num_lanes
-    decay = tl.load(leak + lane % num_neurons)
-    limit = tl.load(threshold + lane % num_neurons)
-    start = tl.load(v0 + lane, mask=inside, other=0.0)
+    """Compute gradients. `grad_beta` and `grad_threshold` are per lane, and `potentials` may alias `grad_x`."""
+    lane = tl.program_id(0) * block_size + tl.arange(0, block_size)
+    in_bounds = lane < num_lanes
+    decay = tl.load(beta + lane % num_neurons)
+    theta = tl.load(threshold + lane % num_neurons)
+    v_initial = tl.load(v0 + lane, mask=in_bounds, other=0.0)
     x += lane
     potentials += lane
     grad_y += lane
     grad_x += lane
-    u = start
-    v = start
+    u = v_initial
+    v = v_initial
     for _ in range(num_steps):
-        u = tl.load(x, mask=inside, other=0.0).to(tl.float32) + decay * v
-        tl.store(potentials, u, mask=inside)
-        v = tl.where(u >= limit, 0.0, u) if most > 0 else u
+        u = tl.load(x, mask=in_bounds, other=0.0).to(tl.float32) + decay * v
+        tl.store(potentials, u, mask=in_bounds)
+        v = tl.where(u >= theta, 0.0, u) if max_spikes > 0 else u
         x += num_lanes
         potentials += num_lanes
         grad_y += num_lanes
         grad_x += num_lanes
-    tl.debug_barrier()  # what one thread has written, another may read
+    tl.debug_barrier()  # other threads may read the potentials stored above
 
-    carry = tl.load(grad_v + lane, mask=inside, other=0.0)
-    sum_leak = tl.full((size,), 0.0, tl.float32)
-    sum_threshold = tl.full((size,), 0.0, tl.float32)
+    carry = tl.load(grad_v + lane, mask=in_bounds, other=0.0)
+    sum_beta = tl.full((block_size,), 0.0, tl.float32)
+    sum_threshold = tl.full((block_size,), 0.0, tl.float32)
     potentials -= num_lanes
     for step in range(num_steps):
         grad_y -= num_lanes
         grad_x -= num_lanes
         potentials -= num_lanes
-        is_later = inside & (tl.full((size,), 1, tl.int32) + step < num_steps)
-        earlier = tl.load(potentials, mask=is_later, other=0.0)
-        before = tl.where(earlier >= limit, 0.0, earlier) if most > 0 else earlier
-        before = tl.where(is_later, before, start)
-        g = tl.load(grad_y, mask=inside, other=0.0).to(tl.float32)
-        if most > 0:
-            spikes = tl.full((size,), 1.0, tl.float32)
-            distance = u - limit
-            if most > 1:
-                for k in tl.static_range(2, most + 1):
-                    spikes += tl.where(u >= k * limit, 1.0, 0.0)
-                distance = tl.maximum(tl.maximum(limit - u, u - (most + 0.5) * limit), 0.0)
+        has_previous = in_bounds & (tl.full((block_size,), 1, tl.int32) + step < num_steps)
+        u_previous = tl.load(potentials, mask=has_previous, other=0.0)
+        v_previous = tl.where(u_previous >= theta, 0.0, u_previous) if max_spikes > 0 else u_previous
+        v_previous = tl.where(has_previous, v_previous, v_initial)
+        g = tl.load(grad_y, mask=in_bounds, other=0.0).to(tl.float32)
+        if max_spikes > 0:
+            spikes = tl.full((block_size,), 1.0, tl.float32)
+            distance = u - theta
+            if max_spikes > 1:
+                for k in tl.static_range(2, max_spikes + 1):
+                    spikes += tl.where(u >= k * theta, 1.0, 0.0)
+                distance = tl.maximum(tl.maximum(theta - u, u - (max_spikes + 0.5) * theta), 0.0)
             distance *= slope
             g = g * (height / (1.0 + distance * distance))
             sum_threshold -= g * spikes
-            g += tl.where(u >= limit, 0.0, carry)
+            g += tl.where(u >= theta, 0.0, carry)
         else:
             g += carry
-        sum_leak += g * before
+        sum_beta += g * v_previous
         carry = decay * g
-        tl.store(grad_x, g, mask=inside)
-        u = earlier
-    tl.store(grad_v0 + lane, carry, mask=inside)
-    tl.store(grad_leak + lane, sum_leak, mask=inside)
-    tl.store(grad_threshold + lane, sum_threshold, mask=inside)
+        tl.store(grad_x, g, mask=in_bounds)
+        u = u_previous
+    tl.store(grad_v0 + lane, carry, mask=in_bounds)
+    tl.store(grad_beta + lane, sum_beta, mask=in_bounds)
+    tl.store(grad_threshold + lane, sum_threshold, mask=in_bounds)
 
 
 class TritonLif(torch.autograd.Function):
-    """`functional.lif`; without a threshold `functional.leaky_integral`, whose potentials stand for the spikes."""
+    """`functional.lif` on a GPU. If `threshold` is None, it computes `functional.leaky_integral` instead."""
 
     @staticmethod
     def forward(
-        ctx: Any, x: Tensor, v0: Tensor, leak: Tensor, threshold: Tensor | None, sharpness: float, bursts: bool = False
+        ctx: Any,
+        x: Tensor,
+        v0: Tensor,
+        beta: Tensor,
+        threshold: Tensor | None,
+        surrogate_slope: float,
+        bursts: bool = False,
     ) -> tuple[Tensor, Tensor]:
-        x, v0, leak = x.contiguous(), v0.contiguous(), leak.contiguous()
-        limit = leak if threshold is None else threshold.contiguous()  # without one it is loaded, and not used
+        x, v0, beta = x.contiguous(), v0.contiguous(), beta.contiguous()
+        theta = beta if threshold is None else threshold.contiguous()  # the kernel always loads a threshold
         y, v = torch.empty_like(x), torch.empty_like(v0)
-        ctx.most = 0 if threshold is None else MAX_BURST if bursts else 1
+        ctx.max_spikes = 0 if threshold is None else MAX_BURST if bursts else 1
         if v0.numel() > 0:
             sizes = (len(x), v0.numel(), v0.shape[1])
-            _forward[_grid(v0)](x, v0, leak, limit, y, v, *sizes, ctx.most, NUM_LANES)
-        ctx.save_for_backward(x, v0, leak, limit)
-        ctx.sharpness = sharpness
+            _forward[_make_grid(v0)](x, v0, beta, theta, y, v, *sizes, ctx.max_spikes, BLOCK_SIZE)
+        ctx.save_for_backward(x, v0, beta, theta)
+        ctx.surrogate_slope = surrogate_slope
         return y, v
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, grad_y: Tensor, grad_v: Tensor) -> tuple[Tensor | None, ...]:
-        x, v0, leak, limit = ctx.saved_tensors
-        grad_x, grad_v0, lane_leak, lane_limit = (torch.zeros_like(like) for like in (x, v0, v0, v0))
+        x, v0, beta, theta = ctx.saved_tensors
+        grad_x, grad_v0, lane_grad_beta, lane_grad_threshold = (torch.zeros_like(like) for like in (x, v0, v0, v0))
         if v0.numel() > 0:
             potentials = grad_x if grad_x.dtype == v0.dtype else torch.empty_like(x, dtype=v0.dtype)
-            arrays = (x, v0, leak, limit, grad_y.contiguous(), grad_v.contiguous(), potentials)
-            slope, height = math.pi / 2 * ctx.sharpness, ctx.sharpness / 2
+            arrays = (x, v0, beta, theta, grad_y.contiguous(), grad_v.contiguous(), potentials)
+            slope, height = math.pi / 2 * ctx.surrogate_slope, ctx.surrogate_slope / 2
             sizes = (len(x), v0.numel(), v0.shape[1])
-            _backward[_grid(v0)](
-                *arrays, grad_x, grad_v0, lane_leak, lane_limit, slope, height, *sizes, ctx.most, NUM_LANES
-            )
-        return grad_x, grad_v0, lane_leak.sum(0), lane_limit.sum(0) if ctx.most else None, None, None
+            grads = (grad_x, grad_v0, lane_grad_beta, lane_grad_threshold)
+            _backward[_make_grid(v0)](*arrays, *grads, slope, height, *sizes, ctx.max_spikes, BLOCK_SIZE)
+        grad_threshold = lane_grad_threshold.sum(0) if ctx.max_spikes else None
+        return grad_x, grad_v0, lane_grad_beta.sum(0), grad_threshold, None, None
 
 
-def _grid(v0: Tensor) -> tuple[int]:
-    return (triton.cdiv(v0.numel(), NUM_LANES),)
+def _make_grid(v0: Tensor) -> tuple[int]:
+    return (triton.cdiv(v0.numel(), BLOCK_SIZE),)

@@ -1,100 +1,73 @@
-"""All training knobs in one frozen value of plain scalars: the genesis stores it, so every volunteer trains alike."""
+"""Hyperparameters of the inner training loop: the `[train]` section of a preset.
+
+A worker trains in rounds. Each round is `inner_steps` AdamW steps, after which the worker publishes one update (see
+`spikemesh.outer`). The genesis stores this config, so all workers of a run use the same values.
+"""
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
-from typing import Annotated, ClassVar
+from typing import Annotated
 
-from spikemesh.models.base_config import BaseConfig
+from msgspec import Meta
+
+from spikemesh.config import BaseConfig
+
+MAX_BATCH_TOKENS = 1 << 22
 
 
-@dataclass(frozen=True, kw_only=True)
-class TrainConfig(BaseConfig):
-    """How a volunteer trains and what it publishes. The defaults are measured: see docs/lab-notes.md."""
+class TrainConfig(BaseConfig, frozen=True, kw_only=True):
+    """Batch shape, AdamW options and learning-rate schedule. docs/findings.md explains the defaults."""
 
-    later: ClassVar[frozenset[str]] = frozenset(
-        {"head_rate_scale", "learning_rate_fan_in", "passage_windows", "shared_beta1", "trend_gain", "whole_rows"}
-    )
+    num_rounds: Annotated[int, Meta(ge=1, le=1 << 20, description="Updates that each worker publishes.")] = 48
+    inner_steps: Annotated[int, Meta(ge=1, le=1 << 20, description="AdamW steps per round.")] = 20
+    """A round should last much longer than an update takes to reach the other workers (docs/findings.md)."""
+    batch_size: Annotated[int, Meta(ge=1, le=1 << 16, description="Sequences per step.")] = 8
+    seq_len: Annotated[int, Meta(ge=2, le=1 << 16, description="Bytes per sequence.")] = 128
+    tbptt_sequences: Annotated[
+        int, Meta(ge=1, le=1 << 16, description="Consecutive sequences that share neuron state. 1 resets it each step.")
+    ] = 1
 
-    num_rounds: Annotated[int, "Contributions that one volunteer makes to the run."] = 48
-    steps_per_round: Annotated[int, "Steps between two contributions."] = 20
-    """Enough that a round is long against the time in which a delta reaches the others: see docs/lab-notes.md."""
-    batch_size: int = 8
-    num_tokens: Annotated[int, "Length of a training window, in bytes."] = 128
-    passage_windows: Annotated[int, "Windows through which the neurons' state is carried; 1: each starts at rest."] = 1
-
-    learning_rate: float = 0.07
-    learning_rate_fan_in: Annotated[
-        float, "Synapses of a neuron for which that holds: those of one with more learn more slowly; 0: all alike."
+    learning_rate: Annotated[float, Meta(ge=0, le=10, description="Peak learning rate.")] = 0.07
+    lr_base_fan_in: Annotated[
+        float,
+        Meta(ge=0, le=1e9, description="Multiplies each projection's learning rate by this / fan-in. 0 disables."),
     ] = 0.0
-    """So a step changes the current of a neuron as much at any fan-in, as in dense networks (Yang et al. 2021)."""
-    embedding_rate_scale: Annotated[float, "The learning rate of embedding and n-grams, relative to others'."] = 2.0
-    head_rate_scale: Annotated[float, "The learning rate of the synapses that lead to the readout, likewise."] = 1.0
-    warmup: Annotated[float, "Share of the run in which the rate rises linearly."] = 0.05
-    final_rate_scale: Annotated[float, "The rate at the end of the cosine, relative to its peak."] = 0.02
-    beta1: float = 0.9
-    shared_beta1: Annotated[float, "In the place of beta1 while others publish too; 0: the same."] = 0.0
-    beta2: float = 0.99
-    weight_decay: Annotated[float, "Of synapses, relative to their learning rate."] = 0.0
-    grad_clip: float = 1.0
-
-    momentum: Annotated[float, "Of the outer step, kept by each author for itself."] = 0.3
-    trend_gain: Annotated[float, "Of what an author's last rounds have in common, instead of momentum."] = 0.0
-    error_decay: Annotated[float, "Share of the unsent error that is kept from round to round."] = 0.95
-    sent_density: Annotated[float, "Share of the coordinates that a delta sends."] = 0.25
-    weight_power: Annotated[
-        float, "A delta weighs 1 / num_authors ** this: 1 averages, 0.5 is the square-root rule."
-    ] = 0.85
-    whole_rows: Annotated[bool, "Whether rows of n-grams that one author alone moves make up for that weight."] = False
+    """With this scaling, a step changes a neuron's input by the same amount at any fan-in (muP, Yang et al. 2021)."""
+    embedding_lr_mult: Annotated[float, Meta(ge=0, le=100, description="LR multiplier of all embeddings.")] = 2.0
+    head_lr_mult: Annotated[float, Meta(ge=0, le=100, description="LR multiplier of the output head.")] = 1.0
+    warmup_ratio: Annotated[float, Meta(ge=0, le=1, description="Fraction of the run spent on linear warmup.")] = 0.05
+    min_lr_ratio: Annotated[float, Meta(ge=0, le=1, description="Final LR of the cosine decay / peak LR.")] = 0.02
+    beta1: Annotated[float, Meta(ge=0, le=0.9999, description="AdamW first-moment decay.")] = 0.9
+    swarm_beta1: Annotated[
+        float, Meta(ge=0, le=0.9999, description="Replaces beta1 while other workers are publishing. 0 keeps beta1.")
+    ] = 0.0
+    beta2: Annotated[float, Meta(ge=0, le=0.999999, description="AdamW second-moment decay.")] = 0.99
+    weight_decay: Annotated[float, Meta(ge=0, le=10, description="AdamW weight decay of the projections.")] = 0.0
+    grad_clip: Annotated[float, Meta(ge=1e-6, le=1e6, description="Maximum gradient norm.")] = 1.0
 
     def __post_init__(self) -> None:
-        self.check_bounds(
-            ("num_rounds", 1, 1 << 20),
-            ("steps_per_round", 1, 1 << 20),
-            ("batch_size", 1, 1 << 16),
-            ("num_tokens", 2, 1 << 16),
-            ("passage_windows", 1, 1 << 16),
-            ("learning_rate", 0.0, 10.0),
-            ("learning_rate_fan_in", 0.0, 1e9),
-            ("embedding_rate_scale", 0.0, 100.0),
-            ("head_rate_scale", 0.0, 100.0),
-            ("warmup", 0.0, 1.0),
-            ("final_rate_scale", 0.0, 1.0),
-            ("beta1", 0.0, 0.9999),
-            ("shared_beta1", 0.0, 0.9999),
-            ("beta2", 0.0, 0.999999),
-            ("weight_decay", 0.0, 10.0),
-            ("grad_clip", 1e-6, 1e6),
-            ("momentum", 0.0, 0.99),
-            ("trend_gain", 0.0, 20.0),
-            ("error_decay", 0.0, 1.0),
-            ("sent_density", 1e-5, 1.0),
-            ("weight_power", 0.0, 2.0),
-        )
-        if self.momentum and self.trend_gain:
-            raise ValueError("the outer step has momentum or follows a trend; set momentum or trend_gain to 0")
-        if self.batch_size * self.num_tokens > MAX_BATCH_TOKENS:
-            raise ValueError(f"a batch has at most {MAX_BATCH_TOKENS} tokens; make batch_size or num_tokens smaller")
+        super().__post_init__()
+        if self.batch_size * self.seq_len > MAX_BATCH_TOKENS:
+            raise ValueError(f"a batch can hold at most {MAX_BATCH_TOKENS} tokens; reduce batch_size or seq_len")
 
     @property
     def num_steps(self) -> int:
-        """Inner steps of one volunteer in the whole run."""
-        return self.num_rounds * self.steps_per_round
+        """The number of inner steps that one worker takes in the whole run."""
+        return self.num_rounds * self.inner_steps
 
-    def rate_at(self, progress: float, own_progress: float = 1.0) -> float:
-        """The learning rate at `progress` in [0, 1] of the run: linear warm-up, then a cosine to the final rate.
+    def lr_at(self, progress: float, own_progress: float = 1.0) -> float:
+        """Return the learning rate of a schedule with linear warmup and cosine decay.
 
-        `own_progress` is the share of a whole run's steps that this optimiser has taken. One that starts late warms up
-        too: Adam's first steps, without moments to go by, move every weight by the full rate.
+        Args:
+            progress: Fraction of the run that has passed, in [0, 1].
+            own_progress: Steps taken by this worker, as a fraction of `num_steps`. A worker that joins late warms up
+                too, because Adam's first steps move every weight by the full learning rate.
         """
-        rise = min(1.0, min(progress, own_progress) / self.warmup) if self.warmup > 0 else 1.0
-        return self.learning_rate * rise * self.fall_at(progress)
+        warmup = min(1.0, min(progress, own_progress) / self.warmup_ratio) if self.warmup_ratio > 0 else 1.0
+        return self.learning_rate * warmup * self.lr_decay_at(progress)
 
-    def fall_at(self, progress: float) -> float:
-        """What the cosine leaves of the learning rate at `progress` in [0, 1] of the run."""
+    def lr_decay_at(self, progress: float) -> float:
+        """Return the cosine decay factor, which falls from 1 to `min_lr_ratio` as `progress` goes from 0 to 1."""
         cosine = 0.5 * (1 + math.cos(math.pi * min(max(progress, 0.0), 1.0)))
-        return self.final_rate_scale + (1 - self.final_rate_scale) * cosine
-
-
-MAX_BATCH_TOKENS = 1 << 22
+        return self.min_lr_ratio + (1 - self.min_lr_ratio) * cosine

@@ -1,6 +1,8 @@
-"""Named models with their training recipes, and how single settings of them are changed.
+"""Load presets and apply overrides to them.
 
-A preset is a TOML file, one of those here or anybody's: [model] and [recipe], each with what differs from the defaults.
+A preset is a TOML file with the sections `[model]`, `[train]` and `[outer]`, each listing the values that differ from
+the defaults. The built-in presets are the files in this folder, and users can pass a path to their own. An override
+replaces one value and is addressed by a dotted key, such as `model.d_model`.
 """
 
 from __future__ import annotations
@@ -12,122 +14,153 @@ from collections.abc import Iterator, Mapping, Sequence
 from importlib.resources import files
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
 
 from spikemesh.errors import InvalidData
 from spikemesh.files.os_errors import os_errors
 
 if TYPE_CHECKING:
+    from spikemesh.config import BaseConfig
     from spikemesh.models import ModelConfig
-    from spikemesh.models.base_config import BaseConfig
+    from spikemesh.outer import OuterConfig
     from spikemesh.train import TrainConfig
 
 _FILES = {Path(file.name).stem: file for file in files(__name__).iterdir() if file.name.endswith(".toml")}
 PRESET_NAMES = tuple(sorted(_FILES))
 
 DEFAULT_PRESET = "nano"
-"""What a run trains unless told otherwise, the demo among them."""
+"""The preset that new runs and the demo use unless another one is given."""
+DEFAULT_FAMILY = "classic"
+"""The model family of a preset that does not set `model.family`."""
 
-ROUNDS = "train.num_rounds"
-FAMILY = "model.family"
+ROUNDS_KEY = "train.num_rounds"
+FAMILY_KEY = "model.family"
 
 
-def find_preset(preset: str | Path, settings: Mapping[str, object] = {}) -> tuple[ModelConfig, TrainConfig]:
-    """The preset of that name, or in that file, with `settings` in the place of its own, such as {"model.d_model": 256}.
+class Preset(NamedTuple):
+    """The three configs of a run, one per TOML section."""
 
-    `ValueError` for a name that there is not, a wrong type or a value out of bounds.
+    model: ModelConfig
+    train: TrainConfig
+    outer: OuterConfig
+
+
+def load_preset(preset: str | Path, overrides: Mapping[str, object] = {}) -> Preset:
+    """Load a preset and apply overrides to it.
+
+    Args:
+        preset: The name of a built-in preset, or the path of a TOML file.
+        overrides: Values by dotted key, such as `{"model.d_model": 256}`.
+
+    Raises:
+        ValueError: The preset or a key does not exist, or a value has the wrong type or is out of bounds.
     """
-    return read_settings({**_settings_of(_read(preset), preset), **settings})
+    text = _read_toml(preset)
+    try:
+        sections = tomllib.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"{str(preset)!r} is not valid TOML: {error}") from error
+    return build_preset({**flatten_sections(sections), **overrides})
 
 
-def show_preset(preset: str | Path, settings: Mapping[str, object] = {}) -> str:
-    """The same as a TOML file with every setting, and what it is; the comment at its top stays."""
-    comment = takewhile(lambda line: line.startswith("#"), _read(preset).splitlines())
-    model, recipe = find_preset(preset, settings)
-    family = f"family = {json.dumps(model.family)}"
-    return "\n".join([*comment, "", "[model]", family, *_lines(model), "", "[recipe]", *_lines(recipe)]) + "\n"
+def format_preset(preset: str | Path, overrides: Mapping[str, object] = {}) -> str:
+    """Return a preset as TOML that lists every key with its description. The file's leading comment is preserved."""
+    lines = [*takewhile(lambda line: line.startswith("#"), _read_toml(preset).splitlines())]
+    model, train, outer = load_preset(preset, overrides)
+    lines += ["", "[model]", f"family = {json.dumps(model.family)}", *_format_fields(model)]
+    lines += ["", "[train]", *_format_fields(train), "", "[outer]", *_format_fields(outer)]
+    return "\n".join(lines) + "\n"
 
 
-def parse_settings(given: Sequence[str]) -> dict[str, object]:
-    """["model.d_model=256"] as {"model.d_model": 256}. Values are those of TOML; text needs no quotes."""
-    settings: dict[str, object] = {}
-    for text in given:
-        name, _, value = (part.strip() for part in text.partition("="))
-        if not name or not value:
+def parse_overrides(assignments: Sequence[str]) -> dict[str, object]:
+    """Parse `["model.d_model=256"]` into `{"model.d_model": 256}`. Values use TOML syntax, but quotes are optional."""
+    overrides: dict[str, object] = {}
+    for text in assignments:
+        key, _, value = (part.strip() for part in text.partition("="))
+        if not key or not value:
             raise ValueError(f"expected NAME=VALUE such as model.d_model=256, got {text!r}")
-        if name in settings:
-            raise ValueError(f"{name} is given twice")
-        settings[name] = _parse_value(value)
-    return settings
+        if key in overrides:
+            raise ValueError(f"{key} is given twice")
+        overrides[key] = _parse_value(value)
+    return overrides
 
 
-def with_rounds(settings: Mapping[str, object], rounds: int | None) -> Mapping[str, object]:
-    """`rounds` is the short way to say recipe.num_rounds. `ValueError` if both are said."""
+def with_rounds(overrides: Mapping[str, object], rounds: int | None) -> Mapping[str, object]:
+    """Add `rounds` to the overrides as `train.num_rounds`. Raise `ValueError` if both are given."""
     if rounds is None:
-        return settings
-    if ROUNDS in settings:
-        raise ValueError(f"rounds and {ROUNDS} are the same setting; give one of them")
-    return {**settings, ROUNDS: rounds}
+        return overrides
+    if ROUNDS_KEY in overrides:
+        raise ValueError(f"rounds and {ROUNDS_KEY} set the same value; pass only one of them")
+    return {**overrides, ROUNDS_KEY: rounds}
 
 
-def _read(preset: str | Path) -> str:
+def flatten_sections(sections: Mapping[str, object]) -> dict[str, object]:
+    """Convert `{"model": {"d_model": 256}}` to `{"model.d_model": 256}`. Keys outside a section stay as they are."""
+    values: dict[str, object] = {}
+    for name, section in sections.items():
+        values |= {f"{name}.{k}": v for k, v in section.items()} if isinstance(section, dict) else {name: section}
+    return values
+
+
+def build_preset(values: Mapping[str, object]) -> Preset:
+    """Build the three configs from values by dotted key. Missing keys take their defaults.
+
+    Raises:
+        ValueError: A key is unknown, or a value has the wrong type or is out of bounds.
+    """
+    # Imported here so that commands which only need the preset names start quickly.
+    from spikemesh.models import FAMILIES
+    from spikemesh.outer import OuterConfig
+    from spikemesh.train import TrainConfig
+
+    family = values.get(FAMILY_KEY, DEFAULT_FAMILY)
+    if not isinstance(family, str) or family not in FAMILIES:
+        raise ValueError(f"expected {FAMILY_KEY} to be {' or '.join(FAMILIES)}, got {family!r}")
+    classes: Mapping[str, type[BaseConfig]] = {"model": FAMILIES[family], "train": TrainConfig, "outer": OuterConfig}
+    valid_keys = [
+        FAMILY_KEY,
+        *(f"{section}.{name}" for section, cls in classes.items() for name in cls.__struct_fields__),
+    ]
+    sections: dict[str, dict[str, object]] = {section: {} for section in classes}
+    for key, value in values.items():
+        if key not in valid_keys:
+            hint = "".join(f"did you mean {match}? " for match in difflib.get_close_matches(key, valid_keys, n=1))
+            raise ValueError(f"unknown config key {key!r}; {hint}`spikemesh init --show nano` lists all keys")
+        section, _, name = key.partition(".")
+        if key != FAMILY_KEY:
+            sections[section][name] = value
+    try:
+        model = FAMILIES[family].from_dict(sections["model"])
+        return Preset(model, TrainConfig.from_dict(sections["train"]), OuterConfig.from_dict(sections["outer"]))
+    except InvalidData as error:
+        raise ValueError(str(error)) from error
+
+
+def _read_toml(preset: str | Path) -> str:
     if preset in _FILES:
         return _FILES[str(preset)].read_text(encoding="utf-8")
     with os_errors("reading", Path(preset)):
         if Path(preset).is_file():
             return Path(preset).read_text(encoding="utf-8", errors="replace")
-    names = ", ".join(PRESET_NAMES)
-    raise ValueError(f"expected {names} or a TOML file as `spikemesh init --show nano` prints, got {str(preset)!r}")
-
-
-def _settings_of(text: str, preset: str | Path) -> dict[str, object]:
-    """By full names; what stands in no table keeps its own, which no setting has."""
-    try:
-        said = tomllib.loads(text)
-    except (ValueError, RecursionError) as error:
-        raise ValueError(f"{str(preset)!r} is no TOML file: {error}") from error
-    settings: dict[str, object] = {}
-    for name, value in said.items():
-        settings |= {f"{name}.{key}": one for key, one in value.items()} if isinstance(value, dict) else {name: value}
-    return settings
+    raise ValueError(
+        f"unknown preset {str(preset)!r}. Choose one of {', '.join(PRESET_NAMES)}, or pass a TOML file like the output "
+        "of `spikemesh init --show nano`"
+    )
 
 
 def _parse_value(text: str) -> object:
     try:
-        said = tomllib.loads(f"value = {text}")
+        document = tomllib.loads(f"value = {text}")
     except (ValueError, RecursionError):
         return text
-    return said["value"] if len(said) == 1 else text
+    return document["value"] if len(document) == 1 else text
 
 
-def read_settings(settings: Mapping[str, object]) -> tuple[ModelConfig, TrainConfig]:
-    """By full names; what is not among them has its default. `ValueError` as above."""
-    from spikemesh.models import FAMILIES
-    from spikemesh.models.registry import UNNAMED
-    from spikemesh.train import TrainConfig  # loads torch, so a preset that there is not is refused before
-
-    family = settings.get(FAMILY, UNNAMED)
-    if family not in FAMILIES:
-        raise ValueError(f"expected {FAMILY} to be {' or '.join(FAMILIES)}, got {family!r}")
-    kinds: Mapping[str, type[BaseConfig]] = {"model": FAMILIES[str(family)], "recipe": TrainConfig}
-    known = [FAMILY, *(f"{table}.{name}" for table, kind in kinds.items() for name in kind().to_dict())]
-    tables: dict[str, dict[str, object]] = {"model": {}, "recipe": {}}
-    for name, value in settings.items():
-        if name not in known:
-            near = difflib.get_close_matches(name, known, n=1)
-            guess = f"did you mean {near[0]}? " if near else ""
-            raise ValueError(f"there is no setting {name!r}; {guess}`spikemesh init --show nano` prints all")
-        table, _, key = name.partition(".")
-        if name != FAMILY:
-            tables[table][key] = value
-    try:
-        return FAMILIES[str(family)].from_dict(tables["model"]), TrainConfig.from_dict(tables["recipe"])
-    except InvalidData as error:
-        raise ValueError(str(error)) from error
-
-
-def _lines(settings: BaseConfig) -> Iterator[str]:
-    words = settings.words()
-    for key, value in settings.to_dict().items():
-        line = f"{key} = {json.dumps(value)}"
-        yield f"{line:<28}  # {words[key]}" if key in words else line
+def _format_fields(config: BaseConfig) -> Iterator[str]:
+    """Yield one TOML line per field, with its description as a comment."""
+    for field in msgspec.structs.fields(config):
+        line = f"{field.name} = {json.dumps(getattr(config, field.name))}"
+        descriptions = [meta.description for meta in getattr(field.type, "__metadata__", ()) if meta.description]
+        yield f"{line:<28}  # {descriptions[0]}" if descriptions else line
