@@ -467,7 +467,7 @@ def test_rejects_no_inputs_and_partial_elements(implementation: str) -> None:
 
 def test_rejects_integer_dtypes() -> None:
     out = np.zeros(4, np.uint8)
-    with pytest.raises(ValueError, match="expected a float dtype, actual I32"):
+    with pytest.raises(ValueError, match="expected a float dtype, got I32"):
         kernels.combine(Method.SUM, [out], dtype=ALL_DTYPES["I32"], out=out, out_dtype=F32, weights=[1])
 
 

@@ -80,15 +80,11 @@ def quantize(
     shift = max(-MAX_SHIFT, min(shift, MAX_SHIFT))
     value_start = group_start = 0
     for chunk_values, chunk_groups in zip(num_sent.tolist(), groups.tolist(), strict=True):
-        value_range, group_range = (
-            slice(value_start, value_start + chunk_values),
-            slice(group_start, group_start + chunk_groups),
-        )
-        if not _implementation().quantize(
-            values[value_range], levels, nearest, shift, codes[value_range], scales[group_range]
-        ):
+        part = slice(value_start, value_start + chunk_values)
+        group_part = slice(group_start, group_start + chunk_groups)
+        if not _implementation().quantize(values[part], levels, nearest, shift, codes[part], scales[group_part]):
             return None
-        value_start, group_start = value_range.stop, group_range.stop
+        value_start, group_start = part.stop, group_part.stop
     return codes, scales
 
 
@@ -100,18 +96,12 @@ def encode_positions(indices: Integers, num_coordinates: int) -> EncodedPosition
     """
     chunk_count = count_chunks(num_coordinates)
     capacity = min(-(-num_coordinates // 8), 17 * len(indices) // 8 + chunk_count)  # worst case: bitmaps, or k = 15
-    encoded = EncodedPositions(
-        np.empty(chunk_count, np.uint8),
-        np.empty(chunk_count, np.int64),
-        np.empty(chunk_count, np.int64),
-        np.empty(capacity, np.uint8),
-    )
-    num_bytes = _implementation().encode_positions(
-        np.ascontiguousarray(indices), num_coordinates, encoded.forms, encoded.num_sent, encoded.num_bytes, encoded.data
-    )
+    table = np.empty(chunk_count, np.uint8), np.empty(chunk_count, np.int64), np.empty(chunk_count, np.int64)
+    data = np.empty(capacity, np.uint8)
+    num_bytes = _implementation().encode_positions(np.ascontiguousarray(indices), num_coordinates, *table, data)
     if num_bytes < 0:
         raise ValueError(f"indices must be strictly ascending and in 0..{num_coordinates - 1}")
-    return EncodedPositions(encoded.forms, encoded.num_sent, encoded.num_bytes, encoded.data[:num_bytes])
+    return EncodedPositions(*table, data[:num_bytes])
 
 
 def decode_sections(

@@ -140,12 +140,7 @@ def _split_sections(sections: Bytes, num_sent: Integers, num_bytes: Integers) ->
 
 
 def decode_sections(
-    forms: Bytes,
-    num_sent: Integers,
-    num_bytes: Integers,
-    sections: Bytes,
-    num_coordinates: int,
-    positions: Positions,
+    forms: Bytes, num_sent: Integers, num_bytes: Integers, sections: Bytes, num_coordinates: int, positions: Positions
 ) -> bool:
     """Write the positions of the chunks that do not send every value. Raise `InvalidData` for a bad section."""
     offset = 0

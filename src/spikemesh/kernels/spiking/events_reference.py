@@ -89,28 +89,19 @@ class EventRunner:
                 ring = ring.reshape(num_delays, *words.shape)
                 ring[position % num_delays] = words
                 fired = _unpack_lanes(_read_delayed(position, ring), lanes)
-            sizes = [self._projections[projection_index][0] for projection_index in outgoing]
-            partial_sums = [
-                sums.get(projection_index, np.zeros((size, lanes)))
-                for projection_index, size in zip(outgoing, sizes, strict=True)
-            ]
+            sizes = [self._projections[i][0] for i in outgoing]
+            partial_sums = [sums.get(i, np.zeros((size, lanes))) for i, size in zip(outgoing, sizes, strict=True)]
             totals = self._matrices[index].propagate(fired, np.concatenate([np.zeros((0, lanes)), *partial_sums]))
             sums |= dict(zip(outgoing, np.split(totals, np.cumsum(sizes, dtype=int)), strict=False))
-            for projection_index in outgoing:
-                if self._projections[projection_index][1] == TO_STREAM and self._is_complete(projection_index, index):
-                    u = u + self._currents(projection_index, sums)
+            for i in outgoing:
+                if self._projections[i][1] == TO_STREAM and self._is_complete(i, index):
+                    u = u + self._currents(i, sums)
         x = next(self._currents(i, sums) for i, (_, target, _) in enumerate(self._projections) if target == TO_READOUT)
         y[:] = fused_multiply_add(self._readout_leak[:, None], y, x)
         logits.reshape(lanes, -1)[:] = (y + self._bias[:, None]).T
         if self._copy_head is not None:
-            rows = zip(
-                token,
-                context.reshape(lanes, -1),
-                match_lengths.reshape(lanes, -1),
-                logits.reshape(lanes, -1),
-                strict=True,
-            )
-            for row in itertools.compress(rows, is_active):
+            per_lane = (array.reshape(lanes, -1) for array in (context, match_lengths, logits))
+            for row in itertools.compress(zip(token, *per_lane, strict=True), is_active):
                 self.copies = self._copy_head.step(position, num_generated, *row)
 
     def _is_complete(self, projection: int, population: int) -> bool:
@@ -165,9 +156,8 @@ class CopyHead:
         latest[0] = token
         extended = np.minimum(match_lengths[:num_distances].astype(int) + 1, len(self._weight) - 1)
         match_lengths[:num_distances] = np.where(latest[1 : num_distances + 1] == latest[0], extended, 0)
-        ages = np.flatnonzero(
-            match_lengths[:num_distances] > match_lengths[:num_distances][:num_generated].max(initial=0)
-        )
+        lengths = match_lengths[:num_distances]
+        ages = np.flatnonzero(lengths > lengths[:num_generated].max(initial=0))
         weights = (self._weight[match_lengths[ages]] * self._decay[ages]).astype(np.float64)
         total = np.add.accumulate(weights)[-1] if len(weights) else 0.0  # sequential, like `bincount`
         if total == 0:
@@ -179,10 +169,8 @@ class CopyHead:
 
 def _step_heads(x: Floats, heads: Floats, is_active: npt.NDArray[np.bool_]) -> Floats:
     """Map `x` [97 * H, lanes] through H heads with states [lanes, H, 2112] to [32 * H, lanes]. Idle lanes get 0."""
-    outputs, state = (
-        np.zeros((len(heads), heads.shape[1] * HEAD_DIM), np.float32),
-        heads[is_active].reshape(-1, HEAD_STATE_SIZE),
-    )
+    outputs = np.zeros((len(heads), heads.shape[1] * HEAD_DIM), np.float32)
+    state = heads[is_active].reshape(-1, HEAD_STATE_SIZE)
     outputs[is_active] = step_fast_weights(x.T[is_active].reshape(-1, HEAD_INPUTS), state).reshape(-1, outputs.shape[1])
     heads[is_active] = state.reshape(-1, *heads.shape[1:])
     return outputs.T
