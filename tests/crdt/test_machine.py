@@ -231,7 +231,7 @@ class HostileNetwork(Swarm):
         )
         self.nodes[node_id] = Node(self.universe, replica)
 
-    @precondition(lambda self: any(node.waiting for node in self.nodes))
+    @precondition(lambda self: any(node.pending for node in self.nodes))
     @rule(node_id=NODES)
     def drop_pending(self, node_id: int) -> None:
         """Discard pending records without notifying the sender, as when a delta cannot be fetched."""

@@ -1,4 +1,4 @@
-"""A small run's start, and text to train it on."""
+"""Fixtures for a small model, its initial weights and a training text."""
 
 from __future__ import annotations
 
@@ -12,10 +12,13 @@ import numpy.typing as npt
 import pytest
 import torch
 
-from spikemesh.models import ClassicConfig, initialise, to_tensors
-from spikemesh.train import Bytes, Trainer, TrainConfig, batch
+from spikemesh.models import ClassicConfig, initialize, to_flat_tensors
+from spikemesh.outer import OuterConfig
+from spikemesh.train import Bytes, TrainConfig, Trainer, sample_batch
 
 Tensors = Mapping[str, npt.NDArray[Any]]
+
+OUTER_CONFIG = OuterConfig(weight_exponent=1.0)
 
 
 @pytest.fixture(scope="session")
@@ -25,29 +28,32 @@ def text() -> Bytes:
 
 @pytest.fixture(scope="session")
 def config() -> ClassicConfig:
-    return ClassicConfig(width=48, hidden=64, num_blocks=1, density=0.25)
+    return ClassicConfig(d_model=48, d_ff=64, num_layers=1, density=0.25)
 
 
 @pytest.fixture(scope="session")
-def recipe() -> TrainConfig:
+def train_config() -> TrainConfig:
     return TrainConfig(
         num_rounds=4,
-        steps_per_round=3,
+        inner_steps=3,
         batch_size=4,
-        num_tokens=32,
+        seq_len=32,
         learning_rate=0.02,
         weight_decay=0.01,
-        weight_power=1.0,
     )
 
 
 @pytest.fixture(scope="session")
-def start(config: ClassicConfig, text: Bytes) -> Tensors:
+def initial_weights(config: ClassicConfig, text: Bytes) -> Tensors:
     torch.set_num_threads(1)
-    sample = batch(text, seed=1, step=0, batch_size=16, num_tokens=64)[:, :-1]
-    return to_tensors(initialise(config, sample, seed=2))
+    sample = sample_batch(text, seed=1, step=0, batch_size=16, seq_len=64)[:, :-1]
+    return to_flat_tensors(initialize(config, sample, seed=2))
 
 
 @pytest.fixture
-def make_learner(config: ClassicConfig, recipe: TrainConfig, start: Tensors, text: Bytes) -> Callable[..., Trainer]:
-    return lambda seed=7, recipe=recipe, **options: Trainer(config, recipe, start, text, seed=seed, **options)
+def make_trainer(
+    config: ClassicConfig, train_config: TrainConfig, initial_weights: Tensors, text: Bytes
+) -> Callable[..., Trainer]:
+    return lambda seed=7, train_config=train_config, outer_config=OUTER_CONFIG, **options: Trainer(
+        config, train_config, outer_config, initial_weights, text, seed=seed, **options
+    )

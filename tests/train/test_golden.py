@@ -1,4 +1,4 @@
-"""The loss curve of a small fixed run. If training changes it moves: then change it knowingly, and say so."""
+"""The golden loss curve of a small fixed run. Update it only for an intentional, documented change to training."""
 
 from __future__ import annotations
 
@@ -6,28 +6,30 @@ import numpy as np
 import pytest
 import torch
 
-from spikemesh.models import ClassicConfig, initialise
-from spikemesh.train import AdamW, TrainConfig, batch, train_step
+from spikemesh.models import ClassicConfig, initialize
+from spikemesh.train import AdamW, TrainConfig, sample_batch, train_step
 
 GOLDEN = (5.55914, 5.56414, 4.73557, 3.76800, 3.01163, 2.74884, 2.75526, 2.37965, 2.30033, 2.21531, 2.12124, 2.00403)
 TOLERANCE = 5e-3
-"""Other processors add in another order, and a spike more or less is felt in the steps that follow."""
+"""Other CPUs sum in a different order, and a single flipped spike affects all later steps."""
 
 
 @pytest.mark.parametrize("sparse", [True, False])
-def test_the_loss_curve_is_the_one_it_was(sparse: bool) -> None:
+def test_golden_loss_curve(sparse: bool) -> None:
     torch.manual_seed(0)
     text = np.frombuffer(b"".join(b"def f%d(x):\n    return x + %d\n\n" % (n, n * n) for n in range(400)), np.uint8)
-    recipe = TrainConfig(num_rounds=2, steps_per_round=10, batch_size=4, num_tokens=32)
-    config = ClassicConfig(width=32, hidden=64, num_blocks=1, density=0.25)
-    sample = batch(text, seed=0, step=0, batch_size=8, num_tokens=32)[:, :-1]
-    model = initialise(config, sample, seed=0)
+    train_config = TrainConfig(num_rounds=2, inner_steps=10, batch_size=4, seq_len=32)
+    config = ClassicConfig(d_model=32, d_ff=64, num_layers=1, density=0.25)
+    sample = sample_batch(text, seed=0, step=0, batch_size=8, seq_len=32)[:, :-1]
+    model = initialize(config, sample, seed=0)
     if sparse:
         model.to_sparse()
-    optimiser = AdamW(model, recipe)
+    optimizer = AdamW(model, train_config)
     losses = []
     for step in range(len(GOLDEN)):
-        windows = batch(text, seed=1, step=step, batch_size=recipe.batch_size, num_tokens=recipe.num_tokens)
-        rate = recipe.rate_at(step / recipe.num_steps)
-        losses.append(train_step(model, optimiser, torch.from_numpy(windows), rate, recipe).loss)
+        sequences = sample_batch(
+            text, seed=1, step=step, batch_size=train_config.batch_size, seq_len=train_config.seq_len
+        )
+        lr = train_config.lr_at(step / train_config.num_steps)
+        losses.append(train_step(model, optimizer, torch.from_numpy(sequences), lr, train_config).loss)
     np.testing.assert_allclose(losses, GOLDEN, atol=TOLERANCE)

@@ -41,8 +41,10 @@ MAX_COORDINATES = 1 << 32
 MAX_HEADER_BYTES = 512
 
 CHUNK_ENTRY = np.dtype([("form_and_count", "<u4"), ("num_bytes", "<u2")])
-"""One entry of the chunk table. `form_and_count` is `form << 24 | number of sent values`, where the form selects how
-positions are encoded (omitted, bitmap or Golomb-Rice). `num_bytes` is the size of the encoded positions.
+"""One entry of the chunk table.
+
+`form_and_count` is `form << 24 | number of sent values`, where the form selects how positions are encoded (omitted,
+bitmap or Golomb-Rice). `num_bytes` is the size of the encoded positions.
 """
 
 Bytes = npt.NDArray[np.uint8]
@@ -203,11 +205,9 @@ def encode_delta(delta: QuantizedDelta) -> bytes:
         sections.append(pack_codes(delta.codes[code_offset : code_offset + num_sent]))
         sections.append(encoded.data[position_offset : position_offset + num_bytes])
         sections.append(delta.scales[scale_offset : scale_offset + groups])
-        code_offset, position_offset, scale_offset = (
-            code_offset + num_sent,
-            position_offset + num_bytes,
-            scale_offset + groups,
-        )
+        code_offset += num_sent
+        position_offset += num_bytes
+        scale_offset += groups
     parts = chunks.tobytes(), np.concatenate(sections).tobytes()
     return b"".join((_encode_header(delta.num_coordinates, delta.codebook, [len(part) for part in parts]), *parts))
 
@@ -231,10 +231,7 @@ def read_delta(data: bytes, *, num_coordinates: int) -> PackedDelta:
         InvalidData: If `data` is malformed, out of range or not canonical.
     """
     if len(data) > max_delta_bytes(num_coordinates):
-        raise InvalidData(
-            f"a delta with {num_coordinates} coordinates has at most {max_delta_bytes(num_coordinates)} bytes, "
-            f"got {len(data)}"
-        )
+        raise InvalidData(f"a delta of this run has at most {max_delta_bytes(num_coordinates)} bytes, got {len(data)}")
     body_offset = _read_body_offset(data)
     forms, num_sent, num_bytes = _read_chunk_table(data, body_offset, num_coordinates)
     sections_offset = body_offset + len(forms) * CHUNK_ENTRY.itemsize
@@ -248,9 +245,7 @@ def read_delta(data: bytes, *, num_coordinates: int) -> PackedDelta:
     if codebook is None or data[:body_offset] != _encode_header(
         num_coordinates, codebook, [sections_offset - body_offset, sections_bytes]
     ):
-        raise InvalidData(
-            f"expected a {FORMAT} header for {num_coordinates} coordinates, got {data[8:body_offset]!r:.200}"
-        )
+        raise InvalidData(f"not a {FORMAT} header for {num_coordinates} coordinates: {data[8:body_offset]!r:.200}")
     sections = np.frombuffer(data, np.uint8, offset=sections_offset)
     positions = decode_sections(forms, num_sent, num_bytes, sections, num_coordinates)
     return PackedDelta(num_coordinates, num_sent, num_bytes, positions, sections, codebook)
@@ -270,9 +265,7 @@ def _encode_header(num_coordinates: int, codebook: Codebook, lengths: list[int])
 def _read_body_offset(data: bytes) -> int:
     """Return the offset of the first byte after the safetensors header."""
     if len(data) < HEADER_LENGTH.size:
-        raise InvalidData(
-            f"the delta has only {len(data)} bytes, too few for its {HEADER_LENGTH.size}-byte header length"
-        )
+        raise InvalidData(f"a delta must have at least {HEADER_LENGTH.size} bytes, got {len(data)}")
     (length,) = HEADER_LENGTH.unpack_from(data)
     if length > min(MAX_HEADER_BYTES, len(data) - HEADER_LENGTH.size):
         raise InvalidData(
@@ -286,9 +279,7 @@ def _read_chunk_table(data: bytes, body_offset: int, num_coordinates: int) -> tu
     """Validate the chunk table and return each chunk's form, number of sent values and position bytes."""
     num_chunks = count_chunks(num_coordinates)
     if len(data) - body_offset < num_chunks * CHUNK_ENTRY.itemsize:
-        raise InvalidData(
-            f"the delta needs a table of {num_chunks} chunks, but its body has {len(data) - body_offset} bytes"
-        )
+        raise InvalidData(f"the delta needs a table of {num_chunks} chunks, got {len(data) - body_offset} bytes")
     chunks = np.frombuffer(data, CHUNK_ENTRY, num_chunks, body_offset)
     forms, counts = chunks["form_and_count"] >> 24, chunks["form_and_count"] & 0xFFFFFF
     if (forms >= NUM_FORMS).any() or (counts > compute_chunk_sizes(num_coordinates)).any():

@@ -251,18 +251,14 @@ def decode_message(data: bytes) -> Message:
         case Hello():
             check_peer(message.address)
             if message.version < PROTOCOL_VERSION:
-                raise InvalidData(
-                    f"the peer uses protocol version {message.version}, but version {PROTOCOL_VERSION} is required"
-                )
+                raise InvalidData(f"the peer uses protocol version {message.version} instead of {PROTOCOL_VERSION}")
             return _clear_unprintable_labels(message)
         case Welcome():
             for peer in message.peers:
                 check_peer(peer)
             return _clear_unprintable_labels(message)
         case BlobPart() if len(message.data) > message.total_bytes:
-            raise InvalidData(
-                f"a blob part has {len(message.data)} bytes, but the whole blob has {message.total_bytes}"
-            )
+            raise InvalidData(f"a part of {len(message.data)} bytes exceeds its blob's size of {message.total_bytes}")
     return message
 
 

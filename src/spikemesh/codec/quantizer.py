@@ -139,9 +139,8 @@ def dequantize(
 
     The conversion is exact, because a fixed-point value has at most 11 significant bits.
     """
-    return np.ldexp(
-        decode_fixed_point(codes, scales, codebook.level_array, num_sent).astype(np.float32), fixed_point_exponent
-    )
+    values = decode_fixed_point(codes, scales, codebook.level_array, num_sent)
+    return np.ldexp(values.astype(np.float32), fixed_point_exponent)
 
 
 assert MAX_LEVEL * int(SCALE_UNITS[-1]) < 1 << FIXED_POINT_BITS

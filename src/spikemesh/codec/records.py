@@ -50,7 +50,7 @@ MAX_DIMENSIONS = 8
 MAX_NAME_CHARS = 256
 MAX_CONFIG_KEYS = 256
 MAX_CONFIG_VALUE_CHARS = 1024
-FIXED_POINT_EXPONENTS = range(-64, 1)
+MIN_FIXED_POINT_EXPONENT = -64
 
 SUPPORTED_RULES: frozenset[str] = frozenset()
 """The `Genesis.rules` that this version can enforce. It refuses to join runs with any other rule."""
@@ -120,11 +120,9 @@ def truncate_context(context: CausalContext, author: bytes, limit: int = MAX_PAS
         author: The record's author, whose own entry is always kept.
         limit: Maximum number of entries. The authors with the highest sequence numbers are kept.
     """
-    entries = sorted(context.entries(), key=lambda e: (e.author != author, -context.last_seq(e.author), e.author))[
-        :limit
-    ]
+    entries = sorted(context.entries(), key=lambda e: (e.author != author, -context.last_seq(e.author), e.author))
     past, extras_left = [], MAX_EXTRAS
-    for entry in entries:
+    for entry in entries[:limit]:
         truncated_entry = ContextEntry(entry.author, entry.prefix, entry.extras[:extras_left])
         extras_left -= len(truncated_entry.extras)
         if truncated_entry.prefix or truncated_entry.extras:
@@ -224,9 +222,7 @@ def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
     yield from _check_range("length of the family's name", len(genesis.family), 1, MAX_NAME_CHARS)
     yield from _check_lengths({"founder": (genesis.founder, ID_BYTES), "init_hash": (genesis.init_hash, HASH_BYTES)})
     yield from _check_range("init_bytes", genesis.init_bytes, 1, MAX_BLOB_BYTES)
-    yield from _check_range(
-        "fixed_point_exponent", genesis.fixed_point_exponent, FIXED_POINT_EXPONENTS[0], FIXED_POINT_EXPONENTS[-1]
-    )
+    yield from _check_range("fixed_point_exponent", genesis.fixed_point_exponent, MIN_FIXED_POINT_EXPONENT, 0)
     yield from _find_config_problems("model", genesis.model)
     yield from _find_config_problems("train", genesis.train)
     yield from _find_config_problems("outer", genesis.outer)

@@ -88,9 +88,8 @@ def write_tensors(tensors: Tensors, metadata: Mapping[str, str] | None = None) -
 
 def iter_tensor_file_parts(tensors: Tensors, metadata: Mapping[str, str] | None = None) -> Iterator[bytes | memoryview]:
     """Yield the bytes of `write_tensors` in parts, reading each tensor only when it is reached."""
-    layout = TensorFileLayout.from_shapes(
-        {name: (array.dtype, array.shape) for name, array in tensors.items()}, metadata
-    )
+    shapes = {name: (array.dtype, array.shape) for name, array in tensors.items()}
+    layout = TensorFileLayout.from_shapes(shapes, metadata)
     yield layout.header
     for name in layout.offsets:
         array = tensors[name]

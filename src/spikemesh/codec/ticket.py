@@ -30,8 +30,10 @@ MAX_BUCKETS = 4
 MAX_BUCKET_CHARS = 256
 
 BUCKET_SCHEMES = ("s3", "gs", "gcs", "az", "abfs", "hf", "gdrive")
-"""The URL schemes allowed for buckets (shared storage) in a ticket. Local paths differ between machines. Other
-schemes, such as ssh, http or chained URLs, would let a malicious ticket make this node connect to any host.
+"""The URL schemes allowed for buckets (shared storage) in a ticket.
+
+Local paths are excluded because they differ between machines. Other schemes, such as ssh, http or chained URLs, would
+let a malicious ticket make this node connect to any host.
 """
 
 _BUCKET_URL = re.compile(r"([a-z0-9]+)://[A-Za-z0-9._~/-]+")
@@ -103,21 +105,15 @@ def decode_ticket(text: str) -> Ticket:
     data = _decode_base32(compact.removeprefix(PREFIX))
     checksum, payload = data[:CHECKSUM_BYTES], data[CHECKSUM_BYTES:]
     if checksum != _compute_checksum(payload) or len(checksum) < CHECKSUM_BYTES:
-        raise TicketError(
-            "the ticket is mistyped or incomplete: its checksum does not match. Copy the whole ticket again."
-        )
+        raise TicketError("the ticket is mistyped or incomplete (checksum mismatch). Copy the whole ticket again.")
     try:
         ticket = parse(_PAYLOAD_DECODER, payload, "ticket")
         if not all(map(is_portable_url, ticket.buckets)):
-            raise InvalidData(
-                f"a bucket URL must be plain and use a scheme from {', '.join(BUCKET_SCHEMES)}, got {ticket.buckets}"
-            )
+            raise InvalidData(f"expected plain bucket URLs ({', '.join(BUCKET_SCHEMES)}), got {ticket.buckets}")
         peer = PeerInfo(id=ticket.id, addresses=ticket.addresses, relay_url=ticket.relay_url)
         check_peer(peer)
     except InvalidData as error:
-        raise TicketError(
-            f"the ticket is intact, but it was created by an incompatible version of spikemesh: {error}"
-        ) from error
+        raise TicketError(f"the ticket is intact, but from an incompatible version of spikemesh: {error}") from error
     return Ticket(ticket.run_id, peer, ticket.buckets)
 
 

@@ -52,9 +52,8 @@ def iter_dense_tiles(
     """
     size, offset = math.prod(tensor.shape), 0
     for start in range(0, size, TILE_ELEMENTS):
-        bits = np.unpackbits(
-            mask[start // 8 : (start + TILE_ELEMENTS) // 8], count=min(TILE_ELEMENTS, size - start)
-        ).view(np.bool_)
+        packed = mask[start // 8 : (start + TILE_ELEMENTS) // 8]
+        bits = np.unpackbits(packed, count=min(TILE_ELEMENTS, size - start)).view(np.bool_)
         tile, num_synapses = np.zeros(len(bits), np.float32), int(np.count_nonzero(bits))
         tile[bits] = values[offset : offset + num_synapses]
         offset += num_synapses

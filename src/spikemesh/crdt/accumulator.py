@@ -69,13 +69,9 @@ class Delta:
 
     def __post_init__(self) -> None:
         if self.indices.shape != self.values.shape or self.indices.ndim != 1:
-            raise ValueError(
-                f"indices and values must be 1-D and equally long: {self.indices.shape}, {self.values.shape}"
-            )
+            raise ValueError(f"the arrays must be 1-D and equally long, got {self.indices.shape}, {self.values.shape}")
         if self.indices.dtype != np.int64 or self.values.dtype != np.int32:
-            raise ValueError(
-                f"indices and values must be int64 and int32, got {self.indices.dtype} and {self.values.dtype}"
-            )
+            raise ValueError(f"the arrays must be int64 and int32, got {self.indices.dtype} and {self.values.dtype}")
         if not len(self.indices):
             return
         if self.indices[0] < 0 or self.indices[-1] >= self.num_coordinates:
@@ -132,10 +128,8 @@ class Accumulator:
     @classmethod
     def zero(cls, num_coordinates: int) -> Accumulator:
         """Create an accumulator that is zero everywhere."""
-        return cls(
-            num_coordinates,
-            tuple(_freeze_chunk(np.zeros(size, np.int64)) for size in compute_chunk_sizes(num_coordinates)),
-        )
+        sizes = compute_chunk_sizes(num_coordinates)
+        return cls(num_coordinates, tuple(_freeze_chunk(np.zeros(size, np.int64)) for size in sizes))
 
     @classmethod
     def from_bytes(cls, num_coordinates: int, chunks: Iterable[bytes]) -> Accumulator:
@@ -166,25 +160,20 @@ class Accumulator:
         for addend, weight in terms:
             if addend.num_coordinates != self.num_coordinates:
                 raise ValueError(
-                    f"a delta with {addend.num_coordinates} coordinates does not fit an accumulator with "
-                    f"{self.num_coordinates}"
+                    f"a delta of length {addend.num_coordinates} does not fit an accumulator of {self.num_coordinates}"
                 )
             if not 0 < abs(weight) <= WEIGHT_ONE:
                 raise ValueError(f"the magnitude of a weight must be in 1..{WEIGHT_ONE}, got {weight}")
             chunk_indices = addend.touched_chunks()
-            before = [
-                new_values[index] if index in new_values else self.chunks[index].values for index in chunk_indices
-            ]
+            before = [new_values.get(index, self.chunks[index].values) for index in chunk_indices]
             for index in chunk_indices:
                 if index not in new_values:
                     new_values[index] = np.empty_like(self.chunks[index].values)
             addend.add_to(weight, before, [new_values[index] for index in chunk_indices])
         if not new_values:
             return self
-        chunks = tuple(
-            _freeze_chunk(new_values[i]) if i in new_values else chunk for i, chunk in enumerate(self.chunks)
-        )
-        return Accumulator(self.num_coordinates, chunks)
+        chunks = (_freeze_chunk(new_values[i]) if i in new_values else chunk for i, chunk in enumerate(self.chunks))
+        return Accumulator(self.num_coordinates, tuple(chunks))
 
     def materialize(
         self, initial_weights: npt.NDArray[np.float32], fixed_point_exponent: int
@@ -201,9 +190,7 @@ class Accumulator:
             The flat parameter vector [num_coordinates], rounded to float32.
         """
         if initial_weights.shape != (self.num_coordinates,):
-            raise ValueError(
-                f"initial_weights must have {self.num_coordinates} elements, got shape {initial_weights.shape}"
-            )
+            raise ValueError(f"initial_weights needs {self.num_coordinates} elements, got {initial_weights.shape}")
         scale = 2.0**fixed_point_exponent / WEIGHT_ONE
         weights = np.empty(self.num_coordinates, np.float32)
         for index, chunk in enumerate(self.chunks):

@@ -1,16 +1,17 @@
 """The record set: an observed-remove set (OR-Set) of contributions.
 
 The OR-Set is from Shapiro et al. 2011, "A comprehensive study of convergent and commutative replicated data types".
-Here an add is a contribution, tagged with its record id, and a remove is a retraction that lists such ids.
+Here an add is a contribution (a signed weight update), tagged with its record id, and a remove is a retraction that
+lists such ids. See `records` for these types.
 
 Only *visible* contributions are added to the model. A contribution is visible unless one of these holds:
 
 - Its author signed another record with the same sequence number (an *equivocation*).
-- Its author, or one of the run's retractors, retracted it.
+- It was retracted by its author or by a *retractor*, an author who is allowed to retract any contribution.
 - Its author signed two retractions with the same sequence number.
 
 Visibility depends only on which records are in the set, not on their order of arrival. Later records can hide a
-contribution, but they do not make a hidden one visible again (decision 020).
+contribution, but they do not make a hidden one visible again (decision 020), unless a retractor equivocates.
 """
 
 from __future__ import annotations
@@ -34,8 +35,10 @@ ID_DIGITS = 64
 BRANCH_DIGEST_BYTES = 16
 
 MAX_RECORDS_PER_SEQ = 2
-"""Two records are enough to prove an equivocation, and keeping no more limits the memory that an equivocator can
-consume. Every node keeps the same two: retractions come first, and then the smallest ids.
+"""The number of records kept per author and sequence number.
+
+Two are enough to prove an equivocation, and the limit bounds the memory that an equivocator can consume. Every node
+keeps the same two: retractions come first, and then the smallest ids.
 """
 
 
@@ -262,9 +265,8 @@ class RecordSet:
 
     def _hash_authors(self, authors: list[bytes]) -> bytes:
         cache = self.log_digests
-        return blake3(
-            b"".join([author + (cache.get(author) or self.log_digest(author)) for author in authors])
-        ).digest()
+        entries = [author + (cache.get(author) or self.log_digest(author)) for author in authors]
+        return blake3(b"".join(entries)).digest()
 
 
 def diff_keys(before: Mapping[bytes, object], after: Mapping[bytes, object]) -> tuple[list[bytes], list[bytes]]:
@@ -274,11 +276,9 @@ def diff_keys(before: Mapping[bytes, object], after: Mapping[bytes, object]) -> 
     return added_keys, removed_keys
 
 
-def _insert_into_slot(slot: tuple[Record, ...], record: Record) -> tuple[Record, ...]:
+def _insert_into_slot(slot: Slot, record: Record) -> Slot:
     """Return the slot with `record` inserted, or the same slot object if the record is not kept or not new."""
     if any(other.id == record.id for other in slot):
         return slot
-    new_slot = tuple(sorted((*slot, record), key=lambda r: (isinstance(r.body, Contribution), r.id)))[
-        :MAX_RECORDS_PER_SEQ
-    ]
-    return slot if record not in new_slot else new_slot
+    new_slot = sorted((*slot, record), key=lambda r: (isinstance(r.body, Contribution), r.id))[:MAX_RECORDS_PER_SEQ]
+    return tuple(new_slot) if record in new_slot else slot

@@ -55,9 +55,8 @@ class Replica:
         all_records = chain(records, history)
         before = {r.id: r.body for r in all_records if r.id in accumulated_ids and isinstance(r.body, Contribution)}
         if len(before) != len(accumulated_ids):
-            raise ValueError(
-                f"the accumulator has {len(accumulated_ids) - len(before)} contributions that are not in the records"
-            )
+            num_missing = len(accumulated_ids) - len(before)
+            raise ValueError(f"the accumulator has {num_missing} contributions that are not in the records")
         return cls(records, accumulator.accumulate(_iter_terms(before, records.visible, load_delta)))
 
     def insert(self, records: Iterable[Record], load_delta: DeltaLoader) -> Replica:
@@ -98,9 +97,8 @@ class Replica:
                 f"This run has reached its limit of {MAX_CONTRIBUTIONS} contributions. The trained model is intact. "
                 "To continue training, create a new run that starts from this model."
             )
-        return Replica(
-            records, self.accumulator.accumulate(_iter_terms(self.records.visible, records.visible, load_delta))
-        )
+        terms = _iter_terms(self.records.visible, records.visible, load_delta)
+        return Replica(records, self.accumulator.accumulate(terms))
 
 
 def _iter_terms(

@@ -55,7 +55,7 @@ LEAF_AUTHORS = 32
 """A subtree with at most this many authors is sent as summaries instead of a branch."""
 
 MAX_SUMMARIES = 4096
-"""Maximum number of individually selected summaries per message. The rest follow in the next message."""
+"""Maximum summaries per message, apart from those of whole subtrees. The rest follow in the next message."""
 MAX_BRANCHES = 256
 """Maximum number of subtrees per message. The rest are handled by the next comparison."""
 
@@ -63,8 +63,9 @@ MAX_EXTRAS = 1 << 16
 """Maximum number of `ContextEntry.extras` per message. Omitting some only causes records to be resent."""
 
 MAX_STATE_ENTRIES = 1 << 14
-"""Maximum number of summaries, prefixes and extras stored per peer. Beyond this limit, the latest message replaces
-the stored ones. The exchange then takes longer, but it still terminates.
+"""Maximum number of summaries, prefixes and extras stored per peer.
+
+Beyond this limit, the latest message replaces the stored ones. The exchange then takes longer, but still terminates.
 """
 
 HEX_DIGITS = "0123456789abcdef"

@@ -1,4 +1,7 @@
-"""Subpackage."""
+"""The outer optimizer, which turns a worker's local training progress into compressed updates.
+
+It works with any `torch.nn.Module` and any inner optimizer. Start with `OuterOptimizer`.
+"""
 
 import lazy_loader
 

@@ -1,4 +1,6 @@
+from .config import OuterConfig
+from .layout import Layout
 from .optimizer import OuterOptimizer, Update
-from .step import OuterState, contribution_weight
+from .step import OuterState, compute_contribution_weight
 
-__all__ = ["OuterOptimizer", "OuterState", "Update", "contribution_weight"]
+__all__ = ["Layout", "OuterConfig", "OuterOptimizer", "OuterState", "Update", "compute_contribution_weight"]

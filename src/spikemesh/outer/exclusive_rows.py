@@ -1,7 +1,10 @@
-"""The rows of tables that an author alone moves, which others' silence must not dilute (decision 035).
+"""Detect the rows of embedding tables that only this worker updates (decision 035).
 
-An author knows what its own contribution makes of a table. Whatever else has changed by the end of its next round is
-the work of others. Letters: A coordinate, R row of a table, C channel.
+Updates are scaled down according to the number of workers, which would dilute a row that no other worker touches. The
+outer optimizer compensates for this on *exclusive* rows. To find them, the tracker predicts each table from the
+worker's own last update. A row that differs from that prediction one round later was changed by another worker.
+
+Shape letters: A is the number of trainable parameters, R the rows of a table, and C its columns.
 """
 
 from __future__ import annotations
@@ -16,55 +19,58 @@ from spikemesh.coordinates import TensorSpec
 
 Floats = npt.NDArray[np.float32]
 
-OWN_AFTER = 2
-"""Contributions that moved a row while nobody else did. After one, a rival's may still be on its way."""
-ROUNDING = 1e-5
-"""More than grid and float32 make of a sum, and less than a round makes of a row."""
+MIN_STREAK = 2
+"""A row becomes exclusive after this worker has updated it this many times while no other worker did.
+
+Once is not enough, because another worker's update may still be in transit.
+"""
+TOLERANCE = 1e-5
+"""Smaller changes to a row are treated as rounding error. One round of training changes it by more."""
 
 
 @dataclass(frozen=True)
 class _Table:
-    part: slice
-    """Of the coordinates."""
+    span: slice
+    """The table's position in the flat parameter vector."""
     expected: Floats
-    """[R, C]: the merged table, if nobody else has moved it."""
+    """The predicted merged table [R, C], assuming that no other worker changed it."""
     streaks: npt.NDArray[np.int64]
-    """[R]: own contributions that moved the row since anybody else did."""
+    """For each row [R], the number of own updates to it since another worker last changed it."""
 
-    def of(self, theta: Floats) -> Floats:
-        return theta[self.part].reshape(self.expected.shape)
+    def view(self, weights: Floats) -> Floats:
+        return weights[self.span].reshape(self.expected.shape)
 
 
-class OwnRows:
-    """Of the `tables` among a run's `tensors`, which stand in coordinate order."""
+class ExclusiveRowTracker:
+    """Tracks the exclusive rows of the tables `table_names` within the run's tensor table `tensors`."""
 
-    def __init__(self, tensors: Iterable[TensorSpec], tables: Collection[str]) -> None:
+    def __init__(self, tensors: Iterable[TensorSpec], table_names: Collection[str]) -> None:
         self._tables, start = dict[str, _Table](), 0
         for tensor in tensors:
-            part = slice(start, start := start + tensor.num_coordinates)
-            if tensor.name in tables:
+            span = slice(start, start := start + tensor.num_coordinates)
+            if tensor.name in table_names:
                 streaks = np.zeros(tensor.shape[0], np.int64)
-                self._tables[tensor.name] = _Table(part, np.zeros(tensor.shape, np.float32), streaks)
+                self._tables[tensor.name] = _Table(span, np.zeros(tensor.shape, np.float32), streaks)
 
-    def look(self, merged: Floats) -> npt.NDArray[np.int64]:
-        """Note what others did to the `merged` weights [A]. Returns the coordinates of own rows, in rising order."""
-        found = [np.empty(0, np.int64)]
+    def find_exclusive(self, weights: Floats) -> npt.NDArray[np.int64]:
+        """Check the merged `weights` [A] for changes by others, and return the sorted exclusive coordinates."""
+        coordinates = [np.empty(0, np.int64)]
         for table in self._tables.values():
-            table.streaks[~np.isclose(table.of(merged), table.expected, ROUNDING, ROUNDING).all(axis=1)] = 0
-            is_own = np.repeat(table.streaks >= OWN_AFTER, table.expected.shape[1])
-            found.append(table.part.start + np.flatnonzero(is_own))
-        return np.concatenate(found)
+            table.streaks[~np.isclose(table.view(weights), table.expected, TOLERANCE, TOLERANCE).all(axis=1)] = 0
+            is_exclusive = np.repeat(table.streaks >= MIN_STREAK, table.expected.shape[1])
+            coordinates.append(table.span.start + np.flatnonzero(is_exclusive))
+        return np.concatenate(coordinates)
 
-    def published(self, merged: Floats, indices: npt.NDArray[np.integer], added: Floats) -> None:
-        """A contribution will add these values at these coordinates of the `merged` weights [A]."""
+    def record_update(self, weights: Floats, indices: npt.NDArray[np.integer], values: Floats) -> None:
+        """Record an own update that will add `values` at `indices` to the merged `weights` [A]."""
         for table in self._tables.values():
-            inside = slice(*np.searchsorted(indices, (table.part.start, table.part.stop)))
-            rows, channels = np.divmod(indices[inside] - table.part.start, table.expected.shape[1])
-            np.copyto(table.expected, table.of(merged))
-            table.expected[rows, channels] += added[inside]
-            table.streaks[np.unique(rows[np.abs(added[inside]) > ROUNDING])] += 1
+            in_table = slice(*np.searchsorted(indices, (table.span.start, table.span.stop)))
+            rows, channels = np.divmod(indices[in_table] - table.span.start, table.expected.shape[1])
+            np.copyto(table.expected, table.view(weights))
+            table.expected[rows, channels] += values[in_table]
+            table.streaks[np.unique(rows[np.abs(values[in_table]) > TOLERANCE])] += 1
 
     def state(self) -> dict[str, npt.NDArray[np.float32 | np.int64]]:
-        """No copies: who writes into them goes on from there."""
+        """Return the tracker's arrays without copying them. Writing to them restores a saved state."""
         expected = {f"expected.{name}": table.expected for name, table in self._tables.items()}
         return expected | {f"streaks.{name}": table.streaks for name, table in self._tables.items()}

@@ -1,16 +1,19 @@
-"""What an author does between its own training and the merge, for any model that has a layout.
+"""The outer optimizer: DiLoCo (Douillard et al. 2023) with top-k sparsification and error feedback.
 
-What is different here: *live* weights, the model's, and *base* are two vectors. Base is the merged model last seen;
-live is base plus what is not published yet. Whatever arrives from others is added to both, so progress is never
-overwritten; after `extract` live returns to base, and the own contribution comes back through the merge like anyone
-else's.
+A worker trains locally for one *round* and then publishes the change in its weights. Unlike in DiLoCo, there is no
+synchronous all-reduce: each worker applies momentum to its own update, and every node adds up the published updates as
+they arrive. `spikemesh.outer.step` has the equations.
 
-Not thread-safe: call it from the thread that trains. Letters: A coordinate.
+The optimizer tracks two parameter vectors. The *base* weights are the latest merged weights. The *live* weights are
+those in the model, and equal the base plus the unpublished local update. Updates from other workers are added to both,
+so they never overwrite local progress.
+
+Shape letters: A is the number of trainable parameters.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -19,127 +22,165 @@ import numpy as np
 import numpy.typing as npt
 from torch import Tensor, nn
 
-from spikemesh.codec import WEIGHT_ONE, Pieces, encode_delta
+from spikemesh.codec import WEIGHT_ONE, LazyTensor, encode_delta
 from spikemesh.errors import InvalidData
-from spikemesh.models import Layout, SpikingLM
-from spikemesh.outer.exclusive_rows import OwnRows
-from spikemesh.outer.step import NO_TREND, Enlarged, OuterState, Trend, contribution_weight
-from spikemesh.train.config import TrainConfig
+from spikemesh.outer.config import OuterConfig
+from spikemesh.outer.exclusive_rows import ExclusiveRowTracker
+from spikemesh.outer.layout import Layout
+from spikemesh.outer.step import NO_EMA, EmaCoefficients, OuterState, RowBoost, compute_contribution_weight
 
 Floats = npt.NDArray[np.float32]
 State = Mapping[str, npt.NDArray[Any]]
-Expected = Mapping[str, tuple[tuple[int, ...], type[np.generic]]]
-"""Shape and type, by name."""
+StateSpec = Mapping[str, tuple[tuple[int, ...], type[np.generic]]]
+"""The required shape and dtype of each array in a saved state."""
 
-VECTORS = ("live", "base", "momentum", "error")
+STATE_VECTORS = ("live", "base", "momentum", "error")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Update:
-    """One round's work, ready to be published."""
+    """The compressed result of one round, ready to be published."""
 
     delta: bytes
-    """Encoded, see docs/design/wire-format.md."""
+    """The encoded delta (see `spikemesh.codec.delta`)."""
     weight: int
-    """In 1/4096ths."""
+    """The multiplier that nodes apply to the delta, in units of `1 / WEIGHT_ONE`."""
     num_tokens: int
+    """The number of tokens trained on in this round."""
     num_sent: int
+    """The number of parameters that the delta changes."""
 
 
 class OuterOptimizer:
-    """Publishes what happens to the weights of `model`, by whichever optimiser.
+    """DiLoCo (Douillard et al. 2023) with top-k sparsification and error feedback, for one worker.
 
-    The model's layout must be the run's; deltas lie on the run's grid of 2 ** `grid_exponent`. `rates` are the
-    learning rates of its tensors by name, relative to each other: what moved far by its own measure is sent first.
+    The caller owns the model and trains it with any inner optimizer. This class is not thread-safe, so call it only
+    from the training thread.
+
+    Args:
+        model: The model being trained. Its `Layout` must match the run's, and its current weights become the base.
+        config: Momentum, sparsity and weighting hyperparameters.
+        fixed_point_exponent: Base-2 logarithm of the run's fixed-point step.
+        lr_multipliers: The relative learning rate of each parameter tensor, by name. Top-k selection divides by it, so
+            that tensors with a small learning rate are sent equally often. By default all are equal.
+        embedding_tables: Names of the 2-D parameters to which `config.exclusive_rows` applies.
+
+    Example:
+        outer = OuterOptimizer(model, OuterConfig())
+        train_one_round(model)
+        update = outer.compute_update(num_authors=4)  # Publish this.
+        outer.rebase(merged_weights)  # Repeat whenever new merged weights are available.
     """
 
     def __init__(
         self,
         model: nn.Module,
-        recipe: TrainConfig,
+        config: OuterConfig,
         *,
-        grid_exponent: int = -26,
-        rates: Mapping[str, float] | None = None,
+        fixed_point_exponent: int = -26,
+        lr_multipliers: Mapping[str, float] | None = None,
+        embedding_tables: Collection[str] = (),
     ) -> None:
-        self.model, self.recipe, self.layout = model, recipe, Layout.of(model)
-        self._rates = [] if rates is None else [(t.num_coordinates, rates[t.name]) for t in self.layout.tensors]
-        self._grid_exponent = grid_exponent
+        self.model, self.config, self.layout = model, config, Layout.from_model(model)
+        self._lr_multipliers = (
+            [] if lr_multipliers is None else [(t.num_coordinates, lr_multipliers[t.name]) for t in self.layout.tensors]
+        )
+        self._exponent = fixed_point_exponent
         self._base = self.layout.flatten(model)
-        self._outer = OuterState.zero(self.layout.num_coordinates)
-        tables = model.graph.ngrams if recipe.whole_rows and isinstance(model, SpikingLM) else ()
-        self._rows = OwnRows(self.layout.tensors, {table.name for table in tables})
+        self._state = OuterState.zero(self.layout.num_coordinates)
+        self._row_tracker = ExclusiveRowTracker(self.layout.tensors, embedding_tables if config.exclusive_rows else ())
         self.num_tokens = 0
-        """Bytes trained on since the last `extract`: whoever trains counts them here."""
+        """Tokens trained on since the last `compute_update`. The training loop increments it."""
 
     @property
     def base(self) -> Floats:
-        """The merged weights last absorbed [A]; do not write to it. `absorb` does."""
+        """The latest merged weights [A]. Treat this array as read-only, and use `rebase` to change it."""
         return self._base
 
     def rebase(self, theta: Floats) -> None:
-        """Take over newer merged weights [A]: live = theta + (live - base), base = theta."""
+        """Make the merged weights `theta` [A] the new base, preserving the local update `live - base`."""
         base = self._base
-        self.layout.update_(self.model, lambda part, live: theta[part] + (live - base[part]))
+        self.layout.update_(self.model, lambda span, live: theta[span] + (live - base[span]))
         np.copyto(base, theta)
 
     def compute_update(
-        self, num_authors: int, staleness: float = 0.0, is_alone: bool = False, *, middle: float | None = None
+        self,
+        num_authors: int,
+        staleness: float = 0.0,
+        is_alone: bool = False,
+        *,
+        round_midpoint: float | None = None,
+        lr_decay: float = 1.0,
     ) -> Update:
-        """Turn the progress since the last call into a contribution, and rewind live to base.
+        """Compress the local update for publishing, and reset the model to the base weights.
 
-        `num_authors` share a round; `staleness` counts the rounds of others that this one did not see. It `is_alone`
-        if none of them has published of late. Who trains by the recipe's schedule says where in [0, 1] of the run the
-        `middle` of the round lay; without that there is no trend.
+        The worker's own update returns to the model through `rebase`, like everyone else's.
+
+        Args:
+            num_authors: The number of workers that contribute to this round, including this one.
+            staleness: The number of rounds by other workers that this update was computed without.
+            is_alone: Whether no other worker has published recently.
+            round_midpoint: The fraction of the run, in [0, 1], that had passed at the middle of this round. None
+                disables the update EMA, which needs to know the learning-rate schedule.
+            lr_decay: The schedule's decay factor at that point (see `TrainConfig.lr_decay_at`).
         """
-        weight = contribution_weight(self.recipe, num_authors, staleness)
-        num_heard = 1 if is_alone else num_authors
-        trend = NO_TREND if middle is None else Trend.at(self.recipe, middle, num_heard)
-        own = Enlarged.among(self.recipe, num_heard, self._rows.look(self._base))
-        progress = self.layout.flatten(self.model)
-        progress -= self._base
-        delta = self._outer.step(progress, self.recipe, self._grid_exponent, self._rates, trend, own)
-        if self.recipe.whole_rows and num_heard > 1:  # who hears nobody learns nothing of what others leave alone
-            added = delta.values(self._grid_exponent) * np.float32(weight / WEIGHT_ONE)
-            self._rows.published(self._base, delta.indices, added)
+        weight = compute_contribution_weight(self.config, num_authors, staleness)
+        num_active = 1 if is_alone else num_authors
+        ema = NO_EMA
+        if round_midpoint is not None:
+            ema = EmaCoefficients.for_round(self.config, round_midpoint, lr_decay, num_active)
+        boost = RowBoost.for_round(self.config, num_active, self._row_tracker.find_exclusive(self._base))
+        local_update = self.layout.flatten(self.model)
+        local_update -= self._base
+        delta = self._state.step(local_update, self.config, self._exponent, self._lr_multipliers, ema, boost)
+        # Without updates from other workers, every row would look exclusive.
+        if self.config.exclusive_rows and num_active > 1:
+            weighted_values = delta.dequantize(self._exponent) * np.float32(weight / WEIGHT_ONE)
+            self._row_tracker.record_update(self._base, delta.indices, weighted_values)
         self.layout.unflatten_(self.model, self._base)
         num_tokens, self.num_tokens = self.num_tokens, 0
         return Update(delta=encode_delta(delta), weight=weight, num_tokens=num_tokens, num_sent=len(delta.indices))
 
-    def state(self) -> dict[str, npt.NDArray[Any] | Pieces]:
-        """Everything that `load_state` needs to continue bit for bit, to be written before the next step: these are no
-        copies."""
-        live = self.in_pieces(dict(self.model.named_parameters()))
-        vectors = (live, self._base, self._outer.momentum, self._outer.error)
-        num_tokens = np.array([self.num_tokens], np.int64)
-        return {**dict(zip(VECTORS, vectors, strict=True)), **self._rows.state(), "num_tokens": num_tokens}
+    def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
+        """Return the arrays that `load_state` needs to resume bit for bit.
 
-    def in_pieces(self, values: Mapping[str, Tensor]) -> Pieces:
-        """What lies like the weights, by tensor name, as one vector [A] of a file."""
+        They are not copies, so write them out before the next training step.
+        """
+        live = self.to_lazy_vector(dict(self.model.named_parameters()))
+        vectors = (live, self._base, self._state.momentum, self._state.error)
+        num_tokens = np.array([self.num_tokens], np.int64)
+        return {**dict(zip(STATE_VECTORS, vectors, strict=True)), **self._row_tracker.state(), "num_tokens": num_tokens}
+
+    def to_lazy_vector(self, values: Mapping[str, Tensor]) -> LazyTensor:
+        """Wrap tensors shaped like the parameters as one vector [A] that is flattened while it is written."""
         size = (self.layout.num_coordinates,)
-        return Pieces(np.dtype(np.float32), size, partial(self.layout.parts, self.model, values))
+        return LazyTensor(np.dtype(np.float32), size, partial(self.layout.iter_flat_tensors, self.model, values))
 
     def load_state(self, state: State) -> None:
-        """Continue where `state()` was taken, also if a learner of another kind added to it. `InvalidData` if it is not
-        this run's."""
-        vector = ((self.layout.num_coordinates,), np.float32)
-        check_state(state, {**dict.fromkeys(VECTORS, vector), "num_tokens": ((1,), np.int64)})
-        rows = self._rows.state()
-        check_state(state, {name: (values.shape, values.dtype.type) for name, values in rows.items()})
-        for name, values in rows.items():
+        """Restore the optimizer and the model's weights from `state()`, ignoring unknown keys.
+
+        Raises:
+            InvalidData: If the state is damaged or belongs to a different model.
+        """
+        vector_spec = ((self.layout.num_coordinates,), np.float32)
+        check_state(state, {**dict.fromkeys(STATE_VECTORS, vector_spec), "num_tokens": ((1,), np.int64)})
+        tracker_state = self._row_tracker.state()
+        check_state(state, {name: (values.shape, values.dtype.type) for name, values in tracker_state.items()})
+        for name, values in tracker_state.items():
             np.copyto(values, state[name])
         self.layout.unflatten_(self.model, state["live"])
         self._base = state["base"].copy()
-        self._outer = OuterState(state["momentum"].copy(), state["error"].copy())
+        self._state = OuterState(state["momentum"].copy(), state["error"].copy())
         self.num_tokens = int(state["num_tokens"][0])
 
 
-def check_state(state: State, expected: Expected) -> None:
-    """`InvalidData` unless the `expected` are there, finite and of these shapes and types, whole numbers from 0 on."""
-    wanted = {name: (shape, np.dtype(kind)) for name, (shape, kind) in expected.items()}
-    seen = {name: (values.shape, values.dtype) for name, values in state.items() if name in wanted}
-    if seen != wanted:
-        raise InvalidData(f"expected a state with {wanted}, got {seen}; was it written for another run?")
-    for name in wanted:
+def check_state(state: State, spec: StateSpec) -> None:
+    """Raise `InvalidData` unless the arrays in `spec` match it, are finite, and hold no negative counters."""
+    expected = {name: (shape, np.dtype(dtype)) for name, (shape, dtype) in spec.items()}
+    actual = {name: (values.shape, values.dtype) for name, values in state.items() if name in expected}
+    if actual != expected:
+        raise InvalidData(f"the saved training state may be from another run: expected {expected}, got {actual}")
+    for name in expected:
         values = state[name]
         if not np.isfinite(values).all() or (values.dtype == np.int64 and values.min() < 0):
-            raise InvalidData(f"expected finite values and counters from 0 on in the state's {name}; it is damaged")
+            raise InvalidData(f"the saved training state is damaged: {name} has non-finite values or negative counters")

@@ -1,26 +1,31 @@
-"""The outer step: what an author makes of its local progress before publishing. Plain float32 over coordinates.
+"""The outer step: momentum, top-k sparsification, quantization and error feedback on flat float32 vectors.
 
-What is different here: all cleverness stands on the author's side, because what is published is a number that
-everybody adds. Momentum is linear, so each author may keep its own (the sum of momenta is the momentum of the sum).
+The *local update* is the worker's weights minus the merged weights (the negative pseudo-gradient). In each round:
 
-    momentum   m = mu * m + progress
-    carried    c = decay * error + m
-    sent       s = quantised c, where |c| / r is largest (top-k)
-    error      e = c - s
+    momentum = outer_momentum * momentum + local_update
+    pending  = error_decay * error + momentum
+    sent     = quantize(pending where |pending| / lr_multiplier is in the top k)
+    error    = pending - sent
 
-with r the learning rate of each coordinate, so that tensors which learn in small steps are sent as often as others.
+All of this runs on the sender, because receivers only add up what is published. Momentum is linear, so the sum of the
+workers' momenta equals the momentum of their sum. Dividing by each tensor's learning-rate multiplier ensures that
+slowly learning tensors are sent as often as the others.
 
-A recipe may have a trend in the place of momentum (decision 033). At t of the run, with f left of the learning rate:
+With `update_ema_gain`, an exponential moving average (EMA) of past updates replaces momentum (decision 033). Let `t` be
+the fraction of the run that has passed, and `lr_decay` the learning-rate decay factor at that time:
 
-    trend      m = 0.9 * m + 0.1 * t^2 * progress / f
-    carried    c = decay * error + progress + gain * f * m
+    ema     = 0.9 * ema + 0.1 * t**2 * local_update / lr_decay
+    pending = error_decay * error + local_update + gain * lr_decay * ema
 
-Rows that are the author's own (decision 035) have no trend, and are sent larger by a factor g:
+Embedding rows that only this worker updates (decision 035) have no EMA, and are scaled up by a factor `boost`:
 
-    sent       s = quantised g * c
-    error      e = c - s / g
+    sent  = quantize(boost * pending)
+    error = pending - sent / boost
 
-Error feedback with top-k: Stich, Cordonnier & Jaggi 2018; SparseLoCo 2025; outer momentum: DiLoCo 2023.
+Outer momentum is from DiLoCo (Douillard et al. 2023). Top-k with error feedback is from Stich, Cordonnier and Jaggi
+2018, and SparseLoCo (2025).
+
+Shape letters: A is the number of trainable parameters.
 """
 
 from __future__ import annotations
@@ -32,63 +37,73 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.codec import DENSE, TOP_K, WEIGHT_ONE, QuantisedDelta, select_top_k
-from spikemesh.train.config import TrainConfig
+from spikemesh.codec import DENSE, TOP_K, WEIGHT_ONE, QuantizedDelta, select_top_k
+from spikemesh.outer.config import OuterConfig
 
 Floats = npt.NDArray[np.float32]
 
-LARGEST_SENT = 110.0 * (1 << 20)
-"""In steps of the grid: below the largest number that a code and a scale can say, (127 * 15) << 16."""
+MAX_SENT_VALUE = 110.0 * (1 << 20)
+"""Sent values are clipped to this many fixed-point steps, just below the format's limit of `(127 * 15) << 16`."""
 
 
-TREND_DECAY = 0.9
-TREND_AUTHORS = 4
-"""With so many the trend has its whole gain, and alone none."""
+EMA_DECAY = 0.9
+EMA_FULL_GAIN_AUTHORS = 4
+"""The EMA gain rises linearly from zero with one worker to its full value with this many."""
 
 
 @dataclass(frozen=True)
-class Trend:
-    """How much of a round's progress enters the trend, and how much of the trend is published with it."""
+class EmaCoefficients:
+    """The coefficients of the update EMA for one round."""
 
-    enters: float = 0.0
-    published: float = 0.0
+    input_scale: float = 0.0
+    """Multiplies the local update before it is added to the EMA."""
+    output_scale: float = 0.0
+    """Multiplies the EMA before it is added to the published update."""
 
     @classmethod
-    def at(cls, recipe: TrainConfig, middle: float, num_authors: int) -> Trend:
-        """For a round that `num_authors` share, whose `middle` lies there in [0, 1] of the run."""
-        left = recipe.fall_at(middle)
-        company = min(1.0, (num_authors - 1) / (TREND_AUTHORS - 1))
-        return cls((1 - TREND_DECAY) * middle**2 / left if left else 0.0, recipe.trend_gain * company * left)
+    def for_round(
+        cls, config: OuterConfig, round_midpoint: float, lr_decay: float, num_authors: int
+    ) -> EmaCoefficients:
+        """Compute the coefficients. The arguments are described in `OuterOptimizer.compute_update`."""
+        swarm_factor = min(1.0, (num_authors - 1) / (EMA_FULL_GAIN_AUTHORS - 1))
+        input_scale = (1 - EMA_DECAY) * round_midpoint**2 / lr_decay if lr_decay else 0.0
+        return cls(input_scale, config.update_ema_gain * swarm_factor * lr_decay)
 
 
-NO_TREND = Trend()
+NO_EMA = EmaCoefficients()
 
-MOST_ENLARGED = 4.0
-"""Values share their scale with their neighbours, and the least that a code can say is a quarter of the largest."""
+MAX_BOOST = 4.0
+"""The largest factor for exclusive rows.
+
+Neighboring values share a quantization scale, and the smallest top-k level is a quarter of the largest. A larger factor
+would push the neighbors below that level.
+"""
 
 
 @dataclass(frozen=True)
-class Enlarged:
-    """Coordinates that are sent so many times as large."""
+class RowBoost:
+    """The coordinates of exclusive rows, and the factor by which they are scaled up before sending."""
 
     coordinates: npt.NDArray[np.int64]
     factor: float
 
     @classmethod
-    def among(cls, recipe: TrainConfig, num_authors: int, coordinates: npt.NDArray[np.int64]) -> Enlarged:
-        """By what it takes from a contribution's weight that `num_authors` share the round."""
-        return cls(coordinates, min(MOST_ENLARGED, WEIGHT_ONE / contribution_weight(recipe, num_authors, 0.0)))
+    def for_round(cls, config: OuterConfig, num_authors: int, coordinates: npt.NDArray[np.int64]) -> RowBoost:
+        """Choose the factor that cancels the weight of an update among `num_authors`, up to `MAX_BOOST`."""
+        return cls(coordinates, min(MAX_BOOST, WEIGHT_ONE / compute_contribution_weight(config, num_authors, 0.0)))
 
 
-NONE_ENLARGED = Enlarged(np.empty(0, np.int64), 1.0)
+NO_BOOST = RowBoost(np.empty(0, np.int64), 1.0)
 
 
 @dataclass(eq=False)
 class OuterState:
-    """What an author carries from round to round, both [A]."""
+    """The buffers that a worker keeps between rounds."""
 
     momentum: Floats
+    """The outer momentum [A], or the update EMA if that is enabled."""
     error: Floats
+    """The error-feedback buffer [A], which holds what has not been sent yet."""
 
     @classmethod
     def zero(cls, num_coordinates: int) -> OuterState:
@@ -96,53 +111,67 @@ class OuterState:
 
     def step(
         self,
-        progress: Floats,
-        recipe: TrainConfig,
-        grid_exponent: int,
-        rates: Iterable[tuple[int, float]] = (),
-        trend: Trend = NO_TREND,
-        own: Enlarged = NONE_ENLARGED,
-    ) -> QuantisedDelta:
-        """What to publish at weight 1 of the local progress [A], which is live weights minus base.
+        local_update: Floats,
+        config: OuterConfig,
+        fixed_point_exponent: int,
+        lr_multipliers: Iterable[tuple[int, float]] = (),
+        ema: EmaCoefficients = NO_EMA,
+        boost: RowBoost = NO_BOOST,
+    ) -> QuantizedDelta:
+        """Update the buffers and return the delta to publish, before its contribution weight is applied.
 
-        `rates` are learning rates relative to each other, each with how many coordinates in a row have it; none: all
-        are alike. All arrays change in place, `progress` too: others would be as large as the model.
+        Args:
+            local_update: Live weights minus base weights [A]. It is overwritten, to avoid allocating another array as
+                large as the model.
+            config: The outer optimizer's hyperparameters.
+            fixed_point_exponent: Base-2 logarithm of the run's fixed-point step.
+            lr_multipliers: One `(number of parameters, learning-rate multiplier)` pair per tensor, in layout order. If
+                empty, all multipliers are 1.
+            ema: This round's EMA coefficients.
+            boost: The exclusive rows and their scale factor.
         """
-        carried = self.error
-        carried *= np.float32(recipe.error_decay)
-        if recipe.trend_gain:
-            carried += progress
-            self.momentum *= np.float32(TREND_DECAY)
-            self.momentum += np.multiply(progress, np.float32(trend.enters), out=progress)
-            self.momentum[own.coordinates] = 0
-            carried += np.multiply(self.momentum, np.float32(trend.published), out=progress)
+        pending = self.error
+        pending *= np.float32(config.error_decay)
+        if config.update_ema_gain:
+            pending += local_update
+            self.momentum *= np.float32(EMA_DECAY)
+            self.momentum += np.multiply(local_update, np.float32(ema.input_scale), out=local_update)
+            self.momentum[boost.coordinates] = 0
+            pending += np.multiply(self.momentum, np.float32(ema.output_scale), out=local_update)
         else:
-            self.momentum *= np.float32(recipe.momentum)
-            self.momentum += progress
-            carried += self.momentum
-        codebook = DENSE if recipe.sent_density == 1 else TOP_K
-        moved, start = progress, 0
-        np.copyto(moved, carried)
-        for num_coordinates, rate in rates:
-            if rate:  # what does not learn does not move
-                moved[start : start + num_coordinates] /= np.float32(rate)
+            self.momentum *= np.float32(config.outer_momentum)
+            self.momentum += local_update
+            pending += self.momentum
+        codebook = DENSE if config.topk_fraction == 1 else TOP_K
+        scores, start = local_update, 0
+        np.copyto(scores, pending)
+        for num_coordinates, multiplier in lr_multipliers:
+            if multiplier:  # A frozen tensor has no update, so there is nothing to rescale.
+                scores[start : start + num_coordinates] /= np.float32(multiplier)
             start += num_coordinates
-        indices = select_top_k(moved, recipe.sent_density)
-        limit = np.float32(np.ldexp(LARGEST_SENT, grid_exponent))
-        carried[own.coordinates] *= np.float32(own.factor)
-        values = np.clip(carried[indices], -limit, limit)
-        sent = QuantisedDelta.of(values, indices, len(carried), codebook, grid_exponent)
-        carried[indices] -= sent.values(grid_exponent)
-        carried[own.coordinates] /= np.float32(own.factor)
-        return sent
+        indices = select_top_k(scores, config.topk_fraction)
+        limit = np.float32(np.ldexp(MAX_SENT_VALUE, fixed_point_exponent))
+        pending[boost.coordinates] *= np.float32(boost.factor)
+        values = np.clip(pending[indices], -limit, limit)
+        delta = QuantizedDelta.from_values(values, indices, len(pending), codebook, fixed_point_exponent)
+        pending[indices] -= delta.dequantize(fixed_point_exponent)
+        pending[boost.coordinates] /= np.float32(boost.factor)
+        return delta
 
 
-def contribution_weight(recipe: TrainConfig, num_authors: int, staleness: float) -> int:
-    """The weight of a contribution in 1/4096ths: num_authors ** -weight_power / (1 + staleness), at least one.
+def compute_contribution_weight(config: OuterConfig, num_authors: int, staleness: float) -> int:
+    """Compute the weight of an update, `num_authors ** -weight_exponent / (1 + staleness)`.
 
-    `staleness` counts how many rounds of the others the work did not see; late work is discounted by its author.
+    Args:
+        config: Provides `weight_exponent`.
+        num_authors: The number of workers that contribute to this round.
+        staleness: The number of rounds by other workers that the update was computed without. Each worker discounts its
+            own late updates.
+
+    Returns:
+        The weight in units of `1 / WEIGHT_ONE`, clamped to 1..WEIGHT_ONE.
     """
     if num_authors < 1 or not staleness >= 0:
         raise ValueError(f"expected num_authors >= 1 and staleness >= 0, got {num_authors} and {staleness}")
-    share = math.pow(num_authors, -recipe.weight_power) / (1 + staleness)
-    return max(1, min(WEIGHT_ONE, round(WEIGHT_ONE * share)))
+    weight = math.pow(num_authors, -config.weight_exponent) / (1 + staleness)
+    return max(1, min(WEIGHT_ONE, round(WEIGHT_ONE * weight)))

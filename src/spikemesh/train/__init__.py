@@ -1,6 +1,6 @@
-"""Training at the edge: text, the inner loop, what an author publishes, held-out loss. No network.
+"""Local training: datasets, the inner training loop, evaluation and threshold calibration.
 
-Names load when they are asked for: text is looked at before torch is there.
+Nothing here uses the network. Exports load lazily, so a dataset can be inspected before PyTorch is imported.
 """
 
 import lazy_loader

@@ -1,41 +1,41 @@
-from .calibration import CalibrationReport, Refit, calibrate, calibration_tokens, mean_rates
+from .calibration import CalibrationReport, PopulationCalibration, average_rates, calibrate, take_calibration_tokens
 from .config import TrainConfig
-from .data.corpus import Corpus, batch, held_out_passages, held_out_windows, spread_windows
+from .data.corpus import Corpus, sample_batch, take_eval_sequences, take_eval_spans, take_spaced_sequences
 from .data.discovery import Document
 from .data.documents import Bytes, Text
-from .evaluation import HELD_OUT_BYTES, WINDOW_TOKENS, held_out_loss, loss_on, streaming_loss
+from .evaluation import EVAL_BYTES, EVAL_SEQ_LEN, evaluate_loss, held_out_loss, streaming_loss
 from .ngram_baseline import bigram_loss, unigram_loss
-from .reader import Reader
 from .step import AdamW, StepResult, next_byte_loss, train_step
-from .trainer import Trainer, StepStatistics
+from .tbptt import TBPTTRunner
+from .trainer import StepStatistics, Trainer
 
 __all__ = [
-    "HELD_OUT_BYTES",
-    "WINDOW_TOKENS",
+    "EVAL_BYTES",
+    "EVAL_SEQ_LEN",
     "AdamW",
     "Bytes",
     "CalibrationReport",
     "Corpus",
     "Document",
-    "Trainer",
-    "Reader",
-    "TrainConfig",
-    "Refit",
+    "PopulationCalibration",
     "StepResult",
     "StepStatistics",
+    "TBPTTRunner",
     "Text",
-    "batch",
+    "TrainConfig",
+    "Trainer",
+    "average_rates",
     "bigram_loss",
     "calibrate",
-    "calibration_tokens",
+    "evaluate_loss",
     "held_out_loss",
-    "held_out_passages",
-    "held_out_windows",
-    "loss_on",
-    "mean_rates",
     "next_byte_loss",
-    "spread_windows",
+    "sample_batch",
     "streaming_loss",
+    "take_calibration_tokens",
+    "take_eval_sequences",
+    "take_eval_spans",
+    "take_spaced_sequences",
     "train_step",
     "unigram_loss",
 ]

@@ -1,21 +1,20 @@
-"""After a merge: thresholds refitted so that every population fires at a given rate, its parents' mean.
+"""Calibrate firing thresholds after a merge, so that each population of neurons fires at a target rate.
 
-The mean of two networks fires less than either, as the activations of an averaged network vary less (Jordan et al.
-2022, REPAIR, who restore the statistics of each layer's pre-activations). The spiking analogue is to restore each
-layer's firing rate, with one factor per population such that mean spikes per neuron and token = target:
+An averaged network fires less than its parents, because averaging reduces the variance of activations. REPAIR (Jordan
+et al. 2022) fixes this in conventional networks by restoring each layer's pre-activation statistics. The spiking analog
+restores each population's *firing rate*, its mean number of spikes per neuron and token.
 
-    threshold = factor * threshold      (a negative one is divided by the factor)
+All thresholds of a population are scaled by one factor. Positive thresholds are multiplied by it and negative ones are
+divided by it, so a factor above 1 raises every threshold and never changes a sign. For a positive threshold, this is
+equivalent to dividing the neuron's input by the factor. Populations are calibrated in forward order, so each receives
+input from populations that are already calibrated. The measured effect on the loss is mixed (see docs/findings.md).
 
-So a factor above 1 raises every threshold and none changes its sign; for a positive threshold it is the same as
-dividing all currents that the neuron receives by the factor. Populations are refitted in the order in which currents
-flow: each one on the input that it gets from those before it as they are then. What this does to the loss is
-measured, and mixed: see docs/lab-notes.md.
-
-    tokens = calibration_tokens(corpus.train_text)
-    target = mean_rates([spike_rates(parent, tokens) for parent in parents])
+Example:
+    tokens = take_calibration_tokens(corpus.train_text)
+    target = average_rates([spike_rates(parent, tokens) for parent in parents])
     report = calibrate(merged, target, tokens)
 
-Shapes: B batch, L token, N neuron. Inside, tensors are time-major.
+Shape letters: B is the batch size, L the sequence length, and N the number of neurons.
 """
 
 from __future__ import annotations
@@ -29,71 +28,81 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
-from spikemesh.models import SpikingLM, spike_rates
+from spikemesh.models import SpikingLM, measure_spike_rates
 from spikemesh.progress import SILENT, Progress
 from spikemesh.snn import LIF, lif_step
-from spikemesh.train.data.corpus import held_out_windows
+from spikemesh.train.data.corpus import take_eval_sequences
 from spikemesh.train.data.documents import Text
 
 MAX_FACTOR = 16.0
-"""A population that reaches its target at no factor between 1/16 and 16 is left as it is."""
+"""The search covers factors from 1/16 to 16. A population that needs more is left unchanged."""
 MAX_BISECTIONS = 40
-"""Halves the search range to what float32 can tell apart."""
+"""This many bisection steps narrow the search range to float32 resolution."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Refit:
-    """What became of one population; rates are mean spikes per neuron and token."""
+class PopulationCalibration:
+    """The calibration result for one population. Rates are mean spikes per neuron and token."""
 
     name: str
-    target: float
-    before: float
-    """In the model as it was given, before anything was refitted."""
-    after: float
+    target_rate: float
+    rate_before: float
+    """The rate before any population was calibrated."""
+    rate_after: float
     factor: float
-    """On its thresholds; 1 if they were left as they were."""
-    reached: bool
-    """Whether `after` lies within the tolerance of `target`."""
+    """The factor applied to the thresholds, or 1 if they are unchanged."""
+    converged: bool
+    """Whether `rate_after` is within the tolerance of `target_rate`."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class CalibrationReport:
-    """One `Refit` per population, in the order in which currents flow."""
+    """The results for all populations, in forward order, and the relative tolerance that was used."""
 
-    refits: tuple[Refit, ...]
+    populations: tuple[PopulationCalibration, ...]
     tolerance: float
 
     @property
-    def unreached(self) -> tuple[str, ...]:
-        """The populations whose target rate no factor reaches: silent ones, or a rate that jumps over it."""
-        return tuple(refit.name for refit in self.refits if not refit.reached)
+    def unconverged(self) -> tuple[str, ...]:
+        """The names of populations that missed their target, because they are silent or their rate jumps past it."""
+        return tuple(result.name for result in self.populations if not result.converged)
 
     @property
-    def shift_before(self) -> float:
-        """The largest distance of a population's rate from its target, relative to the target."""
-        return max(_relative(refit.before, refit.target) for refit in self.refits)
+    def max_error_before(self) -> float:
+        """The largest relative deviation of a firing rate from its target before calibration."""
+        return max(_relative_error(result.rate_before, result.target_rate) for result in self.populations)
 
     @property
-    def shift_after(self) -> float:
-        return max(_relative(refit.after, refit.target) for refit in self.refits)
+    def max_error_after(self) -> float:
+        """The largest relative deviation of a firing rate from its target after calibration."""
+        return max(_relative_error(result.rate_after, result.target_rate) for result in self.populations)
 
 
-def calibration_tokens(text: Text, *, num_windows: int = 64, num_tokens: int = 256) -> Tensor:
-    """Windows spread evenly over `text`, [B, L]; fewer or shorter ones if the text is short."""
-    windows = held_out_windows(text, num_bytes=num_windows * num_tokens, num_tokens=num_tokens)
-    return torch.from_numpy(windows[:, :-1])
+def take_calibration_tokens(text: Text, *, num_sequences: int = 64, seq_len: int = 256) -> Tensor:
+    """Take evenly spaced sequences [B, L] from `text`. A short text gives fewer or shorter ones."""
+    sequences = take_eval_sequences(text, num_bytes=num_sequences * seq_len, seq_len=seq_len)
+    return torch.from_numpy(sequences[:, :-1])
 
 
-def mean_rates(rates: Sequence[Mapping[str, float]], weights: Sequence[float] | None = None) -> dict[str, float]:
-    """The weighted mean of several models' `spike_rates`, by population."""
-    shares = [1.0] * len(rates) if weights is None else list(weights)
-    if not rates or len(shares) != len(rates) or not all(share >= 0 for share in shares) or not sum(shares) > 0:
-        raise ValueError(f"expected rates, each with a weight of 0 or more, got {len(rates)} and {shares}")
+def average_rates(rates: Sequence[Mapping[str, float]], weights: Sequence[float] | None = None) -> dict[str, float]:
+    """Average the per-population firing rates of several models, with equal weights by default.
+
+    Raises:
+        ValueError: If the models have different populations, or the weights are invalid.
+    """
+    model_weights = [1.0] * len(rates) if weights is None else list(weights)
+    if (
+        not rates
+        or len(model_weights) != len(rates)
+        or not all(weight >= 0 for weight in model_weights)
+        or not sum(model_weights) > 0
+    ):
+        raise ValueError(f"expected {len(rates)} non-negative weights with a positive sum, got {model_weights}")
     if any(other.keys() != rates[0].keys() for other in rates):
-        raise ValueError(f"expected models of the same populations, got {[sorted(other) for other in rates]}")
-    total = math.fsum(shares)
+        raise ValueError(f"expected models with the same populations, got {[sorted(other) for other in rates]}")
+    total = math.fsum(model_weights)
     return {
-        name: math.fsum(share * other[name] for share, other in zip(shares, rates, strict=True)) / total
+        name: math.fsum(weight * other[name] for weight, other in zip(model_weights, rates, strict=True)) / total
         for name in rates[0]
     }
 
@@ -106,40 +115,53 @@ def calibrate(
     tolerance: float = 5e-3,
     progress: Progress = SILENT,
 ) -> CalibrationReport:
-    """Refit the thresholds of `model` in place until every population fires at its target rate on `tokens` [B, L].
+    """Scale the thresholds of `model` in place, so that each population fires at its target rate.
 
-    `tolerance` is relative to the target. It cannot be arbitrarily small: text repeats itself, so many equal currents
-    cross a threshold at the same factor, and the rate jumps. A population that is there already is not touched, so a
-    second call with the same arguments changes nothing. One that cannot get there keeps its thresholds, one whose rate
-    jumps over its target ends on the nearer side, and the report says so.
-    Deterministic. All tokens pass at once: memory is about five float32 values per token and hidden neuron.
+    The result is deterministic. Populations that are already on target are not changed, so a second call has no effect.
+    A population that cannot reach its target keeps its thresholds, and one whose rate jumps past the target stops on
+    the closer side.
+
+    Args:
+        model: The model to modify.
+        target_rates: Spikes per neuron and token, by population name.
+        tokens: Calibration data [B, L]. It is processed in one batch, which takes about five float32 values per token
+            and hidden neuron.
+        tolerance: The allowed deviation, relative to the target. Very small values cannot be met, because repeated text
+            makes many identical inputs cross a threshold at the same factor.
+        progress: Receives one step per population.
+
+    Returns:
+        The rates and the factor of each population, and whether it converged.
+
+    Raises:
+        ValueError: If `target_rates` does not match the model's populations, or an argument is out of range.
     """
     populations = {name: module for name, module in model.named_modules() if isinstance(module, LIF)}
-    _check(populations, target_rates, tokens, tolerance)
-    progress.begin("refitting thresholds", len(populations), "layers")
-    before = spike_rates(model, tokens)
-    refits: list[Refit] = []
+    _check_arguments(populations, target_rates, tokens, tolerance)
+    progress.begin("calibrating thresholds", len(populations), "layers")
+    initial_rates = measure_spike_rates(model, tokens)
+    results: list[PopulationCalibration] = []
 
-    def refit(name: str, neurons: LIF, currents: Tensor, potential: Tensor) -> None:
+    def calibrate_population(name: str, neurons: LIF, currents: Tensor, potential: Tensor) -> None:
         target = target_rates[name]
-        found = _search(_rate_by_factor(neurons, currents, potential), target, tolerance * target)
-        neurons.threshold.copy_(_scaled(neurons.threshold, found.factor))
-        reached = abs(found.rate - target) <= tolerance * target
-        refits.append(
-            Refit(
+        best = _search_factor(_make_rate_fn(neurons, currents, potential), target, tolerance * target)
+        neurons.threshold.copy_(_scale_threshold(neurons.threshold, best.factor))
+        converged = abs(best.rate - target) <= tolerance * target
+        results.append(
+            PopulationCalibration(
                 name=name,
-                target=target,
-                before=before[name],
-                after=found.rate,
-                factor=found.factor,
-                reached=reached,
+                target_rate=target,
+                rate_before=initial_rates[name],
+                rate_after=best.rate,
+                factor=best.factor,
+                converged=converged,
             )
         )
         progress.advance(1)
 
-    with torch.no_grad(), _before_each(populations, refit):
+    with torch.no_grad(), _forward_pre_hooks(populations, calibrate_population):
         model(tokens)
-    return CalibrationReport(refits=tuple(refits), tolerance=tolerance)
+    return CalibrationReport(populations=tuple(results), tolerance=tolerance)
 
 
 class _Trial(NamedTuple):
@@ -147,64 +169,66 @@ class _Trial(NamedTuple):
     rate: float
 
 
-def _search(rate: Callable[[float], float], target: float, tolerance: float) -> _Trial:
-    """The factor nearest to 1 at which `rate` is within `tolerance` of `target`, by bisection.
+def _search_factor(rate_fn: Callable[[float], float], target: float, tolerance: float) -> _Trial:
+    """Bisect for a factor near 1 at which `rate_fn` is within `tolerance` of `target`.
 
-    If no bracket is found, factor 1. If the rate jumps over the target, the nearer side of the jump.
+    Return factor 1 if the target cannot be bracketed. If the rate jumps past the target, return the closer side.
     """
-    low = _Trial(1.0, rate(1.0))
+    low = _Trial(1.0, rate_fn(1.0))
     if abs(low.rate - target) <= tolerance:
         return low
-    high = _other_side(rate, low, target)
+    high = _find_bracket(rate_fn, low, target)
     if high is None:
         return low
     for _ in range(MAX_BISECTIONS):
         factor = math.sqrt(low.factor * high.factor)
-        middle = _Trial(factor, rate(factor))
+        middle = _Trial(factor, rate_fn(factor))
         if abs(middle.rate - target) <= tolerance:
             return middle
         low, high = (middle, high) if (middle.rate < target) == (low.rate < target) else (low, middle)
     return min(low, high, key=lambda trial: abs(trial.rate - target))
 
 
-def _other_side(rate: Callable[[float], float], here: _Trial, target: float) -> _Trial | None:
-    """A trial on the other side of the target than `here`, near 1 rather than far; None if there is none in range."""
-    too_slow, reach = here.rate < target, 2.0
-    while reach <= MAX_FACTOR:
-        factor = 1 / reach if too_slow else reach
-        trial = _Trial(factor, rate(factor))
-        if trial.rate == target or (trial.rate < target) != too_slow:
+def _find_bracket(rate_fn: Callable[[float], float], start: _Trial, target: float) -> _Trial | None:
+    """Search outward from `start` for a trial on the other side of `target`, up to `MAX_FACTOR`."""
+    is_too_low, ratio = start.rate < target, 2.0
+    while ratio <= MAX_FACTOR:
+        factor = 1 / ratio if is_too_low else ratio
+        trial = _Trial(factor, rate_fn(factor))
+        if trial.rate == target or (trial.rate < target) != is_too_low:
             return trial
-        reach *= 2
+        ratio *= 2
     return None
 
 
-def _scaled(threshold: Tensor, factor: float) -> Tensor:
+def _scale_threshold(threshold: Tensor, factor: float) -> Tensor:
     return torch.where(threshold > 0, threshold * factor, threshold / factor)
 
 
-def _rate_by_factor(neurons: LIF, currents: Tensor, potential: Tensor) -> Callable[[float], float]:
-    """Spikes per neuron and token on `currents` [L, B, N] from `potential` [B, N], as a function of the factor."""
+def _make_rate_fn(neurons: LIF, currents: Tensor, potential: Tensor) -> Callable[[float], float]:
+    """Return the firing rate as a function of the factor, for `currents` [L, B, N] and `potential` [B, N]."""
     leak = torch.sigmoid(neurons.leak_logit)
 
-    def rate(factor: float) -> float:
-        threshold, v, num_spikes = _scaled(neurons.threshold, factor), potential, 0
+    def rate_fn(factor: float) -> float:
+        threshold, v, num_spikes = _scale_threshold(neurons.threshold, factor), potential, 0
         for x in currents.unbind():
             spikes, v = lif_step(x, v, leak, threshold, bursts=neurons.bursts)
             num_spikes += int(spikes.sum())
         return num_spikes / currents.numel()
 
-    return rate
+    return rate_fn
 
 
 @contextmanager
-def _before_each(populations: Mapping[str, LIF], call: Callable[[str, LIF, Tensor, Tensor], None]) -> Iterator[None]:
-    """While open, `call(name, neurons, currents, potential)` comes before each population's own forward pass."""
+def _forward_pre_hooks(
+    populations: Mapping[str, LIF], callback: Callable[[str, LIF, Tensor, Tensor], None]
+) -> Iterator[None]:
+    """Temporarily run `callback(name, neurons, currents, potential)` before each population's forward pass."""
 
-    def hook(name: str) -> Callable[[nn.Module, tuple[Tensor, Tensor]], None]:
-        return lambda _module, inputs: call(name, populations[name], *inputs)
+    def make_hook(name: str) -> Callable[[nn.Module, tuple[Tensor, Tensor]], None]:
+        return lambda _module, inputs: callback(name, populations[name], *inputs)
 
-    handles = [neurons.register_forward_pre_hook(hook(name)) for name, neurons in populations.items()]
+    handles = [neurons.register_forward_pre_hook(make_hook(name)) for name, neurons in populations.items()]
     try:
         yield
     finally:
@@ -212,19 +236,21 @@ def _before_each(populations: Mapping[str, LIF], call: Callable[[str, LIF, Tenso
             handle.remove()
 
 
-def _check(populations: Mapping[str, LIF], target_rates: Mapping[str, float], tokens: Tensor, tolerance: float) -> None:
+def _check_arguments(
+    populations: Mapping[str, LIF], target_rates: Mapping[str, float], tokens: Tensor, tolerance: float
+) -> None:
     if target_rates.keys() != populations.keys():
         raise ValueError(f"expected a target rate for each of {sorted(populations)}, got {sorted(target_rates)}")
-    most = {name: neurons.max_spikes for name, neurons in populations.items()}
-    if not all(0 <= rate <= most[name] for name, rate in target_rates.items()):
-        raise ValueError(f"expected rates from 0 to {most} spikes per neuron and token, got {dict(target_rates)}")
+    max_rates = {name: neurons.max_spikes for name, neurons in populations.items()}
+    if not all(0 <= rate <= max_rates[name] for name, rate in target_rates.items()):
+        raise ValueError(f"expected rates from 0 to {max_rates} spikes per neuron and token, got {dict(target_rates)}")
     if tokens.ndim != 2 or tokens.numel() == 0:
-        raise ValueError(f"expected tokens [B, L], at least one, got shape {tuple(tokens.shape)}")
+        raise ValueError(f"expected a non-empty token tensor [B, L], got shape {tuple(tokens.shape)}")
     if not tolerance > 0:
         raise ValueError(f"expected a tolerance above 0, got {tolerance}")
 
 
-def _relative(rate: float, target: float) -> float:
+def _relative_error(rate: float, target: float) -> float:
     if rate == target:
         return 0.0
     return abs(rate - target) / target if target > 0 else math.inf

@@ -1,6 +1,9 @@
-"""Held-out loss: one number, in nats per byte, on fixed windows.
+"""Measure a model's next-byte loss on held-out text, in nats per byte.
 
-Each starts from a model at rest; or the loss is *streaming*, and the model goes on from the window before.
+By default, each sequence starts from the initial neuron state. The *streaming* loss instead carries the state from one
+sequence to the next.
+
+Shape letters: B is the number of sequences and L is the sequence length.
 """
 
 from __future__ import annotations
@@ -13,43 +16,43 @@ import torch
 
 from spikemesh.models import SpikingLM
 from spikemesh.progress import SILENT, Progress
-from spikemesh.train.data.corpus import Corpus, Windows, held_out_windows
-from spikemesh.train.step import carried_loss, next_byte_loss
+from spikemesh.train.data.corpus import Corpus, TBPTTBatch, take_eval_sequences
+from spikemesh.train.step import next_byte_loss, tbptt_loss
 
-HELD_OUT_BYTES = 200_000
-WINDOW_TOKENS = 1024
-"""Longer than a training window: the state carried along the token axis has to hold up."""
-_ROWS = 16
+EVAL_BYTES = 200_000
+EVAL_SEQ_LEN = 1024
+"""Evaluation sequences are longer than training sequences, to test the neuron state on longer contexts."""
+_BATCH_SIZE = 16
 
 
 def held_out_loss(model: SpikingLM, corpus: Corpus, progress: Progress = SILENT) -> float:
-    """Nats per byte over about 200,000 held-out bytes, the same ones every time."""
-    windows = held_out_windows(corpus.held_out_text, num_bytes=HELD_OUT_BYTES, num_tokens=WINDOW_TOKENS)
-    return loss_on(model, windows, progress)
+    """Return the mean loss on a fixed sample of about `EVAL_BYTES` bytes of the held-out text."""
+    sequences = take_eval_sequences(corpus.held_out_text, num_bytes=EVAL_BYTES, seq_len=EVAL_SEQ_LEN)
+    return evaluate_loss(model, sequences, progress)
 
 
-def loss_on(model: SpikingLM, windows: npt.NDArray[np.int64], progress: Progress = SILENT) -> float:
-    """Mean nats per byte over `windows` [W, L + 1]; every window starts from a model at rest."""
+def evaluate_loss(model: SpikingLM, sequences: npt.NDArray[np.int64], progress: Progress = SILENT) -> float:
+    """Return the mean loss on `sequences` [B, L + 1], starting each from the initial neuron state."""
     total = 0.0
-    progress.begin("measuring the held-out loss", len(windows), "windows")
+    progress.begin("measuring the held-out loss", len(sequences), "sequences")
     with torch.no_grad():
-        for start in range(0, len(windows), _ROWS):
-            rows = windows[start : start + _ROWS]
-            total += next_byte_loss(model, torch.from_numpy(rows)).item() * len(rows)
-            progress.advance(len(rows))
-    return total / len(windows)
+        for start in range(0, len(sequences), _BATCH_SIZE):
+            batch = sequences[start : start + _BATCH_SIZE]
+            total += next_byte_loss(model, torch.from_numpy(batch)).item() * len(batch)
+            progress.advance(len(batch))
+    return total / len(sequences)
 
 
-def streaming_loss(model: SpikingLM, passages: Sequence[Windows], progress: Progress = SILENT) -> float:
-    """Mean nats per byte over `passages` (`held_out_passages`), each read from its beginning to its end.
+def streaming_loss(model: SpikingLM, batches: Sequence[TBPTTBatch], progress: Progress = SILENT) -> float:
+    """Return the mean loss on consecutive batches from `take_eval_spans`, carrying neuron state between them.
 
-    The neurons start anew where a document does.
+    The state is reset at the start of each document.
     """
     total, state = 0.0, None
-    progress.begin("measuring the streaming loss", len(passages), "windows")
+    progress.begin("measuring the streaming loss", len(batches), "batches")
     with torch.no_grad():
-        for windows in passages:
-            loss, state = carried_loss(model, torch.from_numpy(windows.tokens), torch.from_numpy(windows.begins), state)
+        for batch in batches:
+            loss, state = tbptt_loss(model, torch.from_numpy(batch.tokens), torch.from_numpy(batch.resets), state)
             total += loss.item()
             progress.advance(1)
-    return total / len(passages)
+    return total / len(batches)

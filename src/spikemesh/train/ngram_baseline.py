@@ -1,6 +1,6 @@
-"""What counting alone achieves on the same held-out text: the floor under every claim about a model.
+"""Byte unigram and bigram baselines, which any trained model should beat.
 
-Byte unigram and bigram with additive smoothing (Lidstone), fitted on the training files, in nats per byte.
+Both use additive (Lidstone) smoothing. They are fitted on the training text and evaluated on the held-out text.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.models import VOCAB
+from spikemesh.models import VOCAB_SIZE
 from spikemesh.train.data.corpus import Corpus
 from spikemesh.train.data.documents import MAX_IN_MEMORY_BYTES, Text
 
@@ -18,27 +18,27 @@ PSEUDO_COUNT = 0.05
 
 
 def unigram_loss(corpus: Corpus) -> float:
-    """Mean of -log p(byte) over the held-out text."""
-    return _loss(corpus, 1)
+    """Return the mean of `-log p(byte)` over the held-out text, in nats per byte."""
+    return _ngram_loss(corpus, 1)
 
 
 def bigram_loss(corpus: Corpus) -> float:
-    """Mean of -log p(byte | the byte before it) over the held-out text."""
-    return _loss(corpus, 2)
+    """Return the mean of `-log p(byte | previous byte)` over the held-out text, in nats per byte."""
+    return _ngram_loss(corpus, 2)
 
 
-def _loss(corpus: Corpus, order: int) -> float:
-    counts = np.full(VOCAB**order, PSEUDO_COUNT)
-    for codes in _codes(corpus.train_text, order):
-        counts += np.bincount(codes, minlength=len(counts))
-    rows = counts.reshape(-1, VOCAB)
+def _ngram_loss(corpus: Corpus, order: int) -> float:
+    counts = np.full(VOCAB_SIZE**order, PSEUDO_COUNT)
+    for ids in _iter_ngram_ids(corpus.train_text, order):
+        counts += np.bincount(ids, minlength=len(counts))
+    rows = counts.reshape(-1, VOCAB_SIZE)
     log_p = np.log(rows / rows.sum(axis=1, keepdims=True)).reshape(-1)
-    found = [(log_p[codes].sum(), len(codes)) for codes in _codes(corpus.held_out_text, order)]
-    return float(-sum(total for total, _ in found) / sum(number for _, number in found))
+    block_sums = [(log_p[ids].sum(), len(ids)) for ids in _iter_ngram_ids(corpus.held_out_text, order)]
+    return float(-sum(total for total, _ in block_sums) / sum(count for _, count in block_sums))
 
 
-def _codes(text: Text, order: int) -> Iterator[npt.NDArray[np.integer]]:
-    """A number for each byte, or for each pair of neighbours, stretch by stretch."""
+def _iter_ngram_ids(text: Text, order: int) -> Iterator[npt.NDArray[np.integer]]:
+    """Yield an integer id for each unigram or bigram of `text`, in blocks that fit in memory."""
     for start in range(0, len(text) - order + 1, MAX_IN_MEMORY_BYTES):
-        part = np.asarray(text[start : start + MAX_IN_MEMORY_BYTES + order - 1])
-        yield part if order == 1 else part[:-1].astype(np.int32) * VOCAB + part[1:]
+        block = np.asarray(text[start : start + MAX_IN_MEMORY_BYTES + order - 1])
+        yield block if order == 1 else block[:-1].astype(np.int32) * VOCAB_SIZE + block[1:]

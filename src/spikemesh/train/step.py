@@ -1,9 +1,9 @@
-"""The inner loop: plain PyTorch, one step on one screen.
+"""One step of the inner training loop: the next-byte loss, gradient clipping and AdamW.
 
-What is different here: the learning rate follows the *run's* progress, handed in from outside, not this process's
-step count, so that a volunteer that joins late trains at the rate the others train at.
+The caller passes in the learning rate. It follows the progress of the whole run instead of this process's step count,
+so a worker that joins late uses the same learning rate as the others.
 
-Shapes: B batch, L token.
+Shape letters: B is the batch size and L is the sequence length.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from spikemesh.train.config import TrainConfig
 
 @dataclass(frozen=True)
 class StepResult:
-    """One inner step: mean loss in nats per byte, the gradient's norm before clipping, bytes trained on."""
+    """The mean loss in nats per byte, the gradient norm before clipping, and the tokens trained on."""
 
     loss: float
     grad_norm: float
@@ -32,44 +32,46 @@ class StepResult:
 
 
 class AdamW:
-    """AdamW (Loshchilov & Hutter 2019) over a model's parameters, in torch's fused kernel.
+    """AdamW (Loshchilov and Hutter 2019) with per-tensor learning rates, using PyTorch's fused kernel.
 
-    The class of torch loads its compiler when it is made, which costs each volunteer 140 MB and a second.
+    `torch.optim.AdamW` is avoided because constructing it imports the compiler, which costs 140 MB and one second.
     """
 
-    def __init__(self, model: SpikingLM, recipe: TrainConfig) -> None:
-        self._recipe, self._parameters = recipe, dict(sorted(model.named_parameters()))
-        self._groups: dict[_Group, list[str]] = {}
+    def __init__(self, model: SpikingLM, train_config: TrainConfig) -> None:
+        self._train_config, self._parameters = train_config, dict(sorted(model.named_parameters()))
+        self._groups: dict[_ParamGroup, list[str]] = {}
         for name in self._parameters:
-            self._groups.setdefault(_group(name, model.graph, recipe), []).append(name)
-        self.first = {name: torch.zeros_like(values) for name, values in self._parameters.items()}
-        self.second = {name: torch.zeros_like(values) for name, values in self._parameters.items()}
-        """Moments of the gradient, by parameter."""
+            self._groups.setdefault(_get_param_group(name, model.graph, train_config), []).append(name)
+        self.exp_avg = {name: torch.zeros_like(values) for name, values in self._parameters.items()}
+        self.exp_avg_sq = {name: torch.zeros_like(values) for name, values in self._parameters.items()}
+        """The first and second moments of the gradient, by parameter name."""
         self.num_steps = 0
-        self.is_shared = False
-        """Others move the weights too (decision 033)."""
+        self.in_swarm = False
+        """Whether other workers also change the weights, in which case `swarm_beta1` applies (decision 033)."""
 
     @property
-    def rate_scales(self) -> dict[str, float]:
-        """By parameter: its learning rate, relative to that of a step."""
-        return {name: group.rate_scale for group, names in self._groups.items() for name in names}
+    def lr_multipliers(self) -> dict[str, float]:
+        """The factor by which each parameter's learning rate differs from the `lr` passed to `step`."""
+        return {name: group.lr_multiplier for group, names in self._groups.items() for name in names}
 
-    def step(self, rate: float) -> None:
-        """By the gradients that are there, which are gone then."""
+    def step(self, lr: float) -> None:
+        """Update the parameters from their gradients, and then clear the gradients."""
         for group, names in self._groups.items():
-            held = {name: self._parameters[name] for name in names if self._parameters[name].grad is not None}
+            params_with_grad = {
+                name: self._parameters[name] for name in names if self._parameters[name].grad is not None
+            }
             adamw(
-                [*held.values()],
-                [values.grad for values in held.values() if values.grad is not None],
-                [self.first[name] for name in held],
-                [self.second[name] for name in held],
+                [*params_with_grad.values()],
+                [values.grad for values in params_with_grad.values() if values.grad is not None],
+                [self.exp_avg[name] for name in params_with_grad],
+                [self.exp_avg_sq[name] for name in params_with_grad],
                 [],
-                [torch.tensor(float(self.num_steps), device=values.device) for values in held.values()],
+                [torch.tensor(float(self.num_steps), device=values.device) for values in params_with_grad.values()],
                 fused=True,
                 amsgrad=False,
-                beta1=(self.is_shared and self._recipe.shared_beta1) or self._recipe.beta1,
-                beta2=self._recipe.beta2,
-                lr=rate * group.rate_scale,
+                beta1=(self.in_swarm and self._train_config.swarm_beta1) or self._train_config.beta1,
+                beta2=self._train_config.beta2,
+                lr=lr * group.lr_multiplier,
                 weight_decay=group.weight_decay,
                 eps=1e-8,
                 maximize=False,
@@ -79,69 +81,82 @@ class AdamW:
             values.grad = None
 
 
-class _Group(NamedTuple):
-    """Parameters that are stepped alike."""
+class _ParamGroup(NamedTuple):
+    """The optimizer options that a group of parameters shares."""
 
-    rate_scale: float
+    lr_multiplier: float
     weight_decay: float
 
 
-def _group(name: str, graph: Graph, recipe: TrainConfig) -> _Group:
-    if name == graph.embedding or name in {table.name for table in graph.ngrams}:
-        return _Group(recipe.embedding_rate_scale, 0.0)
+def _get_param_group(name: str, graph: Graph, train_config: TrainConfig) -> _ParamGroup:
+    if name == graph.embedding_name or name in {table.name for table in graph.ngrams}:
+        return _ParamGroup(train_config.embedding_lr_mult, 0.0)
     if name not in graph.projections:
-        return _Group(1.0, 0.0)
+        return _ParamGroup(1.0, 0.0)
     projection = graph.projections[name]
-    scale = recipe.head_rate_scale if projection.target == READOUT else 1.0
-    if recipe.learning_rate_fan_in:
-        scale *= recipe.learning_rate_fan_in / projection.fan_in
-    return _Group(scale, recipe.weight_decay)
+    multiplier = train_config.head_lr_mult if projection.target == READOUT else 1.0
+    if train_config.lr_base_fan_in:
+        multiplier *= train_config.lr_base_fan_in / projection.fan_in
+    return _ParamGroup(multiplier, train_config.weight_decay)
 
 
-def train_step(model: SpikingLM, optimiser: AdamW, windows: Tensor, rate: float, recipe: TrainConfig) -> StepResult:
-    """Predict every next byte of `windows` [B, L + 1] and take one step at learning rate `rate`."""
-    return descend(model, optimiser, next_byte_loss(model, windows), rate, recipe, windows[:, 1:].numel())
-
-
-def descend(
-    model: SpikingLM, optimiser: AdamW, loss: Tensor, rate: float, recipe: TrainConfig, num_tokens: int
+def train_step(
+    model: SpikingLM, optimizer: AdamW, sequences: Tensor, lr: float, train_config: TrainConfig
 ) -> StepResult:
-    """One step down the `loss`, a mean over `num_tokens`."""
+    """Take one optimizer step on the next-byte loss of `sequences` [B, L + 1]."""
+    loss = next_byte_loss(model, sequences)
+    return backward_and_step(model, optimizer, loss, lr, train_config, sequences[:, 1:].numel())
+
+
+def backward_and_step(
+    model: SpikingLM, optimizer: AdamW, loss: Tensor, lr: float, train_config: TrainConfig, num_tokens: int
+) -> StepResult:
+    """Backpropagate `loss`, which is a mean over `num_tokens`, clip the gradients and step the optimizer."""
     loss.backward()  # type: ignore[no-untyped-call]
-    grad_norm = nn.utils.clip_grad_norm_(model.parameters(), recipe.grad_clip)
+    grad_norm = nn.utils.clip_grad_norm_(model.parameters(), train_config.grad_clip)
     with torch.no_grad():
-        optimiser.step(rate)
+        optimizer.step(lr)
     return StepResult(loss.item(), float(grad_norm), num_tokens)
 
 
-def next_byte_loss(model: SpikingLM, windows: Tensor) -> Tensor:
-    """Mean cross-entropy, in nats, of every byte of `windows` [B, L + 1] given the bytes before it."""
-    windows = windows.to(model.delay_mix.device)
-    logits, _ = model(windows[:, :-1])
-    return F.cross_entropy(logits.flatten(0, 1), windows[:, 1:].flatten())
+def next_byte_loss(model: SpikingLM, sequences: Tensor) -> Tensor:
+    """Return the mean next-byte cross-entropy of `sequences` [B, L + 1], in nats."""
+    sequences = sequences.to(model.delay_mix.device)
+    logits, _ = model(sequences[:, :-1])
+    return F.cross_entropy(logits.flatten(0, 1), sequences[:, 1:].flatten())
 
 
-def carried_loss(
-    model: SpikingLM, windows: Tensor, begins: Tensor, state: ModelState | None
+def tbptt_loss(
+    model: SpikingLM, sequences: Tensor, resets: Tensor, state: ModelState | None
 ) -> tuple[Tensor, ModelState]:
-    """As `next_byte_loss`, given also what came before the windows, as `state` has it; and the state behind them."""
-    windows = windows.to(model.delay_mix.device)
-    logits, state = read_documents(model, windows[:, :-1], begins, state)
-    return F.cross_entropy(logits.flatten(0, 1), windows[:, 1:].flatten()), state.detached()
+    """Compute the next-byte loss, continuing from the neuron state of the preceding sequences.
 
+    Args:
+        model: The model to run.
+        sequences: Tokens [B, L + 1].
+        resets: A mask [B, L] of the tokens before which the row's state is reset.
+        state: The state after the preceding sequences, or None for the initial state.
 
-def read_documents(
-    model: SpikingLM, tokens: Tensor, begins: Tensor, state: ModelState | None
-) -> tuple[Tensor, ModelState]:
-    """As `model(tokens, state)`, but a row is at rest again where `begins` [B, L] says that a document does.
-
-    All rows are read up to the next place where one of them begins, so many short documents take longer.
+    Returns:
+        The mean loss in nats, and the final state, detached from the autograd graph.
     """
-    begins = begins.to(tokens.device)
+    sequences = sequences.to(model.delay_mix.device)
+    logits, state = forward_with_resets(model, sequences[:, :-1], resets, state)
+    return F.cross_entropy(logits.flatten(0, 1), sequences[:, 1:].flatten()), state.detach()
+
+
+def forward_with_resets(
+    model: SpikingLM, tokens: Tensor, resets: Tensor, state: ModelState | None
+) -> tuple[Tensor, ModelState]:
+    """Run `model(tokens, state)`, resetting a row's state before each token where `resets` [B, L] is true.
+
+    The forward pass is split wherever any row resets, so batches with many short documents are slower.
+    """
+    resets = resets.to(tokens.device)
     state = model.initial_state(len(tokens)) if state is None else state
-    places = {0, tokens.shape[1], *begins.any(0).nonzero().flatten().tolist()}
-    parts = []
-    for start, stop in pairwise(sorted(places)):
-        logits, state = model(tokens[:, start:stop], state.rested(begins[:, start]))
-        parts.append(logits)
-    return torch.cat(parts, 1), state
+    boundaries = {0, tokens.shape[1], *resets.any(0).nonzero().flatten().tolist()}
+    segment_logits = []
+    for start, stop in pairwise(sorted(boundaries)):
+        logits, state = model(tokens[:, start:stop], state.reset_rows(resets[:, start]))
+        segment_logits.append(logits)
+    return torch.cat(segment_logits, 1), state

@@ -1,6 +1,9 @@
-"""Our own way to train a run's model: a text, an optimiser and a device, with an `Author` for what is published.
+"""The built-in trainer, which combines a model, AdamW, a data shard and an `OuterOptimizer`.
 
-Everything is synchronous and not thread-safe: the node calls it from one worker thread. Letters: A coordinate.
+Training proceeds in rounds. `train` takes inner steps, `compute_update` ends the round and returns the update to
+publish, and `rebase` applies newly merged weights.
+
+Shape letters: A is the number of trainable parameters.
 """
 
 from __future__ import annotations
@@ -13,25 +16,34 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from spikemesh.codec import Pieces
-from spikemesh.memory import keep_freed_memory
-from spikemesh.models import ModelConfig, SpikeMeter, SpikingLM, model_from_tensors
-from spikemesh.outer.optimizer import OuterOptimizer, Expected, Floats, State, Update, check_state
+from spikemesh.codec import LazyTensor
+from spikemesh.models import ModelConfig, SpikeMeter, SpikingLM, model_from_flat_tensors
+from spikemesh.outer.config import OuterConfig
+from spikemesh.outer.optimizer import Floats, OuterOptimizer, State, StateSpec, Update, check_state
 from spikemesh.snn import prefers_sparse
+from spikemesh.system import keep_freed_memory
 from spikemesh.train.config import TrainConfig
-from spikemesh.train.data.corpus import held_out_windows
+from spikemesh.train.data.corpus import take_eval_sequences
 from spikemesh.train.data.documents import Text
-from spikemesh.train.evaluation import loss_on
-from spikemesh.train.reader import Reader
+from spikemesh.train.evaluation import evaluate_loss
 from spikemesh.train.step import AdamW
+from spikemesh.train.tbptt import TBPTTRunner
 
 Poll = Callable[[], Floats | None]
+"""Returns new merged weights [A], or None if they have not changed."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class StepStatistics:
-    """After one inner step: its number since this volunteer's start, loss (nats per byte), spikes per neuron and
-    token, bytes trained on in the step."""
+    """The metrics of one inner step.
+
+    Attributes:
+        step: The number of steps that this worker has taken, including this one.
+        loss: The training loss in nats per byte.
+        spike_rate: Mean spikes per neuron and token.
+        learning_rate: The learning rate before per-tensor multipliers.
+        num_tokens: The number of tokens in the batch.
+    """
 
     step: int
     loss: float
@@ -41,61 +53,81 @@ class StepStatistics:
 
 
 class Trainer:
-    """One volunteer's model, optimiser and text.
+    """Trains one worker's copy of a run's model.
 
-    `tensors` is the run's start (`models.to_tensors`), `text` the volunteer's share, `seed` its own: batches are a pure
-    function of (seed, step), and what the neurons remember of earlier ones is not kept (`Reader`). `judge` needs
-    `held_out`, a text that nobody trains on. `sparse` keeps nothing but synapses (`SpikingLM`); None: where that is
-    faster. What goes in and out is the same. Raises `InvalidData` when the tensors do not fit the config.
+    All methods are synchronous and not thread-safe. A node calls them from a single background thread.
+
+    Args:
+        config: The model's architecture.
+        train_config: Hyperparameters of the inner loop.
+        outer_config: Hyperparameters of the outer optimizer.
+        tensors: The run's initial weights and masks (see `models.to_flat_tensors`).
+        text: This worker's data shard.
+        seed: This worker's seed for sampling batches.
+        held_out: Text for `evaluate`, which no worker trains on.
+        fixed_point_exponent: Base-2 logarithm of the run's fixed-point step.
+        sparse: Whether to store only the synapses instead of masked dense matrices. None picks the faster form. Updates
+            and saved states have the same format either way.
+        device: The PyTorch device to train on.
+
+    Raises:
+        InvalidData: If `tensors` does not match `config`.
     """
 
     def __init__(
         self,
         config: ModelConfig,
-        recipe: TrainConfig,
+        train_config: TrainConfig,
+        outer_config: OuterConfig,
         tensors: Mapping[str, npt.NDArray[Any]],
         text: Text,
         *,
         seed: int,
         held_out: Text | None = None,
-        grid_exponent: int = -26,
+        fixed_point_exponent: int = -26,
         sparse: bool | None = None,
         device: str = "cpu",
     ) -> None:
         keep_freed_memory()
-        self.recipe, self._device = recipe, torch.device(device)
+        self.train_config, self._device = train_config, torch.device(device)
         sparse = self._device.type == "cpu" and prefers_sparse() if sparse is None else sparse
-        self.model: SpikingLM = model_from_tensors(config, tensors, sparse=sparse).to(self._device)
-        self._optimiser = AdamW(self.model, recipe)
-        self.author = OuterOptimizer(self.model, recipe, grid_exponent=grid_exponent, rates=self._optimiser.rate_scales)
-        self._reader, self._held_out = Reader(text, recipe, seed=seed), held_out
+        self.model: SpikingLM = model_from_flat_tensors(config, tensors, sparse=sparse).to(self._device)
+        self._optimizer = AdamW(self.model, train_config)
+        self.outer_optimizer = OuterOptimizer(
+            self.model,
+            outer_config,
+            fixed_point_exponent=fixed_point_exponent,
+            lr_multipliers=self._optimizer.lr_multipliers,
+            embedding_tables={table.name for table in self.model.graph.ngrams},
+        )
+        self._runner, self._held_out = TBPTTRunner(text, train_config, seed=seed), held_out
         self._step = self._round_steps = 0
         self._progress = 0.0
-        self._optimiser.is_shared = True  # until a round has shown otherwise: the first one matters most
+        self._optimizer.in_swarm = True  # Assume other workers at first, because the first round matters most.
 
     @property
     def step(self) -> int:
-        """Inner steps since this volunteer's start."""
+        """The number of inner steps that this worker has taken."""
         return self._step
 
     @property
     def round_steps(self) -> int:
-        """Inner steps since the last `extract`."""
+        """The number of inner steps since the last `compute_update`."""
         return self._round_steps
 
     def evaluate(self) -> float | None:
-        """Nats per byte of the merged weights, on as much of the held-out text as a step trains on; None without any.
+        """Return the loss on one batch of held-out text in nats per byte, or None if there is no such text.
 
-        Only right while no step of the round is taken, when the live weights are the merged ones.
+        This measures the merged weights only when it is called before the first step of a round.
         """
         if self._held_out is None:
             return None
-        num_tokens, num_bytes = self.recipe.num_tokens, self.recipe.num_tokens * self.recipe.batch_size
-        return loss_on(self.model, held_out_windows(self._held_out, num_bytes=num_bytes, num_tokens=num_tokens))
+        seq_len, num_bytes = self.train_config.seq_len, self.train_config.seq_len * self.train_config.batch_size
+        return evaluate_loss(self.model, take_eval_sequences(self._held_out, num_bytes=num_bytes, seq_len=seq_len))
 
     def rebase(self, theta: Floats) -> None:
-        """`Author.absorb`."""
-        self.author.rebase(theta)
+        """Switch to the merged weights `theta` [A], preserving local progress (see `OuterOptimizer.rebase`)."""
+        self.outer_optimizer.rebase(theta)
 
     def train(
         self,
@@ -104,70 +136,87 @@ class Trainer:
         poll: Poll | None = None,
         on_step: Callable[[StepStatistics], None] | None = None,
     ) -> None:
-        """Take `num_steps` inner steps from `progress` in [0, 1] of the run on.
+        """Take `num_steps` inner steps.
 
-        Between steps `poll` may return newer merged weights, which are absorbed mid-round. An exception from `poll`
-        or `on_step` leaves the learner between two steps: nothing is lost.
+        If a callback raises an exception, the trainer stops between two steps and loses no work.
+
+        Args:
+            num_steps: The number of steps to take.
+            progress: The fraction of the run, in [0, 1], that has passed at the first step. It sets the learning rate.
+            poll: Called before each step. If it returns merged weights, the trainer rebases onto them.
+            on_step: Called with the metrics of each step.
         """
-        for number in range(num_steps):
-            theta = poll() if poll is not None else None
-            if theta is not None:
-                self.rebase(theta)
-            statistics = self._train_step(progress + number / self.recipe.num_steps)
+        for index in range(num_steps):
+            merged_weights = poll() if poll is not None else None
+            if merged_weights is not None:
+                self.rebase(merged_weights)
+            statistics = self._train_step(progress + index / self.train_config.num_steps)
             if on_step is not None:
                 on_step(statistics)
 
     def _train_step(self, progress: float) -> StepStatistics:
-        recipe = self.recipe
-        rate = recipe.rate_at(progress, self._step / recipe.num_steps)
+        train_config = self.train_config
+        lr = train_config.lr_at(progress, self._step / train_config.num_steps)
         with SpikeMeter(self.model) as meter:
-            result = self._reader.train_step(self.model, self._optimiser, self._step, rate)
+            result = self._runner.train_step(self.model, self._optimizer, self._step, lr)
         self._progress = progress
         self._step += 1
         self._round_steps += 1
-        self.author.num_tokens += result.num_tokens
+        self.outer_optimizer.num_tokens += result.num_tokens
         return StepStatistics(
             step=self._step,
             loss=result.loss,
             spike_rate=meter.mean_rate,
-            learning_rate=rate,
+            learning_rate=lr,
             num_tokens=result.num_tokens,
         )
 
     def compute_update(self, num_authors: int, staleness: float = 0.0, is_alone: bool = False) -> Update:
-        """`Author.extract`, after at least one step."""
-        if self._round_steps == 0:
-            raise ValueError("nothing to publish: call train first")
-        middle = self._progress - (self._round_steps - 1) / 2 / self.recipe.num_steps
-        self._round_steps, self._optimiser.is_shared = 0, num_authors > 1 and not is_alone
-        return self.author.compute_update(num_authors, staleness, is_alone, middle=min(middle, 1.0))
+        """End the round and return the update to publish (see `OuterOptimizer.compute_update`).
 
-    def state(self) -> dict[str, npt.NDArray[Any] | Pieces]:
-        """As `Author.state`, with the optimiser's."""
+        Raises:
+            ValueError: If no step was taken in this round.
+        """
+        if self._round_steps == 0:
+            raise ValueError("there is no update to publish: call train() first")
+        midpoint = min(self._progress - (self._round_steps - 1) / 2 / self.train_config.num_steps, 1.0)
+        self._round_steps, self._optimizer.in_swarm = 0, num_authors > 1 and not is_alone
+        return self.outer_optimizer.compute_update(
+            num_authors, staleness, is_alone, round_midpoint=midpoint, lr_decay=self.train_config.lr_decay_at(midpoint)
+        )
+
+    def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
+        """Return the state of the outer optimizer and AdamW, and the step counters. The arrays are not copies."""
         return {
-            **self.author.state(),
-            "adam.first": self.author.in_pieces(self._optimiser.first),
-            "adam.second": self.author.in_pieces(self._optimiser.second),
+            **self.outer_optimizer.state(),
+            "adam.exp_avg": self.outer_optimizer.to_lazy_vector(self._optimizer.exp_avg),
+            "adam.exp_avg_sq": self.outer_optimizer.to_lazy_vector(self._optimizer.exp_avg_sq),
             "steps": np.array([self._step, self._round_steps], np.int64),
-            "round": np.array([self._progress, self._optimiser.is_shared], np.float64),
+            "round": np.array([self._progress, self._optimizer.in_swarm], np.float64),
         }
 
     def load_state(self, state: State) -> None:
-        """Continue where `state()` was taken. Another optimiser's lacks the moments of this one, which begins anew.
+        """Resume from `state()`.
 
-        `InvalidData` if it is not this run's.
+        A state saved by a custom training loop has no AdamW moments, so AdamW then starts from scratch.
+
+        Raises:
+            InvalidData: If the state is damaged or belongs to a different model.
         """
-        self.author.load_state(state)
-        vector = ((self.author.layout.num_coordinates,), np.float32)
-        own: Expected = {"adam.first": vector, "adam.second": vector, "steps": ((2,), np.int64)}
-        if not own.keys() & state.keys():
+        self.outer_optimizer.load_state(state)
+        vector_spec = ((self.outer_optimizer.layout.num_coordinates,), np.float32)
+        spec: StateSpec = {
+            "adam.exp_avg": vector_spec,
+            "adam.exp_avg_sq": vector_spec,
+            "steps": ((2,), np.int64),
+            "round": ((2,), np.float64),
+        }
+        if not spec.keys() & state.keys():
             return
-        check_state(state, own)
+        check_state(state, spec)
         self._step, self._round_steps = (int(n) for n in state["steps"])
-        optimiser = self._optimiser
-        if "round" in state:  # not in that of earlier versions
-            check_state(state, {"round": ((2,), np.float64)})
-            self._progress, optimiser.is_shared = float(state["round"][0]), bool(state["round"][1])
-        optimiser.num_steps = self._step
-        optimiser.first = self.author.layout.unflatten_values(self.model, state["adam.first"])
-        optimiser.second = self.author.layout.unflatten_values(self.model, state["adam.second"])
+        optimizer = self._optimizer
+        self._progress, optimizer.in_swarm = float(state["round"][0]), bool(state["round"][1])
+        optimizer.num_steps = self._step
+        optimizer.exp_avg = self.outer_optimizer.layout.unflatten_values(self.model, state["adam.exp_avg"])
+        optimizer.exp_avg_sq = self.outer_optimizer.layout.unflatten_values(self.model, state["adam.exp_avg_sq"])

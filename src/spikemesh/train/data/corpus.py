@@ -1,8 +1,13 @@
-"""Training text as bytes: one byte is one token.
+"""Split a dataset into training and held-out text, assign data shards, and sample batches.
 
-What is different here: which text is held out depends on names and sizes alone, so every volunteer holds out the same
-text without talking to anyone; and a batch is a pure function of (seed, step), so a resumed run draws the batches that
-an uninterrupted one would have drawn.
+One byte is one token. The split depends only on document names and sizes, so all workers hold out the same text without
+communicating. A batch depends only on `(seed, step)`, so a resumed run sees the same batches as an uninterrupted one.
+
+A *span* is a series of consecutive sequences across which neuron state is carried, for truncated backpropagation
+through time (TBPTT).
+
+Shape letters: B is the number of sequences and L is the sequence length. Sequences for next-byte prediction have L + 1
+bytes, so that they include the last target.
 """
 
 from __future__ import annotations
@@ -21,229 +26,262 @@ import numpy.typing as npt
 
 from spikemesh.errors import DataError
 from spikemesh.progress import SILENT, Progress
-from spikemesh.train.data.discovery import Document, find_text
-from spikemesh.train.data.documents import Text, beginnings, text_of, windows_of
+from spikemesh.train.data.discovery import Document, find_documents
+from spikemesh.train.data.documents import Text, concatenate, find_document_starts, read_sequences
 
 HELD_OUT_PERCENT = 5
-MOST_HELD_OUT_PERCENT = 10
+MAX_HELD_OUT_PERCENT = 10
 
-LEAST_OF_MEAN = 4
-"""A share of whole documents has at least a quarter of what the mean one has."""
+MAX_SHARD_IMBALANCE = 4
+"""Shards consist of whole documents only if the mean shard is at most this many times the smallest."""
 
-WHOLE_BYTES = 64 << 10
-"""A document up to this size is held out whole or not at all. Of a larger one the end is."""
+MAX_UNSPLIT_BYTES = 64 << 10
+"""A document up to this size is held out entirely or not at all. For a larger one, its end is held out."""
 
-COLUMN = "text"
-"""Where rows have their text, unless somebody says otherwise."""
+DEFAULT_COLUMN = "text"
+"""The default name of the text field in JSONL and Parquet files."""
 
-_NOT_THE_LIBRARY = frozenset({"test", "tests", "idle_test", "site-packages", "dist-packages", "__pycache__"})
+_STDLIB_EXCLUDES = frozenset({"test", "tests", "idle_test", "site-packages", "dist-packages", "__pycache__"})
 
 _Split = tuple[tuple[Document, ...], tuple[Document, ...]]
 
 
 @dataclass(frozen=True, eq=False)
 class Corpus:
-    """Documents in name order, split into `train` and `held_out`."""
+    """A dataset, split into `train` and `held_out` documents that are each sorted by name."""
 
     train: tuple[Document, ...]
     held_out: tuple[Document, ...]
-    left_out: Mapping[str, str] = field(default_factory=dict)
-    """What lies there too and is not used, with the reason."""
+    skipped: Mapping[str, str] = field(default_factory=dict)
+    """The files and rows that were not used, with the reason for each."""
 
     @classmethod
     def standard_library(cls) -> Corpus:
-        """The text of the running Python's own standard library, without tests and installed packages.
+        """Load the source code of the running Python's standard library, without tests and installed packages.
 
-        All of its documents are held out whole or not at all, also the large ones: results of runs were measured so.
+        Even large documents are held out entirely or not at all, because the recorded results use this split.
         """
-        found = sorted(_library(Path(sysconfig.get_path("stdlib"))), key=lambda d: d.name)
-        return cls(tuple(d for d in found if not _is_chosen(d.name)), tuple(d for d in found if _is_chosen(d.name)))
+        documents = sorted(_iter_stdlib_documents(Path(sysconfig.get_path("stdlib"))), key=lambda d: d.name)
+        train = tuple(d for d in documents if not _is_held_out(d.name))
+        return cls(train, tuple(d for d in documents if _is_held_out(d.name)))
 
     @classmethod
     def load(
-        cls, path: str | os.PathLike[str] | None = None, *, column: str = COLUMN, progress: Progress = SILENT
+        cls, path: str | os.PathLike[str] | None = None, *, column: str = DEFAULT_COLUMN, progress: Progress = SILENT
     ) -> Corpus:
-        """The text in a file or a folder; None is the standard library. See `found` for what can be read.
+        """Load and split a dataset.
 
-        In rows of a .jsonl or .parquet `column` holds the text. Raises `DataError` when there is nothing to read.
+        Args:
+            path: A file or folder (see `discovery` for the supported formats). None loads the standard library.
+            column: The name of the text field in JSONL and Parquet files.
+            progress: Receives the progress of scanning files.
+
+        Raises:
+            DataError: If there is no usable text at `path`.
         """
         if path is None:
             return cls.standard_library()
         if path == "":
-            raise DataError("expected a file or a folder with text, got an empty name")
-        found = find_text(Path(path), column, progress)
-        return cls.of(found.documents, found.left_out)
+            raise DataError("the dataset path is empty. Specify a text file or a folder.")
+        scan = find_documents(Path(path), column, progress)
+        return cls.from_documents(scan.documents, scan.skipped)
 
     @classmethod
-    def of(cls, documents: Iterable[Document], left_out: Mapping[str, str] | None = None) -> Corpus:
-        """Split so that 5 to 10 % of the bytes are held out, from small documents whole, from large ones the end."""
-        found = sorted((d for d in documents if len(d.text)), key=lambda d: d.name)
-        left_out = left_out or {}
-        if not found:
-            why = "".join(f"; {name} is {reason}" for name, reason in list(left_out.items())[:3])
-            raise DataError(f"expected text, found no non-empty document; check the path{why}")
-        return cls(*_split(found), left_out)
+    def from_documents(cls, documents: Iterable[Document], skipped: Mapping[str, str] | None = None) -> Corpus:
+        """Split `documents` so that about 5% of the bytes, and at most 10%, are held out.
 
-    def share(self, index: int, num_shares: int) -> Text:
-        """The training text of volunteer `index` of `num_shares`: whole documents, balanced by size.
-
-        Too few or too unequal documents for that are cut into equal pieces instead.
+        Raises:
+            DataError: If the documents are empty or too short to split.
         """
-        if not 0 <= index < num_shares:
-            raise ValueError(f"a share's index is 0..{num_shares - 1}, got {index}")
-        if len(self.train) >= num_shares:
-            shares = _deal(self.train, num_shares)
-            sizes = [sum(len(d.text) for d in share) for share in shares]
-            if min(sizes) * num_shares * LEAST_OF_MEAN >= sum(sizes):
-                return _joined(shares[index])
+        non_empty = sorted((d for d in documents if len(d.text)), key=lambda d: d.name)
+        skipped = skipped or {}
+        if not non_empty:
+            reasons = "".join(f"; skipped {name}: {reason}" for name, reason in list(skipped.items())[:3])
+            raise DataError(f"the dataset has no non-empty document, so check its path{reasons}")
+        return cls(*_split(non_empty), skipped)
+
+    def get_shard(self, index: int, num_shards: int) -> Text:
+        """Return the training text of data shard `index`, counted from 0.
+
+        Shards consist of whole documents and are balanced by size. If there are too few documents for that, or their
+        sizes are too uneven, the concatenated text is cut into equal pieces instead.
+        """
+        if not 0 <= index < num_shards:
+            raise ValueError(f"the data shard index must be in 0..{num_shards - 1}, got {index}")
+        if len(self.train) >= num_shards:
+            shards = _assign_shards(self.train, num_shards)
+            sizes = [sum(len(d.text) for d in shard) for shard in shards]
+            if min(sizes) * num_shards * MAX_SHARD_IMBALANCE >= sum(sizes):
+                return _concatenate(shards[index])
         text = self.train_text
-        bounds = np.linspace(0, len(text), num_shares + 1).astype(np.int64)
+        bounds = np.linspace(0, len(text), num_shards + 1).astype(np.int64)
         return text[int(bounds[index]) : int(bounds[index + 1])]
 
     @property
     def train_text(self) -> Text:
-        return _joined(self.train)
+        """All training documents, concatenated."""
+        return _concatenate(self.train)
 
     @property
     def held_out_text(self) -> Text:
-        return _joined(self.held_out)
+        """All held-out documents, concatenated."""
+        return _concatenate(self.held_out)
 
 
-def batch(text: Text, *, seed: int, step: int, batch_size: int, num_tokens: int) -> npt.NDArray[np.int64]:
-    """`batch_size` windows of `num_tokens` + 1 bytes at places drawn from (seed, step): [B, L + 1]."""
-    _require_window(text, num_tokens)
+def sample_batch(text: Text, *, seed: int, step: int, batch_size: int, seq_len: int) -> npt.NDArray[np.int64]:
+    """Sample sequences [B, L + 1] at random offsets that depend only on `seed` and `step`.
+
+    Raises:
+        DataError: If `text` is too short for one sequence.
+    """
+    _check_length(text, seq_len)
     rng = np.random.default_rng([seed, step])
-    return windows_of(text, rng.integers(0, len(text) - num_tokens, size=batch_size), num_tokens + 1)
+    return read_sequences(text, rng.integers(0, len(text) - seq_len, size=batch_size), seq_len + 1)
 
 
-INTERLEAVED = 8
-"""Steps from one window of a passage to the next. With 1, weights follow the text at hand: see docs/lab-notes.md."""
+INTERLEAVE_STEPS = 8
+"""The number of training steps between consecutive sequences of a span.
+
+With 1, the weights overfit to the text of the current span (see docs/findings.md).
+"""
 
 
-class Windows(NamedTuple):
-    """One window of each of B passages."""
+class TBPTTBatch(NamedTuple):
+    """A batch with one sequence from each of B spans."""
 
     tokens: npt.NDArray[np.int64]
-    """[B, L + 1]."""
-    begins: npt.NDArray[np.bool_]
-    """[B, L]: which of the tokens that are read are the first of a document or a passage."""
+    """The sequences [B, L + 1]."""
+    resets: npt.NDArray[np.bool_]
+    """A mask [B, L] of the input tokens that start a document or a span, where neuron state is reset."""
 
 
-def passage_batch(text: Text, *, seed: int, step: int, batch_size: int, num_tokens: int, num_windows: int) -> Windows:
-    """As `batch`, but each row goes on where it ended `INTERLEAVED` steps before, until it has read `num_windows`.
+def sample_tbptt_batch(
+    text: Text, *, seed: int, step: int, batch_size: int, seq_len: int, span_sequences: int
+) -> TBPTTBatch:
+    """Sample a batch in which each row continues where it ended `INTERLEAVE_STEPS` steps earlier.
 
-    Then it begins another passage, the rows in turn. A text that is shorter than a passage has shorter ones.
+    After `span_sequences` sequences, a row starts a new span at a random offset. The rows are staggered, so they start
+    new spans at different steps. Spans are shortened if `text` is too short for them.
     """
-    _require_window(text, num_tokens)
-    num_windows = min(num_windows, (len(text) - 1) // num_tokens)
-    turn, group = divmod(step, INTERLEAVED)
-    passages, done = np.divmod(turn + np.arange(batch_size) * num_windows // batch_size, num_windows)
-    last = len(text) - num_windows * num_tokens
-    drawn = {
-        number: np.random.default_rng([seed, group, number]).integers(0, last, batch_size)
-        for number in set(passages.tolist())
+    _check_length(text, seq_len)
+    span_sequences = min(span_sequences, (len(text) - 1) // seq_len)
+    group_step, group = divmod(step, INTERLEAVE_STEPS)
+    row_steps = group_step + np.arange(batch_size) * span_sequences // batch_size
+    span_indices, positions = np.divmod(row_steps, span_sequences)
+    start_limit = len(text) - span_sequences * seq_len
+    span_starts = {
+        span: np.random.default_rng([seed, group, span]).integers(0, start_limit, batch_size)
+        for span in set(span_indices.tolist())
     }
-    starts = np.array([drawn[number][row] for row, number in enumerate(passages.tolist())]) + done * num_tokens
-    begins = beginnings(text, starts, num_tokens)
-    begins[:, 0] |= done == 0
-    return Windows(windows_of(text, starts, num_tokens + 1), begins)
+    starts = np.array([span_starts[span][row] for row, span in enumerate(span_indices.tolist())]) + positions * seq_len
+    resets = find_document_starts(text, starts, seq_len)
+    resets[:, 0] |= positions == 0
+    return TBPTTBatch(read_sequences(text, starts, seq_len + 1), resets)
 
 
-def spread_windows(text: Text, *, num_windows: int, num_tokens: int) -> npt.NDArray[np.int64]:
-    """`num_windows` windows of `num_tokens` bytes spread evenly over training text: [B, L]. Nothing is drawn."""
-    _require_window(text, num_tokens)
-    starts = np.arange(num_windows) * (len(text) - num_tokens) // num_windows
-    return windows_of(text, starts, num_tokens)
+def take_spaced_sequences(text: Text, *, num_sequences: int, seq_len: int) -> npt.NDArray[np.int64]:
+    """Take evenly spaced sequences [B, L] from `text`, without randomness."""
+    _check_length(text, seq_len)
+    starts = np.arange(num_sequences) * (len(text) - seq_len) // num_sequences
+    return read_sequences(text, starts, seq_len)
 
 
-def _require_window(text: Text, num_tokens: int) -> None:
-    if len(text) <= num_tokens + 1:
+def _check_length(text: Text, seq_len: int) -> None:
+    if len(text) <= seq_len + 1:
         raise DataError(
-            f"expected more than {num_tokens + 1} bytes of training text per volunteer, got {len(text)}; "
-            "give more text, fewer volunteers or a shorter context"
+            f"each worker needs more than {seq_len + 1} bytes of training text, got {len(text)}. "
+            "Use more text, fewer data shards or a smaller seq_len."
         )
 
 
-def held_out_windows(text: Text, *, num_bytes: int, num_tokens: int) -> npt.NDArray[np.int64]:
-    """Windows of `num_tokens` + 1 bytes spread evenly over the held-out text, about `num_bytes` in all: [W, L + 1]."""
+def take_eval_sequences(text: Text, *, num_bytes: int, seq_len: int) -> npt.NDArray[np.int64]:
+    """Take evenly spaced sequences [B, L + 1] with about `num_bytes` in total. A short text reduces B and L."""
     if len(text) < 2:
-        raise DataError(f"expected at least 2 bytes of held-out text, got {len(text)}; give more text")
-    length = min(num_tokens, len(text) - 1)
-    num_windows = max(1, min(num_bytes, len(text) - 1) // length)
-    starts = np.linspace(0, len(text) - length - 1, num_windows).astype(np.int64)
-    return windows_of(text, starts, length + 1)
+        raise DataError(f"evaluation needs at least 2 bytes of held-out text, got {len(text)}. Use a larger dataset.")
+    length = min(seq_len, len(text) - 1)
+    num_sequences = max(1, min(num_bytes, len(text) - 1) // length)
+    starts = np.linspace(0, len(text) - length - 1, num_sequences).astype(np.int64)
+    return read_sequences(text, starts, length + 1)
 
 
-def held_out_passages(text: Text, *, num_bytes: int, num_tokens: int, num_rows: int) -> list[Windows]:
-    """`num_rows` passages spread evenly over the held-out text, about `num_bytes` in all, window after window."""
+def take_eval_spans(text: Text, *, num_bytes: int, seq_len: int, num_spans: int) -> list[TBPTTBatch]:
+    """Take evenly spaced spans with about `num_bytes` in total, as consecutive batches of `num_spans` rows."""
     if len(text) < 2:
-        raise DataError(f"expected at least 2 bytes of held-out text, got {len(text)}; give more text")
-    length = min(num_tokens, len(text) - 1)
-    num_windows = max(1, min(num_bytes, len(text) - 1) // (num_rows * length))
-    starts = np.linspace(0, len(text) - num_windows * length - 1, num_rows).astype(np.int64)
-    windows = []
-    for number in range(num_windows):
-        places = starts + number * length
-        begins = beginnings(text, places, length)
-        begins[:, 0] |= number == 0
-        windows.append(Windows(windows_of(text, places, length + 1), begins))
-    return windows
+        raise DataError(f"evaluation needs at least 2 bytes of held-out text, got {len(text)}. Use a larger dataset.")
+    length = min(seq_len, len(text) - 1)
+    span_sequences = max(1, min(num_bytes, len(text) - 1) // (num_spans * length))
+    starts = np.linspace(0, len(text) - span_sequences * length - 1, num_spans).astype(np.int64)
+    batches = []
+    for index in range(span_sequences):
+        offsets = starts + index * length
+        resets = find_document_starts(text, offsets, length)
+        resets[:, 0] |= index == 0
+        batches.append(TBPTTBatch(read_sequences(text, offsets, length + 1), resets))
+    return batches
 
 
-def _name_hash(name: str) -> int:
+def _hash_name(name: str) -> int:
     return int.from_bytes(hashlib.sha256(os.fsencode(name)).digest()[:8], "big")
 
 
-def _is_chosen(name: str) -> bool:
-    return _name_hash(name) % 100 < HELD_OUT_PERCENT
+def _is_held_out(name: str) -> bool:
+    return _hash_name(name) % 100 < HELD_OUT_PERCENT
 
 
 def _split(documents: Sequence[Document]) -> _Split:
-    """Large documents are cut. Small ones are chosen by the hash of their name, as long as they fit into 10 %.
+    """Hold out the end of each large document, and small documents selected by name hash, up to 10% in total.
 
-    So a document that is added moves no other one, except in a text so small that one document is much of it.
+    Adding a document therefore does not move any other, unless the dataset is so small that the limit applies.
     """
     num_bytes = sum(len(d.text) for d in documents)
-    cut = {d.name for d in documents if len(d.text) > WHOLE_BYTES}
-    small = sorted((d for d in documents if d.name not in cut), key=lambda d: _name_hash(d.name))
-    chosen = [d for d in small if _is_chosen(d.name)] or ([] if cut else small[:1])
-    whole, left = set[str](), num_bytes * MOST_HELD_OUT_PERCENT // 100
-    left -= sum(len(d.text) - _cut_at(d) for d in documents if d.name in cut)
-    for document in chosen:
-        if len(document.text) <= left:
-            whole.add(document.name)
-            left -= len(document.text)
-    if not cut and not whole:
-        cut = {d.name for d in documents}
-    train = [Document(d.name, d.text[: _cut_at(d)]) if d.name in cut else d for d in documents if d.name not in whole]
-    ends = [Document(d.name, d.text[_cut_at(d) :]) if d.name in cut else d for d in documents if d.name in cut | whole]
+    split_names = {d.name for d in documents if len(d.text) > MAX_UNSPLIT_BYTES}
+    small = sorted((d for d in documents if d.name not in split_names), key=lambda d: _hash_name(d.name))
+    candidates = [d for d in small if _is_held_out(d.name)] or ([] if split_names else small[:1])
+    whole_names, budget = set[str](), num_bytes * MAX_HELD_OUT_PERCENT // 100
+    budget -= sum(len(d.text) - _get_split_offset(d) for d in documents if d.name in split_names)
+    for document in candidates:
+        if len(document.text) <= budget:
+            whole_names.add(document.name)
+            budget -= len(document.text)
+    if not split_names and not whole_names:
+        split_names = {d.name for d in documents}
+    train = [
+        Document(d.name, d.text[: _get_split_offset(d)]) if d.name in split_names else d
+        for d in documents
+        if d.name not in whole_names
+    ]
+    held_out = [
+        Document(d.name, d.text[_get_split_offset(d) :]) if d.name in split_names else d
+        for d in documents
+        if d.name in split_names | whole_names
+    ]
     if not any(len(d.text) for d in train):
-        raise DataError(f"expected a longer text than {num_bytes} bytes in {documents[0].name}; give more text")
-    return tuple(train), tuple(ends)
+        raise DataError(f"{documents[0].name} is too short to train on ({num_bytes} bytes). Use a longer text.")
+    return tuple(train), tuple(held_out)
 
 
-def _cut_at(document: Document) -> int:
+def _get_split_offset(document: Document) -> int:
     return len(document.text) * (100 - HELD_OUT_PERCENT) // 100
 
 
-def _deal(documents: Iterable[Document], num_shares: int) -> list[list[Document]]:
-    """Largest first, each to the share that holds least so far; ties by name, so everybody deals alike."""
-    shares: list[list[Document]] = [[] for _ in range(num_shares)]
-    sizes = [(0, number) for number in range(num_shares)]
+def _assign_shards(documents: Iterable[Document], num_shards: int) -> list[list[Document]]:
+    """Assign documents, largest first, to the smallest shard. Ties go by name, so that all workers agree."""
+    shards: list[list[Document]] = [[] for _ in range(num_shards)]
+    sizes = [(0, index) for index in range(num_shards)]
     for document in sorted(documents, key=lambda d: (-len(d.text), d.name)):
         size, smallest = sizes[0]
-        shares[smallest].append(document)
+        shards[smallest].append(document)
         heapq.heapreplace(sizes, (size + len(document.text), smallest))
-    return [sorted(share, key=lambda d: d.name) for share in shares]
+    return [sorted(shard, key=lambda d: d.name) for shard in shards]
 
 
-def _joined(documents: Iterable[Document]) -> Text:
-    return text_of([d.text for d in documents])
+def _concatenate(documents: Iterable[Document]) -> Text:
+    return concatenate([d.text for d in documents])
 
 
-def _library(root: Path) -> Iterator[Document]:
+def _iter_stdlib_documents(root: Path) -> Iterator[Document]:
     for folder, folders, files in os.walk(root):
-        folders[:] = sorted(name for name in folders if name not in _NOT_THE_LIBRARY and not name.startswith("."))
+        folders[:] = sorted(name for name in folders if name not in _STDLIB_EXCLUDES and not name.startswith("."))
         for path in (Path(folder, file) for file in sorted(files)):
             if path.suffix.lower() == ".py" and not path.is_symlink() and (text := path.read_bytes()):
                 yield Document(path.relative_to(root).as_posix(), text)

@@ -1,6 +1,8 @@
-"""Training text as people have it: what lies at a path is found and looked at.
+"""Find the text documents in a file or folder, and skip everything that is unsuitable for training.
 
-What a file holds is told by its bytes, as names are anything. Of a large file only samples are looked at.
+The supported formats are plain text, JSONL and Parquet. Text and JSONL may be compressed with gzip or Zstandard. JSONL
+is recognized by its extension, and everything else by its content. Binary files, hidden files, private keys and
+duplicates are skipped. Large files are classified from samples, without being read in full.
 """
 
 from __future__ import annotations
@@ -17,179 +19,193 @@ from typing import IO
 
 from spikemesh.errors import DataError, MissingPackage
 from spikemesh.progress import SILENT, Progress
-from spikemesh.train.data.documents import Extract, Source
-from spikemesh.train.data.extraction import PARQUET, Unpacked, json_texts, parquet_texts, parts_of, stream_of
+from spikemesh.train.data.documents import FileSlice, Source
+from spikemesh.train.data.extraction import (
+    PARQUET_MAGIC,
+    ScratchFile,
+    iter_blocks,
+    open_compressed,
+    read_jsonl_column,
+    read_parquet_column,
+)
 
 SAMPLE_BYTES = 16 << 10
-MOST_CONTROLS = 0.02
-"""Share of control characters in a text. Random and packed bytes have a tenth."""
+MAX_CONTROL_FRACTION = 0.02
+"""The largest fraction of control characters allowed in text. Random or compressed data has about 0.1."""
 
-CONTROLS = bytes({*range(32), 127} - set(b"\t\n\v\f\r\x1b"))
+CONTROL_BYTES = bytes({*range(32), 127} - set(b"\t\n\v\f\r\x1b"))
 
-KEY = b" PRIVATE KEY-----\n"
-NODE = "the folder of a node, with its key"
-UTF16 = "UTF-16, and UTF-8 is read; convert it with `iconv -f UTF-16 -t UTF-8 OLD > NEW`"
-BINARY = "binary and not text; convert or unpack it first"
-PROGRAMS_OWN = "hidden, or made by programs"
-NOT_FOLLOWED = "a symbolic link to a folder, which is not followed; name that folder itself"
+PRIVATE_KEY_MARKER = b" PRIVATE KEY-----\n"
+REASON_NODE_FOLDER = "a spikemesh node folder, which contains a private key"
+REASON_UTF16 = "UTF-16 is not supported; convert it with `iconv -f UTF-16 -t UTF-8 OLD > NEW`"
+REASON_BINARY = "binary data, not text; convert or extract it first"
+REASON_HIDDEN = "hidden or generated"
+REASON_FOLDER_LINK = "a symbolic link to a folder, which is not followed; use that folder's own path"
 
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """One file, or one row of a .jsonl or .parquet: the name decides on which side of the split it falls."""
+    """One file, or one row of a JSONL or Parquet file. Its name determines whether it is held out."""
 
     name: str
     text: Source
 
 
 @dataclass(frozen=True)
-class Found:
-    """What lies at a path: documents, and what was left out with the reason, by name."""
+class ScanResult:
+    """The documents found at a path, and the reason why each skipped file or row was not used."""
 
     documents: list[Document] = field(default_factory=list)
-    left_out: dict[str, str] = field(default_factory=dict)
+    skipped: dict[str, str] = field(default_factory=dict)
 
 
-def find_text(path: Path, column: str, progress: Progress = SILENT) -> Found:
-    """The text in a file or a folder. `column` is the field of rows that holds it.
+def find_documents(path: Path, column: str, progress: Progress = SILENT) -> ScanResult:
+    """Collect the documents in a file or folder. Unusable files within a folder are skipped.
 
-    `DataError` for a single file that cannot be used; in a folder it is left out.
+    Args:
+        path: The file or folder to scan.
+        column: The name of the text field in JSONL and Parquet files.
+        progress: Receives one step per file.
+
+    Raises:
+        DataError: If `path` does not exist, or is a single file that cannot be used.
     """
-    found, unpacked = Found(), Unpacked()
+    result, scratch = ScanResult(), ScratchFile()
     if path.is_dir():
-        files = list(_files(path, found.left_out))
-        progress.begin("looking at text", len(files), "files")
+        files = list(_iter_files(path, result.skipped))
+        progress.begin("scanning the dataset", len(files), "files")
         for name, file in files:
             try:
-                found.documents.extend(_documents(file, name, column, unpacked))
+                result.documents.extend(_read_documents(file, name, column, scratch))
             except (DataError, MissingPackage) as error:
-                found.left_out[name] = str(error)
+                result.skipped[name] = str(error)
             progress.advance(1)
     elif path.exists():
-        progress.begin(f"looking at {path.name}", 0)
+        progress.begin(f"scanning {path.name}", 0)
         try:
-            found.documents.extend(_documents(path, path.name, column, unpacked))
+            result.documents.extend(_read_documents(path, path.name, column, scratch))
         except DataError as error:
-            raise DataError(f"{path} is no text that can be used: {error}") from error
+            raise DataError(f"cannot train on {path}: {error}") from error
     else:
-        raise DataError(f"expected text at {path}, found nothing there; give a file or a folder")
-    return _without_copies(found)
+        raise DataError(f"the dataset {path} does not exist. Specify a text file or a folder.")
+    return _deduplicate(result)
 
 
-def _files(root: Path, left_out: dict[str, str]) -> Iterator[tuple[str, Path]]:
-    """Every file below `root` once, by its name from there, also where a symbolic link leads to it."""
-    seen: dict[tuple[int, int], str] = {}
+def _iter_files(root: Path, skipped: dict[str, str]) -> Iterator[tuple[str, Path]]:
+    """Yield `(relative name, path)` once per file under `root`, even if several links point to it."""
+    names_by_inode: dict[tuple[int, int], str] = {}
 
-    def name_of(path: Path) -> str:
+    def relative_name(path: Path) -> str:
         return path.relative_to(root).as_posix()
 
-    def refused(error: OSError) -> None:
-        left_out[name_of(Path(os.fsdecode(error.filename)))] = _why(error)
+    def skip_unreadable(error: OSError) -> None:
+        skipped[relative_name(Path(os.fsdecode(error.filename)))] = _describe_os_error(error)
 
-    for folder, folders, files in os.walk(root, onerror=refused):
+    for folder, folders, files in os.walk(root, onerror=skip_unreadable):
         if "identity.key" in files:
-            left_out[name_of(Path(folder))] = NODE
+            skipped[relative_name(Path(folder))] = REASON_NODE_FOLDER
             folders.clear()
             continue
         for path in (Path(folder, name) for name in sorted(folders)):
             if path.name.startswith(".") or path.name == "__pycache__" or path.is_symlink():
-                left_out[name_of(path)] = NOT_FOLLOWED if path.is_symlink() else PROGRAMS_OWN
+                skipped[relative_name(path)] = REASON_FOLDER_LINK if path.is_symlink() else REASON_HIDDEN
                 folders.remove(path.name)
         folders.sort()
         for path in (Path(folder, name) for name in sorted(files)):
-            if path.name.startswith("."):  # they may hold keys
-                left_out[name_of(path)] = PROGRAMS_OWN
+            if path.name.startswith("."):  # Hidden files may contain credentials.
+                skipped[relative_name(path)] = REASON_HIDDEN
                 continue
             try:
-                at = path.stat()
+                info = path.stat()
             except OSError as error:
-                refused(error)
+                skip_unreadable(error)
                 continue
-            first = seen.setdefault((at.st_dev, at.st_ino), name_of(path))
-            if first == name_of(path):
+            first = names_by_inode.setdefault((info.st_dev, info.st_ino), relative_name(path))
+            if first == relative_name(path):
                 yield first, path
             else:
-                left_out[name_of(path)] = f"the same file as {first}"
+                skipped[relative_name(path)] = f"the same file as {first}"
 
 
-def _why(error: OSError) -> str:
-    return f"it cannot be read ({error.strerror or error})"
+def _describe_os_error(error: OSError) -> str:
+    return f"unreadable ({error.strerror or error})"
 
 
-def _documents(path: Path, name: str, column: str, unpacked: Unpacked) -> list[Document]:
-    """What one file holds. `DataError` says what is wrong with it, without its name."""
+def _read_documents(path: Path, name: str, column: str, scratch: ScratchFile) -> list[Document]:
+    """Return the documents in one file, or raise `DataError` with a reason that omits the file name."""
     try:
-        about = path.stat()
-        if not stat.S_ISREG(about.st_mode):
-            raise DataError("neither a file nor a folder")
-        if not about.st_size:
+        info = path.stat()
+        if not stat.S_ISREG(info.st_mode):
+            raise DataError("not a regular file or folder")
+        if not info.st_size:
             raise DataError("empty")
         with path.open("rb") as file:
             head = file.read(SAMPLE_BYTES)
-            middle = os.pread(file.fileno(), SAMPLE_BYTES, about.st_size // 2)
-        if head.startswith(PARQUET):
-            return [Document(f"{name}#{n}", text) for n, text in unpacked.rows(parquet_texts(path, column))]
-        if (stream := stream_of(path, head)) is not None:
+            middle = os.pread(file.fileno(), SAMPLE_BYTES, info.st_size // 2)
+        if head.startswith(PARQUET_MAGIC):
+            return [Document(f"{name}#{n}", text) for n, text in scratch.append_rows(read_parquet_column(path, column))]
+        if (stream := open_compressed(path, head)) is not None:
             with stream:
-                text = unpacked.keep(_text_parts(stream))
-            inner = Path(name).with_suffix("")
+                text = scratch.append(_iter_text_blocks(stream))
+            inner_name = Path(name).with_suffix("")
         else:
-            text, inner = Extract(path, 0, about.st_size), Path(name)
+            text, inner_name = FileSlice(path, 0, info.st_size), Path(name)
             _check_text(head)
             _check_text(middle)
-        if inner.suffix.lower() != ".jsonl":
+        if inner_name.suffix.lower() != ".jsonl":
             return [Document(name, text)]
-        return [Document(f"{name}#{n}", row) for n, row in unpacked.rows(json_texts(text.lines(), column))]
+        rows = scratch.append_rows(read_jsonl_column(text.iter_lines(), column))
+        return [Document(f"{name}#{n}", row) for n, row in rows]
     except OSError as error:
-        raise DataError(_why(error)) from error
+        raise DataError(_describe_os_error(error)) from error
     except (EOFError, zlib.error) as error:
         raise DataError(f"damaged ({error}); download or copy it again") from error
 
 
-def _text_parts(stream: IO[bytes]) -> Iterator[bytes]:
-    """`DataError` at the first, before a packed disk is unpacked."""
-    for number, part in enumerate(parts_of(stream)):
-        if not number:
-            _check_text(part[:SAMPLE_BYTES])
-        yield part
+def _iter_text_blocks(stream: IO[bytes]) -> Iterator[bytes]:
+    """Yield decompressed blocks. The first is checked, to reject a large binary file before extracting it."""
+    for index, block in enumerate(iter_blocks(stream)):
+        if not index:
+            _check_text(block[:SAMPLE_BYTES])
+        yield block
 
 
 def _check_text(sample: bytes) -> None:
-    """`DataError` for what is no text in UTF-8, or in one of the older encodings that have a byte for a letter."""
-    fewer, more = sorted((sample[::2].count(0), sample[1::2].count(0)))
-    if sample.startswith((b"\xff\xfe", b"\xfe\xff")) or more > len(sample) / 8 > 16 * fewer:
-        raise DataError(UTF16)
-    if KEY in sample:
-        raise DataError("a private key, and everybody gets what is trained")
-    num_controls = len(sample) - len(sample.translate(None, CONTROLS))
-    if sample.startswith(b"%PDF") or fewer + more or num_controls > MOST_CONTROLS * len(sample):
-        raise DataError(BINARY)
+    """Raise `DataError` unless `sample` looks like text in UTF-8 or a single-byte encoding."""
+    min_nulls, max_nulls = sorted((sample[::2].count(0), sample[1::2].count(0)))
+    if sample.startswith((b"\xff\xfe", b"\xfe\xff")) or max_nulls > len(sample) / 8 > 16 * min_nulls:
+        raise DataError(REASON_UTF16)
+    if PRIVATE_KEY_MARKER in sample:
+        raise DataError("contains a private key, which could leak through the shared model")
+    num_controls = len(sample) - len(sample.translate(None, CONTROL_BYTES))
+    if sample.startswith(b"%PDF") or min_nulls + max_nulls or num_controls > MAX_CONTROL_FRACTION * len(sample):
+        raise DataError(REASON_BINARY)
 
 
-def _without_copies(found: Found) -> Found:
-    """Of equal documents the first by name stays: else one could be trained on and its copy measured on."""
-    alike: dict[int, list[Document]] = defaultdict(list)
-    for document in found.documents:
-        alike[len(document.text)].append(document)
-    copies = dict(copy for group in alike.values() if len(group) > 1 for copy in _copies(group))
-    left_out = found.left_out | {name: f"a copy of {first}" for name, first in copies.items()}
-    return Found([document for document in found.documents if document.name not in copies], left_out)
+def _deduplicate(result: ScanResult) -> ScanResult:
+    """Keep only the first of identical documents, so that none is both trained on and held out."""
+    by_size: dict[int, list[Document]] = defaultdict(list)
+    for document in result.documents:
+        by_size[len(document.text)].append(document)
+    copies = dict(copy for group in by_size.values() if len(group) > 1 for copy in _find_duplicates(group))
+    skipped = result.skipped | {name: f"a copy of {first}" for name, first in copies.items()}
+    return ScanResult([document for document in result.documents if document.name not in copies], skipped)
 
 
-def _copies(alike: Sequence[Document]) -> Iterator[tuple[str, str]]:
-    """(name, name of the first) of those that are equal. Whole texts are only read where their beginnings are equal."""
-    begun: dict[bytes, list[Document]] = defaultdict(list)
-    for document in sorted(alike, key=lambda one: one.name):
-        begun[bytes(document.text[:SAMPLE_BYTES])].append(document)
-    for group in begun.values():
-        seen: dict[bytes, str] = {}
+def _find_duplicates(documents: Sequence[Document]) -> Iterator[tuple[str, str]]:
+    """Yield `(duplicate name, original name)` pairs. Only documents with equal prefixes are read in full."""
+    by_prefix: dict[bytes, list[Document]] = defaultdict(list)
+    for document in sorted(documents, key=lambda d: d.name):
+        by_prefix[bytes(document.text[:SAMPLE_BYTES])].append(document)
+    for group in by_prefix.values():
+        names_by_digest: dict[bytes, str] = {}
         for document in group if len(group) > 1 else ():
-            first = seen.setdefault(_digest(document.text), document.name)
+            first = names_by_digest.setdefault(_hash_text(document.text), document.name)
             if first != document.name:
                 yield document.name, first
 
 
-def _digest(text: Source) -> bytes:
+def _hash_text(text: Source) -> bytes:
     digest = hashlib.blake2b()
     for start in range(0, len(text), 1 << 20):
         digest.update(bytes(text[start : start + (1 << 20)]))

@@ -1,7 +1,9 @@
-"""Text that is read where a window is drawn: ten gigabytes take no more memory than ten megabytes.
+"""Lazy views of text on disk, which keep memory use independent of the dataset's size.
 
-Files are not mapped into memory. One that becomes shorter while it is would end the process, and people go on writing
-in theirs.
+Bytes are read only when a batch needs them. Files are not memory-mapped, because users may edit them during training,
+and accessing a mapped file that was truncated kills the process.
+
+Shape letters: B is the number of sequences.
 """
 
 from __future__ import annotations
@@ -20,15 +22,15 @@ from spikemesh.errors import DataError
 Bytes = npt.NDArray[np.uint8]
 
 MAX_IN_MEMORY_BYTES = 64 << 20
-"""A text that is not larger is read once, and then is in memory."""
+"""Text up to this size is read once and kept in memory."""
 
 
-STRETCH_BYTES = 1 << 20
+BLOCK_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Extract:
-    """Bytes of a file, read when they are asked for; `file` may also be an open one without a name."""
+class FileSlice:
+    """A byte range of a file, which `bytes()` reads on demand. `file` is a path or an open temporary file."""
 
     file: Path | IO[bytes]
     start: int
@@ -37,12 +39,12 @@ class Extract:
     def __len__(self) -> int:
         return self.num_bytes
 
-    def __getitem__(self, part: slice) -> Extract:
+    def __getitem__(self, part: slice) -> FileSlice:
         start, stop, _ = part.indices(self.num_bytes)
-        return Extract(self.file, self.start + start, max(0, stop - start))
+        return FileSlice(self.file, self.start + start, max(0, stop - start))
 
     def __bytes__(self) -> bytes:
-        """`DataError` if they are not there any more."""
+        """Read the range, or raise `DataError` if the file was removed or truncated."""
         try:
             if isinstance(self.file, Path):
                 with self.file.open("rb") as file:
@@ -50,35 +52,38 @@ class Extract:
             else:
                 data = self._read(self.file)
         except OSError as error:
-            raise DataError(f"expected to read {self.file}: {error.strerror}; put it back and start again") from error
+            raise DataError(f"cannot read {self.file}: {error.strerror}. Restore the file and restart.") from error
         if len(data) < self.num_bytes:
-            raise DataError(f"{self.file} is shorter than when it was looked at; start again to look at it anew")
+            raise DataError(f"{self.file} was truncated after the dataset was scanned. Restart to scan it again.")
         return data
 
-    def lines(self) -> Iterator[bytes]:
-        """Each with its end."""
+    def iter_lines(self) -> Iterator[bytes]:
+        """Yield the lines, including their line endings."""
         rest = b""
-        for start in range(0, self.num_bytes, STRETCH_BYTES):
-            *whole, rest = (rest + bytes(self[start : start + STRETCH_BYTES])).splitlines(keepends=True)
-            yield from whole
+        for start in range(0, self.num_bytes, BLOCK_BYTES):
+            *lines, rest = (rest + bytes(self[start : start + BLOCK_BYTES])).splitlines(keepends=True)
+            yield from lines
             if len(rest) > MAX_IN_MEMORY_BYTES:
-                raise DataError(f"expected lines, got one of more than {MAX_IN_MEMORY_BYTES >> 20} MiB")
+                raise DataError(f"a line is longer than {MAX_IN_MEMORY_BYTES >> 20} MiB")
         yield rest
 
     def _read(self, file: IO[bytes]) -> bytes:
-        """At its place, whoever else reads the same file."""
-        parts, left, place = [], self.num_bytes, self.start
-        while left and (part := os.pread(file.fileno(), left, place)):
+        """Read with `pread`, so that concurrent readers of the same file do not interfere."""
+        parts, remaining, offset = [], self.num_bytes, self.start
+        while remaining and (part := os.pread(file.fileno(), remaining, offset)):
             parts.append(part)
-            left, place = left - len(part), place + len(part)
+            remaining, offset = remaining - len(part), offset + len(part)
         return b"".join(parts)
 
 
-Source: TypeAlias = bytes | Extract
+Source: TypeAlias = bytes | FileSlice
 
 
-class Documents:
-    """Documents one after the other, as an array that need not be in memory. NumPy may be given a part of it."""
+class ConcatenatedText:
+    """The lazy concatenation of several documents.
+
+    It can be sliced like a byte array without reading any data. `bytes()` and `np.asarray()` load it into memory.
+    """
 
     def __init__(self, sources: Sequence[Source]) -> None:
         self._sources = sources
@@ -86,21 +91,21 @@ class Documents:
 
     @property
     def starts(self) -> npt.NDArray[np.int64]:
-        """Where each document begins, or what is there of it."""
+        """The offset of each document. In a slice, the first document may be partial."""
         return self._ends[:-1]
 
     def __len__(self) -> int:
         return int(self._ends[-1])
 
-    def __getitem__(self, part: slice) -> Documents:
+    def __getitem__(self, part: slice) -> ConcatenatedText:
         start, stop, _ = part.indices(len(self))
-        first = int(np.searchsorted(self._ends, start, side="right")) - 1
-        chosen: list[Source] = []
-        while first < len(self._sources) and self._ends[first] < stop:
-            begin = int(self._ends[first])
-            chosen.append(self._sources[first][max(0, start - begin) : stop - begin])
-            first += 1
-        return Documents(chosen)
+        index = int(np.searchsorted(self._ends, start, side="right")) - 1
+        sources: list[Source] = []
+        while index < len(self._sources) and self._ends[index] < stop:
+            begin = int(self._ends[index])
+            sources.append(self._sources[index][max(0, start - begin) : stop - begin])
+            index += 1
+        return ConcatenatedText(sources)
 
     def __bytes__(self) -> bytes:
         return b"".join(map(bytes, self._sources))
@@ -109,27 +114,28 @@ class Documents:
         return np.frombuffer(bytes(self), np.uint8).astype(dtype or np.uint8, copy=False)
 
 
-Text: TypeAlias = Bytes | Documents
-"""An array is one document."""
+Text: TypeAlias = Bytes | ConcatenatedText
+"""Training text. A plain array counts as a single document."""
 
 
-def text_of(sources: Sequence[Source]) -> Documents:
-    """All of them in one, and in memory if it is small."""
-    text = Documents(sources)
-    return Documents([bytes(source) for source in sources]) if len(text) <= MAX_IN_MEMORY_BYTES else text
+def concatenate(sources: Sequence[Source]) -> ConcatenatedText:
+    """Concatenate documents, and load them into memory if they total at most `MAX_IN_MEMORY_BYTES`."""
+    text = ConcatenatedText(sources)
+    return ConcatenatedText([bytes(source) for source in sources]) if len(text) <= MAX_IN_MEMORY_BYTES else text
 
 
-def windows_of(text: Text, starts: npt.NDArray[np.int64], length: int) -> npt.NDArray[np.int64]:
-    """`length` bytes from each of `starts` on: [B, length]."""
-    if isinstance(text, Documents):
+def read_sequences(text: Text, starts: npt.NDArray[np.int64], length: int) -> npt.NDArray[np.int64]:
+    """Read `length` bytes at each offset in `starts` [B], as tokens [B, length]."""
+    if isinstance(text, ConcatenatedText):
         return np.stack([np.asarray(text[start : start + length]) for start in starts.tolist()]).astype(np.int64)
-    windows: npt.NDArray[np.int64] = text[starts[:, None] + np.arange(length)].astype(np.int64)
-    return windows
+    sequences: npt.NDArray[np.int64] = text[starts[:, None] + np.arange(length)].astype(np.int64)
+    return sequences
 
 
-def beginnings(text: Text, starts: npt.NDArray[np.int64], length: int) -> npt.NDArray[np.bool_]:
-    """Which of the `length` bytes from each of `starts` on are the first of a document: [B, length]."""
-    documents = text.starts if isinstance(text, Documents) else np.zeros(1, np.int64)
-    places = starts[:, None] + np.arange(length)
-    first: npt.NDArray[np.bool_] = documents[np.searchsorted(documents, places, side="right") - 1] == places
-    return first
+def find_document_starts(text: Text, starts: npt.NDArray[np.int64], length: int) -> npt.NDArray[np.bool_]:
+    """Return a mask [B, length] of the tokens from `read_sequences` that are the first of a document."""
+    document_starts = text.starts if isinstance(text, ConcatenatedText) else np.zeros(1, np.int64)
+    offsets = starts[:, None] + np.arange(length)
+    document_indices = np.searchsorted(document_starts, offsets, side="right") - 1
+    is_start: npt.NDArray[np.bool_] = document_starts[document_indices] == offsets
+    return is_start

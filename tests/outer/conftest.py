@@ -1,0 +1,5 @@
+"""Reuse the small models of each family as fixtures."""
+
+from tests.models.conftest import config, model, tokens
+
+__all__ = ["config", "model", "tokens"]

@@ -1,0 +1,211 @@
+"""Tests for `Trainer`: rebasing, computing updates, evaluating and resuming."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+import pytest
+
+from spikemesh.codec import decode_delta, read_tensor_file, write_tensors
+from spikemesh.errors import InvalidData
+from spikemesh.models import to_dense_tensors
+from spikemesh.outer import OuterConfig
+from spikemesh.snn import MaskedLinear, SparseLinear, prefers_sparse
+from spikemesh.train import Bytes, StepStatistics, TrainConfig, Trainer, evaluate_loss, take_eval_sequences
+
+MakeTrainer = Callable[..., Trainer]
+
+
+def get_live_weights(trainer: Trainer) -> np.ndarray:
+    return trainer.outer_optimizer.layout.flatten(trainer.model)
+
+
+def round_trip_state(trainer: Trainer) -> dict[str, np.ndarray]:
+    """Return the trainer's state after writing it to a file and reading it back."""
+    return read_tensor_file(write_tensors(trainer.state()))
+
+
+def make_remote_update(trainer: Trainer, seed: int) -> np.ndarray:
+    rng = np.random.default_rng(seed)
+    return (rng.standard_normal(trainer.outer_optimizer.layout.num_coordinates) * 0.01).astype(np.float32)
+
+
+def test_rebase_preserves_local_update(make_trainer: MakeTrainer) -> None:
+    trainer = make_trainer()
+    trainer.train(2, 0.1)
+    local_update = get_live_weights(trainer) - trainer.outer_optimizer.base
+    assert np.count_nonzero(local_update) > len(local_update) // 2
+    merged = trainer.outer_optimizer.base + make_remote_update(trainer, 1)
+    trainer.rebase(merged)
+    assert np.array_equal(trainer.outer_optimizer.base, merged)
+    np.testing.assert_allclose(get_live_weights(trainer) - merged, local_update, atol=1e-6)
+
+
+def test_polled_weights_apply_to_the_next_step(make_trainer: MakeTrainer) -> None:
+    trainer, isolated = make_trainer(), make_trainer()
+    merged = trainer.outer_optimizer.base + make_remote_update(trainer, 2)
+    polled_weights = iter([None, merged, None])
+    losses: list[StepStatistics] = []
+    trainer.train(3, 0.1, lambda: next(polled_weights), losses.append)
+    isolated_losses: list[StepStatistics] = []
+    isolated.train(3, 0.1, None, isolated_losses.append)
+    assert losses[0].loss == isolated_losses[0].loss and losses[1].loss != isolated_losses[1].loss
+    assert [s.step for s in losses] == [1, 2, 3]
+    assert all(0 < s.spike_rate < 1 and s.num_tokens == 4 * 32 for s in losses)
+    assert np.array_equal(trainer.outer_optimizer.base, merged)
+
+
+def test_compute_update_sends_top_k_and_resets_to_base(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
+    trainer = make_trainer()
+    losses: list[StepStatistics] = []
+    trainer.train(3, 0.1, None, losses.append)
+    base, local_update = trainer.outer_optimizer.base.copy(), get_live_weights(trainer) - trainer.outer_optimizer.base
+    update = trainer.compute_update(num_authors=4)
+    assert np.array_equal(get_live_weights(trainer), base), "the worker's own update returns only through rebase"
+    assert (update.num_tokens, update.weight) == (3 * 4 * 32, 1024)
+    delta = decode_delta(update.delta, num_coordinates=len(base))
+    assert len(delta.indices) == update.num_sent == -(-len(base) // 4)
+    tensors = trainer.outer_optimizer.layout.tensors
+    lr_multipliers = np.repeat(
+        [2.0 if t.name == "embedding" else 1.0 for t in tensors], [t.num_coordinates for t in tensors]
+    )
+    scores = np.abs(local_update) / lr_multipliers
+    assert scores[delta.indices].min() >= np.sort(scores)[-update.num_sent], "top-k is relative to the learning rate"
+    sent_values = delta.dequantize(-26)
+    error = np.linalg.norm(sent_values - local_update[delta.indices]) / np.linalg.norm(local_update[delta.indices])
+    assert error < 0.1
+    with pytest.raises(ValueError, match=r"call train\(\) first"):
+        trainer.compute_update(num_authors=4)
+
+
+def test_first_round_uses_swarm_beta1(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
+    trainers = [make_trainer(train_config=train_config.replace(**{name: 0.5})) for name in ("beta1", "swarm_beta1")]
+    for trainer in trainers:
+        trainer.train(3, 0.0)
+    assert trainers[0].compute_update(4).delta == trainers[1].compute_update(4).delta
+
+
+@pytest.mark.parametrize("setting", ["swarm_beta1", "update_ema_gain"])
+@pytest.mark.parametrize(("num_authors", "is_alone"), [(1, False), (4, True), (4, False)])
+def test_swarm_options_apply_only_with_peers_and_survive_restart(
+    make_trainer: MakeTrainer, train_config: TrainConfig, setting: str, num_authors: int, is_alone: bool
+) -> None:
+    def compute_later_delta(*, restarts: bool = False, **settings: float) -> bytes:
+        outer_config = OuterConfig(outer_momentum=0.0, weight_exponent=1.0)
+        first = make_trainer(outer_config=outer_config)
+        first.train(1, 0.4)
+        first.compute_update(num_authors, is_alone=is_alone)
+        if setting == "swarm_beta1":
+            options: dict[str, object] = {
+                "train_config": train_config.replace(**settings),
+                "outer_config": outer_config,
+            }
+        else:
+            options = {"outer_config": outer_config.replace(**settings)}
+        trainer = make_trainer(**options)
+        trainer.load_state(round_trip_state(first))
+        for progress in (0.5, 0.6):
+            for _ in range(2):
+                trainer.train(1, progress)
+                if restarts:
+                    state, trainer = round_trip_state(trainer), make_trainer(**options)
+                    trainer.load_state(state)
+            update = trainer.compute_update(num_authors, is_alone=is_alone)
+        return update.delta
+
+    enabled_delta = compute_later_delta(**{setting: 0.7})
+    assert (enabled_delta == compute_later_delta()) == (num_authors == 1 or is_alone)
+    assert enabled_delta == compute_later_delta(restarts=True, **{setting: 0.7})
+
+
+@pytest.mark.parametrize("sparse", [True, False])
+def test_resume_is_bit_exact(make_trainer: MakeTrainer, sparse: bool) -> None:
+    first = make_trainer(sparse=sparse)
+    first.train(3, 0.0)
+    first.compute_update(2)
+    first.rebase(first.outer_optimizer.base + make_remote_update(first, 3))
+    first.train(2, 0.25)  # mid-round: live and base differ
+    state = round_trip_state(first)
+    resumed = make_trainer(sparse=sparse)
+    resumed.load_state(state)
+    for trainer in (first, resumed):
+        trainer.train(2, 0.4)
+    updates = first.compute_update(2), resumed.compute_update(2)
+    assert updates[0] == updates[1]
+    for trainer in (first, resumed):
+        trainer.train(1, 0.6)
+    ours, theirs = round_trip_state(first), round_trip_state(resumed)
+    assert {k: v.tobytes() for k, v in ours.items()} == {k: v.tobytes() for k, v in theirs.items()}
+
+
+@pytest.mark.parametrize("sparse", [True, False])
+def test_state_is_portable_between_sparse_and_masked_models(make_trainer: MakeTrainer, sparse: bool) -> None:
+    first, second = make_trainer(sparse=sparse), make_trainer(sparse=not sparse)
+    first.train(3, 0.1)
+    second.load_state(round_trip_state(first))
+    ours, theirs = round_trip_state(first), round_trip_state(second)
+    assert {name: array.tobytes() for name, array in ours.items()} == {n: a.tobytes() for n, a in theirs.items()}
+    losses: list[StepStatistics] = []
+    for trainer in (first, second):
+        trainer.train(3, 0.2, None, losses.append)
+    assert first.compute_update(2).num_sent == second.compute_update(2).num_sent
+    assert [s.loss for s in losses[:3]] == pytest.approx([s.loss for s in losses[3:]], abs=1e-3)
+
+
+def test_default_layer_type_is_the_faster_one(make_trainer: MakeTrainer) -> None:
+    kind = SparseLinear if prefers_sparse() else MaskedLinear
+    assert isinstance(make_trainer().model.head, kind)
+
+
+def test_evaluate_has_no_side_effects(make_trainer: MakeTrainer, text: Bytes) -> None:
+    evaluating, other = make_trainer(held_out=text), make_trainer()
+    sequences = take_eval_sequences(text, num_bytes=4 * 32, seq_len=32)
+    assert other.evaluate() is None
+    for _ in range(2):
+        assert evaluating.evaluate() == evaluate_loss(other.model, sequences)
+        for trainer in (evaluating, other):
+            trainer.train(2, 0.0)
+            trainer.compute_update(1)
+    np.testing.assert_array_equal(round_trip_state(evaluating)["momentum"], round_trip_state(other)["momentum"])
+
+
+def test_load_state_rejects_invalid_state(make_trainer: MakeTrainer) -> None:
+    trainer = make_trainer()
+    state = round_trip_state(trainer)
+    for bad_state in (
+        {},
+        state | {"live": state["live"][:-1]},
+        state | {"live": state["live"].astype(np.float64)},
+        state | {"steps": np.array([-1, 0])},
+        state | {"base": np.full_like(state["base"], np.nan)},
+    ):
+        with pytest.raises(InvalidData):
+            trainer.load_state(bad_state)
+
+
+@pytest.mark.parametrize("sparse", [True, False])
+def test_masked_weights_stay_zero_through_rounds_and_merging(make_trainer: MakeTrainer, sparse: bool) -> None:
+    trainers = [make_trainer(seed, sparse=sparse) for seed in (1, 2)]
+    merged = trainers[0].outer_optimizer.base.copy()
+    for number in range(3):
+        for trainer in trainers:
+            trainer.train(2, number / 4)
+            update = trainer.compute_update(2)
+            delta = decode_delta(update.delta, num_coordinates=len(merged))
+            merged[delta.indices] += np.float32(update.weight / 4096) * delta.dequantize(-26)
+        for trainer in trainers:
+            trainer.rebase(merged)
+    for trainer in trainers:
+        dense = to_dense_tensors(trainer.model)
+        for name, layer in trainer.model.named_modules():
+            if isinstance(layer, MaskedLinear | SparseLinear):
+                assert not dense[f"{name}.weight"][~layer.mask.numpy()].any()
+        assert np.array_equal(get_live_weights(trainer), merged)
+
+
+def test_training_lowers_the_loss(make_trainer: MakeTrainer) -> None:
+    trainer = make_trainer()
+    losses: list[StepStatistics] = []
+    trainer.train(44, 0.1, None, losses.append)
+    assert np.mean([s.loss for s in losses[-5:]]) < losses[0].loss - 1.5
