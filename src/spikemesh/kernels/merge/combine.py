@@ -49,7 +49,7 @@ class Method(IntEnum):
     """The active value furthest from the base. Ties go to the larger value, and weights are ignored."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class CombineStats:
     """Statistics of a merged tile. Coordinates are relative to the start of the tile, and -1 means none."""
 
@@ -67,7 +67,7 @@ class CombineStats:
     """First NaN or infinite coordinate of the base."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class ScanResult:
     """Statistics of a tile. `smallest` and `largest` cover the finite values, and are 0 if there are none."""
 
@@ -114,20 +114,12 @@ def combine(
     active, nonzero, underflowed, first_overflow, first_nonfinite, first_nonfinite_base = _implementation().combine(
         int(method), list(inputs), list(weights), divisor, base, mask, dtype.float_code, out_dtype.float_code, out
     )
-    return CombineStats(
-        active=active,
-        nonzero=nonzero,
-        underflowed=underflowed,
-        first_overflow=first_overflow,
-        first_nonfinite=tuple(first_nonfinite),
-        first_nonfinite_base=first_nonfinite_base,
-    )
+    return CombineStats(active, nonzero, underflowed, first_overflow, tuple(first_nonfinite), first_nonfinite_base)
 
 
 def scan(data: Bytes, dtype: DType) -> ScanResult:
     """Count the nonzero and non-finite floats in the raw bytes `data`, and find the range of the finite ones."""
-    nonzero, non_finite, smallest, largest = _implementation().scan(data, dtype.float_code)
-    return ScanResult(nonzero=nonzero, non_finite=non_finite, smallest=smallest, largest=largest)
+    return ScanResult(*_implementation().scan(data, dtype.float_code))
 
 
 def _implementation() -> Any:

@@ -142,7 +142,7 @@ def _divide_for_rounding(total: Sum, denominator: Doubles, format: Format) -> Do
 # ---- merge methods ---------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class Block:
     """The decoded inputs of a block of coordinates. All values are finite."""
 
@@ -342,19 +342,8 @@ def combine(
         bad_A = bad_IA.any(axis=0) | bad_base_A
         values_IA[:, bad_A] = base_A[bad_A] = masked_A[bad_A] = 0  # keep them out of the other statistics
         active_IA = (values_IA != base_A) | masked_A
-        approx_A, is_zero_A = _merge_block(
-            Block(
-                method=method,
-                values_IA=values_IA,
-                weights=weights,
-                divisor=divisor,
-                base_A=base_A,
-                masked_A=masked_A,
-                active_IA=active_IA,
-            ),
-            in_format,
-            out_format,
-        )
+        decoded = Block(method, values_IA, weights, divisor, base_A, masked_A, active_IA)
+        approx_A, is_zero_A = _merge_block(decoded, in_format, out_format)
         rounded_A = round_to(approx_A, out_format)
         out[out_bytes] = encode(rounded_A, out_format)
         active += int(np.count_nonzero(active_IA.any(axis=0)))

@@ -39,7 +39,7 @@ class LowRankFactors:
     """The largest magnitude in each row of `right_KN`, used to bound the rounding error."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class ProductStats:
     """Statistics of an updated tile. Indices are relative to the start of the tile, and -1 means none."""
 
@@ -83,7 +83,7 @@ def add_products(
     """
     backend = implementation("merge.products_reference")
     kernel = backend.add_products_f32 if factors.left_MK.dtype == np.float32 else backend.add_products_f64
-    nonzero, exact_fallbacks, first_nonfinite, first_overflow = kernel(
+    stats = kernel(
         base,
         dtype.float_code,
         start,
@@ -98,6 +98,4 @@ def add_products(
         out_dtype.float_code,
         predicted,
     )
-    return ProductStats(
-        nonzero=nonzero, exact_fallbacks=exact_fallbacks, first_nonfinite=first_nonfinite, first_overflow=first_overflow
-    )
+    return ProductStats(*stats)

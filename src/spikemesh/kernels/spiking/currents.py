@@ -30,7 +30,8 @@ def currents_forward(history: Tokens, embedding: Floats, mix: Floats, *, u: Floa
     Raises:
         ValueError: If a token is V or larger, or the shapes do not match.
     """
-    native.currents_forward(*map(flat_view, (history, embedding, mix, u)), *_sizes(history, mix), num_threads)
+    arrays = flat_view(history), flat_view(embedding), flat_view(mix), flat_view(u)
+    native.currents_forward(*arrays, *_sizes(history, mix), num_threads)
 
 
 def currents_backward(
@@ -44,7 +45,7 @@ def currents_backward(
     num_threads: int = 1,
 ) -> None:
     """Given `grad_u` [D, L, B], write the gradients `grad_embedding` [V, D] and `grad_mix` [K, D]."""
-    arrays = map(flat_view, (history, embedding, mix, grad_u, grad_embedding, grad_mix))
+    arrays = flat_view(history), *map(flat_view, (embedding, mix, grad_u, grad_embedding, grad_mix))
     native.currents_backward(*arrays, *_sizes(history, mix), num_threads)
 
 
