@@ -1,4 +1,4 @@
-"""What a merge should give, one coordinate at a time, in fractions and with no thought of speed."""
+"""A slow but exact reference implementation of merging, which works on one element at a time in fractions."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
-from spikemesh.kernels import ELEMENTS
+from spikemesh.kernels import ALL_DTYPES
 
 
 @dataclass(frozen=True)
 class Format:
-    """A binary floating-point format: bits of the mantissa, exponent bias, largest finite bit pattern."""
+    """A binary floating-point format, given by its size, mantissa bits, exponent bias and largest finite bit
+    pattern.
+    """
 
     num_bytes: int
     mantissa: int
@@ -30,14 +32,14 @@ class Format:
         return bits & ((1 << (8 * self.num_bytes - 1)) - 1) <= self.largest
 
     def nearest(self, value: Fraction) -> int:
-        """The bits of the nearest number, ties to even; `OverflowError` beyond the largest. Zero has no sign."""
+        """Round to nearest even and return the bits. Zero is always +0. Raise `OverflowError` if out of range."""
         if value == 0:
             return 0
         size, exponent = abs(value), 1
         while size >= Fraction(2) ** (exponent + 1 - self.bias):
             exponent += 1
         units = round(size / Fraction(2) ** (exponent - self.bias - self.mantissa))
-        bits = ((exponent - 1) << self.mantissa) + units  # carries into the exponent by itself
+        bits = ((exponent - 1) << self.mantissa) + units  # rounding up carries into the exponent
         if bits > self.largest:
             raise OverflowError
         return bits | (1 << (8 * self.num_bytes - 1) if value < 0 and bits else 0)
@@ -54,51 +56,51 @@ FORMATS = {
 
 
 def decode(element: str, data: bytes) -> list[Fraction]:
-    form = FORMATS[element]
+    float_format = FORMATS[element]
     return [
-        form.value(int.from_bytes(data[at : at + form.num_bytes], "little"))
-        for at in range(0, len(data), form.num_bytes)
+        float_format.value(int.from_bytes(data[offset : offset + float_format.num_bytes], "little"))
+        for offset in range(0, len(data), float_format.num_bytes)
     ]
 
 
 def encode(element: str, values: Sequence[Fraction]) -> bytes:
-    form = FORMATS[element]
-    return b"".join(form.nearest(value).to_bytes(form.num_bytes, "little") for value in values)
+    float_format = FORMATS[element]
+    return b"".join(float_format.nearest(value).to_bytes(float_format.num_bytes, "little") for value in values)
 
 
 def is_nonzero(element: str, data: bytes) -> list[bool]:
-    """Of the elements of a mask, of any type."""
+    """Return whether each element of a mask of any dtype is nonzero."""
     if element in FORMATS:
         return [value != 0 for value in decode(element, data)]
-    width = ELEMENTS[element].size_bytes
-    return [any(data[at : at + width]) for at in range(0, len(data), width)]
+    width = ALL_DTYPES[element].size_bytes
+    return [any(data[offset : offset + width]) for offset in range(0, len(data), width)]
 
 
 def combine(
-    rule: str,
+    method: str,
     values: Sequence[Fraction],
     weights: Sequence[Fraction],
     base: Fraction = Fraction(0),
     masked: bool = False,
 ) -> Fraction:
-    """One coordinate. The rules as `kernels.Rule` says them."""
+    """Merge one element with a method as `kernels.Method` defines it."""
     terms = [(value - base, weight) for value, weight in zip(values, weights, strict=True)]
-    held = [term for term in terms if masked or term[0] != 0]
-    if not held:
+    active = [term for term in terms if masked or term[0] != 0]
+    if not active:
         return base
-    if rule == "sum":
+    if method == "sum":
         return base + sum(weight * value for value, weight in terms)
-    if rule == "mean":
+    if method == "mean":
         return base + _mean(terms)
-    if rule == "max-magnitude":
-        return base + max((value for value, _ in held), key=lambda value: (abs(value), value))
-    if rule == "trimmed-mean":
-        num_cut = 0 if len(held) < 3 else max(1, len(held) // 4)
-        held = sorted(held)[num_cut : len(held) - num_cut]
-    if rule == "sign-elect":
-        side = sum(weight * value for value, weight in held)
-        held = [term for term in held if term[0] * side > 0]
-    return base + (_mean(held) if held else 0)
+    if method == "max-magnitude":
+        return base + max((value for value, _ in active), key=lambda value: (abs(value), value))
+    if method == "trimmed-mean":
+        num_trimmed = 0 if len(active) < 3 else max(1, len(active) // 4)
+        active = sorted(active)[num_trimmed : len(active) - num_trimmed]
+    if method == "sign-elect":
+        side = sum(weight * value for value, weight in active)
+        active = [term for term in active if term[0] * side > 0]
+    return base + (_mean(active) if active else 0)
 
 
 def _mean(terms: Sequence[tuple[Fraction, Fraction]]) -> Fraction:

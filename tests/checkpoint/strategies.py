@@ -1,4 +1,4 @@
-"""Small random checkpoints, and merges of them, with everything that a rule may look at."""
+"""Hypothesis strategies for small random checkpoints and merges that cover every merge option."""
 
 from __future__ import annotations
 
@@ -12,60 +12,60 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from spikemesh.checkpoint import RULES, MergeReport, merge
+from spikemesh.checkpoint import METHODS, MergeReport, merge
 from spikemesh.checkpoint.recipe import DTYPES
-from spikemesh.kernels import ELEMENTS
+from spikemesh.kernels import ALL_DTYPES
 from tests.checkpoint.files import Raw, Tensors, write_safetensors
 from tests.checkpoint.reference import FORMATS
 
 FLOATS = sorted(FORMATS)
-OTHERS = sorted(name for name, element in ELEMENTS.items() if element.kind != "float")
+NON_FLOATS = sorted(name for name, element in ALL_DTYPES.items() if element.kind != "float")
 SHAPES: Sequence[tuple[int, ...]] = [(), (0,), (1,), (3, 0), (2, 3), (8,), (11,), (3, 1, 2)]
 WEIGHTS = [Fraction(1), Fraction(2), Fraction(1, 2), Fraction("0.3"), Fraction("0.7"), Fraction(1, 3)]
 
 
-def patterns(element: str, *, huge: bool) -> list[int]:
-    """Bits worth merging: zeros of both signs, the smallest and the largest of each kind, halves that cancel."""
-    form = FORMATS[element]
-    sign = 1 << (8 * form.num_bytes - 1)
-    one = form.nearest(Fraction(1))
-    sizes = [1, 2, (1 << form.mantissa) - 1, 1 << form.mantissa, one, one + 1, one - 1]
-    sizes += [form.nearest(Fraction(text)) for text in ("0.5", "0.3", "0.1", "3", "5.5")]
+def list_edge_case_bits(element: str, *, huge: bool) -> list[int]:
+    """Return edge-case bit patterns: both zeros, extreme subnormal and normal values, and pairs that cancel."""
+    float_format = FORMATS[element]
+    sign = 1 << (8 * float_format.num_bytes - 1)
+    value = float_format.nearest(Fraction(1))
+    sizes = [1, 2, (1 << float_format.mantissa) - 1, 1 << float_format.mantissa, value, value + 1, value - 1]
+    sizes += [float_format.nearest(Fraction(text)) for text in ("0.5", "0.3", "0.1", "3", "5.5")]
     if huge:
-        sizes += [form.largest, form.largest - 1]
+        sizes += [float_format.largest, float_format.largest - 1]
     return [0, 0, 0, 0, 0, 0, sign, *sizes, *(sign | size for size in sizes)]
 
 
 @st.composite
 def raws(draw: st.DrawFn, element: str, shape: tuple[int, ...], *, huge: bool = True) -> Raw:
-    count, width = math.prod(shape), ELEMENTS[element].size_bytes
+    count, width = math.prod(shape), ALL_DTYPES[element].size_bytes
     if element in FORMATS:
-        known = st.sampled_from(patterns(element, huge=huge))
+        edge_cases = st.sampled_from(list_edge_case_bits(element, huge=huge))
         anything = st.integers(0, (1 << (8 * width)) - 1).filter(FORMATS[element].is_finite)
-        one = st.one_of(known, known, anything) if huge else known
+        value = st.one_of(edge_cases, edge_cases, anything) if huge else edge_cases
     else:
-        one = st.integers(0, 1 if element == "BOOL" else (1 << (8 * width)) - 1)
-    bits = draw(st.lists(one, min_size=count, max_size=count))
+        value = st.integers(0, 1 if element == "BOOL" else (1 << (8 * width)) - 1)
+    bits = draw(st.lists(value, min_size=count, max_size=count))
     return Raw(element, shape, b"".join(x.to_bytes(width, "little") for x in bits))
 
 
-def negated(raw: Raw) -> Raw:
-    """A float tensor with the other signs; any other as it is."""
+def negate(raw: Raw) -> Raw:
+    """Flip the signs of a float tensor. Return other tensors unchanged."""
     if raw.element not in FORMATS:
         return raw
     width = FORMATS[raw.element].num_bytes
     data = bytearray(raw.data)
-    for at in range(width - 1, len(data), width):
-        data[at] ^= 0x80
+    for offset in range(width - 1, len(data), width):
+        data[offset] ^= 0x80
     return Raw(raw.element, raw.shape, bytes(data))
 
 
 @dataclass(frozen=True)
 class Case:
-    """What goes into one merge; `weights` are None where the rule takes none."""
+    """The arguments of one merge. `weights` is None for an unweighted merge."""
 
     inputs: Sequence[Tensors]
-    rule: str
+    method: str
     base: Tensors | None = None
     mask: Tensors | None = None
     weights: Sequence[Fraction] | None = None
@@ -74,34 +74,36 @@ class Case:
 
 @st.composite
 def cases(draw: st.DrawFn, *, min_inputs: int = 1, max_inputs: int = 5, huge: bool = True) -> Case:
-    """Not `huge`: any part of the inputs can be merged, so there is a tensor in each and no value near the largest."""
+    """Generate a merge. Without `huge`, any subset can be merged: no input is empty and no value can overflow."""
     num_inputs = draw(st.integers(min_inputs, max_inputs))
-    elements = st.sampled_from([*FLOATS, *FLOATS, *OTHERS])
+    elements = st.sampled_from([*FLOATS, *FLOATS, *NON_FLOATS])
     table = draw(st.lists(st.tuples(elements, st.sampled_from(SHAPES)), min_size=1, max_size=3))
     fixed = {
-        f"t.{number}": draw(raws(element, shape)) for number, (element, shape) in enumerate(table) if element in OTHERS
+        f"t.{number}": draw(raws(element, shape))
+        for number, (element, shape) in enumerate(table)
+        if element in NON_FLOATS
     }
 
-    made: dict[str, Raw] = {}  # so that some numbers cancel
+    previous: dict[str, Raw] = {}  # some are reused with flipped signs, so that values cancel
 
-    def checkpoint(least: int = 0) -> dict[str, Raw]:
-        chosen = draw(st.lists(st.integers(0, len(table) - 1), min_size=least, unique=True))
+    def checkpoint(min_tensors: int = 0) -> dict[str, Raw]:
+        chosen = draw(st.lists(st.integers(0, len(table) - 1), min_size=min_tensors, unique=True))
         tensors = {}
         for number in chosen:
             name, (element, shape) = f"t.{number}", table[number]
-            if name in made and draw(st.integers(0, 3)) == 0:
-                tensors[name] = negated(made[name])
+            if name in previous and draw(st.integers(0, 3)) == 0:
+                tensors[name] = negate(previous[name])
             else:
                 tensors[name] = fixed[name] if name in fixed else draw(raws(element, shape, huge=huge))
-                made[name] = tensors[name]
+                previous[name] = tensors[name]
         return tensors
 
-    inputs = [checkpoint(least=1 if number == 0 or not huge else 0) for number in range(num_inputs)]
-    rule = draw(st.sampled_from(sorted(RULES)))
-    weighted = rule != "max-magnitude" and draw(st.booleans())
+    inputs = [checkpoint(min_tensors=1 if number == 0 or not huge else 0) for number in range(num_inputs)]
+    method = draw(st.sampled_from(sorted(METHODS)))
+    weighted = method != "max-magnitude" and draw(st.booleans())
     return Case(
         inputs=inputs,
-        rule=rule,
+        method=method,
         base=draw(st.none() | st.builds(checkpoint)),
         mask=draw(st.none() | masks(table)),
         weights=[draw(st.sampled_from(WEIGHTS)) for _ in inputs] if weighted else None,
@@ -111,24 +113,24 @@ def cases(draw: st.DrawFn, *, min_inputs: int = 1, max_inputs: int = 5, huge: bo
 
 @st.composite
 def masks(draw: st.DrawFn, table: Sequence[tuple[str, tuple[int, ...]]]) -> Tensors:
-    """Of any type, under any of the names that masks go by, for some of the tensors; and one that is of no use."""
-    found: dict[str, Raw] = {"stranger": Raw("I32", (), b"\1\0\0\0")}
+    """Generate masks with any dtype and naming convention for some tensors, plus one mask that matches nothing."""
+    result: dict[str, Raw] = {"stranger": Raw("I32", (), b"\1\0\0\0")}
     for number, (_, shape) in enumerate(table):
-        form = draw(st.sampled_from(["", "{}", "{}_mask", "{}.mask"]))
-        if form:
+        float_format = draw(st.sampled_from(["", "{}", "{}_mask", "{}.mask"]))
+        if float_format:
             element = draw(st.sampled_from(["BOOL", "U8", "I64", "F32", "BF16", "F8_E4M3"]))
-            found[form.format(f"t.{number}")] = draw(raws(element, shape, huge=False))
-    return found
+            result[float_format.format(f"t.{number}")] = draw(raws(element, shape, huge=False))
+    return result
 
 
 Tree = int | list[tuple["Tree", Fraction]]
-"""A leaf's number, or what a merge is of, each with its weight."""
+"""The index of a source, or a merge given as a list of (subtree, weight) pairs."""
 
 
 @st.composite
-def trees(draw: st.DrawFn, leaves: Sequence[int], *, weighted: bool) -> Tree:
-    """A way to merge the leaves two or more at a time."""
-    parts: list[Tree] = list(leaves)
+def trees(draw: st.DrawFn, sources: Sequence[int], *, weighted: bool) -> Tree:
+    """Generate a tree that merges the sources two or more at a time."""
+    parts: list[Tree] = list(sources)
     weight = st.sampled_from(WEIGHTS) if weighted else st.just(Fraction(1))
     while True:
         size = draw(st.integers(2, len(parts)))
@@ -139,20 +141,20 @@ def trees(draw: st.DrawFn, leaves: Sequence[int], *, weighted: bool) -> Tree:
             return parts[0]
 
 
-def leaf_weights(tree: Tree, *, rule: str, by_leaves: bool) -> dict[int, Fraction]:
-    """A branch's weight is divided over its leaves; by leaves it is that of each; for a sum it multiplies theirs."""
+def compute_source_weights(tree: Tree, *, method: str, weight_per_source: bool) -> dict[int, Fraction]:
+    """Compute each source's final weight. A subtree's weight is split, applied per source, or multiplied in a sum."""
     if isinstance(tree, int):
         return {tree: Fraction(1)}
-    found = {}
+    result = {}
     for part, weight in tree:
-        inner = leaf_weights(part, rule=rule, by_leaves=by_leaves)
-        total = sum(inner.values(), Fraction()) / (len(inner) if by_leaves else 1)
-        found |= {leaf: w * weight / (1 if rule == "sum" else total) for leaf, w in inner.items()}
-    return found
+        inner = compute_source_weights(part, method=method, weight_per_source=weight_per_source)
+        total = sum(inner.values(), Fraction()) / (len(inner) if weight_per_source else 1)
+        result |= {source: w * weight / (1 if method == "sum" else total) for source, w in inner.items()}
+    return result
 
 
-class Bench:
-    """A folder with the files of one case, merged in any way."""
+class Workspace:
+    """Writes the files of one `Case` to a folder and merges them in any order or grouping."""
 
     def __init__(self, folder: Path, case: Case) -> None:
         self.folder = folder
@@ -162,35 +164,35 @@ class Bench:
         self.base = None if case.base is None else self.write(case.base)
         self.mask = None if case.mask is None else self.write(case.mask)
 
-    def new_path(self, ending: str = ".safetensors") -> Path:
-        return self.folder / f"file{next(self._numbers)}{ending}"
+    def new_path(self, suffix: str = ".safetensors") -> Path:
+        return self.folder / f"file{next(self._numbers)}{suffix}"
 
     def write(self, tensors: Tensors, metadata: dict[str, str] | None = None) -> Path:
         return write_safetensors(self.new_path(), tensors, metadata)
 
-    def merge(self, paths: Iterable[Path], weights: Sequence[Fraction] | None = None, **changed: Any) -> MergeReport:
+    def merge(self, paths: Iterable[Path], weights: Sequence[Fraction] | None = None, **overrides: Any) -> MergeReport:
         arguments: dict[str, Any] = {
             "out": self.new_path(),
             "base": self.base,
             "mask_from": self.mask,
-            "rule": self.case.rule,
+            "method": self.case.method,
             "dtype": self.case.dtype,
             "weights": weights,
             "disjoint": True,
         }
-        return merge(list(paths), **arguments | changed)
+        return merge(list(paths), **arguments | overrides)
 
-    def merge_all(self, **changed: Any) -> MergeReport:
-        return self.merge(self.inputs, self.case.weights, **changed)
+    def merge_all(self, **overrides: Any) -> MergeReport:
+        return self.merge(self.inputs, self.case.weights, **overrides)
 
-    def merge_tree(self, tree: Tree, weighted: bool, **changed: Any) -> MergeReport:
+    def merge_tree(self, tree: Tree, weighted: bool, **overrides: Any) -> MergeReport:
         assert not isinstance(tree, int)
-        paths = [self.part(part, weighted, **changed) for part, _ in tree]
-        return self.merge(paths, [weight for _, weight in tree] if weighted else None, **changed)
+        paths = [self.merge_subtree(part, weighted, **overrides) for part, _ in tree]
+        return self.merge(paths, [weight for _, weight in tree] if weighted else None, **overrides)
 
-    def part(self, part: Tree, weighted: bool, **changed: Any) -> Path:
+    def merge_subtree(self, part: Tree, weighted: bool, **overrides: Any) -> Path:
         if isinstance(part, int):
             return self.inputs[part]
-        out = self.merge_tree(part, weighted, **changed).out
+        out = self.merge_tree(part, weighted, **overrides).out
         assert out is not None
         return out

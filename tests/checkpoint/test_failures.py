@@ -44,7 +44,7 @@ REJECTED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], s
         {"a": {"w": f32(1, 2)}, "b": {"w": f32(1, 2, shape=(2, 1))}},
         {},
         CheckpointError,
-        r"do not fit together: 'w' is F32 \[2\] in .*a\.safe.*, F32 \[2, 1\] in .*b\.safe.*Merge checkpoints of one",
+        r"incompatible tensors: 'w' is F32 \[2\] in .*a\.safe.*, F32 \[2, 1\] in .*b\.safe.*Merge checkpoints of the same",
     ),
     "types": (
         {"a": {"w": f32(1)}, "b": {"w": Raw("F16", (1,), b"\0\0")}},
@@ -68,7 +68,7 @@ REJECTED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], s
         {"a": {"w": f32(1)}, "mask": {"w_mask": f32(1, 2)}},
         {"mask_from": "mask"},
         CheckpointError,
-        r"the mask of 'w' in .*mask\.safetensors is F32 \[2\], the tensor F32 \[1\]",
+        r"the mask for 'w' in .*mask\.safetensors is F32 \[2\], but the tensor is F32 \[1\]",
     ),
     "many mismatches": (
         {"a": {f"w{i}": f32(1) for i in range(9)}, "b": {f"w{i}": f32(1, 2) for i in range(9)}},
@@ -80,13 +80,13 @@ REJECTED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], s
         {"a": {"w": two_tiles(_0=1)}, "b": {"v": f32(1), "w": two_tiles(**{f"_{LAST}": NAN})}},
         {},
         InvalidData,
-        rf"b\.safetensors has NaN or an infinity in tensor 'w', at element {LAST}.*inspect",
+        rf"b\.safetensors has NaN or infinity in tensor 'w' at element {LAST}.*inspect",
     ),
     "infinity": (
         {"a": {"w": f32(1, -INF)}, "b": {"w": f32(1, 2)}},
         {},
         InvalidData,
-        r"a\.safetensors has NaN .* 'w', at element 1,",
+        r"a\.safetensors has NaN .* 'w' at element 1,",
     ),
     "infinity under trimmed-mean": (
         {"a": {"w": f32(1)}, "b": {"w": f32(INF)}},
@@ -98,25 +98,25 @@ REJECTED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], s
         {"a": {"w": f32(1, 2)}, "base": {"w": f32(1, INF)}},
         {"base": "base"},
         InvalidData,
-        r"base\.safetensors has NaN .* 'w', at element 1",
+        r"base\.safetensors has NaN .* 'w' at element 1",
     ),
     "overflow of the output dtype": (
         {"a": {"w": two_tiles(_3=2.0, **{f"_{LAST}": 65520.0})}},
         {"dtype": "f16"},
         CheckpointError,
-        rf"beyond the range of F16 in tensor 'w', at element {LAST}\. Choose a wider type, such as --dtype f32",
+        rf"overflows F16 in tensor 'w' at element {LAST}\. Choose a wider dtype, such as --dtype f32",
     ),
     "overflow of the sum": (
         {"a": {"w": f32(3e38)}, "b": {"w": f32(2e38)}},
         {"method": "sum"},
         CheckpointError,
-        "beyond the range of F32 in tensor 'w', at element 0",
+        "overflows F32 in tensor 'w' at element 0",
     ),
     "integers": (
         {"a": {"n": i64(1, 2, 3)}, "b": {"n": i64(1, 2, 3)}, "c": {"n": i64(1, 2, 4), "m": i64(1)}},
         {},
         CheckpointError,
-        r"I64 tensor 'n' differs between .*a\.saf.* and .*c\.saf.*, first at element 2\. .*leave the tensor out",
+        r"I64 tensor 'n' differs between .*a\.saf.* and .*c\.saf.*, first at element 2\. .*exclude it",
     ),
     "booleans": (
         {"a": {"n": Raw("BOOL", (2,), b"\0\1")}, "b": {"n": Raw("BOOL", (2,), b"\1\1")}},
@@ -128,7 +128,7 @@ REJECTED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], s
         {"a": {"n": Raw("BOOL", (2,), b"\0\2")}},
         {},
         InvalidData,
-        r"a\.safetensors has other than 0 and 1 in the BOOL tensor 'n'",
+        r"a\.safetensors has values other than 0 and 1 in the BOOL tensor 'n'",
     ),
     "nothing": ({"a": {}}, {}, CheckpointError, "no tensors to merge"),
     "no inputs": ({}, {}, ValueError, "at least one checkpoint"),
@@ -138,15 +138,20 @@ REJECTED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], s
         {"a": {"w": f32(1)}, "b": {"w": f32(2)}},
         {"weights": [1, 2], "method": "max-magnitude"},
         ValueError,
-        "leave out the weights",
+        "does not accept weights",
     ),
     "unknown method": (
         {"a": {"w": f32(1)}},
         {"method": "median"},
         ValueError,
-        "expected a rule of active-mean, .*'median'",
+        "expected method to be one of active-mean, .*'median'",
     ),
-    "unknown dtype": ({"a": {"w": f32(1)}}, {"dtype": "f8"}, ValueError, "expected a type of keep, bf16, .*'f8'"),
+    "unknown dtype": (
+        {"a": {"w": f32(1)}},
+        {"dtype": "f8"},
+        ValueError,
+        "expected dtype to be one of keep, bf16, .*'f8'",
+    ),
     "shards of a file": (
         {"a": {"w": f32(1)}},
         {"shard_bytes": 1000},
@@ -189,7 +194,7 @@ def test_headers_are_validated_before_any_data_is_read(folder: Path, monkeypatch
     read: list[int] = []
     real = os.preadv
     monkeypatch.setattr(os, "preadv", lambda fd, out, at: read.append(sum(map(len, out))) or real(fd, out, at))  # type: ignore[func-returns-value]
-    with pytest.raises(CheckpointError, match="do not fit together"):
+    with pytest.raises(CheckpointError, match="incompatible tensors"):
         merge([a, copy, b], out=folder / "out.safetensors")
     with pytest.raises(CheckpointError, match="is a single file"):
         merge([a, copy], out=folder / "out.safetensors", shard_bytes=9)
@@ -285,7 +290,7 @@ def test_output_can_overwrite_an_input_file(folder: Path) -> None:
     assert values(read_safetensors(a)["w"]) == [2]
     assert inspect(a).unchanged
     (c,) = write(folder, c={"w": f32(5)})
-    with pytest.raises(CheckpointError, match="1 of 3 are not where this machine saw them last"):
+    with pytest.raises(CheckpointError, match="cannot find 1 of 3 source checkpoints"):
         merge([a, c], out=folder / "out.safetensors")  # The original `a` was overwritten.
 
 
@@ -544,7 +549,7 @@ def test_read_error_is_reported(folder: Path, monkeypatch: pytest.MonkeyPatch) -
         return real(fd, out, offset)
 
     monkeypatch.setattr(os, "preadv", preadv)
-    with pytest.raises(StoreError, match=r"failed while reading .*[ab]\.safetensors .*Check the path and the disk"):
+    with pytest.raises(StoreError, match=r"I/O error while reading .*[ab]\.safetensors .*Check the path and the disk"):
         merge([a, b], out=folder / "out.safetensors")
     assert not (folder / "out.safetensors").exists() and not leftovers(folder)
 
@@ -560,7 +565,7 @@ def test_source_modified_during_merge_is_detected(folder: Path) -> None:
             file.seek(-4, os.SEEK_END)
             file.write(b"\0\0\x80\x3f")
 
-    with pytest.raises(InvalidData, match=r"b\.safetensors has changed: expected content .*, read "):
+    with pytest.raises(InvalidData, match=r"b\.safetensors has changed: expected content hash .*, but read "):
         merge(
             [folder / "ab.safetensors", c], out=folder / "out.safetensors", num_threads=1, progress=MidMergeHook(change)
         )
@@ -569,7 +574,7 @@ def test_source_modified_during_merge_is_detected(folder: Path) -> None:
 
 def test_inputs_that_become_identical_during_merge_are_detected(folder: Path) -> None:
     a, b = write(folder, a={"w": two_tiles(_5=1)}, b={"w": two_tiles(**{f"_{LAST // 2}": 1})})
-    with pytest.raises(InvalidData, match="become the same while they were read"):
+    with pytest.raises(InvalidData, match="became identical while they were being read"):
         merge(
             [a, b],
             out=folder / "out.safetensors",

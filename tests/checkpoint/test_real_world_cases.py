@@ -142,7 +142,7 @@ def test_disjoint_inputs_are_rejected_with_a_prefix_hint(folder: Path) -> None:
     twice = {**add_prefix("first.", LAYER), **add_prefix("second.", LAYER)}
     a, b, c = write(folder, a=LAYER, b=TRIPLE, c=twice)
     with pytest.raises(
-        CheckpointError, match=r"c\.safe.* shares no tensor's name .*first\.fc\.bias.*'first\.' a prefix"
+        CheckpointError, match=r"c\.safe.* shares no tensor names .*first\.fc\.bias.*extra prefix 'first\.'"
     ):
         merge([a, b, c], out=folder / "out.safetensors")
     report = merge([a, c], out=folder / "out.safetensors", disjoint=True)
@@ -155,18 +155,18 @@ def test_excluded_tensors_do_not_count_as_shared(folder: Path) -> None:
     a, b = write(folder, a={"bert.w": f32(1), "head": f32(1)}, b={"distil.v": f32(1), "head": f32(1, 2)})
     with pytest.raises(CheckpointError, match="--exclude PATTERN"):
         merge([a, b], out=folder / "out.safetensors")
-    with pytest.raises(CheckpointError, match="shares no tensor's name"):
+    with pytest.raises(CheckpointError, match="shares no tensor names"):
         merge([a, b], out=folder / "out.safetensors", exclude=["head"])
 
 
 def test_counters_do_not_count_as_shared(folder: Path) -> None:
     a, b = write(folder, a={"w": f32(1), "step": i64(3)}, b={"v": f32(1), "step": i64(3)})
-    with pytest.raises(CheckpointError, match="shares no tensor's name"):
+    with pytest.raises(CheckpointError, match="shares no tensor names"):
         merge([a, b], out=folder / "out.safetensors")
 
 
 def test_empty_input_is_rejected(folder: Path) -> None:
-    with pytest.raises(CheckpointError, match=r"b\.safetensors holds no tensors"):
+    with pytest.raises(CheckpointError, match=r"b\.safetensors contains no tensors"):
         merge(write(folder, a=LAYER, b={}), out=folder / "out.safetensors")
 
 
@@ -183,7 +183,7 @@ def test_prefixed_base_is_matched(folder: Path) -> None:
 def test_unrelated_base_or_mask_is_rejected(folder: Path) -> None:
     a, b, other = write(folder, a=LAYER, b=TRIPLE, other={"conv.kernel": f32(1)})
     for option in ("base", "mask_from"):
-        with pytest.raises(CheckpointError, match=r"other\.safetensors shares no tensor's name with the inputs"):
+        with pytest.raises(CheckpointError, match=r"other\.safetensors shares no tensor names with the inputs"):
             merge([a, b], out=folder / "out.safetensors", **{option: other})  # type: ignore[arg-type]
 
 
@@ -205,9 +205,9 @@ def test_negative_weights_require_sum(folder: Path) -> None:
     assert verify(report.out, [a, b], base=base).differences == ()
     difference = merge([a, b, base], out=folder / "d.safetensors", method="sum", weights=[1, 1, -1])
     assert values(read_safetensors(difference.out)["w"]) == [3, 5]
-    with pytest.raises(ValueError, match="rule sum"):
+    with pytest.raises(ValueError, match="--method sum"):
         merge([a, b], out=folder / "d.safetensors", method="mean", weights=[1, -1], force=True)
-    with pytest.raises(ValueError, match="negative weights need the rule sum"):
+    with pytest.raises(ValueError, match="egative weights require --method sum"):
         merge([a, b], out=folder / "d.safetensors", weights=[1, -1], force=True)
 
 
@@ -259,7 +259,7 @@ def test_exclude_drops_mismatched_neuron_state(folder: Path) -> None:
     report, result = merge_and_verify(folder, [a, b], exclude=["*.mem"])
     assert values(result["fc.weight"]) == [2] and set(result) == {"fc.weight"}
     assert report.excluded == ("lif1.mem", "lif2.mem")
-    with pytest.raises(CheckpointError, match=r"no tensor's name matches '\*\.men'"):
+    with pytest.raises(CheckpointError, match=r"no tensor name matches '\*\.men'"):
         merge([a, b], out=folder / "out.safetensors", exclude=["*.men"])
 
 
@@ -275,7 +275,11 @@ def test_take_copies_tensors_from_one_input(folder: Path) -> None:
     assert result["head"] == f32(-0.0)
     _, result = merge_and_verify(folder, [a, b], base=base, take=["emb=base", "head=a"])
     assert values(result["emb"]) == [7] and values(result["w"]) == [3]
-    for take, message in (("emb", "PATTERN=INPUT"), ("emb=c", "one of a.safetensors"), ("emb=base", "got 'base'")):
+    for take, message in (
+        ("emb", "PATTERN=INPUT"),
+        ("emb=c", "one of a.safetensors"),
+        ("emb=base", "unknown input 'base'"),
+    ):
         with pytest.raises(ValueError, match=message):
             merge([a, b], out=folder / "out.safetensors", take=[take, "head=1"])
 
@@ -304,7 +308,7 @@ def test_tensor_weight_overrides_input_weight(folder: Path) -> None:
 )
 def test_input_that_would_contribute_nothing_is_rejected(folder: Path, options: dict[str, list[str]]) -> None:
     a, b, base = write(folder, a={"w": f32(1), "v": f32(1)}, b={"w": f32(3)}, base={"w": f32(0), "v": f32(0)})
-    with pytest.raises(CheckpointError, match=r"b\.safetensors would have no part in the result"):
+    with pytest.raises(CheckpointError, match=r"b\.safetensors would not contribute to the output"):
         merge([a, b], out=folder / "out.safetensors", base=base, **options)  # type: ignore[arg-type]
     ab = merge([a, b], out=folder / "ab.safetensors").out
     merge([ab, a], out=folder / "out.safetensors", exclude=["w"])  # Both direct inputs still contribute.
@@ -316,7 +320,7 @@ def test_exclude_is_inherited_by_later_merges(folder: Path) -> None:
     grouped = merge([ab, c], out=folder / "abc.safetensors").out
     assert grouped.read_bytes() == merge([a, b, c], out=folder / "flat.safetensors", exclude=["s"]).out.read_bytes()
     other = merge([b, c], out=folder / "bc.safetensors").out
-    with pytest.raises(CheckpointError, match="made with skip"):
+    with pytest.raises(CheckpointError, match="one uses exclude"):
         merge([ab, other], out=folder / "out.safetensors")
     merge([ab, other], out=folder / "out.safetensors", exclude=["s"])
 
@@ -330,7 +334,7 @@ def test_passthrough_takes_each_tensor_from_one_input(folder: Path) -> None:
 
 
 def test_dare_is_rejected_with_a_reason() -> None:
-    with pytest.raises(ValueError, match="no rule here draws random numbers"):
+    with pytest.raises(ValueError, match="not supported because it drops values at random"):
         merge(["a"], out="b", method="dare_ties")
 
 
@@ -339,7 +343,7 @@ def test_dare_is_rejected_with_a_reason() -> None:
 
 def test_mixed_dtypes_require_an_output_dtype(folder: Path) -> None:
     a, b = write(folder, a={"w": bf16(0, 1, 2, 3)}, b={"w": f32(1, 2, 3, 4)})
-    with pytest.raises(CheckpointError, match=r"BF16 \[4\] in .*Say the type of the result \(--dtype f32\)"):
+    with pytest.raises(CheckpointError, match=r"BF16 \[4\] in .*Set the output dtype \(--dtype f32\)"):
         merge([a, b], out=folder / "out.safetensors")
     _, result = merge_and_verify(folder, [a, b], dtype="f32", method="mean")
     assert result["w"] == f32(0.5, 1.5, 2.5, 3.5)
@@ -367,7 +371,7 @@ def test_fp8_with_different_scales_is_rejected(folder: Path) -> None:
             b={"p.weight": Raw("F8_E4M3", (2,), b"\x3c\x40"), scale: f32(2), "norm": f32(1)},
             c={"p.weight": Raw("F8_E4M3", (2,), b"\x40\x40"), scale: f32(1), "norm": f32(1)},
         )
-        with pytest.raises(CheckpointError, match=rf"'p.weight' by '{scale}'.*mean of such codes.*--take"):
+        with pytest.raises(CheckpointError, match=rf"cannot be averaged: 'p.weight' \(scaled by '{scale}'.*--take"):
             merge([a, b], out=folder / "out.safetensors")
         _, result = merge_and_verify(folder, [a, b], take=["p.*=b"])
         assert result["p.weight"].data == b"\x3c\x40"
@@ -395,9 +399,7 @@ def test_identical_non_finite_values_are_kept(folder: Path, dtype: str) -> None:
 
 def test_differing_non_finite_values_are_rejected_unless_allowed(folder: Path) -> None:
     a, b = write(folder, a={"m": f32(1, INF, INF, 1, NAN)}, b={"m": f32(3, INF, -INF, -INF, 1)})
-    with pytest.raises(
-        InvalidData, match=r"a\.safetensors has NaN .* 'm', at element 2.*--exclude.*--allow-non-finite"
-    ):
+    with pytest.raises(InvalidData, match=r"a\.safetensors has NaN .* 'm' at element 2.*--exclude.*--allow-non-finite"):
         merge([a, b], out=folder / "out.safetensors")
     report, result = merge_and_verify(folder, [a, b], allow_non_finite=True)
     actual = np.frombuffer(result["m"].data, "<f4")
@@ -428,7 +430,9 @@ def test_mixing_tied_and_untied_heads_is_rejected(folder: Path) -> None:
         a={"model.embed_tokens.weight": embedding, "lm_head.weight": f32(5, 6, shape=(2, 1))},
         b={"model.embed_tokens.weight": f32(3, 4, shape=(2, 1))},
     )
-    with pytest.raises(CheckpointError, match=r"'lm_head.weight' is not in .*b\.safe.*tie_word_embeddings.*--exclude"):
+    with pytest.raises(
+        CheckpointError, match=r"'lm_head.weight' is missing from .*b\.safe.*tie_word_embeddings.*--exclude"
+    ):
         merge([a, b], out=folder / "out.safetensors")
     report, _ = merge_and_verify(folder, [a, b], exclude=["lm_head.weight"])
     assert report.excluded == ("lm_head.weight",)
@@ -451,7 +455,7 @@ def test_slerp(folder: Path) -> None:
     assert swapped.out.read_bytes() == report.out.read_bytes()
     assert verify(report.out, [a, b]).differences == ()
     (c,) = write(folder, c={"w": Raw("F32", (1000,), bytes(4000))})
-    with pytest.raises(ValueError, match="slerp goes from one checkpoint to one other"):
+    with pytest.raises(ValueError, match="slerp interpolates between two checkpoints"):
         merge([a, b, c], out=folder / "3.safetensors", method="slerp")
 
 
@@ -534,7 +538,7 @@ def test_single_value_instead_of_list_is_rejected() -> None:
         with pytest.raises(ValueError, match="expected a list of inputs, got one"):
             merge(one, out=None)  # type: ignore[arg-type]
     for name in ("exclude", "take", "tensor_weights"):
-        with pytest.raises(ValueError, match=f"expected a list of texts as {name}"):
+        with pytest.raises(ValueError, match=f"expected a list of strings for {name}"):
             merge([state], out=None, **{name: "*.mem"})  # type: ignore[arg-type]
 
 
@@ -556,7 +560,7 @@ def test_meta_tensor_is_rejected() -> None:
 )
 def test_lora_factors_without_config_are_not_averaged(folder: Path, a: str, b: str) -> None:
     paths = write(folder, one={a: f32(1, 2), b: f32(3), "w": f32(1)}, two={a: f32(4, 4), b: f32(1), "w": f32(3)})
-    with pytest.raises(CheckpointError, match=r"factors of a LoRA.*--take.*--exclude"):
+    with pytest.raises(CheckpointError, match=r"are LoRA factors.*--take.*--exclude"):
         merge(paths, out=folder / "out.safetensors")
     assert not (folder / "out.safetensors").exists()
     _, result = merge_and_verify(folder, paths, take=[f"{a}=1"])  # With one factor fixed, averaging the other is exact.

@@ -1,47 +1,51 @@
-"""Whole checkpoints as files: merge, verify and inspect, out of core, any model, no torch for safetensors."""
+"""Merge, verify and inspect checkpoint files of any model.
 
-from spikemesh.checkpoint.comparison import IN_METADATA, Difference, VerifyReport
-from spikemesh.checkpoint.dry_run import PlannedTensor, Preview, preview
+Tensors are streamed from disk, so memory use does not depend on the size of the model. Safetensors files do not need
+torch.
+"""
+
+from spikemesh.checkpoint.dry_run import preview
 from spikemesh.checkpoint.full.merge import MergeReport, merge
-from spikemesh.checkpoint.full.options import Choices
+from spikemesh.checkpoint.full.options import MergeKwargs
 from spikemesh.checkpoint.inspect import InspectReport, TensorReport, inspect
-from spikemesh.checkpoint.io.destination import check_free
+from spikemesh.checkpoint.io.destination import check_destination
 from spikemesh.checkpoint.io.loader import open_checkpoint
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
+from spikemesh.checkpoint.job import PlannedTensor, Preview
 from spikemesh.checkpoint.lora.unmerge import unmerge
-from spikemesh.checkpoint.recipe import RULES, Leaf, MergeRecipe, read_recipe
+from spikemesh.checkpoint.recipe import METHODS, MergeRecipe, Source, read_recipe
 from spikemesh.checkpoint.recipe_file import read_recipe_file, to_toml
-from spikemesh.checkpoint.replay import merge_again, recipe_of, seen_names
-from spikemesh.checkpoint.verify import verify
+from spikemesh.checkpoint.replay import find_source_names, load_recipe, replay
+from spikemesh.checkpoint.verify import METADATA_PREFIX, Difference, VerifyReport, verify
 from spikemesh.progress import SILENT, Progress
 
 __all__ = [
-    "IN_METADATA",
-    "RULES",
+    "METADATA_PREFIX",
+    "METHODS",
     "SILENT",
     "Checkpoint",
-    "Choices",
     "Difference",
     "InspectReport",
-    "Leaf",
+    "MergeKwargs",
     "MergeRecipe",
     "MergeReport",
     "PlannedTensor",
     "Preview",
     "Progress",
+    "Source",
     "Tensor",
     "TensorReport",
     "VerifyReport",
-    "check_free",
+    "check_destination",
+    "find_source_names",
     "inspect",
+    "load_recipe",
     "merge",
-    "merge_again",
     "open_checkpoint",
     "preview",
     "read_recipe",
     "read_recipe_file",
-    "recipe_of",
-    "seen_names",
+    "replay",
     "to_toml",
     "unmerge",
     "verify",

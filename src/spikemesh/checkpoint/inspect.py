@@ -1,4 +1,4 @@
-"""What is in a checkpoint: every tensor looked through once, in bounded memory."""
+"""Compute per-tensor statistics of a checkpoint in a single pass and in bounded memory."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from pathlib import Path
 
 import numpy as np
 
-from spikemesh.checkpoint.file_index import KnownFiles
-from spikemesh.checkpoint.full.elements import num_infinite
-from spikemesh.checkpoint.io.hashing import CHECKSUM, PIECE_BYTES, TreeHash
+from spikemesh.checkpoint.file_index import FileIndex
+from spikemesh.checkpoint.full.elements import count_infinite
+from spikemesh.checkpoint.io.hashing import CHECKSUM, CHUNK_BYTES, TreeHash
 from spikemesh.checkpoint.io.loader import open_checkpoint
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
-from spikemesh.checkpoint.io.tiles import Buffers, Stretch, for_each, stretches
-from spikemesh.checkpoint.lora.recipe import AdapterLeaf
-from spikemesh.checkpoint.recipe import CHECKSUM_KEY, Leaf
-from spikemesh.checkpoint.recorded import AnyRecipe, read_any_recipe
+from spikemesh.checkpoint.io.tiles import Buffers, Tile, iter_tiles, parallel_for_each
+from spikemesh.checkpoint.lora.recipe import AdapterSource
+from spikemesh.checkpoint.recipe import CHECKSUM_KEY, Source
+from spikemesh.checkpoint.recipe_file import AnyRecipe, read_any_recipe
 from spikemesh.kernels import scan
 from spikemesh.progress import SILENT, Progress
 
 
 @dataclass(frozen=True, kw_only=True)
 class TensorReport:
-    """One tensor. Counts are of elements; `smallest` and `largest` are over finite ones, 0 if there are none."""
+    """Statistics of one tensor. `smallest` and `largest` cover the finite elements, and are 0 if there are none."""
 
     name: str
-    element: str
+    dtype: str
     shape: tuple[int, ...]
     num_elements: int
     num_nonzero: int
@@ -47,25 +47,26 @@ class TensorReport:
 
 @dataclass(frozen=True, kw_only=True)
 class InspectReport:
-    """A checkpoint's tensors in name order, and what it was merged from."""
+    """The result of `inspect`. The tensors are sorted by name."""
 
     path: Path
-    content: str
+    content_hash: str
     checksum: str
     size_bytes: int
     tensors: tuple[TensorReport, ...]
-    left_out: tuple[str, ...]
+    ignored: tuple[str, ...]
+    """Names of the entries in the file that are not tensors of the model."""
     recipe: AnyRecipe | None
     unchanged: bool
-    """For a merged file: it still is what was written then."""
-    found: dict[str, Path | None]
-    """Where this machine saw the files that it was merged from, by content."""
+    """Whether this is a merged checkpoint whose tensors still match the checksum in its metadata."""
+    source_paths: dict[str, Path | None]
+    """The last known path of each source in the recipe, by content hash."""
 
     @property
-    def leaves(self) -> list[Leaf | AdapterLeaf]:
-        """What it was merged from, in the recipe's order."""
-        leaves: list[Leaf | AdapterLeaf] = [] if self.recipe is None else [*self.recipe.leaves]
-        return sorted(leaves, key=lambda leaf: (leaf.content, leaf.weight))
+    def sources(self) -> list[Source | AdapterSource]:
+        """The sources in the recipe, sorted by content hash."""
+        sources: list[Source | AdapterSource] = [] if self.recipe is None else [*self.recipe.sources]
+        return sorted(sources, key=lambda source: (source.content_hash, source.weight))
 
     @property
     def num_elements(self) -> int:
@@ -84,8 +85,8 @@ class InspectReport:
         return self.num_nonzero / self.num_elements if self.num_elements else 0.0
 
 
-class _Sums:
-    """The parts of one tensor added up, from several threads."""
+class _TensorStats:
+    """Thread-safe running totals over the tiles of one tensor."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -103,72 +104,88 @@ class _Sums:
 
 
 def inspect(path: str | Path, *, progress: Progress = SILENT, num_threads: int | None = None) -> InspectReport:
-    """Read all of a checkpoint and say what is in it. `InvalidData` or `CheckpointError` if it is none.
+    """Read a whole checkpoint and report its hashes, its merge recipe, and statistics for each tensor.
 
-    >>> import spikemesh
-    >>> spikemesh.inspect("ours.safetensors").density
-    0.6666666666666666
+    Raises:
+        CheckpointError: If there is no supported checkpoint at `path`.
+        InvalidData: If the checkpoint is corrupt.
+
+    Example:
+        >>> import spikemesh
+        >>> spikemesh.inspect("ours.safetensors").density
+        0.6666666666666666
     """
-    known = KnownFiles()
+    file_index = FileIndex()
     with closing(open_checkpoint(Path(path))) as checkpoint:
-        sums = {name: _Sums() for name in checkpoint.tensors}
-        content, checksum = TreeHash(checkpoint.tensors), TreeHash(checkpoint.tensors, CHECKSUM)
+        stats = {name: _TensorStats() for name in checkpoint.tensors}
+        content_hash, checksum = TreeHash(checkpoint.tensors), TreeHash(checkpoint.tensors, CHECKSUM)
 
-        def look(item: tuple[Tensor, Stretch], buffers: Buffers) -> None:
-            tensor, stretch = item
-            data = buffers(0, stretch.count)
-            tensor.read(stretch.start, data.data)
-            content.add(tensor.name, stretch.start, data)
-            checksum.add(tensor.name, stretch.start, data)
-            sums[tensor.name].add(*_look(tensor, data))
-            progress.advance(stretch.count)
+        def process_tile(item: tuple[Tensor, Tile], buffers: Buffers) -> None:
+            tensor, tile = item
+            data = buffers(0, tile.count)
+            tensor.read(tile.start, data.data)
+            content_hash.add(tensor.name, tile.start, data)
+            checksum.add(tensor.name, tile.start, data)
+            stats[tensor.name].add(*_scan_tile(tensor, data))
+            progress.advance(tile.count)
 
         progress.begin(f"reading {checkpoint.path.name}", checkpoint.size_bytes)
         tensors = checkpoint.tensors.values()
-        for_each(((t, s) for t in tensors for s in stretches(t.size_bytes, PIECE_BYTES)), look, num_threads=num_threads)
-        return _report(checkpoint, sums, content.hexdigest(), checksum.hexdigest(), known)
+        parallel_for_each(
+            ((t, s) for t in tensors for s in iter_tiles(t.size_bytes, CHUNK_BYTES)),
+            process_tile,
+            num_threads=num_threads,
+        )
+        return _build_report(checkpoint, stats, content_hash.hexdigest(), checksum.hexdigest(), file_index)
 
 
-def _look(tensor: Tensor, data: np.ndarray) -> tuple[int, int, int, tuple[float, float] | None]:
-    """Nonzero elements, NaN, infinities, and the bounds of the finite ones, if there are any."""
+def _scan_tile(tensor: Tensor, data: np.ndarray) -> tuple[int, int, int, tuple[float, float] | None]:
+    """Count the nonzero, NaN and infinite elements, and find the (min, max) of the finite ones, if any."""
     if tensor.element.kind == "float":
-        seen = scan(data, tensor.element)
-        finite = len(data) // tensor.element.size_bytes - seen.non_finite
-        infinite = num_infinite(data, tensor.element) if seen.non_finite else 0
-        return seen.nonzero, seen.non_finite - infinite, infinite, (seen.smallest, seen.largest) if finite else None
+        counts = scan(data, tensor.element)
+        finite = len(data) // tensor.element.size_bytes - counts.non_finite
+        infinite = count_infinite(data, tensor.element) if counts.non_finite else 0
+        return (
+            counts.nonzero,
+            counts.non_finite - infinite,
+            infinite,
+            (counts.smallest, counts.largest) if finite else None,
+        )
     values = data.view("u1" if tensor.element.kind == "bool" else tensor.element.numpy)
     return int(np.count_nonzero(values)), 0, 0, (float(values.min()), float(values.max())) if len(values) else None
 
 
-def _report(
-    checkpoint: Checkpoint, sums: dict[str, _Sums], content: str, checksum: str, known: KnownFiles
+def _build_report(
+    checkpoint: Checkpoint, stats: dict[str, _TensorStats], content_hash: str, checksum: str, file_index: FileIndex
 ) -> InspectReport:
     recipe = read_any_recipe(checkpoint.metadata, path=checkpoint.path)
-    known.remember(checkpoint, content)
+    file_index.record(checkpoint, content_hash)
     reports = []
     for name, tensor in checkpoint.tensors.items():
-        low, high = sums[name].bounds or (0.0, 0.0)
+        low, high = stats[name].bounds or (0.0, 0.0)
         reports.append(
             TensorReport(
                 name=name,
-                element=tensor.element.name,
+                dtype=tensor.element.name,
                 shape=tensor.shape,
                 num_elements=tensor.num_elements,
-                num_nonzero=sums[name].nonzero,
-                num_nan=sums[name].nan,
-                num_infinite=sums[name].infinite,
+                num_nonzero=stats[name].nonzero,
+                num_nan=stats[name].nan,
+                num_infinite=stats[name].infinite,
                 smallest=low,
                 largest=high,
             )
         )
     return InspectReport(
         path=checkpoint.path,
-        content=content,
+        content_hash=content_hash,
         checksum=checksum,
         size_bytes=checkpoint.size_bytes,
         tensors=tuple(reports),
-        left_out=checkpoint.left_out,
+        ignored=checkpoint.ignored,
         recipe=recipe,
         unchanged=recipe is not None and checkpoint.metadata.get(CHECKSUM_KEY) == checksum,
-        found={leaf.content: known.find(leaf.content) for leaf in recipe.leaves} if recipe else {},
+        source_paths={source.content_hash: file_index.find(source.content_hash) for source in recipe.sources}
+        if recipe
+        else {},
     )

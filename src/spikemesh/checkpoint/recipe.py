@@ -1,7 +1,10 @@
-"""What a merged file is made of: its leaves and the rule. Two recipes join like the OR-Sets they are.
+"""The merge recipe: a record of everything that determines the output of a merge.
 
-A merge of merged files goes back to their leaves, so any order, repetition and grouping of the same files is the same
-recipe, and the same recipe is the same bytes. A recipe is written into the metadata of what was merged from it.
+A recipe lists the sources, their weights, the merge method and the options. A source is an original checkpoint,
+identified by the hash of its tensors (its content hash). Every merged file stores its recipe in its metadata.
+
+When a merged file is merged again, it is expanded into its sources, and the recipes are joined by set union, as in an
+OR-Set. Any order, repetition or grouping of the same files therefore gives the same recipe and the same output bytes.
 """
 
 from __future__ import annotations
@@ -11,280 +14,323 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from pathlib import Path
-from typing import Literal
 
 import msgspec
 
 from spikemesh.errors import CheckpointError, InvalidData
-from spikemesh.kernels import MAX_WEIGHT, Rule
+from spikemesh.kernels import MAX_WEIGHT, Method
 
 METADATA_KEY = "spikemesh.merge"
+"""The metadata key that holds the recipe of a merge of full checkpoints."""
 CHECKSUM_KEY = "spikemesh.checksum"
-"""Beside the recipe: the merged file's own checksum. A file that was changed afterwards no longer has it."""
+"""The metadata key that holds the checksum of the merged tensors. It reveals later changes to the file."""
 ADAPTERS_KEY = "spikemesh.adapters"
-"""In the place of a recipe, in what adapters were merged into."""
+"""The metadata key that holds the recipe of a model that LoRA adapters were merged into."""
 STACK_KEY = "spikemesh.stack"
-"""The same in an adapter that was made of adapters."""
-FORMATS = (1, 2, 4, 7)
-"""Any two differ in two bits, so that one that was flipped gives none of them. Each brings more tensors together than
-the one before (see `plan`); a recorded merge is repeated by its own."""
-
-Dtype = Literal["keep", "bf16", "f16", "f32"]
+"""The metadata key that holds the recipe of a stacked adapter."""
+FORMAT = 1
+"""The version of the recipe format. Recipes with any other version are rejected."""
 DTYPES: Mapping[str, str] = {"bf16": "BF16", "f16": "F16", "f32": "F32"}
-"""Choices of the element type of the result, and safetensors' names for them."""
+"""Maps each output dtype option, other than "keep", to its safetensors name."""
 
-RULES: Mapping[str, Rule] = {rule.name.lower().replace("_", "-"): rule for rule in Rule}
-"""Order, repetition and grouping do not matter to these."""
+METHODS: Mapping[str, Method] = {method.name.lower().replace("_", "-"): method for method in Method}
+"""The merge methods whose result does not depend on the order, repetition or grouping of the inputs."""
 SLERP, PASSTHROUGH = "slerp", "passthrough"
-RULE_NAMES = (*RULES, SLERP, PASSTHROUGH)
+METHOD_NAMES = (*METHODS, SLERP, PASSTHROUGH)
+TASK_ARITHMETIC = "task-arithmetic"
+"""An alias for the method "sum" with a base. Recipes record it as "sum"."""
 
-WEIGHT = re.compile(
+WEIGHT_PATTERN = re.compile(
     r"-?(?:[0-9]{1,20}/[0-9]{1,20}|[0-9]{0,20}\.?[0-9]{1,20}(e-?[0-9]{1,2})?)", re.ASCII | re.IGNORECASE
 )
-"""Long powers of ten would take long to find out that they are too long."""
+"""The syntax of a weight. The digit limits matter, because `Fraction` is very slow on huge exponents."""
 
 
-INTEGERS = ("counters", "max", "first", "refuse")
-"""What becomes of integers that differ: the larger of single numbers alone, as BatchNorm counts its batches (others are
-refused); the larger everywhere; those of the input with the smallest content hash; an error."""
-VOCABS = ("base", "union")
-"""Whose rows an embedding has, matched by the strings of tokens: those of the base or the reference (see `rows`); or
-these, and after them those of all others."""
+INTEGER_POLICIES = ("counters", "max", "first", "refuse")
+"""The ways to handle integer tensors that differ between the inputs.
+
+- counters: take the maximum of single-element tensors, such as BatchNorm's batch counter, and reject the others.
+- max: take the elementwise maximum.
+- first: take the tensor from the source with the smallest content hash.
+- refuse: raise an error.
+"""
+VOCAB_MODES = ("base", "union")
+"""The ways to choose the output vocabulary when embedding rows are aligned by token (see `hf.vocab_alignment`).
+
+- base: use the tokens of the base, or of a reference input if there is no base.
+- union: use those tokens, followed by the additional tokens of all other inputs.
+"""
 BASE = "base"
-"""In the place of an input's content: the common base."""
+"""Refers to the base model in a field that otherwise holds the content hash of a source."""
 
 
 @dataclass(frozen=True, order=True)
-class Leaf:
-    """One checkpoint that nobody merged, by the hash of its tensors (`content.CONTENT`), and its weight."""
+class Source:
+    """A source checkpoint and its merge weight."""
 
-    content: str
+    content_hash: str
     weight: Fraction = Fraction(1)
+
+    @property
+    def key(self) -> tuple[str]:
+        """The key by which `file_index.locate_files` finds this source."""
+        return (self.content_hash,)
 
 
 @dataclass(frozen=True)
 class Take:
-    """Tensors whose names match come from these leaves alone, by content; from `BASE`, as they are there."""
+    """A rule that takes the tensors matching `pattern` only from the listed sources, or copies them from `BASE`."""
 
     pattern: str
-    contents: tuple[str, ...]
+    content_hashes: tuple[str, ...]
 
 
 @dataclass(frozen=True)
-class WeightOf:
-    """In tensors whose names match, this leaf has this weight; with 0 it has no part in them."""
+class TensorWeight:
+    """A rule that overrides one source's weight in the tensors matching `pattern`. Weight 0 excludes the source."""
 
     pattern: str
-    content: str
+    content_hash: str
     weight: Fraction
 
 
 @dataclass(frozen=True, order=True)
-class Tokens:
-    """The vocabulary that rows of this leaf, or of `BASE`, were matched by; a hash of its strings and ids."""
+class VocabHash:
+    """The hash of the vocabulary (token strings and ids) that was used to align one source, or `BASE`."""
 
-    content: str
+    content_hash: str
     digest: str
 
 
 @dataclass(frozen=True, kw_only=True)
 class MergeRecipe:
-    """Everything that the bytes of a merge depend on, apart from how they are cut into shards."""
+    """Everything that determines the output bytes, except for sharding. `MergeOptions` describes the options."""
 
-    rule: str
-    leaves: frozenset[Leaf]
+    method: str
+    sources: frozenset[Source]
     base: str | None = None
-    """Content of the common base, if there was one."""
+    """Content hash of the base model, if any."""
     mask: str | None = None
-    """Content of the mask file, if there was one."""
+    """Content hash of the mask file, if any."""
     dtype: str = "keep"
-    skip: tuple[str, ...] = ()
-    """Patterns of names that are left out."""
+    exclude: tuple[str, ...] = ()
     take: tuple[Take, ...] = ()
-    """Of those that match a name the last one counts."""
-    weight_of: tuple[WeightOf, ...] = ()
+    """If several rules match a tensor name, the last one applies."""
+    tensor_weights: tuple[TensorWeight, ...] = ()
     integers: str = "counters"
     allow_non_finite: bool = False
     disjoint: bool = False
-    """Names need not be shared."""
     vocab: str | None = None
-    tokens: tuple[Tokens, ...] = ()
-    """Of every leaf and the base, where there is a `vocab`."""
-    version: int = FORMATS[-1]
-    """1: names as they are in the files, nothing kept of what the base alone has. 2: without `names.met`."""
+    vocab_hashes: tuple[VocabHash, ...] = ()
+    """One entry for each source and for the base. Empty unless `vocab` is set."""
 
     def join(self, other: MergeRecipe) -> MergeRecipe:
-        """Both together. `CheckpointError` if they were not made by the same rule, base, mask, type and options."""
-        for name in JOINED:
-            mine, theirs = getattr(self, name), getattr(other, name)
-            if mine != theirs:
+        """Return the union of two recipes. Raise `CheckpointError` if they differ in any of `MATCHING_FIELDS`."""
+        for name in MATCHING_FIELDS:
+            value_a, value_b = getattr(self, name), getattr(other, name)
+            if value_a != value_b:
                 raise CheckpointError(
-                    f"these merges do not go together: one was made with {name} {_text(mine)}, the other with "
-                    f"{_text(theirs)}. Merge the original files with one {name}, or take merged files as they are "
-                    "with --as-is."
+                    f"cannot combine these merges: one uses {name} {_format_value(value_a)} and the other uses "
+                    f"{_format_value(value_b)}. Merge the original files with the same {name}, or use --no-expand to "
+                    "treat merged inputs as plain checkpoints."
                 )
         return replace(
             self,
-            leaves=self.leaves | other.leaves,
+            sources=self.sources | other.sources,
             allow_non_finite=self.allow_non_finite or other.allow_non_finite,
             disjoint=self.disjoint or other.disjoint,
-            tokens=tuple(sorted({*self.tokens, *other.tokens})),
-            version=max(self.version, other.version),
+            vocab_hashes=tuple(sorted({*self.vocab_hashes, *other.vocab_hashes})),
         )
 
-    def counted(self) -> MergeRecipe:
-        """The same proportions, with weights that are 1 on average: what a merge counts without a weight of its own."""
-        return self if self.rule == "sum" else self.shared(Fraction(len(self.leaves)))
+    def normalize(self) -> MergeRecipe:
+        """Rescale the source weights to average 1, except in a sum.
 
-    def shared(self, weight: Fraction) -> MergeRecipe:
-        """A weight for the whole: divided over the leaves, as their weights are; for a sum, times theirs."""
-        total = Fraction(1) if self.rule == "sum" else sum((leaf.weight for leaf in self.leaves), Fraction())
-        return self.scaled(weight / total)
+        A merged input that is given no weight of its own then counts as much as its sources would have separately.
+        """
+        return self if self.method == "sum" else self.distribute(Fraction(len(self.sources)))
 
-    def scaled(self, factor: Fraction) -> MergeRecipe:
-        """The same with every leaf's weight times `factor`."""
+    def distribute(self, weight: Fraction) -> MergeRecipe:
+        """Split `weight` among the sources in proportion to their weights. In a sum, multiply them by it instead."""
+        total = Fraction(1) if self.method == "sum" else sum((source.weight for source in self.sources), Fraction())
+        return self.scale(weight / total)
+
+    def scale(self, factor: Fraction) -> MergeRecipe:
+        """Multiply every weight, including per-tensor weights, by `factor`."""
         return replace(
             self,
-            leaves=frozenset(Leaf(leaf.content, leaf.weight * factor) for leaf in self.leaves),
-            weight_of=tuple(replace(one, weight=one.weight * factor) for one in self.weight_of),
+            sources=frozenset(Source(source.content_hash, source.weight * factor) for source in self.sources),
+            tensor_weights=tuple(
+                replace(override, weight=override.weight * factor) for override in self.tensor_weights
+            ),
         )
 
     def to_metadata(self) -> str:
-        """Canonical JSON. Its length depends on the weights and the number of leaves, not on the hashes."""
-        leaves = [{"content": leaf.content, "weight": str(leaf.weight)} for leaf in sorted(self.leaves)]
+        """Serialize to canonical JSON. The length does not depend on the hashes, so space can be reserved for it."""
+        sources = [
+            {"content_hash": source.content_hash, "weight": str(source.weight)} for source in sorted(self.sources)
+        ]
         value: dict[str, object] = {
-            "format": self.version,
-            "rule": self.rule,
+            "format": FORMAT,
+            "method": self.method,
             "base": self.base,
             "mask": self.mask,
             "dtype": self.dtype,
-            "leaves": leaves,
+            "sources": sources,
         }
-        value |= {name: said for name, said in self.options().items() if said != getattr(PLAIN, name)}
+        value |= {
+            name: option for name, option in self.get_options().items() if option != getattr(DEFAULT_RECIPE, name)
+        }
         return msgspec.json.encode(value, enc_hook=str).decode()
 
-    def options(self) -> dict[str, object]:
-        """What was asked for beside rule, base, mask and type, by name."""
-        return {name: getattr(self, name) for name in OPTIONS}
+    def get_options(self) -> dict[str, object]:
+        """Return the values of `OPTION_FIELDS` by name."""
+        return {name: getattr(self, name) for name in OPTION_FIELDS}
 
 
-OPTIONS = ("skip", "take", "weight_of", "integers", "allow_non_finite", "disjoint", "vocab", "tokens")
-JOINED = ("rule", "base", "mask", "dtype", "skip", "take", "weight_of", "integers", "vocab")
-PLAIN = MergeRecipe(rule="active-mean", leaves=frozenset())
+OPTION_FIELDS = (
+    "exclude",
+    "take",
+    "tensor_weights",
+    "integers",
+    "allow_non_finite",
+    "disjoint",
+    "vocab",
+    "vocab_hashes",
+)
+"""The fields that are serialized only if they differ from their default."""
+MATCHING_FIELDS = ("method", "base", "mask", "dtype", "exclude", "take", "tensor_weights", "integers", "vocab")
+"""The fields that must be equal for two recipes to be joined."""
+DEFAULT_RECIPE = MergeRecipe(method="active-mean", sources=frozenset())
 
 
-def _text(value: object) -> str:
+def _format_value(value: object) -> str:
     return msgspec.json.encode(value, enc_hook=str).decode() if isinstance(value, tuple) else str(value or "none")
 
 
-class _Leaf(msgspec.Struct):
-    content: str
+class _RawSource(msgspec.Struct):
+    content_hash: str
     weight: str
 
 
-class _Take(msgspec.Struct):
+class _RawTake(msgspec.Struct):
     pattern: str
-    contents: list[str]
+    content_hashes: list[str]
 
 
-class _WeightOf(msgspec.Struct):
+class _RawTensorWeight(msgspec.Struct):
     pattern: str
-    content: str
+    content_hash: str
     weight: str
 
 
-class _Tokens(msgspec.Struct):
-    content: str
+class _RawVocabHash(msgspec.Struct):
+    content_hash: str
     digest: str
 
 
-class _Recipe(msgspec.Struct):
+class _RawRecipe(msgspec.Struct):
     format: int
-    rule: str
-    leaves: list[_Leaf]
+    method: str
+    sources: list[_RawSource]
     base: str | None = None
     mask: str | None = None
     dtype: str = "keep"
-    skip: list[str] = []
-    take: list[_Take] = []
-    weight_of: list[_WeightOf] = []
+    exclude: list[str] = []
+    take: list[_RawTake] = []
+    tensor_weights: list[_RawTensorWeight] = []
     integers: str = "counters"
     allow_non_finite: bool = False
     disjoint: bool = False
     vocab: str | None = None
-    tokens: list[_Tokens] = []
+    vocab_hashes: list[_RawVocabHash] = []
 
 
 def read_recipe(metadata: Mapping[str, str], *, path: Path | str = "this file") -> MergeRecipe | None:
-    """The recipe in the metadata of the file at `path`; None if it was not merged. `InvalidData` if it is damaged."""
+    """Return the recipe of a full merge from a checkpoint's metadata, or None if there is none.
+
+    Args:
+        path: Used only in error messages.
+
+    Raises:
+        InvalidData: If the recipe is corrupt or has an unsupported format.
+    """
     text = metadata.get(METADATA_KEY)
     if text is None:
         return None
     try:
-        raw = msgspec.json.decode(text, type=_Recipe)
-        recipe = _recipe(raw)
+        raw = msgspec.json.decode(text, type=_RawRecipe)
+        recipe = _parse_recipe(raw)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise InvalidData(f"the record in {path} of what was merged is damaged: {error!s:.200}") from error
-    is_known = raw.rule in RULE_NAMES and raw.dtype in ("keep", *DTYPES) and raw.integers in INTEGERS
-    is_known = is_known and raw.vocab in (None, *VOCABS)
-    is_plain = all(said == getattr(PLAIN, name) for name, said in recipe.options().items())
-    if raw.format not in FORMATS or not is_known or not raw.leaves or (raw.format == 1 and not is_plain):
-        raise InvalidData(f"the record in {path} of what was merged is not of this version: {text:.200}")
+        raise InvalidData(f"the merge recipe in {path} is corrupt: {error!s:.200}") from error
+    is_known = raw.method in METHOD_NAMES and raw.dtype in ("keep", *DTYPES) and raw.integers in INTEGER_POLICIES
+    is_known = is_known and raw.vocab in (None, *VOCAB_MODES)
+    if raw.format != FORMAT or not is_known or not raw.sources:
+        raise InvalidData(f"the merge recipe in {path} is not supported by this version of spikemesh: {text:.200}")
     return recipe
 
 
-def _recipe(raw: _Recipe) -> MergeRecipe:
-    signed = raw.rule == "sum"
-    for content in (raw.base, raw.mask):
-        if content is not None:
-            _content(content)
+def _parse_recipe(raw: _RawRecipe) -> MergeRecipe:
+    signed = raw.method == "sum"
+    for content_hash in (raw.base, raw.mask):
+        if content_hash is not None:
+            parse_hash(content_hash)
     return MergeRecipe(
-        rule=raw.rule,
-        leaves=frozenset(Leaf(_content(leaf.content), parse_weight(leaf.weight, signed=signed)) for leaf in raw.leaves),
+        method=raw.method,
+        sources=frozenset(
+            Source(parse_hash(source.content_hash), parse_weight(source.weight, signed=signed))
+            for source in raw.sources
+        ),
         base=raw.base,
         mask=raw.mask,
         dtype=raw.dtype,
-        skip=tuple(raw.skip),
-        take=tuple(Take(t.pattern, tuple(map(_content_or_base, t.contents))) for t in raw.take),
-        weight_of=tuple(
-            WeightOf(w.pattern, _content(w.content), parse_weight(w.weight, signed=signed, zero=True))
-            for w in raw.weight_of
+        exclude=tuple(raw.exclude),
+        take=tuple(Take(t.pattern, tuple(map(_parse_hash_or_base, t.content_hashes))) for t in raw.take),
+        tensor_weights=tuple(
+            TensorWeight(w.pattern, parse_hash(w.content_hash), parse_weight(w.weight, signed=signed, allow_zero=True))
+            for w in raw.tensor_weights
         ),
         integers=raw.integers,
         allow_non_finite=raw.allow_non_finite,
         disjoint=raw.disjoint,
         vocab=raw.vocab,
-        tokens=tuple(sorted(Tokens(_content_or_base(t.content), _content(t.digest)) for t in raw.tokens)),
-        version=raw.format,
+        vocab_hashes=tuple(
+            sorted(VocabHash(_parse_hash_or_base(t.content_hash), parse_hash(t.digest)) for t in raw.vocab_hashes)
+        ),
     )
 
 
-def _content_or_base(text: str) -> str:
-    return text if text == BASE else _content(text)
+def _parse_hash_or_base(text: str) -> str:
+    return text if text == BASE else parse_hash(text)
 
 
-def _content(text: str) -> str:
+def parse_hash(text: str) -> str:
+    """Return `text` if it consists of 64 lowercase hex digits, and raise `ValueError` otherwise."""
     if len(text) != 64 or set(text) - set("0123456789abcdef"):
         raise ValueError(f"expected a hash of 64 hex digits, got {text[:70]!r}")
     return text
 
 
-def parse_weight(text: str | float | Fraction, *, signed: bool = False, zero: bool = False) -> Fraction:
-    """A positive weight, exactly as it was written: "0.7" is 7/10. `ValueError` if it is none.
+def parse_weight(text: str | float | Fraction, *, signed: bool = False, allow_zero: bool = False) -> Fraction:
+    """Parse a weight exactly as written, so that "0.7" becomes 7/10.
 
-    `signed` allows negative ones, `zero` none at all.
+    Args:
+        signed: Accept negative weights.
+        allow_zero: Accept a weight of 0.
+
+    Raises:
+        ValueError: If the weight is malformed, has too many digits, or is out of range.
     """
-    if not WEIGHT.fullmatch(str(text)):
+    if not WEIGHT_PATTERN.fullmatch(str(text)):
         raise ValueError(f"expected a weight such as 1, 0.7 or 2/3, got {str(text)[:50]!r}")
     try:
         weight = Fraction(str(text))
     except ZeroDivisionError as error:
         raise ValueError(f"expected a weight such as 1, 0.7 or 2/3, got {str(text)[:50]!r}") from error
     if not (abs(weight) < MAX_WEIGHT and weight.denominator <= MAX_WEIGHT):
-        raise ValueError(f"expected a weight of a few digits, got {str(text)[:50]!r}")
-    if (weight == 0 and not zero) or (weight < 0 and not signed):
+        raise ValueError(f"expected a weight with fewer digits, got {str(text)[:50]!r}")
+    if (weight == 0 and not allow_zero) or (weight < 0 and not signed):
         raise ValueError(
-            f"expected a weight above 0, got {str(text)[:50]!r}. Leave out a checkpoint that has no part; only the "
-            "rule sum takes negative weights."
+            f"expected a weight above 0, got {str(text)[:50]!r}. To give a checkpoint no weight, remove it from the "
+            "inputs. Negative weights require --method sum."
         )
     return weight

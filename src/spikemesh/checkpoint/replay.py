@@ -1,91 +1,117 @@
-"""A merge repeated from its recipe, with its inputs found by what is in them."""
+"""Repeat a merge from its recipe, finding the input files by their content hashes."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
-from spikemesh.checkpoint.file_index import KnownFiles
-from spikemesh.checkpoint.full.inputs import Gathering
-from spikemesh.checkpoint.full.merge import MergeReport, Merging, PathLike
-from spikemesh.checkpoint.full.options import OutputSpec
-from spikemesh.checkpoint.io.destination import check_free
+from spikemesh.checkpoint.file_index import FileIndex, FileKey, locate_files
+from spikemesh.checkpoint.full.inputs import InputResolver
+from spikemesh.checkpoint.full.merge import FullMergeJob, MergeReport
+from spikemesh.checkpoint.io.destination import check_destination
 from spikemesh.checkpoint.io.loader import open_checkpoint
-from spikemesh.checkpoint.lora.adapter import WEIGHT_NAMES
+from spikemesh.checkpoint.job import Job, JobContext, OutputSpec, PathLike
+from spikemesh.checkpoint.lora.adapter import WEIGHT_NAMES, is_adapter, open_adapter
+from spikemesh.checkpoint.lora.inputs import find_adapters, find_base
+from spikemesh.checkpoint.lora.merge import AdapterMergeJob, AdapterReport
+from spikemesh.checkpoint.lora.recipe import StackRecipe
+from spikemesh.checkpoint.lora.stack import StackJob, StackReport
 from spikemesh.checkpoint.recipe import MergeRecipe
-from spikemesh.checkpoint.recorded import AnyRecipe, read_any_recipe
-from spikemesh.checkpoint.search import Key, search
-from spikemesh.errors import CheckpointError
-from spikemesh.files.hub import by_name
+from spikemesh.checkpoint.recipe_file import AnyRecipe, read_any_recipe
+from spikemesh.errors import CheckpointError, check_is_list
+from spikemesh.files.hub import shorten_cache_paths
 from spikemesh.progress import SILENT, Progress
 
-
-def recipe_of(merged: PathLike) -> AnyRecipe:
-    """What a merged file says that it was made of. `CheckpointError` if it says nothing."""
-    with closing(open_checkpoint(Path(merged))) as checkpoint:
-        recipe = read_any_recipe(checkpoint.metadata, path=checkpoint.path)
-    if recipe is None:
-        raise CheckpointError(f"{merged} does not say that it was merged from anything, so it cannot be repeated.")
-    return recipe
+AnyReport = MergeReport | AdapterReport | StackReport
 
 
-def seen_names(recipe: AnyRecipe) -> dict[str, str]:
-    """Names for people, by content: of the files where this machine saw them last."""
-    known = KnownFiles()
-    contents = [*(leaf.content for leaf in recipe.leaves), recipe.base, recipe.mask]
-    found = {content: known.find(content) for content in contents if content is not None}
-    return {content: _name(path) for content, path in found.items() if path is not None}
-
-
-def _name(path: Path) -> str:
-    """All adapters' files are called alike, and what was downloaded lies under the name of a commit."""
-    path = path.parent if path.name in WEIGHT_NAMES else path
-    named = by_name(str(path))
-    return path.name if named == str(path) else named
-
-
-def merge_again(
-    recipe: MergeRecipe,
+def replay(
+    recipe: AnyRecipe,
     inputs: Sequence[PathLike] = (),
     *,
     out: PathLike,
-    from_folder: PathLike | None = None,
-    companions_from: PathLike | None = None,
+    search_dirs: Sequence[PathLike] = (),
+    aux_from: PathLike | None = None,
     shard_bytes: int | None = None,
     force: bool = False,
     progress: Progress = SILENT,
     num_threads: int | None = None,
-) -> MergeReport:
-    """The merge that a recipe says. Inputs, base and mask are found by content: among `inputs`, in `from_folder` and
-    the folders in it, or where this machine saw them last. `CheckpointError` names what is not found.
+) -> AnyReport:
+    """Repeat the merge that a recipe describes.
 
-    A folder takes along what the merge took, by the same rule: of an input in `from_folder` its whole folder counts.
+    The sources, the base and the mask are looked up by content hash: first among `inputs`, then in `search_dirs`, and
+    finally in the file index. An adapter must also have the recorded config hash. Auxiliary files are chosen in the
+    same way as in the original merge. The arguments that are not listed below are those of `merge`.
+
+    Args:
+        recipe: A recipe from `load_recipe` or `read_recipe_file`.
+        inputs: Paths of files that the recipe uses, in any order.
+        search_dirs: Folders to search recursively.
+        aux_from: Applies to full checkpoints only.
+        shard_bytes: Does not apply to stacked adapters.
+
+    Returns:
+        The same kind of report as the original merge returned.
+
+    Raises:
+        CheckpointError: If a file cannot be found, or if one of `inputs` is not part of the recipe.
     """
-    began = time.monotonic()
-    source = None if companions_from is None else Path(companions_from)
-    place = OutputSpec(out=Path(out), companions_from=source, shard_bytes=shard_bytes, force=force)
-    check_free(place.out, force=force, shard_bytes=shard_bytes)
+    check_is_list(search_dirs, "search folders")
+    spec = OutputSpec(out=Path(out), aux_from=aux_from, shard_bytes=shard_bytes, force=force)
+    check_destination(spec.out, force=force, shard_bytes=shard_bytes)
+    with JobContext(progress, num_threads) as context:
+        source_keys = sorted(source.key for source in recipe.sources)
+        keys = {*source_keys, *((digest,) for digest in (recipe.base, recipe.mask) if digest)}
+        compute_key = partial(_compute_key, context)
+        paths = locate_files([*map(Path, inputs)], [*map(Path, search_dirs)], keys, compute_key, context.file_index)
+        base, mask = (paths.get((digest,)) if digest else None for digest in (recipe.base, recipe.mask))
+        sources = [paths[key] for key in source_keys if key in paths]
+        return open_recorded_job(context, recipe, sources, base, mask).write(spec)
+
+
+def open_recorded_job(
+    context: JobContext, recipe: AnyRecipe, inputs: Sequence[Path], base: Path | None, mask: Path | None
+) -> Job[AnyReport]:
+    """Open the job that a recipe describes. Files that are not passed in are looked up in the file index."""
+    if isinstance(recipe, MergeRecipe):
+        prepared = InputResolver(context).resolve_recorded(recipe, inputs, base=base, mask=mask)
+        return FullMergeJob(context, prepared, recipe)
+    if isinstance(recipe, StackRecipe):
+        return StackJob(context, find_adapters(context, recipe.sources, inputs))
+    base_model = find_base(context, recipe, base)
+    adapter_set = find_adapters(context, recipe.sources, inputs)
+    return AdapterMergeJob(context, base_model, adapter_set, recipe.dtype, base_hash=recipe.base)
+
+
+def _compute_key(context: JobContext, path: Path) -> FileKey:
+    """Hash the checkpoint or adapter at `path` without leaving it open."""
     with ExitStack() as stack:
-        known = KnownFiles()
-        gathering = Gathering(stack, known, progress)
-        contents = [*(leaf.content for leaf in recipe.leaves), recipe.base, recipe.mask]
-        wanted = {(content,) for content in contents if content is not None}
-        folder = None if from_folder is None else Path(from_folder)
-        paths = search([*map(Path, inputs)], folder, wanted, lambda path: _key(gathering, path), known)
-        found = {content: path for (content, *_), path in paths.items()}
-        gathered = gathering.from_recipe(
-            recipe,
-            [found[leaf.content] for leaf in sorted(recipe.leaves) if leaf.content in found],
-            base=None if recipe.base is None else found.get(recipe.base),
-            mask=None if recipe.mask is None else found.get(recipe.mask),
-        )
-        merging = Merging(gathered=gathered, known=known, progress=progress, num_threads=num_threads, began=began)
-        return merging.into(place)
+        if is_adapter(path):
+            adapter = open_adapter(path, stack)
+            return context.compute_hash(adapter.checkpoint), adapter.config_hash
+        return (context.compute_hash(stack.enter_context(closing(open_checkpoint(path)))),)
 
 
-def _key(gathering: Gathering, path: Path) -> Key:
-    """What is at `path`; it is closed again."""
-    with closing(open_checkpoint(path)) as checkpoint:
-        return (gathering.content(checkpoint),)
+def load_recipe(merged: PathLike) -> AnyRecipe:
+    """Read the recipe that is stored in a merged checkpoint. Raise `CheckpointError` if it has none."""
+    with closing(open_checkpoint(Path(merged))) as checkpoint:
+        recipe = read_any_recipe(checkpoint.metadata, path=checkpoint.path)
+    if recipe is None:
+        raise CheckpointError(f"{merged} has no merge recipe in its metadata. Pass a file that spikemesh has merged.")
+    return recipe
+
+
+def find_source_names(recipe: AnyRecipe) -> dict[str, str]:
+    """Map each content hash in a recipe to a readable name, if the file index has a path for it."""
+    file_index = FileIndex()
+    hashes = [*(source.content_hash for source in recipe.sources), recipe.base, recipe.mask]
+    return {digest: _get_display_name(path) for digest in hashes if digest and (path := file_index.find(digest))}
+
+
+def _get_display_name(path: Path) -> str:
+    """Name an adapter by its folder and a downloaded model by its repository, since their own names are generic."""
+    path = path.parent if path.name in WEIGHT_NAMES else path
+    short_name = shorten_cache_paths(str(path))
+    return path.name if short_name == str(path) else short_name

@@ -1,83 +1,162 @@
-"""Is a merged file what its inputs give? Everything is computed again, and every bit compared."""
+"""Verify a merged checkpoint by recomputing it from its sources and comparing every bit."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import ExitStack
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass
 from pathlib import Path
 
-from spikemesh.checkpoint.comparison import Comparison, VerifyReport, metadata_differences, table_differences
-from spikemesh.checkpoint.file_index import KnownFiles
-from spikemesh.checkpoint.full.engine import Engine
-from spikemesh.checkpoint.full.inputs import Gathering
-from spikemesh.checkpoint.full.merge import carried_metadata, result_metadata
-from spikemesh.checkpoint.full.sources import check_contents, require_content
-from spikemesh.checkpoint.lora.adapter import is_adapter
-from spikemesh.checkpoint.lora.verify import verify_adapters, verify_stack
-from spikemesh.checkpoint.recipe import ADAPTERS_KEY, read_recipe
+import numpy as np
+
+from spikemesh.checkpoint.io.filenames import is_index
+from spikemesh.checkpoint.io.safetensors_file import open_safetensors
+from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
+from spikemesh.checkpoint.io.tiles import Bytes
+from spikemesh.checkpoint.job import JobContext, PathLike
+from spikemesh.checkpoint.lora.adapter import Adapter, is_adapter, open_adapter
+from spikemesh.checkpoint.lora.config import CONFIG_NAME
+from spikemesh.checkpoint.lora.recipe import StackRecipe
+from spikemesh.checkpoint.lora.stack import StackJob
+from spikemesh.checkpoint.recipe_file import AnyRecipe, read_any_recipe
+from spikemesh.checkpoint.replay import open_recorded_job
 from spikemesh.errors import CheckpointError, check_is_list
 from spikemesh.progress import SILENT, Progress
 
+METADATA_PREFIX = "__metadata__."
+
+
+@dataclass(frozen=True)
+class Difference:
+    """The first mismatch in one tensor, or a mismatch in one metadata entry."""
+
+    tensor: str
+    """The tensor name, or `METADATA_PREFIX` followed by the metadata key."""
+    element: int
+    """Flat index of the first element that differs. 0 if the mismatch is not in the values."""
+    expected: str
+    """The element's bytes in hexadecimal, or the expected dtype and shape, or the expected metadata value."""
+    actual: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class VerifyReport:
+    """The result of `verify`."""
+
+    recipe: AnyRecipe
+    num_tensors: int
+    num_bytes: int
+    differences: tuple[Difference, ...]
+    """At most one entry per tensor, sorted by name. Empty if the checkpoint is correct."""
+
 
 def verify(
-    merged: str | Path,
-    inputs: Sequence[str | Path],
+    merged: PathLike,
+    inputs: Sequence[PathLike],
     *,
-    base: str | Path | None = None,
-    mask_from: str | Path | None = None,
+    base: PathLike | None = None,
+    mask_from: PathLike | None = None,
     progress: Progress = SILENT,
     num_threads: int | None = None,
 ) -> VerifyReport:
-    """Merge `inputs` again, as `merged` says that it was made, and compare. Inputs that are left out are looked for
-    where this machine saw them last.
+    """Recompute a merge from the recipe in its metadata and compare the result with the file, bit for bit.
 
-    `CheckpointError` if `merged` records no merge, or other files than these.
+    Nothing is written. Any source, base or mask that is not passed in is looked up at its last known path.
 
-    >>> import spikemesh
-    >>> spikemesh.verify("merged.safetensors", ["ours.safetensors", "theirs.safetensors"]).differences
-    ()
+    Args:
+        merged: A merged checkpoint or a stacked adapter.
+        inputs: The checkpoints or adapters that it was merged from, in any order. May be empty.
+
+    Raises:
+        CheckpointError: If `merged` has no recipe, a file is missing, or an input is not part of the recipe.
+
+    Example:
+        >>> import spikemesh
+        >>> spikemesh.verify("merged.safetensors", ["ours.safetensors", "theirs.safetensors"]).differences
+        ()
     """
     check_is_list(inputs, "inputs")
-    with ExitStack() as stack:
-        known = KnownFiles()
-        gathering = Gathering(stack, known, progress)
-        if is_adapter(Path(merged)):
-            if base is not None or mask_from is not None:
-                raise CheckpointError(f"{merged} is an adapter, which has neither base nor mask. Leave them out.")
-            return verify_stack(Path(merged), inputs, progress=progress)
-        opened = gathering.open(Path(merged))
-        recipe = read_recipe(opened.metadata, path=opened.path)
-        if ADAPTERS_KEY in opened.metadata:
-            return verify_adapters(opened, inputs, base=base, progress=progress, num_threads=num_threads)
-        if recipe is None:
-            raise CheckpointError(
-                f"{merged} does not say that it was merged from anything, so there is nothing to compare."
-            )
-        gathered = gathering.from_recipe(
-            recipe,
-            [Path(path) for path in inputs],
-            base=None if base is None else Path(base),
-            mask=None if mask_from is None else Path(mask_from),
-        )
-        differences = table_differences(opened, [tensor.result for tensor in gathered.ingredients.tensors])
-        comparison = Comparison(opened)
+    with JobContext(progress, num_threads) as context:
+        adapter = open_adapter(Path(merged), context) if is_adapter(Path(merged)) else None
+        if adapter is not None and (base is not None or mask_from is not None):
+            raise CheckpointError(f"{merged} is an adapter, so it has no base or mask. Omit --base and --mask-from.")
+        checkpoint = context.open(Path(merged)) if adapter is None else adapter.checkpoint
+        recipe = read_any_recipe(checkpoint.metadata, path=checkpoint.path)
+        if recipe is None or isinstance(recipe, StackRecipe) != (adapter is not None):
+            raise CheckpointError(f"{merged} has no merge recipe in its metadata, so it cannot be verified.")
+        base_path, mask_path = (None if path is None else Path(path) for path in (base, mask_from))
+        job = open_recorded_job(context, recipe, [*map(Path, inputs)], base_path, mask_path)
+        differences = _compare_headers(checkpoint, job.outputs)
         if not differences:
-            engine = Engine(gathered.ingredients, comparison, progress)
-            progress.begin("verifying", gathered.ingredients.input_bytes)
-            engine.run(num_threads)
-            check_contents(gathered, [collected.hexdigest() for collected in engine.input_hashes], known)
-            for extra, collected, content in (
-                (gathered.ingredients.base, engine.base_hash, recipe.base),
-                (gathered.ingredients.mask, engine.mask_hash, recipe.mask),
-            ):
-                if extra is not None and collected is not None:
-                    require_content(extra, content, collected.hexdigest(), known)
-            checksum = engine.checksum.hexdigest()
-            expected = result_metadata(carried_metadata(gathered.leaves), recipe, checksum)
-            differences = [*comparison.first.values(), *metadata_differences(opened, expected)]
+            sink = _ComparingSink(checkpoint)
+            metadata = job.recompute(sink)
+            differences = [*sink.differences.values(), *_compare_metadata(checkpoint, metadata)]
+            if adapter is not None and isinstance(job, StackJob):
+                differences += _compare_scales(adapter, job)
         return VerifyReport(
             recipe=recipe,
-            num_tensors=len(opened.tensors),
-            num_bytes=opened.size_bytes,
+            num_tensors=len(checkpoint.tensors),
+            num_bytes=checkpoint.size_bytes,
             differences=tuple(sorted(differences, key=lambda difference: difference.tensor)),
         )
+
+
+class _ComparingSink:
+    """A `Sink` that compares the recomputed bytes with a checkpoint and keeps the first mismatch of each tensor."""
+
+    def __init__(self, merged: Checkpoint) -> None:
+        self._merged = merged
+        self._lock = threading.Lock()
+        self.differences: dict[str, Difference] = {}
+
+    def get_page_offset(self, name: str, start: int) -> int:
+        return 0
+
+    def write(self, name: str, start: int, data: Bytes) -> None:
+        tensor = self._merged.tensors[name]
+        actual = np.empty(len(data), np.uint8)
+        tensor.read(start, actual.data)
+        if np.array_equal(actual, data):
+            return
+        width = tensor.element.size_bytes
+        offset = int(np.flatnonzero(actual != data)[0]) // width
+        byte_range = slice(offset * width, (offset + 1) * width)
+        element = start // width + offset
+        difference = Difference(name, element, bytes(data[byte_range]).hex(), bytes(actual[byte_range]).hex())
+        with self._lock:
+            if name not in self.differences or element < self.differences[name].element:
+                self.differences[name] = difference
+
+
+def _compare_headers(merged: Checkpoint, outputs: Sequence[TensorInfo]) -> list[Difference]:
+    """Find tensors that are missing, are unexpected, or have the wrong dtype or shape."""
+    expected = {tensor.name: tensor.describe() for tensor in outputs}
+    actual = {name: tensor.describe() for name, tensor in merged.tensors.items()}
+    return [
+        Difference(name, 0, expected.get(name, "no such tensor"), actual.get(name, "no such tensor"))
+        for name in sorted(expected.keys() | actual.keys())
+        if expected.get(name) != actual.get(name)
+    ]
+
+
+def _compare_metadata(merged: Checkpoint, expected: Mapping[str, str]) -> Iterator[Difference]:
+    """Yield the expected metadata entries that are missing or wrong in any shard. Extra entries are allowed."""
+    reported: set[str] = set()
+    for file in merged.files:
+        if is_index(file.path.name):
+            continue
+        with closing(open_safetensors(file.path)) as shard:
+            for key, text in expected.items():
+                actual = shard.metadata.get(key, "no such entry")
+                if actual != text and key not in reported:
+                    reported.add(key)
+                    yield Difference(METADATA_PREFIX + key, 0, text, actual)
+
+
+def _compare_scales(adapter: Adapter, job: StackJob) -> Iterator[Difference]:
+    """Yield the modules for which the config of a stacked adapter gives the wrong scale."""
+    for target, module in job.modules.items():
+        actual = adapter.pairs[target].scale
+        if actual != module.scale:
+            yield Difference(f"{CONFIG_NAME}: scale of {target}", 0, str(module.scale), str(actual))

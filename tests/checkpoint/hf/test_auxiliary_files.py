@@ -85,7 +85,7 @@ def test_aux_from_overrides_base_which_overrides_inputs(folder: Path) -> None:
     assert report.aux_files.skipped == {a: {"spiece.model": f"not in {base}"}}
     report = merge([a, b], base=base, aux_from=other, out=folder / "N")
     assert (report.out / "config.json").read_bytes() == (other / "config.json").read_bytes()
-    with pytest.raises(CheckpointError, match="no configuration to take along"):
+    with pytest.raises(CheckpointError, match="has no config files to copy"):
         merge([a, b], aux_from=write_model(folder / "empty", {}), out=folder / "O")
 
 
@@ -418,11 +418,13 @@ def test_head_in_only_base_or_only_inputs_is_rejected(folder: Path) -> None:
     merge(without[1:], base=with_head[0], out=folder / "own", take=["lm_head.weight=base"])
 
 
-def test_what_an_earlier_version_merged_can_still_be_checked(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verify_and_remerge_skip_the_plan_checks_of_a_recorded_merge(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     tuned = [write_lm(folder / name, True, head=3) for name in ("ft1", "ft2")]
     base = write_lm(folder / "base", True)
-    with monkeypatch.context() as earlier:
-        earlier.setattr("spikemesh.checkpoint.full.inputs.check", lambda *_, **__: None)
+    with monkeypatch.context() as patch:
+        patch.setattr("spikemesh.checkpoint.full.inputs.check_plan", lambda *_, **__: None)
         out = merge(tuned, base=base, out=folder / "out").out
     assert out is not None and verify(out, tuned, base=base).differences == ()
     assert merge([out, *tuned], base=base, out=folder / "again").num_tensors == 2

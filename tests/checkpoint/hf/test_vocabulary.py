@@ -121,12 +121,12 @@ def test_alignment_is_recorded_in_the_recipe_and_replayed(
     (folder / "models").mkdir()
     for path in models:
         path.rename(folder / "models" / path.name)
-    replay(recipe, out=folder / "again", search_dirs=folder / "models")
+    replay(recipe, out=folder / "again", search_dirs=[folder / "models"])
     for name in ("model.safetensors", "tokenizer.json", "config.json"):
         assert (folder / "again" / name).read_bytes() == (folder / "out" / name).read_bytes()
     (folder / "models" / "x" / "tokenizer.json").write_text(make_tokenizer_json(["a", "new", "c", "b"]))
-    with pytest.raises(CheckpointError, match="other tokens than when this was merged"):
-        replay(recipe, out=folder / "other", search_dirs=folder / "models")
+    with pytest.raises(CheckpointError, match="differs from the one recorded in the recipe"):
+        replay(recipe, out=folder / "other", search_dirs=[folder / "models"])
 
 
 def test_rows_can_span_tiles(folder: Path) -> None:
@@ -156,13 +156,13 @@ def test_take_requires_an_input_with_all_rows(folder: Path, models: list[Path]) 
 
 def test_incompatible_vocabularies_are_rejected(folder: Path, models: list[Path]) -> None:
     base, x, y = models
-    with pytest.raises(CheckpointError, match="do not fit together"):
+    with pytest.raises(CheckpointError, match="incompatible tensors"):
         merge([x, y], out=folder / "out")
     with pytest.raises(CheckpointError, match="splits text differently"):
         merge([x, y], out=folder / "out", vocab="union")
     with pytest.raises(ValueError, match="slerp"):
         merge([x, y], out=folder / "out", vocab="base", method="slerp")
-    with pytest.raises(CheckpointError, match="has not the tokens of"):
+    with pytest.raises(CheckpointError, match="does not have the output's vocabulary"):
         merge([x, y], base=base, out=folder / "out", vocab="base", aux_from=x)
     with pytest.raises(CheckpointError, match="next to state dict 1"):
         merge([{EMBEDDING: np.zeros((2, 3), np.float32)}, x], out=folder / "out", vocab="base")
@@ -221,7 +221,7 @@ def test_a_union_has_the_rows_and_tokens_of_all(folder: Path) -> None:
     assert decoder["5"] == {"content": "x", "special": True} and list(decoder) == ["1", "2", "3", "4", "5"]
     assert json.loads((out / "config.json").read_text()) == {"vocab_size": 6}
     assert verify(out, [x, y], base=base).differences == ()
-    replay(load_recipe(out), out=folder / "again", search_dirs=folder)
+    replay(load_recipe(out), out=folder / "again", search_dirs=[folder])
     assert {path.name: path.read_bytes() for path in (folder / "again").iterdir()} == dict(next(iter(results)))
 
 
@@ -268,9 +268,9 @@ def test_union_keeps_trailing_padding_and_needs_a_folder(folder: Path) -> None:
     x = write_model(folder / "x", ["a", "x"], {"a": 1, "x": 7})
     merge([x], base=base, out=folder / "out", vocab="union")
     assert read_rows(folder / "out") == [1, 2, 7, -1, -1]
-    with pytest.raises(CheckpointError, match="Name a folder"):
+    with pytest.raises(CheckpointError, match="Write to a folder"):
         merge([x], base=base, out=folder / "out.safetensors", vocab="union")
-    with pytest.raises(ValueError, match="needs the base's rows"):
+    with pytest.raises(ValueError, match="needs a base row for every token"):
         merge([x], base=base, out=folder / "no", vocab="union", method="sum")
     write_safetensors(x / "model.safetensors", {EMBEDDING: f32(1, 1, 1, 7, 7, 7, shape=(2, 3))})
     own = {EMBEDDING: f32(*range(6), shape=(2, 3)), HEAD: f32(*range(1, 7), shape=(2, 3))}
@@ -322,7 +322,7 @@ def test_added_token_can_replace_a_model_token(folder: Path, models: list[Path])
 def test_single_file_output_needs_no_config(folder: Path, models: list[Path]) -> None:
     for path in models:
         (path / "config.json").unlink()
-    with pytest.raises(CheckpointError, match="nothing beside"):
+    with pytest.raises(CheckpointError, match="is not in a model folder"):
         merge(models[1:], base=models[0], out=folder / "out", vocab="base")
     merge(models[1:], base=models[0], out=folder / "out.safetensors", vocab="base")
 

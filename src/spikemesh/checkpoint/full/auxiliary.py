@@ -1,4 +1,7 @@
-"""Whose configuration and tokenizer a result takes along: those that know all of its layers, and its tokens."""
+"""Choose the folder that a merge copies its auxiliary files (config, tokenizer and so on) from.
+
+The config must describe all layers of the output, and the tokenizer must match the rows of its embeddings.
+"""
 
 from __future__ import annotations
 
@@ -7,77 +10,101 @@ from collections.abc import Iterable
 from fractions import Fraction
 from pathlib import Path
 
-from spikemesh.checkpoint.full.plan import BASE_NUMBER
-from spikemesh.checkpoint.full.sources import Gathered, OpenLeaf
-from spikemesh.checkpoint.hf.auxiliary_files import Carried, Companions, beside, choose, survey
+from spikemesh.checkpoint.full.plan import BASE_INDEX
+from spikemesh.checkpoint.full.sources import PreparedMerge, SourceCheckpoint
+from spikemesh.checkpoint.hf.auxiliary_files import (
+    AuxFolder,
+    AuxSelection,
+    find_aux_files,
+    scan_folder,
+    select_aux_files,
+)
 from spikemesh.checkpoint.hf.model_config import has_labels
-from spikemesh.checkpoint.hf.vocab_alignment import Matching
+from spikemesh.checkpoint.hf.vocab_alignment import VocabAlignment
 from spikemesh.checkpoint.hf.vocabulary import read_vocabulary
-from spikemesh.checkpoint.io.destination import is_file_name
+from spikemesh.checkpoint.io.destination import is_single_file
+from spikemesh.checkpoint.job import OutputSpec
 from spikemesh.errors import CheckpointError
-from spikemesh.files.hub import located
+from spikemesh.files.hub import resolve_model_path
 
 
-def companions_of(gathered: Gathered, out: Path | None, companions_from: Path | None) -> Carried:
-    """What the result takes along, and what stays behind; without `out` it is a folder."""
-    companions_from = None if companions_from is None else located(companions_from)
-    candidates = _beside(gathered.leaves)
-    base, matching = gathered.ingredients.base, gathered.settings.matching
-    of_base = None if base is None else beside(base)
-    first = choose(_beside(_fitting(gathered))).source or of_base
-    if companions_from is not None and not companions_from.is_dir():
+def choose_aux_files(prepared: PreparedMerge, spec: OutputSpec) -> AuxSelection:
+    """Select the auxiliary files to copy to the output, and list those that are skipped."""
+    aux_from = None if spec.aux_from is None else resolve_model_path(Path(spec.aux_from))
+    candidates = _list_candidates(prepared.sources)
+    base, alignment = prepared.engine_inputs.base, prepared.options.alignment
+    base_files = None if base is None else find_aux_files(base)
+    preferred = select_aux_files(_list_candidates(_find_describing_sources(prepared))).source or base_files
+    if aux_from is not None and not aux_from.is_dir():
         raise CheckpointError(
-            f"{companions_from} is not a folder. Name the one that configuration and tokenizer come from."
+            f"{aux_from} is not a folder. Pass --aux-from the folder that contains the config and tokenizer."
         )
-    if matching is not None and not (out is not None and is_file_name(out)):
-        first = _of_reference(gathered, matching, companions_from)
-    elif companions_from is not None:
-        first = survey(companions_from)
-    if companions_from is not None and (first is None or not first.files):
-        raise CheckpointError(f"{companions_from} has no configuration to take along. Name the folder of a model.")
-    return choose(candidates, first=first, base=of_base, one_file=out is not None and is_file_name(out))
+    if alignment is not None and not is_single_file(spec.out):
+        preferred = _find_reference_aux_files(prepared, alignment, aux_from)
+    elif aux_from is not None:
+        preferred = scan_folder(aux_from)
+    if aux_from is not None and (preferred is None or not preferred.files):
+        raise CheckpointError(f"{aux_from} has no config files to copy. Pass --aux-from a model folder.")
+    return select_aux_files(candidates, preferred=preferred, base=base_files, single_file=is_single_file(spec.out))
 
 
-def _beside(leaves: Iterable[OpenLeaf]) -> list[tuple[Fraction, Companions]]:
-    copies = [(leaf.weight, copy) for leaf in leaves for copy in (leaf.checkpoint, *leaf.others)]
-    return [(weight, seen) for weight, copy in copies if (seen := beside(copy)) is not None]
+def _list_candidates(sources: Iterable[SourceCheckpoint]) -> list[tuple[Fraction, AuxFolder]]:
+    copies = [(source.weight, copy) for source in sources for copy in (source.checkpoint, *source.aliases)]
+    return [(weight, aux_folder) for weight, copy in copies if (aux_folder := find_aux_files(copy)) is not None]
 
 
-def _fitting(gathered: Gathered) -> list[OpenLeaf]:
-    """Inputs whose configurations know all layers of the result. None if that is the base.
+def _find_describing_sources(prepared: PreparedMerge) -> list[SourceCheckpoint]:
+    """Return the sources whose config should describe every output layer, or an empty list if the base's does.
 
-    First those that bring a head of their own and say what its classes are, then any that bring what the base has not;
-    without a base, those with the most layers.
+    Sources that add a head and define its class labels come first. Failing that, choose the sources that add any tensor
+    to the base or, if there is no base, the sources with the most layers.
     """
-    base = gathered.plan.base
-    known = set.intersection(*(set(table.tensors) for table in gathered.plan.inputs)) if base is None else base.tensors
-    layers, own = Counter[int](), set[int]()
-    for tensor in gathered.plan.tensors:
-        numbers = [number for number, _ in tensor.sources if tensor.element.kind == "float" and number != BASE_NUMBER]
-        layers.update(numbers)
-        own.update(numbers if tensor.name not in known else ())
-    leaves = dict(enumerate(gathered.leaves))
-    labelled = [leaves[i] for i in sorted(own) if any(has_labels(seen.files) for _, seen in _beside([leaves[i]]))]
-    most = max(layers.values(), default=0)
-    return labelled or [leaf for i, leaf in leaves.items() if (i in own if base is not None else layers[i] == most)]
+    base = prepared.plan.base
+    common_names = (
+        set.intersection(*(set(table.tensors) for table in prepared.plan.inputs)) if base is None else base.tensors
+    )
+    layer_counts, with_new_layers = Counter[int](), set[int]()
+    for tensor in prepared.plan.tensors:
+        indices = [index for index, _ in tensor.sources if tensor.element.kind == "float" and index != BASE_INDEX]
+        layer_counts.update(indices)
+        with_new_layers.update(indices if tensor.name not in common_names else ())
+    sources = dict(enumerate(prepared.sources))
+    with_labels = [
+        sources[i]
+        for i in sorted(with_new_layers)
+        if any(has_labels(aux_folder.files) for _, aux_folder in _list_candidates([sources[i]]))
+    ]
+    max_layers = max(layer_counts.values(), default=0)
+    return with_labels or [
+        source
+        for i, source in sources.items()
+        if (i in with_new_layers if base is not None else layer_counts[i] == max_layers)
+    ]
 
 
-def _of_reference(gathered: Gathered, matching: Matching, named: Path | None) -> Companions | None:
-    """What stands beside the tokenizer that the result's rows are of; `CheckpointError` if another one was `named`."""
-    if named is not None:
-        vocabulary = read_vocabulary(named)
-        if vocabulary is None or not vocabulary.is_like(matching.reference):
-            raise CheckpointError(f"{named} has not the tokens of {matching.reference.path}, which the result has.")
-        return survey(named)
-    ingredients, pairs = gathered.ingredients, zip(gathered.leaves, matching.inputs, strict=True)
-    own = [(leaf.weight, v.path.parent) for leaf, v in pairs if v.digest == matching.reference.digest]
-    folders = [(Fraction(1), matching.reference.path.parent)] if matching.reference is matching.base else own
-    files = [file.path for c in (*ingredients.inputs, *ingredients.beside) for file in c.files]
-    merged = {folder: [path.name for path in files if path.parent == folder] for _, folder in folders}
-    found = choose([(weight, survey(folder, merged[folder])) for weight, folder in folders]).source
-    if found is None:
+def _find_reference_aux_files(
+    prepared: PreparedMerge, alignment: VocabAlignment, aux_from: Path | None
+) -> AuxFolder | None:
+    """Find the auxiliary files that belong to the output's tokenizer. Reject an `aux_from` with another vocabulary."""
+    if aux_from is not None:
+        vocabulary = read_vocabulary(aux_from)
+        if vocabulary is None or not vocabulary.is_equivalent(alignment.reference):
+            raise CheckpointError(
+                f"{aux_from} does not have the output's vocabulary, which is that of {alignment.reference.path}. Pass "
+                "--aux-from a folder with that tokenizer."
+            )
+        return scan_folder(aux_from)
+    engine_inputs, pairs = prepared.engine_inputs, zip(prepared.sources, alignment.inputs, strict=True)
+    candidates = [(source.weight, v.path.parent) for source, v in pairs if v.digest == alignment.reference.digest]
+    folders = [(Fraction(1), alignment.reference.path.parent)] if alignment.reference is alignment.base else candidates
+    files = [file.path for c in (*engine_inputs.inputs, *engine_inputs.extras) for file in c.files]
+    weight_files = {folder: [path.name for path in files if path.parent == folder] for _, folder in folders}
+    selected = select_aux_files(
+        [(weight, scan_folder(folder, weight_files[folder])) for weight, folder in folders]
+    ).source
+    if selected is None:
         raise CheckpointError(
-            f"nothing beside {matching.reference.path} says that it is a model's, so that a folder could take its "
-            "tokenizer along. Put its config.json there, or name the folder of one with --companions-from."
+            f"cannot copy the tokenizer, because {alignment.reference.path} is not in a model folder. Put the model's "
+            "config.json next to it, or pass a model folder with --aux-from."
         )
-    return found
+    return selected

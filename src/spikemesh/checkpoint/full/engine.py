@@ -1,6 +1,7 @@
-"""The long work: every tensor of the inputs read once, hashed, combined and handed on, stretch by stretch.
+"""The merge engine: read each input tensor once, hash it, combine it with the others, and send the result to a sink.
 
-Memory is one stretch per input and processor, whatever the size of the model.
+Tensors are processed in tiles, which are contiguous ranges of elements. Each worker thread holds one tile per input, so
+memory use does not depend on the size of the model.
 """
 
 from __future__ import annotations
@@ -9,54 +10,50 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.checkpoint.full.elements import Terms, is_not_finite, largest, nonzero, positive, settle, widened
-from spikemesh.checkpoint.full.plan import BASE_NUMBER, MergedTensor
-from spikemesh.checkpoint.full.slerp import Angles, find_angles
-from spikemesh.checkpoint.hf.vocab_alignment import SharedRows
-from spikemesh.checkpoint.io.hashing import CHECKSUM, PIECE_BYTES, TreeHash
-from spikemesh.checkpoint.io.source import Checkpoint, Tensor, View
-from spikemesh.checkpoint.io.tiles import Buffers, Bytes, Stretch, for_each, stretches
+from spikemesh.checkpoint.full.elements import (
+    Terms,
+    compute_maximum,
+    is_not_finite,
+    make_weights_positive,
+    merge_non_finite,
+    to_byte_mask,
+    upcast,
+)
+from spikemesh.checkpoint.full.plan import BASE_INDEX, MergedTensor
+from spikemesh.checkpoint.full.slerp import SlerpWeights, compute_slerp_weights
+from spikemesh.checkpoint.hf.vocab_alignment import RowRun
+from spikemesh.checkpoint.io.hashing import CHECKSUM, CHUNK_BYTES, TreeHash
+from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorView
+from spikemesh.checkpoint.io.tiles import Buffers, Bytes, Tile, iter_tiles, parallel_for_each
+from spikemesh.checkpoint.job import Sink
 from spikemesh.errors import CheckpointError, InvalidData
-from spikemesh.kernels import Counts, Element, Rule, combine, scan
+from spikemesh.kernels import CombineStats, DType, Method, combine, scan
 from spikemesh.progress import SILENT, Progress
 
 
-class Sink(Protocol):
-    """Where the result's bytes go, in no order, from any worker."""
-
-    def lie(self, name: str, start: int) -> int:
-        """Where in a page of memory the tensor's bytes from `start` on should lie, to be taken without a copy."""
-
-    def write(self, name: str, start: int, data: Bytes) -> None:
-        """Take bytes of a tensor; `data` is valid during the call."""
-
-
 @dataclass
-class Tally:
-    """What the long work has counted so far."""
+class MergeStats:
+    """Counters that the engine updates as it runs."""
 
-    held: int = 0
-    """Coordinates of float tensors that some input holds."""
     nonzero: int = 0
-    """Coordinates of float tensors that are not zero in the result."""
+    """Number of nonzero floating-point elements in the output."""
     num_floats: int = 0
-    """Coordinates of float tensors."""
-    vanished: dict[str, int] = field(default_factory=dict)
-    """By tensor: values too small for the result's type, which became zero."""
+    """Number of floating-point elements in the output."""
+    underflows: dict[str, int] = field(default_factory=dict)
+    """Per tensor, the number of values that rounded to zero in the output dtype."""
     non_finite: dict[str, int] = field(default_factory=dict)
-    """By tensor: NaN and infinities that are in the result."""
-    chosen_integers: dict[str, int] = field(default_factory=dict)
-    """By tensor that is no float: elements that differ between the inputs, of which one was chosen."""
+    """Per tensor, the number of NaN and infinite values in the output."""
+    integer_conflicts: dict[str, int] = field(default_factory=dict)
+    """Per integer or boolean tensor, the number of elements that differ between the inputs."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Ingredients:
-    """Opened checkpoints and how to combine them."""
+class EngineInputs:
+    """The opened checkpoints and the plan for each output tensor."""
 
     inputs: Sequence[Checkpoint]
     base: Checkpoint | None
@@ -66,265 +63,269 @@ class Ingredients:
 
     @property
     def input_bytes(self) -> int:
-        return sum(checkpoint.size_bytes for checkpoint in (*self.inputs, *self.beside))
+        return sum(checkpoint.size_bytes for checkpoint in (*self.inputs, *self.extras))
 
     @property
-    def beside(self) -> Sequence[Checkpoint]:
+    def extras(self) -> Sequence[Checkpoint]:
+        """The base and the mask, if present."""
         return [checkpoint for checkpoint in (self.base, self.mask) if checkpoint is not None]
 
 
 class Engine:
-    """One run over the ingredients. After `run`, `tally` and the hashes are complete."""
+    """Runs one merge. After `run`, the statistics, the input hashes and the output checksum are complete."""
 
-    def __init__(self, ingredients: Ingredients, sink: Sink, progress: Progress = SILENT) -> None:
-        self._ingredients = ingredients
+    def __init__(self, engine_inputs: EngineInputs, sink: Sink, progress: Progress = SILENT) -> None:
+        self._inputs = engine_inputs
         self._sink = sink
         self._progress = progress
         self._lock = threading.Lock()
-        self._angles: Angles = {}
-        self.tally = Tally()
-        self.input_hashes = [TreeHash(checkpoint.tensors) for checkpoint in ingredients.inputs]
-        self.base_hash = _hash_of(ingredients.base)
-        self.mask_hash = _hash_of(ingredients.mask)
-        self.checksum = TreeHash({tensor.name: tensor.result for tensor in ingredients.tensors}, CHECKSUM)
+        self._slerp_weights: SlerpWeights = {}
+        self.stats = MergeStats()
+        self.input_hashes = [TreeHash(checkpoint.tensors) for checkpoint in engine_inputs.inputs]
+        self.base_hash = _make_hash(engine_inputs.base)
+        self.mask_hash = _make_hash(engine_inputs.mask)
+        self.checksum = TreeHash({tensor.name: tensor.result for tensor in engine_inputs.tensors}, CHECKSUM)
 
     def run(self, num_threads: int | None = None) -> None:
-        """Do all of it, once. Raises what a worker raised: `InvalidData` or `CheckpointError` that names the tensor."""
-        self._angles = find_angles(self._ingredients.tensors, num_threads)
-        for_each(self._tasks(), lambda task, buffers: task(buffers), num_threads=num_threads)
+        """Merge all tensors. Call this once. A worker's `InvalidData` or `CheckpointError` is raised here."""
+        self._slerp_weights = compute_slerp_weights(self._inputs.tensors, num_threads)
+        parallel_for_each(self._iter_tasks(), lambda task, buffers: task(buffers), num_threads=num_threads)
 
-    def _tasks(self) -> Iterator[Callable[[Buffers], None]]:
-        """What is not float comes first: it is little, and where it differs that is known at once."""
-        for tensor in sorted(self._ingredients.tensors, key=lambda tensor: tensor.element.kind == "float"):
-            for stretch in stretches(tensor.result.num_elements, PIECE_BYTES // tensor.smallest_element_bytes):
-                yield partial(self._merge, tensor, stretch)
-        used = {id(source) for tensor in self._ingredients.tensors for source in _all_sources(tensor)}
-        for checkpoint, collected in self._hashed():
-            for rest in checkpoint.tensors.values():  # of no use here, but part of the content
-                for stretch in () if id(rest) in used else stretches(rest.size_bytes, PIECE_BYTES):
-                    yield partial(self._hash_only, rest, stretch, collected)
+    def _iter_tasks(self) -> Iterator[Callable[[Buffers], None]]:
+        """Yield one task per tile. Integer tensors come first, because they are small and a conflict then fails
+        early.
+        """
+        for tensor in sorted(self._inputs.tensors, key=lambda tensor: tensor.element.kind == "float"):
+            for tile in iter_tiles(tensor.result.num_elements, CHUNK_BYTES // tensor.smallest_element_bytes):
+                yield partial(self._merge_tile, tensor, tile)
+        used = {id(source) for tensor in self._inputs.tensors for source in _list_input_tensors(tensor)}
+        for checkpoint, hasher in self.iter_hashes():
+            for unused in checkpoint.tensors.values():  # unused tensors are still part of the content hash
+                for tile in () if id(unused) in used else iter_tiles(unused.size_bytes, CHUNK_BYTES):
+                    yield partial(self._hash_only, unused, tile, hasher)
 
-    def _hashed(self) -> Iterator[tuple[Checkpoint, TreeHash]]:
-        yield from zip(self._ingredients.inputs, self.input_hashes, strict=True)
-        for checkpoint, collected in (
-            (self._ingredients.base, self.base_hash),
-            (self._ingredients.mask, self.mask_hash),
+    def iter_hashes(self) -> Iterator[tuple[Checkpoint, TreeHash]]:
+        """Yield the inputs, the base and the mask, each with its content hash."""
+        yield from zip(self._inputs.inputs, self.input_hashes, strict=True)
+        for checkpoint, hasher in (
+            (self._inputs.base, self.base_hash),
+            (self._inputs.mask, self.mask_hash),
         ):
-            if checkpoint is not None and collected is not None:
-                yield checkpoint, collected
+            if checkpoint is not None and hasher is not None:
+                yield checkpoint, hasher
 
-    def _hash_only(self, tensor: Tensor, stretch: Stretch, collected: TreeHash, buffers: Buffers) -> None:
-        self._read(tensor, stretch.start, stretch.count, collected, buffers(0, stretch.count))
+    def _hash_only(self, tensor: Tensor, tile: Tile, hasher: TreeHash, buffers: Buffers) -> None:
+        self._read(tensor, tile.start, tile.count, hasher, buffers(0, tile.count))
 
-    def _read(self, tensor: Tensor, start: int, size: int, collected: TreeHash, buffer: Bytes) -> Bytes:
-        """Bytes start..start+size of a tensor, hashed on the way."""
+    def _read(self, tensor: Tensor, start: int, size: int, hasher: TreeHash, buffer: Bytes) -> Bytes:
+        """Read `size` bytes from byte offset `start` into `buffer`, and add them to the content hash."""
         tensor.read(start, buffer.data)
-        if not isinstance(tensor, View):  # that is read a second time, as it lies in the file
-            collected.add(tensor.name, start, buffer)
+        if not isinstance(tensor, TensorView):  # for a view, a separate task hashes the tensor as it is stored
+            hasher.add(tensor.name, start, buffer)
             self._progress.advance(size)
         return buffer
 
-    def _merge(self, tensor: MergedTensor, stretch: Stretch, buffers: Buffers) -> None:
+    def _merge_tile(self, tensor: MergedTensor, tile: Tile, buffers: Buffers) -> None:
         values = [
-            self._values(source, stretch, self._hash_at(number), buffers, slot)
-            for slot, (number, source) in enumerate(tensor.sources)
+            self._read_tile(source, tile, self._get_hash(index), buffers, slot)
+            for slot, (index, source) in enumerate(tensor.sources)
         ]
         width = tensor.result.element.size_bytes
-        out_start = stretch.start * width
-        out = buffers(-1, stretch.count * width, lie=self._sink.lie(tensor.name, out_start))
+        out_start = tile.start * width
+        out = buffers(-1, tile.count * width, page_offset=self._sink.get_page_offset(tensor.name, out_start))
         if tensor.copied:
-            self._copy(tensor, stretch, values[0], out)
+            self._copy(tensor, tile, values[0], out)
         elif tensor.element.kind == "float":
-            self._combine(tensor, stretch, values, out, buffers)
+            self._merge_floats(tensor, tile, values, out, buffers)
         else:
-            out[:] = self._agreed(tensor, stretch, values)
+            out[:] = self._merge_integers(tensor, tile, values)
         self.checksum.add(tensor.name, out_start, out)
         self._sink.write(tensor.name, out_start, out)
 
-    def _hash_at(self, number: int) -> TreeHash:
-        found = self.base_hash if number == BASE_NUMBER else self.input_hashes[number]
-        assert found is not None
-        return found
+    def _get_hash(self, index: int) -> TreeHash:
+        hasher = self.base_hash if index == BASE_INDEX else self.input_hashes[index]
+        assert hasher is not None
+        return hasher
 
-    def _values(self, source: Tensor, stretch: Stretch, collected: TreeHash, buffers: Buffers, slot: int) -> Bytes:
+    def _read_tile(self, source: Tensor, tile: Tile, hasher: TreeHash, buffers: Buffers, slot: int) -> Bytes:
         width = source.element.size_bytes
-        length = stretch.count * width
-        return self._read(source, stretch.start * width, length, collected, buffers(slot, length))
+        length = tile.count * width
+        return self._read(source, tile.start * width, length, hasher, buffers(slot, length))
 
-    def _copy(self, tensor: MergedTensor, stretch: Stretch, data: Bytes, out: Bytes) -> None:
-        """As it is, also what is not finite; in another type if the result has one."""
+    def _copy(self, tensor: MergedTensor, tile: Tile, data: Bytes, out: Bytes) -> None:
+        """Copy a tile, including NaN and infinity, and cast it to the output dtype if necessary."""
         element, out_element = tensor.element, tensor.result.element
         if element == out_element:
             out[:] = data
         else:
-            counts = combine(Rule.MEAN, [data], element=element, out=out, out_element=out_element, weights=[1])
-            self._require_in_range(tensor, stretch, counts)
-            self._count_at(self.tally.vanished, tensor, counts.vanished)
-            settle([data], element, out, out_element, spread=False)
+            counts = combine(Method.MEAN, [data], dtype=element, out=out, out_dtype=out_element, weights=[1])
+            self._require_in_range(tensor, tile, counts)
+            self._count_per_tensor(self.stats.underflows, tensor, counts.underflowed)
+            merge_non_finite([data], element, out, out_element, propagate=False)
         if element.kind == "float":
-            seen = scan(out, out_element)
-            self._count(tensor, num_floats=stretch.count, held=seen.nonzero, nonzero=seen.nonzero)
-            self._count_at(self.tally.non_finite, tensor, seen.non_finite)
+            scanned = scan(out, out_element)
+            self._count(num_floats=tile.count, nonzero=scanned.nonzero)
+            self._count_per_tensor(self.stats.non_finite, tensor, scanned.non_finite)
 
-    def _combine(
-        self, tensor: MergedTensor, stretch: Stretch, values: Sequence[Bytes], out: Bytes, buffers: Buffers
+    def _merge_floats(
+        self, tensor: MergedTensor, tile: Tile, values: Sequence[Bytes], out: Bytes, buffers: Buffers
     ) -> None:
         base = mask = None
         if tensor.base is not None and self.base_hash is not None:
-            base = self._values(tensor.base, stretch, self.base_hash, buffers, -2)
-            base = widened(base, tensor.base.element, tensor.element)
+            base = self._read_tile(tensor.base, tile, self.base_hash, buffers, -2)
+            base = upcast(base, tensor.base.element, tensor.element)
         if tensor.mask is not None and self.mask_hash is not None:
-            mask = self._values(tensor.mask, stretch, self.mask_hash, buffers, -3)
-            mask = nonzero(mask, tensor.mask.element)
+            mask = self._read_tile(tensor.mask, tile, self.mask_hash, buffers, -3)
+            mask = to_byte_mask(mask, tensor.mask.element)
         values = [
-            widened(data, source.element, tensor.element)
+            upcast(data, source.element, tensor.element)
             for data, (_, source) in zip(values, tensor.sources, strict=True)
         ]
         if tensor.rows is None:
-            self._combined(tensor, stretch, values, base, mask, out)
+            self._run_kernel(tensor, tile, values, base, mask, out)
             return
-        for run in tensor.rows.runs(stretch):
-            self._combine_run(tensor, run, stretch.start, values, base, out)
+        for run in tensor.rows.iter_runs(tile):
+            self._merge_row_run(tensor, run, tile.start, values, base, out)
 
-    def _combine_run(
-        self, tensor: MergedTensor, run: SharedRows, start: int, values: Sequence[Bytes], base: Bytes | None, out: Bytes
+    def _merge_row_run(
+        self, tensor: MergedTensor, run: RowRun, start: int, values: Sequence[Bytes], base: Bytes | None, out: Bytes
     ) -> None:
-        """Elements in rows that the same inputs have, from these inputs alone."""
+        """Merge a run of consecutive embedding rows, using only the inputs that have those rows."""
 
-        def part(data: Bytes, element: Element) -> Bytes:
-            first = (run.stretch.start - start) * element.size_bytes
-            return data[first : first + run.stretch.count * element.size_bytes]
+        def slice_run(data: Bytes, element: DType) -> Bytes:
+            first = (run.tile.start - start) * element.size_bytes
+            return data[first : first + run.tile.count * element.size_bytes]
 
-        result = part(out, tensor.result.element)
-        own_base = part(base, tensor.element) if base is not None and run.has_base else None
-        if run.holders:
-            own = replace(
+        result = slice_run(out, tensor.result.element)
+        run_base = slice_run(base, tensor.element) if base is not None and run.has_base else None
+        if run.sources:
+            run_tensor = replace(
                 tensor,
-                sources=tuple(tensor.sources[i] for i in run.holders),
-                weights=[tensor.weights[i] for i in run.holders],
+                sources=tuple(tensor.sources[i] for i in run.sources),
+                weights=[tensor.weights[i] for i in run.sources],
             )
-            own_values = [part(values[i], tensor.element) for i in run.holders]
-            self._combined(own, run.stretch, own_values, own_base, None, result)
-        elif own_base is not None:
-            self._copy(tensor, run.stretch, own_base, result)
+            run_values = [slice_run(values[i], tensor.element) for i in run.sources]
+            self._run_kernel(run_tensor, run.tile, run_values, run_base, None, result)
+        elif run_base is not None:
+            self._copy(tensor, run.tile, run_base, result)
         else:
             result[:] = 0
-            self._count(tensor, num_floats=run.stretch.count, nonzero=0)
+            self._count(num_floats=run.tile.count, nonzero=0)
 
-    def _combined(
+    def _run_kernel(
         self,
         tensor: MergedTensor,
-        stretch: Stretch,
+        tile: Tile,
         values: Sequence[Bytes],
         base: Bytes | None,
         mask: Bytes | None,
         out: Bytes,
     ) -> None:
-        weights, divisor = self._angles.get(tensor.name, (tensor.weights, tensor.divisor))
-        added = [*values, *([base] if base is not None else [])]
+        weights, divisor = self._slerp_weights.get(tensor.name, (tensor.weights, tensor.divisor))
+        operands = [*values, *([base] if base is not None else [])]
         terms = (
             Terms(values, weights, base)
             if min(weights) > 0
-            else positive(values, weights, divisor, base, tensor.element)
+            else make_weights_positive(values, weights, divisor, base, tensor.element)
         )
         counts = combine(
-            tensor.rule,
+            tensor.method,
             terms.values,
-            element=tensor.element,
+            dtype=tensor.element,
             out=out,
-            out_element=tensor.result.element,
+            out_dtype=tensor.result.element,
             weights=terms.weights,
             divisor=divisor,
             base=terms.base,
             mask=mask,
         )
-        if max(*counts.first_bad, counts.first_bad_base) >= 0:
-            self._settle(tensor, stretch, added, out)
+        if max(*counts.first_nonfinite, counts.first_nonfinite_base) >= 0:
+            self._handle_non_finite(tensor, tile, operands, out)
         else:
-            self._require_in_range(tensor, stretch, counts)
-        self._count(tensor, num_floats=stretch.count, held=counts.held, nonzero=counts.nonzero)
-        self._count_at(self.tally.vanished, tensor, counts.vanished)
+            self._require_in_range(tensor, tile, counts)
+        self._count(num_floats=tile.count, nonzero=counts.nonzero)
+        self._count_per_tensor(self.stats.underflows, tensor, counts.underflowed)
 
-    def _settle(self, tensor: MergedTensor, stretch: Stretch, values: Sequence[Bytes], out: Bytes) -> None:
-        """What is not finite: kept where all have the same bits, spread where that is asked for, or an error."""
-        element, allowed = tensor.result.element, self._ingredients.allow_non_finite
-        beyond = is_not_finite(out, element)
-        if beyond.any():
-            self._raise_beyond(tensor, stretch.start + int(beyond.argmax()))
-        bad = settle(values, tensor.element, out, element, spread=allowed)
-        if bad.any():
-            self._raise_not_finite(tensor, stretch, values, bad)
-        num = int(np.count_nonzero(is_not_finite(out, element)))
-        self._count(tensor, nonzero=num)
-        self._count_at(self.tally.non_finite, tensor, num)
+    def _handle_non_finite(self, tensor: MergedTensor, tile: Tile, values: Sequence[Bytes], out: Bytes) -> None:
+        """Keep a NaN or infinity that is identical in all inputs. Otherwise propagate it if allowed, or raise."""
+        element, allowed = tensor.result.element, self._inputs.allow_non_finite
+        overflowed = is_not_finite(out, element)
+        if overflowed.any():
+            self._raise_overflow(tensor, tile.start + int(overflowed.argmax()))
+        conflicts = merge_non_finite(values, tensor.element, out, element, propagate=allowed)
+        if conflicts.any():
+            self._raise_not_finite(tensor, tile, values, conflicts)
+        count = int(np.count_nonzero(is_not_finite(out, element)))
+        self._count(nonzero=count)
+        self._count_per_tensor(self.stats.non_finite, tensor, count)
 
-    def _count(self, tensor: MergedTensor, *, nonzero: int, held: int = 0, num_floats: int = 0) -> None:
+    def _count(self, *, nonzero: int, num_floats: int = 0) -> None:
         with self._lock:
-            self.tally.held += held
-            self.tally.nonzero += nonzero
-            self.tally.num_floats += num_floats
+            self.stats.nonzero += nonzero
+            self.stats.num_floats += num_floats
 
-    def _count_at(self, counts: dict[str, int], tensor: MergedTensor, num: int) -> None:
-        if num:
+    def _count_per_tensor(self, counts: dict[str, int], tensor: MergedTensor, count: int) -> None:
+        if count:
             with self._lock:
-                counts[tensor.name] = counts.get(tensor.name, 0) + num
+                counts[tensor.name] = counts.get(tensor.name, 0) + count
 
     def _raise_not_finite(
-        self, tensor: MergedTensor, stretch: Stretch, values: Sequence[Bytes], bad: npt.NDArray[np.bool_]
+        self, tensor: MergedTensor, tile: Tile, values: Sequence[Bytes], conflicts: npt.NDArray[np.bool_]
     ) -> None:
-        paths = [self._ingredients.inputs[number].path for number, _ in tensor.sources]
-        if len(values) > len(paths) and self._ingredients.base is not None:
-            paths.append(self._ingredients.base.path)
-        at = int(bad.argmax())
-        here = slice(at * tensor.element.size_bytes, (at + 1) * tensor.element.size_bytes)
-        path = next(p for p, v in zip(paths, values, strict=True) if is_not_finite(v[here], tensor.element)[0])
+        paths = [self._inputs.inputs[index].path for index, _ in tensor.sources]
+        if len(values) > len(paths) and self._inputs.base is not None:
+            paths.append(self._inputs.base.path)
+        offset = int(conflicts.argmax())
+        byte_range = slice(offset * tensor.element.size_bytes, (offset + 1) * tensor.element.size_bytes)
+        path = next(p for p, v in zip(paths, values, strict=True) if is_not_finite(v[byte_range], tensor.element)[0])
         raise InvalidData(
-            f"{path} has NaN or an infinity in tensor {tensor.name[:200]!r}, at element {stretch.start + at}, and not "
-            f"all inputs have the same there. A merge would spread it; `spikemesh inspect {path}` counts them. Leave "
-            "the tensor out (--skip), take it from one input (--take), or let it spread (--allow-non-finite)."
+            f"{path} has NaN or infinity in tensor {tensor.name[:200]!r} at element {tile.start + offset}, and the "
+            f"inputs differ there. Run `spikemesh inspect {path}` to count such values. Exclude the tensor "
+            "(--exclude), take it from one input (--take), or propagate the values (--allow-non-finite)."
         )
 
-    def _require_in_range(self, tensor: MergedTensor, stretch: Stretch, counts: Counts) -> None:
-        if counts.first_overflow >= 0 and max(*counts.first_bad, counts.first_bad_base) < 0:
-            self._raise_beyond(tensor, stretch.start + counts.first_overflow)
+    def _require_in_range(self, tensor: MergedTensor, tile: Tile, counts: CombineStats) -> None:
+        if counts.first_overflow >= 0 and max(*counts.first_nonfinite, counts.first_nonfinite_base) < 0:
+            self._raise_overflow(tensor, tile.start + counts.first_overflow)
 
-    def _raise_beyond(self, tensor: MergedTensor, element: int) -> None:
+    def _raise_overflow(self, tensor: MergedTensor, element: int) -> None:
         raise CheckpointError(
-            f"the result is beyond the range of {tensor.result.element.name} in tensor {tensor.name[:200]!r}, at "
-            f"element {element}. Choose a wider type, such as --dtype f32."
+            f"the result overflows {tensor.result.element.name} in tensor {tensor.name[:200]!r} at element {element}. "
+            "Choose a wider dtype, such as --dtype f32."
         )
 
-    def _agreed(self, tensor: MergedTensor, stretch: Stretch, values: Sequence[Bytes]) -> Bytes:
-        """Integers and booleans have no mean: all inputs have the same, or one is chosen as was asked for."""
-        inputs, numbers = self._ingredients.inputs, [number for number, _ in tensor.sources]
+    def _merge_integers(self, tensor: MergedTensor, tile: Tile, values: Sequence[Bytes]) -> Bytes:
+        """Return the common values of integer or boolean tiles, or apply the tensor's policy if they differ."""
+        inputs, indices = self._inputs.inputs, [index for index, _ in tensor.sources]
         if tensor.element.kind == "bool":
-            for number, data in zip(numbers, values, strict=True):
+            for index, data in zip(indices, values, strict=True):
                 if (data > 1).any():
-                    path = inputs[number].path
-                    raise InvalidData(f"{path} has other than 0 and 1 in the BOOL tensor {tensor.name[:200]!r}.")
+                    path = inputs[index].path
+                    raise InvalidData(f"{path} has values other than 0 and 1 in the BOOL tensor {tensor.name[:200]!r}.")
         if all(np.array_equal(values[0], other) for other in values[1:]):
             return values[0]
         if tensor.integers == "refuse":
-            self._raise_differing(tensor, stretch, values)
-        larger, num_differing = largest(values, tensor.element)
-        self._count_at(self.tally.chosen_integers, tensor, num_differing)
-        return values[numbers.index(tensor.integers)] if isinstance(tensor.integers, int) else larger
+            self._raise_integer_conflict(tensor, tile, values)
+        maximum, num_differing = compute_maximum(values, tensor.element)
+        self._count_per_tensor(self.stats.integer_conflicts, tensor, num_differing)
+        return values[indices.index(tensor.integers)] if isinstance(tensor.integers, int) else maximum
 
-    def _raise_differing(self, tensor: MergedTensor, stretch: Stretch, values: Sequence[Bytes]) -> None:
-        inputs, numbers = self._ingredients.inputs, [number for number, _ in tensor.sources]
-        place = next(i for i, other in enumerate(values) if not np.array_equal(values[0], other))
-        at = int(np.flatnonzero(values[0] != values[place])[0]) // tensor.element.size_bytes
+    def _raise_integer_conflict(self, tensor: MergedTensor, tile: Tile, values: Sequence[Bytes]) -> None:
+        inputs, indices = self._inputs.inputs, [index for index, _ in tensor.sources]
+        position = next(i for i, other in enumerate(values) if not np.array_equal(values[0], other))
+        offset = int(np.flatnonzero(values[0] != values[position])[0]) // tensor.element.size_bytes
         raise CheckpointError(
-            f"the {tensor.element.name} tensor {tensor.name[:200]!r} differs between {inputs[numbers[0]].path} and "
-            f"{inputs[numbers[place]].path}, first at element {stretch.start + at}. Integers have no mean: choose "
-            "(--integers max or first), take it from one input (--take), or leave the tensor out (--skip)."
+            f"the {tensor.element.name} tensor {tensor.name[:200]!r} differs between {inputs[indices[0]].path} and "
+            f"{inputs[indices[position]].path}, first at element {tile.start + offset}. Integers cannot be averaged. "
+            "Choose a policy (--integers max or first), take the tensor from one input (--take), or exclude it "
+            "(--exclude)."
         )
 
 
-def _all_sources(tensor: MergedTensor) -> Sequence[Tensor]:
-    beside = (tensor.base, tensor.mask)
-    return [*(source for _, source in tensor.sources), *(source for source in beside if source is not None)]
+def _list_input_tensors(tensor: MergedTensor) -> Sequence[Tensor]:
+    extras = (tensor.base, tensor.mask)
+    return [*(source for _, source in tensor.sources), *(source for source in extras if source is not None)]
 
 
-def _hash_of(checkpoint: Checkpoint | None) -> TreeHash | None:
+def _make_hash(checkpoint: Checkpoint | None) -> TreeHash | None:
     return None if checkpoint is None else TreeHash(checkpoint.tensors)

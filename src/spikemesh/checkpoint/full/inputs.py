@@ -1,349 +1,367 @@
-"""From the paths that a user gives to opened leaves with weights: everything that can go wrong before the long work."""
+"""Turn the inputs of a merge into opened, weighted and checked source checkpoints.
+
+Duplicate inputs become a single source, and previously merged inputs are expanded into the sources in their recipes.
+Every error that can be detected before the engine runs is raised here.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
 from dataclasses import replace
 from fractions import Fraction
 from functools import partial
 from pathlib import Path
 
-from spikemesh.checkpoint.file_index import KnownFiles
-from spikemesh.checkpoint.full.checks import check
-from spikemesh.checkpoint.full.engine import Ingredients
-from spikemesh.checkpoint.full.options import Options
-from spikemesh.checkpoint.full.plan import ResolvedOptions, plan
+from spikemesh.checkpoint.full.checks import check_plan
+from spikemesh.checkpoint.full.engine import EngineInputs
+from spikemesh.checkpoint.full.options import MergeOptions, TensorSelection, parse_selection
+from spikemesh.checkpoint.full.plan import ResolvedOptions, plan_merge
 from spikemesh.checkpoint.full.resolve import (
-    by_place,
-    matching_of,
-    of_contents,
-    require_own_leaves,
-    said_of,
-    settings_of,
-    taken_from,
-    wanted_of,
-    weighed,
+    TensorWeightResolver,
+    apply_weight,
+    build_resolved_options,
+    build_vocab_alignment,
+    get_explicit_overrides,
+    get_provisional_rules,
+    get_recorded_rules,
+    match_patterns,
+    require_known_sources,
+    resolve_recipe,
+    resolve_take_rules,
 )
-from spikemesh.checkpoint.full.selection import Selection, select
-from spikemesh.checkpoint.full.shares import Shares, patterns_of
-from spikemesh.checkpoint.full.sources import Gathered, OpenLeaf, require_parts, require_same_weight, uncancelled
-from spikemesh.checkpoint.full.weights import Special, fitted_with, parts_only
-from spikemesh.checkpoint.hf.vocab_alignment import Matching
-from spikemesh.checkpoint.io.hashing import CHECKSUM, CONTENT, Kind, sample_hash, tree_hash
-from spikemesh.checkpoint.io.loader import open_checkpoint
+from spikemesh.checkpoint.full.sources import (
+    PreparedMerge,
+    SourceCheckpoint,
+    drop_canceled,
+    require_inputs_used,
+    require_same_weight,
+)
+from spikemesh.checkpoint.full.weights import WeightOverride, binarize_overrides, fit_weights_with_overrides
+from spikemesh.checkpoint.hf.vocab_alignment import VocabAlignment
+from spikemesh.checkpoint.io.hashing import CHECKSUM, hash_sample
 from spikemesh.checkpoint.io.source import Checkpoint
+from spikemesh.checkpoint.job import JobContext
 from spikemesh.checkpoint.lora.adapter import is_adapter
-from spikemesh.checkpoint.recipe import CHECKSUM_KEY, SLERP, Leaf, MergeRecipe, read_recipe
+from spikemesh.checkpoint.recipe import CHECKSUM_KEY, SLERP, TASK_ARITHMETIC, MergeRecipe, Source, read_recipe
 from spikemesh.errors import CheckpointError
-from spikemesh.progress import Progress
 
-EXTRAS = {"base": "--base", "mask": "--mask-from"}
-"""What a merge may take beside its inputs, and the options that name it."""
+EXTRA_FLAGS = {"base": "--base", "mask": "--mask-from"}
+"""The extra files that a merge may use besides its inputs, and the command-line flag for each."""
 
 
-class Gathering:
-    """Opens what a merge needs and finds out what it is; everything that it opens closes with `stack`.
+class InputResolver:
+    """Opens the files of a merge, identifies its sources and plans it. The files stay open until `context` exits."""
 
-    `quick` reads no file to the end: what is not known yet is told from other files by a sample.
-    """
+    def __init__(self, context: JobContext) -> None:
+        self._context = context
 
-    def __init__(self, stack: ExitStack, known: KnownFiles, progress: Progress, *, quick: bool = False) -> None:
-        self._stack = stack
-        self._known = known
-        self._progress = progress
-        self._quick = quick
-
-    def open(self, given: Path | Checkpoint) -> Checkpoint:
-        if isinstance(given, Checkpoint):
-            return given
-        if is_adapter(given):
+    def _open(self, item: Path | Checkpoint) -> Checkpoint:
+        if isinstance(item, Checkpoint):
+            return item
+        if is_adapter(item):
             raise CheckpointError(
-                f"{given} is a LoRA adapter, and a mean of factors is not the mean of adapters. `spikemesh merge` of "
-                "adapters alone, with --base for a model, merges what they add; in Python, checkpoint.adapters does."
+                f"{item} is a LoRA adapter, and averaging LoRA factors does not average the adapters. Pass only "
+                "adapters to `spikemesh merge`, with --base for the model. In Python, use spikemesh.checkpoint.lora."
             )
-        checkpoint = open_checkpoint(given)
-        self._stack.callback(checkpoint.close)
-        return checkpoint
+        return self._context.open(item)
 
-    def content(self, checkpoint: Checkpoint) -> str:
-        """Its content hash: remembered if its files have not been touched since, else by reading all of it."""
-        return self._hash(checkpoint, CONTENT)
-
-    def _hash(self, checkpoint: Checkpoint, kind: Kind) -> str:
-        value = self._known.hash_of(checkpoint, kind)
-        if value is None and self._quick:
-            return sample_hash(checkpoint).hex()
-        if value is None:
-            value = tree_hash(checkpoint, kind, self._progress)
-            self._known.remember(checkpoint, value, kind)
-        return value
-
-    def gather(
+    def resolve(
         self,
-        given: Sequence[Path | Checkpoint],
+        inputs: Sequence[Path | Checkpoint],
         *,
         base: Path | Checkpoint | None,
         mask: Path | Checkpoint | None,
         weights: Sequence[Fraction] | None,
-        options: Options,
-    ) -> Gathered:
-        """Everything a merge of `given` needs. See `merge.merge` for what is raised."""
-        if not given:
+        options: MergeOptions,
+    ) -> PreparedMerge:
+        """Prepare a new merge. See `merge.merge` for the arguments and errors."""
+        if not inputs:
             raise ValueError("expected at least one checkpoint, got none")
-        if weights is not None and len(weights) != len(given):
-            raise ValueError(f"expected one weight per checkpoint, got {len(weights)} for {len(given)}")
-        opened = [self.open(one) for one in given]
-        recipes = [None if options.as_is else read_recipe(c.metadata, path=c.path) for c in opened]
-        made = [recipe for recipe in recipes if recipe is not None]
+        if weights is not None and len(weights) != len(inputs):
+            raise ValueError(f"expected one weight per checkpoint, got {len(weights)} for {len(inputs)}")
+        opened = [self._open(item) for item in inputs]
+        recipes = [None if options.no_expand else read_recipe(c.metadata, path=c.path) for c in opened]
+        input_recipes = [recipe for recipe in recipes if recipe is not None]
         extras = {
-            "base": self._extra("base", base, made[0].base if made else None),
-            "mask": self._extra("mask", mask, made[0].mask if made else None),
+            "base": self._open_extra("base", base, input_recipes[0].base if input_recipes else None),
+            "mask": self._open_extra("mask", mask, input_recipes[0].mask if input_recipes else None),
         }
-        wanted = wanted_of(options, made)
-        signed = wanted.rule == "sum"
+        if options.method == TASK_ARITHMETIC and extras["base"] is None:
+            raise ValueError("task-arithmetic needs a base model: pass --base, or use --method sum")
+        target = resolve_recipe(options, input_recipes)
+        signed = target.method == "sum"
         if weights is not None and not signed and any(weight < 0 for weight in weights):
-            raise ValueError("negative weights need the rule sum: the others are means")
-        selection = select(options, [c.path for c in opened], has_base=extras["base"] is not None, signed=signed)
-        if not made:
-            early = settings_of(wanted, [Fraction(1)] * len(opened), by_place(selection))
-            if wanted.vocab is None:
-                check(plan(opened, early, **extras), disjoint=wanted.disjoint)  # before anything is read
-            leaves = self._without_copies(opened, weights)
+            raise ValueError("negative weights require --method sum, because the other methods compute averages")
+        selection = parse_selection(
+            options, [c.path for c in opened], has_base=extras["base"] is not None, signed=signed
+        )
+        if not input_recipes:
+            provisional = build_resolved_options(target, [Fraction(1)] * len(opened), get_provisional_rules(selection))
+            if target.vocab is None:  # fail early, before any file is hashed
+                check_plan(plan_merge(opened, provisional, **extras), disjoint=target.disjoint)
+            sources = self._deduplicate(opened, weights)
         else:
-            leaves = self._regroup(opened, recipes, weights, extras, wanted, options)
-        shares = Shares(
-            leaves=leaves,
+            sources = self._expand_merged_inputs(opened, recipes, weights, extras, target, options)
+        weight_resolver = TensorWeightResolver(
+            sources=sources,
             recipes=recipes,
             weights=weights,
-            said=selection.weight_of,
-            divided=not signed and not options.by_leaves,
+            explicit=selection.tensor_weights,
+            divided=not signed and not options.weight_per_source,
         )
-        gathered = self._shared_out(shares, extras, wanted, selection)
-        require_parts(gathered, opened, cancelled=[leaf for leaf in leaves if not leaf.weight])
-        return gathered
+        prepared = self._apply_tensor_weights(weight_resolver, extras, target, selection)
+        require_inputs_used(prepared, opened, canceled=[source for source in sources if not source.weight])
+        return prepared
 
-    def _shared_out(
-        self, shares: Shares, extras: Mapping[str, Checkpoint | None], wanted: MergeRecipe, selection: Selection
-    ) -> Gathered:
-        """Where weights go by patterns it is planned twice: which of them meet in one tensor needs the names."""
-        special = shares.of_leaves()
-        leaves = uncancelled(shares.leaves, has_patterns=bool(special or wanted.take or selection.take))
-        is_new = not any(shares.recipes)
-        assemble = partial(self._assembled, extras=extras, wanted=wanted, selection=selection, is_new=is_new)
-        alike = [replace(leaf, weight=Fraction(1)) for leaf in leaves]
-        first = assemble(alike if special else leaves, parts_only(special), ())
-        names = [tensor.name for tensor in first.plan.tensors]
-        for pattern, place in selection.take:
-            if place is not None:
-                shares.require_as_it_is(pattern, place, names)
-        return assemble(leaves, shares.of_leaves(names), names) if special else first
-
-    def _assembled(
+    def _apply_tensor_weights(
         self,
-        leaves: Sequence[OpenLeaf],
-        special: Sequence[Special],
+        weight_resolver: TensorWeightResolver,
+        extras: Mapping[str, Checkpoint | None],
+        target: MergeRecipe,
+        selection: TensorSelection,
+    ) -> PreparedMerge:
+        """Plan the merge. With per-tensor weights, a first pass finds the tensor names that the patterns apply to."""
+        overrides = weight_resolver.resolve()
+        sources = drop_canceled(weight_resolver.sources, has_patterns=bool(overrides or target.take or selection.take))
+        assemble = partial(self._assemble, extras=extras, target=target, selection=selection)
+        unweighted = [replace(source, weight=Fraction(1)) for source in sources]
+        initial = assemble(unweighted if overrides else sources, binarize_overrides(overrides), ())
+        names = [tensor.name for tensor in initial.plan.tensors]
+        for pattern, position in selection.take:
+            if position is not None:
+                weight_resolver.require_reproducible_take(pattern, position, names)
+        return assemble(sources, weight_resolver.resolve(names), names) if overrides else initial
+
+    def _assemble(
+        self,
+        sources: Sequence[SourceCheckpoint],
+        overrides: Sequence[WeightOverride],
         names: Sequence[str],
         *,
         extras: Mapping[str, Checkpoint | None],
-        wanted: MergeRecipe,
-        selection: Selection,
-        is_new: bool,
-    ) -> Gathered:
-        """The leaves with weights that the kernels take, everything that was said of inputs said of leaves."""
-        if wanted.rule == "max-magnitude" and len({leaf.weight for leaf in leaves}) > 1:
-            raise ValueError("max-magnitude takes one value as it is: leave out the weights")
-        exact, meeting = [leaf.weight for leaf in leaves], set(patterns_of(names, special).values())
-        weights, special, rounded = fitted_with(exact, special, meeting, absolute=wanted.rule == "sum")
-        leaves = [replace(leaf, weight=weight) for leaf, weight in zip(leaves, weights, strict=True)]
-        if wanted.integers == "first":
-            leaves = [replace(leaf, content=leaf.content or self.content(leaf.checkpoint)) for leaf in leaves]
-        settings = settings_of(wanted, weights, (taken_from(leaves, wanted, selection), special), leaves)
-        return _checked(leaves, extras, settings, matching_of(wanted, leaves, extras["base"]), rounded, is_new=is_new)
+        target: MergeRecipe,
+        selection: TensorSelection,
+    ) -> PreparedMerge:
+        """Fit the weights to the kernel's range, translate the rules from inputs to sources, and plan the merge."""
+        if target.method == "max-magnitude" and len({source.weight for source in sources}) > 1:
+            raise ValueError("max-magnitude selects one value instead of averaging, so it does not accept weights")
+        exact, pattern_sets = [source.weight for source in sources], set(match_patterns(names, overrides).values())
+        weights, overrides, rounded = fit_weights_with_overrides(
+            exact, overrides, pattern_sets, absolute=target.method == "sum"
+        )
+        sources = [replace(source, weight=weight) for source, weight in zip(sources, weights, strict=True)]
+        if target.integers == "first":
+            sources = [
+                replace(source, content_hash=source.content_hash or self._context.compute_hash(source.checkpoint))
+                for source in sources
+            ]
+        resolved = build_resolved_options(
+            target, weights, (resolve_take_rules(sources, target, selection), overrides), sources
+        )
+        return _plan_and_check(
+            sources, extras, resolved, build_vocab_alignment(target, sources, extras["base"]), rounded
+        )
 
-    def from_recipe(
+    def resolve_recorded(
         self,
         recipe: MergeRecipe,
-        given: Sequence[Path],
+        inputs: Sequence[Path],
         *,
         base: Path | Checkpoint | None,
         mask: Path | Checkpoint | None,
-    ) -> Gathered:
-        """The leaves of a recipe, by content among `given` or where this machine saw them last; no more and no less."""
-        extras = {"base": self._extra("base", base, recipe.base), "mask": self._extra("mask", mask, recipe.mask)}
+    ) -> PreparedMerge:
+        """Prepare the merge that a recipe describes, finding its sources among `inputs` or in the file index."""
+        extras = {
+            "base": self._open_extra("base", base, recipe.base),
+            "mask": self._open_extra("mask", mask, recipe.mask),
+        }
         for name, extra in extras.items():
             expected = getattr(recipe, name)
-            if (None if extra is None else self.content(extra)) != expected:
+            if (None if extra is None else self._context.compute_hash(extra)) != expected:
+                advice = f"content hash {expected}" if expected else f"no {name}"
                 raise CheckpointError(
-                    f"the {name} is not the one that was merged with: expected {_content_text(expected)}."
+                    f"the {name} differs from the one in the recipe: expected {advice}. Check {EXTRA_FLAGS[name]}."
                 )
-        contents = {leaf.content for leaf in recipe.leaves}
+        content_hashes = {source.content_hash for source in recipe.sources}
         copies: dict[str, list[tuple[int, Checkpoint]]] = {}
-        for place, checkpoint in enumerate(map(self.open, given)):
-            content = self.content(checkpoint)
-            inner = read_recipe(checkpoint.metadata, path=checkpoint.path)
-            if content in contents:
-                copies.setdefault(content, []).append((place, checkpoint))
-            elif inner is None or not contents.issuperset(leaf.content for leaf in inner.leaves):
-                raise CheckpointError(f"{checkpoint.path} was not merged into this file.")
-        leaves = self._leaves(recipe, copies)
-        numbers = {str(leaf.content): i for i, leaf in enumerate(leaves)}
-        weights = [leaf.weight for leaf in leaves]
-        settings = settings_of(recipe, weights, of_contents(recipe, numbers), leaves)
-        return _checked(leaves, extras, settings, matching_of(recipe, leaves, extras["base"]), False, is_new=False)
+        for position, checkpoint in enumerate(map(self._open, inputs)):
+            content_hash = self._context.compute_hash(checkpoint)
+            input_recipe = read_recipe(checkpoint.metadata, path=checkpoint.path)
+            if content_hash in content_hashes:
+                copies.setdefault(content_hash, []).append((position, checkpoint))
+            elif input_recipe is None or not content_hashes.issuperset(
+                source.content_hash for source in input_recipe.sources
+            ):
+                raise CheckpointError(f"{checkpoint.path} is not a source of this merge. Remove it from the inputs.")
+        sources = self._open_sources(recipe, copies)
+        indices = {str(source.content_hash): i for i, source in enumerate(sources)}
+        weights = [source.weight for source in sources]
+        resolved = build_resolved_options(recipe, weights, get_recorded_rules(recipe, indices), sources)
+        return _plan_and_check(
+            sources, extras, resolved, build_vocab_alignment(recipe, sources, extras["base"]), rounded=False
+        )
 
-    def _extra(self, name: str, given: Path | Checkpoint | None, content: str | None) -> Checkpoint | None:
-        """The base or mask of a merge: what the user gives, or where this machine saw that of an earlier merge."""
-        path = given
-        if given is None and content is not None:
-            path = self._known.find(content)
+    def _open_extra(self, name: str, path: Path | Checkpoint | None, content_hash: str | None) -> Checkpoint | None:
+        """Open the base or the mask. Without a path, look up the recipe's `content_hash` in the file index."""
+        if path is None and content_hash is not None:
+            path = self._context.file_index.find(content_hash)
             if path is None:
-                raise CheckpointError(f"the merge used a {name} of content {content}. Give it with {EXTRAS[name]}.")
-        return None if path is None else self.open(path)
+                raise CheckpointError(
+                    f"cannot find the {name} of the recipe (content hash {content_hash}). Pass it with "
+                    f"{EXTRA_FLAGS[name]}."
+                )
+        return None if path is None else self._open(path)
 
-    # ---- inputs that nobody merged -----------------------------------------------------------------------------------
+    # ---- plain inputs ------------------------------------------------------------------------------------------------
 
-    def _without_copies(self, opened: Sequence[Checkpoint], weights: Sequence[Fraction] | None) -> list[OpenLeaf]:
-        """Two copies are one leaf: without weights it counts once, given weights add up.
+    def _deduplicate(self, opened: Sequence[Checkpoint], weights: Sequence[Fraction] | None) -> list[SourceCheckpoint]:
+        """Combine identical inputs into one source. Explicit weights add up; without weights, duplicates count once.
 
-        Only those that a sample cannot tell apart are read in full to find out.
+        A checkpoint is hashed in full only if a sample of its bytes matches that of another input.
         """
-        samples = [sample_hash(checkpoint) for checkpoint in opened]
+        samples = [hash_sample(checkpoint) for checkpoint in opened]
         repeated = {sample for sample, count in Counter(samples).items() if count > 1}
-        leaves: list[OpenLeaf] = []
-        for place, (checkpoint, sample) in enumerate(zip(opened, samples, strict=True)):
-            weight = Fraction(1) if weights is None else weights[place]
-            content = self.content(checkpoint) if sample in repeated else None
-            first = next((i for i, seen in enumerate(leaves) if content and seen.content == content), None)
-            if first is None:
-                places = frozenset({place})
-                leaves.append(OpenLeaf(checkpoint=checkpoint, weight=weight, content=content, places=places))
-                continue
-            seen = leaves[first]
-            leaves[first] = replace(
-                seen,
-                weight=seen.weight + (weight if weights is not None else 0),
-                copies=(*seen.copies, checkpoint),
-                places=seen.places | {place},
+        sources: list[SourceCheckpoint] = []
+        for position, (checkpoint, sample) in enumerate(zip(opened, samples, strict=True)):
+            weight = Fraction(1) if weights is None else weights[position]
+            content_hash = self._context.compute_hash(checkpoint) if sample in repeated else None
+            index = next(
+                (i for i, other in enumerate(sources) if content_hash and other.content_hash == content_hash), None
             )
-        return leaves
+            if index is None:
+                positions = frozenset({position})
+                sources.append(
+                    SourceCheckpoint(
+                        checkpoint=checkpoint, weight=weight, content_hash=content_hash, positions=positions
+                    )
+                )
+                continue
+            existing = sources[index]
+            sources[index] = replace(
+                existing,
+                weight=existing.weight + (weight if weights is not None else 0),
+                copies=(*existing.copies, checkpoint),
+                positions=existing.positions | {position},
+            )
+        return sources
 
-    # ---- inputs that were merged before ------------------------------------------------------------------------------
+    # ---- previously merged inputs ------------------------------------------------------------------------------------
 
-    def _regroup(
+    def _expand_merged_inputs(
         self,
         opened: Sequence[Checkpoint],
         recipes: Sequence[MergeRecipe | None],
         weights: Sequence[Fraction] | None,
         extras: Mapping[str, Checkpoint | None],
-        wanted: MergeRecipe,
-        options: Options,
-    ) -> list[OpenLeaf]:
-        """The leaves of everything, each opened, by the weights of what they were given as."""
-        base, mask = (None if extra is None else self.content(extra) for extra in (extras["base"], extras["mask"]))
-        joined = replace(wanted, base=base, mask=mask)
-        said = said_of(joined, options)
+        target: MergeRecipe,
+        options: MergeOptions,
+    ) -> list[SourceCheckpoint]:
+        """Join the recipes of all inputs, scaled by the input weights, and open the resulting sources."""
+        base, mask = (
+            None if extra is None else self._context.compute_hash(extra) for extra in (extras["base"], extras["mask"])
+        )
+        joined = replace(target, base=base, mask=mask)
+        explicit = get_explicit_overrides(joined, options)
         copies: dict[str, list[tuple[int, Checkpoint]]] = {}
         merges: dict[str, list[tuple[int, Checkpoint]]] = {}
-        added: dict[str, Fraction] = {}
-        for place, (checkpoint, recipe) in enumerate(zip(opened, recipes, strict=True)):
+        total_weights: dict[str, Fraction] = {}
+        for position, (checkpoint, recipe) in enumerate(zip(opened, recipes, strict=True)):
             if recipe is None:
-                content = self.content(checkpoint)
-                copies.setdefault(content, []).append((place, checkpoint))
-                recipe = replace(joined, leaves=frozenset({Leaf(content)}))
+                content_hash = self._context.compute_hash(checkpoint)
+                copies.setdefault(content_hash, []).append((position, checkpoint))
+                recipe = replace(joined, sources=frozenset({Source(content_hash)}))
             else:
                 self._require_unchanged(checkpoint, recipe)
-                require_own_leaves(recipe, [leaf.content for leaf in recipe.leaves])
-                for leaf in recipe.leaves:
-                    merges.setdefault(leaf.content, []).append((place, checkpoint))
-            recipe = replace(recipe, **said)
-            shares = weighed(recipe, None if weights is None else weights[place], options.by_leaves)
-            joined = joined.join(shares)
-            for leaf in shares.leaves:
-                added[leaf.content] = added.get(leaf.content, Fraction()) + leaf.weight
+                require_known_sources(recipe, [source.content_hash for source in recipe.sources])
+                for source in recipe.sources:
+                    merges.setdefault(source.content_hash, []).append((position, checkpoint))
+            recipe = replace(recipe, **explicit)
+            weighted = apply_weight(recipe, None if weights is None else weights[position], options.weight_per_source)
+            joined = joined.join(weighted)
+            for source in weighted.sources:
+                total_weights[source.content_hash] = total_weights.get(source.content_hash, Fraction()) + source.weight
         if weights is not None:
-            joined = replace(joined, leaves=frozenset(Leaf(content, total) for content, total in added.items()))
+            joined = replace(
+                joined, sources=frozenset(Source(content_hash, total) for content_hash, total in total_weights.items())
+            )
         return [
             replace(
-                leaf,
-                merges=tuple(checkpoint for _, checkpoint in merges.get(leaf.content or "", ())),
-                places=leaf.places | {place for place, _ in merges.get(leaf.content or "", ())},
+                source,
+                merges=tuple(checkpoint for _, checkpoint in merges.get(source.content_hash or "", ())),
+                positions=source.positions | {position for position, _ in merges.get(source.content_hash or "", ())},
             )
-            for leaf in self._leaves(joined, copies)
+            for source in self._open_sources(joined, copies)
         ]
 
     def _require_unchanged(self, checkpoint: Checkpoint, recipe: MergeRecipe) -> None:
-        """A merged file that was changed afterwards cannot stand for its leaves."""
+        """Reject a merged input that was modified after merging, because its recipe no longer describes it."""
         recorded = checkpoint.metadata.get(CHECKSUM_KEY)
-        if self._quick and self._known.hash_of(checkpoint, CHECKSUM) is None:
+        if self._context.dry_run and self._context.file_index.get_hash(checkpoint, CHECKSUM) is None:
             return
-        if self._hash(checkpoint, CHECKSUM) != recorded:
+        if self._context.compute_hash(checkpoint, CHECKSUM) != recorded:
             raise CheckpointError(
-                f"{checkpoint.path} was merged from {len(recipe.leaves)} files and changed afterwards, so it "
-                "cannot stand for them. Take it as it is with --as-is."
+                f"{checkpoint.path} was modified after it was merged from {len(recipe.sources)} files, so it cannot "
+                "be expanded into them. Use --no-expand to treat it as a plain checkpoint."
             )
 
-    def _leaves(self, recipe: MergeRecipe, copies: Mapping[str, Sequence[tuple[int, Checkpoint]]]) -> list[OpenLeaf]:
-        """The leaves of a recipe, from files at hand or where this machine saw them last."""
-        leaves: dict[str, OpenLeaf] = {}
+    def _open_sources(
+        self, recipe: MergeRecipe, copies: Mapping[str, Sequence[tuple[int, Checkpoint]]]
+    ) -> list[SourceCheckpoint]:
+        """Open a recipe's sources. `copies` has the (position, checkpoint) of inputs that are already open, by hash."""
+        sources: dict[str, SourceCheckpoint] = {}
         missing = []
-        for leaf in sorted(recipe.leaves):
-            given = copies.get(leaf.content, ())
-            files = [checkpoint for _, checkpoint in given] or self._find(leaf.content)
+        for source in sorted(recipe.sources):
+            inputs = copies.get(source.content_hash, ())
+            files = [checkpoint for _, checkpoint in inputs] or self._find(source.content_hash)
             if not files:
-                missing.append(leaf.content)
+                missing.append(source.content_hash)
                 continue
-            found = OpenLeaf(
+            opened_source = SourceCheckpoint(
                 checkpoint=files[0],
-                weight=leaf.weight,
-                content=leaf.content,
+                weight=source.weight,
+                content_hash=source.content_hash,
                 copies=tuple(files[1:]),
-                places=frozenset(place for place, _ in given),
+                positions=frozenset(position for position, _ in inputs),
             )
-            require_same_weight(leaves.setdefault(leaf.content, found), found)
+            require_same_weight(sources.setdefault(source.content_hash, opened_source), opened_source)
         if missing:
             raise CheckpointError(
-                f"to merge a merged file again, the files it was made from are needed, and {len(missing)} of "
-                f"{len(recipe.leaves)} are not where this machine saw them last: content {', '.join(missing[:3])}. "
-                "Give their paths as further inputs; a merge can also take the merged file as it is (--as-is)."
+                f"cannot find {len(missing)} of {len(recipe.sources)} source checkpoints at their last known paths "
+                f"(content hash {', '.join(missing[:3])}). Pass them as additional inputs. When merging, you can also "
+                "use --no-expand to treat merged inputs as plain checkpoints."
             )
-        return list(leaves.values())
+        return list(sources.values())
 
-    def _find(self, content: str) -> list[Checkpoint]:
-        path = self._known.find(content)
-        return [] if path is None else [self.open(path)]
+    def _find(self, content_hash: str) -> list[Checkpoint]:
+        path = self._context.file_index.find(content_hash)
+        return [] if path is None else [self._open(path)]
 
 
-def _checked(
-    leaves: Sequence[OpenLeaf],
+def _plan_and_check(
+    sources: Sequence[SourceCheckpoint],
     extras: Mapping[str, Checkpoint | None],
-    settings: ResolvedOptions,
-    matching: Matching | None,
+    resolved: ResolvedOptions,
+    alignment: VocabAlignment | None,
     rounded: bool,
-    *,
-    is_new: bool,
-) -> Gathered:
-    """A merge that `is_new` must also pass the checks that earlier versions did not have."""
-    settings = replace(settings, matching=matching)
-    inputs = [leaf.checkpoint for leaf in leaves]
-    if settings.rule == SLERP and (len(leaves) > 2 or extras["base"] is not None):
+) -> PreparedMerge:
+    """Reject unsupported combinations of options, then build and check the plan."""
+    resolved = replace(resolved, alignment=alignment)
+    inputs = [source.checkpoint for source in sources]
+    if resolved.method == SLERP and (len(sources) > 2 or extras["base"] is not None):
         raise ValueError(
-            f"slerp goes from one checkpoint to one other, without a base: got {len(leaves)}"
-            + (" and a base." if extras["base"] is not None else ". Take merged files as they are with --as-is.")
+            f"slerp interpolates between two checkpoints without a base, but got {len(sources)}"
+            + (" and a base." if extras["base"] is not None else ". Use --no-expand if an input is a merged file.")
         )
-    if matching is not None and (settings.rule == SLERP or extras["mask"] is not None):
-        raise ValueError("--vocab goes with neither slerp nor --mask-from: both need all rows of all inputs")
-    if matching is not None and matching.whose == "union" and settings.rule == "sum" and matching.base is not None:
-        raise ValueError("a sum of differences from the base needs the base's rows for all tokens: use --vocab base")
-    planned = plan(inputs, settings, **extras)
-    if settings.version > 1:
-        check(planned, disjoint=settings.disjoint, is_new=is_new)
-    ingredients = Ingredients(
-        inputs=inputs, tensors=planned.tensors, allow_non_finite=settings.allow_non_finite, **extras
+    if alignment is not None and (resolved.method == SLERP or extras["mask"] is not None):
+        raise ValueError("--vocab cannot be combined with slerp or --mask-from, which need every row in every input")
+    if alignment is not None and alignment.mode == "union" and resolved.method == "sum" and alignment.base is not None:
+        raise ValueError("a sum with a base needs a base row for every token: use --vocab base instead of union")
+    plan = plan_merge(inputs, resolved, **extras)
+    check_plan(plan, disjoint=resolved.disjoint)
+    engine_inputs = EngineInputs(
+        inputs=inputs, tensors=plan.tensors, allow_non_finite=resolved.allow_non_finite, **extras
     )
-    return Gathered(ingredients=ingredients, leaves=leaves, plan=planned, settings=settings, weights_rounded=rounded)
-
-
-def _content_text(content: str | None) -> str:
-    return "none" if content is None else f"content {content}"
+    return PreparedMerge(
+        engine_inputs=engine_inputs, sources=sources, plan=plan, options=resolved, weights_rounded=rounded
+    )

@@ -1,98 +1,109 @@
-"""Merging whole checkpoints: any order, repetition and grouping of the same files gives the same bytes."""
+"""Merge full checkpoints. Any order, repetition or grouping of the same files gives the same output bytes."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Unpack
 
-from spikemesh.checkpoint.file_index import KnownFiles
-from spikemesh.checkpoint.full.auxiliary import companions_of
-from spikemesh.checkpoint.full.engine import Engine, Ingredients, Sink
-from spikemesh.checkpoint.full.inputs import Gathering
-from spikemesh.checkpoint.full.options import Choices, Options, OutputSpec
-from spikemesh.checkpoint.full.plan import Plan
-from spikemesh.checkpoint.full.sources import Gathered, OpenLeaf, check_contents
-from spikemesh.checkpoint.full.weights import Weight, given_weight
+from spikemesh.checkpoint.full.auxiliary import choose_aux_files
+from spikemesh.checkpoint.full.engine import Engine
+from spikemesh.checkpoint.full.inputs import InputResolver
+from spikemesh.checkpoint.full.options import MergeKwargs, MergeOptions
+from spikemesh.checkpoint.full.plan import BASE_INDEX, MergedTensor, Plan
+from spikemesh.checkpoint.full.sources import PreparedMerge, SourceCheckpoint
+from spikemesh.checkpoint.full.weights import Weight, to_fraction
 from spikemesh.checkpoint.hf import model_config
-from spikemesh.checkpoint.hf.auxiliary_files import Carried
-from spikemesh.checkpoint.hf.tensor_names import Respelling
-from spikemesh.checkpoint.hf.vocab_alignment import MatchedRows, Matching
-from spikemesh.checkpoint.hf.vocabulary import MixedRows
-from spikemesh.checkpoint.io.destination import check_free, check_space, is_file_name
-from spikemesh.checkpoint.io.filenames import common_stem
-from spikemesh.checkpoint.io.hashing import CHECKSUM, UNKNOWN
-from spikemesh.checkpoint.io.loader import open_checkpoint
+from spikemesh.checkpoint.hf.auxiliary_files import AuxSelection
+from spikemesh.checkpoint.hf.tensor_names import Renaming
+from spikemesh.checkpoint.hf.vocab_alignment import AlignmentReport, VocabAlignment
+from spikemesh.checkpoint.hf.vocabulary import TokenConflicts
+from spikemesh.checkpoint.io.destination import check_destination, check_space, is_single_file
+from spikemesh.checkpoint.io.filenames import choose_output_stem
+from spikemesh.checkpoint.io.hashing import PLACEHOLDER_HASH
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
-from spikemesh.checkpoint.io.state_dict import MemorySink, StateDict, is_torch, open_state_dict, require_numpy_has
-from spikemesh.checkpoint.io.writer import Output
-from spikemesh.checkpoint.recipe import ADAPTERS_KEY, CHECKSUM_KEY, METADATA_KEY, STACK_KEY, MergeRecipe
-from spikemesh.errors import CheckpointError, check_is_list
+from spikemesh.checkpoint.io.state_dict import (
+    MemorySink,
+    StateDict,
+    is_torch_tensor,
+    open_state_dict,
+    require_numpy_dtypes,
+)
+from spikemesh.checkpoint.io.writer import CheckpointWriter
+from spikemesh.checkpoint.job import JobContext, OutputSpec, PathLike, PlannedTensor, Preview, Sink
+from spikemesh.checkpoint.recipe import (
+    ADAPTERS_KEY,
+    CHECKSUM_KEY,
+    METADATA_KEY,
+    STACK_KEY,
+    TASK_ARITHMETIC,
+    MergeRecipe,
+)
+from spikemesh.errors import CheckpointError, InvalidData, check_is_list
 from spikemesh.progress import SILENT, Progress
 
-PathLike = str | Path
 Input = PathLike | StateDict
 
 
 @dataclass(frozen=True, kw_only=True)
 class MergeReport:
-    """What was merged, and what its user should know about it."""
+    """The result of `merge`, including the conditions that a user may want to be warned about."""
 
     out: Path | None
-    """None if the result was asked for in memory: then it is `tensors`."""
+    """The output path, or None for a merge in memory."""
     tensors: Mapping[str, Any] | None = None
+    """The merged state dict, if the merge was in memory."""
     recipe: MergeRecipe
     checksum: str
-    """Of the result's tensors; it is in the file too. Equal merges have equal ones."""
-    leaves: Mapping[str, Path]
-    """The checkpoints that went in, by content: repeated ones once, merged ones as what they were merged from."""
+    """Checksum of the output tensors, which is also stored in the file. Identical merges have the same checksum."""
+    sources: Mapping[str, Path]
+    """The path of each source by content hash, after duplicates are removed and merged inputs are expanded."""
     num_tensors: int
-    num_coordinates: int
-    """Of float tensors."""
+    num_floats: int
+    """Total number of floating-point elements in the output."""
     num_nonzero: int
     copies: Mapping[str, str] = field(default_factory=dict)
-    """By path: the input that has the same tensors. Without weights the two count once, given weights add up."""
-    respelled: Mapping[str, Respelling] = field(default_factory=dict)
-    """By path: what was taken off the names of its tensors, or put before them, so that they meet."""
-    partly_held: Mapping[str, tuple[str, ...]]
-    """Tensors that not all inputs have, and the paths of those that have them."""
+    """Maps the path of each duplicate input to the path of the input that has the same tensors."""
+    renamed: Mapping[str, Renaming] = field(default_factory=dict)
+    """How the tensor names of an input were changed to match the other inputs, by path."""
+    partial_tensors: Mapping[str, tuple[str, ...]]
+    """Maps each tensor that only some inputs have to the paths of those inputs."""
     from_base: tuple[str, ...] = ()
-    """Tensors that are as in the base, because no input has them or that was asked for."""
-    without_base: tuple[str, ...] = ()
-    """Tensors that the base does not have: their values were merged, not their changes."""
+    """Tensors that were copied from the base, because no input has them or because of a take rule."""
+    missing_from_base: tuple[str, ...] = ()
+    """Tensors that the base lacks. Their values were merged directly, not as differences from the base."""
     pruned: tuple[str, ...] = ()
-    """Weights that came as values and a mask, of which only what the mask keeps was merged."""
-    skipped: tuple[str, ...] = ()
-    """Tensors that were left out because that was asked for."""
-    left_out: Mapping[str, tuple[str, ...]]
-    """By path: names of what is in it and is not a tensor."""
-    vanished: Mapping[str, int]
-    """By tensor: values that were too small for the result's type and became zero."""
+    """Tensors that were stored as values plus a pruning mask. Only the values that the mask keeps were merged."""
+    excluded: tuple[str, ...] = ()
+    """Tensors that were omitted because of the `exclude` option."""
+    ignored: Mapping[str, tuple[str, ...]]
+    """Names of the entries in each input that are not tensors of the model, by path."""
+    underflows: Mapping[str, int]
+    """Per tensor, the number of values that rounded to zero in the output dtype."""
     non_finite: Mapping[str, int] = field(default_factory=dict)
-    """By tensor: NaN and infinities in the result, which all inputs have alike or that were let spread."""
-    chosen_integers: Mapping[str, int] = field(default_factory=dict)
-    """By tensor that is no float: elements that differ between the inputs, where `recipe.integers` has chosen one."""
-    matched: MatchedRows | None = None
-    """Rows of embeddings and heads that were matched by their tokens, if that was asked for."""
-    mixed: MixedRows | None = None
-    """Rows of embeddings and heads for different tokens that were merged as one."""
+    """Per tensor, the number of NaN and infinite values in the output."""
+    integer_conflicts: Mapping[str, int] = field(default_factory=dict)
+    """Per integer or boolean tensor, the number of differing elements that the `integers` policy resolved."""
+    alignment: AlignmentReport | None = None
+    """How the rows of embeddings and output heads were aligned, if `vocab` was set."""
+    token_conflicts: TokenConflicts | None = None
+    """Rows that were merged by index although they belong to different tokens in different inputs."""
     weights_rounded: bool = False
-    """The weights had more digits than fit together; those in `recipe` are what was merged by."""
-    companions: Carried | None = None
-    """Configuration, tokenizer and the like: from which one input, and what was left behind. None in memory."""
-    config_changes: tuple[model_config.Change, ...] = ()
-    """What the configuration said of the tensors and no longer was so."""
+    """Whether the merge weights were rounded to fit the kernel. `recipe` has the weights that were used."""
+    aux_files: AuxSelection | None = None
+    """The auxiliary files (config, tokenizer and so on) that were copied or skipped. None for a merge in memory."""
+    config_changes: tuple[model_config.ConfigChange, ...] = ()
+    """The entries of config.json that were updated to match the output tensors."""
     bytes_read: int
     bytes_written: int
     seconds: float
 
     @property
     def density(self) -> float:
-        """Share of the float coordinates that are not zero."""
-        return self.num_nonzero / self.num_coordinates if self.num_coordinates else 0.0
+        """The fraction of floating-point elements that are nonzero."""
+        return self.num_nonzero / self.num_floats if self.num_floats else 0.0
 
 
 def merge(
@@ -102,214 +113,255 @@ def merge(
     base: Input | None = None,
     mask_from: Input | None = None,
     weights: Sequence[Weight] | None = None,
-    companions_from: PathLike | None = None,
+    aux_from: PathLike | None = None,
     shard_bytes: int | None = None,
     force: bool = False,
     progress: Progress = SILENT,
     num_threads: int | None = None,
-    **choices: Unpack[Choices],
+    **options: Unpack[MergeKwargs],
 ) -> MergeReport:
-    """Merge checkpoints into `out`: a file if that ends in .safetensors, else a folder; None is memory.
+    """Merge checkpoints exactly, rounding each value only once, to the output dtype.
 
-    Inputs are paths, or state dicts of NumPy arrays or torch tensors. A result in memory has torch tensors if an input
-    has, else NumPy arrays. `weights`, one per input, count relative to each other (for `sum`: as they are, below zero
-    too). Zeros are not held, unless `mask_from` holds a mask with ones there; with a `base`, what is as in the base is
-    not held. The other arguments are the fields of `Options`, such as `rule="mean"`.
+    The default method, "active-mean", averages each element over the inputs in which it is active. An element is active
+    if it is nonzero or, when there is a base, if it differs from the base.
 
-    A merged input stands for the files it was merged from, found beside it in `inputs` or where this machine saw them
-    last; its weight is divided over them. Without weights, what is given twice counts once; given weights add up.
+    An input that was itself produced by `merge` is expanded into its source checkpoints, and its weight is split among
+    them. The sources are found among `inputs` or at their last known paths. If the merge fails, `out` is left
+    unchanged.
 
-    A folder takes configuration, tokenizer and the like along from one folder: `companions_from`, else the base or the
-    input that has all layers of the result (see `carried`).
+    Args:
+        inputs: Checkpoint paths, or state dicts of NumPy arrays or torch tensors.
+        out: A file if it ends in .safetensors, and a folder otherwise. None returns the tensors in the report, as torch
+            tensors if any input has them, or else as NumPy arrays.
+        base: The model that the inputs were fine-tuned from. Their differences from it are merged.
+        mask_from: A checkpoint of masks. Where a mask is nonzero, the element is active in every input.
+        weights: One weight per input. Weights are relative, except with "sum", where they are used as given and may be
+            negative. Duplicate inputs count once without weights; with weights, their weights add up.
+        aux_from: The folder to copy the config, tokenizer and other auxiliary files from. The default is the base, or
+            the input that has all layers of the output.
+        shard_bytes: Maximum size of each output shard.
+        force: Overwrite `out` if it exists.
+        **options: The fields of `MergeOptions`, such as `method="mean"` or `dtype="bf16"`.
 
-    The result is exact and rounded once to `dtype` ("keep", "f32", "f16", "bf16"). Raises `CheckpointError` if the
-    inputs do not fit together, `InvalidData` for damaged or hostile files, NaN and infinity, `StoreFull`; `out` is then
-    as it was. `ValueError` for unusable arguments.
+    Raises:
+        CheckpointError: If the inputs are incompatible.
+        InvalidData: If a file is corrupt or malicious, or has a NaN or infinity that the other inputs do not share.
+        StoreFull: If there is not enough disk space.
+        ValueError: If an argument is invalid.
 
-    >>> import numpy, spikemesh
-    >>> from safetensors.numpy import save_file
-    >>> save_file({"w": numpy.array([1, 0, 2], "f4")}, "ours.safetensors")
-    >>> save_file({"w": numpy.array([3, 5, 0], "f4")}, "theirs.safetensors")
-    >>> spikemesh.merge(["ours.safetensors", "theirs.safetensors"], out=None).tensors["w"].tolist()
-    [2.0, 5.0, 2.0]
-    >>> spikemesh.merge(["ours.safetensors", "theirs.safetensors"], out="merged.safetensors").num_tensors
-    1
+    Example:
+        >>> import numpy, spikemesh
+        >>> from safetensors.numpy import save_file
+        >>> save_file({"w": numpy.array([1, 0, 2], "f4")}, "ours.safetensors")
+        >>> save_file({"w": numpy.array([3, 5, 0], "f4")}, "theirs.safetensors")
+        >>> spikemesh.merge(["ours.safetensors", "theirs.safetensors"], out=None).tensors["w"].tolist()
+        [2.0, 5.0, 2.0]
+        >>> spikemesh.merge(["ours.safetensors", "theirs.safetensors"], out="merged.safetensors").num_tensors
+        1
     """
-    began = time.monotonic()
-    options = Options(**choices)
-    source = None if companions_from is None else Path(companions_from)
-    place = None
+    merge_options = MergeOptions(**options)
     if out is not None:
-        place = OutputSpec(out=Path(out), companions_from=source, shard_bytes=shard_bytes, force=force)
-        check_free(place.out, force=force, shard_bytes=shard_bytes)
-    with ExitStack() as stack:
-        known = KnownFiles()
-        gathered = gather(Gathering(stack, known, progress), inputs, base, mask_from, weights, options)
-        wants_torch = any(map(_is_torch, [*inputs, base, mask_from]))
-        merging = Merging(gathered=gathered, known=known, progress=progress, num_threads=num_threads, began=began)
-        return merging.into_memory(as_torch=wants_torch) if place is None else merging.into(place)
+        check_destination(Path(out), force=force, shard_bytes=shard_bytes)
+    with JobContext(progress, num_threads) as context:
+        job = open_full_job(context, inputs, base, mask_from, weights, merge_options)
+        if out is None:
+            return job.write_to_memory(as_torch=any(map(_has_torch_tensors, [*inputs, base, mask_from])))
+        return job.write(OutputSpec(out=Path(out), aux_from=aux_from, shard_bytes=shard_bytes, force=force))
 
 
-def gather(
-    gathering: Gathering,
+def open_full_job(
+    context: JobContext,
     inputs: Sequence[Input],
     base: Input | None,
     mask_from: Input | None,
     weights: Sequence[Weight] | None,
-    options: Options,
-) -> Gathered:
-    """What `merge` merges, opened and checked."""
+    options: MergeOptions,
+) -> FullMergeJob:
+    """Open and check the inputs of a new merge."""
     check_is_list(inputs, "inputs")
-    signed = options.rule in ("sum", None)  # None: what merged inputs were made by
-    return gathering.gather(
-        [_input(one, f"state dict {number}") for number, one in enumerate(inputs, 1)],
-        base=None if base is None else _input(base, "base"),
-        mask=None if mask_from is None else _input(mask_from, "mask"),
-        weights=None if weights is None else [given_weight(weight, signed=signed) for weight in weights],
+    signed = options.method in ("sum", TASK_ARITHMETIC, None)  # None may inherit "sum" from a merged input
+    prepared = InputResolver(context).resolve(
+        [_to_input(item, f"state dict {number}") for number, item in enumerate(inputs, 1)],
+        base=None if base is None else _to_input(base, "base"),
+        mask=None if mask_from is None else _to_input(mask_from, "mask"),
+        weights=None if weights is None else [to_fraction(weight, signed=signed) for weight in weights],
         options=options,
     )
+    return FullMergeJob(context, prepared)
 
 
-def _input(given: Input, name: str) -> Path | Checkpoint:
-    return open_state_dict(given, name) if isinstance(given, Mapping) else Path(given)
+def _to_input(value: Input, name: str) -> Path | Checkpoint:
+    return open_state_dict(value, name) if isinstance(value, Mapping) else Path(value)
 
 
-def _is_torch(given: Input | None) -> bool:
-    return isinstance(given, Mapping) and any(map(is_torch, given.values()))
+def _has_torch_tensors(value: Input | None) -> bool:
+    return isinstance(value, Mapping) and any(map(is_torch_tensor, value.values()))
 
 
-@dataclass(frozen=True, kw_only=True)
-class Merging:
-    """One merge of what was gathered."""
+@dataclass(frozen=True)
+class FullMergeJob:
+    """The `Job` that merges full checkpoints."""
 
-    gathered: Gathered
-    known: KnownFiles
-    progress: Progress = SILENT
-    num_threads: int | None = None
-    began: float
-
-    def into_memory(self, *, as_torch: bool) -> MergeReport:
-        results = self._results
-        if not as_torch:
-            require_numpy_has(results)
-        sink = MemorySink(results)
-        engine = self._engine(sink)
-        recipe = self._merged(engine)
-        return replace(self._report(engine, recipe, None), tensors=sink.state_dict(as_torch=as_torch))
-
-    def into(self, place: OutputSpec) -> MergeReport:
-        """Whole, or not at all; what this machine learns of files is remembered."""
-        gathered, results = self.gathered, self._results
-        companions = companions_of(gathered, place.out, place.companions_from)
-        tokenizer = _tokenizer(gathered.settings.matching, companions, place.out)
-        carried = carried_metadata(gathered.leaves)
-        check_space(place.out.parent, sum(result.size_bytes for result in results) + companions.size_bytes)
-        output = Output(
-            place.out,
-            results,
-            result_metadata(carried, _unknown(gathered), "0" * 32),
-            shard_bytes=place.shard_bytes,
-            stem=common_stem((c.files[0].path.name, c.path.is_dir()) for c in gathered.ingredients.inputs if c.files),
-            companions=companions.files,
-            force=place.force,
-        )
-        try:
-            engine = self._engine(output)
-            recipe = self._merged(engine)
-            config, config_changes = _config(companions, results, engine, gathered.plan)
-            texts = {**config, **tokenizer}
-            output.finish(result_metadata(carried, recipe, engine.checksum.hexdigest()), texts)
-        finally:
-            output.discard()
-        report = self._report(engine, recipe, place.out)
-        report = replace(report, companions=companions, config_changes=config_changes)
-        _remember(self.known, gathered.ingredients, report)
-        with closing(open_checkpoint(place.out)) as merged:
-            self.known.remember(merged, report.checksum, CHECKSUM)
-        return report
+    context: JobContext
+    prepared: PreparedMerge
+    recorded: MergeRecipe | None = None
+    """The recipe that is being replayed or verified. None for a new merge."""
 
     @property
-    def _results(self) -> list[TensorInfo]:
-        """Aligned: wide elements come first."""
-        return sorted((t.result for t in self.gathered.plan.tensors), key=lambda t: (-t.element.size_bytes, t.name))
+    def outputs(self) -> list[TensorInfo]:
+        """The output tensors, widest dtype first, so that every tensor is aligned in the file."""
+        return sorted((t.result for t in self.prepared.plan.tensors), key=lambda t: (-t.element.size_bytes, t.name))
 
-    def _engine(self, sink: Sink) -> Engine:
-        return Engine(self.gathered.ingredients, sink, self.progress)
+    def preview(self, spec: OutputSpec) -> Preview:
+        prepared, plan = self.prepared, self.prepared.plan
+        return Preview(
+            kind="full",
+            method=prepared.options.method,
+            dtype=prepared.options.dtype,
+            base=None if plan.base is None else plan.base.checkpoint.path,
+            weights={str(source.checkpoint.path): source.weight for source in prepared.sources},
+            copies=prepared.copies,
+            aux_files=choose_aux_files(prepared, spec),
+            tensors=[_preview_tensor(tensor, plan) for tensor in plan.tensors],
+            result_bytes=sum(result.size_bytes for result in self.outputs),
+            renamed=plan.renamed,
+            excluded=plan.excluded,
+            ignored=prepared.ignored,
+            alignment=plan.alignment,
+            token_conflicts=prepared.token_conflicts,
+        )
 
-    def _merged(self, engine: Engine) -> MergeRecipe:
-        """Do the long work; what was merged, by its contents."""
-        _ = self.gathered.mixed  # read now: the result may take the place of what is beside an input
-        self.progress.begin("merging", self.gathered.ingredients.input_bytes)
-        engine.run(self.num_threads)
-        contents = [collected.hexdigest() for collected in engine.input_hashes]
-        check_contents(self.gathered, contents, self.known)
-        base = None if engine.base_hash is None else engine.base_hash.hexdigest()
-        mask = None if engine.mask_hash is None else engine.mask_hash.hexdigest()
-        return self.gathered.recipe(contents, base, mask)
+    def recompute(self, sink: Sink) -> Mapping[str, str]:
+        engine, recipe = self._run(sink, "verifying")
+        common = find_common_metadata(self.prepared.sources)
+        return build_metadata(common, self.recorded or recipe, engine.checksum.hexdigest())
 
-    def _report(self, engine: Engine, recipe: MergeRecipe, out: Path | None) -> MergeReport:
-        gathered, tally = self.gathered, engine.tally
-        inputs = gathered.ingredients.inputs
-        contents = [collected.hexdigest() for collected in engine.input_hashes]
+    def write_to_memory(self, *, as_torch: bool) -> MergeReport:
+        """Run the merge and return the output tensors in the report."""
+        if not as_torch:
+            require_numpy_dtypes(self.outputs)
+        sink = MemorySink(self.outputs)
+        engine, recipe = self._run(sink, "merging")
+        return replace(self._build_report(engine, recipe, None), tensors=sink.state_dict(as_torch=as_torch))
+
+    def write(self, spec: OutputSpec) -> MergeReport:
+        prepared, results = self.prepared, self.outputs
+        aux_files = choose_aux_files(prepared, spec)
+        tokenizer = _build_tokenizer_files(prepared.options.alignment, aux_files, spec.out)
+        common = find_common_metadata(prepared.sources)
+        check_space(spec.out.parent, sum(result.size_bytes for result in results) + aux_files.size_bytes)
+        writer = CheckpointWriter(
+            spec.out,
+            results,
+            build_metadata(common, _make_placeholder_recipe(prepared), "0" * 32),
+            shard_bytes=spec.shard_bytes,
+            stem=choose_output_stem(
+                (c.files[0].path.name, c.path.is_dir()) for c in prepared.engine_inputs.inputs if c.files
+            ),
+            aux_files=aux_files.files,
+            force=spec.force,
+        )
+        try:
+            _ = prepared.token_conflicts  # cache this now, because the output may overwrite an input's tokenizer
+            engine, recipe = self._run(writer, "merging")
+            config, config_changes = _update_config(aux_files, results, engine, prepared.plan)
+            writer.finish(build_metadata(common, recipe, engine.checksum.hexdigest()), {**config, **tokenizer})
+        finally:
+            writer.discard()
+        # Index the inputs so that `verify`, or a later merge of the output, can find them.
+        for checkpoint, hasher in engine.iter_hashes():
+            self.context.file_index.record(checkpoint, hasher.hexdigest())
+        report = self._build_report(engine, recipe, spec.out)
+        self.context.record_output(spec.out, report.checksum)
+        return replace(report, aux_files=aux_files, config_changes=config_changes)
+
+    def _run(self, sink: Sink, label: str) -> tuple[Engine, MergeRecipe]:
+        """Run the engine, check that the files it read have the expected hashes, and build the recipe."""
+        context, inputs = self.context, self.prepared.engine_inputs
+        engine = Engine(inputs, sink, context.progress)
+        context.progress.begin(label, inputs.input_bytes)
+        engine.run(context.num_threads)
+        content_hashes = [hasher.hexdigest() for hasher in engine.input_hashes]
+        for source, actual in zip(self.prepared.sources, content_hashes, strict=True):
+            context.require_hash(source.checkpoint, source.content_hash, actual)
+        if len(set(content_hashes)) < len(content_hashes):
+            raise InvalidData("two inputs changed and became identical while they were being read. Try again.")
+        base, mask = (None if hasher is None else hasher.hexdigest() for hasher in (engine.base_hash, engine.mask_hash))
+        if self.recorded and inputs.base and base:
+            context.require_hash(inputs.base, self.recorded.base, base)
+        if self.recorded and inputs.mask and mask:
+            context.require_hash(inputs.mask, self.recorded.mask, mask)
+        return engine, self.prepared.build_recipe(content_hashes, base, mask)
+
+    def _build_report(self, engine: Engine, recipe: MergeRecipe, out: Path | None) -> MergeReport:
+        prepared, stats = self.prepared, engine.stats
+        inputs = prepared.engine_inputs.inputs
+        content_hashes = [hasher.hexdigest() for hasher in engine.input_hashes]
         return MergeReport(
             out=out,
             recipe=recipe,
             checksum=engine.checksum.hexdigest(),
-            leaves={content: checkpoint.path for content, checkpoint in zip(contents, inputs, strict=True)},
-            num_tensors=len(gathered.plan.tensors),
-            num_coordinates=tally.num_floats,
-            num_nonzero=tally.nonzero,
-            copies={str(copy.path): str(leaf.checkpoint.path) for leaf in gathered.leaves for copy in leaf.copies},
-            respelled=gathered.plan.respelled,
-            partly_held=gathered.plan.partly_held,
-            from_base=gathered.plan.from_base,
-            without_base=gathered.plan.without_base,
-            pruned=gathered.plan.pruned,
-            skipped=gathered.plan.skipped,
-            left_out={str(checkpoint.path): checkpoint.left_out for checkpoint in inputs if checkpoint.left_out},
-            vanished=dict(sorted(tally.vanished.items())),
-            non_finite=dict(sorted(tally.non_finite.items())),
-            chosen_integers=dict(sorted(tally.chosen_integers.items())),
-            matched=gathered.plan.matched,
-            mixed=gathered.mixed,
-            weights_rounded=gathered.weights_rounded,
-            bytes_read=gathered.ingredients.input_bytes,
-            bytes_written=sum(result.size_bytes for result in self._results),
-            seconds=time.monotonic() - self.began,
+            sources={
+                content_hash: checkpoint.path for content_hash, checkpoint in zip(content_hashes, inputs, strict=True)
+            },
+            num_tensors=len(prepared.plan.tensors),
+            num_floats=stats.num_floats,
+            num_nonzero=stats.nonzero,
+            copies=prepared.copies,
+            renamed=prepared.plan.renamed,
+            partial_tensors=prepared.plan.partial_tensors,
+            from_base=prepared.plan.from_base,
+            missing_from_base=prepared.plan.missing_from_base,
+            pruned=prepared.plan.pruned,
+            excluded=prepared.plan.excluded,
+            ignored=prepared.ignored,
+            underflows=dict(sorted(stats.underflows.items())),
+            non_finite=dict(sorted(stats.non_finite.items())),
+            integer_conflicts=dict(sorted(stats.integer_conflicts.items())),
+            alignment=prepared.plan.alignment,
+            token_conflicts=prepared.token_conflicts,
+            weights_rounded=prepared.weights_rounded,
+            bytes_read=prepared.engine_inputs.input_bytes,
+            bytes_written=sum(result.size_bytes for result in self.outputs),
+            seconds=time.monotonic() - self.context.start_time,
         )
 
 
-def _remember(known: KnownFiles, ingredients: Ingredients, report: MergeReport) -> None:
-    """So that a later merge of the result, or `verify`, finds what it needs."""
-    for content, checkpoint in zip(report.leaves, ingredients.inputs, strict=True):
-        known.remember(checkpoint, content)
-    for extra, content_of_extra in ((ingredients.base, report.recipe.base), (ingredients.mask, report.recipe.mask)):
-        if extra is not None and content_of_extra is not None:
-            known.remember(extra, content_of_extra)
+def _preview_tensor(tensor: MergedTensor, plan: Plan) -> PlannedTensor:
+    is_base = tensor.sources[0][0] == BASE_INDEX
+    tables = [plan.base if index == BASE_INDEX else plan.inputs[index] for index, _ in tensor.sources]
+    return PlannedTensor(
+        name=tensor.name,
+        dtype=tensor.result.element.name,
+        shape=tensor.result.shape,
+        action="kept from the base" if is_base else "copied" if tensor.copied else "merged",
+        sources=tuple(str(table.checkpoint.path) for table in tables if table is not None),
+    )
 
 
-def _unknown(gathered: Gathered) -> MergeRecipe:
-    """The recipe with made-up hashes: as long as the real one."""
-    extras = [None if extra is None else UNKNOWN for extra in (gathered.ingredients.base, gathered.ingredients.mask)]
-    return gathered.recipe([f"{number:064x}" for number in range(len(gathered.leaves))], *extras)
+def _make_placeholder_recipe(prepared: PreparedMerge) -> MergeRecipe:
+    """Build a recipe with dummy hashes, to reserve header space before the real hashes are known."""
+    extras = [
+        None if extra is None else PLACEHOLDER_HASH
+        for extra in (prepared.engine_inputs.base, prepared.engine_inputs.mask)
+    ]
+    return prepared.build_recipe([f"{number:064x}" for number in range(len(prepared.sources))], *extras)
 
 
-def result_metadata(carried: Mapping[str, str], recipe: MergeRecipe, checksum: str) -> dict[str, str]:
-    return {**carried, METADATA_KEY: recipe.to_metadata(), CHECKSUM_KEY: checksum}
+def build_metadata(common: Mapping[str, str], recipe: MergeRecipe, checksum: str) -> dict[str, str]:
+    """Add the recipe and the checksum to the metadata that the sources have in common."""
+    return {**common, METADATA_KEY: recipe.to_metadata(), CHECKSUM_KEY: checksum}
 
 
-def carried_metadata(leaves: Sequence[OpenLeaf]) -> dict[str, str]:
-    """What all inputs say alike; a copy that says nothing does not unsay it.
-
-    `format` is what loaders of published models ask for.
-    """
-    said = [_said([leaf.checkpoint, *leaf.others]) for leaf in leaves]
-    alike = {key: text for key, text in said[0].items() if all(other.get(key) == text for other in said)}
-    return {"format": "pt", **alike}
+def find_common_metadata(sources: Sequence[SourceCheckpoint]) -> dict[str, str]:
+    """Return the metadata on which all sources agree, plus the `format` entry that model loaders require."""
+    per_source = [_unite_metadata([source.checkpoint, *source.aliases]) for source in sources]
+    common = {key: text for key, text in per_source[0].items() if all(other.get(key) == text for other in per_source)}
+    return {"format": "pt", **common}
 
 
-def _said(copies: Sequence[Checkpoint]) -> dict[str, str]:
-    """What the files that stand for one leaf say, where they do not contradict each other."""
+def _unite_metadata(copies: Sequence[Checkpoint]) -> dict[str, str]:
+    """Combine the metadata of all files that represent one source, dropping keys whose values conflict."""
     texts: dict[str, set[str]] = {}
     for key, text in (item for copy in copies for item in copy.metadata.items()):
         if key not in (METADATA_KEY, CHECKSUM_KEY, ADAPTERS_KEY, STACK_KEY):
@@ -317,23 +369,25 @@ def _said(copies: Sequence[Checkpoint]) -> dict[str, str]:
     return {key: text for key, (text, *more) in texts.items() if not more}
 
 
-def _tokenizer(matching: Matching | None, companions: Carried, out: Path) -> Mapping[str, bytes]:
-    """Texts of a tokenizer that is none of the inputs'."""
-    if matching is None or not matching.has_new:
+def _build_tokenizer_files(alignment: VocabAlignment | None, aux_files: AuxSelection, out: Path) -> Mapping[str, bytes]:
+    """Build the files of an extended tokenizer, if a vocabulary union has added tokens."""
+    if alignment is None or not alignment.has_new_tokens:
         return {}
-    if is_file_name(out):
-        raise CheckpointError(f"a union has a tokenizer of its own, and {out} is one file. Name a folder.")
-    return matching.tokenizer(companions.files)
+    if is_single_file(out):
+        raise CheckpointError(
+            f"--vocab union creates a new tokenizer, which the single file {out} cannot store. Write to a folder."
+        )
+    return alignment.build_tokenizer_files(aux_files.files)
 
 
-def _config(
-    companions: Carried, results: Sequence[TensorInfo], engine: Engine, plan: Plan
-) -> tuple[dict[str, bytes], tuple[model_config.Change, ...]]:
-    """The configuration in the result, if it has to say something else than it did, and what."""
-    text = model_config.read_config(companions.files)
+def _update_config(
+    aux_files: AuxSelection, results: Sequence[TensorInfo], engine: Engine, plan: Plan
+) -> tuple[dict[str, bytes], tuple[model_config.ConfigChange, ...]]:
+    """Update config.json to match the output tensors. Return the new file, if it changed, and the changes."""
+    text = model_config.read_config(aux_files.files)
     if text is None:
         return {}, ()
-    others = [model_config.read_config(one.files) for one in companions.inputs]
-    num_rows = None if plan.matched is None else plan.matched.num_rows
-    text, changes = model_config.agree(text, results, engine.checksum.is_same, others, num_rows, plan.skipped)
+    others = [model_config.read_config(folder.files) for folder in aux_files.inputs]
+    num_rows = None if plan.alignment is None else plan.alignment.num_rows
+    text, changes = model_config.update_config(text, results, engine.checksum.is_same, others, num_rows, plan.excluded)
     return ({model_config.NAME: text} if changes else {}), changes

@@ -1,4 +1,4 @@
-"""What a user says of a merge: what it means (`Options`), and where and how its result is written (`Place`)."""
+"""The options of a merge of full checkpoints, and the parser for `--take` and `--tensor-weight` rules."""
 
 from __future__ import annotations
 
@@ -7,31 +7,33 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypedDict
 
-from spikemesh.checkpoint.recipe import DTYPES, INTEGERS, RULE_NAMES, VOCABS
+from spikemesh.checkpoint.full.weights import WeightOverride, to_fraction
+from spikemesh.checkpoint.recipe import BASE, DTYPES, INTEGER_POLICIES, METHOD_NAMES, TASK_ARITHMETIC, VOCAB_MODES
 from spikemesh.errors import check_is_list
+from spikemesh.files.hub import resolve_model_path, shorten_cache_paths
 
-Names = Sequence[str]
-"""Patterns of tensors' names, as a shell has them for files: `*.running_mean`, `model.layers.[0-3].*`."""
+Patterns = Sequence[str]
+"""Shell-style patterns for tensor names, such as `*.running_mean` or `model.layers.[0-3].*`."""
 
 
-KNOWN: Mapping[str, tuple[str, Sequence[str]]] = {
-    "rule": ("a rule", RULE_NAMES),
-    "dtype": ("a type", ("keep", *DTYPES)),
-    "integers": ("a choice for integers", INTEGERS),
-    "vocab": ("a vocabulary", VOCABS),
+ALLOWED_VALUES: Mapping[str, Sequence[str]] = {
+    "method": (*METHOD_NAMES, TASK_ARITHMETIC),
+    "dtype": ("keep", *DTYPES),
+    "integers": INTEGER_POLICIES,
+    "vocab": VOCAB_MODES,
 }
 
 
-class Choices(TypedDict, total=False):
-    """The fields of `Options`, as keyword arguments of `merge`."""
+class MergeKwargs(TypedDict, total=False):
+    """The fields of `MergeOptions`, as keyword arguments of `merge`."""
 
-    rule: str | None
+    method: str | None
     dtype: str | None
-    as_is: bool
-    by_leaves: bool
-    skip: Names
-    take: Names
-    weight_of: Names
+    no_expand: bool
+    weight_per_source: bool
+    exclude: Patterns
+    take: Patterns
+    tensor_weights: Patterns
     integers: str | None
     allow_non_finite: bool
     disjoint: bool
@@ -39,56 +41,102 @@ class Choices(TypedDict, total=False):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Options:
-    """How to merge; None is: as the merged inputs were made, or the default. `ValueError` for unknown values.
+class MergeOptions:
+    """Options for merging full checkpoints. Invalid values raise `ValueError`.
 
-    An INPUT is named by its path as it was given, by the name of its file or folder, or by its place (1 is the first).
+    An option that is None is inherited from the recipes of merged inputs, or else takes its default. In `take` and
+    `tensor_weights`, INPUT is an input's path, its file or folder name, or its position counting from 1.
     """
 
-    rule: str | None = None
-    """One of `recipe.RULE_NAMES`; the active mean without one."""
+    method: str | None = None
+    """One of `recipe.METHOD_NAMES`, or "task-arithmetic" for "sum" with a base. The default is "active-mean"."""
     dtype: str | None = None
-    """Type of the result's floats: keep, f32, f16 or bf16."""
-    as_is: bool = False
-    """Take merged inputs as files, not as what they were merged from."""
-    by_leaves: bool = False
-    """A weight of a merged input is that of each of its leaves (on average), instead of being divided over them."""
-    skip: Names = ()
-    """Patterns of tensors to leave out."""
-    take: Names = ()
-    """PATTERN=INPUT: tensors that come from one input alone; from the base with `PATTERN=base`."""
-    weight_of: Names = ()
-    """INPUT:PATTERN=0.7: another weight of one input in some tensors; 0 is no part."""
+    """The dtype of floating-point outputs: "keep" (the default), "f32", "f16" or "bf16"."""
+    no_expand: bool = False
+    """Treat merged inputs as plain checkpoints instead of expanding them into their sources."""
+    weight_per_source: bool = False
+    """Give each source of a merged input that input's weight (on average) instead of splitting it among them."""
+    exclude: Patterns = ()
+    """Tensors to omit from the output."""
+    take: Patterns = ()
+    """Rules of the form PATTERN=INPUT that take matching tensors from one input only. INPUT may be "base"."""
+    tensor_weights: Patterns = ()
+    """Rules of the form INPUT:PATTERN=WEIGHT that override an input's weight in matching tensors. 0 excludes it."""
     integers: str | None = None
-    """What becomes of integers that differ, one of `recipe.INTEGERS`."""
+    """How to handle integer tensors that differ between the inputs. See `recipe.INTEGER_POLICIES`."""
     allow_non_finite: bool = False
-    """Let NaN and infinity that are not the same in all inputs spread into the result."""
+    """Propagate NaN and infinity even where the inputs disagree, instead of raising an error."""
     disjoint: bool = False
-    """Let inputs, a base or a mask file pass that share no tensor's name with the others."""
+    """Accept an input, base or mask file that shares no tensor names with the other inputs."""
     vocab: str | None = None
-    """Match the rows of embeddings and heads by the tokens' strings, one of `recipe.VOCABS`; by place without."""
+    """Align the rows of embeddings and output heads by token instead of by index. See `recipe.VOCAB_MODES`."""
 
     def __post_init__(self) -> None:
-        for name in ("skip", "take", "weight_of"):
-            check_is_list(getattr(self, name), f"texts as {name}")
-        if self.rule is not None and self.rule.startswith(("dare", "della")):
+        for name in ("exclude", "take", "tensor_weights"):
+            check_is_list(getattr(self, name), f"strings for {name}")
+        if self.method is not None and self.method.startswith(("dare", "della")):
             raise ValueError(
-                f"{self.rule} drops values by chance, and no rule here draws random numbers: two machines, or two "
-                "orders, would give different results. sign-elect and trimmed-mean are what we have against conflicts."
+                f"{self.method} is not supported because it drops values at random, so the result would depend on the "
+                "machine and the input order. To reduce interference between inputs, use sign-elect or trimmed-mean."
             )
-        for name, (what, known) in KNOWN.items():
+        for name, allowed in ALLOWED_VALUES.items():
             value = getattr(self, name)
-            if value is not None and value not in known:
-                raise ValueError(f"expected {what} of {', '.join(known)}, got {value!r}")
+            if value is not None and value not in allowed:
+                raise ValueError(f"expected {name} to be one of {', '.join(allowed)}, got {value!r}")
 
 
 @dataclass(frozen=True, kw_only=True)
-class OutputSpec:
-    """Where the result goes, and how."""
+class TensorSelection:
+    """The parsed `take` and `tensor_weights` options. Inputs are identified by position, counting from 0."""
 
-    out: Path
-    companions_from: Path | None = None
-    """The folder that configuration and tokenizer come from; without it the base, or one of the inputs."""
-    shard_bytes: int | None = None
-    force: bool = False
-    """Replace what is there."""
+    take: Sequence[tuple[str, int | None]]
+    """(pattern, input position) pairs. The position None means the base."""
+    tensor_weights: Sequence[WeightOverride]
+
+
+def parse_selection(options: MergeOptions, paths: Sequence[Path], *, has_base: bool, signed: bool) -> TensorSelection:
+    """Parse the per-tensor rules. Raise `ValueError` if a rule is malformed or does not identify exactly one input."""
+    take = [_parse_take(text, paths, has_base) for text in options.take]
+    return TensorSelection(
+        take=take, tensor_weights=[_parse_tensor_weight(text, paths, signed) for text in options.tensor_weights]
+    )
+
+
+def _parse_take(text: str, paths: Sequence[Path], has_base: bool) -> tuple[str, int | None]:
+    pattern, equals, name = text.partition("=")
+    if not pattern or not equals:
+        raise ValueError(f"expected PATTERN=INPUT, such as embed.*=a.safetensors, got {text[:200]!r}")
+    if name == BASE and has_base:
+        return pattern, None
+    position = _find_input(name, paths)
+    if position is None:
+        raise ValueError(f"unknown input {name[:200]!r} in {text[:200]!r}. {_describe_inputs(paths, has_base)}")
+    return pattern, position
+
+
+def _parse_tensor_weight(text: str, paths: Sequence[Path], signed: bool) -> WeightOverride:
+    rest, equals, weight = text.rpartition("=")
+    colons = [offset for offset, char in enumerate(rest) if char == ":"]
+    splits = ((_find_input(rest[:offset], paths), rest[offset + 1 :]) for offset in colons)
+    chosen = next(((position, pattern) for position, pattern in splits if position is not None and pattern), None)
+    if not equals or chosen is None:
+        raise ValueError(
+            f"expected INPUT:PATTERN=WEIGHT, such as a.safetensors:embed.*=0.7, got {text[:200]!r}. "
+            f"{_describe_inputs(paths, False)}"
+        )
+    return chosen[1], chosen[0], to_fraction(weight, signed=signed, allow_zero=True)
+
+
+def _find_input(name: str, paths: Sequence[Path]) -> int | None:
+    """Return the position of the input that `name` uniquely identifies by path, file name, stem or number."""
+    name = str(resolve_model_path(Path(name))) if name else name
+    for spellings in ([str(path) for path in paths], [path.name for path in paths], [path.stem for path in paths]):
+        if spellings.count(name) == 1:
+            return spellings.index(name)
+    positions = [str(position) for position in range(1, len(paths) + 1)]
+    return positions.index(name) if name in positions else None
+
+
+def _describe_inputs(paths: Sequence[Path], has_base: bool) -> str:
+    names = [path.name if (text := shorten_cache_paths(str(path))) == str(path) else text for path in paths[:5]]
+    return f"INPUT must be one of {', '.join(names)}{' or base' if has_base else ''}, or a position counting from 1."

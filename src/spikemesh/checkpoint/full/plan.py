@@ -1,4 +1,7 @@
-"""What will be merged into what, checked as far as tables of tensors can tell, before a byte of data is read."""
+"""Plan a merge: decide how to produce each output tensor, using only the names, dtypes and shapes of the inputs.
+
+In this module, "inputs" are the source checkpoints, after duplicates are removed and merged files are expanded.
+"""
 
 from __future__ import annotations
 
@@ -8,110 +11,108 @@ from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from functools import cached_property
 
-from spikemesh.checkpoint.full.weights import Special, integer_weights
+from spikemesh.checkpoint.full.weights import WeightOverride, to_integer_weights
 from spikemesh.checkpoint.hf.tensor_names import (
     EMBEDDINGS,
     HEADS,
-    Respelling,
-    Table,
-    aligned,
-    as_they_are,
-    following,
-    matcher,
-    met,
-    unwrapped,
+    Renaming,
+    TensorTable,
+    align_prefixes,
+    compile_patterns,
+    rename_to_match,
+    strip_nested_wrappers,
+    unify_names,
 )
-from spikemesh.checkpoint.hf.tied_and_pruned import MASK, pruned_in, with_tied, with_zeros
-from spikemesh.checkpoint.hf.vocab_alignment import Holders, MatchedRows, Matching, holders_of
+from spikemesh.checkpoint.hf.tied_and_pruned import MASK_SUFFIX, add_tied_aliases, apply_pruning_masks, find_pruned
+from spikemesh.checkpoint.hf.vocab_alignment import AlignmentReport, RowCoverage, VocabAlignment, compute_row_coverage
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorInfo
-from spikemesh.checkpoint.recipe import DTYPES, FORMATS, PASSTHROUGH, RULES, SLERP
+from spikemesh.checkpoint.recipe import DTYPES, METHODS, PASSTHROUGH, SLERP
 from spikemesh.errors import CheckpointError
-from spikemesh.kernels import ELEMENTS, Element, Rule
+from spikemesh.kernels import ALL_DTYPES, DType, Method
 
 MASK_NAMES = ("{}", "{}_mask", "{}.mask")
-"""How a mask file may name the mask of a tensor; `weight_mask` is what torch's pruning writes."""
-MASK_ENDINGS = tuple(form.removeprefix("{}") for form in MASK_NAMES[1:])
-SHOWN = 5
-BASE_NUMBER = -1
-"""In the place of an input's number."""
-ONLY_BASE = frozenset({BASE_NUMBER})
+"""The names that a tensor's mask may have in a mask file. `torch.nn.utils.prune` writes `weight_mask`."""
+MASK_SUFFIXES = tuple(template.removeprefix("{}") for template in MASK_NAMES[1:])
+MAX_LISTED = 5
+BASE_INDEX = -1
+"""The input index that refers to the base."""
+ONLY_BASE = frozenset({BASE_INDEX})
 
 
 @dataclass(frozen=True, kw_only=True)
 class ResolvedOptions:
-    """What was asked for, with inputs by their numbers."""
+    """The merge options, with every weight and rule referring to an input index. See `MergeOptions`."""
 
-    rule: str = "active-mean"
+    method: str = "active-mean"
     dtype: str = "keep"
     weights: Sequence[Fraction]
-    skip: Sequence[str] = ()
+    exclude: Sequence[str] = ()
     take: Sequence[tuple[str, frozenset[int]]] = ()
-    """(pattern, the inputs that tensors of such names come from); of those that match the last one counts."""
-    weight_of: Sequence[Special] = ()
+    """(pattern, indices of the allowed inputs) pairs. If several patterns match a name, the last one applies."""
+    tensor_weights: Sequence[WeightOverride] = ()
     integers: str = "counters"
     ranks: Sequence[int] = ()
-    """Of the inputs by their content hashes, where `integers` asks for the first."""
+    """The rank of each input in content hash order, which the integer policy "first" uses."""
     allow_non_finite: bool = False
     disjoint: bool = False
-    matching: Matching | None = None
-    """How rows of embeddings and heads are matched; without one by place."""
-    version: int = FORMATS[-1]
+    alignment: VocabAlignment | None = None
+    """How to align the rows of embeddings and output heads by token. None merges rows by index."""
 
     @cached_property
-    def _skipped(self) -> re.Pattern[str]:
-        return matcher(self.skip)
+    def _exclude_regex(self) -> re.Pattern[str]:
+        return compile_patterns(self.exclude)
 
     @cached_property
-    def _taken(self) -> Sequence[tuple[re.Pattern[str], frozenset[int]]]:
-        return [(matcher([pattern]), numbers) for pattern, numbers in self.take]
+    def _take_regexes(self) -> Sequence[tuple[re.Pattern[str], frozenset[int]]]:
+        return [(compile_patterns([pattern]), indices) for pattern, indices in self.take]
 
     @cached_property
-    def _weighed(self) -> Sequence[tuple[re.Pattern[str], int, Fraction]]:
-        return [(matcher([pattern]), number, weight) for pattern, number, weight in self.weight_of]
+    def _weight_regexes(self) -> Sequence[tuple[re.Pattern[str], int, Fraction]]:
+        return [(compile_patterns([pattern]), index, weight) for pattern, index, weight in self.tensor_weights]
 
     @cached_property
     def integer_weights(self) -> tuple[list[int], int]:
-        return integer_weights(self.weights)
+        return to_integer_weights(self.weights)
 
-    def skips(self, name: str) -> bool:
-        return self._skipped.match(name) is not None
+    def is_excluded(self, name: str) -> bool:
+        return self._exclude_regex.match(name) is not None
 
-    def taken(self, name: str) -> frozenset[int] | None:
-        """The only inputs that a tensor may come from, if that was said."""
-        return next((numbers for pattern, numbers in reversed(self._taken) if pattern.match(name)), None)
+    def get_allowed_sources(self, name: str) -> frozenset[int] | None:
+        """Return the inputs that a take rule restricts this tensor to, or None if no rule matches."""
+        return next((indices for pattern, indices in reversed(self._take_regexes) if pattern.match(name)), None)
 
-    def weights_in(self, name: str, numbers: Sequence[int]) -> tuple[list[int], int]:
-        """The weights of these inputs in one tensor, as integers over a divisor; 0 is no part."""
-        special = {number: weight for pattern, number, weight in self._weighed if pattern.match(name)}
-        if not special:
+    def get_tensor_weights(self, name: str, indices: Sequence[int]) -> tuple[list[int], int]:
+        """Return the weights of these inputs in one tensor, as integers and their divisor. 0 excludes an input."""
+        overrides = {index: weight for pattern, index, weight in self._weight_regexes if pattern.match(name)}
+        if not overrides:
             integers, divisor = self.integer_weights
-            return [integers[number] for number in numbers], divisor
-        return integer_weights([special.get(number, self.weights[number]) for number in numbers])
+            return [integers[index] for index in indices], divisor
+        return to_integer_weights([overrides.get(index, self.weights[index]) for index in indices])
 
 
 @dataclass(frozen=True, kw_only=True)
 class MergedTensor:
-    """One tensor of the result and where its values come from."""
+    """The plan for one output tensor."""
 
     result: TensorInfo
-    element: Element
-    """That the inputs are merged in: their own, or one that holds the numbers of all of theirs."""
+    element: DType
+    """The dtype to merge in: that of the inputs, or a wider one that represents all of them exactly."""
     sources: tuple[tuple[int, Tensor], ...]
-    """(number of the input, its tensor); inputs without this tensor have no part in it. Exactly one if `copied`."""
+    """(input index, tensor) for each input that contributes. There is exactly one if `copied` is set."""
     weights: Sequence[int] = ()
-    """One per source, over `divisor`."""
+    """The integer weight of each source. The actual weight is this value divided by `divisor`."""
     divisor: int = 1
-    rule: Rule = Rule.ACTIVE_MEAN
+    method: Method = Method.ACTIVE_MEAN
     base: Tensor | None = None
     mask: Tensor | None = None
-    rows: Holders | None = None
-    """Who has which row, where not all have all."""
+    rows: RowCoverage | None = None
+    """Which inputs have which rows, if their vocabularies differ."""
     copied: bool = False
-    """Taken as it is, `BASE_NUMBER` for the base."""
+    """Whether the tensor is copied from one input or from the base, instead of being merged."""
     slerp: bool = False
-    """By weights that are found out from the values first."""
+    """Whether the final weights depend on the angle between the two sources (see the `slerp` module)."""
     integers: str | int = "refuse"
-    """Of what is no float: max, refuse, or the number of the input to take."""
+    """How to resolve differing integers or booleans: "max", "refuse", or the index of the input to use."""
 
     @property
     def name(self) -> str:
@@ -119,271 +120,283 @@ class MergedTensor:
 
     @property
     def smallest_element_bytes(self) -> int:
-        """Of everything that is read or written for it: a stretch that is whole pieces of that is so of all."""
-        beside = (tensor for tensor in (self.base, self.mask) if tensor is not None)
+        """The smallest element size among everything that is read or written for this tensor.
+
+        A tile that covers whole hash chunks in the smallest dtype also covers whole chunks in all the others.
+        """
+        extras = (tensor for tensor in (self.base, self.mask) if tensor is not None)
         elements = (
             self.element,
             self.result.element,
             *(t.element for _, t in self.sources),
-            *(t.element for t in beside),
+            *(t.element for t in extras),
         )
         return min(int(element.size_bytes) for element in elements)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """Every tensor of the result, in name order, and what its user should know of how it came about."""
+    """The plans for all output tensors, sorted by name. `MergeReport` describes the fields that are reported."""
 
     tensors: Sequence[MergedTensor]
-    inputs: Sequence[Table]
-    base: Table | None = None
-    mask: Table | None = None
-    skipped: tuple[str, ...] = ()
+    inputs: Sequence[TensorTable]
+    base: TensorTable | None = None
+    mask: TensorTable | None = None
+    excluded: tuple[str, ...] = ()
     from_base: tuple[str, ...] = ()
-    """Tensors that the base alone has, or that were asked for from it."""
     taken: frozenset[str] = frozenset()
-    """Tensors of which somebody said where they come from."""
-    respelled: Mapping[str, Respelling] = field(default_factory=dict)
-    """By path."""
-    matched: MatchedRows | None = None
-    """Rows that were matched by their tokens, if that was asked for."""
+    """Names of the tensors that a take rule matches."""
+    renamed: Mapping[str, Renaming] = field(default_factory=dict)
+    alignment: AlignmentReport | None = None
     pruned: tuple[str, ...] = ()
-    """Weights that came as values and a mask."""
 
     @property
-    def without_base(self) -> tuple[str, ...]:
-        """Tensors that are merged although the base, if there is one, does not have them."""
+    def missing_from_base(self) -> tuple[str, ...]:
+        """The merged tensors that the base lacks. Empty if there is no base."""
         merged = (t for t in self.tensors if t.element.kind == "float" and not t.copied)
         return () if self.base is None else tuple(t.name for t in merged if t.name not in self.base.tensors)
 
     @property
-    def partly_held(self) -> Mapping[str, tuple[str, ...]]:
-        """Tensors that only some inputs have, and the paths of those that have them."""
-        found = {}
+    def partial_tensors(self) -> Mapping[str, tuple[str, ...]]:
+        """Maps each tensor that only some inputs have to the paths of those inputs."""
+        result = {}
         for tensor in self.tensors:
-            holders = [table for table in self.inputs if tensor.name in table.tensors]
-            if 0 < len(holders) < len(self.inputs):
-                found[tensor.name] = tuple(str(table.checkpoint.path) for table in holders)
-        return found
+            owners = [table for table in self.inputs if tensor.name in table.tensors]
+            if 0 < len(owners) < len(self.inputs):
+                result[tensor.name] = tuple(str(table.checkpoint.path) for table in owners)
+        return result
 
 
-def plan(
-    inputs: Sequence[Checkpoint], settings: ResolvedOptions, *, base: Checkpoint | None = None, mask: Checkpoint | None = None
+def plan_merge(
+    inputs: Sequence[Checkpoint],
+    options: ResolvedOptions,
+    *,
+    base: Checkpoint | None = None,
+    mask: Checkpoint | None = None,
 ) -> Plan:
-    """Every tensor of the result. `CheckpointError` names the tensors that clash."""
-    named, pruned = _named(inputs, base, settings), set[str]()
-    if settings.version > 4:
-        pruned = {name for table in named for name in pruned_in(table)}
-        named = with_tied(with_zeros(named))
-    tables, base_table = named[: len(inputs)], None if base is None else named[-1]
-    known = None if settings.version == 1 else {name for table in tables for name in table.tensors}
-    mask_table = None if mask is None else _mask_table(mask, known)
-    matched = None
-    if settings.matching is not None:
-        tables, base_table, matched = settings.matching.matched(tables, base_table, settings.skips)
-    planning = _Planning(tables, base_table, mask_table, settings)
-    masks = {name + MASK for name in pruned}
-    merged = [_united(tensor) if tensor.name in masks else tensor for tensor in planning.tensors()]
-    everything = [table for table in (*tables, base_table, mask_table) if table is not None]
+    """Match tensor names across the inputs, the base and the mask, and plan every output tensor.
+
+    Raises:
+        CheckpointError: If tensors are incompatible, or if a pattern matches no tensor.
+    """
+    all_tables = _build_tables(inputs, base, options)
+    pruned = {name for table in all_tables for name in find_pruned(table)}
+    all_tables = add_tied_aliases(apply_pruning_masks(all_tables))
+    tables, base_table = all_tables[: len(inputs)], None if base is None else all_tables[-1]
+    input_names = {name for table in tables for name in table.tensors}
+    mask_table = None if mask is None else rename_to_match(mask, input_names, MASK_SUFFIXES)
+    alignment_report = None
+    if options.alignment is not None:
+        tables, base_table, alignment_report = options.alignment.align(tables, base_table, options.is_excluded)
+    planner = _Planner(tables, base_table, mask_table, options)
+    masks = {name + MASK_SUFFIX for name in pruned}
+    merged = [_make_mask_union(tensor) if tensor.name in masks else tensor for tensor in planner.plan_tensors()]
+    used_tables = [table for table in (*tables, base_table, mask_table) if table is not None]
     return Plan(
         tensors=merged,
         inputs=tables,
         base=base_table,
         mask=mask_table,
-        skipped=tuple(planning.skipped),
-        from_base=tuple(t.name for t in merged if t.sources[0][0] == BASE_NUMBER),
-        taken=frozenset(t.name for t in merged if settings.taken(t.name) is not None),
-        respelled={str(table.checkpoint.path): table.respelling for table in everything if table.respelling},
-        matched=matched,
+        excluded=tuple(planner.excluded),
+        from_base=tuple(t.name for t in merged if t.sources[0][0] == BASE_INDEX),
+        taken=frozenset(t.name for t in merged if options.get_allowed_sources(t.name) is not None),
+        renamed={str(table.checkpoint.path): table.renaming for table in used_tables if table.renaming},
+        alignment=alignment_report,
         pruned=tuple(sorted(pruned)),
     )
 
 
-def _named(inputs: Sequence[Checkpoint], base: Checkpoint | None, settings: ResolvedOptions) -> list[Table]:
-    """The inputs and then the base, if there is one, with names under which they meet."""
-    beside = [] if base is None else [base]
-    if settings.version == 1:
-        return [*map(as_they_are, (*inputs, *beside))]
-    tables = aligned(inputs)
-    known = {name for table in tables for name in table.tensors}
-    named = [*tables, *(following(one, known) for one in beside)]
-    if settings.version > 4 and not settings.disjoint:
-        named = unwrapped(named, like=tables)
-    return met(named, disjoint=settings.disjoint) if settings.version > 2 else named
+def _build_tables(inputs: Sequence[Checkpoint], base: Checkpoint | None, options: ResolvedOptions) -> list[TensorTable]:
+    """Return a table for each input and then for the base, with tensors renamed so that equivalent names match."""
+    tables = align_prefixes(inputs)
+    input_names = {name for table in tables for name in table.tensors}
+    all_tables = [*tables, *([] if base is None else [rename_to_match(base, input_names)])]
+    if not options.disjoint:
+        all_tables = strip_nested_wrappers(all_tables, references=tables)
+    return unify_names(all_tables, disjoint=options.disjoint)
 
 
-def _united(mask: MergedTensor) -> MergedTensor:
-    """The mask of a pruned weight keeps what any input keeps, whatever the rule for its values."""
+def _make_mask_union(mask: MergedTensor) -> MergedTensor:
+    """Plan a pruning mask as the union of the inputs' masks, regardless of the merge method."""
     ones = [1] * len(mask.sources)
-    return replace(mask, rule=Rule.MAX_MAGNITUDE, weights=ones, divisor=1, base=None, slerp=False, integers="max")
+    return replace(mask, method=Method.MAX_MAGNITUDE, weights=ones, divisor=1, base=None, slerp=False, integers="max")
 
 
-def _mask_table(mask: Checkpoint, known: set[str] | None) -> Table:
-    return as_they_are(mask) if known is None else following(mask, known, MASK_ENDINGS)
+class _Planner:
+    """Plans one tensor at a time and collects all conflicts, so that a single error can report them."""
 
-
-class _Planning:
-    """Goes through the names; what does not fit is collected, so that one error names it all."""
-
-    def __init__(self, inputs: Sequence[Table], base: Table | None, mask: Table | None, settings: ResolvedOptions) -> None:
+    def __init__(
+        self,
+        inputs: Sequence[TensorTable],
+        base: TensorTable | None,
+        mask: TensorTable | None,
+        options: ResolvedOptions,
+    ) -> None:
         self._inputs = inputs
         self._base = base
         self._mask = mask
-        self._settings = settings
-        self._clashes: list[str] = []
+        self._options = options
+        self._conflicts: list[str] = []
         self._needs_dtype = False
         self._needs_vocab = False
-        self.skipped: list[str] = []
+        self.excluded: list[str] = []
 
-    def tensors(self) -> list[MergedTensor]:
+    def plan_tensors(self) -> list[MergedTensor]:
         names = {name for table in self._inputs for name in table.tensors}
-        if self._base is not None and self._settings.version > 1:
+        if self._base is not None:
             names |= self._base.tensors.keys()
-        _require_matches(self._settings, names)
-        merged = [tensor for name in sorted(names) for tensor in self._tensor(name)]
-        self._raise_clashes()
+        _require_patterns_match(self._options, names)
+        merged = [tensor for name in sorted(names) for tensor in self._plan_tensor(name)]
+        self._raise_conflicts()
         if not merged:
             raise CheckpointError("there are no tensors to merge.")
         return merged
 
-    def _tensor(self, name: str) -> Iterator[MergedTensor]:
-        """One, or none if it is left out or does not fit."""
-        settings = self._settings
-        if settings.skips(name):
-            self.skipped.append(name)
+    def _plan_tensor(self, name: str) -> Iterator[MergedTensor]:
+        """Yield the plan for one tensor, or nothing if it is excluded or has a conflict."""
+        options = self._options
+        if options.is_excluded(name):
+            self.excluded.append(name)
             return
         sources = [(i, table.tensors[name]) for i, table in enumerate(self._inputs) if name in table.tensors]
-        reference = self._base.tensors.get(name) if self._base is not None else None
-        taken = settings.taken(name)
-        if taken is not None:
-            sources = [(number, tensor) for number, tensor in sources if number in taken]
-        if reference is not None and (taken == ONLY_BASE or (not sources and taken is None)):
-            if not self._lacks_rows(name, [(BASE_NUMBER, reference)], None):
-                yield self._copy(name, BASE_NUMBER, reference)
+        base_tensor = self._base.tensors.get(name) if self._base is not None else None
+        allowed = options.get_allowed_sources(name)
+        if allowed is not None:
+            sources = [(index, tensor) for index, tensor in sources if index in allowed]
+        if base_tensor is not None and (allowed == ONLY_BASE or (not sources and allowed is None)):
+            if not self._lacks_rows(name, [(BASE_INDEX, base_tensor)], None):
+                yield self._plan_copy(name, BASE_INDEX, base_tensor)
             return
-        weights, divisor = settings.weights_in(name, [number for number, _ in sources])
+        weights, divisor = options.get_tensor_weights(name, [index for index, _ in sources])
         sources = [source for source, weight in zip(sources, weights, strict=True) if weight]
         weights = [weight for weight in weights if weight]
         if not sources:
-            self._clashes.append(f"{name[:200]!r} is to come from an input that does not have it")
-        elif self._lacks_rows(name, sources, None if taken is not None else reference):
+            self._conflicts.append(f"{name[:200]!r} is missing from the input that was selected for it")
+        elif self._lacks_rows(name, sources, None if allowed is not None else base_tensor):
             return
-        elif len(sources) == 1 and (taken is not None or settings.rule == PASSTHROUGH):
-            yield self._copy(name, *sources[0])
-        elif settings.rule == PASSTHROUGH:
-            self._clashes.append(f"{name[:200]!r} is in {len(sources)} inputs, and passthrough takes each from one")
-        elif self._fits(name, sources, reference):
-            yield self._merged(name, sources, reference, weights, divisor)
+        elif len(sources) == 1 and (allowed is not None or options.method == PASSTHROUGH):
+            yield self._plan_copy(name, *sources[0])
+        elif options.method == PASSTHROUGH:
+            self._conflicts.append(f"{name[:200]!r} is in {len(sources)} inputs, but passthrough needs exactly one")
+        elif self._check_compatible(name, sources, base_tensor):
+            yield self._plan_combination(name, sources, base_tensor, weights, divisor)
 
-    def _lacks_rows(self, name: str, sources: Sequence[tuple[int, Tensor]], reference: Tensor | None) -> bool:
-        """Some token of the result is in none of them. Rows that stand for no token may be zero."""
-        matching = self._settings.matching
-        holders = None if matching is None else holders_of([tensor for _, tensor in sources], reference)
-        missing = [] if matching is None or holders is None else matching.tokens_of(holders.nowhere)
+    def _lacks_rows(self, name: str, sources: Sequence[tuple[int, Tensor]], base_tensor: Tensor | None) -> bool:
+        """Record a conflict if no source has a row for some output token. Padding rows may be missing."""
+        alignment = self._options.alignment
+        coverage = None if alignment is None else compute_row_coverage([tensor for _, tensor in sources], base_tensor)
+        missing = [] if alignment is None or coverage is None else alignment.get_tokens(coverage.uncovered)
         if missing:
             token = missing[0][:50]
-            self._clashes.append(f"{name[:200]!r} is to come from where there is no row for {token!r}")
+            self._conflicts.append(f"{name[:200]!r} has no row for {token!r} in the inputs that were selected for it")
         return bool(missing)
 
-    def _copy(self, name: str, number: int, tensor: Tensor) -> MergedTensor:
-        result = TensorInfo(name=name, element=self._result_element(tensor.element), shape=tensor.shape)
-        return MergedTensor(result=result, element=tensor.element, sources=((number, tensor),), copied=True)
+    def _plan_copy(self, name: str, index: int, tensor: Tensor) -> MergedTensor:
+        result = TensorInfo(name=name, element=self._get_output_element(tensor.element), shape=tensor.shape)
+        return MergedTensor(result=result, element=tensor.element, sources=((index, tensor),), copied=True)
 
-    def _merged(
+    def _plan_combination(
         self,
         name: str,
         sources: Sequence[tuple[int, Tensor]],
-        reference: Tensor | None,
+        base_tensor: Tensor | None,
         weights: Sequence[int],
         divisor: int,
     ) -> MergedTensor:
-        settings, first = self._settings, sources[0][1]
+        options, first = self._options, sources[0][1]
         is_float = first.element.kind == "float"
-        beside = (reference,) if reference is not None and is_float else ()
-        element = _common([*(tensor.element for _, tensor in sources), *(tensor.element for tensor in beside)])
-        kept = element if is_float else first.element
-        is_slerp = settings.rule == SLERP and is_float and len(sources) == 2
+        bases = (base_tensor,) if base_tensor is not None and is_float else ()
+        element = _promote_elements([*(tensor.element for _, tensor in sources), *(tensor.element for tensor in bases)])
+        merge_element = element if is_float else first.element
+        is_slerp = options.method == SLERP and is_float and len(sources) == 2
         return MergedTensor(
-            result=TensorInfo(name=name, element=self._result_element(kept), shape=first.shape),
-            element=kept,
+            result=TensorInfo(name=name, element=self._get_output_element(merge_element), shape=first.shape),
+            element=merge_element,
             sources=tuple(sources),
             weights=weights,
             divisor=divisor,
-            rule=Rule.SUM if is_slerp else RULES.get(settings.rule, Rule.ACTIVE_MEAN),
-            base=reference if is_float else None,
-            rows=holders_of([tensor for _, tensor in sources], reference) if is_float else None,
-            mask=self._mask_of(name, first) if is_float and self._mask is not None else None,
+            method=Method.SUM if is_slerp else METHODS.get(options.method, Method.ACTIVE_MEAN),
+            base=base_tensor if is_float else None,
+            rows=compute_row_coverage([tensor for _, tensor in sources], base_tensor) if is_float else None,
+            mask=self._find_mask(name, first) if is_float and self._mask is not None else None,
             slerp=is_slerp,
-            integers=self._integers(first, sources),
+            integers=self._choose_integer_policy(first, sources),
         )
 
-    def _result_element(self, element: Element) -> Element:
-        dtype = self._settings.dtype
-        return ELEMENTS[DTYPES[dtype]] if element.kind == "float" and dtype != "keep" else element
+    def _get_output_element(self, element: DType) -> DType:
+        dtype = self._options.dtype
+        return ALL_DTYPES[DTYPES[dtype]] if element.kind == "float" and dtype != "keep" else element
 
-    def _integers(self, tensor: Tensor, sources: Sequence[tuple[int, Tensor]]) -> str | int:
-        """A single number is taken for a counter: nothing else that is kept as one integer differs after training."""
-        settings = self._settings
-        if settings.integers == "counters":
-            return "max" if tensor.num_elements == 1 and settings.version > 1 else "refuse"
-        if settings.integers == "first":
-            return min((number for number, _ in sources), key=settings.ranks.__getitem__)
-        return settings.integers
+    def _choose_integer_policy(self, tensor: Tensor, sources: Sequence[tuple[int, Tensor]]) -> str | int:
+        """Resolve the policy for one tensor. A single integer that differs after training is assumed to be a
+        counter.
+        """
+        options = self._options
+        if options.integers == "counters":
+            return "max" if tensor.num_elements == 1 else "refuse"
+        if options.integers == "first":
+            return min((index for index, _ in sources), key=options.ranks.__getitem__)
+        return options.integers
 
-    def _fits(self, name: str, sources: Sequence[tuple[int, Tensor]], reference: Tensor | None) -> bool:
-        beside = [(self._inputs[i].checkpoint, tensor) for i, tensor in sources]
-        if self._base is not None and reference is not None:
-            beside.append((self._base.checkpoint, reference))
-        if len({tensor.describe() for _, tensor in beside}) == 1:
+    def _check_compatible(self, name: str, sources: Sequence[tuple[int, Tensor]], base_tensor: Tensor | None) -> bool:
+        """Return whether the tensors' shapes and dtypes can be merged, and record a conflict if they cannot."""
+        operands = [(self._inputs[i].checkpoint, tensor) for i, tensor in sources]
+        if self._base is not None and base_tensor is not None:
+            operands.append((self._base.checkpoint, base_tensor))
+        if len({tensor.describe() for _, tensor in operands}) == 1:
             return True
-        is_alike = len({tensor.shape for _, tensor in beside}) == 1
-        if is_alike and all(tensor.element.kind == "float" for _, tensor in beside):
-            if self._settings.dtype != "keep":
+        same_shape = len({tensor.shape for _, tensor in operands}) == 1
+        if same_shape and all(tensor.element.kind == "float" for _, tensor in operands):
+            if self._options.dtype != "keep":
                 return True
             self._needs_dtype = True
-        stands_for_tokens = HEADS.fullmatch(name) or EMBEDDINGS.fullmatch(name)
-        self._needs_vocab |= bool(stands_for_tokens) and len({tensor.shape[1:] for _, tensor in beside}) == 1
-        self._clashes.append(f"{name[:200]!r} is " + ", ".join(f"{t.describe()} in {c.path}" for c, t in beside))
+        has_token_rows = HEADS.fullmatch(name) or EMBEDDINGS.fullmatch(name)
+        self._needs_vocab |= bool(has_token_rows) and len({tensor.shape[1:] for _, tensor in operands}) == 1
+        self._conflicts.append(f"{name[:200]!r} is " + ", ".join(f"{t.describe()} in {c.path}" for c, t in operands))
         return False
 
-    def _mask_of(self, name: str, tensor: Tensor) -> Tensor | None:
+    def _find_mask(self, name: str, tensor: Tensor) -> Tensor | None:
         assert self._mask is not None
         masks = self._mask.tensors
-        found = next((masks[n] for form in MASK_NAMES if (n := form.format(name)) in masks), None)
-        if found is not None and found.shape != tensor.shape:
+        result = next((masks[n] for template in MASK_NAMES if (n := template.format(name)) in masks), None)
+        if result is not None and result.shape != tensor.shape:
             raise CheckpointError(
-                f"the mask of {name[:200]!r} in {self._mask.checkpoint.path} is {found.describe()}, the tensor "
-                f"{tensor.describe()}."
+                f"the mask for {name[:200]!r} in {self._mask.checkpoint.path} is {result.describe()}, but the tensor "
+                f"is {tensor.describe()}. Their shapes must match."
             )
-        return found
+        return result
 
-    def _raise_clashes(self) -> None:
-        if not self._clashes:
+    def _raise_conflicts(self) -> None:
+        if not self._conflicts:
             return
-        more = f" And {len(self._clashes) - SHOWN} more." if len(self._clashes) > SHOWN else ""
-        first = "Merge checkpoints of one model"
+        more = f" And {len(self._conflicts) - MAX_LISTED} more." if len(self._conflicts) > MAX_LISTED else ""
+        advice = "Merge checkpoints of the same model"
         if self._needs_vocab:
-            first = "Bring rows together by the tokens that they stand for (--vocab base or --vocab union)"
+            advice = "Align the rows by token (--vocab base or --vocab union)"
         elif self._needs_dtype:
-            first = "Say the type of the result (--dtype f32)"
+            advice = "Set the output dtype (--dtype f32)"
         raise CheckpointError(
-            f"these tensors do not fit together: {'; '.join(self._clashes[:SHOWN])}.{more} {first}, or leave tensors "
-            "out (--skip PATTERN) or take them from one input (--take PATTERN=INPUT)."
+            f"incompatible tensors: {'; '.join(self._conflicts[:MAX_LISTED])}.{more} {advice}, exclude these tensors "
+            "(--exclude PATTERN), or take them from one input (--take PATTERN=INPUT)."
         )
 
 
-def _common(elements: Sequence[Element]) -> Element:
-    """A float type that holds every number of these exactly."""
+def _promote_elements(elements: Sequence[DType]) -> DType:
+    """Return a floating-point dtype that represents every value of the given dtypes exactly."""
     if len(set(elements)) == 1:
         return elements[0]
-    return ELEMENTS["F64" if any(element.name == "F64" for element in elements) else "F32"]
+    return ALL_DTYPES["F64" if any(element.name == "F64" for element in elements) else "F32"]
 
 
-def _require_matches(settings: ResolvedOptions, names: set[str]) -> None:
-    """A pattern that no name matches is a slip of the keyboard."""
-    patterns = [*settings.skip, *(take[0] for take in settings.take), *(weight[0] for weight in settings.weight_of)]
+def _require_patterns_match(options: ResolvedOptions, names: set[str]) -> None:
+    """Reject a pattern that matches no tensor name, because it is probably a typo."""
+    patterns = [
+        *options.exclude,
+        *(take[0] for take in options.take),
+        *(weight[0] for weight in options.tensor_weights),
+    ]
     for pattern in dict.fromkeys(patterns):
-        match = matcher([pattern]).match
+        match = compile_patterns([pattern]).match
         if not any(map(match, names)):
-            first = ", ".join(sorted(names)[:SHOWN])
-            raise CheckpointError(f"no tensor's name matches {pattern[:200]!r}. The first names are {first}.")
+            first = ", ".join(sorted(names)[:MAX_LISTED])
+            raise CheckpointError(f"no tensor name matches {pattern[:200]!r}. The first names are {first}.")

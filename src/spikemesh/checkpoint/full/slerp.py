@@ -1,10 +1,12 @@
-"""Spherical interpolation of two tensors (Shoemake 1985): how much of each, from one look through both.
+"""Compute the weights for spherical linear interpolation (SLERP; Shoemake, 1985) of two tensors.
 
-With the angle w between the two as vectors and the share t of the second, the result is
-sin((1 - t) w) / sin(w) of the first plus sin(t w) / sin(w) of the second. Every machine gets the same bits: products
-and sums are single operations on doubles in a fixed order, angles are decimals of 40 digits, and the two factors are
-rounded to 26 binary places, by which the kernels then add up exactly. It is a rule for two and outside the laws: what
-was merged by it cannot be regrouped.
+Let w be the angle between the flattened tensors x and y, and t the relative weight of y. The result is
+
+    sin((1 - t) w) / sin(w) * x + sin(t w) / sin(w) * y.
+
+The result is bit-identical on every machine. Dot products use float64 operations in a fixed order, angles use 40-digit
+decimals, and the two coefficients are rounded to 26 fractional bits, with which the kernel sums exactly. Unlike the
+other methods, SLERP takes only two inputs and is not associative, so its merges cannot be regrouped.
 """
 
 from __future__ import annotations
@@ -17,65 +19,66 @@ from fractions import Fraction
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.checkpoint.full.elements import is_not_finite, widened
+from spikemesh.checkpoint.full.elements import is_not_finite, upcast
 from spikemesh.checkpoint.full.plan import MergedTensor
-from spikemesh.checkpoint.io.hashing import PIECE_BYTES
-from spikemesh.checkpoint.io.tiles import Buffers, Stretch, for_each, stretches
-from spikemesh.kernels import ELEMENTS
+from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
+from spikemesh.checkpoint.io.tiles import Buffers, Tile, iter_tiles, parallel_for_each
+from spikemesh.kernels import ALL_DTYPES
 
-Angles = Mapping[str, tuple[Sequence[int], int]]
-"""By tensor: the two weights as integers, and their divisor."""
-Sums = tuple[float, float, float]
-"""Of the products of both, of the first with itself, of the second with itself."""
+SlerpWeights = Mapping[str, tuple[Sequence[int], int]]
+"""Maps each tensor name to its two integer weights and their divisor."""
+DotProducts = tuple[float, float, float]
+"""The dot products (x·y, x·x, y·y)."""
 
 DIVISOR = 1 << 26
 DIGITS = 40
-PARALLEL = Decimal("0.9995")
-"""Beyond this cosine, or its negative, the straight line is taken, as others do."""
+MAX_COSINE = Decimal("0.9995")
+"""Above this absolute cosine, linear interpolation is used instead, as in other implementations."""
 
 
-def find_angles(tensors: Sequence[MergedTensor], num_threads: int | None = None) -> Angles:
-    """For the tensors that are to be interpolated; none for others."""
-    asked = [tensor for tensor in tensors if tensor.slerp]
-    parts: dict[str, dict[int, Sums]] = {tensor.name: {} for tensor in asked}
+def compute_slerp_weights(tensors: Sequence[MergedTensor], num_threads: int | None = None) -> SlerpWeights:
+    """Compute the weights of every tensor that uses SLERP. This takes one extra pass over their data."""
+    selected = [tensor for tensor in tensors if tensor.slerp]
+    parts: dict[str, dict[int, DotProducts]] = {tensor.name: {} for tensor in selected}
     lock = threading.Lock()
 
-    def look(item: tuple[MergedTensor, Stretch], buffers: Buffers) -> None:
-        tensor, stretch = item
-        found = _sums(tensor, stretch, buffers)
+    def process_tile(item: tuple[MergedTensor, Tile], buffers: Buffers) -> None:
+        tensor, tile = item
+        dots = _compute_dots(tensor, tile, buffers)
         with lock:
-            parts[tensor.name][stretch.start] = found
+            parts[tensor.name][tile.start] = dots
 
-    if asked:
+    if selected:
         items = (
-            (tensor, stretch)
-            for tensor in asked
-            for stretch in stretches(tensor.result.num_elements, PIECE_BYTES // tensor.smallest_element_bytes)
+            (tensor, tile)
+            for tensor in selected
+            for tile in iter_tiles(tensor.result.num_elements, CHUNK_BYTES // tensor.smallest_element_bytes)
         )
-        for_each(items, look, num_threads=num_threads)
-    return {tensor.name: (_factors(_total(parts[tensor.name]), tensor.weights), DIVISOR) for tensor in asked}
+        parallel_for_each(items, process_tile, num_threads=num_threads)
+    return {
+        tensor.name: (_compute_coefficients(_sum_tiles(parts[tensor.name]), tensor.weights), DIVISOR)
+        for tensor in selected
+    }
 
 
-def _sums(tensor: MergedTensor, stretch: Stretch, buffers: Buffers) -> Sums:
-    x, y = (_doubles(tensor, slot, stretch, buffers) for slot in range(2))
+def _compute_dots(tensor: MergedTensor, tile: Tile, buffers: Buffers) -> DotProducts:
+    x, y = (_read_float64(tensor, slot, tile, buffers) for slot in range(2))
     with np.errstate(over="ignore", invalid="ignore"):
-        return _halved(x * y), _halved(x * x), _halved(y * y)
+        return _sum_pairwise(x * y), _sum_pairwise(x * x), _sum_pairwise(y * y)
 
 
-def _doubles(tensor: MergedTensor, slot: int, stretch: Stretch, buffers: Buffers) -> npt.NDArray[np.float64]:
+def _read_float64(tensor: MergedTensor, slot: int, tile: Tile, buffers: Buffers) -> npt.NDArray[np.float64]:
     source = tensor.sources[slot][1]
     width = source.element.size_bytes
-    data = buffers(slot, stretch.count * width)
-    source.read(stretch.start * width, data.data)
-    values = widened(widened(data, source.element, tensor.element), tensor.element, ELEMENTS["F64"]).view("<f8").copy()
-    values[is_not_finite(values.view(np.uint8), ELEMENTS["F64"])] = 0.0  # kept or refused later
+    data = buffers(slot, tile.count * width)
+    source.read(tile.start * width, data.data)
+    values = upcast(upcast(data, source.element, tensor.element), tensor.element, ALL_DTYPES["F64"]).view("<f8").copy()
+    values[is_not_finite(values.view(np.uint8), ALL_DTYPES["F64"])] = 0.0  # the engine handles these later
     return values
 
 
-def _halved(values: npt.NDArray[np.float64]) -> float:
-    """Their sum: the second half is added to the first until one is left. NumPy's own order is not the same on all
-    machines.
-    """
+def _sum_pairwise(values: npt.NDArray[np.float64]) -> float:
+    """Sum by repeatedly adding the second half to the first, because NumPy's order varies between machines."""
     while len(values) > 1:
         half = len(values) // 2
         rest = values[2 * half :]
@@ -83,45 +86,45 @@ def _halved(values: npt.NDArray[np.float64]) -> float:
     return float(values[0]) if len(values) else 0.0
 
 
-def _total(parts: Mapping[int, Sums]) -> Sums:
-    """In the order of the stretches."""
+def _sum_tiles(parts: Mapping[int, DotProducts]) -> DotProducts:
+    """Add up the dot products of the tiles in a fixed order."""
     x = y = z = 0.0
     for start in sorted(parts):
         x, y, z = x + parts[start][0], y + parts[start][1], z + parts[start][2]
     return x, y, z
 
 
-def _factors(sums: Sums, weights: Sequence[int]) -> Sequence[int]:
-    """What to multiply each by, over `DIVISOR`. Along the straight line where the angle is none, flat, or not known."""
-    shares = [Fraction(weight, sum(weights)) for weight in weights]
-    straight = [max(1, round(share * DIVISOR)) for share in shares]
-    product, first, second = (Decimal(value) for value in sums)
+def _compute_coefficients(dots: DotProducts, weights: Sequence[int]) -> Sequence[int]:
+    """Return both coefficients times `DIVISOR`. Interpolate linearly if the angle is near 0 or pi, or undefined."""
+    fractions = [Fraction(weight, sum(weights)) for weight in weights]
+    linear = [max(1, round(fraction * DIVISOR)) for fraction in fractions]
+    product, first, second = (Decimal(value) for value in dots)
     if not all(value.is_finite() for value in (product, first, second)) or not first or not second:
-        return straight
+        return linear
     with localcontext() as context:
         context.prec = DIGITS
         cosine = product / (first.sqrt() * second.sqrt())
-        if abs(cosine) > PARALLEL:
-            return straight
+        if abs(cosine) > MAX_COSINE:
+            return linear
         angle = _arc_cosine(cosine)
         sine = _sine(angle)
-        parts = [_sine(angle * share.numerator / share.denominator) / sine for share in shares]
+        parts = [_sine(angle * fraction.numerator / fraction.denominator) / sine for fraction in fractions]
     return [max(1, round(Fraction(part) * DIVISOR)) for part in parts]
 
 
 def _sine(x: Decimal) -> Decimal:
-    """Taylor's series, for 0 to pi."""
+    """Compute the sine for 0 <= x <= pi from its Taylor series."""
     term = total = x
-    number = 1
+    power = 1
     while abs(term) > Decimal(10) ** -DIGITS:
-        number += 2
-        term = -term * x * x / (number * (number - 1))
+        power += 2
+        term = -term * x * x / (power * (power - 1))
         total += term
     return total
 
 
 def _arc_cosine(x: Decimal) -> Decimal:
-    """By halving an interval: the cosine is the sine of what is left to a right angle."""
+    """Invert the cosine by bisection."""
     low, high = Decimal(0), Decimal("3.2")
     for _ in range(4 * DIGITS):
         middle = (low + high) / 2
@@ -134,9 +137,9 @@ def _arc_cosine(x: Decimal) -> Decimal:
 
 def _cosine(x: Decimal) -> Decimal:
     term = total = Decimal(1)
-    number = 0
+    power = 0
     while abs(term) > Decimal(10) ** -DIGITS:
-        number += 2
-        term = -term * x * x / (number * (number - 1))
+        power += 2
+        term = -term * x * x / (power * (power - 1))
         total += term
     return total

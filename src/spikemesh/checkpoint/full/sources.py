@@ -1,141 +1,154 @@
-"""The leaves of a merge, opened: what goes into it, and what was given in the place of each."""
+"""The opened source checkpoints of a merge, and how they relate to the inputs that the user passed."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 from functools import cached_property
 
-from spikemesh.checkpoint.file_index import KnownFiles
-from spikemesh.checkpoint.full.engine import Ingredients
-from spikemesh.checkpoint.full.plan import BASE_NUMBER, Plan, ResolvedOptions
+from spikemesh.checkpoint.full.engine import EngineInputs
+from spikemesh.checkpoint.full.plan import BASE_INDEX, Plan, ResolvedOptions
 from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS
-from spikemesh.checkpoint.hf.vocab_alignment import Matching
-from spikemesh.checkpoint.hf.vocabulary import MixedRows, mixed_rows
+from spikemesh.checkpoint.hf.vocab_alignment import VocabAlignment
+from spikemesh.checkpoint.hf.vocabulary import TokenConflicts, find_token_conflicts
 from spikemesh.checkpoint.io.source import Checkpoint
-from spikemesh.checkpoint.recipe import BASE, Leaf, MergeRecipe, Take, Tokens, WeightOf
-from spikemesh.errors import CheckpointError, InvalidData
+from spikemesh.checkpoint.recipe import BASE, MergeRecipe, Source, Take, TensorWeight, VocabHash
+from spikemesh.errors import CheckpointError
 
 
 @dataclass(frozen=True, kw_only=True)
-class OpenLeaf:
-    """One checkpoint that takes part. Its content is None where the long work will be the first to know."""
+class SourceCheckpoint:
+    """An opened source checkpoint and its merge weight."""
 
     checkpoint: Checkpoint
     weight: Fraction
-    content: str | None = None
+    content_hash: str | None = None
+    """None if the hash will not be known until the engine has read the checkpoint."""
     copies: tuple[Checkpoint, ...] = ()
-    """Other files with the same tensors that were given."""
+    """Other inputs that have identical tensors."""
     merges: tuple[Checkpoint, ...] = ()
-    """Merges that were given and that it is part of."""
-    places: frozenset[int] = frozenset()
-    """Of the inputs that it, a copy of it, or a merge of it was given as."""
+    """Merged inputs that include this source."""
+    positions: frozenset[int] = frozenset()
+    """Positions of the inputs that are this source, a copy of it, or a merge that includes it."""
 
     @property
-    def others(self) -> tuple[Checkpoint, ...]:
-        """What was given in its place."""
+    def aliases(self) -> tuple[Checkpoint, ...]:
+        """The other inputs that represent this source."""
         return self.copies + self.merges
 
 
 @dataclass(frozen=True, kw_only=True)
-class Gathered:
-    """The leaves of a merge, opened and checked."""
+class PreparedMerge:
+    """The sources, resolved options and checked plan of a merge."""
 
-    ingredients: Ingredients
-    leaves: Sequence[OpenLeaf]
+    engine_inputs: EngineInputs
+    sources: Sequence[SourceCheckpoint]
     plan: Plan
-    settings: ResolvedOptions
+    options: ResolvedOptions
     weights_rounded: bool = False
-    """The weights had more digits than fit, and are what is recorded."""
+    """Whether the weights were rounded to fit the kernel. The recipe records the rounded weights."""
+
+    @property
+    def copies(self) -> Mapping[str, str]:
+        """Maps the path of each duplicate input to the path of its source."""
+        return {str(copy.path): str(source.checkpoint.path) for source in self.sources for copy in source.copies}
+
+    @property
+    def ignored(self) -> Mapping[str, tuple[str, ...]]:
+        """Names of the entries in each source that are not tensors of the model, by path."""
+        return {str(source.path): source.ignored for source in self.engine_inputs.inputs if source.ignored}
 
     @cached_property
-    def mixed(self) -> MixedRows | None:
-        """Rows for different tokens that were merged as one, where nobody asked to match them."""
-        if self.settings.matching is not None:
+    def token_conflicts(self) -> TokenConflicts | None:
+        """Rows that are merged by index although they belong to different tokens. None if rows are aligned."""
+        if self.options.alignment is not None:
             return None
         tensors = [t for t in self.plan.tensors if HEADS.fullmatch(t.name) or EMBEDDINGS.fullmatch(t.name)]
         merged = [tensor for tensor in tensors if not tensor.copied]
-        numbers = sorted({number for tensor in merged for number, _ in tensor.sources})
-        base = self.ingredients.base if any(tensor.base is not None for tensor in merged) else None
-        return mixed_rows([*(self.leaves[number].checkpoint for number in numbers), *([] if base is None else [base])])
+        indices = sorted({index for tensor in merged for index, _ in tensor.sources})
+        base = self.engine_inputs.base if any(tensor.base is not None for tensor in merged) else None
+        return find_token_conflicts(
+            [*(self.sources[index].checkpoint for index in indices), *([] if base is None else [base])]
+        )
 
-    def recipe(self, contents: Sequence[str], base: str | None, mask: str | None) -> MergeRecipe:
-        """What was merged, once the contents are known."""
-        said = self.settings
+    def build_recipe(self, content_hashes: Sequence[str], base: str | None, mask: str | None) -> MergeRecipe:
+        """Build the recipe from the content hashes of the sources, the base and the mask."""
+        options = self.options
         return MergeRecipe(
-            rule=said.rule,
-            leaves=frozenset(map(Leaf, contents, said.weights)),
+            method=options.method,
+            sources=frozenset(map(Source, content_hashes, options.weights)),
             base=base,
             mask=mask,
-            dtype=said.dtype,
-            skip=tuple(said.skip),
+            dtype=options.dtype,
+            exclude=tuple(options.exclude),
             take=tuple(
-                Take(pattern, (BASE,) if BASE_NUMBER in numbers else tuple(sorted(contents[i] for i in numbers)))
-                for pattern, numbers in said.take
+                Take(pattern, (BASE,) if BASE_INDEX in indices else tuple(sorted(content_hashes[i] for i in indices)))
+                for pattern, indices in options.take
             ),
-            weight_of=tuple(WeightOf(pattern, contents[i], weight) for pattern, i, weight in said.weight_of),
-            integers=said.integers,
-            allow_non_finite=said.allow_non_finite,
-            disjoint=said.disjoint,
-            vocab=None if said.matching is None else said.matching.whose,
-            tokens=() if said.matching is None else tuple(sorted(_tokens(said.matching, contents))),
-            version=said.version,
+            tensor_weights=tuple(
+                TensorWeight(pattern, content_hashes[i], weight) for pattern, i, weight in options.tensor_weights
+            ),
+            integers=options.integers,
+            allow_non_finite=options.allow_non_finite,
+            disjoint=options.disjoint,
+            vocab=None if options.alignment is None else options.alignment.mode,
+            vocab_hashes=()
+            if options.alignment is None
+            else tuple(sorted(_iter_vocab_hashes(options.alignment, content_hashes))),
         )
 
 
-def _tokens(matching: Matching, contents: Sequence[str]) -> Iterator[Tokens]:
-    for content, vocabulary in zip(contents, matching.inputs, strict=True):
-        yield Tokens(content, vocabulary.digest)
-    if matching.base is not None:
-        yield Tokens(BASE, matching.base.digest)
+def _iter_vocab_hashes(alignment: VocabAlignment, content_hashes: Sequence[str]) -> Iterator[VocabHash]:
+    for content_hash, vocabulary in zip(content_hashes, alignment.inputs, strict=True):
+        yield VocabHash(content_hash, vocabulary.digest)
+    if alignment.base is not None:
+        yield VocabHash(BASE, alignment.base.digest)
 
 
-def require_same_weight(one: OpenLeaf, other: OpenLeaf) -> None:
-    if one.weight != other.weight:
-        paths = sorted({str(leaf.checkpoint.path) for leaf in (one, other)})
-        who = f"{paths[0]} comes twice" if len(paths) == 1 else f"{paths[0]} and {paths[1]} are the same checkpoint"
+def require_same_weight(first: SourceCheckpoint, second: SourceCheckpoint) -> None:
+    """Raise `CheckpointError` if two occurrences of the same source have different weights."""
+    if first.weight != second.weight:
+        paths = sorted({str(source.checkpoint.path) for source in (first, second)})
+        subject = (
+            f"{paths[0]} occurs twice" if len(paths) == 1 else f"{paths[0]} and {paths[1]} are the same checkpoint"
+        )
         raise CheckpointError(
-            f"{who}, with the weights {one.weight} and {other.weight}, by itself or in what was merged before. It "
-            "counts once: give every input a weight, and what reaches one checkpoint adds up; or take merged files as "
-            "they are with --as-is."
+            f"{subject}, directly or within a merged input, with conflicting weights {first.weight} and "
+            f"{second.weight}. Give every input a weight so that they add up, or use --no-expand to treat merged "
+            "inputs as plain checkpoints."
         )
 
 
-def uncancelled(leaves: Sequence[OpenLeaf], *, has_patterns: bool) -> list[OpenLeaf]:
-    """Without those that a sum takes out again. `CheckpointError` if that is all, or may not hold in all tensors."""
-    left = [leaf for leaf in leaves if leaf.weight]
-    if not left or (has_patterns and len(left) < len(leaves)):
-        gone = next(leaf.checkpoint.path for leaf in leaves if not leaf.weight)
-        raise CheckpointError(f"the weights of {gone} add up to 0. Merge the files that are to stay, without it.")
-    return left
+def drop_canceled(sources: Sequence[SourceCheckpoint], *, has_patterns: bool) -> list[SourceCheckpoint]:
+    """Remove the sources whose weights add up to 0 in a sum.
 
-
-def require_parts(gathered: Gathered, given: Sequence[Checkpoint], *, cancelled: Sequence[OpenLeaf]) -> None:
-    """`CheckpointError` if the options leave nothing of one of the inputs, as they were given. To take a leaf out is a
-    part, too.
+    Raises:
+        CheckpointError: If no source remains, or if per-tensor rules might keep a removed source in some tensors.
     """
-    used = {number for tensor in gathered.plan.tensors for number, _ in tensor.sources}
-    having = {place for number in used if number != BASE_NUMBER for place in gathered.leaves[number].places}
-    having.update(place for leaf in cancelled for place in leaf.places)
-    idle = [one.path for place, one in enumerate(given) if one.tensors and place not in having]
-    if idle:
+    remaining = [source for source in sources if source.weight]
+    if not remaining or (has_patterns and len(remaining) < len(sources)):
+        path = next(source.checkpoint.path for source in sources if not source.weight)
+        raise CheckpointError(f"the weights of {path} add up to 0. Merge the remaining source files without it.")
+    return remaining
+
+
+def require_inputs_used(
+    prepared: PreparedMerge, inputs: Sequence[Checkpoint], *, canceled: Sequence[SourceCheckpoint]
+) -> None:
+    """Raise `CheckpointError` if an input has no effect on the output. Canceling a source counts as an effect."""
+    used = {index for tensor in prepared.plan.tensors for index, _ in tensor.sources}
+    used_positions = {
+        position for index in used if index != BASE_INDEX for position in prepared.sources[index].positions
+    }
+    used_positions.update(position for source in canceled for position in source.positions)
+    unused = [
+        checkpoint.path
+        for position, checkpoint in enumerate(inputs)
+        if checkpoint.tensors and position not in used_positions
+    ]
+    if unused:
         raise CheckpointError(
-            f"{idle[0]} would have no part in the result: all of its tensors are skipped, taken from elsewhere or of "
-            "weight 0. Leave it out of the merge, or change the options."
+            f"{unused[0]} would not contribute to the output: all of its tensors are excluded, taken from other "
+            "inputs, or have weight 0. Remove it from the inputs, or change the options."
         )
-
-
-def require_content(checkpoint: Checkpoint, expected: str | None, seen: str, known: KnownFiles) -> None:
-    """`InvalidData` if the file has another content than it was taken for. What was read is remembered."""
-    if expected not in (None, seen):
-        known.remember(checkpoint, seen)
-        raise InvalidData(f"{checkpoint.path} has changed: expected content {expected}, read {seen}. Try again.")
-
-
-def check_contents(gathered: Gathered, contents: Sequence[str], known: KnownFiles) -> None:
-    """`InvalidData` if a leaf is not what it was taken for: it has changed while it was read, or under our index."""
-    for leaf, seen in zip(gathered.leaves, contents, strict=True):
-        require_content(leaf.checkpoint, leaf.content, seen, known)
-    if len(set(contents)) < len(contents):  # what told them apart before is gone
-        raise InvalidData("two of the inputs have become the same while they were read. Try again.")

@@ -1,4 +1,7 @@
-"""Weights as people give them, and as the kernels take them: whole numbers over one divisor, of 28 bits together."""
+"""Convert merge weights to the form that the kernel needs: integers over a common divisor.
+
+The integers and the divisor must add up to at most `MAX_WEIGHT` (28 bits). Weights that need more bits are rounded.
+"""
 
 from __future__ import annotations
 
@@ -6,39 +9,41 @@ import math
 from collections.abc import Iterable, Sequence, Set
 from fractions import Fraction
 
-from spikemesh.checkpoint.recipe import WEIGHT, parse_weight
+from spikemesh.checkpoint.recipe import WEIGHT_PATTERN, parse_weight
 from spikemesh.errors import CheckpointError
 from spikemesh.kernels import MAX_INPUTS, MAX_WEIGHT
 
 Weight = str | float | Fraction
-Special = tuple[str, int, Fraction]
-"""In tensors whose names match the pattern, the input or leaf of this number has this weight; 0 is no part."""
+WeightOverride = tuple[str, int, Fraction]
+"""(pattern, input or source index, weight): the weight to use in matching tensors. 0 excludes the input."""
 
-MAX_SIMPLE = 10_000
-"""Fractions with denominators up to here are recognised in the floats that are nearest to them."""
-ULPS = Fraction(1, 1 << 50)
-"""How far, relatively, a float may lie from the number that is meant: 0.1 + 0.2 is 3/10."""
+MAX_SIMPLE_DENOMINATOR = 10_000
+"""A float is interpreted as a simple fraction if it is very close to one with at most this denominator."""
+FLOAT_TOLERANCE = Fraction(1, 1 << 50)
+"""The relative error that is allowed between a float and that fraction, so that 0.1 + 0.2 becomes 3/10."""
 
 
-def given_weight(weight: Weight, *, signed: bool = False, zero: bool = False) -> Fraction:
-    """A weight that a user gives. Few digits are taken as written; a float such as 1/3 or 0.1 + 0.2 as the simple
-    fraction beside it, any other as its binary value. `ValueError` for none.
+def to_fraction(weight: Weight, *, signed: bool = False, allow_zero: bool = False) -> Fraction:
+    """Convert a user's weight to an exact fraction.
+
+    A weight with few digits is taken as written. A float such as 1/3 or 0.1 + 0.2 becomes the nearby simple fraction,
+    and any other float keeps its exact binary value. The arguments and errors are those of `parse_weight`.
     """
     try:
-        return parse_weight(weight, signed=signed, zero=zero)
+        return parse_weight(weight, signed=signed, allow_zero=allow_zero)
     except ValueError:
-        exact = _finite(weight)
+        exact = _to_exact(weight)
         if exact is None or not (Fraction(1, MAX_WEIGHT) <= abs(exact) < MAX_WEIGHT) or (exact < 0 and not signed):
             raise
-    simple = exact.limit_denominator(MAX_SIMPLE)
-    return simple if abs(simple - exact) <= ULPS * abs(exact) else exact
+    simple = exact.limit_denominator(MAX_SIMPLE_DENOMINATOR)
+    return simple if abs(simple - exact) <= FLOAT_TOLERANCE * abs(exact) else exact
 
 
-def _finite(weight: Weight) -> Fraction | None:
-    """The exact value of a float, of a decimal of many digits, or of what NumPy and torch have in their place."""
+def _to_exact(weight: Weight) -> Fraction | None:
+    """Return the exact float value of a number, long decimal string or NumPy or torch scalar. None if not finite."""
     if isinstance(weight, Fraction):
         return weight
-    if isinstance(weight, str) and not WEIGHT.fullmatch(weight):
+    if isinstance(weight, str) and not WEIGHT_PATTERN.fullmatch(weight):
         return None
     try:
         value = float(weight)
@@ -47,75 +52,99 @@ def _finite(weight: Weight) -> Fraction | None:
     return Fraction(value) if math.isfinite(value) else None
 
 
-def integer_weights(weights: Iterable[Fraction]) -> tuple[list[int], int]:
-    """Weights as integers over one divisor: 0.7 and 0.3 are [7, 3] and 10. `CheckpointError` if they do not fit."""
-    integers, divisor = _integers(list(weights))
+def to_integer_weights(weights: Iterable[Fraction]) -> tuple[list[int], int]:
+    """Express weights as integers over a common divisor. For example, 0.7 and 0.3 become ([7, 3], 10).
+
+    Raises:
+        CheckpointError: If there are too many weights for the kernel, or if the integers are too large.
+    """
+    integers, divisor = _to_common_divisor(list(weights))
     if len(integers) > MAX_INPUTS:
         raise CheckpointError(f"expected at most {MAX_INPUTS} different checkpoints, got {len(integers)}.")
-    if not _fits(integers, divisor):
+    if not _fits_kernel(integers, divisor):
         raise CheckpointError(
-            f"the weights are whole numbers up to {max(integers)} over {divisor}: too long. Use fewer digits."
+            f"the weights are too precise: they need numerators up to {max(integers)} over {divisor}. Use fewer digits."
         )
     return integers, divisor
 
 
-def _integers(weights: Sequence[Fraction]) -> tuple[list[int], int]:
+def _to_common_divisor(weights: Sequence[Fraction]) -> tuple[list[int], int]:
     divisor = math.lcm(*(weight.denominator for weight in weights))
     integers = [int(weight * divisor) for weight in weights]
     common = math.gcd(divisor, *integers)
     return [weight // common for weight in integers], divisor // common
 
 
-def _fits(integers: Sequence[int], divisor: int) -> bool:
-    """Where some are below zero, the base takes part as one more input."""
+def _fits_kernel(integers: Sequence[int], divisor: int) -> bool:
+    """Check the kernel's limit. Negative weights need twice the range, because the base becomes another input."""
     size = sum(map(abs, integers)) + divisor
     return size * (2 if min(integers, default=1) < 0 else 1) <= MAX_WEIGHT
 
 
-def relative(weights: Sequence[Fraction]) -> list[Fraction]:
-    """The same proportions in the smallest whole numbers, so that equal proportions are equal weights."""
-    integers, _ = _integers(weights)
+def reduce_ratio(weights: Sequence[Fraction]) -> list[Fraction]:
+    """Reduce weights to the smallest integers with the same ratio, so that equal ratios give equal recipes."""
+    integers, _ = _to_common_divisor(weights)
     common = math.gcd(*integers)
     return [Fraction(weight // common) for weight in integers] if common else list(weights)
 
 
-def fitted(weights: Sequence[Fraction], *, absolute: bool) -> tuple[list[Fraction], bool]:
-    """Weights that the kernels take, and whether they had to be rounded for it, all to the same last place.
+def fit_weights(weights: Sequence[Fraction], *, absolute: bool) -> tuple[list[Fraction], bool]:
+    """Return weights that fit the kernel, and whether they had to be rounded. All are rounded to the same precision.
 
-    Unless `absolute`, they count relative to each other. `ValueError` if one would become zero.
+    Args:
+        absolute: Preserve the values, as a sum requires. Otherwise only their ratio is preserved.
+
+    Raises:
+        ValueError: If a weight would round to zero.
     """
-    exact = list(weights) if absolute else relative(weights)
-    if _fits(*_integers(exact)):
+    exact = list(weights) if absolute else reduce_ratio(weights)
+    if _fits_kernel(*_to_common_divisor(exact)):
         return exact, False
-    places = MAX_WEIGHT.bit_length() - 3 - math.ceil(sum(map(abs, exact)) + 1).bit_length()
-    unit = Fraction(2) ** places
+    num_bits = MAX_WEIGHT.bit_length() - 3 - math.ceil(sum(map(abs, exact)) + 1).bit_length()
+    unit = Fraction(2) ** num_bits
     rounded = [round(weight * unit) / unit for weight in exact]
     if 0 in rounded:
-        raise ValueError("one weight is too small beside the others to count. Leave that checkpoint out.")
-    return (rounded if absolute else relative(rounded)), True
+        raise ValueError("one weight is so small relative to the others that it rounds to 0. Remove that checkpoint.")
+    return (rounded if absolute else reduce_ratio(rounded)), True
 
 
-def fitted_with(
-    weights: Sequence[Fraction], special: Sequence[Special], meeting: Iterable[Set[str]], *, absolute: bool
-) -> tuple[list[Fraction], list[Special], bool]:
-    """As `fitted`, and the `special` weights in the same proportion; `meeting` are the patterns of each tensor."""
-    usual, rounded = fitted(weights, absolute=absolute)
-    scaled = [(pattern, number, weight * usual[0] / weights[0]) for pattern, number, weight in special]
-    in_tensors = (dict(enumerate(usual)) | matching(scaled, patterns) for patterns in meeting)
-    is_short = all(_fits(*_integers([weight])) for _, _, weight in scaled)
-    if not rounded and is_short and all(_fits(*_integers([*one.values()])) for one in in_tensors):
-        return usual, scaled, False
-    distinct = [weight for _, weight in sorted({(number, weight) for _, number, weight in special if weight})]
-    together, rounded = fitted([*weights, *distinct], absolute=absolute)
-    became = dict(zip(distinct, together[len(weights) :], strict=True))
-    return together[: len(weights)], [(p, number, became.get(w, w)) for p, number, w in special], rounded
+def fit_weights_with_overrides(
+    weights: Sequence[Fraction],
+    overrides: Sequence[WeightOverride],
+    pattern_sets: Iterable[Set[str]],
+    *,
+    absolute: bool,
+) -> tuple[list[Fraction], list[WeightOverride], bool]:
+    """Apply `fit_weights`, and rescale the per-tensor overrides by the same factor.
+
+    Args:
+        pattern_sets: For each tensor, the override patterns that match it. Weights need to fit together only if they
+            occur in the same tensor.
+
+    Returns:
+        The default weights, the overrides, and whether any of them were rounded.
+    """
+    defaults, rounded = fit_weights(weights, absolute=absolute)
+    scaled = [(pattern, index, weight * defaults[0] / weights[0]) for pattern, index, weight in overrides]
+    in_tensors = (dict(enumerate(defaults)) | select_overrides(scaled, patterns) for patterns in pattern_sets)
+    each_fits = all(_fits_kernel(*_to_common_divisor([weight])) for _, _, weight in scaled)
+    if (
+        not rounded
+        and each_fits
+        and all(_fits_kernel(*_to_common_divisor([*tensor_weights.values()])) for tensor_weights in in_tensors)
+    ):
+        return defaults, scaled, False
+    distinct = [weight for _, weight in sorted({(index, weight) for _, index, weight in overrides if weight})]
+    together, rounded = fit_weights([*weights, *distinct], absolute=absolute)
+    replacements = dict(zip(distinct, together[len(weights) :], strict=True))
+    return together[: len(weights)], [(p, index, replacements.get(w, w)) for p, index, w in overrides], rounded
 
 
-def matching(special: Iterable[Special], patterns: Set[str]) -> dict[int, Fraction]:
-    """By number, the weights in a tensor that these patterns match: the last one counts."""
-    return {number: weight for pattern, number, weight in special if pattern in patterns}
+def select_overrides(overrides: Iterable[WeightOverride], patterns: Set[str]) -> dict[int, Fraction]:
+    """Return the overridden weights, by index, in a tensor that matches `patterns`. The last override applies."""
+    return {index: weight for pattern, index, weight in overrides if pattern in patterns}
 
 
-def parts_only(special: Iterable[Special]) -> list[Special]:
-    """Only who has a part: enough to find out which tensors there are, and whether they fit together."""
-    return [(pattern, number, Fraction(weight != 0)) for pattern, number, weight in special]
+def binarize_overrides(overrides: Iterable[WeightOverride]) -> list[WeightOverride]:
+    """Replace each nonzero weight with 1. That is enough to find the output tensors and check their shapes."""
+    return [(pattern, index, Fraction(weight != 0)) for pattern, index, weight in overrides]

@@ -25,7 +25,6 @@ from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS, TensorTable,
 from spikemesh.checkpoint.hf.vocabulary import Vocabulary, extend_tokenizer
 from spikemesh.checkpoint.io.source import Tensor, TensorView
 from spikemesh.checkpoint.io.tiles import Tile
-from spikemesh.checkpoint.recipe import FORMATS
 from spikemesh.errors import CheckpointError
 
 RowMap = npt.NDArray[np.int64]
@@ -77,7 +76,6 @@ class VocabAlignment:
     """`base` keeps only the reference vocabulary, and `union` keeps the tokens of all inputs."""
     inputs: Sequence[Vocabulary]
     base: Vocabulary | None = None
-    version: int = FORMATS[-1]
 
     @cached_property
     def tokens(self) -> Mapping[str, int]:
@@ -91,7 +89,7 @@ class VocabAlignment:
         """The reference vocabulary. A union prefers one with all tokens, to keep its ids, template and EOS token."""
         inputs = sorted(self.inputs, key=lambda vocabulary: (vocabulary.digest, str(vocabulary.path)))
         ranked = inputs if self.base is None else [self.base, *inputs]
-        if self.mode != "union" or self.version <= 4:
+        if self.mode != "union":
             return ranked[0]
         num_tokens = len({token for vocabulary in ranked for token in vocabulary.tokens})
         return next((vocabulary for vocabulary in ranked if len(vocabulary.tokens) == num_tokens), ranked[0])
@@ -147,10 +145,9 @@ class VocabAlignment:
         if base is not None and self.base is not None:
             pairs.append((base, self.base))
         names = {name for table, vocabulary in pairs for name in _find_token_tensors(table, vocabulary, is_excluded)}
-        if self.version > 4:
-            candidates = [(table, _find_vocab_sized(table, vocabulary, names)) for table, vocabulary in pairs]
-            others = {name for table, sized in candidates for name in table.tensors.keys() - sized}
-            names |= {name for _, sized in candidates for name in sized if name not in others and not is_excluded(name)}
+        candidates = [(table, _find_vocab_sized(table, vocabulary, names)) for table, vocabulary in pairs]
+        others = {name for table, sized in candidates for name in table.tensors.keys() - sized}
+        names |= {name for _, sized in candidates for name in sized if name not in others and not is_excluded(name)}
         if not names:
             raise CheckpointError("--vocab has nothing to align: none of the tensors is an embedding or an LM head.")
         num_rows = self._count_rows(pairs, names)

@@ -1,4 +1,9 @@
-"""An opened adapter: pairs of thin factors, each for one tensor of the base, and tensors that were trained in full."""
+"""Open a LoRA adapter in PEFT's format and classify its tensors.
+
+LoRA (Hu et al., 2021) changes a weight matrix of shape [out, in] by adding `scale * B @ A`, where the factor A has
+shape [r, in], the factor B has shape [out, r], and r is the rank. An adapter can also contain fully trained tensors,
+which PEFT lists in `modules_to_save` and this package calls "saved".
+"""
 
 from __future__ import annotations
 
@@ -13,29 +18,29 @@ import msgspec
 import numpy as np
 from blake3 import blake3
 
-from spikemesh.checkpoint.hf.auxiliary_files import Companions, survey
+from spikemesh.checkpoint.hf.auxiliary_files import AuxFolder, scan_folder
 from spikemesh.checkpoint.io.loader import open_checkpoint
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
 from spikemesh.checkpoint.lora.config import CONFIG_NAME, AdapterConfig, read_config
 from spikemesh.errors import CheckpointError, InvalidData
-from spikemesh.files.hub import located
+from spikemesh.files.hub import resolve_model_path
 from spikemesh.files.os_errors import os_errors
-from spikemesh.kernels import Reals, widen
+from spikemesh.kernels import FloatArray, upcast
 
 WEIGHT_NAMES = ("adapter_model.safetensors", "adapter_model.bin")
-PREFIX = "base_model.model."
-FACTOR = re.compile(r"(?P<module>.+)\.lora_(?P<kind>embedding_)?(?P<side>[AB])(\.default)?(\.weight)?")
-SAVED = re.compile(r"(?P<module>.+?)(\.modules_to_save)?(\.default)?\.(?P<leaf>[^.]+)")
-OWN = re.compile(r"(?P<module>.+)\.base_layer(\.weight)?")
-"""PEFT saves an embedding as it was, too, where factors change it."""
-WRAPPED = re.compile(r"\.(base_layer|original_module|modules_to_save|lora_\w+)\b")
-"""Parts of names that are PEFT's, and no model's."""
-SHOWN = 5
+PEFT_PREFIX = "base_model.model."
+FACTOR_NAME = re.compile(r"(?P<module>.+)\.lora_(?P<kind>embedding_)?(?P<side>[AB])(\.default)?(\.weight)?")
+SAVED_NAME = re.compile(r"(?P<module>.+?)(\.modules_to_save)?(\.default)?\.(?P<parameter>[^.]+)")
+BASE_LAYER_NAME = re.compile(r"(?P<module>.+)\.base_layer(\.weight)?")
+"""Matches the unchanged copy of a base embedding that PEFT saves when LoRA targets that embedding."""
+PEFT_WRAPPER = re.compile(r"\.(base_layer|original_module|modules_to_save|lora_\w+)\b")
+"""Matches the name components that PEFT adds and that no model has by itself."""
+MAX_LISTED = 5
 
 
 @dataclass(frozen=True, kw_only=True)
-class Pair:
-    """Two factors whose product, times `scale`, an adapter adds to the tensor `target`: A is [r, in], B [out, r]."""
+class FactorPair:
+    """The factors A [r, in] and B [out, r]. The adapter adds `scale * B @ A` to the base tensor named `target`."""
 
     target: str
     a: Tensor
@@ -48,106 +53,112 @@ class Pair:
         return self.a.shape[0]
 
     def is_transposed(self, shape: tuple[int, ...], *, fan_in_fan_out: bool) -> bool | None:
-        """Whether the target lies as [in, out]; None if it is of no shape that these factors fit."""
-        straight, turned = (self.b.shape[0], self.a.shape[1]), (self.a.shape[1], self.b.shape[0])
+        """Return whether a target of this shape is stored as [in, out], or None if the factors do not fit it."""
+        out_in, in_out = (self.b.shape[0], self.a.shape[1]), (self.a.shape[1], self.b.shape[0])
         if self.kind == "embedding":
-            return True if shape == turned else None
-        if straight == turned == shape:
+            return True if shape == in_out else None
+        if out_in == in_out == shape:
             return fan_in_fan_out
-        return {straight: False, turned: True}.get((shape[0], shape[1])) if len(shape) == 2 else None
+        return {out_in: False, in_out: True}.get((shape[0], shape[1])) if len(shape) == 2 else None
 
 
 @dataclass(frozen=True, kw_only=True)
 class Adapter:
-    """One LoRA adapter. Close it when done."""
+    """An opened LoRA adapter. Call `close` when done."""
 
     path: Path
     checkpoint: Checkpoint
     config: AdapterConfig
     config_text: bytes
-    pairs: Mapping[str, Pair] = field(default_factory=dict)
-    """By the name of the tensor that they change."""
+    pairs: Mapping[str, FactorPair] = field(default_factory=dict)
+    """The LoRA factors, by the name of the base tensor that they change."""
     saved: Mapping[str, Tensor] = field(default_factory=dict)
-    """By the name of the tensor that they stand for, once it was trained in full."""
-    untrained: Mapping[str, Tensor] = field(default_factory=dict)
-    """By the name of the base's tensor that they are a copy of."""
+    """The fully trained tensors, by the name of the base tensor that they replace."""
+    base_copies: Mapping[str, Tensor] = field(default_factory=dict)
+    """Unchanged copies of base tensors, by their name in the base."""
 
     @property
-    def meaning(self) -> str:
-        """A hash of what the configuration means for these tensors: with their content it says what is added."""
+    def config_hash(self) -> str:
+        """A hash of the config values that affect the merge. With the content hash, it identifies the adapter."""
         scales = [[pair.target, pair.scale.hex(), self.config.fan_in_fan_out] for _, pair in sorted(self.pairs.items())]
         return blake3(msgspec.json.encode([scales, sorted(self.saved)])).hexdigest()
 
     @property
     def targets(self) -> Iterator[str]:
+        """The names of all tensors that the adapter changes or adds."""
         yield from self.pairs
         yield from self.saved
 
     @property
-    def companions(self) -> Companions:
-        """What stands beside its weights."""
-        return survey(self.path, [file.path.name for file in self.checkpoint.files])
+    def aux_files(self) -> AuxFolder:
+        """The other files in the adapter's folder."""
+        return scan_folder(self.path, [file.path.name for file in self.checkpoint.files])
 
     def close(self) -> None:
         self.checkpoint.close()
 
 
 def is_adapter(path: Path) -> bool:
-    """Whether `path` is the folder of an adapter, or the file of weights in one."""
-    path = located(path)
+    """Return whether `path` is an adapter folder, or the weight file in one."""
+    path = resolve_model_path(path)
     folder = path.parent if path.name in WEIGHT_NAMES else path
     with os_errors("opening", path):
         return (folder / CONFIG_NAME).is_file()
 
 
 def open_adapter(path: Path, stack: ExitStack | None = None) -> Adapter:
-    """Open the folder of an adapter, or its file of weights. `stack`, if given, closes it.
+    """Open an adapter from its folder or its weight file.
 
-    `CheckpointError` for what cannot be merged exactly, `InvalidData` for damaged or hostile bytes.
+    Args:
+        stack: If given, the adapter is closed when this stack exits.
+
+    Raises:
+        CheckpointError: If the adapter cannot be merged exactly.
+        InvalidData: If its files are corrupt or malicious.
     """
-    path = located(path)
+    path = resolve_model_path(path)
     folder = path.parent if path.name in WEIGHT_NAMES else path
     config, text = read_config(folder)
     weights = next((folder / name for name in WEIGHT_NAMES if (folder / name).is_file()), None)
     if weights is None:
-        raise CheckpointError(f"{folder} has {CONFIG_NAME} and no {WEIGHT_NAMES[0]}. Download or copy it again.")
-    with ExitStack() as opening:
+        raise CheckpointError(f"{folder} has {CONFIG_NAME} but no {WEIGHT_NAMES[0]}. Download or copy it again.")
+    with ExitStack() as cleanup:
         checkpoint = open_checkpoint(weights)
-        opening.callback(checkpoint.close)
-        adapter = sort_out(folder, checkpoint, config, text)
-        opening.pop_all()
+        cleanup.callback(checkpoint.close)
+        adapter = build_adapter(folder, checkpoint, config, text)
+        cleanup.pop_all()
     if stack is not None:
         stack.callback(adapter.close)
     return adapter
 
 
-def sort_out(path: Path, checkpoint: Checkpoint, config: AdapterConfig, text: bytes) -> Adapter:
-    """What each tensor of an adapter is: half of a pair, or one that was trained in full. Nothing may be left over."""
-    halves: dict[tuple[str, str], dict[str, Tensor]] = {}
+def build_adapter(path: Path, checkpoint: Checkpoint, config: AdapterConfig, text: bytes) -> Adapter:
+    """Classify each tensor as a factor, a fully trained tensor or a base copy. Any other tensor is an error."""
+    factors: dict[tuple[str, str], dict[str, Tensor]] = {}
     saved: dict[str, Tensor] = {}
-    untrained: dict[str, Tensor] = {}
-    strange: list[str] = []
+    base_copies: dict[str, Tensor] = {}
+    unknown: list[str] = []
     for name, tensor in checkpoint.tensors.items():
-        plain = name.removeprefix(PREFIX)
-        if (factor := FACTOR.fullmatch(plain)) is not None:
+        short_name = name.removeprefix(PEFT_PREFIX)
+        if (factor := FACTOR_NAME.fullmatch(short_name)) is not None:
             key = (factor["module"], "embedding" if factor["kind"] else "linear")
-            if halves.setdefault(key, {}).setdefault(factor["side"], tensor) is not tensor:
-                raise InvalidData(f"{path} has two factors {factor['side']} for {factor['module'][:200]!r}.")
-        elif (found := SAVED.fullmatch(plain)) is not None and is_saved(found["module"], config):
-            saved[f"{found['module']}.{found['leaf']}"] = tensor
-        elif (own := OWN.fullmatch(plain)) is not None:
-            untrained[f"{own['module']}.weight"] = tensor
+            if factors.setdefault(key, {}).setdefault(factor["side"], tensor) is not tensor:
+                raise InvalidData(f"{path} has two {factor['side']} factors for {factor['module'][:200]!r}.")
+        elif (match := SAVED_NAME.fullmatch(short_name)) is not None and is_saved(match["module"], config):
+            saved[f"{match['module']}.{match['parameter']}"] = tensor
+        elif (base_layer := BASE_LAYER_NAME.fullmatch(short_name)) is not None:
+            base_copies[f"{base_layer['module']}.weight"] = tensor
         else:
-            strange.append(name)
-    if strange or checkpoint.left_out:
-        names = ", ".join(repr(name[:200]) for name in (*strange, *checkpoint.left_out)[:SHOWN])
+            unknown.append(name)
+    if unknown or checkpoint.ignored:
+        names = ", ".join(repr(name[:200]) for name in (*unknown, *checkpoint.ignored)[:MAX_LISTED])
         raise CheckpointError(
-            f"{path} has tensors that are no factors of a LoRA: {names}. It would not be merged exactly without them. "
-            "Merge it with PEFT's merge_and_unload."
+            f"{path} has tensors that are not LoRA factors: {names}. Ignoring them would change the result. Merge this "
+            "adapter with PEFT's merge_and_unload."
         )
-    pairs = [_pair(path, module, kind, sides, config) for (module, kind), sides in sorted(halves.items())]
+    pairs = [_build_pair(path, module, kind, sides, config) for (module, kind), sides in sorted(factors.items())]
     if not pairs and not saved:
-        raise CheckpointError(f"{path} has no factors of a LoRA (lora_A and lora_B).")
+        raise CheckpointError(f"{path} has no LoRA factors (lora_A and lora_B).")
     return Adapter(
         path=path,
         checkpoint=checkpoint,
@@ -155,44 +166,47 @@ def sort_out(path: Path, checkpoint: Checkpoint, config: AdapterConfig, text: by
         config_text=text,
         pairs={pair.target: pair for pair in pairs},
         saved=dict(sorted(saved.items())),
-        untrained=untrained,
+        base_copies=base_copies,
     )
 
 
 def is_saved(module: str, config: AdapterConfig) -> bool:
-    """As PEFT has it: a module whose name ends so, `pre_classifier` for `classifier` too, and all that is in it."""
-    return any(f"{name}." in f"{module}." for name in config.saved) and not WRAPPED.search(module)
+    """Return whether a module, or one of its parents, is listed in `modules_to_save`.
+
+    Names are matched by suffix, as in PEFT, so `classifier` also matches `pre_classifier`.
+    """
+    return any(f"{name}." in f"{module}." for name in config.modules_to_save) and not PEFT_WRAPPER.search(module)
 
 
-def _pair(path: Path, module: str, kind: str, sides: Mapping[str, Tensor], config: AdapterConfig) -> Pair:
+def _build_pair(path: Path, module: str, kind: str, sides: Mapping[str, Tensor], config: AdapterConfig) -> FactorPair:
     if set(sides) != {"A", "B"}:
         raise InvalidData(f"{path} has only one of the two factors of {module[:200]!r}. Download or copy it again.")
-    a, b, rank = sides["A"], sides["B"], config.rank_of(module)
+    a, b, rank = sides["A"], sides["B"], config.get_rank(module)
     for tensor in (a, b):
         if tensor.element.kind != "float" or len(tensor.shape) != 2:
             raise CheckpointError(
-                f"{path}: expected a matrix of floats in {tensor.name[:200]!r}, got {tensor.describe()}. Only linear "
+                f"{path}: expected {tensor.name[:200]!r} to be a float matrix, got {tensor.describe()}. Only linear "
                 "layers and embeddings can be merged exactly; use PEFT's merge_and_unload for others."
             )
     if (a.shape[0], b.shape[1]) != (rank, rank):
         raise InvalidData(
-            f"{path}: {CONFIG_NAME} gives {module[:200]!r} the rank {rank}, and its factors are {a.describe()} and "
-            f"{b.describe()}. The scale depends on it; mend the configuration."
+            f"{path}: {CONFIG_NAME} specifies rank {rank} for {module[:200]!r}, but its factors are {a.describe()} and "
+            f"{b.describe()}. The scale depends on the rank, so correct the config."
         )
-    return Pair(
+    return FactorPair(
         target=f"{module}.weight",
         a=a,
         b=b,
-        scale=config.scale_of(module),
+        scale=config.get_scale(module),
         kind="embedding" if kind == "embedding" else "linear",
     )
 
 
-def read_matrix(tensor: Tensor, path: Path) -> Reals:
-    """The numbers of a tensor, exactly: float64 for double, else float32. `InvalidData` for NaN and infinity."""
+def read_matrix(tensor: Tensor, path: Path) -> FloatArray:
+    """Read a tensor exactly, as float64 if it is F64 and otherwise as float32. Reject NaN and infinity."""
     raw = np.empty(tensor.size_bytes, np.uint8)
     tensor.read(0, raw.data)
-    values = widen(raw, tensor.element).reshape(tensor.shape)
+    values = upcast(raw, tensor.element).reshape(tensor.shape)
     if not np.isfinite(values).all():
-        raise InvalidData(f"{path} has NaN or an infinity in tensor {tensor.name[:200]!r}. A merge would spread it.")
+        raise InvalidData(f"{path} has NaN or infinity in tensor {tensor.name[:200]!r}, so it cannot be merged.")
     return values

@@ -1,6 +1,6 @@
-"""Merges of adapters that would end well and not do what the adapters do in use: refused, with a way round.
+"""Reject LoRA merges whose output would behave differently from the base model with the adapters loaded.
 
-Only new merges are asked: what an earlier version recorded can still be repeated, verified and taken out again.
+These checks run when a merge is first made. Replaying, verifying and unmerging do not repeat them.
 """
 
 from __future__ import annotations
@@ -9,117 +9,128 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from spikemesh.checkpoint.full.checks import is_tied, scales_of
+from spikemesh.checkpoint.full.checks import find_scales, is_tied
 from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
 from spikemesh.checkpoint.io.tiles import Bytes
 from spikemesh.checkpoint.lora.adapter import Adapter, is_saved
-from spikemesh.checkpoint.lora.engine import as_element
-from spikemesh.checkpoint.lora.inputs import Gathered
-from spikemesh.checkpoint.lora.plan import named_as
+from spikemesh.checkpoint.lora.engine import cast_elements
+from spikemesh.checkpoint.lora.inputs import AdapterSet
+from spikemesh.checkpoint.lora.plan import align_names
 from spikemesh.checkpoint.lora.recipe import read_adapter_recipe, read_stack_recipe
 from spikemesh.checkpoint.lora.residual import COPY_BYTES
 from spikemesh.errors import CheckpointError
-from spikemesh.kernels import Element, widen
+from spikemesh.kernels import DType, upcast
 
 
-def check(gathered: Gathered, base: Checkpoint | None, *, has_weights: bool) -> None:
-    """`CheckpointError` for what should not be merged into this base, or without one with each other."""
-    for adapter in gathered.adapters:
+def check_adapters(adapter_set: AdapterSet, base: Checkpoint | None, *, has_weights: bool) -> None:
+    """Raise `CheckpointError` if the adapters should not be merged into `base`, or stacked if `base` is None.
+
+    Args:
+        has_weights: Whether the user gave explicit weights, which permits adding the same adapter twice.
+    """
+    for adapter in adapter_set.adapters:
         if not adapter.saved and not any(pair.scale for pair in adapter.pairs.values()):
-            raise CheckpointError(f"{adapter.path} has a lora_alpha of 0, so it adds nothing. Leave it out.")
+            raise CheckpointError(
+                f"{adapter.path} has a lora_alpha of 0, so it has no effect. Remove it from the inputs."
+            )
     if not has_weights:
-        _require_once(gathered, base)
+        _reject_duplicates(adapter_set, base)
     if base is None:
-        _require_stackable(gathered.adapters)
+        _require_stackable(adapter_set.adapters)
     else:
-        _require_own_base(base, gathered.adapters)
-        _require_unscaled(base, gathered.adapters)
+        _require_matching_base(base, adapter_set.adapters)
+        _reject_scaled_fp8(base, adapter_set.adapters)
 
 
-def _require_once(gathered: Gathered, base: Checkpoint | None) -> None:
-    """An adapter may be in the base already, or in another one that was made of it."""
-    holders = {leaf.identity: a.path for leaf, a in zip(gathered.leaves, gathered.adapters, strict=True)}
-    stacks = [(a.path, read_stack_recipe(a.checkpoint.metadata, path=a.path)) for a in gathered.adapters]
+def _reject_duplicates(adapter_set: AdapterSet, base: Checkpoint | None) -> None:
+    """Reject an adapter that is already contained in the base or in a stacked adapter."""
+    owners = {source.key: a.path for source, a in zip(adapter_set.sources, adapter_set.adapters, strict=True)}
+    stacks = [(a.path, read_stack_recipe(a.checkpoint.metadata, path=a.path)) for a in adapter_set.adapters]
     models = [] if base is None else [(base.path, read_adapter_recipe(base.metadata, path=base.path))]
     for path, recipe in (*stacks, *models):
-        for leaf in () if recipe is None else sorted(recipe.leaves):
-            if holders.setdefault(leaf.identity, path) != path:
+        for source in () if recipe is None else sorted(recipe.sources):
+            if owners.setdefault(source.key, path) != path:
                 raise CheckpointError(
-                    f"what {holders[leaf.identity]} adds is in {path} already, or a part of it, and would count twice. "
-                    "Leave it out; if that is meant, give every adapter a --weight."
+                    f"{path} already contains all or part of {owners[source.key]}, which would count twice. Remove it "
+                    "from the inputs or, if this is intended, give every adapter a --weight."
                 )
 
 
 def _require_stackable(adapters: Sequence[Adapter]) -> None:
-    """PEFT puts no factors on a module that is trained in full, and one adapter brings one copy of an embedding."""
+    """Check that one PEFT adapter can hold them all: no module is both saved and LoRA, and base copies agree."""
     copies: dict[str, Adapter] = {}
     for adapter in adapters:
         for other in (other for other in adapters if other is not adapter):
-            if both := [name for name in adapter.pairs if is_saved(name.removesuffix(".weight"), other.config)]:
+            if conflicts := [name for name in adapter.pairs if is_saved(name.removesuffix(".weight"), other.config)]:
                 raise CheckpointError(
-                    f"{both[0][:200]!r} was trained in full in {other.path} and as LoRA in {adapter.path}. Merge one "
-                    "of them alone."
+                    f"{conflicts[0][:200]!r} is fully trained in {other.path} but has LoRA factors in {adapter.path}. "
+                    "Merge only one of the two."
                 )
-        for name, copy in adapter.untrained.items():
+        for name, copy in adapter.base_copies.items():
             first = copies.setdefault(name, adapter)
-            if first is not adapter and not _is_same(first.untrained[name], copy):
+            if first is not adapter and not _have_same_values(first.base_copies[name], copy):
                 raise CheckpointError(
-                    f"{first.path} and {adapter.path} were trained on bases that differ in {name[:200]!r}. Give "
-                    "adapters of one base."
+                    f"{first.path} and {adapter.path} were trained on bases that differ in {name[:200]!r}. Pass "
+                    "adapters for the same base."
                 )
 
 
-def _require_unscaled(base: Checkpoint, adapters: Sequence[Adapter]) -> None:
-    """What is added to the codes of an 8-bit float would be scaled with them."""
-    targets = {name for adapter in adapters for name in named_as(base.tensors.keys(), adapter).targets}
+def _reject_scaled_fp8(base: Checkpoint, adapters: Sequence[Adapter]) -> None:
+    """Reject scaled FP8 targets, because the scale would also multiply whatever the adapter adds."""
+    targets = {name for adapter in adapters for name in align_names(base.tensors.keys(), adapter).targets}
     for name in sorted(targets & base.tensors.keys()):
-        if scales := scales_of(name, base.tensors):
+        if scales := find_scales(name, base.tensors):
             raise CheckpointError(
-                f"{name[:200]!r} in {base.path} holds 8-bit floats that are scaled by {scales[0][:200]!r}, and nothing "
-                "can be added to such codes. Give the base as it was before it was quantised."
+                f"{name[:200]!r} in {base.path} is an FP8 tensor scaled by {scales[0][:200]!r}, so adapters cannot be "
+                "added to it. Use the unquantized base."
             )
 
 
-def _require_own_base(base: Checkpoint, adapters: Sequence[Adapter]) -> None:
-    """`CheckpointError` unless what adapters hold of their base is the same in this one, and for an embedding that the
-    head is tied to: merged, the head would change with it, which it does not where the adapter is used.
+def _require_matching_base(base: Checkpoint, adapters: Sequence[Adapter]) -> None:
+    """Check that each adapter's copies of base tensors match `base`, and that no adapter changes a tied embedding.
+
+    Merging into a tied embedding would also change the output head, whereas loading the adapter in PEFT does not.
     """
     for adapter in adapters:
-        named = named_as(base.tensors.keys(), adapter)
-        for name, copy in named.untrained.items():
-            if name not in base.tensors or not _is_same(base.tensors[name], copy):
+        aligned = align_names(base.tensors.keys(), adapter)
+        for name, copy in aligned.base_copies.items():
+            if name not in base.tensors or not _have_same_values(base.tensors[name], copy):
                 raise CheckpointError(
-                    f"{adapter.path} brings a {name[:200]!r} that is not the base's. Give the base that it was trained "
-                    "on, with the embeddings that it had then."
+                    f"{adapter.path} has a copy of {name[:200]!r} that differs from the base. Use the base that it was "
+                    "trained on, with the same embeddings."
                 )
-        changed = next((name for name in named.targets if EMBEDDINGS.fullmatch(name)), None)
-        has_head = any(map(HEADS.fullmatch, (*base.tensors, *named.saved)))
-        if changed is not None and not has_head and not adapter.config.stays_tied and is_tied(base):
+        changed = next((name for name in aligned.targets if EMBEDDINGS.fullmatch(name)), None)
+        has_head = any(map(HEADS.fullmatch, (*base.tensors, *aligned.saved)))
+        if changed is not None and not has_head and not adapter.config.ensure_weight_tying and is_tied(base):
             raise CheckpointError(
-                f"{adapter.path} changes {changed[:200]!r}, which the head of {base.path} is tied to. In use the "
-                "adapter leaves the head as it was; merged, it would change, too. Save the base with a head of its own "
-                "(tie_word_embeddings false, and lm_head.weight a copy of the embedding)."
+                f"{adapter.path} changes {changed[:200]!r}, to which the head of {base.path} is tied. Merging would "
+                "also change the head, although loading the adapter does not. Save the base with a separate head "
+                "(set tie_word_embeddings to false and copy the embedding to lm_head.weight)."
             )
 
 
-def _is_same(one: Tensor, other: Tensor) -> bool:
-    """Whether two tensors hold the same numbers, as far as the shorter type can."""
-    if one.shape != other.shape or not one.element.kind == other.element.kind == "float":
+def _have_same_values(reference: Tensor, other: Tensor) -> bool:
+    """Return whether two float tensors are equal, up to rounding to the narrower dtype."""
+    if reference.shape != other.shape or not reference.element.kind == other.element.kind == "float":
         return False
-    for start in range(0, one.num_elements, COPY_BYTES):
+    for start in range(0, reference.num_elements, COPY_BYTES):
         parts = []
-        for tensor in (one, other):
+        for tensor in (reference, other):
             size = tensor.element.size_bytes
-            raw = np.empty(min(COPY_BYTES, one.num_elements - start) * size, np.uint8)
+            raw = np.empty(min(COPY_BYTES, reference.num_elements - start) * size, np.uint8)
             tensor.read(start * size, raw.data)
             parts.append(raw)
-        (ours, theirs), (is_of, was_of) = parts, (one.element, other.element)
-        if not (_is_rounded(ours, is_of, theirs, was_of) or _is_rounded(theirs, was_of, ours, is_of)):
+        (data, other_data), (element, other_element) = parts, (reference.element, other.element)
+        if not (
+            _rounds_to(data, element, other_data, other_element) or _rounds_to(other_data, other_element, data, element)
+        ):
             return False
     return True
 
 
-def _is_rounded(values: Bytes, of: Element, others: Bytes, to: Element) -> bool:
-    """Whether these numbers in the type of the `others` are those."""
-    return np.array_equal(widen(as_element(values, of, to), to), widen(others, to))
+def _rounds_to(values: Bytes, element: DType, others: Bytes, other_element: DType) -> bool:
+    """Return whether casting `values` to `other_element` gives `others`."""
+    return np.array_equal(
+        upcast(cast_elements(values, element, other_element), other_element), upcast(others, other_element)
+    )

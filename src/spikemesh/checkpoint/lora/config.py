@@ -1,4 +1,4 @@
-"""What PEFT's `adapter_config.json` says that a merge must know; what it cannot do justice to is refused by name."""
+"""Parse PEFT's `adapter_config.json`, and reject the LoRA variants that cannot be merged exactly."""
 
 from __future__ import annotations
 
@@ -18,27 +18,27 @@ Value = TypeVar("Value")
 
 CONFIG_NAME = "adapter_config.json"
 MAX_CONFIG_BYTES = 1 << 20
-MAX_PATTERN = 200
+MAX_PATTERN_LENGTH = 200
 
-PLAIN_STARTS = (True, False, "gaussian", "eva", "orthogonal")
-"""Ways to start a LoRA that leave the base as it is. With the others the adapter fits only a base that was changed."""
+SUPPORTED_INITS = (True, False, "gaussian", "eva", "orthogonal")
+"""Values of `init_lora_weights` that leave the base unchanged. The others need a modified base."""
 UNSUPPORTED: Mapping[str, str] = {
     "use_dora": "DoRA, which divides by the norm of every row",
-    "use_qalora": "QALoRA, which averages what goes in",
+    "use_qalora": "QALoRA, which pools its inputs",
     "use_bdlora": "block-diagonal LoRA",
-    "lora_bias": "LoRA with a bias of its own",
+    "lora_bias": "LoRA with its own bias",
     "layer_replication": "replicated layers, which the base does not have",
-    "trainable_token_indices": "single tokens that were trained",
-    "target_parameters": "LoRA on bare parameters",
+    "trainable_token_indices": "individually trained token embeddings",
+    "target_parameters": "LoRA on parameters instead of modules",
     "alora_invocation_tokens": "activated LoRA, which is switched on by tokens",
     "arrow_config": "Arrow, which chooses adapters by token",
     "monteclora_config": "LoRA with sampled weights",
-    "kasa_config": "KaSA, which has singular values of its own",
+    "kasa_config": "KaSA, which has its own singular values",
 }
-"""Fields that must not be set, and what they would mean."""
+"""Config fields that must not be set, each with a description for the error message."""
 
 
-class _Config(msgspec.Struct):
+class _RawConfig(msgspec.Struct):
     peft_type: str = "LORA"
     r: int = 8
     lora_alpha: float = 8
@@ -54,37 +54,38 @@ class _Config(msgspec.Struct):
 
 @dataclass(frozen=True, kw_only=True)
 class AdapterConfig:
-    """How strongly which module is changed."""
+    """The parts of a PEFT config that affect a merge."""
 
     rank: int
     alpha: float
     use_rslora: bool
     fan_in_fan_out: bool
-    """Says of a square weight that it lies as [in, out]; any other shows it by its shape."""
+    """Whether square weights are stored as [in, out]. For other weights, the shape shows the layout."""
     ranks: Mapping[str, int] = field(default_factory=dict)
+    """PEFT's `rank_pattern`: overrides of `rank`, by module name pattern."""
     alphas: Mapping[str, float] = field(default_factory=dict)
-    """By pattern of the module's name, as in PEFT."""
-    saved: tuple[str, ...] = ()
-    """`modules_to_save`: last parts of names of modules that were trained in full."""
-    stays_tied: bool = False
-    """A head that is tied to an embedding changes with it."""
+    """PEFT's `alpha_pattern`: overrides of `alpha`, by module name pattern."""
+    modules_to_save: tuple[str, ...] = ()
+    """Name suffixes of the modules that were fully trained."""
+    ensure_weight_tying: bool = False
+    """Whether a change to an embedding also applies to the output head that is tied to it."""
 
-    def rank_of(self, module: str) -> int:
-        return _matching(self.ranks, module, self.rank)
+    def get_rank(self, module: str) -> int:
+        return _match_pattern(self.ranks, module, self.rank)
 
-    def scale_of(self, module: str) -> float:
-        """What PEFT multiplies B @ A with, in its own float64: alpha / r, or alpha / sqrt(r) for rsLoRA."""
-        rank, alpha = self.rank_of(module), _matching(self.alphas, module, self.alpha)
+    def get_scale(self, module: str) -> float:
+        """Return the multiplier of B @ A in float64, as PEFT does: alpha / r, or alpha / sqrt(r) for rsLoRA."""
+        rank, alpha = self.get_rank(module), _match_pattern(self.alphas, module, self.alpha)
         return alpha / math.sqrt(rank) if self.use_rslora else alpha / rank
 
 
-def _matching(patterns: Mapping[str, Value], module: str, otherwise: Value) -> Value:
-    """The first pattern that the end of the module's name matches, from a dot on, counts."""
-    return next((v for p, v in patterns.items() if re.match(rf"(.*\.)?({p})$", module)), otherwise)
+def _match_pattern(patterns: Mapping[str, Value], module: str, default: Value) -> Value:
+    """Return the value of the first pattern that matches the module's whole name, or its end after a dot."""
+    return next((v for p, v in patterns.items() if re.match(rf"(.*\.)?({p})$", module)), default)
 
 
 def read_config(folder: Path) -> tuple[AdapterConfig, bytes]:
-    """The configuration in an adapter's folder, and its bytes."""
+    """Read the config in an adapter's folder. Return it in parsed form and as bytes."""
     path = folder / CONFIG_NAME
     with os_errors("reading", path):
         text = path.read_bytes() if path.stat().st_size <= MAX_CONFIG_BYTES else b""
@@ -92,21 +93,26 @@ def read_config(folder: Path) -> tuple[AdapterConfig, bytes]:
 
 
 def parse_config(text: bytes, path: Path) -> AdapterConfig:
-    """`InvalidData` if it is none, `CheckpointError` if it says what cannot be merged exactly."""
+    """Parse the contents of `adapter_config.json`.
+
+    Raises:
+        InvalidData: If the config is malformed.
+        CheckpointError: If it describes an adapter that cannot be merged exactly.
+    """
     try:
-        said = msgspec.json.decode(text, type=dict[str, object])
-        raw = msgspec.convert(said, _Config)
+        fields = msgspec.json.decode(text, type=dict[str, object])
+        raw = msgspec.convert(fields, _RawConfig)
     except (msgspec.DecodeError, msgspec.ValidationError, UnicodeDecodeError, RecursionError) as error:
-        raise InvalidData(f"{path} is not the configuration of an adapter ({error!s:.200}).") from error
-    _require_supported(raw, said, path)
+        raise InvalidData(f"{path} is not a valid adapter config ({error!s:.200}).") from error
+    _require_supported(raw, fields, path)
     patterns = [*(raw.rank_pattern or {}), *(raw.alpha_pattern or {})]
-    numbers = [raw.r, *(raw.rank_pattern or {}).values()]
+    ranks = [raw.r, *(raw.rank_pattern or {}).values()]
     alphas = [raw.lora_alpha, *(raw.alpha_pattern or {}).values()]
-    if not all(map(_is_plain, patterns)):
+    if not all(map(_is_safe_pattern, patterns)):
         raise InvalidData(
-            f"{path}: expected rank_pattern and alpha_pattern to hold names or short regular expressions."
+            f"{path}: expected rank_pattern and alpha_pattern to contain names or short regular expressions."
         )
-    if not all(0 < number <= 1 << 20 for number in numbers) or not all(map(math.isfinite, alphas)):
+    if not all(0 < rank <= 1 << 20 for rank in ranks) or not all(map(math.isfinite, alphas)):
         raise InvalidData(f"{path}: expected ranks above 0 and finite alphas.")
     return AdapterConfig(
         rank=raw.r,
@@ -115,29 +121,31 @@ def parse_config(text: bytes, path: Path) -> AdapterConfig:
         fan_in_fan_out=raw.fan_in_fan_out,
         ranks=raw.rank_pattern or {},
         alphas=raw.alpha_pattern or {},
-        saved=tuple(raw.modules_to_save or ()),
-        stays_tied=raw.ensure_weight_tying,
+        modules_to_save=tuple(raw.modules_to_save or ()),
+        ensure_weight_tying=raw.ensure_weight_tying,
     )
 
 
-def _require_supported(raw: _Config, said: Mapping[str, object], path: Path) -> None:
-    refused = next((text for name, text in UNSUPPORTED.items() if said.get(name)), None)
+def _require_supported(raw: _RawConfig, fields: Mapping[str, object], path: Path) -> None:
+    feature = next((text for name, text in UNSUPPORTED.items() if fields.get(name)), None)
     if raw.peft_type != "LORA":
-        refused = f"an adapter of the kind {raw.peft_type[:50]}"
+        feature = f"the adapter type {raw.peft_type[:50]}"
     elif raw.bias != "none":
-        refused = f"trained biases (bias={raw.bias[:50]!r})"
-    elif raw.init_lora_weights is not None and raw.init_lora_weights not in PLAIN_STARTS:
-        refused = f"a start that changes the base (init_lora_weights={raw.init_lora_weights!r:.50})"
-    if refused is not None:
+        feature = f"trained biases (bias={raw.bias[:50]!r})"
+    elif raw.init_lora_weights is not None and raw.init_lora_weights not in SUPPORTED_INITS:
+        feature = f"an initialization that modifies the base (init_lora_weights={raw.init_lora_weights!r:.50})"
+    if feature is not None:
         raise CheckpointError(
-            f"{path} says: {refused}. LoRA adapters alone can be merged exactly. For one of PiSSA, OLoRA or CorDA, "
-            "save it with path_initial_model_for_weight_conversion; for others, merge_and_unload in PEFT."
+            f"{path} uses {feature}. Only plain LoRA adapters can be merged exactly. Save a PiSSA, OLoRA or CorDA "
+            "adapter with path_initial_model_for_weight_conversion; for others, use PEFT's merge_and_unload."
         )
 
 
-def _is_plain(pattern: str) -> bool:
-    """A regular expression that cannot take long: few groups, none repeated, and few repetitions."""
-    is_short = 0 < len(pattern) <= MAX_PATTERN and len(re.findall(r"[*+{?]", pattern)) <= 2 and pattern.count("(") <= 2
+def _is_safe_pattern(pattern: str) -> bool:
+    """Accept only regular expressions that cannot backtrack for long: few quantifiers, and none on a group."""
+    is_short = (
+        0 < len(pattern) <= MAX_PATTERN_LENGTH and len(re.findall(r"[*+{?]", pattern)) <= 2 and pattern.count("(") <= 2
+    )
     if not is_short or re.search(r"\)[*+?{]|\(\?|\\[0-9]", pattern):
         return False
     try:

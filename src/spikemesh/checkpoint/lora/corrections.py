@@ -1,10 +1,15 @@
-"""What rounding lost, in few bits: how many steps of its type a number is away from what was predicted of it.
+"""Encode the rounding error of a merge compactly, so that the base can be restored exactly.
 
-    piece     = lengths (u32) | a bitmap of the elements that are off | for those, byte by byte, the zigzag of the steps
-    a length of 0 stands for nothing but zeros; everything is Huffman-coded (zlib), so that zeros cost little
+Subtracting the adapters from a merged tile gives a prediction of the base tile. A correction is the distance from the
+predicted value to the true one in units in the last place (ULPs). ULPs are counted over all bit patterns in numeric
+order, so any value can be restored, including -0.0 and NaN. A prediction is wrong where the sum has a larger exponent
+than the base value, which is rare and gives small corrections.
 
-Steps count along the type's numbers in order, from the lowest to the highest, so that any bits can be told, -0 and NaN
-included. A prediction is off where the sum has a larger exponent than the base: rarely, and by little.
+The corrections for one tile form a chunk:
+
+    chunk = part lengths (u32 each) | bitmap of the wrong predictions | one part per byte plane of the corrections
+
+Corrections are zigzag-encoded. Each part is Huffman-coded with zlib, and a part of length 0 is all zeros.
 """
 
 from __future__ import annotations
@@ -18,73 +23,73 @@ import numpy.typing as npt
 
 from spikemesh.checkpoint.io.tiles import Bytes
 from spikemesh.errors import InvalidData
-from spikemesh.kernels import Element
+from spikemesh.kernels import DType
 
-Words = npt.NDArray[np.unsignedinteger]
+Bits = npt.NDArray[np.unsignedinteger]
 
 
-def encode_corrections(values: Bytes, predicted: Bytes, element: Element) -> bytes:
-    """What turns `predicted` into `values`, both raw elements; nothing where they are the same."""
-    steps = _order(values, element) - _order(predicted, element)
-    codes = (steps << 1) ^ (np.zeros_like(steps) - (steps >> _top_bit(element)))
-    is_off = codes != 0
-    if not is_off.any():
+def encode_corrections(values: Bytes, predicted: Bytes, element: DType) -> bytes:
+    """Return the chunk that turns `predicted` into `values`. It is empty if they are equal."""
+    steps = _to_ordinals(values, element) - _to_ordinals(predicted, element)
+    codes = (steps << 1) ^ (np.zeros_like(steps) - (steps >> _get_sign_bit(element)))
+    differs = codes != 0
+    if not differs.any():
         return b""
-    planes = np.ascontiguousarray(codes[is_off].view(np.uint8).reshape(-1, element.size_bytes).T)
-    parts = [_packed(np.packbits(is_off)), *map(_packed, planes)]
+    planes = np.ascontiguousarray(codes[differs].view(np.uint8).reshape(-1, element.size_bytes).T)
+    parts = [_compress(np.packbits(differs)), *map(_compress, planes)]
     return struct.pack(f"<{len(parts)}I", *map(len, parts)) + b"".join(parts)
 
 
-def apply_corrections(predicted: Bytes, piece: bytes, element: Element) -> Bytes:
-    """The values again. `InvalidData` if the piece is not one of as many elements."""
-    if not piece:
+def apply_corrections(predicted: Bytes, chunk: bytes, element: DType) -> Bytes:
+    """Restore the values from their prediction. Raise `InvalidData` if the chunk is corrupt or of another size."""
+    if not chunk:
         return predicted
     count = len(predicted) // element.size_bytes
     lengths = struct.Struct(f"<{1 + element.size_bytes}I")
-    if len(piece) < lengths.size or lengths.size + sum(sizes := lengths.unpack_from(piece)) != len(piece):
-        raise InvalidData("a piece of the remainder is not as long as it says.")
+    if len(chunk) < lengths.size or lengths.size + sum(sizes := lengths.unpack_from(chunk)) != len(chunk):
+        raise InvalidData("the residual file is corrupt: a chunk does not have its declared length.")
     ends = np.cumsum((lengths.size, *sizes)).tolist()
-    parts = [piece[start:end] for start, end in pairwise(ends)]
-    is_off = np.unpackbits(_unpacked(parts[0], -(-count // 8)), count=count).view(np.bool_)
-    num_off = int(np.count_nonzero(is_off))
-    planes = np.stack([_unpacked(part, num_off) for part in parts[1:]], axis=1)
+    parts = [chunk[start:end] for start, end in pairwise(ends)]
+    differs = np.unpackbits(_decompress(parts[0], -(-count // 8)), count=count).view(np.bool_)
+    num_differing = int(np.count_nonzero(differs))
+    planes = np.stack([_decompress(part, num_differing) for part in parts[1:]], axis=1)
     codes = planes.reshape(-1).view(f"<u{element.size_bytes}")
-    order = _order(predicted, element)
-    order[is_off] += (codes >> 1) ^ (np.zeros_like(codes) - (codes & 1))
-    return _bits(order, element)
+    ordinals = _to_ordinals(predicted, element)
+    ordinals[differs] += (codes >> 1) ^ (np.zeros_like(codes) - (codes & 1))
+    return _from_ordinals(ordinals, element)
 
 
-def _packed(data: Bytes) -> bytes:
+def _compress(data: Bytes) -> bytes:
     if not data.any():
         return b""
-    packer = zlib.compressobj(level=1, wbits=-15, strategy=zlib.Z_HUFFMAN_ONLY)
-    return packer.compress(data.data) + packer.flush()
+    compressor = zlib.compressobj(level=1, wbits=-15, strategy=zlib.Z_HUFFMAN_ONLY)
+    return compressor.compress(data.data) + compressor.flush()
 
 
-def _unpacked(data: bytes, size: int) -> Bytes:
+def _decompress(data: bytes, size: int) -> Bytes:
     if not data:
         return np.zeros(size, np.uint8)
-    unpacker = zlib.decompressobj(wbits=-15)
+    decompressor = zlib.decompressobj(wbits=-15)
     try:
-        found = unpacker.decompress(data, size + 1)
+        result = decompressor.decompress(data, size + 1)
     except zlib.error as error:
-        raise InvalidData(f"a piece of the remainder is damaged ({error}).") from error
-    if len(found) != size or not unpacker.eof or unpacker.unused_data:
-        raise InvalidData(f"a piece of the remainder is damaged: expected {size} bytes in it.")
-    return np.frombuffer(found, np.uint8)
+        raise InvalidData(f"the residual file is corrupt: a chunk cannot be decompressed ({error}).") from error
+    if len(result) != size or not decompressor.eof or decompressor.unused_data:
+        raise InvalidData(f"the residual file is corrupt: expected {size} bytes in a part of a chunk.")
+    return np.frombuffer(result, np.uint8)
 
 
-def _top_bit(element: Element) -> int:
+def _get_sign_bit(element: DType) -> int:
     return 8 * element.size_bytes - 1
 
 
-def _order(data: Bytes, element: Element) -> Words:
-    """Bit patterns as unsigned numbers in the order of what they mean: all negative ones below all positive ones."""
-    words: Words = data.view(f"<u{element.size_bytes}")
-    sign = words.dtype.type(1 << _top_bit(element))
-    return np.where(words & sign, ~words, words | sign)
+def _to_ordinals(data: Bytes, element: DType) -> Bits:
+    """Map float bit patterns to unsigned integers that increase with the float's value."""
+    bits: Bits = data.view(f"<u{element.size_bytes}")
+    sign = bits.dtype.type(1 << _get_sign_bit(element))
+    return np.where(bits & sign, ~bits, bits | sign)
 
 
-def _bits(order: Words, element: Element) -> Bytes:
-    sign = order.dtype.type(1 << _top_bit(element))
-    return np.where(order & sign, order ^ sign, ~order).view(np.uint8)
+def _from_ordinals(ordinals: Bits, element: DType) -> Bytes:
+    sign = ordinals.dtype.type(1 << _get_sign_bit(element))
+    return np.where(ordinals & sign, ordinals ^ sign, ~ordinals).view(np.uint8)

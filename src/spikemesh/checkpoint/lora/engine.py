@@ -1,11 +1,11 @@
-"""The long work: every tensor of the base read once, its adapters added, and handed on, stretch by stretch.
+"""The LoRA engine: read each base tensor once, add the adapters' products, and send the result to a sink.
 
-Memory is the stacked factors of one or two tensors and a few stretches, whatever the size of the model.
+Tensors are processed in tiles, which are contiguous ranges of elements. Memory holds a few tiles and the factors of one
+or two tensors, so it does not depend on the size of the model.
 """
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -15,39 +15,40 @@ from typing import Protocol
 
 import numpy as np
 
-from spikemesh.checkpoint.full.engine import Sink
 from spikemesh.checkpoint.io.hashing import CHECKSUM, TreeHash
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
-from spikemesh.checkpoint.io.tiles import Buffers, Bytes, Stretch, for_each, stretches
-from spikemesh.checkpoint.lora.factors import Stack, Weighted
-from spikemesh.checkpoint.lora.plan import ChangedTensor
+from spikemesh.checkpoint.io.tiles import Buffers, Bytes, Tile, iter_tiles, parallel_for_each
+from spikemesh.checkpoint.job import Sink
+from spikemesh.checkpoint.lora.factors import LazyFactors, WeightedAdapters
+from spikemesh.checkpoint.lora.plan import OutputTensor
 from spikemesh.errors import CheckpointError, InvalidData
-from spikemesh.kernels import ELEMENTS, Element, Factors, ProductCounts, Rule, add_products, combine, widen
+from spikemesh.kernels import ALL_DTYPES, DType, LowRankFactors, Method, ProductStats, add_products, combine, upcast
 from spikemesh.progress import SILENT, Progress
+from spikemesh.system import usable_cores
 
-STRETCH = 1 << 20
-"""Elements: enough rows that preparing the factors costs little, and whole pieces of a hash for any type."""
-
-
-class Predicted(Protocol):
-    """Is shown what can be told of the base from the result and all adapters, to keep the rest."""
-
-    def keep(self, tensor: ChangedTensor, stretch: Stretch, base: Bytes, predicted: Bytes) -> None: ...
+TILE_ELEMENTS = 1 << 20
+"""Elements per tile: enough to amortize preparing the factors, and a whole number of hash chunks in any dtype."""
 
 
-class Base(Protocol):
-    """Where the base's bytes come from."""
+class ResidualSink(Protocol):
+    """Receives each base tile and its prediction from the merged tile, in order to store the difference."""
+
+    def add(self, tensor: OutputTensor, tile: Tile, base: Bytes, predicted: Bytes) -> None: ...
+
+
+class BaseReader(Protocol):
+    """A provider of base tensors: either a checkpoint file or a base that is restored from a residual file."""
 
     @property
     def path(self) -> Path: ...
 
-    def read(self, tensor: ChangedTensor, stretch: Stretch, buffers: Buffers) -> Bytes:
-        """The raw elements of a stretch, valid until the next call with these buffers."""
+    def read(self, tensor: OutputTensor, tile: Tile, buffers: Buffers) -> Bytes:
+        """Return the raw bytes of a tile. They are valid until the next call with the same `buffers`."""
 
 
 @dataclass(frozen=True)
-class Opened:
-    """A base that is at hand."""
+class CheckpointBase:
+    """A `BaseReader` for a checkpoint file."""
 
     checkpoint: Checkpoint
 
@@ -55,173 +56,179 @@ class Opened:
     def path(self) -> Path:
         return self.checkpoint.path
 
-    def read(self, tensor: ChangedTensor, stretch: Stretch, buffers: Buffers) -> Bytes:
+    def read(self, tensor: OutputTensor, tile: Tile, buffers: Buffers) -> Bytes:
         size = tensor.base.element.size_bytes
-        data = buffers(0, stretch.count * size)
-        self.checkpoint.tensors[tensor.name].read(stretch.start * size, data.data)
+        data = buffers(0, tile.count * size)
+        self.checkpoint.tensors[tensor.name].read(tile.start * size, data.data)
         return data
 
 
 @dataclass
-class Tally:
-    """What the long work has counted."""
+class AdapterStats:
+    """Counters that the engine updates as it runs."""
 
     num_elements: int = 0
-    """Of tensors that some adapter changes."""
-    wide: int = 0
-    """Of these: so near to where the rounding turns that wide integers had to decide."""
+    """Number of elements in the tensors that adapters change."""
+    exact_fallbacks: int = 0
+    """Number of elements so close to a rounding boundary that they needed exact wide-integer arithmetic."""
 
 
-def require_whole(tensors: Sequence[ChangedTensor], weighted: Weighted) -> None:
-    """`CheckpointError` for a part of what the base does not have: no way leads there from nothing."""
+def require_unit_weight_for_new(tensors: Sequence[OutputTensor], weighted: WeightedAdapters) -> None:
+    """Reject a weight other than 1 for a tensor that the base lacks, since there is no difference to scale."""
     for tensor in tensors:
-        number = tensor.saved[0][0] if tensor.is_new else None
-        if number is not None and weighted.integers[number] != weighted.divisor:
+        index = tensor.saved[0][0] if tensor.is_new else None
+        if index is not None and weighted.integers[index] != weighted.divisor:
             raise CheckpointError(
-                f"the base has no {tensor.name[:200]!r}, so that of {weighted.adapters[number].path} is taken whole or "
-                "not at all: give it the weight 1, by the rule sum."
+                f"the base has no {tensor.name[:200]!r}, so that tensor of {weighted.adapters[index].path} cannot be "
+                "weighted. Give the adapter weight 1 and use --method sum."
             )
 
 
 @dataclass
 class AdapterEngine:
-    """One run. Afterwards `tally` and the hashes are complete."""
+    """Runs one merge of adapters. After `run`, the statistics, the base hash and the output checksum are complete."""
 
-    base: Base
-    weighted: Weighted
-    tensors: Sequence[ChangedTensor]
+    base: BaseReader
+    weighted: WeightedAdapters
+    tensors: Sequence[OutputTensor]
     sink: Sink
     progress: Progress = SILENT
-    predicted: Predicted | None = None
-    tally: Tally = field(default_factory=Tally)
+    residual: ResidualSink | None = None
+    stats: AdapterStats = field(default_factory=AdapterStats)
 
     def __post_init__(self) -> None:
         self._lock = threading.Lock()
-        require_whole(self.tensors, self.weighted)
+        require_unit_weight_for_new(self.tensors, self.weighted)
         self.base_hash = TreeHash({tensor.name: tensor.base for tensor in self.tensors if not tensor.is_new})
         self.checksum = TreeHash({tensor.name: tensor.result for tensor in self.tensors}, CHECKSUM)
 
     def run(self, num_threads: int | None = None) -> None:
-        """Do all of it, once. Raises `InvalidData` or `CheckpointError` that names the tensor."""
-        count = num_threads or len(os.sched_getaffinity(0))  # they multiply, and hardly wait for the disk
-        for_each(self._tasks(), lambda task, buffers: task(buffers), num_threads=count)
+        """Merge all tensors. Call this once. A worker's `InvalidData` or `CheckpointError` is raised here."""
+        count = num_threads or usable_cores()  # the work is compute-bound, so more threads than cores do not help
+        parallel_for_each(self._iter_tasks(), lambda task, buffers: task(buffers), num_threads=count)
 
-    def _tasks(self) -> Iterator[Callable[[Buffers], None]]:
+    def _iter_tasks(self) -> Iterator[Callable[[Buffers], None]]:
         for tensor in self.tensors:
-            stack = Stack(tensor, self.weighted)
-            for stretch in stretches(tensor.base.num_elements, STRETCH):
-                yield partial(self._merge, tensor, stack, stretch)
+            factors = LazyFactors(tensor, self.weighted)
+            for tile in iter_tiles(tensor.base.num_elements, TILE_ELEMENTS):
+                yield partial(self._merge_tile, tensor, factors, tile)
 
-    def _merge(self, tensor: ChangedTensor, stack: Stack, stretch: Stretch, buffers: Buffers) -> None:
+    def _merge_tile(self, tensor: OutputTensor, factors: LazyFactors, tile: Tile, buffers: Buffers) -> None:
         if tensor.is_new:
-            own = as_element(self._trained(*tensor.saved[0], stretch), tensor.base.element, tensor.result.element)
-            self._hand_on(tensor, stretch, own)
+            data = cast_elements(self._read_saved(*tensor.saved[0], tile), tensor.base.element, tensor.result.element)
+            self._emit(tensor, tile, data)
             return
-        base = self.base.read(tensor, stretch, buffers)
-        self.base_hash.add(tensor.name, stretch.start * tensor.base.element.size_bytes, base)
-        start, size = (n * tensor.result.element.size_bytes for n in (stretch.start, stretch.count))
-        out = buffers(-1, size, lie=self.sink.lie(tensor.name, start))
+        base = self.base.read(tensor, tile, buffers)
+        self.base_hash.add(tensor.name, tile.start * tensor.base.element.size_bytes, base)
+        start, size = (n * tensor.result.element.size_bytes for n in (tile.start, tile.count))
+        out = buffers(-1, size, page_offset=self.sink.get_page_offset(tensor.name, start))
         if tensor.is_copy:
             out[:] = base
         elif tensor.saved:
-            self._replace(tensor, stretch, base, out)
+            self._merge_saved(tensor, tile, base, out)
         else:
-            predicted = None if self.predicted is None else buffers(-2, len(base))
-            self._add(tensor, stack, stretch, base, out, predicted)
-            if self.predicted is not None and predicted is not None:
-                self.predicted.keep(tensor, stretch, base, predicted)
-        if tensor.saved and self.predicted is not None:
-            guess = as_element(out, tensor.result.element, tensor.base.element)
-            self.predicted.keep(tensor, stretch, base, guess)
-        self._hand_on(tensor, stretch, out)
+            predicted = None if self.residual is None else buffers(-2, len(base))
+            self._add_products(tensor, factors, tile, base, out, predicted)
+            if self.residual is not None and predicted is not None:
+                self.residual.add(tensor, tile, base, predicted)
+        if tensor.saved and self.residual is not None:
+            guess = cast_elements(out, tensor.result.element, tensor.base.element)
+            self.residual.add(tensor, tile, base, guess)
+        self._emit(tensor, tile, out)
 
-    def _hand_on(self, tensor: ChangedTensor, stretch: Stretch, out: Bytes) -> None:
-        start = stretch.start * tensor.result.element.size_bytes
+    def _emit(self, tensor: OutputTensor, tile: Tile, out: Bytes) -> None:
+        start = tile.start * tensor.result.element.size_bytes
         self.checksum.add(tensor.name, start, out)
         self.sink.write(tensor.name, start, out)
-        self.progress.advance(stretch.count * tensor.base.element.size_bytes)
+        self.progress.advance(tile.count * tensor.base.element.size_bytes)
 
-    def _trained(self, number: int, other: Tensor, stretch: Stretch) -> Bytes:
-        """What an adapter has trained in full. `InvalidData` for NaN and infinity."""
-        raw = np.empty(stretch.count * other.element.size_bytes, np.uint8)
-        other.read(stretch.start * other.element.size_bytes, raw.data)
-        if other.element.kind == "float" and not np.isfinite(widen(raw, other.element)).all():
-            raise InvalidData(f"{self.weighted.adapters[number].path} has NaN or an infinity in {other.name[:200]!r}.")
+    def _read_saved(self, index: int, saved: Tensor, tile: Tile) -> Bytes:
+        """Read a tile of a fully trained tensor. Raise `InvalidData` if it contains NaN or infinity."""
+        raw = np.empty(tile.count * saved.element.size_bytes, np.uint8)
+        saved.read(tile.start * saved.element.size_bytes, raw.data)
+        if saved.element.kind == "float" and not np.isfinite(upcast(raw, saved.element)).all():
+            raise InvalidData(f"{self.weighted.adapters[index].path} has NaN or infinity in {saved.name[:200]!r}.")
         return raw
 
-    def _add(
-        self, tensor: ChangedTensor, stack: Stack, stretch: Stretch, base: Bytes, out: Bytes, predicted: Bytes | None
+    def _add_products(
+        self, tensor: OutputTensor, factors: LazyFactors, tile: Tile, base: Bytes, out: Bytes, predicted: Bytes | None
     ) -> None:
         counts = add_products(
             base,
-            stack.factors(),
-            element=tensor.base.element,
-            start=stretch.start,
+            factors.load(),
+            dtype=tensor.base.element,
+            start=tile.start,
             out=out,
-            out_element=tensor.result.element,
+            out_dtype=tensor.result.element,
             predicted=predicted,
         )
-        self._check(tensor, stretch, counts)
+        self._check_counts(tensor, tile, counts)
         with self._lock:
-            self.tally.num_elements += stretch.count
-            self.tally.wide += counts.wide
+            self.stats.num_elements += tile.count
+            self.stats.exact_fallbacks += counts.exact_fallbacks
 
-    def _replace(self, tensor: ChangedTensor, stretch: Stretch, base: Bytes, out: Bytes) -> None:
-        """base + sum of weight * (what was trained in full - base), by the kernel that merges whole checkpoints."""
-        elements = [tensor.base.element, *(other.element for _, other in tensor.saved)]
-        common = ELEMENTS["F64" if any(e.name == "F64" for e in elements) else "F32"]
-        values = [as_element(base, tensor.base.element, common)]
-        for number, other in tensor.saved:
-            values.append(as_element(self._trained(number, other, stretch), other.element, common))
-        weights = [self.weighted.integers[number] for number, _ in tensor.saved]
+    def _merge_saved(self, tensor: OutputTensor, tile: Tile, base: Bytes, out: Bytes) -> None:
+        """Compute `base + sum(weight * (saved - base))` for a fully trained tensor, with the full-merge kernel."""
+        elements = [tensor.base.element, *(saved.element for _, saved in tensor.saved)]
+        common = ALL_DTYPES["F64" if any(e.name == "F64" for e in elements) else "F32"]
+        values = [cast_elements(base, tensor.base.element, common)]
+        for index, saved in tensor.saved:
+            values.append(cast_elements(self._read_saved(index, saved, tile), saved.element, common))
+        weights = [self.weighted.integers[index] for index, _ in tensor.saved]
         if min(weights) <= 0 or sum(weights) + self.weighted.divisor > 1 << 28:
             raise CheckpointError(
-                f"{tensor.name[:200]!r} was trained in full by an adapter, which takes positive weights of few digits."
+                f"{tensor.name[:200]!r} is fully trained in an adapter, so that adapter needs a positive weight with "
+                "few digits."
             )
         counts = combine(
-            Rule.SUM,
+            Method.SUM,
             values[1:],
-            element=common,
+            dtype=common,
             out=out,
-            out_element=tensor.result.element,
+            out_dtype=tensor.result.element,
             weights=weights,
             divisor=self.weighted.divisor,
             base=values[0],
         )
-        self._check(
+        self._check_counts(
             tensor,
-            stretch,
-            ProductCounts(nonzero=0, wide=0, first_bad=counts.first_bad_base, first_overflow=counts.first_overflow),
+            tile,
+            ProductStats(
+                nonzero=0,
+                exact_fallbacks=0,
+                first_nonfinite=counts.first_nonfinite_base,
+                first_overflow=counts.first_overflow,
+            ),
         )
 
-    def _check(self, tensor: ChangedTensor, stretch: Stretch, counts: ProductCounts) -> None:
-        if counts.first_bad >= 0:
+    def _check_counts(self, tensor: OutputTensor, tile: Tile, counts: ProductStats) -> None:
+        if counts.first_nonfinite >= 0:
             raise InvalidData(
-                f"{self.base.path} has NaN or an infinity in tensor {tensor.name[:200]!r}, at element "
-                f"{stretch.start + counts.first_bad}, which adapters change."
+                f"{self.base.path} has NaN or infinity in tensor {tensor.name[:200]!r} at element "
+                f"{tile.start + counts.first_nonfinite}, so adapters cannot be added to that tensor."
             )
         if counts.first_overflow >= 0:
             raise CheckpointError(
-                f"the result is beyond the range of {tensor.result.element.name} in tensor {tensor.name[:200]!r}, at "
-                f"element {stretch.start + counts.first_overflow}. Choose a wider type, such as --dtype f32."
+                f"the result overflows {tensor.result.element.name} in tensor {tensor.name[:200]!r} at element "
+                f"{tile.start + counts.first_overflow}. Choose a wider dtype, such as --dtype f32."
             )
 
 
-NOTHING = np.zeros(0, np.float32)
+EMPTY = np.zeros(0, np.float32)
 
 
-def as_element(data: Bytes, of: Element, to: Element) -> Bytes:
-    """Raw elements in another float type, rounded once to nearest even."""
-    if of == to:
+def cast_elements(data: Bytes, element: DType, out_element: DType) -> Bytes:
+    """Cast raw elements to another floating-point dtype, rounding once to nearest even."""
+    if element == out_element:
         return data
-    nothing = Factors(
-        left_MK=NOTHING.reshape(0, 0),
-        right_KN=NOTHING.reshape(0, 1),
+    no_factors = LowRankFactors(
+        left_MK=EMPTY.reshape(0, 0),
+        right_KN=EMPTY.reshape(0, 1),
         weights_K=np.zeros(0, np.int64),
         scales_K=np.zeros(0),
         divisor=1,
-        reach_K=np.zeros(0),
+        right_max_K=np.zeros(0),
     )
-    out = np.empty(len(data) // of.size_bytes * to.size_bytes, np.uint8)
-    add_products(data, nothing, element=of, start=0, out=out, out_element=to)
+    out = np.empty(len(data) // element.size_bytes * out_element.size_bytes, np.uint8)
+    add_products(data, no_factors, dtype=element, start=0, out=out, out_dtype=out_element)
     return out

@@ -1,133 +1,122 @@
-"""From the paths that a user gives to opened adapters with weights, in the one order that the recipe gives them."""
+"""Open and hash LoRA adapters, combine duplicates, and find the adapters and the base of a recipe."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from fractions import Fraction
 from pathlib import Path
 
-from spikemesh.checkpoint.file_index import KnownFiles
 from spikemesh.checkpoint.full.weights import Weight
-from spikemesh.checkpoint.io.hashing import CONTENT, sample_hash, tree_hash
-from spikemesh.checkpoint.io.loader import open_checkpoint
+from spikemesh.checkpoint.io.hashing import hash_sample
 from spikemesh.checkpoint.io.source import Checkpoint
+from spikemesh.checkpoint.job import JobContext, PathLike
 from spikemesh.checkpoint.lora.adapter import Adapter, is_adapter, open_adapter
-from spikemesh.checkpoint.lora.factors import Weighted
-from spikemesh.checkpoint.lora.recipe import AdapterLeaf, AdapterRecipe, over_one_divisor, weights_of
+from spikemesh.checkpoint.lora.factors import WeightedAdapters
+from spikemesh.checkpoint.lora.recipe import AdapterRecipe, AdapterSource, parse_weights, to_common_divisor
 from spikemesh.errors import CheckpointError, InvalidData
-from spikemesh.progress import Progress
 
 
 @dataclass(frozen=True, kw_only=True)
-class Gathered:
-    """Opened adapters in the order of their leaves."""
+class AdapterSet:
+    """Opened adapters and their recipe entries. Both are sorted by hash, so the input order does not matter."""
 
-    leaves: Sequence[AdapterLeaf]
+    sources: Sequence[AdapterSource]
     adapters: Sequence[Adapter]
     copies: Mapping[str, str] = field(default_factory=dict)
-    """By path: the path of the same adapter that counts for both."""
+    """Maps the path of each duplicate adapter to the path of the one that is used."""
 
     @property
-    def weighted(self) -> Weighted:
-        integers, divisor = over_one_divisor([leaf.weight for leaf in self.leaves])
-        return Weighted(adapters=self.adapters, integers=integers, divisor=divisor)
+    def weights(self) -> dict[str, Fraction]:
+        """The weight of each adapter, by path."""
+        return {str(adapter.path): source.weight for source, adapter in zip(self.sources, self.adapters, strict=True)}
 
-    def require_untouched(self) -> None:
-        """`InvalidData` if an adapter has been written to since it was opened: then it is not what was hashed."""
+    @property
+    def weighted(self) -> WeightedAdapters:
+        integers, divisor = to_common_divisor([source.weight for source in self.sources])
+        return WeightedAdapters(adapters=self.adapters, integers=integers, divisor=divisor)
+
+    def require_unchanged(self) -> None:
+        """Raise `InvalidData` if an adapter was modified after it was opened, which would invalidate its hash."""
         for adapter in self.adapters:
-            if not all(file.is_untouched for file in adapter.checkpoint.files):
-                raise InvalidData(f"{adapter.path} has changed while it was read. Try again.")
+            if not all(file.is_unchanged for file in adapter.checkpoint.files):
+                raise InvalidData(f"{adapter.path} changed while it was being read. Try again.")
 
 
-@dataclass(frozen=True, kw_only=True)
-class Library:
-    """Opens checkpoints and adapters, knows what they contain, and finds them by content; `stack` closes them.
+def load_adapter(context: JobContext, path: Path) -> tuple[Adapter, AdapterSource]:
+    """Open and hash one adapter. Return it with a recipe entry of weight 1."""
+    if not is_adapter(path):
+        problem = "is not an adapter" if path.exists() else "does not exist"
+        raise CheckpointError(f"{path} {problem}. Expected a folder that contains adapter_config.json.")
+    adapter = open_adapter(path, context)
+    # A dry run samples every adapter, even those in the file index, so that duplicates get equal hashes.
+    digest = hash_sample(adapter.checkpoint).hex() if context.dry_run else context.compute_hash(adapter.checkpoint)
+    return adapter, AdapterSource(digest, adapter.config_hash)
 
-    `quick` reads no file to the end: what is in it is told by a sample.
+
+def load_adapters(
+    context: JobContext, paths: Sequence[PathLike], weights: Sequence[Weight] | None, method: str
+) -> AdapterSet:
+    """Open the adapters of a new merge.
+
+    Duplicates count once, or add up their weights if `weights` is given. The method "mean" then divides all weights by
+    their sum.
     """
+    sources: dict[tuple[str, str], AdapterSource] = {}
+    adapters: dict[tuple[str, str], Adapter] = {}
+    copies: dict[str, str] = {}
+    for path, weight in zip(map(Path, paths), parse_weights(weights, len(paths)), strict=True):
+        adapter, source = load_adapter(context, path)
+        existing = sources.get(source.key)
+        total = weight + existing.weight if existing is not None and weights is not None else weight
+        sources[source.key] = replace(source, weight=total)
+        if existing is not None:
+            copies[str(path)] = str(adapters[source.key].path)
+        adapters.setdefault(source.key, adapter)
+    nonzero = sorted(source for source in sources.values() if source.weight != 0)
+    if not nonzero:
+        raise ValueError("there is nothing to merge: the weights of duplicate adapters add up to 0")
+    if method == "mean":
+        if (weight_sum := sum(source.weight for source in nonzero)) == 0:
+            raise ValueError("the method mean needs weights whose sum is not 0")
+        nonzero = [replace(source, weight=source.weight / weight_sum) for source in nonzero]
+    return AdapterSet(sources=nonzero, adapters=[adapters[source.key] for source in nonzero], copies=copies)
 
-    stack: ExitStack
-    known: KnownFiles
-    progress: Progress
-    quick: bool = False
 
-    def open(self, path: Path) -> Checkpoint:
-        checkpoint = open_checkpoint(path)
-        self.stack.callback(checkpoint.close)
-        return checkpoint
+def find_base(context: JobContext, recipe: AdapterRecipe, base_path: Path | None) -> Checkpoint:
+    """Open the base of a recipe from `base_path`, or else from its last known path."""
+    path = base_path or context.file_index.find(recipe.base)
+    if path is None:
+        raise CheckpointError(
+            f"cannot find the base (content hash {recipe.base}) at its last known path. Pass it with --base. To "
+            "unmerge, you can instead pass the residual file of the merge with --residual."
+        )
+    base = context.open(path)
+    if base_path is not None and context.compute_hash(base) != recipe.base:
+        raise CheckpointError(f"{base_path} is not the base of this merge: expected content hash {recipe.base}.")
+    return base
 
-    def content(self, checkpoint: Checkpoint) -> str:
-        """Its content hash: remembered if its files have not been touched since, else by reading all of it."""
-        if self.quick:
-            return sample_hash(checkpoint).hex()
-        value = self.known.hash_of(checkpoint)
-        if value is None:
-            value = tree_hash(checkpoint, CONTENT, self.progress)
-            self.known.remember(checkpoint, value)
-        return value
 
-    def adapter(self, path: Path) -> tuple[Adapter, AdapterLeaf]:
-        if not is_adapter(path):
-            what = "not an adapter" if path.exists() else "not there"
-            raise CheckpointError(f"{path} is {what}: expected an adapter, a folder with adapter_config.json.")
-        adapter = open_adapter(path, self.stack)
-        return adapter, AdapterLeaf(self.content(adapter.checkpoint), adapter.meaning)
+def find_adapters(context: JobContext, sources: Collection[AdapterSource], paths: Sequence[Path] = ()) -> AdapterSet:
+    """Open the adapters of a recipe from `paths`, or else from their last known paths."""
+    provided = {}
+    for path in paths:
+        adapter, source = load_adapter(context, path)
+        if source.key not in {expected.key for expected in sources}:
+            raise CheckpointError(f"{path} is not a source of this merge, or its adapter_config.json has changed.")
+        provided[source.key] = adapter
+    adapters = [provided.get(source.key) or _open_indexed(context, source) for source in sorted(sources)]
+    return AdapterSet(sources=sorted(sources), adapters=adapters)
 
-    def gather(self, paths: Sequence[str | Path], weights: Sequence[Weight] | None, rule: str) -> Gathered:
-        """All adapters, each once: given `weights` of copies add up. The `rule` mean then divides by their sum."""
-        leaves: dict[tuple[str, str], AdapterLeaf] = {}
-        adapters: dict[tuple[str, str], Adapter] = {}
-        copies: dict[str, str] = {}
-        for path, weight in zip(map(Path, paths), weights_of(weights, len(paths)), strict=True):
-            adapter, leaf = self.adapter(path)
-            found = leaves.get(leaf.identity)
-            total = weight + found.weight if found is not None and weights is not None else weight
-            leaves[leaf.identity] = AdapterLeaf(leaf.content, leaf.meaning, total)
-            if found is not None:
-                copies[str(path)] = str(adapters[leaf.identity].path)
-            adapters.setdefault(leaf.identity, adapter)
-        kept = sorted(leaf for leaf in leaves.values() if leaf.weight != 0)
-        if not kept:
-            raise ValueError("the weights of copies add up to nothing")
-        if rule == "mean":
-            if (whole := sum(leaf.weight for leaf in kept)) == 0:
-                raise ValueError("expected weights with a sum that is not 0 for mean")
-            kept = [replace(leaf, weight=leaf.weight / whole) for leaf in kept]
-        return Gathered(leaves=kept, adapters=[adapters[leaf.identity] for leaf in kept], copies=copies)
 
-    def find_base(self, recipe: AdapterRecipe, given: Path | None) -> Checkpoint:
-        """The base of a recipe: the one given, or where this machine saw it last."""
-        path = given or self.known.find(recipe.base)
-        if path is None:
-            raise CheckpointError(
-                f"the base of content {recipe.base} is not where this machine saw it last. Give it with --base, or the "
-                "remainder of the merge with --remainder."
-            )
-        base = self.open(path)
-        if given is not None and self.content(base) != recipe.base:
-            raise CheckpointError(f"{given} is not the base that was merged with: expected content {recipe.base}.")
-        return base
-
-    def find(self, leaves: Sequence[AdapterLeaf], given: Sequence[Path] = ()) -> Gathered:
-        """The adapters of a recipe, among those given or where this machine saw them last."""
-        at_hand = {}
-        for path in given:
-            adapter, leaf = self.adapter(path)
-            if leaf.identity not in {wanted.identity for wanted in leaves}:
-                raise CheckpointError(f"{path} was not merged into this file, or with another adapter_config.json.")
-            at_hand[leaf.identity] = adapter
-        adapters = [at_hand.get(leaf.identity) or self._find(leaf) for leaf in sorted(leaves)]
-        return Gathered(leaves=sorted(leaves), adapters=adapters)
-
-    def _find(self, leaf: AdapterLeaf) -> Adapter:
-        path = self.known.find(leaf.content)
-        if path is None:
-            raise CheckpointError(
-                f"the adapter of content {leaf.content} is not where this machine saw it last. Give its path; "
-                "unmerge also takes the remainder of the merge, with --remainder."
-            )
-        adapter = open_adapter(path, self.stack)
-        if adapter.meaning != leaf.meaning:
-            raise InvalidData(f"{path} has the tensors that were merged, and another adapter_config.json than then.")
-        return adapter
+def _open_indexed(context: JobContext, source: AdapterSource) -> Adapter:
+    path = context.file_index.find(source.content_hash)
+    if path is None:
+        raise CheckpointError(
+            f"cannot find an adapter (content hash {source.content_hash}) at its last known path. Pass its path. To "
+            "unmerge, you can instead pass the residual file of the merge with --residual."
+        )
+    adapter = open_adapter(path, context)
+    if adapter.config_hash != source.config_hash:
+        raise InvalidData(f"the adapter_config.json of {path} has changed since the merge. Restore the original.")
+    return adapter

@@ -1,69 +1,66 @@
-"""Adapters merged into their base: the exact sum of products, rounded once; any order gives the same bytes."""
+"""Merge LoRA adapters into a base model. The sum is exact and rounded once, so their order does not matter."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import closing
 from dataclasses import dataclass, field, replace
-from fractions import Fraction
+from functools import cached_property
 from pathlib import Path
 
-from spikemesh.checkpoint.file_index import KnownFiles
-from spikemesh.checkpoint.full.options import OutputSpec
-from spikemesh.checkpoint.full.sources import require_content
+from spikemesh.checkpoint.full.weights import Weight
 from spikemesh.checkpoint.hf import model_config
-from spikemesh.checkpoint.hf.auxiliary_files import Carried, beside, carry
-from spikemesh.checkpoint.io.destination import check_free, check_space, is_file_name
-from spikemesh.checkpoint.io.filenames import common_stem
-from spikemesh.checkpoint.io.hashing import CHECKSUM, UNKNOWN
-from spikemesh.checkpoint.io.loader import open_checkpoint
-from spikemesh.checkpoint.io.source import Checkpoint
-from spikemesh.checkpoint.io.writer import Output
+from spikemesh.checkpoint.hf.auxiliary_files import AuxSelection, build_selection, find_aux_files
+from spikemesh.checkpoint.io.destination import check_destination, check_space, is_single_file
+from spikemesh.checkpoint.io.filenames import choose_output_stem
+from spikemesh.checkpoint.io.hashing import PLACEHOLDER_HASH
+from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
+from spikemesh.checkpoint.io.writer import CheckpointWriter
+from spikemesh.checkpoint.job import JobContext, OutputSpec, PathLike, PlannedTensor, Preview, Sink
 from spikemesh.checkpoint.lora.adapter import Adapter
-from spikemesh.checkpoint.lora.checks import check
+from spikemesh.checkpoint.lora.checks import check_adapters
 from spikemesh.checkpoint.lora.config import CONFIG_NAME
-from spikemesh.checkpoint.lora.engine import AdapterEngine, Base, Opened
-from spikemesh.checkpoint.lora.factors import Weighted
-from spikemesh.checkpoint.lora.inputs import Gathered, Library
-from spikemesh.checkpoint.lora.plan import ChangedTensor, plan
-from spikemesh.checkpoint.lora.recipe import AdapterRecipe, require_known, result_metadata
+from spikemesh.checkpoint.lora.engine import AdapterEngine, BaseReader, CheckpointBase, require_unit_weight_for_new
+from spikemesh.checkpoint.lora.inputs import AdapterSet, load_adapters
+from spikemesh.checkpoint.lora.plan import OutputTensor, plan_adapters
+from spikemesh.checkpoint.lora.recipe import AdapterRecipe, build_metadata, validate_options
 from spikemesh.checkpoint.lora.residual import (
-    RemainderWriter,
-    check_remainder_free,
-    remainder_path,
-    require_way_back,
+    ResidualWriter,
+    check_residual_destination,
+    get_residual_path,
+    require_base_recoverable,
 )
+from spikemesh.checkpoint.recipe import TASK_ARITHMETIC
 from spikemesh.progress import SILENT, Progress
-
-PathLike = str | Path
 
 
 @dataclass(frozen=True, kw_only=True)
 class AdapterReport:
-    """What was made, and what its user should know about it."""
+    """The result of `merge_adapters` or `unmerge`."""
 
     out: Path
     recipe: AdapterRecipe | None
-    """None if no adapter is left: then it is the base."""
+    """None if all adapters were unmerged, so that the output is the base."""
     checksum: str
     adapters: Mapping[str, Path] = field(default_factory=dict)
-    """The adapters that are in it, by content."""
+    """The path of each adapter in the output, by content hash."""
     copies: Mapping[str, str] = field(default_factory=dict)
-    """By path: adapters that were given twice, and the path of the one that counts."""
-    companions: Carried
-    """What stands beside the base: a result that is a folder has its files, and what is left of it is named."""
-    config_changes: tuple[model_config.Change, ...] = ()
-    """What the configuration said of the tensors and no longer was so."""
-    remainder: Path | None = None
-    remainder_bytes: int = 0
+    """Maps the path of each duplicate adapter to the path of the one that was used."""
+    aux_files: AuxSelection
+    """The auxiliary files (config, tokenizer and so on) that were copied from the base or skipped."""
+    config_changes: tuple[model_config.ConfigChange, ...] = ()
+    """The entries of config.json that were updated to match the output tensors."""
+    residual: Path | None = None
+    """The residual file that was written or read, if any."""
+    residual_bytes: int = 0
     num_tensors: int
     num_changed: int
-    """Tensors that some adapter changes."""
+    """Number of tensors that at least one adapter changes."""
     num_elements: int
-    """In these."""
-    num_wide: int
-    """Elements so near to where the rounding turns that wide integers had to decide."""
+    """Number of elements in those tensors."""
+    num_exact_fallbacks: int
+    """Number of elements so close to a rounding boundary that they needed exact wide-integer arithmetic."""
     bytes_read: int
     bytes_written: int
     seconds: float
@@ -74,212 +71,249 @@ def merge_adapters(
     *,
     base: PathLike,
     out: PathLike,
-    weights: Sequence[str | float | Fraction] | None = None,
-    rule: str = "sum",
+    weights: Sequence[Weight] | None = None,
+    method: str = "sum",
     dtype: str = "keep",
-    keep_remainder: bool = False,
+    keep_residual: bool = False,
     shard_bytes: int | None = None,
     force: bool = False,
     progress: Progress = SILENT,
     num_threads: int | None = None,
 ) -> AdapterReport:
-    """base + the sum over adapters of weight * scale * B @ A: the exact value, rounded once to `dtype`.
+    """Compute `base + sum(weight * scale * B @ A)` over LoRA adapters exactly, and round it once to `dtype`.
 
-    `inputs` are folders as PEFT saves them. `rule` "mean" divides the weights by their sum. What an adapter trained in
-    full (`modules_to_save`) counts as its difference from the base. `keep_remainder` writes the file beside `out` from
-    which `unmerge` takes adapters out again. `CheckpointError` for what does not fit or cannot be merged exactly,
-    `InvalidData` for damaged or hostile files, NaN and infinity, `StoreFull`; `out` is then as it was.
+    A fully trained tensor (PEFT's `modules_to_save`) contributes its difference from the base. If the merge fails,
+    `out` is left unchanged. The arguments that are not listed below are those of `merge`.
+
+    Args:
+        inputs: Adapter folders as saved by PEFT.
+        weights: One weight per adapter, 1 by default. Weights may be negative.
+        method: "sum" (or its alias "task-arithmetic"), or "mean" to divide the weights by their sum.
+        keep_residual: Also write a residual file next to `out`, so that `unmerge` works without the base model.
+
+    Raises:
+        CheckpointError: If an adapter does not fit the base or cannot be merged exactly.
+        InvalidData: If a file is corrupt or malicious, or contains NaN or infinity.
+        StoreFull: If there is not enough disk space.
     """
-    began = time.monotonic()
-    place = OutputSpec(out=Path(out), shard_bytes=shard_bytes, force=force)
-    require_known(rule, dtype)
-    check_free(place.out, force=force, shard_bytes=shard_bytes)
-    if keep_remainder:
-        check_remainder_free(place.out, force=force)
-    with ExitStack() as stack:
-        library = Library(stack=stack, known=KnownFiles(), progress=progress)
-        opened, gathered = library.open(Path(base)), library.gather(inputs, weights, rule)
-        check(gathered, opened, has_weights=weights is not None)
-        require_way_back(opened, place.out, library.known)
-        merging = AdapterMerging(
-            library=library,
-            base=opened,
-            gathered=gathered,
-            dtype=dtype,
-            place=place,
-            keep_remainder=keep_remainder,
-            num_threads=num_threads,
-            began=began,
-        )
-        return merging.merge()
+    spec = OutputSpec(out=Path(out), shard_bytes=shard_bytes, force=force)
+    check_destination(spec.out, force=force, shard_bytes=shard_bytes)
+    if keep_residual:
+        check_residual_destination(spec.out, force=force)
+    with JobContext(progress, num_threads) as context:
+        job = open_adapter_job(context, inputs, Path(base), weights, method, dtype)
+        require_base_recoverable(job.base, spec.out, context.file_index)
+        return job.write(spec, keep_residual=keep_residual)
 
 
-@dataclass(frozen=True, kw_only=True)
-class AdapterMerging:
-    """One merge of adapters that were gathered into a base."""
+def open_adapter_job(
+    context: JobContext,
+    inputs: Sequence[PathLike],
+    base_path: Path,
+    weights: Sequence[Weight] | None,
+    method: str,
+    dtype: str,
+) -> AdapterMergeJob:
+    """Open and check the base and the adapters of a new merge."""
+    validate_options("sum" if method == TASK_ARITHMETIC else method, dtype)
+    base, adapter_set = context.open(base_path), load_adapters(context, inputs, weights, method)
+    check_adapters(adapter_set, base, has_weights=weights is not None)
+    return AdapterMergeJob(context, base, adapter_set, dtype)
 
-    library: Library
+
+@dataclass(frozen=True)
+class AdapterMergeJob:
+    """The `Job` that adds LoRA adapters to a base model."""
+
+    context: JobContext
     base: Checkpoint
-    base_content: str | None = None
-    """What it must turn out to be; None where the long work will be the first to know."""
-    gathered: Gathered
+    adapter_set: AdapterSet
     dtype: str
-    place: OutputSpec
-    keep_remainder: bool = False
-    num_threads: int | None = None
-    began: float
+    base_hash: str | None = None
+    """The content hash that the base must have, when a recipe is replayed or verified."""
 
-    def merge(self) -> AdapterReport:
-        """Whole, or not at all; what this machine learns of files is remembered."""
-        writing, remainder = self._writing, self._remainder()
-        output, engine = writing.work(self._recipe(UNKNOWN), remainder, self.library.progress, self.num_threads)
-        try:
-            recipe = self._merged(engine)
-            checksum = engine.checksum.hexdigest()
-            kept = 0 if remainder is None else self._keep(remainder, recipe, checksum, writing.new)
-            config, changes = writing.config(engine)
-            output.finish(result_metadata(self.base.metadata, recipe, checksum), config)
-        finally:
-            output.discard()
-        self.library.known.remember(self.base, recipe.base)
-        path = None if remainder is None else remainder_path(self.place.out)
-        made = report(writing, engine, recipe, self.gathered, self.began)
-        return replace(made, config_changes=changes, remainder=path, remainder_bytes=kept)
+    @cached_property
+    def _tensors(self) -> list[OutputTensor]:
+        return plan_adapters(list(self.base.tensors.values()), self.adapter_set.adapters, self.dtype)
 
     @property
-    def _writing(self) -> Writing:
-        return Writing(
-            base=Opened(self.base),
-            base_metadata=self.base.metadata,
-            like=self.base,
-            companions=carried_from(self.base, self.gathered.adapters, self.place.out),
-            weighted=self.gathered.weighted,
-            tensors=plan(list(self.base.tensors.values()), self.gathered.adapters, self.dtype),
-            place=self.place,
-        )
+    def outputs(self) -> list[TensorInfo]:
+        return [tensor.result for tensor in self._tensors]
 
-    def _recipe(self, base: str) -> AdapterRecipe:
-        return AdapterRecipe(base=base, leaves=frozenset(self.gathered.leaves), dtype=self.dtype)
-
-    def _merged(self, engine: AdapterEngine) -> AdapterRecipe:
-        """What was merged, by its contents. `InvalidData` if that is not what was taken for it."""
-        self.gathered.require_untouched()
-        content = engine.base_hash.hexdigest()
-        require_content(self.base, self.base_content, content, self.library.known)
-        return self._recipe(content)
-
-    def _remainder(self) -> RemainderWriter | None:
-        if not self.keep_remainder:
-            return None
-        remainder = RemainderWriter(self.place.out.parent)
-        self.library.stack.callback(remainder.close)
-        return remainder
-
-    def _keep(self, remainder: RemainderWriter, recipe: AdapterRecipe, checksum: str, new: Sequence[str]) -> int:
-        """Bytes of the file beside the result."""
-        return remainder.finish(
-            remainder_path(self.place.out),
-            self.gathered.adapters,
-            checksum=checksum,
-            recipe=recipe.to_metadata(),
-            base=self.base,
+    def preview(self, spec: OutputSpec) -> Preview:
+        require_unit_weight_for_new(self._tensors, self.adapter_set.weighted)
+        return Preview(
+            kind="lora",
+            method=AdapterRecipe.method,
             dtype=self.dtype,
-            new=new,
-            force=self.place.force,
+            base=self.base.path,
+            weights=dict(sorted(self.adapter_set.weights.items())),
+            copies=self.adapter_set.copies,
+            aux_files=choose_aux_files(self.base, self.adapter_set.adapters, spec.out),
+            tensors=[self._preview_tensor(tensor) for tensor in self._tensors],
+            result_bytes=sum(result.size_bytes for result in self.outputs),
+        )
+
+    def recompute(self, sink: Sink) -> Mapping[str, str]:
+        progress = self.context.progress
+        engine = AdapterEngine(CheckpointBase(self.base), self.adapter_set.weighted, self._tensors, sink, progress)
+        progress.begin("verifying", self.base.size_bytes)
+        engine.run(self.context.num_threads)
+        return build_metadata(self.base.metadata, self._check_hashes(engine), engine.checksum.hexdigest())
+
+    def write(self, spec: OutputSpec, *, keep_residual: bool = False) -> AdapterReport:
+        output_plan = OutputPlan(
+            base=CheckpointBase(self.base),
+            base_metadata=self.base.metadata,
+            name_template=self.base,
+            aux_files=choose_aux_files(self.base, self.adapter_set.adapters, spec.out),
+            adapter_set=self.adapter_set,
+            tensors=self._tensors,
+            spec=spec,
+        )
+        residual, residual_path, residual_bytes = None, None, 0
+        if keep_residual:
+            residual = self.context.enter_context(closing(ResidualWriter(spec.out.parent)))
+        writer, engine = output_plan.run(self.context, self._build_recipe(PLACEHOLDER_HASH), residual)
+        try:
+            recipe, checksum = self._check_hashes(engine), engine.checksum.hexdigest()
+            if residual is not None:
+                residual_path = get_residual_path(spec.out)
+                residual_bytes = residual.finish(
+                    residual_path,
+                    self.adapter_set.adapters,
+                    checksum=checksum,
+                    recipe=recipe.to_metadata(),
+                    base=self.base,
+                    dtype=self.dtype,
+                    new=output_plan.new_names,
+                    force=spec.force,
+                )
+            config, changes = output_plan.update_config(engine)
+            writer.finish(build_metadata(self.base.metadata, recipe, checksum), config)
+        finally:
+            writer.discard()
+        self.context.file_index.record(self.base, recipe.base)
+        report = build_report(self.context, output_plan, engine, recipe)
+        return replace(report, config_changes=changes, residual=residual_path, residual_bytes=residual_bytes)
+
+    def _build_recipe(self, base_hash: str) -> AdapterRecipe:
+        return AdapterRecipe(base=base_hash, sources=frozenset(self.adapter_set.sources), dtype=self.dtype)
+
+    def _check_hashes(self, engine: AdapterEngine) -> AdapterRecipe:
+        """Check that the engine has read the expected base and adapters, and return the recipe."""
+        self.adapter_set.require_unchanged()
+        base_hash = engine.base_hash.hexdigest()
+        self.context.require_hash(self.base, self.base_hash, base_hash)
+        return self._build_recipe(base_hash)
+
+    def _preview_tensor(self, tensor: OutputTensor) -> PlannedTensor:
+        indices = {*(product.adapter for product in tensor.products), *(index for index, _ in tensor.saved)}
+        paths = sorted(str(self.adapter_set.adapters[index].path) for index in indices)
+        action = "kept from the base" if tensor.is_copy else "summed" if paths else "cast to the output dtype"
+        return PlannedTensor(
+            name=tensor.name,
+            dtype=tensor.result.element.name,
+            shape=tensor.result.shape,
+            action="new" if tensor.is_new else action,
+            sources=tuple(paths) if tensor.is_new else (str(self.base.path), *paths),
         )
 
 
-def carried_from(model: Checkpoint, adapters: Sequence[Adapter], out: Path) -> Carried:
-    """What stands beside the `model` comes along. What adapters have beside them is named, such as their tokenizer."""
-    own = beside(model)
-    source = own if own is not None and own.files and not is_file_name(out) else None
-    others = [adapter.companions.without(CONFIG_NAME) for adapter in adapters if adapter.path.is_dir()]
-    return carry(source, [*([] if own is None else [own]), *others], one_file=is_file_name(out))
+def choose_aux_files(model: Checkpoint, adapters: Sequence[Adapter], out: Path) -> AuxSelection:
+    """Select the auxiliary files of `model`. Those of the adapters, such as tokenizers, are reported as skipped."""
+    model_files = find_aux_files(model)
+    source = model_files if model_files is not None and model_files.files and not is_single_file(out) else None
+    others = [adapter.aux_files.without(CONFIG_NAME) for adapter in adapters if adapter.path.is_dir()]
+    return build_selection(
+        source, [*([] if model_files is None else [model_files]), *others], single_file=is_single_file(out)
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
-class Writing:
-    """One result to be written: from which base, with which adapters, to where."""
+class OutputPlan:
+    """Everything that is needed to write a base plus adapters. Both merging and unmerging use it."""
 
-    base: Base
+    base: BaseReader
     base_metadata: Mapping[str, str]
-    like: Checkpoint
-    """What its files are named after."""
-    companions: Carried
-    weighted: Weighted
-    tensors: Sequence[ChangedTensor]
-    place: OutputSpec
-    gone: Sequence[str] = ()
-    """What the configuration knows of, and the result has no longer."""
+    name_template: Checkpoint
+    """The checkpoint whose file names the output imitates."""
+    aux_files: AuxSelection
+    adapter_set: AdapterSet
+    tensors: Sequence[OutputTensor]
+    spec: OutputSpec
+    removed: Sequence[str] = ()
+    """Tensors that the config still describes but that unmerging has removed."""
 
     @property
-    def new(self) -> list[str]:
-        """What the base does not have."""
+    def new_names(self) -> list[str]:
+        """Names of the output tensors that the base does not have."""
         return [tensor.name for tensor in self.tensors if tensor.is_new]
 
     @property
     def num_bytes(self) -> int:
         return sum(tensor.result.size_bytes for tensor in self.tensors)
 
-    def work(
-        self,
-        recipe: AdapterRecipe | None,
-        remainder: RemainderWriter | None,
-        progress: Progress,
-        num_threads: int | None,
-    ) -> tuple[Output, AdapterEngine]:
-        """Everything but the metadata; `Output.finish` or `discard` must follow."""
-        out = self.place.out
+    def run(
+        self, context: JobContext, recipe: AdapterRecipe | None, residual: ResidualWriter | None
+    ) -> tuple[CheckpointWriter, AdapterEngine]:
+        """Write the tensor data. The caller must then call `finish` or `discard` on the returned writer."""
+        out = self.spec.out
         results = sorted((t.result for t in self.tensors), key=lambda t: (-t.element.size_bytes, t.name))
         check_space(out.parent, self.num_bytes)
-        output = Output(
+        writer = CheckpointWriter(
             out,
             results,
-            result_metadata(self.base_metadata, recipe, "0" * 32),
-            shard_bytes=self.place.shard_bytes,
-            stem=common_stem([(self.like.files[0].path.name, self.like.path.is_dir())]),
-            companions=self.companions.files,
-            force=self.place.force,
+            build_metadata(self.base_metadata, recipe, "0" * 32),
+            shard_bytes=self.spec.shard_bytes,
+            stem=choose_output_stem([(self.name_template.files[0].path.name, self.name_template.path.is_dir())]),
+            aux_files=self.aux_files.files,
+            force=self.spec.force,
         )
         try:
-            engine = AdapterEngine(self.base, self.weighted, self.tensors, output, progress, remainder)
-            progress.begin("merging adapters", sum(tensor.base.size_bytes for tensor in self.tensors))
-            engine.run(num_threads)
+            engine = AdapterEngine(
+                self.base, self.adapter_set.weighted, self.tensors, writer, context.progress, residual
+            )
+            context.progress.begin("merging adapters", sum(tensor.base.size_bytes for tensor in self.tensors))
+            engine.run(context.num_threads)
         except BaseException:
-            output.discard()
+            writer.discard()
             raise
-        return output, engine
+        return writer, engine
 
-    def config(self, engine: AdapterEngine) -> tuple[dict[str, bytes], tuple[model_config.Change, ...]]:
-        """The base's configuration, if it has to say something else of these tensors, and what."""
-        text = model_config.read_config(self.companions.files)
+    def update_config(self, engine: AdapterEngine) -> tuple[dict[str, bytes], tuple[model_config.ConfigChange, ...]]:
+        """Update config.json to match the output tensors. Return the new file, if it changed, and the changes."""
+        text = model_config.read_config(self.aux_files.files)
         if text is None:
             return {}, ()
         results = [tensor.result for tensor in self.tensors]
-        text, changes = model_config.agree(text, results, engine.checksum.is_same, moved=[*self.new, *self.gone])
+        text, changes = model_config.update_config(
+            text, results, engine.checksum.is_same, added_or_removed=[*self.new_names, *self.removed]
+        )
         return ({model_config.NAME: text} if changes else {}), changes
 
 
-def report(
-    writing: Writing, engine: AdapterEngine, recipe: AdapterRecipe | None, gathered: Gathered, began: float
+def build_report(
+    context: JobContext, output_plan: OutputPlan, engine: AdapterEngine, recipe: AdapterRecipe | None
 ) -> AdapterReport:
-    """What was made; the result is remembered by its checksum."""
-    checksum = engine.checksum.hexdigest()
-    with closing(open_checkpoint(writing.place.out)) as merged:
-        KnownFiles().remember(merged, checksum, CHECKSUM)
-    factors = sum(adapter.checkpoint.size_bytes for adapter in gathered.adapters)
+    """Add a finished output to the file index and build its report."""
+    checksum, adapter_set = engine.checksum.hexdigest(), output_plan.adapter_set
+    context.record_output(output_plan.spec.out, checksum)
+    adapter_bytes = sum(adapter.checkpoint.size_bytes for adapter in adapter_set.adapters)
     return AdapterReport(
-        out=writing.place.out,
+        out=output_plan.spec.out,
         recipe=recipe,
         checksum=checksum,
-        adapters={leaf.content: a.path for leaf, a in zip(gathered.leaves, gathered.adapters, strict=True)},
-        copies=gathered.copies,
-        companions=writing.companions,
-        num_tensors=len(writing.tensors),
-        num_changed=sum(1 for tensor in writing.tensors if tensor.products or tensor.saved),
-        num_elements=engine.tally.num_elements,
-        num_wide=engine.tally.wide,
-        bytes_read=factors + sum(tensor.base.size_bytes for tensor in writing.tensors),
-        bytes_written=writing.num_bytes,
-        seconds=time.monotonic() - began,
+        adapters={
+            source.content_hash: a.path for source, a in zip(adapter_set.sources, adapter_set.adapters, strict=True)
+        },
+        copies=adapter_set.copies,
+        aux_files=output_plan.aux_files,
+        num_tensors=len(output_plan.tensors),
+        num_changed=sum(1 for tensor in output_plan.tensors if tensor.products or tensor.saved),
+        num_elements=engine.stats.num_elements,
+        num_exact_fallbacks=engine.stats.exact_fallbacks,
+        bytes_read=adapter_bytes + sum(tensor.base.size_bytes for tensor in output_plan.tensors),
+        bytes_written=output_plan.num_bytes,
+        seconds=time.monotonic() - context.start_time,
     )

@@ -1,4 +1,4 @@
-"""Which tensor of the base each adapter changes, checked by tables alone, before any number is read."""
+"""Match each adapter's tensors to those of the base, using only names, dtypes and shapes."""
 
 from __future__ import annotations
 
@@ -7,33 +7,33 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from spikemesh.checkpoint.io.source import Tensor, TensorInfo
-from spikemesh.checkpoint.lora.adapter import SHOWN, Adapter, Pair
+from spikemesh.checkpoint.lora.adapter import MAX_LISTED, Adapter, FactorPair
 from spikemesh.checkpoint.recipe import DTYPES
 from spikemesh.errors import CheckpointError
-from spikemesh.kernels import ELEMENTS, Element
+from spikemesh.kernels import ALL_DTYPES, DType
 
 
 @dataclass(frozen=True)
 class Product:
-    """A pair of factors of one adapter, and how it lies in its target."""
+    """One adapter's factors for a base tensor, and whether that tensor is stored as [in, out]."""
 
     adapter: int
-    """Its number in the order of the plan."""
-    pair: Pair
+    """Index of the adapter in the list that was passed to `plan_adapters`."""
+    pair: FactorPair
     is_transposed: bool
 
 
 @dataclass(frozen=True, kw_only=True)
-class ChangedTensor:
-    """One tensor of the result. Without products and replacements it is the base's, perhaps in another type."""
+class OutputTensor:
+    """The plan for one output tensor. If no adapter changes it, it is the base tensor cast to the output dtype."""
 
     result: TensorInfo
     base: TensorInfo
     products: tuple[Product, ...] = ()
     saved: tuple[tuple[int, Tensor], ...] = ()
-    """(number of the adapter, its tensor): trained in full, so that its difference from the base counts."""
+    """(adapter index, tensor) for each fully trained version. Each contributes its difference from the base."""
     is_new: bool = False
-    """The base has none, as of a classifier's head: the adapter's is taken, and `base` describes that."""
+    """Whether only an adapter has this tensor, such as a classifier head. `base` then describes the adapter's."""
 
     @property
     def name(self) -> str:
@@ -41,117 +41,124 @@ class ChangedTensor:
 
     @property
     def is_copy(self) -> bool:
-        """Whether its bytes are the base's."""
+        """Whether the output is a byte-for-byte copy of the base tensor."""
         return not self.products and not self.saved and self.result.element == self.base.element
 
 
-def plan(base: Sequence[TensorInfo], adapters: Sequence[Adapter], dtype: str) -> list[ChangedTensor]:
-    """Every tensor of the base, and what an adapter has trained in full and the base has not, in name order.
+def plan_adapters(base: Sequence[TensorInfo], adapters: Sequence[Adapter], dtype: str) -> list[OutputTensor]:
+    """Plan every output tensor, sorted by name: those of the base, and fully trained ones that only an adapter has.
 
-    `CheckpointError` names what does not fit the base.
+    Raises:
+        CheckpointError: If an adapter does not fit the base.
     """
     names = {tensor.name for tensor in base}
-    given, adapters = adapters, [named_as(names, adapter) for adapter in adapters]
-    for adapter, before in zip(adapters, given, strict=True):
-        strange = [target for target in adapter.targets if target not in names]
-        # Loaders put one prefix before all names of a file, or before none.
-        if strange and (set(strange) - adapter.saved.keys() or adapter is not before or not names & {*adapter.targets}):
-            head = "" if set(strange) - adapter.saved.keys() else " with the head that was drawn for it, once saved"
-            raise CheckpointError(
-                f"{adapter.path} changes tensors that the base does not have: {_some(strange)}. The base has "
-                f"{_some(sorted(names))}. Give the base that it was trained on{head}."
+    originals, adapters = adapters, [align_names(names, adapter) for adapter in adapters]
+    for adapter, original in zip(adapters, originals, strict=True):
+        missing = [target for target in adapter.targets if target not in names]
+        # A missing target is accepted only as a new fully trained tensor, and only if the other names match the base
+        # as they are. Loaders add a prefix either to all names in a file or to none.
+        if missing and (
+            set(missing) - adapter.saved.keys() or adapter is not original or not names & {*adapter.targets}
+        ):
+            head_advice = (
+                "" if set(missing) - adapter.saved.keys() else ", saved with the head that was initialized for it"
             )
-    changed = [_changed(tensor, adapters, dtype) for tensor in base]
-    return sorted([*changed, *_new(names, adapters, dtype)], key=lambda tensor: tensor.name)
+            raise CheckpointError(
+                f"{adapter.path} changes tensors that the base does not have: {_format_names(missing)}. The base has "
+                f"{_format_names(sorted(names))}. Use the base that the adapter was trained on{head_advice}."
+            )
+    changed = [_plan_tensor(tensor, adapters, dtype) for tensor in base]
+    return sorted([*changed, *_plan_new_tensors(names, adapters, dtype)], key=lambda tensor: tensor.name)
 
 
-def _new(names: Collection[str], adapters: Sequence[Adapter], dtype: str) -> Iterator[ChangedTensor]:
-    """What only an adapter has. `CheckpointError` if two have it: there is no base to count differences from."""
-    holders: dict[str, int] = {}
-    for number, adapter in enumerate(adapters):
+def _plan_new_tensors(names: Collection[str], adapters: Sequence[Adapter], dtype: str) -> Iterator[OutputTensor]:
+    """Plan the tensors that only an adapter has. Two versions cannot be combined without a base to subtract."""
+    owners: dict[str, int] = {}
+    for index, adapter in enumerate(adapters):
         for name, tensor in adapter.saved.items():
             if name in names:
                 continue
-            if holders.setdefault(name, number) != number:
+            if owners.setdefault(name, index) != index:
                 raise CheckpointError(
-                    f"{adapters[holders[name]].path} and {adapter.path} both have a {name[:200]!r} of their own, which "
-                    "the base does not have. Merge one of them alone."
+                    f"{adapters[owners[name]].path} and {adapter.path} both add the tensor {name[:200]!r}, which the "
+                    "base does not have. Merge only one of the two."
                 )
-            own = TensorInfo(name=name, element=tensor.element, shape=tensor.shape)
-            result = replace(own, element=_result_element(own, dtype))
-            yield ChangedTensor(result=result, base=own, saved=((number, tensor),), is_new=True)
+            info = TensorInfo(name=name, element=tensor.element, shape=tensor.shape)
+            result = replace(info, element=_get_output_element(info, dtype))
+            yield OutputTensor(result=result, base=info, saved=((index, tensor),), is_new=True)
 
 
-def named_as(names: Collection[str], adapter: Adapter) -> Adapter:
-    """The adapter with its targets named as in the base, where a prefix is all that keeps them apart.
+def align_names(names: Collection[str], adapter: Adapter) -> Adapter:
+    """Rename the adapter's targets to match the base's `names`, if they differ only by a prefix.
 
-    PEFT names a model with its head, `transformer.h.0.…`; the file that it was loaded from may have none: `h.0.…`.
+    For example, PEFT uses the names of the model with its head (`transformer.h.0.…`), while the base file may have been
+    saved without the prefix (`h.0.…`).
     """
     targets = [*(adapter.pairs or adapter.saved)]
     if not targets or all(target in names for target in targets):
         return adapter
     first = targets[0]
-    put = {name.removesuffix(first) for name in names if name.endswith("." + first)}
-    off = {first.removesuffix(name) for name in names if first.endswith("." + name)}
-    ways = [partial(str.__add__, prefix) for prefix in put]
-    ways += [partial(_without, prefix) for prefix in off]
-    ways = [way for way in ways if all(way(target) in names for target in targets)]
-    if len(ways) != 1:
+    to_add = {name.removesuffix(first) for name in names if name.endswith("." + first)}
+    to_strip = {first.removesuffix(name) for name in names if first.endswith("." + name)}
+    renamers = [partial(str.__add__, prefix) for prefix in to_add]
+    renamers += [partial(_strip_prefix, prefix) for prefix in to_strip]
+    renamers = [rename for rename in renamers if all(rename(target) in names for target in targets)]
+    if len(renamers) != 1:
         return adapter
-    (way,) = ways
+    (rename,) = renamers
     return replace(
         adapter,
-        pairs={way(target): pair for target, pair in adapter.pairs.items()},
-        saved={way(target): tensor for target, tensor in adapter.saved.items()},
-        untrained={way(target): tensor for target, tensor in adapter.untrained.items()},
+        pairs={rename(target): pair for target, pair in adapter.pairs.items()},
+        saved={rename(target): tensor for target, tensor in adapter.saved.items()},
+        base_copies={rename(target): tensor for target, tensor in adapter.base_copies.items()},
     )
 
 
-def _without(prefix: str, name: str) -> str:
+def _strip_prefix(prefix: str, name: str) -> str:
     return name.removeprefix(prefix)
 
 
-def _changed(tensor: TensorInfo, adapters: Sequence[Adapter], dtype: str) -> ChangedTensor:
+def _plan_tensor(tensor: TensorInfo, adapters: Sequence[Adapter], dtype: str) -> OutputTensor:
     is_float = tensor.element.kind == "float"
     products = tuple(
-        _product(i, adapter, adapter.pairs[tensor.name], tensor)
+        _plan_product(i, adapter, adapter.pairs[tensor.name], tensor)
         for i, adapter in enumerate(adapters)
         if tensor.name in adapter.pairs
     )
     saved = tuple((i, a.saved[tensor.name]) for i, a in enumerate(adapters) if tensor.name in a.saved)
-    for i, other in saved:
-        if other.shape != tensor.shape or other.element.kind != "float" or not is_float:
+    for i, saved_tensor in saved:
+        if saved_tensor.shape != tensor.shape or saved_tensor.element.kind != "float" or not is_float:
             raise CheckpointError(
-                f"{adapters[i].path} has {other.describe()} in place of {tensor.name[:200]!r}, which is "
-                f"{tensor.describe()} in the base. Give the base as it was loaded for this adapter, once saved."
+                f"{tensor.name[:200]!r} is {saved_tensor.describe()} in {adapters[i].path} but {tensor.describe()} in "
+                "the base. Save the base as it was loaded to train this adapter, and merge into that."
             )
     if saved and products:
         raise CheckpointError(
-            f"{tensor.name[:200]!r} was trained in full in {adapters[saved[0][0]].path} and as LoRA in "
-            f"{adapters[products[0].adapter].path}. Merge one of them alone."
+            f"{tensor.name[:200]!r} is fully trained in {adapters[saved[0][0]].path} but has LoRA factors in "
+            f"{adapters[products[0].adapter].path}. Merge only one of the two."
         )
-    return ChangedTensor(
-        result=TensorInfo(name=tensor.name, element=_result_element(tensor, dtype), shape=tensor.shape),
+    return OutputTensor(
+        result=TensorInfo(name=tensor.name, element=_get_output_element(tensor, dtype), shape=tensor.shape),
         base=tensor,
         products=products,
         saved=saved,
     )
 
 
-def _result_element(tensor: TensorInfo, dtype: str) -> Element:
-    return ELEMENTS[DTYPES[dtype]] if tensor.element.kind == "float" and dtype != "keep" else tensor.element
+def _get_output_element(tensor: TensorInfo, dtype: str) -> DType:
+    return ALL_DTYPES[DTYPES[dtype]] if tensor.element.kind == "float" and dtype != "keep" else tensor.element
 
 
-def _product(number: int, adapter: Adapter, pair: Pair, tensor: TensorInfo) -> Product:
+def _plan_product(index: int, adapter: Adapter, pair: FactorPair, tensor: TensorInfo) -> Product:
     is_transposed = pair.is_transposed(tensor.shape, fan_in_fan_out=adapter.config.fan_in_fan_out)
     if tensor.element.kind != "float" or is_transposed is None:
         raise CheckpointError(
-            f"{adapter.path} changes {tensor.name[:200]!r} by factors {pair.b.describe()} and {pair.a.describe()}, "
-            f"which does not fit the {tensor.describe()} of the base."
+            f"{adapter.path} has the factors {pair.b.describe()} and {pair.a.describe()} for {tensor.name[:200]!r}, "
+            f"which do not fit the base's {tensor.describe()}. Use the base that the adapter was trained on."
         )
-    return Product(number, pair, is_transposed)
+    return Product(index, pair, is_transposed)
 
 
-def _some(names: Sequence[str]) -> str:
-    more = f" and {len(names) - SHOWN} more" if len(names) > SHOWN else ""
-    return ", ".join(repr(name[:200]) for name in names[:SHOWN]) + more
+def _format_names(names: Sequence[str]) -> str:
+    more = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
+    return ", ".join(repr(name[:200]) for name in names[:MAX_LISTED]) + more

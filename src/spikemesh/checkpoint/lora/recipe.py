@@ -1,4 +1,8 @@
-"""What a model is made of that adapters were merged into: its base and each adapter with its weight, by content."""
+"""Recipes for LoRA merges.
+
+An `AdapterRecipe` describes adapters that were merged into a base model. A `StackRecipe` describes adapters that were
+combined into one adapter. Like a `MergeRecipe`, each is stored in the output's metadata and identifies files by hash.
+"""
 
 from __future__ import annotations
 
@@ -12,169 +16,173 @@ from typing import ClassVar
 import msgspec
 
 from spikemesh.checkpoint.full.weights import Weight
-from spikemesh.checkpoint.recipe import ADAPTERS_KEY, CHECKSUM_KEY, DTYPES, METADATA_KEY, STACK_KEY, parse_weight
+from spikemesh.checkpoint.recipe import (
+    ADAPTERS_KEY,
+    CHECKSUM_KEY,
+    DTYPES,
+    FORMAT,
+    METADATA_KEY,
+    STACK_KEY,
+    parse_hash,
+    parse_weight,
+)
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.kernels import MAX_INTEGER
 
-FORMAT = 1
-RULES = ("sum", "mean")
-OURS = (ADAPTERS_KEY, STACK_KEY, METADATA_KEY, CHECKSUM_KEY)
-"""What a result says of itself, and nothing that comes out of it may say after it."""
+METHODS = ("sum", "mean")
+RESERVED_KEYS = (ADAPTERS_KEY, STACK_KEY, METADATA_KEY, CHECKSUM_KEY)
+"""Metadata keys that describe one particular merge, so an output must not inherit them from its base."""
 
 
 @dataclass(frozen=True, order=True)
-class AdapterLeaf:
-    """One adapter: the content of its tensors, what its configuration means for them, and its weight."""
+class AdapterSource:
+    """One adapter in a recipe: the hash of its tensors, its `Adapter.config_hash`, and its merge weight."""
 
-    content: str
-    meaning: str
+    content_hash: str
+    config_hash: str
     weight: Fraction = Fraction(1)
 
     @property
-    def identity(self) -> tuple[str, str]:
-        return self.content, self.meaning
+    def key(self) -> tuple[str, str]:
+        """The two hashes that identify the adapter."""
+        return self.content_hash, self.config_hash
 
 
 @dataclass(frozen=True, kw_only=True)
 class AdapterRecipe:
-    """Everything that the bytes of the result depend on, apart from how they are cut into shards."""
+    """Everything that determines the bytes of a base model plus adapters, except for sharding."""
 
     base: str
-    leaves: frozenset[AdapterLeaf]
+    sources: frozenset[AdapterSource]
     dtype: str = "keep"
+    # These constants let code that displays recipes treat all three kinds in the same way.
+    method: ClassVar[str] = "sum of adapters"
+    mask: ClassVar[None] = None
 
-    @property
-    def rule(self) -> str:
-        """For people, beside the rules for whole checkpoints."""
-        return "sum of adapters"
-
-    @property
-    def mask(self) -> None:
-        """Adapters have none."""
-        return None
-
-    def without(self, identities: Collection[tuple[str, str]]) -> AdapterRecipe:
-        """The same without some adapters."""
-        return replace(self, leaves=frozenset(leaf for leaf in self.leaves if leaf.identity not in identities))
+    def without(self, keys: Collection[tuple[str, str]]) -> AdapterRecipe:
+        """Return a copy of the recipe without the adapters that have these keys."""
+        return replace(self, sources=frozenset(source for source in self.sources if source.key not in keys))
 
     def to_metadata(self) -> str:
-        """Canonical JSON. Its length depends on the weights and the number of leaves, not on the hashes."""
-        value = {"format": FORMAT, "base": self.base, "dtype": self.dtype, "adapters": _written(self.leaves)}
+        """Serialize to canonical JSON. The length does not depend on the hashes, so space can be reserved for it."""
+        value = {"format": FORMAT, "base": self.base, "dtype": self.dtype, "adapters": _encode_sources(self.sources)}
         return msgspec.json.encode(value).decode()
 
 
 @dataclass(frozen=True, kw_only=True)
 class StackRecipe:
-    """Adapters merged with each other: everything that the tensors of the result depend on."""
+    """Everything that determines the tensors of a stacked adapter."""
 
-    leaves: frozenset[AdapterLeaf]
-    rule: ClassVar[str] = "sum of adapters"
+    sources: frozenset[AdapterSource]
+    method: ClassVar[str] = "sum of adapters"
     dtype: ClassVar[str] = "keep"
     base: ClassVar[None] = None
     mask: ClassVar[None] = None
 
     def to_metadata(self) -> str:
-        """Canonical JSON, as of `AdapterRecipe`."""
-        return msgspec.json.encode({"format": FORMAT, "adapters": _written(self.leaves)}).decode()
+        """Serialize to canonical JSON."""
+        return msgspec.json.encode({"format": FORMAT, "adapters": _encode_sources(self.sources)}).decode()
 
 
-def _written(leaves: Collection[AdapterLeaf]) -> list[dict[str, str]]:
-    return [{"content": leaf.content, "meaning": leaf.meaning, "weight": str(leaf.weight)} for leaf in sorted(leaves)]
+def _encode_sources(sources: Collection[AdapterSource]) -> list[dict[str, str]]:
+    return [
+        {"content_hash": source.content_hash, "config_hash": source.config_hash, "weight": str(source.weight)}
+        for source in sorted(sources)
+    ]
 
 
-class _Leaf(msgspec.Struct):
-    content: str
-    meaning: str
+class _RawSource(msgspec.Struct):
+    content_hash: str
+    config_hash: str
     weight: str
 
 
-class _StackRecipe(msgspec.Struct):
+class _RawStackRecipe(msgspec.Struct):
     format: int
-    adapters: list[_Leaf]
+    adapters: list[_RawSource]
 
 
-class _Recipe(_StackRecipe):
+class _RawRecipe(_RawStackRecipe):
     base: str
     dtype: str
 
 
 def read_adapter_recipe(metadata: Mapping[str, str], *, path: Path) -> AdapterRecipe | None:
-    """The recipe in a file's metadata; None if no adapters were merged into it. `InvalidData` if it is damaged."""
+    """Return the `AdapterRecipe` in a checkpoint's metadata, or None. Raise `InvalidData` if it is invalid."""
     text = metadata.get(ADAPTERS_KEY)
     if text is None:
         return None
     try:
-        raw = msgspec.json.decode(text, type=_Recipe)
-        leaves = _leaves(raw)
-        _hash(raw.base)
+        raw = msgspec.json.decode(text, type=_RawRecipe)
+        sources = _parse_sources(raw)
+        parse_hash(raw.base)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise InvalidData(f"the record in {path} of its adapters is damaged: {error!s:.200}") from error
-    if raw.format != FORMAT or raw.dtype not in ("keep", *DTYPES) or not leaves:
-        raise InvalidData(f"the record in {path} of its adapters is not of this version: {text:.200}")
-    return AdapterRecipe(base=raw.base, leaves=leaves, dtype=raw.dtype)
+        raise InvalidData(f"the adapter recipe in {path} is corrupt: {error!s:.200}") from error
+    if raw.format != FORMAT or raw.dtype not in ("keep", *DTYPES) or not sources:
+        raise InvalidData(f"the adapter recipe in {path} is not supported by this version of spikemesh: {text:.200}")
+    return AdapterRecipe(base=raw.base, sources=sources, dtype=raw.dtype)
 
 
 def read_stack_recipe(metadata: Mapping[str, str], *, path: Path) -> StackRecipe | None:
-    """The recipe in the metadata of an adapter; None if it was not made of adapters. `InvalidData` if it is damaged."""
+    """Return the `StackRecipe` in an adapter's metadata, or None. Raise `InvalidData` if it is invalid."""
     text = metadata.get(STACK_KEY)
     if text is None:
         return None
     try:
-        raw = msgspec.json.decode(text, type=_StackRecipe)
-        leaves = _leaves(raw)
+        raw = msgspec.json.decode(text, type=_RawStackRecipe)
+        sources = _parse_sources(raw)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise InvalidData(f"the record in {path} of its adapters is damaged: {error!s:.200}") from error
-    if raw.format != FORMAT or not leaves:
-        raise InvalidData(f"the record in {path} of its adapters is not of this version: {text:.200}")
-    return StackRecipe(leaves=leaves)
+        raise InvalidData(f"the adapter recipe in {path} is corrupt: {error!s:.200}") from error
+    if raw.format != FORMAT or not sources:
+        raise InvalidData(f"the adapter recipe in {path} is not supported by this version of spikemesh: {text:.200}")
+    return StackRecipe(sources=sources)
 
 
-def _leaves(raw: _StackRecipe) -> frozenset[AdapterLeaf]:
+def _parse_sources(raw: _RawStackRecipe) -> frozenset[AdapterSource]:
     return frozenset(
-        AdapterLeaf(_hash(leaf.content), _hash(leaf.meaning), signed_weight(leaf.weight)) for leaf in raw.adapters
+        AdapterSource(
+            parse_hash(source.content_hash), parse_hash(source.config_hash), parse_signed_weight(source.weight)
+        )
+        for source in raw.adapters
     )
 
 
-def _hash(text: str) -> str:
-    if len(text) != 64 or set(text) - set("0123456789abcdef"):
-        raise ValueError(f"expected a hash of 64 hex digits, got {text[:70]!r}")
-    return text
+def parse_signed_weight(text: str | float | Fraction) -> Fraction:
+    """Parse a nonzero weight exactly as written. A negative weight subtracts the adapter."""
+    magnitude = parse_weight(str(text).removeprefix("-"))
+    return -magnitude if str(text).startswith("-") else magnitude
 
 
-def signed_weight(text: str | float | Fraction) -> Fraction:
-    """A weight exactly as it was written; a negative one takes an adapter away. `ValueError` if it is none."""
-    size = parse_weight(str(text).removeprefix("-"))
-    return -size if str(text).startswith("-") else size
-
-
-def require_known(rule: str, dtype: str = "keep") -> None:
-    """`ValueError` for what adapters are not merged by, or to."""
-    if rule not in RULES or dtype not in ("keep", *DTYPES):
+def validate_options(method: str, dtype: str = "keep") -> None:
+    """Raise `ValueError` if the method or the output dtype is not supported for adapters."""
+    if method not in METHODS or dtype not in ("keep", *DTYPES):
         raise ValueError(
-            f"expected of adapters a rule of {', '.join(RULES)} and a type of keep, {', '.join(DTYPES)}, got {rule!r} "
-            f"and {dtype!r}"
+            f"adapters support the methods {', '.join(METHODS)} and the dtypes keep, {', '.join(DTYPES)}, but got "
+            f"{method!r} and {dtype!r}"
         )
 
 
-def weights_of(given: Sequence[Weight] | None, count: int) -> list[Fraction]:
-    """One weight per adapter, 1 where none are given."""
-    if given is not None and len(given) != count:
-        raise ValueError(f"expected one weight per adapter, got {len(given)} for {count}")
-    return [Fraction(1)] * count if given is None else list(map(signed_weight, given))
+def parse_weights(weights: Sequence[Weight] | None, count: int) -> list[Fraction]:
+    """Parse one weight for each of `count` adapters. Without `weights`, each adapter has weight 1."""
+    if weights is not None and len(weights) != count:
+        raise ValueError(f"expected one weight per adapter, got {len(weights)} for {count}")
+    return [Fraction(1)] * count if weights is None else list(map(parse_signed_weight, weights))
 
 
-def over_one_divisor(weights: Sequence[Fraction]) -> tuple[list[int], int]:
-    """Weights as integers over one divisor. `CheckpointError` if they do not fit."""
+def to_common_divisor(weights: Sequence[Fraction]) -> tuple[list[int], int]:
+    """Express weights as integers over a common divisor. Raise `CheckpointError` if they exceed the kernel's range."""
     divisor = math.lcm(*(weight.denominator for weight in weights))
     integers = [int(weight * divisor) for weight in weights]
     if max(divisor, *map(abs, integers), 1) > MAX_INTEGER:
-        raise CheckpointError(f"the weights are whole numbers over {divisor}: too long. Use fewer digits.")
+        raise CheckpointError(
+            f"the weights need a common denominator of {divisor} and are too precise. Use fewer digits."
+        )
     return integers, divisor
 
 
-def result_metadata(base: Mapping[str, str], recipe: AdapterRecipe | None, checksum: str) -> dict[str, str]:
-    """What the base says, and what the result is made of. Without a recipe it is the base itself."""
+def build_metadata(base: Mapping[str, str], recipe: AdapterRecipe | None, checksum: str) -> dict[str, str]:
+    """Add the recipe and the checksum to the base's metadata. Without a recipe, return that metadata unchanged."""
     if recipe is None:
         return dict(base)
-    said = {key: text for key, text in base.items() if key not in OURS}
-    return {"format": "pt", **said, ADAPTERS_KEY: recipe.to_metadata(), CHECKSUM_KEY: checksum}
+    inherited = {key: text for key, text in base.items() if key not in RESERVED_KEYS}
+    return {"format": "pt", **inherited, ADAPTERS_KEY: recipe.to_metadata(), CHECKSUM_KEY: checksum}

@@ -1,71 +1,73 @@
-"""Adapters merged with each other: their ranks side by side, which is the sum of what they add.
+"""Combine LoRA adapters into one adapter by concatenating their factors along the rank dimension.
 
-A module's factors get one common scale, and what differs from it goes into B, where it must be exact. So weights that
-are sums of few powers of two are held, and a third is not.
+The product of the concatenated factors is the sum of the adapters' products. PEFT allows only one scale per module, so
+each adapter's coefficient (weight * scale), divided by that common scale, is multiplied into its B factor. This
+multiplication must be exact. It is exact for a sum of a few powers of two, such as 0.5, but not for a ratio such as
+1/3.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from fractions import Fraction
-from functools import partial
+from functools import cached_property, partial
 from math import lcm, nextafter
 from pathlib import Path
 
 import msgspec
 import numpy as np
 
-from spikemesh.checkpoint.file_index import KnownFiles
-from spikemesh.checkpoint.full.options import OutputSpec
-from spikemesh.checkpoint.hf.auxiliary_files import Carried, choose
-from spikemesh.checkpoint.io.destination import check_free, check_space
+from spikemesh.checkpoint.full.weights import Weight
+from spikemesh.checkpoint.hf.auxiliary_files import AuxSelection, select_aux_files
+from spikemesh.checkpoint.io.destination import check_destination, check_space
 from spikemesh.checkpoint.io.hashing import CHECKSUM, TreeHash
 from spikemesh.checkpoint.io.source import Tensor, TensorInfo
 from spikemesh.checkpoint.io.tiles import Bytes
-from spikemesh.checkpoint.io.writer import Output
-from spikemesh.checkpoint.lora.adapter import PREFIX, WEIGHT_NAMES, Adapter, Pair, read_matrix
-from spikemesh.checkpoint.lora.checks import check
+from spikemesh.checkpoint.io.writer import CheckpointWriter
+from spikemesh.checkpoint.job import JobContext, OutputSpec, PathLike, Preview, Sink
+from spikemesh.checkpoint.lora.adapter import PEFT_PREFIX, WEIGHT_NAMES, Adapter, FactorPair, read_matrix
+from spikemesh.checkpoint.lora.checks import check_adapters
 from spikemesh.checkpoint.lora.config import CONFIG_NAME
-from spikemesh.checkpoint.lora.inputs import Gathered, Library
-from spikemesh.checkpoint.lora.recipe import StackRecipe, require_known
+from spikemesh.checkpoint.lora.inputs import AdapterSet, load_adapters
+from spikemesh.checkpoint.lora.recipe import StackRecipe, validate_options
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY, STACK_KEY
 from spikemesh.errors import CheckpointError
-from spikemesh.kernels import ELEMENTS, Reals
+from spikemesh.kernels import ALL_DTYPES, FloatArray
 from spikemesh.progress import SILENT, Progress
 
-COPY = ".base_layer.weight"
-"""How PEFT's name ends for an embedding as it was in the base that was trained on."""
-NARROWING = ("exclude_modules", "layers_to_transform", "layers_pattern")
-"""What keeps one adapter off modules that another may have factors for."""
+BASE_LAYER_SUFFIX = ".base_layer.weight"
+"""The suffix under which PEFT saves an unchanged copy of a base embedding."""
+MODULE_FILTER_KEYS = ("exclude_modules", "layers_to_transform", "layers_pattern")
+"""Config keys that restrict an adapter to some modules. They must be cleared, since other adapters target more."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class StackReport:
-    """One adapter, made of several."""
+    """The result of `stack_adapters`."""
 
     out: Path
     recipe: StackRecipe
     adapters: Mapping[str, Fraction]
-    """By path: the weights."""
+    """The weight of each adapter, by path."""
     copies: Mapping[str, str]
-    companions: Carried
-    """What stands beside it: from which one adapter, and what was left behind."""
+    """Maps the path of each duplicate adapter to the path of the one that was used."""
+    aux_files: AuxSelection
+    """The auxiliary files that were copied from one of the adapters or skipped."""
     rank: int
-    """The largest of a module."""
+    """The largest rank of any module."""
     num_modules: int
 
 
 @dataclass(frozen=True, kw_only=True)
-class Stacked:
-    """The factors of one module, and the scale that is common to them."""
+class StackedModule:
+    """The concatenated factors of one module, A [rank, in] and B [out, rank], and their common scale."""
 
-    a: Reals
-    b: Reals
+    a: FloatArray
+    b: FloatArray
     scale: float
     alpha: float
-    """What gives this scale, divided by the rank."""
+    """The `lora_alpha` for which `alpha / rank` is exactly `scale`."""
     kind: str
 
     @property
@@ -74,113 +76,180 @@ class Stacked:
 
 
 @dataclass(frozen=True)
-class Part:
+class Term:
+    """One adapter's contribution to a module: `coefficient * B @ A`, where the coefficient is weight * scale."""
+
     adapter: Adapter
-    pair: Pair
-    coefficient: Fraction = field(default=Fraction(1))
+    pair: FactorPair
+    coefficient: Fraction
 
 
 def stack_adapters(
-    inputs: Sequence[str | Path],
+    inputs: Sequence[PathLike],
     *,
-    out: str | Path,
-    weights: Sequence[str | float | Fraction] | None = None,
-    rule: str = "sum",
+    out: PathLike,
+    weights: Sequence[Weight] | None = None,
+    method: str = "sum",
     force: bool = False,
     progress: Progress = SILENT,
 ) -> StackReport:
-    """One adapter that adds, exactly, the weighted sum of what `inputs` add, into the folder `out`.
+    """Write one adapter that is exactly the weighted sum of the `inputs` to the folder `out`.
 
-    What stands beside it comes from the adapter of the largest weight. Whole, or not at all: `out` is then as it was.
+    Auxiliary files are copied from the adapter with the largest weight. If stacking fails, `out` is left unchanged. The
+    arguments are those of `merge_adapters`.
 
-    `CheckpointError` if that cannot be held exactly, or tensors that were trained in full differ.
+    Raises:
+        CheckpointError: If the sum cannot be represented exactly, or if fully trained tensors would have to be
+            combined.
     """
-    target = Path(out)
-    require_known(rule)
-    require_folder(target)
-    check_free(target, force=force)
-    with ExitStack() as stack:
-        library = Library(stack=stack, known=KnownFiles(), progress=progress)
-        gathered = library.gather(inputs, weights, rule)
-        check(gathered, None, has_weights=weights is not None)
-        return stack_gathered(library, gathered, OutputSpec(out=target, force=force))
+    check_destination(Path(out), force=force)
+    with JobContext(progress) as context:
+        return open_stack_job(context, inputs, weights, method).write(OutputSpec(out=Path(out), force=force))
 
 
-def stack_gathered(library: Library, gathered: Gathered, place: OutputSpec) -> StackReport:
-    """One adapter of those that were found; what this machine learns of them is remembered."""
-    modules = modules_of(gathered)
-    companions = companions_of(gathered)
-    recipe = StackRecipe(leaves=frozenset(gathered.leaves))
-    _write(place, recipe, modules, gathered, companions, library.progress)
-    for leaf, adapter in zip(gathered.leaves, gathered.adapters, strict=True):
-        library.known.remember(adapter.checkpoint, leaf.content)
-    return StackReport(
-        out=place.out,
-        recipe=recipe,
-        adapters={str(a.path): leaf.weight for leaf, a in zip(gathered.leaves, gathered.adapters, strict=True)},
-        copies=gathered.copies,
-        companions=companions,
-        rank=max((module.rank for module in modules.values()), default=0),
-        num_modules=len(modules),
-    )
+def open_stack_job(
+    context: JobContext, inputs: Sequence[PathLike], weights: Sequence[Weight] | None, method: str
+) -> StackJob:
+    """Open and check the adapters of a new stack."""
+    validate_options(method)
+    adapter_set = load_adapters(context, inputs, weights, method)
+    check_adapters(adapter_set, None, has_weights=weights is not None)
+    return StackJob(context, adapter_set)
 
 
-def modules_of(gathered: Gathered) -> dict[str, Stacked]:
-    """What each target gets. `CheckpointError` if that does not fit together, or cannot be held exactly."""
-    return {target: _stacked(target, parts) for target, parts in parts_of(gathered).items()}
+@dataclass(frozen=True)
+class StackJob:
+    """The `Job` that combines LoRA adapters into one adapter."""
+
+    context: JobContext
+    adapter_set: AdapterSet
+
+    @cached_property
+    def modules(self) -> dict[str, StackedModule]:
+        """The concatenated factors, by the name of the tensor that they change."""
+        return {target: _stack_module(target, terms) for target, terms in collect_terms(self.adapter_set).items()}
+
+    @property
+    def outputs(self) -> list[TensorInfo]:
+        tensors = (info for info, _ in iter_tensors(self.modules, self.adapter_set))
+        return sorted(tensors, key=lambda info: (-info.element.size_bytes, info.name))
+
+    @property
+    def _recipe(self) -> StackRecipe:
+        return StackRecipe(sources=frozenset(self.adapter_set.sources))
+
+    def preview(self, spec: OutputSpec) -> Preview:
+        _require_folder(spec.out)
+        terms_by_module = collect_terms(self.adapter_set)
+        return Preview(
+            kind="stack",
+            method=StackRecipe.method,
+            weights=dict(sorted(self.adapter_set.weights.items())),
+            copies=self.adapter_set.copies,
+            aux_files=choose_stack_aux_files(self.adapter_set),
+            rank=max((sum(term.pair.rank for term in terms) for terms in terms_by_module.values()), default=0),
+            num_modules=len(terms_by_module),
+        )
+
+    def recompute(self, sink: Sink) -> Mapping[str, str]:
+        return self._run(sink, "verifying")
+
+    def write(self, spec: OutputSpec) -> StackReport:
+        _require_folder(spec.out)
+        outputs, aux_files = self.outputs, choose_stack_aux_files(self.adapter_set)
+        config = msgspec.json.encode(_build_config(self.modules, self.adapter_set, aux_files))
+        check_space(spec.out.parent, sum(info.size_bytes for info in outputs) + aux_files.size_bytes)
+        metadata, stem = self._build_metadata("0" * 32), Path(WEIGHT_NAMES[0]).stem
+        writer = CheckpointWriter(spec.out, outputs, metadata, stem=stem, aux_files=aux_files.files, force=spec.force)
+        try:
+            writer.finish(self._run(writer, "writing an adapter"), {CONFIG_NAME: msgspec.json.format(config, indent=2)})
+        finally:
+            writer.discard()
+        for source, adapter in zip(self.adapter_set.sources, self.adapter_set.adapters, strict=True):
+            self.context.file_index.record(adapter.checkpoint, source.content_hash)
+        return StackReport(
+            out=spec.out,
+            recipe=self._recipe,
+            adapters=self.adapter_set.weights,
+            copies=self.adapter_set.copies,
+            aux_files=aux_files,
+            rank=max((module.rank for module in self.modules.values()), default=0),
+            num_modules=len(self.modules),
+        )
+
+    def _run(self, sink: Sink, label: str) -> dict[str, str]:
+        """Send every output tensor to `sink` and return the output's metadata."""
+        tensors = list(iter_tensors(self.modules, self.adapter_set))
+        checksum = TreeHash({info.name: info for info, _ in tensors}, CHECKSUM)
+        self.context.progress.begin(label, sum(info.size_bytes for info, _ in tensors))
+        for info, read in tensors:
+            data = read()
+            checksum.add(info.name, 0, data)
+            sink.write(info.name, 0, data)
+            self.context.progress.advance(info.size_bytes)
+        self.adapter_set.require_unchanged()
+        return self._build_metadata(checksum.hexdigest())
+
+    def _build_metadata(self, checksum: str) -> dict[str, str]:
+        return {"format": "pt", STACK_KEY: self._recipe.to_metadata(), CHECKSUM_KEY: checksum}
 
 
-def require_folder(out: Path) -> None:
-    """`ValueError` for a place where no adapter can be."""
+def _require_folder(out: Path) -> None:
     if out.suffix == ".safetensors":
-        raise ValueError(f"an adapter is a folder: expected {out} without .safetensors")
+        raise ValueError(f"an adapter is a folder, so the output {out} must not end in .safetensors")
 
 
-def parts_of(gathered: Gathered) -> dict[str, list[Part]]:
-    """What is put side by side, by target. `CheckpointError` if that does not fit together."""
-    parts: dict[str, list[Part]] = {}
-    for leaf, adapter in zip(gathered.leaves, gathered.adapters, strict=True):
+def collect_terms(adapter_set: AdapterSet) -> dict[str, list[Term]]:
+    """Group the adapters' factor pairs by target tensor. Raise `CheckpointError` if they cannot be stacked."""
+    terms: dict[str, list[Term]] = {}
+    for source, adapter in zip(adapter_set.sources, adapter_set.adapters, strict=True):
         for target, pair in adapter.pairs.items():
-            parts.setdefault(target, []).append(Part(adapter, pair, leaf.weight * Fraction(pair.scale)))
-    flags = {adapter.config.fan_in_fan_out for adapter in gathered.adapters}
+            terms.setdefault(target, []).append(Term(adapter, pair, source.weight * Fraction(pair.scale)))
+    flags = {adapter.config.fan_in_fan_out for adapter in adapter_set.adapters}
     if len(flags) > 1:
-        raise CheckpointError("some of the adapters have fan_in_fan_out and some not, so they are of different models.")
-    for target, found in parts.items():
-        shapes = {(part.pair.kind, part.pair.a.shape[1], part.pair.b.shape[0]) for part in found}
+        raise CheckpointError("the adapters disagree on fan_in_fan_out, so they belong to different models.")
+    for target, module_terms in terms.items():
+        shapes = {(term.pair.kind, term.pair.a.shape[1], term.pair.b.shape[0]) for term in module_terms}
         if len(shapes) > 1:
             raise CheckpointError(
-                f"the adapters do not fit together in {target[:200]!r}: they are of different models."
+                f"the adapters have different shapes for {target[:200]!r}, so they belong to different models."
             )
-    saved_of(gathered)
-    return dict(sorted(parts.items()))
+    collect_saved(adapter_set)  # called only for its checks
+    return dict(sorted(terms.items()))
 
 
-def _stacked(target: str, parts: Sequence[Part]) -> Stacked:
-    a = [read_matrix(part.pair.a, part.adapter.path) for part in parts]
-    b = [read_matrix(part.pair.b, part.adapter.path) for part in parts]
-    rank = sum(part.pair.rank for part in parts)
-    scale, alpha = _common_scale([part.coefficient for part in parts if part.coefficient] or [Fraction(1)], rank)
-    folded = [_times(matrix, part.coefficient / Fraction(scale)) for matrix, part in zip(b, parts, strict=True)]
-    whole = [matrix for matrix in folded if matrix is not None]
-    if len(whole) < len(folded):
-        counts = " and ".join(f"{float(part.coefficient):.6g}" for part in parts)
+def _stack_module(target: str, terms: Sequence[Term]) -> StackedModule:
+    """Concatenate the factors of one module. Raise `CheckpointError` if the result would not be exact."""
+    a = [read_matrix(term.pair.a, term.adapter.path) for term in terms]
+    b = [read_matrix(term.pair.b, term.adapter.path) for term in terms]
+    rank = sum(term.pair.rank for term in terms)
+    scale, alpha = _find_common_scale([term.coefficient for term in terms if term.coefficient] or [Fraction(1)], rank)
+    scaled = [
+        _multiply_exactly(matrix, term.coefficient / Fraction(scale)) for matrix, term in zip(b, terms, strict=True)
+    ]
+    exact = [matrix for matrix in scaled if matrix is not None]
+    if len(exact) < len(scaled):
+        coefficients = " and ".join(f"{float(term.coefficient):.6g}" for term in terms)
         raise CheckpointError(
-            f"the factors of {target[:200]!r} count {counts} times (weight times alpha / rank), and one adapter cannot "
-            "hold that exactly. Merge into the base with --base, which is exact with any weights, or choose weights "
-            "that make these counts equal, or a power of two times each other."
+            f"the factors of {target[:200]!r} have the coefficients {coefficients} (weight * alpha / rank), which one "
+            "adapter cannot represent exactly. Merge into the base model with --base, which is exact for any weights. "
+            "Or choose weights that make the coefficients equal or differ by a power of two."
         )
-    return Stacked(
-        a=np.concatenate(a), b=np.concatenate(whole, axis=1), scale=scale, alpha=alpha, kind=parts[0].pair.kind
+    return StackedModule(
+        a=np.concatenate(a), b=np.concatenate(exact, axis=1), scale=scale, alpha=alpha, kind=terms[0].pair.kind
     )
 
 
-def _common_scale(coefficients: Sequence[Fraction], rank: int) -> tuple[float, float]:
-    """A scale of which all coefficients are, if they can be, short multiples; and the alpha that PEFT makes it from."""
+def _find_common_scale(coefficients: Sequence[Fraction], rank: int) -> tuple[float, float]:
+    """Return a scale and the alpha from which PEFT computes exactly that scale.
+
+    If possible, the scale is chosen so that each coefficient divided by it is a binary fraction with few bits.
+    """
     first = abs(coefficients[0])
-    odd = [abs(c) / first for c in coefficients]
-    candidates = [float(first)] if all(_is_power_of_two(ratio) for ratio in odd) else []
-    shared = lcm(*(ratio.denominator for ratio in odd))
-    candidates += [float(first / shared), 1.0]
+    ratios = [abs(c) / first for c in coefficients]
+    candidates = [float(first)] if all(_is_power_of_two(ratio) for ratio in ratios) else []
+    denominator = lcm(*(ratio.denominator for ratio in ratios))
+    candidates += [float(first / denominator), 1.0]
     for scale in candidates:
         alpha = next(
             (
@@ -199,8 +268,8 @@ def _is_power_of_two(x: Fraction) -> bool:
     return x.numerator.bit_count() == x.denominator.bit_count() == 1
 
 
-def _times(matrix: Reals, factor: Fraction) -> Reals | None:
-    """Exactly, in the same type or, from bits that are free in it, else not at all."""
+def _multiply_exactly(matrix: FloatArray, factor: Fraction) -> FloatArray | None:
+    """Return `matrix * factor` in the matrix's dtype, or None if that would lose any bits."""
     if factor == 1:
         return matrix
     exact = factor.denominator.bit_count() == 1 and abs(factor.numerator) < 1 << 53
@@ -208,11 +277,12 @@ def _times(matrix: Reals, factor: Fraction) -> Reals | None:
     return product.astype(matrix.dtype) if exact and _is_exact(matrix, factor, product) else None
 
 
-def _is_exact(matrix: Reals, factor: Fraction, product: Reals) -> bool:
+def _is_exact(matrix: FloatArray, factor: Fraction, product: FloatArray) -> bool:
+    """Check that the float64 `product` is exactly `matrix * factor` and fits the matrix's dtype."""
     narrow = product.astype(matrix.dtype).astype(np.float64)
     if not np.array_equal(narrow, product) or not np.isfinite(narrow).all():
         return False
-    if _is_power_of_two(abs(factor)):  # only small values can have lost bits
+    if _is_power_of_two(abs(factor)):  # only underflow can have lost bits
         with np.errstate(divide="ignore", invalid="ignore"):
             return np.array_equal(narrow / float(factor), matrix)
     significands = np.frexp(matrix.astype(np.float64))[0]
@@ -220,79 +290,42 @@ def _is_exact(matrix: Reals, factor: Fraction, product: Reals) -> bool:
     return bool((np.ldexp(significands, bits) % 1 == 0).all())
 
 
-def saved_of(gathered: Gathered) -> dict[str, Tensor]:
-    """What was trained in full, where that is the same, or in one adapter alone and of weight 1."""
-    found: dict[str, Tensor] = {}
-    for leaf, adapter in zip(gathered.leaves, gathered.adapters, strict=True):
+def collect_saved(adapter_set: AdapterSet) -> dict[str, Tensor]:
+    """Collect the fully trained tensors. Each must occur in only one adapter, and that adapter must have weight 1."""
+    saved: dict[str, Tensor] = {}
+    for source, adapter in zip(adapter_set.sources, adapter_set.adapters, strict=True):
         for name, tensor in adapter.saved.items():
-            if name in found or leaf.weight != 1:
+            if name in saved or source.weight != 1:
                 raise CheckpointError(
-                    f"{name[:200]!r} was trained in full in {adapter.path}, and its sum with others needs the base. "
-                    "Merge with --base."
+                    f"{name[:200]!r} is fully trained in {adapter.path}, so weighting it or adding it to another "
+                    "adapter's version requires the base model. Merge with --base."
                 )
-            found[name] = tensor
-    return found
+            saved[name] = tensor
+    return saved
 
 
-def stack_metadata(recipe: StackRecipe, checksum: str) -> dict[str, str]:
-    """What the result says of itself."""
-    return {"format": "pt", STACK_KEY: recipe.to_metadata(), CHECKSUM_KEY: checksum}
-
-
-def _write(
-    place: OutputSpec,
-    recipe: StackRecipe,
-    modules: Mapping[str, Stacked],
-    gathered: Gathered,
-    companions: Carried,
-    progress: Progress,
-) -> None:
-    """Whole, or not at all."""
-    tensors = dict(tensors_of(modules, gathered))
-    config = msgspec.json.format(msgspec.json.encode(_config(modules, gathered, companions)), indent=2)
-    num_bytes = sum(info.size_bytes for info, _ in tensors.values())
-    check_space(place.out.parent, num_bytes + companions.size_bytes)
-    progress.begin("writing an adapter", num_bytes)
-    output = Output(
-        place.out,
-        sorted((info for info, _ in tensors.values()), key=lambda info: (-info.element.size_bytes, info.name)),
-        stack_metadata(recipe, "0" * 32),
-        stem=Path(WEIGHT_NAMES[0]).stem,
-        companions=companions.files,
-        force=place.force,
-    )
-    checksum = TreeHash({name: info for name, (info, _) in tensors.items()}, CHECKSUM)
-    try:
-        for name, (info, read) in tensors.items():
-            data = read()
-            checksum.add(name, 0, data)
-            output.write(name, 0, data)
-            progress.advance(info.size_bytes)
-        gathered.require_untouched()
-        output.finish(stack_metadata(recipe, checksum.hexdigest()), {CONFIG_NAME: config})
-    finally:
-        output.discard()
-
-
-def tensors_of(
-    modules: Mapping[str, Stacked], gathered: Gathered
-) -> Iterator[tuple[str, tuple[TensorInfo, Callable[[], Bytes]]]]:
-    """By name: what each is, and its bytes when they are asked for."""
-    names = (name for adapter in gathered.adapters for name in adapter.checkpoint.tensors)
-    prefix = PREFIX if any(name.startswith(PREFIX) for name in names) else ""
+def iter_tensors(
+    modules: Mapping[str, StackedModule], adapter_set: AdapterSet
+) -> Iterator[tuple[TensorInfo, Callable[[], Bytes]]]:
+    """Yield each output tensor, named as PEFT expects, with a function that returns its bytes."""
+    names = (name for adapter in adapter_set.adapters for name in adapter.checkpoint.tensors)
+    prefix = PEFT_PREFIX if any(name.startswith(PEFT_PREFIX) for name in names) else ""
     for target, module in modules.items():
         name = prefix + target.removesuffix(".weight")
         for side, matrix in (("A", module.a), ("B", module.b)):
-            full = f"{name}.lora_embedding_{side}" if module.kind == "embedding" else f"{name}.lora_{side}.weight"
-            element = ELEMENTS["F64" if matrix.dtype == np.float64 else "F32"]
-            yield full, (TensorInfo(name=full, element=element, shape=matrix.shape), partial(_bytes, matrix))
-    copies = {name.removesuffix(".weight") + COPY: t for a in gathered.adapters for name, t in a.untrained.items()}
-    for name, tensor in (saved_of(gathered) | copies).items():
-        full = prefix + name
-        yield full, (TensorInfo(name=full, element=tensor.element, shape=tensor.shape), partial(_read, tensor))
+            full_name = f"{name}.lora_embedding_{side}" if module.kind == "embedding" else f"{name}.lora_{side}.weight"
+            element = ALL_DTYPES["F64" if matrix.dtype == np.float64 else "F32"]
+            yield TensorInfo(name=full_name, element=element, shape=matrix.shape), partial(_to_bytes, matrix)
+    copies = {
+        name.removesuffix(".weight") + BASE_LAYER_SUFFIX: t
+        for a in adapter_set.adapters
+        for name, t in a.base_copies.items()
+    }
+    for name, tensor in (collect_saved(adapter_set) | copies).items():
+        yield TensorInfo(name=prefix + name, element=tensor.element, shape=tensor.shape), partial(_read, tensor)
 
 
-def _bytes(matrix: Reals) -> Bytes:
+def _to_bytes(matrix: FloatArray) -> Bytes:
     return np.ascontiguousarray(matrix).astype(f"<f{matrix.dtype.itemsize}").reshape(-1).view(np.uint8)
 
 
@@ -302,49 +335,48 @@ def _read(tensor: Tensor) -> Bytes:
     return data
 
 
-def companions_of(gathered: Gathered) -> Carried:
-    """What stands beside the adapters, of one of them: that of the largest weight, as with whole checkpoints.
-
-    Without adapter_config.json, which is computed anew from that adapter's.
-    """
-    weighed = zip(gathered.leaves, gathered.adapters, strict=True)
-    seen = choose([(leaf.weight, a.companions) for leaf, a in weighed])
+def choose_stack_aux_files(adapter_set: AdapterSet) -> AuxSelection:
+    """Select the auxiliary files of the adapter with the largest weight, except for its config, which is rebuilt."""
+    pairs = zip(adapter_set.sources, adapter_set.adapters, strict=True)
+    selection = select_aux_files([(source.weight, a.aux_files) for source, a in pairs])
     return replace(
-        seen,
-        source=None if seen.source is None else seen.source.without(CONFIG_NAME),
-        differing=tuple(name for name in seen.differing if name != CONFIG_NAME),
+        selection,
+        source=None if selection.source is None else selection.source.without(CONFIG_NAME),
+        differing=tuple(name for name in selection.differing if name != CONFIG_NAME),
     )
 
 
-def _config(modules: Mapping[str, Stacked], gathered: Gathered, companions: Carried) -> dict[str, object]:
-    """That of the adapter whose files come along, with the new ranks and scales by the full names of modules."""
-    source = None if companions.source is None else companions.source.folder
-    chosen = next((adapter for adapter in gathered.adapters if adapter.path == source), gathered.adapters[0])
-    said: dict[str, object] = msgspec.json.decode(chosen.config_text)
+def _build_config(
+    modules: Mapping[str, StackedModule], adapter_set: AdapterSet, aux_files: AuxSelection
+) -> dict[str, object]:
+    """Copy the config of the adapter that supplies the auxiliary files, and set the new ranks, alphas and targets."""
+    source = None if aux_files.source is None else aux_files.source.folder
+    chosen = next((adapter for adapter in adapter_set.adapters if adapter.path == source), adapter_set.adapters[0])
+    config: dict[str, object] = msgspec.json.decode(chosen.config_text)
     ranks = {target.removesuffix(".weight"): module.rank for target, module in modules.items()}
-    alphas = {target.removesuffix(".weight"): _plain(module.alpha) for target, module in modules.items()}
+    alphas = {target.removesuffix(".weight"): _simplify_number(module.alpha) for target, module in modules.items()}
     rank, alpha = max(ranks.values(), default=1), max(alphas.values(), default=1)
-    saved = sorted({name for adapter in gathered.adapters for name in adapter.config.saved})
-    said |= {name: None for name in NARROWING if name in said}
-    said |= {
+    saved = sorted({name for adapter in adapter_set.adapters for name in adapter.config.modules_to_save})
+    config |= {name: None for name in MODULE_FILTER_KEYS if name in config}
+    config |= {
         "peft_type": "LORA",
         "r": rank,
         "lora_alpha": alpha,
         "use_rslora": False,
-        "rank_pattern": {_escaped(name): value for name, value in ranks.items() if value != rank},
-        "alpha_pattern": {_escaped(name): value for name, value in alphas.items() if value != alpha},
+        "rank_pattern": {_escape_dots(name): value for name, value in ranks.items() if value != rank},
+        "alpha_pattern": {_escape_dots(name): value for name, value in alphas.items() if value != alpha},
         "target_modules": sorted(ranks),
         "modules_to_save": saved or None,
         "inference_mode": True,
         "init_lora_weights": True,
     }
-    return said
+    return config
 
 
-def _plain(alpha: float) -> float:
+def _simplify_number(alpha: float) -> float:
     return int(alpha) if alpha == int(alpha) else alpha
 
 
-def _escaped(name: str) -> str:
-    """Patterns are regular expressions, and a name's dots stand for themselves."""
+def _escape_dots(name: str) -> str:
+    """Escape a module name for use as a PEFT pattern, which is a regular expression."""
     return name.replace(".", "\\.")

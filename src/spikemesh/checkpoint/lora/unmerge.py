@@ -1,36 +1,33 @@
-"""Adapters taken out of a result again: the merge of the others, or the base, bit for bit.
+"""Remove LoRA adapters from a merged model, bit for bit.
 
-From the sources, found by content; or from the result itself and its remainder, without the base and the others.
+Subtracting an adapter would not be exact, because the merge rounded its result. Instead, the remaining adapters are
+merged into the base again. The base is either read from its original file or restored from the residual file.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
-from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
-from spikemesh.checkpoint.file_index import KnownFiles
-from spikemesh.checkpoint.full.options import OutputSpec
-from spikemesh.checkpoint.io.destination import check_free
+from spikemesh.checkpoint.io.destination import check_destination
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
-from spikemesh.checkpoint.lora.adapter import Adapter
-from spikemesh.checkpoint.lora.engine import Base, Opened
-from spikemesh.checkpoint.lora.inputs import Gathered, Library
-from spikemesh.checkpoint.lora.merge import AdapterReport, PathLike, Writing, carried_from, report
-from spikemesh.checkpoint.lora.plan import plan
-from spikemesh.checkpoint.lora.recipe import AdapterLeaf, AdapterRecipe, read_adapter_recipe, result_metadata
+from spikemesh.checkpoint.job import JobContext, OutputSpec, PathLike
+from spikemesh.checkpoint.lora.engine import CheckpointBase
+from spikemesh.checkpoint.lora.inputs import AdapterSet, find_adapters, find_base, load_adapter
+from spikemesh.checkpoint.lora.merge import AdapterReport, OutputPlan, build_report, choose_aux_files
+from spikemesh.checkpoint.lora.plan import plan_adapters
+from spikemesh.checkpoint.lora.recipe import AdapterRecipe, build_metadata, read_adapter_recipe
 from spikemesh.checkpoint.lora.residual import (
-    Remainder,
-    Restored,
-    open_remainder,
-    remainder_beside,
-    require_way_back,
+    Residual,
+    RestoredBase,
+    find_residual,
+    open_residual,
+    require_base_recoverable,
 )
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY
 from spikemesh.errors import CheckpointError, InvalidData, check_is_list
-from spikemesh.kernels import ELEMENTS
+from spikemesh.kernels import ALL_DTYPES
 from spikemesh.progress import SILENT, Progress
 
 
@@ -40,137 +37,133 @@ def unmerge(
     *,
     out: PathLike,
     base: PathLike | None = None,
-    remainder: PathLike | None = None,
+    residual: PathLike | None = None,
     shard_bytes: int | None = None,
     force: bool = False,
     progress: Progress = SILENT,
     num_threads: int | None = None,
 ) -> AdapterReport:
-    """`merged` without the adapters `removed`, bit for bit what a merge of the others gives; without any, the base.
+    """Remove adapters from a merged model.
 
-    The others keep the weights that they have in `merged`, also those that the rule mean gave them.
+    The output is bit-identical to a merge of the remaining adapters, or to the base if none remain. The remaining
+    adapters keep their recorded weights, even if the method "mean" had normalized them. If unmerging fails, `out` is
+    left unchanged.
 
-    With `remainder`, or where one lies beside `merged` and no `base` is given, nothing else is needed. Else base and
-    other adapters are looked for where this machine saw them last. `CheckpointError` if `merged` has no such
-    adapters or the sources are gone, `InvalidData` if something has changed since the merge; `out` is then as it was.
+    With a residual file, neither the base nor the remaining adapters are needed. Without one, they are looked up at
+    their last known paths.
+
+    Args:
+        merged: The output of `merge_adapters`.
+        removed: Folders of the adapters to remove.
+        base: The path of the base model, if it has moved.
+        residual: The residual file of the merge. By default, the one next to `merged` is used unless `base` is given.
+
+    Raises:
+        CheckpointError: If `merged` does not contain these adapters, or if a required file cannot be found.
+        InvalidData: If a file has changed since the merge.
     """
     check_is_list(removed, "adapters")
-    began = time.monotonic()
-    place = OutputSpec(out=Path(out), shard_bytes=shard_bytes, force=force)
-    check_free(place.out, force=force, shard_bytes=shard_bytes)
-    with ExitStack() as stack:
-        library = Library(stack=stack, known=KnownFiles(), progress=progress)
-        opened = library.open(Path(merged))
-        recipe = read_adapter_recipe(opened.metadata, path=opened.path)
+    spec = OutputSpec(out=Path(out), shard_bytes=shard_bytes, force=force)
+    check_destination(spec.out, force=force, shard_bytes=shard_bytes)
+    with JobContext(progress, num_threads) as context:
+        checkpoint = context.open(Path(merged))
+        recipe = read_adapter_recipe(checkpoint.metadata, path=checkpoint.path)
         if recipe is None:
             raise CheckpointError(
-                f"{merged} does not say that adapters were merged into it. Only such a file has a way back."
+                f"{merged} has no record of merged adapters. Only a model that spikemesh has merged adapters into can "
+                "be unmerged."
             )
-        left = recipe.without(_identities(library, recipe, [Path(path) for path in removed]))
-        if left.leaves:
-            require_way_back(opened, place.out, library.known)
-        source = _remainder_of(opened, remainder, base, stack)
-        found = None if source is None else source.checkpoint.path
-        if source is not None:
-            writing, gathered = _from_remainder(library, opened, recipe, left, source, place)
+        remaining = recipe.without(_find_keys(context, recipe, [Path(path) for path in removed]))
+        if remaining.sources:
+            require_base_recoverable(checkpoint, spec.out, context.file_index)
+        if residual is not None:
+            residual_file: Residual | None = open_residual(Path(residual), context)
         else:
-            writing, gathered = _from_sources(library, recipe, left, None if base is None else Path(base), place)
-        remaining = left if left.leaves else None
-        output, engine = writing.work(remaining, None, progress, num_threads)
+            residual_file = find_residual(checkpoint, context) if base is None else None
+        if residual_file is not None:
+            output_plan = _plan_from_residual(checkpoint, recipe, remaining, residual_file, spec)
+        else:
+            output_plan = _plan_from_sources(context, remaining, None if base is None else Path(base), spec)
+        residual_path = None if residual_file is None else residual_file.checkpoint.path
+        new_recipe = remaining if remaining.sources else None
+        writer, engine = output_plan.run(context, new_recipe, None)
         try:
-            gathered.require_untouched()
+            output_plan.adapter_set.require_unchanged()
             if engine.base_hash.hexdigest() != recipe.base:
                 raise InvalidData(
-                    f"the base that {merged} was made from does not come back: expected content {recipe.base}. "
-                    f"{merged} or {found or writing.base.path} has changed since the merge."
+                    f"cannot restore the base of {merged} (content hash {recipe.base}): {merged} or "
+                    f"{residual_path or output_plan.base.path} has changed since the merge."
                 )
-            metadata = result_metadata(writing.base_metadata, remaining, engine.checksum.hexdigest())
-            config, changes = writing.config(engine)
-            output.finish(metadata, config)
+            config, changes = output_plan.update_config(engine)
+            writer.finish(build_metadata(output_plan.base_metadata, new_recipe, engine.checksum.hexdigest()), config)
         finally:
-            output.discard()
-        return replace(report(writing, engine, remaining, gathered, began), config_changes=changes, remainder=found)
+            writer.discard()
+        report = build_report(context, output_plan, engine, new_recipe)
+        return replace(report, config_changes=changes, residual=residual_path)
 
 
-def _identities(library: Library, recipe: AdapterRecipe, paths: Sequence[Path]) -> set[tuple[str, str]]:
-    """What is to be taken out. `CheckpointError` for what is not in there."""
-    known = {leaf.identity: leaf for leaf in recipe.leaves}
-    identities = set()
+def _find_keys(context: JobContext, recipe: AdapterRecipe, paths: Sequence[Path]) -> set[tuple[str, str]]:
+    """Return the recipe keys of the adapters to remove. Raise `CheckpointError` if one is not in the recipe."""
+    keys = set()
     for path in paths:
-        _, leaf = library.adapter(path)
-        if leaf.identity not in known:
-            changed = any(leaf.content == other.content for other in recipe.leaves)
-            why = "with another adapter_config.json" if changed else "at all"
-            raise CheckpointError(f"{path} was not merged into this file {why}; {len(known)} other adapters were.")
-        identities.add(leaf.identity)
-    if not identities:
-        raise ValueError("expected at least one adapter to take out, got none")
-    return identities
+        _, source = load_adapter(context, path)
+        if source.key not in {other.key for other in recipe.sources}:
+            if any(source.content_hash == other.content_hash for other in recipe.sources):
+                raise CheckpointError(f"{path} was merged with a different adapter_config.json. Restore the original.")
+            raise CheckpointError(f"{path} is not among the {len(recipe.sources)} adapters merged into this file.")
+        keys.add(source.key)
+    if not keys:
+        raise ValueError("expected at least one adapter to remove, got none")
+    return keys
 
 
-def _remainder_of(
-    merged: Checkpoint, given: PathLike | None, base: PathLike | None, stack: ExitStack
-) -> Remainder | None:
-    """What was given, or without a base what lies beside `merged`."""
-    if given is not None:
-        return open_remainder(Path(given), stack)
-    return remainder_beside(merged, stack) if base is None else None
-
-
-def _from_sources(
-    library: Library, recipe: AdapterRecipe, left: AdapterRecipe, base: Path | None, place: OutputSpec
-) -> tuple[Writing, Gathered]:
-    opened = library.find_base(recipe, base)
-    gathered = library.find(list(left.leaves))
-    writing = Writing(
-        base=Opened(opened),
-        base_metadata=opened.metadata,
-        like=opened,
-        companions=carried_from(opened, (), place.out),
-        weighted=gathered.weighted,
-        tensors=plan(list(opened.tensors.values()), gathered.adapters, left.dtype if left.leaves else "keep"),
-        place=place,
+def _plan_from_sources(
+    context: JobContext, remaining: AdapterRecipe, base_path: Path | None, spec: OutputSpec
+) -> OutputPlan:
+    """Plan a merge of the remaining adapters from their original files."""
+    base = find_base(context, remaining, base_path)
+    adapter_set = find_adapters(context, remaining.sources)
+    dtype = remaining.dtype if remaining.sources else "keep"
+    return OutputPlan(
+        base=CheckpointBase(base),
+        base_metadata=base.metadata,
+        name_template=base,
+        aux_files=choose_aux_files(base, (), spec.out),
+        adapter_set=adapter_set,
+        tensors=plan_adapters(list(base.tensors.values()), adapter_set.adapters, dtype),
+        spec=spec,
     )
-    return writing, gathered
 
 
-def _from_remainder(
-    library: Library, merged: Checkpoint, recipe: AdapterRecipe, left: AdapterRecipe, source: Remainder, place: OutputSpec
-) -> tuple[Writing, Gathered]:
-    _require_of(merged, source)
-    leaves = sorted(recipe.leaves)
-    everything = Gathered(leaves=leaves, adapters=source.adapters)
-    if len(source.adapters) != len(leaves) or not all(map(_is, source.adapters, leaves)):
-        raise InvalidData(f"{source.checkpoint.path} holds other adapters than were merged.")
-    base = [
-        TensorInfo(name=name, shape=t.shape, element=ELEMENTS.get(source.types.get(name, ""), t.element))
-        for name, t in merged.tensors.items()
-        if name not in source.new
-    ]
-    restored: Base = Restored(merged, source, everything.weighted, plan(base, source.adapters, recipe.dtype))
-    kept = [(leaf, a) for leaf, a in zip(leaves, source.adapters, strict=True) if leaf in left.leaves]
-    gathered = Gathered(leaves=[leaf for leaf, _ in kept], adapters=[adapter for _, adapter in kept])
-    tensors = plan(base, gathered.adapters, left.dtype if left.leaves else "keep")
-    writing = Writing(
-        base=restored,
-        base_metadata=source.base_metadata,
-        like=merged,
-        companions=carried_from(merged, (), place.out),
-        weighted=gathered.weighted,
-        tensors=tensors,
-        place=place,
-        gone=[name for name in source.new if name not in {tensor.name for tensor in tensors}],
-    )
-    return writing, gathered
-
-
-def _require_of(merged: Checkpoint, source: Remainder) -> None:
-    if source.checksum != merged.metadata.get(CHECKSUM_KEY):
+def _plan_from_residual(
+    merged: Checkpoint, recipe: AdapterRecipe, remaining: AdapterRecipe, residual: Residual, spec: OutputSpec
+) -> OutputPlan:
+    """Plan a merge of the remaining adapters, taking them and the base from `merged` and its residual file."""
+    if residual.checksum != merged.metadata.get(CHECKSUM_KEY):
         raise CheckpointError(
-            f"{source.checkpoint.path} is the remainder of another merge than {merged.path}. "
-            "Give the one that was written with it, or leave it out: then base and other adapters are needed."
+            f"{residual.checkpoint.path} belongs to a different merge than {merged.path}. Pass the residual file that "
+            "was written with it, or omit --residual to use the base and the remaining adapters instead."
         )
-
-
-def _is(adapter: Adapter, leaf: AdapterLeaf) -> bool:
-    return adapter.meaning == leaf.meaning
+    sources = sorted(recipe.sources)
+    if [adapter.config_hash for adapter in residual.adapters] != [source.config_hash for source in sources]:
+        raise InvalidData(f"the adapters in {residual.checkpoint.path} do not match the merge recipe.")
+    base_tensors = [
+        TensorInfo(name=name, shape=t.shape, element=ALL_DTYPES.get(residual.types.get(name, ""), t.element))
+        for name, t in merged.tensors.items()
+        if name not in residual.new_names
+    ]
+    all_adapters = AdapterSet(sources=sources, adapters=residual.adapters)
+    original_plan = plan_adapters(base_tensors, residual.adapters, recipe.dtype)
+    indices = [index for index, source in enumerate(sources) if source in remaining.sources]
+    adapter_set = AdapterSet(sources=[sources[i] for i in indices], adapters=[residual.adapters[i] for i in indices])
+    tensors = plan_adapters(base_tensors, adapter_set.adapters, remaining.dtype if remaining.sources else "keep")
+    return OutputPlan(
+        base=RestoredBase(merged, residual, all_adapters.weighted, original_plan),
+        base_metadata=residual.base_metadata,
+        name_template=merged,
+        aux_files=choose_aux_files(merged, (), spec.out),
+        adapter_set=adapter_set,
+        tensors=tensors,
+        spec=spec,
+        removed=[name for name in residual.new_names if name not in {tensor.name for tensor in tensors}],
+    )

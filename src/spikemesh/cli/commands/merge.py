@@ -13,15 +13,22 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from spikemesh.cli.render.dry_run import print_adapter_dry_run, print_dry_run
-from spikemesh.cli.render.lora import are_adapters, merge_adapters, repeat_adapters, require_base_for
+from spikemesh.cli.render.dry_run import print_dry_run
+from spikemesh.cli.render.lora import (
+    are_adapters,
+    merge_adapters,
+    print_adapter_report,
+    print_stack_report,
+    require_base_for,
+)
 from spikemesh.cli.render.merge import print_merge_report
 from spikemesh.errors import CheckpointError, require_extras
 from spikemesh.report.progress import show_progress
+from spikemesh.system import return_freed_memory
 
 if TYPE_CHECKING:
     from spikemesh.checkpoint import MergeKwargs
-    from spikemesh.checkpoint.full.options import OutputSpec
+    from spikemesh.checkpoint.job import OutputSpec
 
 UNITS = {"": 1, "B": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
 
@@ -196,7 +203,7 @@ def merge(
     }
     other_options = {"mask_from": mask_from, "dry_run": dry_run, "calibrate": calibrate}
     if recipe is not None or replay is not None:
-        from spikemesh.checkpoint.full.options import OutputSpec
+        from spikemesh.checkpoint.job import OutputSpec
 
         if recipe is not None and replay is not None:
             raise typer.BadParameter("--recipe and --replay cannot be used together")
@@ -205,8 +212,8 @@ def merge(
             "cannot be combined with a recipe, which already defines the merge. Pass only inputs or --search-dir, "
             "--out, --aux-from, --shard-size and --force.",
         )
-        written = OutputSpec(out=out, aux_from=aux_from, shard_bytes=shard_bytes, force=force)
-        repeat(recipe, replay, inputs, search_dir, written, as_json=as_json)
+        spec = OutputSpec(out=out, aux_from=aux_from, shard_bytes=shard_bytes, force=force)
+        replay_merge(recipe, replay, inputs, search_dir, spec, as_json=as_json)
         return
     if search_dir is not None:
         raise typer.BadParameter("--search-dir requires --recipe or --replay. Otherwise, pass the inputs directly.")
@@ -222,7 +229,7 @@ def merge(
         if base is None:
             require_base_for({"keep_residual": keep_residual, "dtype": dtype, "shard_size": shard_bytes})
         if dry_run:
-            print_adapter_dry_run(inputs, out, base=base, weights=weight, method=method, dtype=dtype, as_json=as_json)
+            print_dry_run(inputs, out, base, None, weight, None, options, as_json=as_json)
             return
         merge_adapters(
             inputs,
@@ -241,7 +248,8 @@ def merge(
         raise typer.BadParameter(
             "--keep-residual applies only to adapters. To remove an input from a full merge, merge the others again."
         )
-    if len(inputs) == 1 and base is not None and method != "sum" and any(text.strip() != "1" for text in weight or ()):
+    is_sum = method in ("sum", "task-arithmetic")
+    if len(inputs) == 1 and base is not None and not is_sum and any(text.strip() != "1" for text in weight or ()):
         raise typer.BadParameter(
             "weights are relative for this method, so weighting a single input has no effect. To scale its difference "
             "from --base, use --method sum.",
@@ -297,45 +305,55 @@ def reject_options(options: Mapping[str, object], reason: str) -> None:
         raise typer.BadParameter(f"{', '.join(flags)}: {reason}")
 
 
-def repeat(
-    recipe: Path | None,
-    again: Path | None,
+def replay_merge(
+    recipe_file: Path | None,
+    merged: Path | None,
     inputs: list[Path],
-    from_folder: Path | None,
-    place: OutputSpec,
+    search_dir: Path | None,
+    spec: OutputSpec,
     *,
     as_json: bool,
 ) -> None:
-    """Merge as a recipe says, of a file or of a merged file."""
-    from spikemesh.checkpoint import MergeRecipe, load_recipe, read_recipe_file, replay
+    """Repeat the merge that a recipe file or a merged checkpoint describes, and print the report."""
+    from spikemesh.checkpoint import MergeRecipe, MergeReport, load_recipe, read_recipe_file, replay
+    from spikemesh.checkpoint.lora import StackRecipe, StackReport
     from spikemesh.run.model_file import read_calibrated_names
 
-    if again is not None and read_calibrated_names(again):
+    if merged is not None and read_calibrated_names(merged):
         raise CheckpointError(
-            f"{again} was calibrated, and its recipe does not record the calibration text. Merge its inputs directly "
+            f"{merged} was calibrated, and its recipe does not record the calibration text. Merge its inputs directly "
             "with --calibrate TEXT."
         )
-    said = load_recipe(again) if again is not None else read_recipe_file(recipe or Path())
-    if not isinstance(said, MergeRecipe):
+    recipe = load_recipe(merged) if merged is not None else read_recipe_file(recipe_file or Path())
+    if not isinstance(recipe, MergeRecipe):
         reject_options(
-            {"aux_from": place.aux_from},
+            {"aux_from": spec.aux_from},
             "not supported for adapters. Their auxiliary files come from the base, or from the adapter with the "
             "largest weight.",
         )
-        repeat_adapters(said, inputs, from_folder, place, as_json=as_json)
-        return
+        return_freed_memory()
+    if isinstance(recipe, StackRecipe):
+        require_base_for({"shard_size": spec.shard_bytes})
     with show_progress(hidden=as_json) as progress:
-        report = replay(
-            said,
-            inputs,
-            out=place.out,
-            search_dirs=from_folder,
-            aux_from=place.aux_from,
-            shard_bytes=place.shard_bytes,
-            force=place.force,
-            progress=progress,
-        )
-    print_merge_report(report, as_json=as_json)
+        try:
+            report = replay(
+                recipe,
+                inputs,
+                out=spec.out,
+                search_dirs=[] if search_dir is None else [search_dir],
+                aux_from=spec.aux_from,
+                shard_bytes=spec.shard_bytes,
+                force=spec.force,
+                progress=progress,
+            )
+        except ValueError as error:
+            raise typer.BadParameter(str(error)) from error
+    if isinstance(report, MergeReport):
+        print_merge_report(report, as_json=as_json)
+    elif isinstance(report, StackReport):
+        print_stack_report(report, as_json=as_json)
+    else:
+        print_adapter_report(report, as_json=as_json)
 
 
 def treat_termination_as_interrupt() -> None:

@@ -27,7 +27,6 @@ from spikemesh.units import format_bytes
 
 if TYPE_CHECKING:
     from spikemesh.checkpoint import MergeKwargs, PlannedTensor, Preview
-    from spikemesh.checkpoint.lora import AdapterPreview, StackPreview
 
 
 def print_dry_run(
@@ -41,7 +40,7 @@ def print_dry_run(
     *,
     as_json: bool,
 ) -> None:
-    """Print the plan for merging full checkpoints, or raise any error that their headers already reveal."""
+    """Print the plan for merging checkpoints or adapters, or raise any error that their headers already reveal."""
     from spikemesh.checkpoint import preview
 
     try:
@@ -59,56 +58,26 @@ def print_dry_run(
     if as_json:
         result = {field.name: getattr(plan, field.name) for field in fields(plan)} | build_aux_json(plan.aux_files)
         print(msgspec.json.encode(result, enc_hook=encode_json_value).decode())
-    else:
+    elif plan.kind == "full":
         _print_plan(plan)
-
-
-def print_adapter_dry_run(
-    inputs: list[Path],
-    out: Path,
-    *,
-    base: Path | None,
-    weights: list[str] | None,
-    method: str | None,
-    dtype: str | None,
-    as_json: bool,
-) -> None:
-    """Print the plan for merging adapters into `base`, or into a single adapter if `base` is None."""
-    from spikemesh.checkpoint.lora import preview_adapters, preview_stack
-
-    plan: AdapterPreview | StackPreview
-    try:
-        if base is None:
-            plan = preview_stack(inputs, out=out, weights=weights, rule=method or "sum")
-        else:
-            plan = preview_adapters(
-                inputs, base=base, out=out, weights=weights, rule=method or "sum", dtype=dtype or "keep"
-            )
-    except ValueError as error:
-        raise typer.BadParameter(str(error)) from error
-    if as_json:
-        result = {field.name: getattr(plan, field.name) for field in fields(plan)} | build_aux_json(plan.aux_files)
-        print(msgspec.json.encode(result, enc_hook=encode_json_value).decode())
     else:
         _print_adapter_plan(plan)
 
 
-def _print_adapter_plan(plan: AdapterPreview | StackPreview) -> None:
-    from spikemesh.checkpoint.lora import StackPreview
-
-    if isinstance(plan, StackPreview):
+def _print_adapter_plan(plan: Preview) -> None:
+    if plan.kind == "stack":
         print(
-            f"Would sum {format_count(len(plan.adapters), 'adapter')} into one adapter of rank {plan.rank} for "
+            f"Would sum {format_count(len(plan.weights), 'adapter')} into one adapter of rank {plan.rank} for "
             f"{format_count(plan.num_modules, 'module')}, if the sum can be stored exactly. Nothing was written."
         )
-        _print_inputs(plan.adapters, plan.copies)
+        _print_inputs(plan.weights, plan.copies)
         print_stack_aux_files(plan.aux_files)
         return
     print(
         f"Would write {format_count(len(plan.tensors), 'tensor')}, {format_bytes(plan.result_bytes)}; "
-        f"{escape_name(plan.base)} and {format_count(len(plan.adapters), 'adapter')}. Nothing was written."
+        f"{escape_name(str(plan.base))} and {format_count(len(plan.weights), 'adapter')}. Nothing was written."
     )
-    _print_inputs(plan.adapters, plan.copies)
+    _print_inputs(plan.weights, plan.copies)
     _print_tensors(plan.tensors)
     print_aux_files(plan.aux_files, for_adapters=True)
 

@@ -18,9 +18,8 @@ from spikemesh.system import return_freed_memory
 from spikemesh.units import format_bytes
 
 if TYPE_CHECKING:
-    from spikemesh.checkpoint.full.options import OutputSpec
     from spikemesh.checkpoint.hf.auxiliary_files import AuxSelection
-    from spikemesh.checkpoint.lora import AdapterRecipe, AdapterReport, StackRecipe, StackReport
+    from spikemesh.checkpoint.lora import AdapterReport, StackReport
 
 CONFIG_NAME = "adapter_config.json"
 WEIGHT_NAMES = ("adapter_model.safetensors", "adapter_model.bin")
@@ -96,42 +95,6 @@ def merge_adapters(
             raise typer.BadParameter(str(error)) from error
 
 
-def repeat_adapters(
-    recipe: AdapterRecipe | StackRecipe,
-    inputs: list[Path],
-    from_folder: Path | None,
-    place: OutputSpec,
-    *,
-    as_json: bool,
-) -> None:
-    """Merge as a recipe of adapters says."""
-    from spikemesh.checkpoint.lora import StackRecipe, merge_adapters_again, stack_adapters_again
-
-    return_freed_memory()
-    if isinstance(recipe, StackRecipe):
-        require_base_for({"shard_size": place.shard_bytes})
-        with show_progress(hidden=as_json) as progress:
-            try:
-                stacked = stack_adapters_again(
-                    recipe, inputs, out=place.out, from_folder=from_folder, force=place.force, progress=progress
-                )
-            except ValueError as error:
-                raise typer.BadParameter(str(error)) from error
-        print_stack_report(stacked, as_json=as_json)
-        return
-    with show_progress(hidden=as_json) as progress:
-        report = merge_adapters_again(
-            recipe,
-            inputs,
-            out=place.out,
-            from_folder=from_folder,
-            shard_bytes=place.shard_bytes,
-            force=place.force,
-            progress=progress,
-        )
-    print_adapter_report(report, as_json=as_json)
-
-
 def print_adapter_report(report: AdapterReport, *, as_json: bool) -> None:
     """Print the report of merging adapters into a base model, or of removing them from it."""
     recipe = report.recipe
@@ -153,7 +116,7 @@ def print_adapter_report(report: AdapterReport, *, as_json: bool) -> None:
             "num_tensors": report.num_tensors,
             "num_changed": report.num_changed,
             "num_elements": report.num_elements,
-            "num_wide": report.num_wide,
+            "num_exact_fallbacks": report.num_exact_fallbacks,
             "bytes_read": report.bytes_read,
             "bytes_written": report.bytes_written,
             "seconds": report.seconds,

@@ -1,4 +1,4 @@
-"""Adapters merged into a base and out again: the exact values, the same bytes by every way, and what is refused."""
+"""Tests for merging, stacking and unmerging LoRA adapters: exact values, identical bytes, and rejected inputs."""
 
 from __future__ import annotations
 
@@ -13,19 +13,12 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
 
-from spikemesh.checkpoint import inspect, open_checkpoint, verify
+from spikemesh.checkpoint import inspect, open_checkpoint, preview, verify
 from spikemesh.checkpoint import merge as merge_checkpoints
 from spikemesh.checkpoint.file_index import CACHE_VARIABLE
-from spikemesh.checkpoint.io.writer import Output
-from spikemesh.checkpoint.lora import (
-    AdapterReport,
-    merge_adapters,
-    preview_adapters,
-    preview_stack,
-    stack_adapters,
-    unmerge,
-)
-from spikemesh.checkpoint.lora.residual import remainder_path
+from spikemesh.checkpoint.io.writer import CheckpointWriter
+from spikemesh.checkpoint.lora import AdapterReport, merge_adapters, stack_adapters, unmerge
+from spikemesh.checkpoint.lora.residual import get_residual_path
 from spikemesh.errors import CheckpointError, InvalidData, StoreError
 from tests.checkpoint.adapter_folders import SHAPES, Matrix, write_adapter, write_base
 
@@ -39,7 +32,7 @@ def _cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def adapters(tmp_path: Path) -> list[Path]:
-    """Four, of different ranks, scales and types."""
+    """Write a base and four adapters with different ranks, scales and dtypes."""
     write_base(tmp_path / "base.safetensors")
     folders = [tmp_path / f"adapter{i}" for i in range(4)]
     write_adapter(folders[0], seed=1, rank=4, alpha=16)
@@ -54,8 +47,8 @@ def merge(adapters: list[Path], out: str, weights: Any = WEIGHTS, **options: Any
     return merge_adapters(adapters, base=folder / "base.safetensors", out=folder / out, weights=weights, **options)
 
 
-def exact(base: Matrix, terms: list[tuple[Fraction, Matrix, Matrix]]) -> list[list[Fraction]]:
-    """base + sum of coefficient * B @ A, element by element."""
+def compute_exact(base: Matrix, terms: list[tuple[Fraction, Matrix, Matrix]]) -> list[list[Fraction]]:
+    """Compute `base + sum(coefficient * B @ A)` in exact fractions."""
     rows, columns = base.shape
     return [
         [
@@ -74,7 +67,7 @@ def exact(base: Matrix, terms: list[tuple[Fraction, Matrix, Matrix]]) -> list[li
     ]
 
 
-def test_the_result_is_the_exact_sum_rounded_once(adapters: list[Path]) -> None:
+def test_merge_is_exact_sum_rounded_once(adapters: list[Path]) -> None:
     merge(adapters, "out.safetensors")
     base, out = (load_file(adapters[0].parent / name) for name in ("base.safetensors", "out.safetensors"))
     scales = {
@@ -88,17 +81,17 @@ def test_the_result_is_the_exact_sum_rounded_once(adapters: list[Path]) -> None:
             factors = load_file(folder / "adapter_model.safetensors")
             a, b = factors[f"{module}.lora_A.weight"], factors[f"{module}.lora_B.weight"]
             terms.append((Fraction(weight) * Fraction(scale), b, a))
-        wanted = exact(base[name], terms)
-        for i, row in enumerate(wanted):
+        expected = compute_exact(base[name], terms)
+        for i, row in enumerate(expected):
             for j, value in enumerate(row):
-                seen = out[name][i, j]
-                step = Fraction(float(np.spacing(np.abs(seen)))) / 2
-                assert abs(Fraction(float(seen)) - value) <= step, (name, i, j)
+                actual = out[name][i, j]
+                step = Fraction(float(np.spacing(np.abs(actual)))) / 2
+                assert abs(Fraction(float(actual)) - value) <= step, (name, i, j)
     for name in ("norm.weight", "ids"):
         assert out[name].tobytes() == base[name].tobytes()
 
 
-def test_any_order_gives_the_same_bytes(adapters: list[Path]) -> None:
+def test_merge_is_order_independent(adapters: list[Path]) -> None:
     merge(adapters, "one.safetensors")
     merge(adapters[::-1], "other.safetensors", WEIGHTS[::-1])
     folder = adapters[0].parent
@@ -106,51 +99,51 @@ def test_any_order_gives_the_same_bytes(adapters: list[Path]) -> None:
 
 
 @pytest.mark.parametrize("dtype", ["keep", "f32", "bf16"])
-@pytest.mark.parametrize("by", ["remainder", "sources"])
-def test_taking_out_gives_the_merge_of_the_others(adapters: list[Path], dtype: str, by: str) -> None:
+@pytest.mark.parametrize("restore_from", ["residual", "sources"])
+def test_unmerge_equals_merge_of_remaining_adapters(adapters: list[Path], dtype: str, restore_from: str) -> None:
     folder = adapters[0].parent
-    merge(adapters, "all.safetensors", keep_remainder=by == "remainder", dtype=dtype)
-    kept, gone = [adapters[0], adapters[3]], [adapters[1], adapters[2]]
-    merge(kept, "fresh.safetensors", [WEIGHTS[0], WEIGHTS[3]], dtype=dtype)
-    if by == "remainder":  # nothing else is there any more
+    merge(adapters, "all.safetensors", keep_residual=restore_from == "residual", dtype=dtype)
+    remaining, removed = [adapters[0], adapters[3]], [adapters[1], adapters[2]]
+    merge(remaining, "fresh.safetensors", [WEIGHTS[0], WEIGHTS[3]], dtype=dtype)
+    if restore_from == "residual":  # hide the base and the remaining adapters
         (folder / "base.safetensors").rename(folder / "hidden.safetensors")
-        for path in kept:
+        for path in remaining:
             path.rename(path.with_name("hidden" + path.name))
-    unmerge(folder / "all.safetensors", gone, out=folder / "back.safetensors")
+    unmerge(folder / "all.safetensors", removed, out=folder / "back.safetensors")
     assert (folder / "back.safetensors").read_bytes() == (folder / "fresh.safetensors").read_bytes()
 
 
 @pytest.mark.parametrize("dtype", ["keep", "f32", "bf16"])
-@pytest.mark.parametrize("keep_remainder", [True, False])
-def test_taking_all_out_gives_the_base(adapters: list[Path], dtype: str, keep_remainder: bool) -> None:
+@pytest.mark.parametrize("keep_residual", [True, False])
+def test_unmerging_all_adapters_restores_base(adapters: list[Path], dtype: str, keep_residual: bool) -> None:
     folder = adapters[0].parent
-    merge(adapters, "all.safetensors", keep_remainder=keep_remainder, dtype=dtype)
+    merge(adapters, "all.safetensors", keep_residual=keep_residual, dtype=dtype)
     report = unmerge(folder / "all.safetensors", adapters, out=folder / "back.safetensors")
     base, back = (open_checkpoint(folder / name) for name in ("base.safetensors", "back.safetensors"))
     assert report.recipe is None
     assert back.metadata == base.metadata
     for name, tensor in base.tensors.items():
-        data, found = bytearray(tensor.size_bytes), bytearray(tensor.size_bytes)
+        data, restored = bytearray(tensor.size_bytes), bytearray(tensor.size_bytes)
         tensor.read(0, memoryview(data))
-        back.tensors[name].read(0, memoryview(found))
-        assert (back.tensors[name].element, found) == (tensor.element, data), name
+        back.tensors[name].read(0, memoryview(restored))
+        assert (back.tensors[name].element, restored) == (tensor.element, data), name
 
 
-def test_a_result_is_verified_and_says_what_it_is_made_of(adapters: list[Path]) -> None:
+def test_output_can_be_verified_and_inspected(adapters: list[Path]) -> None:
     out = adapters[0].parent / "out.safetensors"
     recipe = merge(adapters, "out.safetensors").recipe
     assert verify(out, adapters).differences == ()
     assert verify(out, []).recipe == recipe
     report = inspect(out)
     assert (report.recipe, report.unchanged) == (recipe, True)
-    assert set(report.found.values()) == {path / "adapter_model.safetensors" for path in adapters}
+    assert set(report.source_paths.values()) == {path / "adapter_model.safetensors" for path in adapters}
     data = bytearray(out.read_bytes())
     data[-1] ^= 1
     out.write_bytes(data)
     assert [difference.tensor for difference in verify(out, adapters).differences] == ["norm.weight"]
 
 
-def test_a_merge_of_results_does_not_say_that_it_is_one_of_them(adapters: list[Path]) -> None:
+def test_full_merge_does_not_inherit_adapter_recipe(adapters: list[Path]) -> None:
     folder = adapters[0].parent
     for name in ("one", "other"):
         merge(adapters, f"{name}.safetensors", dtype="f32" if name == "one" else "keep")
@@ -158,45 +151,45 @@ def test_a_merge_of_results_does_not_say_that_it_is_one_of_them(adapters: list[P
     assert "spikemesh.adapters" not in open_checkpoint(folder / "m.safetensors").metadata
 
 
-def test_a_changed_result_is_not_taken_for_what_it_was(adapters: list[Path]) -> None:
+def test_unmerge_rejects_modified_model(adapters: list[Path]) -> None:
     folder = adapters[0].parent
-    merge(adapters, "all.safetensors", keep_remainder=True)
+    merge(adapters, "all.safetensors", keep_residual=True)
     data = bytearray((folder / "all.safetensors").read_bytes())
     data[-1] ^= 1
     (folder / "all.safetensors").write_bytes(data)
-    with pytest.raises(InvalidData, match="does not come back"):
+    with pytest.raises(InvalidData, match="cannot restore the base"):
         unmerge(folder / "all.safetensors", adapters[:1], out=folder / "back.safetensors")
     assert not (folder / "back.safetensors").exists()
 
 
-def test_a_remainder_of_another_merge_is_refused(adapters: list[Path]) -> None:
+def test_unmerge_rejects_residual_of_another_merge(adapters: list[Path]) -> None:
     folder = adapters[0].parent
-    merge(adapters[:2], "one.safetensors", WEIGHTS[:2], keep_remainder=True)
+    merge(adapters[:2], "one.safetensors", WEIGHTS[:2], keep_residual=True)
     merge(adapters, "all.safetensors")
-    with pytest.raises(CheckpointError, match="another merge"):
+    with pytest.raises(CheckpointError, match="belongs to a different merge"):
         unmerge(
             folder / "all.safetensors",
             adapters[:1],
             out=folder / "back.safetensors",
-            remainder=remainder_path(folder / "one.safetensors"),
+            residual=get_residual_path(folder / "one.safetensors"),
         )
 
 
-def test_what_was_trained_in_full_counts_as_its_difference(tmp_path: Path) -> None:
+def test_fully_trained_tensor_adds_its_difference_from_base(tmp_path: Path) -> None:
     base = write_base(tmp_path / "base.safetensors")
     trained = np.array([2, 5, -1], np.float32)
     saved = {"base_model.model.norm.weight": trained}
     write_adapter(tmp_path / "a", seed=1, tensors=saved, modules_to_save=["norm"])
     write_adapter(tmp_path / "b", seed=2)
     folders = [tmp_path / "a", tmp_path / "b"]
-    merge(folders, "out.safetensors", ["0.5", "1"], keep_remainder=True)
+    merge(folders, "out.safetensors", ["0.5", "1"], keep_residual=True)
     halfway = (base["norm.weight"].astype(np.float64) + trained) / 2
     assert np.array_equal(load_file(tmp_path / "out.safetensors")["norm.weight"], halfway.astype(np.float16))
     unmerge(tmp_path / "out.safetensors", folders, out=tmp_path / "back.safetensors")
     assert load_file(tmp_path / "back.safetensors")["norm.weight"].tobytes() == base["norm.weight"].tobytes()
 
 
-def test_a_weight_that_lies_turned_is_changed_so(tmp_path: Path) -> None:
+def test_merge_handles_transposed_weights(tmp_path: Path) -> None:
     base = {"c.weight": np.zeros((8, 8), np.float32), "d.weight": np.zeros((3, 5), np.float32)}
     save_file(base, tmp_path / "base.safetensors")
     shapes = {"c.weight": (8, 8), "d.weight": (5, 3)}
@@ -209,7 +202,7 @@ def test_a_weight_that_lies_turned_is_changed_so(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("config", "what"),
+    ("config", "message"),
     [
         ({"use_dora": True}, "DoRA"),
         ({"peft_type": "LOHA"}, "LOHA"),
@@ -218,14 +211,14 @@ def test_a_weight_that_lies_turned_is_changed_so(tmp_path: Path) -> None:
         ({"layer_replication": [[0, 2]]}, "replicated"),
     ],
 )
-def test_what_is_no_plain_lora_is_refused_by_name(tmp_path: Path, config: dict[str, object], what: str) -> None:
+def test_merge_rejects_lora_variants_by_name(tmp_path: Path, config: dict[str, object], message: str) -> None:
     write_base(tmp_path / "base.safetensors")
     write_adapter(tmp_path / "a", seed=1, **config)
-    with pytest.raises(CheckpointError, match=what):
+    with pytest.raises(CheckpointError, match=message):
         merge([tmp_path / "a"], "out.safetensors", None)
 
 
-def test_a_tensor_that_is_no_factor_is_refused(tmp_path: Path) -> None:
+def test_merge_rejects_unknown_adapter_tensor(tmp_path: Path) -> None:
     write_base(tmp_path / "base.safetensors")
     name = "base_model.model.l.q_proj.lora_magnitude_vector"
     write_adapter(tmp_path / "a", seed=1, tensors={name: np.ones(12, np.float32)})
@@ -233,7 +226,7 @@ def test_a_tensor_that_is_no_factor_is_refused(tmp_path: Path) -> None:
         merge([tmp_path / "a"], "out.safetensors", None)
 
 
-def test_a_base_without_the_targets_is_refused(adapters: list[Path]) -> None:
+def test_merge_rejects_base_without_targets(adapters: list[Path]) -> None:
     save_file({"other.weight": np.zeros((2, 2), np.float32)}, adapters[0].parent / "strange.safetensors")
     with pytest.raises(CheckpointError, match=r"l\.k_proj\.weight.*other\.weight"):
         merge_adapters(
@@ -242,8 +235,8 @@ def test_a_base_without_the_targets_is_refused(adapters: list[Path]) -> None:
 
 
 @pytest.mark.parametrize("is_base_longer", [True, False])
-def test_a_base_whose_names_lack_or_have_a_prefix_is_the_base(tmp_path: Path, is_base_longer: bool) -> None:
-    """PEFT names GPT-2 as the model with its head does, `transformer.h.0.…`; the file on the hub says `h.0.…`."""
+def test_merge_tolerates_name_prefix_mismatch(tmp_path: Path, is_base_longer: bool) -> None:
+    """PEFT names GPT-2's tensors `transformer.h.0.…`, but the file on the Hugging Face Hub uses `h.0.…`."""
     tensors = write_base(tmp_path / "base.safetensors")
     longer = {f"transformer.{name}": shape for name, shape in SHAPES.items()}
     write_adapter(tmp_path / "plain", seed=1)
@@ -252,7 +245,7 @@ def test_a_base_whose_names_lack_or_have_a_prefix_is_the_base(tmp_path: Path, is
         save_file({f"transformer.{name}": tensor for name, tensor in tensors.items()}, tmp_path / "base.safetensors")
     base, results = tmp_path / "base.safetensors", []
     for name in ("plain", "longer"):
-        merge_adapters([tmp_path / name], base=base, out=tmp_path / f"{name}.safetensors", keep_remainder=True)
+        merge_adapters([tmp_path / name], base=base, out=tmp_path / f"{name}.safetensors", keep_residual=True)
         results.append(load_file(tmp_path / f"{name}.safetensors"))
         assert not verify(tmp_path / f"{name}.safetensors", []).differences
         unmerge(tmp_path / f"{name}.safetensors", [tmp_path / name], out=tmp_path / f"back-{name}.safetensors")
@@ -262,14 +255,14 @@ def test_a_base_whose_names_lack_or_have_a_prefix_is_the_base(tmp_path: Path, is
 
 
 @pytest.mark.parametrize("pattern", ["(a+)+", "(?P<x>a)", ".*.*.*", "a" * 300, "(", "a?" * 30, "(a|a)" * 30])
-def test_patterns_that_may_take_long_are_refused(tmp_path: Path, pattern: str) -> None:
+def test_config_rejects_slow_regular_expressions(tmp_path: Path, pattern: str) -> None:
     write_base(tmp_path / "base.safetensors")
     write_adapter(tmp_path / "a", seed=1, alpha_pattern={pattern: 1})
     with pytest.raises(InvalidData, match="pattern"):
         merge([tmp_path / "a"], "out.safetensors", None)
 
 
-def test_a_copy_counts_once_and_its_given_weight_adds_up(adapters: list[Path]) -> None:
+def test_duplicate_adapter_counts_once_or_sums_weights(adapters: list[Path]) -> None:
     folder = adapters[0].parent
     report = merge([adapters[0], adapters[0]], "once.safetensors", None)
     assert list(report.copies) == [str(adapters[0])]
@@ -280,21 +273,21 @@ def test_a_copy_counts_once_and_its_given_weight_adds_up(adapters: list[Path]) -
     assert (folder / "twice.safetensors").read_bytes() == (folder / "three.safetensors").read_bytes()
 
 
-def test_adapters_merged_with_each_other_add_what_each_adds(adapters: list[Path]) -> None:
+def test_stack_equals_sum_of_adapters(adapters: list[Path]) -> None:
     folder, weights = adapters[0].parent, ["1", "-0.5", "1"]
-    chosen = [adapters[0], adapters[0].with_name("half"), adapters[3]]
-    write_adapter(chosen[1], seed=9, rank=3, alpha=6, dtype=np.float16)
-    report = stack_adapters(chosen, out=folder / "stacked", weights=weights)
+    inputs = [adapters[0], adapters[0].with_name("half"), adapters[3]]
+    write_adapter(inputs[1], seed=9, rank=3, alpha=6, dtype=np.float16)
+    report = stack_adapters(inputs, out=folder / "stacked", weights=weights)
     assert (report.rank, report.num_modules) == (4 + 3 + 2, 2)
     merge([folder / "stacked"], "by_one.safetensors", None)
-    merge(chosen, "by_all.safetensors", weights)
+    merge(inputs, "by_all.safetensors", weights)
     one, all_ = (load_file(folder / f"by_{name}.safetensors") for name in ("one", "all"))
     assert {name: tensor.tobytes() for name, tensor in one.items()} == {n: t.tobytes() for n, t in all_.items()}
     config = json.loads((folder / "stacked" / "adapter_config.json").read_text())
     assert config["r"] == 9 and config["rank_pattern"] == {"l\\.k_proj": 7}
 
 
-def test_an_adapter_of_adapters_takes_along_what_stands_beside_one_of_them(tmp_path: Path) -> None:
+def test_stack_copies_aux_files_of_heaviest_adapter(tmp_path: Path) -> None:
     adapters = [tmp_path / text for text in ("light", "heavy")]
     for seed, path in enumerate(adapters):
         write_adapter(path, seed=seed, rank=4)
@@ -302,19 +295,19 @@ def test_an_adapter_of_adapters_takes_along_what_stands_beside_one_of_them(tmp_p
         (path / "README.md").write_text("scores")
     out = tmp_path / "stacked"
     report = stack_adapters(adapters, out=out, weights=["0.5", "1"])
-    assert report.companions.source is not None and report.companions.source.folder == adapters[1]
+    assert report.aux_files.source is not None and report.aux_files.source.folder == adapters[1]
     assert sorted(path.name for path in out.iterdir()) == [
         "adapter_config.json",
         "adapter_model.safetensors",
         "tokenizer.json",
     ]
     assert (out / "tokenizer.json").read_text() == "heavy"
-    assert set(report.companions.left) == set(adapters), "README is left behind, and named"
-    assert (sorted(report.companions.files), report.companions.differing) == (["tokenizer.json"], ("tokenizer.json",))
-    assert json.loads((out / "adapter_config.json").read_text())["r"] == 8, "computed anew, and so of neither"
+    assert set(report.aux_files.skipped) == set(adapters), "each README is skipped and reported"
+    assert (sorted(report.aux_files.files), report.aux_files.differing) == (["tokenizer.json"], ("tokenizer.json",))
+    assert json.loads((out / "adapter_config.json").read_text())["r"] == 8, "the config is rebuilt, not copied"
 
 
-def test_an_adapter_of_adapters_is_whole_or_not_at_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stack_is_written_atomically(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     adapters, out = [tmp_path / "a", tmp_path / "b"], tmp_path / "stacked"
     for seed, path in enumerate(adapters):
         write_adapter(path, seed=seed, rank=4)
@@ -322,7 +315,7 @@ def test_an_adapter_of_adapters_is_whole_or_not_at_all(tmp_path: Path, monkeypat
     before = {path.name: path.read_bytes() for path in out.iterdir()}
     listing = sorted(path.name for path in out.parent.iterdir())
     with monkeypatch.context() as patch:
-        patch.setattr(Output, "_rename", _fail)
+        patch.setattr(CheckpointWriter, "_rename", _fail)
         with pytest.raises(StoreError):
             stack_adapters(adapters, out=out, force=True)
     assert {path.name: path.read_bytes() for path in out.iterdir()} == before
@@ -331,77 +324,79 @@ def test_an_adapter_of_adapters_is_whole_or_not_at_all(tmp_path: Path, monkeypat
     assert {path.name: path.read_bytes() for path in out.iterdir()} != before
 
 
-def _fail(_: Output) -> None:
+def _fail(_: CheckpointWriter) -> None:
     raise StoreError("no")
 
 
-def test_factors_are_never_averaged(adapters: list[Path]) -> None:
-    with pytest.raises(CheckpointError, match="mean of factors"):
+def test_full_merge_rejects_adapters(adapters: list[Path]) -> None:
+    with pytest.raises(CheckpointError, match="averaging LoRA factors"):
         merge_checkpoints(adapters, out=adapters[0].parent / "mean.safetensors")
 
 
-def test_a_weight_that_no_adapter_can_hold_is_refused(adapters: list[Path]) -> None:
+def test_stack_rejects_inexact_coefficients(adapters: list[Path]) -> None:
     with pytest.raises(CheckpointError, match="exactly"):
         stack_adapters(adapters[:2], out=adapters[0].parent / "stacked", weights=["1/3", "1"])
-    with pytest.raises(CheckpointError, match=r"count 4 and 0\.6 times \(weight times alpha / rank\).*--base"):
-        stack_adapters([adapters[0], adapters[2]], out=adapters[0].parent / "stacked")  # of scales that do not fit
+    with pytest.raises(CheckpointError, match=r"coefficients 4 and 0\.6 \(weight \* alpha / rank\).*--base"):
+        stack_adapters([adapters[0], adapters[2]], out=adapters[0].parent / "stacked")  # incompatible scales
 
 
-def test_a_remainder_that_an_earlier_merge_left_there_is_passed_by(adapters: list[Path]) -> None:
-    """Taken out in place, a result stands beside the remainder of what it was; the sources are still there."""
-    out = merge(adapters, "out.safetensors", keep_remainder=True).out
+def test_unmerge_ignores_outdated_residual(adapters: list[Path]) -> None:
+    """Unmerging in place leaves an outdated residual file behind, so the next unmerge must use the sources."""
+    out = merge(adapters, "out.safetensors", keep_residual=True).out
     unmerge(out, adapters[:1], out=out, force=True)
     report = unmerge(out, adapters[1:2], out=out.parent / "back.safetensors")
     fresh = merge(adapters[2:], "fresh.safetensors", WEIGHTS[2:]).out
-    assert report.remainder is None and report.out.read_bytes() == fresh.read_bytes()
+    assert report.residual is None and report.out.read_bytes() == fresh.read_bytes()
 
 
-def test_a_preview_says_what_the_merge_does(adapters: list[Path]) -> None:
+def test_preview_matches_merge(adapters: list[Path]) -> None:
     folder = adapters[0].parent
     shutil.copytree(adapters[0], folder / "copy")
-    given = [adapters[3], adapters[0], folder / "copy"]
-    said: dict[str, Any] = {"weights": ["0.5", "1", "2"], "dtype": "f32", "base": folder / "base.safetensors"}
-    found = preview_adapters(given, out=folder / "out.safetensors", **said)
+    inputs = [adapters[3], adapters[0], folder / "copy"]
+    arguments: dict[str, Any] = {"weights": ["0.5", "1", "2"], "dtype": "f32", "base": folder / "base.safetensors"}
+    plan = preview(inputs, out=folder / "out.safetensors", **arguments)
     assert not (folder / "out.safetensors").exists()
-    assert {tensor.name: (tensor.how, len(tensor.sources)) for tensor in found.tensors} == {
+    assert {tensor.name: (tensor.action, len(tensor.sources)) for tensor in plan.tensors} == {
         "ids": ("kept from the base", 1),
         "l.k_proj.weight": ("summed", 2),
         "l.q_proj.weight": ("summed", 3),
-        "norm.weight": ("given another type", 1),
+        "norm.weight": ("cast to the output dtype", 1),
     }
-    report = merge_adapters(given, out=folder / "out.safetensors", **said)
+    report = merge_adapters(inputs, out=folder / "out.safetensors", **arguments)
     assert report.recipe is not None
-    weights = {str(report.adapters[leaf.content]): leaf.weight for leaf in report.recipe.leaves}
-    assert found.adapters == weights == {str(adapters[3]): Fraction(1, 2), str(adapters[0]): 3}
-    assert (found.copies, found.result_bytes) == (report.copies, report.bytes_written)
-    made = load_file(folder / "out.safetensors")
-    assert {tensor.name: tensor.shape for tensor in found.tensors} == {name: t.shape for name, t in made.items()}
+    weights = {str(report.adapters[source.content_hash]): source.weight for source in report.recipe.sources}
+    assert plan.weights == weights == {str(adapters[3]): Fraction(1, 2), str(adapters[0]): 3}
+    assert (plan.copies, plan.result_bytes) == (report.copies, report.bytes_written)
+    output = load_file(folder / "out.safetensors")
+    assert {tensor.name: tensor.shape for tensor in plan.tensors} == {name: t.shape for name, t in output.items()}
 
 
-def test_a_preview_refuses_what_the_merge_refuses(adapters: list[Path]) -> None:
+def test_preview_raises_same_errors_as_merge(adapters: list[Path]) -> None:
     folder = adapters[0].parent
     write_base(folder / "other.safetensors")
     write_adapter(folder / "strange", seed=9, shapes={"gone.weight": (3, 3)})
     with pytest.raises(CheckpointError, match="tensors that the base does not have: 'gone"):
-        preview_adapters([folder / "strange"], base=folder / "other.safetensors", out=folder / "out")
+        preview([folder / "strange"], base=folder / "other.safetensors", out=folder / "out")
     write_adapter(folder / "wide", seed=9, shapes={"l.q_proj.weight": (12, 9)})
-    with pytest.raises(CheckpointError, match="of different models"):
-        preview_stack([adapters[0], folder / "wide"], out=folder / "out")
+    with pytest.raises(CheckpointError, match="belong to different models"):
+        preview([adapters[0], folder / "wide"], out=folder / "out")
     with pytest.raises(ValueError, match="an adapter is a folder"):
-        preview_stack(adapters, out=folder / "out.safetensors")
+        preview(adapters, out=folder / "out.safetensors")
+    with pytest.raises(ValueError, match="LoRA adapters support only"):
+        preview(adapters, exclude=["*"])
 
 
-def test_a_preview_of_an_adapter_of_adapters(adapters: list[Path]) -> None:
+def test_preview_matches_stack(adapters: list[Path]) -> None:
     folder, half = adapters[0].parent, adapters[0].with_name("half")
     write_adapter(half, seed=9, rank=3, alpha=6)
-    found = preview_stack([adapters[0], half], out=folder / "out", weights=["1", "-0.5"])
+    plan = preview([adapters[0], half], out=folder / "out", weights=["1", "-0.5"])
     assert not (folder / "out").exists()
     report = stack_adapters([adapters[0], half], out=folder / "out", weights=["1", "-0.5"])
-    assert (found.rank, found.num_modules, found.adapters) == (report.rank, report.num_modules, report.adapters)
-    assert (found.rank, found.num_modules) == (4 + 3, 2) and found.companions == report.companions
+    assert (plan.rank, plan.num_modules, plan.weights) == (report.rank, report.num_modules, report.adapters)
+    assert (plan.rank, plan.num_modules) == (4 + 3, 2) and plan.aux_files == report.aux_files
 
 
-def test_doubles_are_held_times_powers_of_two_and_refused_where_bits_are_lost(tmp_path: Path) -> None:
+def test_stack_scales_float64_by_powers_of_two_unless_bits_are_lost(tmp_path: Path) -> None:
     adapters, weights = [tmp_path / "a", tmp_path / "b"], ["1", "-0.5"]
     for seed, path in enumerate(adapters):
         write_adapter(path, seed=seed, alpha=6, dtype=np.float64)
@@ -416,88 +411,90 @@ def test_doubles_are_held_times_powers_of_two_and_refused_where_bits_are_lost(tm
     name = "base_model.model.l.k_proj.lora_B.weight"
     tensors[name][0, 0] = 3 * 5e-324
     save_file(tensors, adapters[1] / "adapter_model.safetensors")
-    with pytest.raises(CheckpointError, match=r"'l\.k_proj\.weight' count 2 and -1 times .* cannot hold"):
+    with pytest.raises(
+        CheckpointError, match=r"'l\.k_proj\.weight' have the coefficients 2 and -1 .* cannot represent"
+    ):
         stack_adapters(adapters, out=tmp_path / "tiny", weights=weights)
 
 
-# ---- what the base does not have, and what is tied in it -------------------------------------------------------------
+# ---- new tensors and tied heads --------------------------------------------------------------------------------------
 
 
-def saved(**tensors: list[list[float]]) -> dict[str, Matrix]:
-    """As PEFT names what it has trained in full."""
+def make_saved(**tensors: list[list[float]]) -> dict[str, Matrix]:
+    """Name fully trained tensors as PEFT does. `_dot_` in a keyword is replaced with a dot."""
     named = {name.replace("_dot_", "."): values for name, values in tensors.items()}
     return {f"base_model.model.{name}.weight": np.array(values, np.float32) for name, values in named.items()}
 
 
-@pytest.mark.parametrize("by", ["remainder", "sources"])
-def test_a_head_that_only_an_adapter_has_comes_with_it_and_goes_with_it(adapters: list[Path], by: str) -> None:
-    """PEFT saves that of a classifier by itself, and whoever downloads the adapter has no other."""
+@pytest.mark.parametrize("restore_from", ["residual", "sources"])
+def test_new_head_is_added_and_removed_with_its_adapter(adapters: list[Path], restore_from: str) -> None:
+    """PEFT saves a classifier head automatically, and a user who downloads the adapter has no other copy of it."""
     folder = adapters[0].parent
-    head = saved(classifier=[[1, 2], [3, 4]])
+    head = make_saved(classifier=[[1, 2], [3, 4]])
     write_adapter(folder / "classifier", seed=5, tensors=head, modules_to_save=["classifier"])
-    everything = [*adapters[:2], folder / "classifier"]
-    merge(everything, "all.safetensors", None, keep_remainder=by == "remainder")
-    merge(everything[::-1], "other.safetensors", None)
+    all_adapters = [*adapters[:2], folder / "classifier"]
+    merge(all_adapters, "all.safetensors", None, keep_residual=restore_from == "residual")
+    merge(all_adapters[::-1], "other.safetensors", None)
     assert (folder / "all.safetensors").read_bytes() == (folder / "other.safetensors").read_bytes()
     assert load_file(folder / "all.safetensors")["classifier.weight"].tolist() == [[1, 2], [3, 4]]
-    assert verify(folder / "all.safetensors", everything).differences == ()
+    assert verify(folder / "all.safetensors", all_adapters).differences == ()
     unmerge(folder / "all.safetensors", [folder / "classifier"], out=folder / "back.safetensors")
     merge(adapters[:2], "fresh.safetensors", None)
     assert (folder / "back.safetensors").read_bytes() == (folder / "fresh.safetensors").read_bytes()
     unmerge(folder / "all.safetensors", adapters[:2], out=folder / "left.safetensors")
     merge([folder / "classifier"], "alone.safetensors", None)
     assert (folder / "left.safetensors").read_bytes() == (folder / "alone.safetensors").read_bytes()
-    tensors = preview_adapters(everything, base=folder / "base.safetensors", out="x").tensors
-    (seen,) = (tensor for tensor in tensors if tensor.how == "new")
-    assert (seen.name, seen.sources) == ("classifier.weight", (str(folder / "classifier"),))
-    with pytest.raises(CheckpointError, match="whole or not at all: give it the weight 1"):
+    tensors = preview(all_adapters, base=folder / "base.safetensors", out="x").tensors
+    (actual,) = (tensor for tensor in tensors if tensor.action == "new")
+    assert (actual.name, actual.sources) == ("classifier.weight", (str(folder / "classifier"),))
+    with pytest.raises(CheckpointError, match=r"cannot be weighted\. Give the adapter weight 1"):
         merge([folder / "classifier"], "half.safetensors", ["0.5"])
-    with pytest.raises(CheckpointError, match="whole or not at all"):
-        preview_adapters([folder / "classifier"], base=folder / "base.safetensors", weights=["0.5"], out="x")
+    with pytest.raises(CheckpointError, match="cannot be weighted"):
+        preview([folder / "classifier"], base=folder / "base.safetensors", weights=["0.5"], out="x")
     write_adapter(folder / "another", seed=6, tensors=head, modules_to_save=["classifier"])
-    with pytest.raises(CheckpointError, match=r"both have a 'classifier\.weight' of their own"):
-        merge([*everything, folder / "another"], "two.safetensors", None)
+    with pytest.raises(CheckpointError, match=r"both add the tensor 'classifier\.weight'"):
+        merge([*all_adapters, folder / "another"], "two.safetensors", None)
 
 
-def test_what_an_adapter_holds_of_its_base_is_the_bases(adapters: list[Path]) -> None:
-    """PEFT saves an embedding as it was beside the factors that change it."""
+def test_base_copies_in_adapter_must_match_base(adapters: list[Path]) -> None:
+    """PEFT saves an unchanged copy of an embedding along with the factors that change it."""
     folder, base = adapters[0].parent, load_file(adapters[0].parent / "base.safetensors")
-    own = {"base_model.model.l.q_proj.base_layer.weight": base["l.q_proj.weight"]}
-    write_adapter(folder / "with", seed=5, tensors=own)
+    base_copy = {"base_model.model.l.q_proj.base_layer.weight": base["l.q_proj.weight"]}
+    write_adapter(folder / "with", seed=5, tensors=base_copy)
     write_adapter(folder / "without", seed=5)
     for name in ("with", "without"):
         merge([folder / name], f"{name}.safetensors", None)
     one, other = (load_file(folder / f"{name}.safetensors") for name in ("with", "without"))
     assert all(np.array_equal(one[name], other[name]) for name in base)
-    own = {name: values.astype(np.float32) for name, values in own.items()}  # as it was loaded for training
-    write_adapter(folder / "wide", seed=5, tensors=own)
+    base_copy = {name: values.astype(np.float32) for name, values in base_copy.items()}  # upcast for training
+    write_adapter(folder / "wide", seed=5, tensors=base_copy)
     merge([folder / "wide"], "wide.safetensors", None)
-    own["base_model.model.l.q_proj.base_layer.weight"] = base["l.q_proj.weight"] + 1
-    write_adapter(folder / "foreign", seed=5, tensors=own)
-    with pytest.raises(CheckpointError, match=r"brings a 'l\.q_proj\.weight' that is not the base's"):
+    base_copy["base_model.model.l.q_proj.base_layer.weight"] = base["l.q_proj.weight"] + 1
+    write_adapter(folder / "foreign", seed=5, tensors=base_copy)
+    with pytest.raises(CheckpointError, match=r"a copy of 'l\.q_proj\.weight' that differs from the base"):
         merge([folder / "foreign"], "never.safetensors", None)
 
 
-def test_a_tied_head_does_not_change_with_the_embedding(tmp_path: Path) -> None:
+def test_merge_never_changes_tied_head_unintentionally(tmp_path: Path) -> None:
     base, embedding = tmp_path / "base", {"model.embed_tokens.weight": np.ones((3, 2), np.float32)}
     base.mkdir()
     save_file(embedding | {"l.q_proj.weight": np.ones((12, 8), np.float32)}, base / "model.safetensors")
     (base / "config.json").write_text('{"architectures": ["LlamaForCausalLM"], "tie_word_embeddings": true}')
     new = {"model_dot_embed_tokens": [[1.0, 2]] * 3}
     shapes = {"l.q_proj.weight": (12, 8)}
-    write_adapter(tmp_path / "a", seed=1, shapes=shapes, tensors=saved(**new), modules_to_save=["embed_tokens"])
-    with pytest.raises(CheckpointError, match=r"embed_tokens\.weight', which the head of .*base is tied to"):
+    write_adapter(tmp_path / "a", seed=1, shapes=shapes, tensors=make_saved(**new), modules_to_save=["embed_tokens"])
+    with pytest.raises(CheckpointError, match=r"embed_tokens\.weight', to which the head of .*base is tied"):
         merge_adapters([tmp_path / "a"], base=base, out=tmp_path / "never")
     options = {"modules_to_save": ["embed_tokens"], "ensure_weight_tying": True}
-    write_adapter(tmp_path / "b", seed=1, shapes=shapes, tensors=saved(**new), **options)
+    write_adapter(tmp_path / "b", seed=1, shapes=shapes, tensors=make_saved(**new), **options)
     merge_adapters([tmp_path / "b"], base=base, out=tmp_path / "tied")
-    both = saved(**new, lm_head=[[3.0, 4]] * 3)
+    both = make_saved(**new, lm_head=[[3.0, 4]] * 3)
     write_adapter(tmp_path / "c", seed=1, shapes=shapes, tensors=both, modules_to_save=["embed_tokens", "lm_head"])
-    merge_adapters([tmp_path / "c"], base=base, out=tmp_path / "untied", keep_remainder=True)
+    merge_adapters([tmp_path / "c"], base=base, out=tmp_path / "untied", keep_residual=True)
     unmerge(tmp_path / "untied", [tmp_path / "c"], out=tmp_path / "back")
-    (base / "config.json").write_text('{"architectures": ["LlamaForCausalLM"]}')  # what that means, models decide
-    merge_adapters([tmp_path / "c"], base=base, out=tmp_path / "said")
-    for name, is_tied in (("tied", True), ("untied", False), ("back", True), ("said", False)):
+    (base / "config.json").write_text('{"architectures": ["LlamaForCausalLM"]}')  # the default varies by model
+    merge_adapters([tmp_path / "c"], base=base, out=tmp_path / "unspecified")
+    for name, is_tied in (("tied", True), ("untied", False), ("back", True), ("unspecified", False)):
         assert json.loads((tmp_path / name / "config.json").read_text())["tie_word_embeddings"] is is_tied
     assert load_file(tmp_path / "untied" / "model.safetensors")["lm_head.weight"].tolist() == [[3, 4]] * 3
     assert (tmp_path / "back" / "model.safetensors").read_bytes() != b""
