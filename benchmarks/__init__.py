@@ -1,0 +1,11 @@
+"""Benchmarks of spikemesh. Run `python -m benchmarks` in the source folder to list them.
+
+Every module directly inside a subject folder (`kernels`, `model`, `merge`, `swarm`, `byzantine`) is a benchmark. It
+defines `main()`, which returns the exit code, and the first line of its docstring describes it. Helpers live in
+subfolders or in `common`. Committed measurements are in `results`.
+"""
+
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+"""The root of the repository."""

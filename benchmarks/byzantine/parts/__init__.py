@@ -1,0 +1,1 @@
+"""The attacks and measurements of the Byzantine benchmarks."""

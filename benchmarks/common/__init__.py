@@ -1,0 +1,1 @@
+"""Reporting, caching and environment helpers that benchmarks of all subjects share."""

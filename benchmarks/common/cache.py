@@ -1,0 +1,54 @@
+"""Cache the results of long runs, so that an interrupted benchmark resumes where it stopped.
+
+Each run is stored as `benchmarks/results/FOLDER/NAME.json`, together with the inputs that it depends on. A stored run
+is reused only if its inputs are unchanged.
+"""
+
+from __future__ import annotations
+
+import argparse
+import datetime
+import json
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from benchmarks.common.report import RESULTS
+from spikemesh.run.hardware import detect_hardware
+
+Rerun = Sequence[str] | None
+"""Substrings of the names of cached runs to measure again. An empty sequence selects all runs, and None selects none."""
+
+
+def add_rerun_option(parser: argparse.ArgumentParser) -> None:
+    """Add the option `--rerun [NAME ...]`."""
+    help_text = "measure cached runs again: all of them, or those whose name contains a NAME"
+    parser.add_argument("--rerun", nargs="*", metavar="NAME", help=help_text)
+
+
+def load_cached(folder: str, name: str, inputs: dict[str, Any]) -> dict[str, Any] | None:
+    """Return a cached run, or None if it is missing or was measured with other inputs."""
+    path = _get_path(folder, name)
+    if not path.exists():
+        return None
+    cached: dict[str, Any] = json.loads(path.read_text())
+    return cached if cached["inputs"] == json.loads(json.dumps(inputs)) else None
+
+
+def load_or_measure(
+    folder: str, name: str, inputs: dict[str, Any], measure: Callable[[], dict[str, Any]], *, rerun: Rerun
+) -> dict[str, Any]:
+    """Return a cached run, or call `measure` and cache its result. The cache is written even without `--commit`."""
+    must_rerun = rerun is not None and (not rerun or any(part in name for part in rerun))
+    if not must_rerun and (cached := load_cached(folder, name, inputs)) is not None:
+        return cached
+    today = datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%d")
+    result = {"inputs": inputs, "date": today, "cpu": detect_hardware().cpu, **measure()}
+    path = _get_path(folder, name)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(json.dumps(result, indent=1) + "\n")
+    return result
+
+
+def _get_path(folder: str, name: str) -> Path:
+    return RESULTS / folder / f"{name.replace(' ', '_')}.json"

@@ -1,1 +1,0 @@
-"""Parts of benchmarks/hostile.py and benchmarks/swarm_liars.py."""

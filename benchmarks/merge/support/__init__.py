@@ -1,0 +1,1 @@
+"""Test checkpoints, process measurement and tool wrappers for the merge benchmarks."""

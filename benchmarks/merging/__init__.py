@@ -1,1 +1,0 @@
-"""The parts of benchmarks/merge_checkpoints.py."""

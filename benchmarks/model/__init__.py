@@ -1,0 +1,1 @@
+"""Quality of the spiking language models."""

@@ -1,0 +1,1 @@
+"""Baselines, tasks and training loops for the model benchmarks."""

@@ -1,1 +1,0 @@
-"""Parts of benchmarks/kernels.py and benchmarks/train_step.py."""

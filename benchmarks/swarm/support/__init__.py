@@ -1,0 +1,1 @@
+"""Peers and workers that the swarm benchmarks run as separate processes."""
