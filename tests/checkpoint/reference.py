@@ -11,9 +11,7 @@ from spikemesh.kernels import ALL_DTYPES
 
 @dataclass(frozen=True)
 class Format:
-    """A binary floating-point format, given by its size, mantissa bits, exponent bias and largest finite bit
-    pattern.
-    """
+    """A binary floating-point format: its size, mantissa bits, exponent bias and largest finite bit pattern."""
 
     num_bytes: int
     mantissa: int

@@ -44,7 +44,8 @@ REJECTED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], s
         {"a": {"w": f32(1, 2)}, "b": {"w": f32(1, 2, shape=(2, 1))}},
         {},
         CheckpointError,
-        r"incompatible tensors: 'w' is F32 \[2\] in .*a\.safe.*, F32 \[2, 1\] in .*b\.safe.*Merge checkpoints of the same",
+        r"incompatible tensors: 'w' is F32 \[2\] in .*a\.safe.*, F32 \[2, 1\] in .*b\.safe.*"
+        "Merge checkpoints of the same",
     ),
     "types": (
         {"a": {"w": f32(1)}, "b": {"w": Raw("F16", (1,), b"\0\0")}},

@@ -106,7 +106,7 @@ def write_corrupt_database(cache: Path) -> None:
 
 def write_text_file(cache: Path) -> None:
     cache.mkdir()
-    (cache / "checkpoints.sqlite").write_text("not a database at all, and longer than a header of one is" * 9)
+    (cache / "checkpoints.sqlite").write_text("plain text that is longer than an SQLite header " * 9)
 
 
 def create_folder(cache: Path) -> None:

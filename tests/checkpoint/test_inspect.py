@@ -102,7 +102,7 @@ def test_sources_of_merged_file_are_reported(folder: Path, monkeypatch: pytest.M
     report = inspect(out)
     assert report.recipe is not None and report.unchanged
     assert (report.recipe.method, report.recipe.dtype) == ("active-mean", "bf16")
-    weights = {report.source_paths[leaf.content_hash]: leaf.weight for leaf in report.recipe.sources}
+    weights = {report.source_paths[source.content_hash]: source.weight for source in report.recipe.sources}
     assert weights == {paths[0]: 1, paths[1]: 3}
     paths[0].unlink()
     assert set(inspect(out).source_paths.values()) == {None, paths[1]}

@@ -69,11 +69,11 @@ def test_force_never_makes_the_base_unrecoverable(cli: RunLine) -> None:
     before = load_file("base/model.safetensors")
     write_adapter(Path("c"), seed=3)
     cli("merge a b --base base -o base --force --keep-residual")
-    cli("unmerge base b -o base --force", error="leads back to the base")
-    cli("merge c --base base -o base --force --keep-residual", error="leads back to the base")
-    cli("merge c --base base -o base.safetensors --force --keep-residual", error="may be the remainder of base")
-    cli("merge c --base base/model.safetensors -o base --force", error="leads back to the base")
-    cli("merge c --base base -o base/model.safetensors --force", error="leads back to the base")
+    cli("unmerge base b -o base --force", error="would make the base unrecoverable")
+    cli("merge c --base base -o base --force --keep-residual", error="would make the base unrecoverable")
+    cli("merge c --base base -o base.safetensors --force --keep-residual", error="may be the residual file of base")
+    cli("merge c --base base/model.safetensors -o base --force", error="would make the base unrecoverable")
+    cli("merge c --base base -o base/model.safetensors --force", error="would make the base unrecoverable")
     cli("unmerge base a b -o base --force")
     np.testing.assert_equal(load_file("base/model.safetensors"), before)
 
@@ -127,7 +127,7 @@ def test_exclude_modules_of_one_adapter_does_not_disable_another(cli: RunLine) -
     cli("merge q k -o out")
     assert json.loads(Path("out/adapter_config.json").read_text())["exclude_modules"] is None
     write_adapter(Path("full"), seed=5, shapes=K, tensors={"l.q_proj.weight": ONES}, modules_to_save=["q_proj"])
-    cli("merge q full -o other", error="trained in full")
+    cli("merge q full -o other", error="is fully trained in")
 
 
 def test_stacked_adapter_keeps_the_base_check(cli: RunLine) -> None:
@@ -136,7 +136,7 @@ def test_stacked_adapter_keeps_the_base_check(cli: RunLine) -> None:
     cli("merge c d -o both", error="bases that differ")
     cli("merge a c -o both")
     cli("verify both")
-    cli("merge both --base base -o out", error="that is not the base's")
+    cli("merge both --base base -o out", error="that differs from the base")
 
 
 def test_scaled_fp8_base_is_rejected(cli: RunLine) -> None:
@@ -150,7 +150,7 @@ def test_scaled_fp8_base_is_rejected(cli: RunLine) -> None:
 def test_zero_alpha_is_allowed_per_module_but_not_globally(cli: RunLine, base: str) -> None:
     write_adapter(Path("none"), seed=3, alpha=0)
     write_adapter(Path("half"), seed=3, alpha_pattern={"q_proj": 0})
-    cli(f"merge none {base} -o out", error="adds nothing")
+    cli(f"merge none {base} -o out", error="has no effect")
     cli(f"merge half {base} -o out")
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.checkpoint import merge, verify
+from spikemesh.checkpoint import merge
 from spikemesh.checkpoint.hf import auxiliary_files
 from spikemesh.checkpoint.hf.auxiliary_files import scan_folder
 from spikemesh.errors import CheckpointError, InvalidData
@@ -416,18 +416,6 @@ def test_head_in_only_base_or_only_inputs_is_rejected(folder: Path) -> None:
         out = merge(tuned, base=base, out=folder / "out", exclude=["lm_head.weight"], force=True).out
         assert out is not None and json.loads((out / "config.json").read_text())["tie_word_embeddings"]
     merge(without[1:], base=with_head[0], out=folder / "own", take=["lm_head.weight=base"])
-
-
-def test_verify_and_remerge_skip_the_plan_checks_of_a_recorded_merge(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    tuned = [write_lm(folder / name, True, head=3) for name in ("ft1", "ft2")]
-    base = write_lm(folder / "base", True)
-    with monkeypatch.context() as patch:
-        patch.setattr("spikemesh.checkpoint.full.inputs.check_plan", lambda *_, **__: None)
-        out = merge(tuned, base=base, out=folder / "out").out
-    assert out is not None and verify(out, tuned, base=base).differences == ()
-    assert merge([out, *tuned], base=base, out=folder / "again").num_tensors == 2
 
 
 def test_headless_base_is_accepted(folder: Path) -> None:

@@ -36,15 +36,13 @@ def choose_aux_files(prepared: PreparedMerge, spec: OutputSpec) -> AuxSelection:
     base_files = None if base is None else find_aux_files(base)
     preferred = select_aux_files(_list_candidates(_find_describing_sources(prepared))).source or base_files
     if aux_from is not None and not aux_from.is_dir():
-        raise CheckpointError(
-            f"{aux_from} is not a folder. Pass --aux-from the folder that contains the config and tokenizer."
-        )
+        raise CheckpointError(f"{aux_from} is not a folder. --aux-from needs the folder with the config and tokenizer.")
     if alignment is not None and not is_single_file(spec.out):
         preferred = _find_reference_aux_files(prepared, alignment, aux_from)
     elif aux_from is not None:
         preferred = scan_folder(aux_from)
     if aux_from is not None and (preferred is None or not preferred.files):
-        raise CheckpointError(f"{aux_from} has no config files to copy. Pass --aux-from a model folder.")
+        raise CheckpointError(f"{aux_from} has no config files to copy. --aux-from needs a model folder.")
     return select_aux_files(candidates, preferred=preferred, base=base_files, single_file=is_single_file(spec.out))
 
 
@@ -90,8 +88,8 @@ def _find_reference_aux_files(
         vocabulary = read_vocabulary(aux_from)
         if vocabulary is None or not vocabulary.is_equivalent(alignment.reference):
             raise CheckpointError(
-                f"{aux_from} does not have the output's vocabulary, which is that of {alignment.reference.path}. Pass "
-                "--aux-from a folder with that tokenizer."
+                f"{aux_from} does not have the output's vocabulary, which is that of {alignment.reference.path}. "
+                "--aux-from needs a folder with that tokenizer."
             )
         return scan_folder(aux_from)
     engine_inputs, pairs = prepared.engine_inputs, zip(prepared.sources, alignment.inputs, strict=True)

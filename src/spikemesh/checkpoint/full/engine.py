@@ -92,9 +92,7 @@ class Engine:
         parallel_for_each(self._iter_tasks(), lambda task, buffers: task(buffers), num_threads=num_threads)
 
     def _iter_tasks(self) -> Iterator[Callable[[Buffers], None]]:
-        """Yield one task per tile. Integer tensors come first, because they are small and a conflict then fails
-        early.
-        """
+        """Yield one task per tile. Integer tensors come first: they are small, so conflicts are found early."""
         for tensor in sorted(self._inputs.tensors, key=lambda tensor: tensor.element.kind == "float"):
             for tile in iter_tiles(tensor.result.num_elements, CHUNK_BYTES // tensor.smallest_element_bytes):
                 yield partial(self._merge_tile, tensor, tile)

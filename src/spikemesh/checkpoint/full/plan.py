@@ -328,9 +328,7 @@ class _Planner:
         return ALL_DTYPES[DTYPES[dtype]] if element.kind == "float" and dtype != "keep" else element
 
     def _choose_integer_policy(self, tensor: Tensor, sources: Sequence[tuple[int, Tensor]]) -> str | int:
-        """Resolve the policy for one tensor. A single integer that differs after training is assumed to be a
-        counter.
-        """
+        """Resolve the policy for one tensor. Under "counters", a single-element tensor is taken to be a counter."""
         options = self._options
         if options.integers == "counters":
             return "max" if tensor.num_elements == 1 else "refuse"

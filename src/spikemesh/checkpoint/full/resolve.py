@@ -29,8 +29,8 @@ from spikemesh.errors import CheckpointError
 def resolve_recipe(options: MergeOptions, input_recipes: Sequence[MergeRecipe]) -> MergeRecipe:
     """Build the recipe of the new merge, without its sources and weights.
 
-    Each setting comes from `options`, or else from the recipes of the merged inputs, or else from the defaults. New
-    `exclude` and `take` rules are added to the rules that all merged inputs share, and replace those that they do not.
+    Each setting comes from `options`, or else from the recipes of the merged inputs, or else from the defaults. If the
+    user gives new `exclude` or `take` rules, the recorded rules are kept only where all merged inputs agree.
     """
     template = input_recipes[0] if input_recipes else DEFAULT_RECIPE
     exclude = template.exclude
@@ -87,11 +87,9 @@ def resolve_take_rules(
     """Return the inherited take rules followed by the new ones, with each input replaced by its sources."""
 
     def get_indices(position: int | None) -> list[int]:
-        return (
-            [BASE_INDEX]
-            if position is None
-            else [i for i, source in enumerate(sources) if position in source.positions]
-        )
+        if position is None:
+            return [BASE_INDEX]
+        return [i for i, source in enumerate(sources) if position in source.positions]
 
     recorded, _ = get_recorded_rules(target, {str(source.content_hash): i for i, source in enumerate(sources)})
     explicit = [(pattern, frozenset(get_indices(position))) for pattern, position in selection.take]
@@ -183,16 +181,16 @@ class TensorWeightResolver:
     recipes: Sequence[MergeRecipe | None]
     """The recipe of each input, or None for a plain checkpoint."""
     weights: Sequence[Fraction] | None
-    """The weight of each input. A source that occurs in several inputs gets their sum, or counts once if this is
-    None.
-    """
+    """The weight of each input. A source in several inputs gets their sum, or counts once if this is None."""
     explicit: Sequence[WeightOverride]
     """The user's `--tensor-weight` rules, which refer to input positions."""
     divided: bool
     """Whether an input's weight is split among its sources. Otherwise it multiplies the weight of each."""
 
     def resolve(self, names: Iterable[str] = ()) -> list[WeightOverride]:
-        """Return the per-source rules. They are correct for `names` and for any tensor that only one pattern matches.
+        """Return the per-source rules.
+
+        The rules give the correct weights for the tensors in `names`, and for any tensor that only one pattern matches.
 
         Raises:
             CheckpointError: If no weights were given and two merged inputs recorded different weights for one source.
