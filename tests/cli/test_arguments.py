@@ -22,7 +22,7 @@ from spikemesh.run.join import prepare_join
 from spikemesh.transport import PeerAddress
 from tests.cli.conftest import Run
 from tests.hang import HANG_S
-from tests.volunteers.join import found_cheap_run
+from tests.volunteers.join import create_fake_run
 
 SPIKEMESH = (sys.executable, "-m", "spikemesh")
 
@@ -30,7 +30,7 @@ SPIKEMESH = (sys.executable, "-m", "spikemesh")
 @pytest.fixture(scope="module")
 def new_run(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
     """Create a run whose node has never started. Tests must leave it unchanged."""
-    return found_cheap_run(tmp_path_factory.mktemp("run") / "node")
+    return create_fake_run(tmp_path_factory.mktemp("run") / "node")
 
 
 @pytest.mark.parametrize(
@@ -79,10 +79,10 @@ def test_exit_on_eof_requires_pipe_or_terminal(new_run: RunFolder) -> None:
     )
 
 
-@pytest.mark.parametrize("name", ["genesis.msgpack", "identity.key", "name", "relay", "status.json"])
+@pytest.mark.parametrize("name", ["genesis.msgpack", "identity.key", "config.toml", "status.json"])
 def test_error_names_unreadable_node_file(run: Run, tmp_path: Path, name: str) -> None:
     """Each file is replaced by a folder, because not even root can read a folder as a file."""
-    node = found_cheap_run(tmp_path / "node")
+    node = create_fake_run(tmp_path / "node")
     path = node.path / name
     path.unlink(missing_ok=True)
     path.mkdir()
@@ -143,7 +143,7 @@ def test_invalid_kernels_variable_is_usage_error(arguments: tuple[str, ...]) -> 
 
 
 def test_ticket_requires_running_node_or_bucket(run: Run, tmp_path: Path) -> None:
-    node = found_cheap_run(tmp_path / "node")
+    node = create_fake_run(tmp_path / "node")
     node.ticket_path.write_text("left by a node that was killed\n")
     code, out, err = run("ticket", node.path)
     assert (code, out) == (3, "") and "spikemesh join" in err
@@ -157,9 +157,9 @@ def test_ticket_requires_running_node_or_bucket(run: Run, tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        (None, "found nothing there"),
+        (None, "does not exist"),
         (b"", "empty"),
-        (bytes(range(256)) * 9, "binary and not text"),
+        (bytes(range(256)) * 9, "binary data, not text"),
         ("some words".encode("utf-16"), "iconv -f UTF-16"),
         (b"hello", "expected at least 1000 bytes of text"),
     ],
@@ -200,7 +200,7 @@ def test_node_folder_cannot_be_dataset_folder(run: Run, tmp_path: Path, monkeypa
     (tmp_path / "words.txt").write_text("words of my own, again and again\n" * 400)
     monkeypatch.chdir(tmp_path)
     code, _, err = run("init", ".", "--preset", "tiny", "--data", ".")
-    assert code == 8 and "the folder of the text itself" in err and [*tmp_path.iterdir()] == [tmp_path / "words.txt"]
+    assert code == 8 and "is the dataset's folder" in err and [*tmp_path.iterdir()] == [tmp_path / "words.txt"]
     assert run("init", "run", "--preset", "tiny", "--data", ".")[0] == 0
     assert prepare_join("run", None, {}).training is not None
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from tests import hang
 from tests.hang import HANG_S
 from tests.machine import skip_unsupported
-from tests.volunteers.join import found_cheap_run
+from tests.volunteers.join import create_fake_run
 
 ROOT = Path(__file__).parents[2]
 
@@ -46,7 +46,7 @@ def test_node_exits_on_sigterm_as_pid_1(tmp_path: Path) -> None:
     unshare = ["unshare", "--pid", "--fork", "--kill-child"]
     if not shutil.which("unshare") or subprocess.run([*unshare, "true"], capture_output=True).returncode:
         skip_unsupported("may not make process namespaces")
-    folder = found_cheap_run(tmp_path / "node").path
+    folder = create_fake_run(tmp_path / "node").path
     program, *words = json.loads(read_instructions()["ENTRYPOINT"]) + json.loads(read_instructions()["CMD"])
     assert program == "spikemesh"
     words = [str(folder) if word == read_instructions()["VOLUME"] else word for word in words]
@@ -56,4 +56,4 @@ def test_node_exits_on_sigterm_as_pid_1(tmp_path: Path) -> None:
         (first,) = Path(f"/proc/{outside.pid}/task/{outside.pid}/children").read_text().split()
         os.kill(int(first), signal.SIGTERM)
         output, _ = outside.communicate(timeout=HANG_S)
-    assert outside.returncode == 0 and "left with" in output
+    assert outside.returncode == 0 and "stopped with" in output

@@ -14,7 +14,7 @@ from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converge
 from spikemesh.models import FAMILIES
 from spikemesh.run.folder import RunFolder
 from tests.cli.conftest import Run
-from tests.volunteers.crew import until
+from tests.volunteers.processes import wait_for
 
 
 @pytest.mark.parametrize("family", FAMILIES)
@@ -35,14 +35,14 @@ def test_all_subcommands_support_family(
         with LocalSwarm([VolunteerProcess(RunFolder(folder), ["--data", str(text), "--bind", "127.0.0.1:0"])]) as alone:
             (volunteer,) = alone
             volunteer.start(str(folder))
-            until(lambda alone=volunteer: have_converged([alone.statistics()]), [volunteer])
+            wait_for(lambda alone=volunteer: have_converged([alone.statistics()]), [volunteer])
         models.append(folder / "model.safetensors")
         assert "training needs about" in run_ok("doctor", folder, "--bind", "127.0.0.1:0")
         assert json.loads(run_ok("status", folder, "--json"))["volunteer"]["state"] == "done"
         assert run_ok("generate", folder, "--prompt", "def ", "--length", "9").startswith("def ")
 
     image = tmp_path / f"{family}.svg"
-    assert "from here on, the model writes" in run_ok("watch", folders[0], "--length", "3")
+    assert "generated text starts here" in run_ok("watch", folders[0], "--length", "3")
     assert str(image) in run_ok("watch", models[1], "--length", "3", "-o", image)
     assert run("watch", models[1], "-o", image)[0] == 11 and image.read_text().endswith("</svg>\n")
 
@@ -63,6 +63,6 @@ def test_all_subcommands_support_family(
     nir = tmp_path / "model.nir"
     code, _, err = run("export", folders[0], "-o", nir, "--format", "nir")
     assert nir.exists() == (code == 0)
-    assert code == 0 or "NIR has no nodes for" in err
+    assert code == 0 or "which NIR cannot express" in err
 
     run_ok("init", tmp_path / "next", "--from", folders[0])

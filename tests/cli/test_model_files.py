@@ -76,7 +76,7 @@ def test_generate_with_datastore(run: Run, parents: list[Path], tmp_path: Path) 
     assert err.startswith("left out of the datastore: picture.png: binary") and len(err.splitlines()) == 1
     assert "heron" not in run(*command)[1]
     assert spikemesh.generate(parents[0], "the harbour is", temperature=0, num_bytes=6, datastore=notes) == " heron"
-    with pytest.raises(DataError, match="empty name"):
+    with pytest.raises(DataError, match="dataset path is empty"):
         spikemesh.generate(parents[0], datastore="")
     code, out, err = run(*command, "--datastore", tmp_path / "nowhere")
     assert (code, out) == (8, "") and "nowhere" in err
@@ -88,7 +88,7 @@ def test_datastore_larger_than_memory_is_rejected(
     (tmp_path / "text").write_bytes(b"So much of it. " * 200_000)
     monkeypatch.setattr("spikemesh.run.model_file.available_memory_bytes", lambda: 50 << 20)
     code, out, err = run("generate", parents[0], "--datastore", tmp_path / "text")
-    assert (code, out) == (8, "") and "at most 1 MiB of text to recall from" in err
+    assert (code, out) == (8, "") and "memory allows at most 1.09 MB" in err
 
 
 def test_prompts_file_has_one_prompt_per_line(
@@ -166,7 +166,7 @@ def test_non_model_files_are_rejected(run: Run, parents: list[Path], tmp_path: P
         path.write_bytes(content)
         code, out, err = run("generate", path)
         assert code == 10 and out == ""
-        assert err.startswith(f"spikemesh: {path} holds no model") and len(err.strip().splitlines()) == 1
+        assert err.startswith(f"spikemesh: {path} does not contain a usable model") and len(err.strip().splitlines()) == 1
     code, _, err = run("generate", tmp_path / "nowhere.safetensors")
     assert code == 3 and "nowhere" in err
 

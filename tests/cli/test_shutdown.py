@@ -21,8 +21,8 @@ from spikemesh.store import Store
 from spikemesh.transport import PeerAddress
 from tests import hang
 from tests.hang import HANG_S
-from tests.volunteers.crew import ROOT, Crewman, until
-from tests.volunteers.join import found_cheap_run
+from tests.volunteers.processes import ROOT, ControlledVolunteer, wait_for
+from tests.volunteers.join import create_fake_run
 
 BIND = ["--bind", "127.0.0.1:0"]
 StopRequest = Callable[[subprocess.Popen[bytes]], None]
@@ -43,15 +43,15 @@ def close_stdin(process: subprocess.Popen[bytes]) -> None:
     ids=["ctrl-c", "sigterm", "sighup", "end of input"],
 )
 def test_volunteer_shuts_down_gracefully(tmp_path: Path, text: Path, request_stop: StopRequest) -> None:
-    member = Crewman(found_cheap_run(tmp_path / "node").path, [*BIND, "--data", str(text)], step_s=0.005)
+    member = ControlledVolunteer(create_fake_run(tmp_path / "node").path, [*BIND, "--data", str(text)], step_s=0.005)
     member.start(str(member.folder.path))
-    until(lambda: len(member.acknowledged()) >= 2, [member])
+    wait_for(lambda: len(member.acknowledged()) >= 2, [member])
     process = member._process
     assert process is not None
     request_stop(process)
     assert process.wait(HANG_S) == 0
     log = member.log_path.read_text()
-    assert log.index("shutting down…") < log.index("left with")
+    assert log.index("shutting down…") < log.index("stopped with")
     assert not member.folder.ticket_path.exists()
     with Store.open(member.folder.path, create=False) as store:
         last = max(row.seq for row in store.records())
@@ -78,7 +78,7 @@ HANGS = "(lambda *_: print('now', flush=True) or time.sleep(3600))"
 
 
 def test_shutdown_does_not_wait_for_slow_startup(tmp_path: Path, text: Path) -> None:
-    folder = found_cheap_run(tmp_path / "node").path
+    folder = create_fake_run(tmp_path / "node").path
     process = start_join(
         f"volunteer.export_model = lambda opened: None; volunteer.make_volunteer = {HANGS}",
         *(str(folder), "--data", str(text)),
@@ -86,11 +86,11 @@ def test_shutdown_does_not_wait_for_slow_startup(tmp_path: Path, text: Path) -> 
     read_until(process, "now")
     process.send_signal(signal.SIGINT)
     out, _ = process.communicate(timeout=HANG_S)
-    assert process.returncode == 0 and "shutting down…" in out and "left with" in out
+    assert process.returncode == 0 and "shutting down…" in out and "stopped with" in out
 
 
 def test_second_signal_exits_immediately(tmp_path: Path, text: Path) -> None:
-    folder = found_cheap_run(tmp_path / "node").path
+    folder = create_fake_run(tmp_path / "node").path
     process = start_join(
         f"volunteer.make_volunteer = lambda *_: time.sleep(3600); volunteer.export_model = {HANGS}",
         *(str(folder), "--data", str(text)),
@@ -111,7 +111,7 @@ def test_interrupted_join_leaves_no_folder(tmp_path: Path) -> None:
     silent = PeerAddress(id=Identity(bytes(31) + b"\1").id, addresses=("127.0.0.1:9",))
     ticket = encode_ticket(bytes(32), silent)
     process = start_join("", ticket, "--no-train", "--folder", str(tmp_path / "runs" / "node"))
-    read_until(process, "asking")
+    read_until(process, "requesting the run")
     process.send_signal(signal.SIGINT)
     out, _ = process.communicate(timeout=HANG_S)
     assert process.returncode == 0 and "shutting down…" in out
@@ -120,7 +120,7 @@ def test_interrupted_join_leaves_no_folder(tmp_path: Path) -> None:
 
 def test_closed_terminal_causes_graceful_shutdown(tmp_path: Path) -> None:
     """Writes to the closed terminal fail, and that must not crash the node."""
-    folder = found_cheap_run(tmp_path / "node").path
+    folder = create_fake_run(tmp_path / "node").path
     controller, terminal = os.openpty()
     process = start_join(
         *("", str(folder), "--no-train"),
@@ -135,7 +135,7 @@ def test_closed_terminal_causes_graceful_shutdown(tmp_path: Path) -> None:
     hang.wait_until(lambda: b"alone" in os.read(controller, 4096), lambda: "the node to print its state")
     os.close(controller)
     assert process.wait(HANG_S) == 0
-    assert '"event":"nodestopped"' in (folder / "events.jsonl").read_text()
+    assert '"event":"node_stopped"' in (folder / "events.jsonl").read_text()
 
 
 def test_duplicate_signals_count_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -164,13 +164,13 @@ def test_ignored_sighup_stays_ignored() -> None:
 
 
 def test_missing_folder_or_bucket_is_reported(tmp_path: Path, run: Callable[..., object]) -> None:
-    found_cheap_run(tmp_path / "mine")
+    create_fake_run(tmp_path / "mine")
     nowhere = encode_ticket(bytes(32), PeerAddress(id=Identity(bytes(31) + b"\1").id))
     new = tmp_path / "runs" / "new"
     options = ["--no-train", "--folder", new, *BIND]
     cases = {
         (str(tmp_path / "mien"),): (3, f"did you mean {tmp_path / 'mine'}?"),
-        (nowhere, *options): (3, "join with --bucket"),
+        (nowhere, *options): (3, "pass its path or URL with --bucket"),
         (nowhere, *options, "--bucket", tmp_path / "no"): (
             4,
             "check the URL",

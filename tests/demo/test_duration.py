@@ -90,10 +90,10 @@ def test_shortened_report_omits_full_run_metrics(tmp_path: Path, capsys: pytest.
     page, lines = (tmp_path / "report.html").read_text(), " ".join(capsys.readouterr().out.split())
     for text in (page, lines, " ".join(format_summary_lines(sample_report))):
         assert "Shortened to 22 of 48 rounds" in text
-        assert "gap closed" not in text and "of the way from lone to joint" not in text
-        assert "below 2.00" not in text and "6 min 00 s" not in text, "targets apply only to a full run"
+        assert "gap closed" not in text and "from single-worker to centralized" not in text
+        assert "below 2.89" not in text and "6 min 00 s" not in text, "targets apply only to a full run"
     assert '<dl class="tiles">' not in page and "percent of the gap" not in page
-    assert "gap to the joint run" not in page and "needed:" not in page
+    assert "gap to centralized" not in page and "target: 60 %" not in page
     assert read_report(tmp_path).loss.gap_closed is None and read_report(tmp_path).length == sample_report.length
 
 

@@ -205,5 +205,5 @@ def test_public_docstring_examples_run(tmp_path: Path) -> None:
 
 
 def test_unknown_attribute_raises() -> None:
-    with pytest.raises(AttributeError, match="no attribute 'nothing'"):
+    with pytest.raises(AttributeError, match="attribute nothing"):
         spikemesh.nothing  # noqa: B018

@@ -17,8 +17,8 @@ from spikemesh.node import Identity
 from spikemesh.run.identity import renew_identity
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
 from tests.volunteers.audit import audit
-from tests.volunteers.processes import ControlledVolunteer, start_all, wait_for
 from tests.volunteers.join import create_fake_run
+from tests.volunteers.processes import ControlledVolunteer, start_all, wait_for
 
 ROUNDS = 3
 

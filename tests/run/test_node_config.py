@@ -70,7 +70,7 @@ def test_non_utf8_path_round_trip() -> None:
         ('data-shard = "4/4"', "0/4 for the first quarter"),
         ('data = "MyText"', "expected an absolute path"),
         ('bucket = "s3://x"', "bucket = 's3://x'"),
-        ('bucket = ["s3://key:secret@name/x"]', "Keys do not belong"),
+        ('bucket = ["s3://key:secret@name/x"]', "Do not put credentials in the URL"),
         ("keep-gb = nan", "keep-gb = nan"),
         ("version = 2", "install a newer one"),
         ("data = /home", "line 1"),
@@ -93,12 +93,12 @@ def test_unchanged_config_keeps_user_comments(tmp_path: Path) -> None:
 def test_config_command_shows_and_resets_options(tmp_path: Path, run: Run) -> None:  # noqa: F811
     folder = create_fake_run(tmp_path)
     folder.write_config(NodeConfig(bucket=("/one", "/two"), relay="http://relay:1", name="Ada"))
-    code, out, _ = run("config", tmp_path, "--drop", "bucket=/one", "--drop", "relay")
+    code, out, _ = run("config", tmp_path, "--unset", "bucket=/one", "--unset", "relay")
     assert code == 0 and tomllib.loads(out)["bucket"] == ["/two"] and '# relay = ""' in out
     assert folder.read_config() == NodeConfig(bucket=("/two",), name="Ada")
     assert (tmp_path / "config.toml").read_text() == to_toml(folder.read_config()) == out
     for name in ("relay", "bucket=/one", "buckets", "name=Bob", ""):
-        code, _, err = run("config", tmp_path, "--drop", name)
+        code, _, err = run("config", tmp_path, "--unset", name)
         assert code == 2 and "it is not set" in err
     assert folder.read_config() == NodeConfig(bucket=("/two",), name="Ada")
 

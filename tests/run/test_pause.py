@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 import spikemesh
-from spikemesh.run import idle as idle_room
+from spikemesh.run import idle as idle_module
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.idle import QUIET_S, SAMPLE_PERIOD_S, IdleDetector, check_idle_supported, read_other_cpu_s
 from spikemesh.run.monitor.alerts import AlertMonitor, TrainingPaused, TrainingResumed
@@ -85,9 +85,9 @@ def test_cpu_load_excludes_own_and_niced_time(tmp_path: Path, monkeypatch: pytes
         fields = ["S", *["0"] * 10, str(user), str(system), "0", "0", "20", str(nice), *["0"] * 30]
         (tasks / str(number) / "stat").write_text(f"{number} ({name}) {' '.join(fields)}\n")
     (tasks / "2").mkdir()  # A thread that has just exited.
-    monkeypatch.setattr(idle_room, "STAT", stat)
-    monkeypatch.setattr(idle_room, "TASKS", tasks)
-    monkeypatch.setattr(idle_room.os, "sysconf", {"SC_CLK_TCK": 100}.__getitem__)
+    monkeypatch.setattr(idle_module, "STAT", stat)
+    monkeypatch.setattr(idle_module, "TASKS", tasks)
+    monkeypatch.setattr(idle_module.os, "sysconf", {"SC_CLK_TCK": 100}.__getitem__)
     assert read_other_cpu_s() == pytest.approx((1000 + 300 + 20 + 30 - 100 - 10 - 40) / 100)
 
 
@@ -96,7 +96,7 @@ def test_only_idle_is_rejected_without_proc_stat(
     run: Run,  # noqa: F811
     tmp_path: Path,
 ) -> None:
-    monkeypatch.setattr(idle_room, "STAT", tmp_path / "nowhere")
+    monkeypatch.setattr(idle_module, "STAT", tmp_path / "nowhere")
     assert check_idle_supported(False) is False
     code, _, err = run("join", tmp_path, "--only-idle")
     assert code == 2 and "--only-idle" in err and "Use --hours instead" in " ".join(err.split())
@@ -151,7 +151,7 @@ def test_node_stops_cleanly_at_its_time_limit(
     tmp_path: Path,
 ) -> None:
     folder = create_fake_run(tmp_path)
-    monkeypatch.setattr("spikemesh.run.session.parse_duration", lambda text: {"2h": 0.1}[text])
+    monkeypatch.setattr("spikemesh.run.session.parse_duration", lambda value: {"2h": 0.1}[value])
     for flags in (
         ["--for", "2h", "--hours", "22-7", "--max-mbit", "2"],
         [],
@@ -159,20 +159,20 @@ def test_node_stops_cleanly_at_its_time_limit(
         code, out, _ = run("join", folder.path, "--no-train", "--bind", "127.0.0.1:0", *flags)
         assert code == 0 and "this node sends at most 2 Mbit/s; stops after 2h" in out
         assert out.index("reached the time limit of 2h") < out.index("stopped with")
-    run("config", folder.path, "--drop", "for", "--drop", "max-mbit")
+    run("config", folder.path, "--unset", "for", "--unset", "max-mbit")
     assert folder.read_config() == NodeConfig(train=False, bind="127.0.0.1:0", hours="22-7")
 
 
 def test_pause_and_resume_commands(run: Run, tmp_path: Path) -> None:  # noqa: F811
     folder = create_fake_run(tmp_path / "node")
-    assert "it was not paused" in run("resume", folder.path)[1]
+    assert "the node was not paused" in run("resume", folder.path)[1]
     code, out, _ = run("pause", folder.path, "--for", "2h")
-    assert code == 0 and "no node runs here" in out and f"spikemesh resume {folder.path}" in out
+    assert code == 0 and "the node is not running" in out and f"spikemesh resume {folder.path}" in out
     assert folder.read_pause() is not None
     with spikemesh.join(folder.path, train=False, bind="127.0.0.1:0") as node_run:
         hang.wait_until(lambda: node_run.statistics() is not None, lambda: "waiting for the first statistics")
         assert "spikemesh resume" in " ".join(run("status", folder.path)[1].split())
-        assert "goes on where it stopped" in run("resume", folder.path)[1]
+        assert "training resumed" in run("resume", folder.path)[1]
     assert "spikemesh resume" not in run("status", folder.path)[1]
     for subcommand in ("pause", "resume"):
         assert run(subcommand, tmp_path)[0] == 3 and not (tmp_path / "pause.json").exists()

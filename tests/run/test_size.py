@@ -77,8 +77,12 @@ def test_documented_table_matches_the_estimates() -> None:
 
 def test_inspect_preset_prints_text_and_json(run: Run) -> None:  # noqa: F811
     code, out, _ = run("inspect", "--preset", "small")
-    assert code == 0 and out.startswith("small: burst, 1 block, 2,944 neurons\n") and "1,002,651 numbers" in out
+    assert (
+        code == 0
+        and out.startswith("small: burst, 1 layer, 2,944 neurons\n")
+        and "trainable parameters 1,002,651" in " ".join(out.split())
+    )
     assert json.loads(run("inspect", "--preset", "small", "--json")[1])["num_parameters"] == 1_002_651
     for args in (["inspect"], ["inspect", "x", "--preset", "tiny"], ["inspect", "--recipe", "--preset", "tiny"]):
         code, _, err = run(*args)
-        assert code == 2 and "expected a checkpoint or --preset" in err
+        assert code == 2 and "expected either a checkpoint or --preset" in err

@@ -13,7 +13,7 @@ from spikemesh.node.statistics import MAX_LOSSES, LossPoint
 from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics, explain_excluded
 from spikemesh.sim.fixtures import GENESIS, make_contribution, make_delta, make_retraction, peer_id
 from spikemesh.train import sample_batch
-from tests.node.cluster import Cluster, run_in_cluster, publish
+from tests.node.cluster import Cluster, publish, run_in_cluster
 
 
 def test_each_excluded_contribution_has_a_reason() -> None:

@@ -177,12 +177,12 @@ def _write_marker(what: str, which: str) -> None:
 
 if __name__ == "__main__":
     FAULTS = ctypes.CDLL(None)
-    mode, place = sys.argv[1], Path(sys.argv[2])
+    mode, root = sys.argv[1], Path(sys.argv[2])
     TRACES = mode == "trace"
     if mode == "trace":
-        _trace(place)
+        _trace(root)
     elif mode in ("kill", "torn"):
-        sys.stdout.write(f"{_sweep_kills(place, KILL if mode == 'kill' else TORN)}\n")
+        sys.stdout.write(f"{_sweep_kills(root, KILL if mode == 'kill' else TORN)}\n")
     else:
         number = getattr(errno, mode.removesuffix("+"))
-        sys.stdout.write(f"{_sweep_errors(place, number, keeps_failing=mode.endswith('+'))} {len(ERRORS)}\n")
+        sys.stdout.write(f"{_sweep_errors(root, number, keeps_failing=mode.endswith('+'))} {len(ERRORS)}\n")

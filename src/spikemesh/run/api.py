@@ -291,8 +291,8 @@ def join(
         name: The name that other volunteers see for this node.
         keep_bytes: The amount of recent updates to keep on disk for peers that fell behind. The default is 4 GB.
         options: Any other option, under the name that `spikemesh config` shows, such as `{"hours": "22-7"}`.
-        give_up_founder: Whether to continue under a new identity if this node has the founder's key and can no longer sign
-            with it. This gives up the founder's rights for good.
+        give_up_founder: Whether to continue under a new identity if this node has the founder's key and can no longer
+            sign with it. This gives up the founder's rights for good.
         on_event: A function that receives each event as it happens. It is called in the node's threads, so it must be
             quick and must not raise. `str(event)` is the log line, and the event's class gives its type. The same
             events are written to `events.jsonl` in the folder.

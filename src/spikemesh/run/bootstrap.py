@@ -1,7 +1,7 @@
 """Load or download the two things that a node needs before it can start: the genesis and the initial weights.
 
 The *genesis* is the run's immutable description. The run's ID is its hash, and it contains the hash of the initial
-weights, so both can be verified whoever supplies them.
+weights, so both can be verified regardless of their source.
 """
 
 from __future__ import annotations

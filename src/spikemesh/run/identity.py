@@ -15,7 +15,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.store import Store
 
 FOUNDER_WARNING = (
-    "Only the founder's key can retract other volunteers' contributions and vouch for a snapshot on its own. Once it "
+    "Only the founder's key can retract other volunteers' contributions or single-handedly confirm a snapshot. Once it "
     "is replaced, nobody in this run can do either. Pass --give-up-founder to continue as a new volunteer; the old key "
     "file is kept next to the new one."
 )

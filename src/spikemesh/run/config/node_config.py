@@ -198,7 +198,8 @@ def read_node_config(folder: Path) -> NodeConfig:
             raise ValueError(f"version = {version!r}, but this spikemesh reads {VERSION}; install a newer one")
         return NodeConfig().with_options(options)
     except (ValueError, RecursionError) as error:
-        raise StoreError(f"{path} is invalid: {error}. Correct that line or comment it out with #.") from error
+        reason = str(error).removesuffix(".")
+        raise StoreError(f"{path} is invalid: {reason}. Correct that line or comment it out with #.") from error
 
 
 def write_node_config(folder: Path, config: NodeConfig) -> None:
