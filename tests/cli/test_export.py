@@ -47,7 +47,7 @@ def test_nir(run: Run, source: Path, tmp_path: Path, form: str, size: int) -> No
     graph = nir.read(out)
     (input_node,) = graph.inputs.values()
     assert input_node.input_type["input"].tolist() == [size]
-    assert json.loads(graph.metadata["spikemesh.model"]) == CONFIG.to_dict()
+    assert json.loads(graph.metadata["spikemesh.model"]) == {"family": "classic", **CONFIG.to_dict()}
 
 
 def test_overwrite_requires_force(run: Run, source: Path, tmp_path: Path) -> None:

@@ -37,7 +37,7 @@ from spikemesh.kernels import (
     build_event_network,
 )
 from spikemesh.models.config import ModelConfig
-from spikemesh.models.graph import READOUT, STREAM, VOCAB_SIZE, Graph
+from spikemesh.models.graph import READOUT, STREAM, VOCAB_SIZE, Graph, sigmoid
 from spikemesh.progress import SILENT, Progress
 from spikemesh.snn.connectivity import COPY_GAIN_SCALE, COPY_WINDOW, MAX_MATCH_LOGIT, MIN_LOG_PRIOR
 
@@ -211,13 +211,6 @@ def compute_engine_loss(
             total -= float((logits[np.arange(len(rows)), targets] - np.log(np.exp(logits).sum(axis=1))).sum())
             progress.advance(len(rows))
     return total / sequences[:, 1:].size
-
-
-def sigmoid(logit: npt.NDArray[Any]) -> Floats:
-    """Compute the logistic function in float64 and round the result to float32."""
-    with np.errstate(over="ignore"):
-        result: Floats = (1 / (1 + np.exp(-logit.astype(np.float64)))).astype(np.float32)
-    return result
 
 
 def _build_network(graph: Graph, tensors: Tensors, dtype: WeightDType) -> EventNetwork:

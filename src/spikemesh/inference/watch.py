@@ -16,8 +16,8 @@ import numpy.typing as npt
 from spikemesh.progress import SILENT, Progress
 
 if TYPE_CHECKING:
+    from spikemesh.inference.engine import Tensors
     from spikemesh.models import ModelConfig
-    from spikemesh.run.model_file import Tensors
 
 MAX_BYTES = 1000
 """The longest text to record. Longer spike plots are unreadable, and `copy_logits` grows quadratically."""

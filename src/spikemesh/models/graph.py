@@ -290,6 +290,13 @@ class Graph:
                 raise InvalidData(f"expected finite weights in {name}, got an infinity or NaN")
 
 
+def sigmoid(logit: npt.NDArray[Any]) -> npt.NDArray[np.float32]:
+    """Convert a `leak_logit` or `decay_logit` tensor to a decay factor, rounding only once to float32."""
+    with np.errstate(over="ignore"):
+        result: npt.NDArray[np.float32] = (1 / (1 + np.exp(-logit.astype(np.float64)))).astype(np.float32)
+    return result
+
+
 def _require(condition: bool, problem: str) -> None:
     if not condition:
         raise ValueError(f"invalid model: {problem}")

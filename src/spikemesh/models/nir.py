@@ -32,10 +32,9 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.errors import InvalidData, SpikemeshError, require_extras
-from spikemesh.inference.engine import sigmoid
 from spikemesh.kernels import MAX_BURST
 from spikemesh.models.config import ModelConfig
-from spikemesh.models.graph import READOUT, STREAM, VOCAB_SIZE, Graph, Population, Projection
+from spikemesh.models.graph import READOUT, STREAM, VOCAB_SIZE, Graph, Population, Projection, sigmoid
 from spikemesh.models.metadata import build_model_metadata
 
 Tensors = Mapping[str, npt.NDArray[Any]]

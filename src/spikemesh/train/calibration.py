@@ -11,7 +11,7 @@ input from populations that are already calibrated. The measured effect on the l
 
 Example:
     tokens = take_calibration_tokens(corpus.train_text)
-    target = average_rates([spike_rates(parent, tokens) for parent in parents])
+    target = average_rates([measure_spike_rates(parent, tokens) for parent in parents])
     report = calibrate(merged, target, tokens)
 
 Shape letters: B is the batch size, L the sequence length, and N the number of neurons.
