@@ -15,7 +15,7 @@ MEMORY = Path("/dev/shm")
 
 
 @contextmanager
-def place() -> Iterator[Path]:
+def temp_folder() -> Iterator[Path]:
     """Create a temporary folder (in RAM if possible) with its own file index cache."""
     memory = MEMORY if MEMORY.is_dir() else None
     with tempfile.TemporaryDirectory(dir=memory) as name, pytest.MonkeyPatch.context() as patch:
@@ -25,5 +25,5 @@ def place() -> Iterator[Path]:
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    with place() as path:
+    with temp_folder() as path:
         yield path

@@ -87,7 +87,7 @@ def write_torch(path: Path, value: object) -> Path:
     return path
 
 
-def torch_tensors(tensors: Tensors) -> dict[str, object]:
+def to_torch_tensors(tensors: Tensors) -> dict[str, object]:
     """Convert to torch tensors in nested dictionaries, with one level for each component of a dotted name."""
     import torch
 
@@ -107,6 +107,6 @@ def torch_tensors(tensors: Tensors) -> dict[str, object]:
     return nested
 
 
-def leftovers(folder: Path) -> Sequence[str]:
+def list_leftovers(folder: Path) -> Sequence[str]:
     """List the `.unfinished` temporary files under `folder`."""
     return sorted(path.name for path in folder.rglob("*.unfinished"))

@@ -18,7 +18,7 @@ from spikemesh.checkpoint import inspect, merge
 from spikemesh.checkpoint.io import writer
 from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
 from spikemesh.errors import CheckpointError, InvalidData, StoreError, StoreFull
-from tests.checkpoint.files import Raw, Tensors, f32, i64, leftovers, read_safetensors, values, write_safetensors
+from tests.checkpoint.files import Raw, Tensors, f32, i64, list_leftovers, read_safetensors, values, write_safetensors
 from tests.machine import small_disk
 
 NAN, INF = float("nan"), float("inf")
@@ -184,7 +184,7 @@ def test_invalid_merge_is_rejected(
     with pytest.raises(error, match=message):
         merge(input_paths, out=out, force=True, **extras, **options)
     assert (out.read_bytes() == b"old") if existing else not out.exists()
-    assert not leftovers(folder)
+    assert not list_leftovers(folder)
 
 
 def test_headers_are_validated_before_any_data_is_read(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -279,7 +279,7 @@ def test_force_replaces(folder: Path, out: str, old: str) -> None:
         assert values(read_safetensors(folder / out)["w"]) == [7]
     assert not (folder / out).is_symlink()
     assert elsewhere.exists() == old.startswith("link")  # The link was replaced, but not its target.
-    assert not leftovers(folder)
+    assert not list_leftovers(folder)
 
 
 # ---- overwriting an input --------------------------------------------------------------------------------------------
@@ -338,7 +338,7 @@ def test_full_disk_keeps_the_old_output(disk: Path, folder: Path, monkeypatch: p
     with pytest.raises(StoreFull, match="No space left while writing"):
         merge(paths, out=disk / out, force=True, disjoint=True)
     assert inspect(disk / out).content_hash == before
-    assert not leftovers(disk)
+    assert not list_leftovers(disk)
 
 
 @pytest.mark.parametrize("out", ["out", "out.safetensors"])
@@ -351,7 +351,7 @@ def test_file_size_limit_raises_store_full(folder: Path, out: str) -> None:
             merge([a], out=folder / out)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (hard, hard))
-    assert not (folder / out).exists() and not leftovers(folder)
+    assert not (folder / out).exists() and not list_leftovers(folder)
 
 
 CALLS = ["os.open", "os.ftruncate", "os.pwrite", "os.fsync", "os.write", "Path.mkdir", "Path.open"]
@@ -421,7 +421,7 @@ def test_any_io_error_leaves_the_old_or_the_new_output(
         assert str(folder) in str(caught)
         report = inspect(folder / out)
         assert report.unchanged and report.checksum in (old, new), faults.failed
-        assert not leftovers(folder), faults.failed
+        assert not list_leftovers(folder), faults.failed
     assert num_failed >= (12 if out == "out" else 6)
 
 
@@ -529,7 +529,7 @@ def test_output_path_created_during_merge_is_kept(folder: Path, out: str) -> Non
     with pytest.raises(CheckpointError, match="was created during the merge"):
         merge([a], out=target, progress=MidMergeHook(create_target))
     assert target.is_dir() if out == "out" else target.read_bytes() == b"another"
-    assert not leftovers(folder)
+    assert not list_leftovers(folder)
 
 
 def test_input_truncated_during_merge_is_detected(folder: Path) -> None:
@@ -537,7 +537,7 @@ def test_input_truncated_during_merge_is_detected(folder: Path) -> None:
     hook = MidMergeHook(lambda: os.truncate(b, 1000))
     with pytest.raises(InvalidData, match=r"b\.safetensors was truncated after it was opened: it ends at byte 1000"):
         merge([a, b], out=folder / "out.safetensors", num_threads=1, progress=hook)
-    assert not (folder / "out.safetensors").exists() and not leftovers(folder)
+    assert not (folder / "out.safetensors").exists() and not list_leftovers(folder)
 
 
 def test_read_error_is_reported(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -552,7 +552,7 @@ def test_read_error_is_reported(folder: Path, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(os, "preadv", preadv)
     with pytest.raises(StoreError, match=r"I/O error while reading .*[ab]\.safetensors .*Check the path and the disk"):
         merge([a, b], out=folder / "out.safetensors")
-    assert not (folder / "out.safetensors").exists() and not leftovers(folder)
+    assert not (folder / "out.safetensors").exists() and not list_leftovers(folder)
 
 
 def test_source_modified_during_merge_is_detected(folder: Path) -> None:
@@ -570,7 +570,7 @@ def test_source_modified_during_merge_is_detected(folder: Path) -> None:
         merge(
             [folder / "ab.safetensors", c], out=folder / "out.safetensors", num_threads=1, progress=MidMergeHook(change)
         )
-    assert not (folder / "out.safetensors").exists() and not leftovers(folder)
+    assert not (folder / "out.safetensors").exists() and not list_leftovers(folder)
 
 
 def test_inputs_that_become_identical_during_merge_are_detected(folder: Path) -> None:
@@ -582,4 +582,4 @@ def test_inputs_that_become_identical_during_merge_are_detected(folder: Path) ->
             num_threads=1,
             progress=MidMergeHook(lambda: write(folder, b={"w": two_tiles(_5=1)})),
         )
-    assert not (folder / "out.safetensors").exists() and not leftovers(folder)
+    assert not (folder / "out.safetensors").exists() and not list_leftovers(folder)

@@ -16,8 +16,8 @@ from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
 from spikemesh.kernels import ALL_DTYPES
 from tests.checkpoint import reference
-from tests.checkpoint.conftest import place
-from tests.checkpoint.files import Raw, f32, i64, torch_tensors, write_safetensors, write_torch
+from tests.checkpoint.conftest import temp_folder
+from tests.checkpoint.files import Raw, f32, i64, to_torch_tensors, write_safetensors, write_torch
 from tests.checkpoint.strategies import FLOATS, SHAPES, raws
 
 
@@ -29,7 +29,7 @@ def inspect_tensors(path: Path) -> dict[str, TensorReport]:
 def test_counts_and_ranges(data: st.DataObject, element: str, shape: tuple[int, ...]) -> None:
     raw = data.draw(raws(element, shape))
     numbers = reference.decode(element, raw.data)
-    with place() as folder:
+    with temp_folder() as folder:
         stats = inspect_tensors(write_safetensors(folder / "a.safetensors", {"w": raw}))["w"]
     assert (stats.dtype, stats.shape, stats.num_elements) == (element, shape, len(numbers))
     assert stats.num_nonzero == sum(number != 0 for number in numbers)
@@ -87,7 +87,7 @@ def test_totals_over_tiles_and_threads(folder: Path) -> None:
 
 
 def test_non_tensor_entries_are_reported(folder: Path) -> None:
-    report = inspect(write_torch(folder / "a.pt", {"epoch": 3, **torch_tensors({"w": f32(1)})}))
+    report = inspect(write_torch(folder / "a.pt", {"epoch": 3, **to_torch_tensors({"w": f32(1)})}))
     assert report.ignored == ("epoch",)
     assert report.path == folder / "a.pt"
 

@@ -13,7 +13,7 @@ import pytest
 
 from spikemesh.checkpoint import merge
 from spikemesh.files.lock import mark_in_use
-from tests.checkpoint.files import Raw, leftovers, write_safetensors
+from tests.checkpoint.files import Raw, list_leftovers, write_safetensors
 from tests.checkpoint.slow_merge import TILE_MESSAGE
 from tests.hang import HANG_S, wait_until
 
@@ -49,7 +49,7 @@ def start_merge(inputs: list[Path], out: Path, *options: str) -> subprocess.Pope
         text=True,
         preexec_fn=reset_signal_handlers,
     )
-    wait_until(lambda: bool(leftovers(out.parent)) or process.poll() is not None, lambda: read_output(out.parent))
+    wait_until(lambda: bool(list_leftovers(out.parent)) or process.poll() is not None, lambda: read_output(out.parent))
     assert process.poll() is None, process.communicate()
     return process
 
@@ -77,7 +77,7 @@ def test_signal_stops_merge_cleanly(
     assert stderr.count(TILE_MESSAGE) < NUM_TILES  # The merge stopped early.
     assert process.returncode == 130
     assert stdout == "" and "Traceback" not in stderr and "Exception" not in stderr
-    assert not leftovers(folder)
+    assert not list_leftovers(folder)
     assert read_output(target) == before
 
 
@@ -96,12 +96,12 @@ def test_leftovers_of_killed_merge_are_cleaned_up_later(inputs: list[Path], fold
     process.kill()
     process.communicate(timeout=HANG_S)
     assert read_output(target) == before
-    assert len(leftovers(folder)) == 1
+    assert len(list_leftovers(folder)) == 1
     merge(inputs, out=target, force=True)
-    (leftover,) = leftovers(folder)  # A recent file could belong to a running merge, so it is kept.
+    (leftover,) = list_leftovers(folder)  # A recent file could belong to a running merge, so it is kept.
     os.utime(folder / leftover, (0, 0))
     with mark_in_use(folder / leftover):
         merge(inputs, out=target, force=True)
-        assert leftovers(folder) == [leftover]
+        assert list_leftovers(folder) == [leftover]
     merge(inputs, out=target, force=True)
-    assert not leftovers(folder)
+    assert not list_leftovers(folder)

@@ -18,7 +18,7 @@ from tests.checkpoint.files import (
     f32,
     i64,
     read_safetensors,
-    torch_tensors,
+    to_torch_tensors,
     values,
     write_safetensors,
     write_torch,
@@ -67,12 +67,12 @@ def test_wrapper_prefix_is_removed_and_reported(folder: Path, prefix: str) -> No
 
 
 def test_state_dict_nested_in_training_checkpoint_is_matched(folder: Path) -> None:
-    plain = write_torch(folder / "plain.pt", dict(zip(LAYER, torch_tensors(LAYER)["fc"].values(), strict=True)))  # type: ignore[attr-defined]
+    plain = write_torch(folder / "plain.pt", dict(zip(LAYER, to_torch_tensors(LAYER)["fc"].values(), strict=True)))  # type: ignore[attr-defined]
     nested = write_torch(
         folder / "nested.pt",
         {
-            "net": dict(zip(TRIPLE, torch_tensors(TRIPLE)["fc"].values(), strict=True)),  # type: ignore[attr-defined]
-            "optimizer": {"m": torch_tensors({"x": f32(5)})["x"], "v": torch_tensors({"x": f32(5)})["x"]},
+            "net": dict(zip(TRIPLE, to_torch_tensors(TRIPLE)["fc"].values(), strict=True)),  # type: ignore[attr-defined]
+            "optimizer": {"m": to_torch_tensors({"x": f32(5)})["x"], "v": to_torch_tensors({"x": f32(5)})["x"]},
             "epoch": 4,
         },
     )

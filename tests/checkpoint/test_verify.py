@@ -16,15 +16,15 @@ from spikemesh.checkpoint.file_index import CACHE_VARIABLE, FileIndex
 from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY, METADATA_KEY
 from spikemesh.errors import CheckpointError, InvalidData
-from tests.checkpoint.conftest import place
+from tests.checkpoint.conftest import temp_folder
 from tests.checkpoint.files import (
     Raw,
     f32,
     i64,
-    leftovers,
+    list_leftovers,
     read_metadata,
     read_safetensors,
-    torch_tensors,
+    to_torch_tensors,
     write_safetensors,
     write_shards,
     write_torch,
@@ -47,7 +47,7 @@ def get_difference_names(report: VerifyReport) -> list[str]:
 
 @given(cases(huge=False))
 def test_every_merge_verifies(case: Case) -> None:
-    with place() as folder:
+    with temp_folder() as folder:
         workspace = Workspace(folder, case)
         try:
             merge_report = workspace.merge_all()
@@ -180,7 +180,7 @@ def test_verify_accepts_inputs_in_other_file_formats(inputs: list[Path], folder:
     out = merge(inputs, out=folder / "out.safetensors").out
     tensors = read_safetensors(inputs[0])
     copies = [
-        write_torch(folder / "a.pt", torch_tensors(tensors)),
+        write_torch(folder / "a.pt", to_torch_tensors(tensors)),
         write_shards(folder / "shards", tensors),
         write_safetensors(folder / "copy.safetensors", dict(reversed(tensors.items()))),
     ]
@@ -270,4 +270,4 @@ def test_verify_and_inspect_write_nothing(inputs: list[Path], folder: Path) -> N
     verify(out, inputs)
     inspect(out)
     assert {path: path.stat().st_mtime_ns for path in folder.glob("*.safetensors")} == before
-    assert not leftovers(folder)
+    assert not list_leftovers(folder)

@@ -10,7 +10,7 @@ import pytest
 
 from spikemesh.checkpoint import inspect, merge
 from spikemesh.checkpoint.file_index import CACHE_VARIABLE
-from tests.checkpoint.files import Raw, f32, i64, torch_tensors, write_safetensors, write_torch
+from tests.checkpoint.files import Raw, f32, i64, to_torch_tensors, write_safetensors, write_torch
 from tests.cli.conftest import Run
 
 
@@ -103,7 +103,7 @@ def test_shows_the_sources_of_a_merge(run: Run, files: Path) -> None:
 
 
 def test_non_tensor_values_are_counted(run: Run, files: Path) -> None:
-    write_torch(files / "a.pt", {**torch_tensors({"w": f32(1)}), "epoch": 1, "lr": 0.1})
+    write_torch(files / "a.pt", {**to_torch_tensors({"w": f32(1)}), "epoch": 1, "lr": 0.1})
     assert "Ignored 2 values other than model tensors." in run("inspect", "a.pt")[1]
     assert json.loads(run("inspect", "a.pt", "--json")[1])["ignored"] == ["epoch", "lr"]
 

@@ -26,7 +26,7 @@ from tests.checkpoint.files import (
     i64,
     read_metadata,
     read_safetensors,
-    torch_tensors,
+    to_torch_tensors,
     values,
     write_safetensors,
     write_torch,
@@ -80,7 +80,7 @@ def test_json_output(run: Run, files: Path) -> None:
 def test_reports_ignored_values_underflow_and_differing_files(run: Run, files: Path) -> None:
     for name, text in (("x", "one"), ("y", "two")):
         (files / name).mkdir()
-        write_torch(files / name / "pytorch_model.bin", {**torch_tensors({name: f32(1e-9)}), "epoch": 1, "lr": 0.1})
+        write_torch(files / name / "pytorch_model.bin", {**to_torch_tensors({name: f32(1e-9)}), "epoch": 1, "lr": 0.1})
         (files / name / "config.json").write_text(text)
     _, stdout, _ = run("merge", "x", "y", "-o", "out", "--dtype", "f16", "--disjoint")
     assert "Ignored entries of x that are not model tensors: epoch, lr." in stdout
@@ -173,7 +173,7 @@ def test_reports_vocabulary_alignment(run: Run, files: Path) -> None:
     assert json.loads(stdout)["vocab"] == "base" and json.loads(stdout)["alignment"]["dropped"] == {"x": ["new"]}
     assert run("verify", "out", "x", "--base", "base")[0] == 0
     code, _, stderr = run("merge", "x", "base", "--vocab", "all", "-o", "no")
-    assert code == 2 and "expected a vocabulary of base, union" in " ".join(stderr.split())
+    assert code == 2 and "expected vocab to be one of base, union" in " ".join(stderr.split())
 
 
 def test_small_output_fits_on_a_small_disk(run: Run, files: Path) -> None:
@@ -212,7 +212,7 @@ def test_base_mask_from_and_no_expand(run: Run, files: Path) -> None:
 
 def test_control_characters_in_names_are_escaped(run: Run, files: Path) -> None:
     write_safetensors(files / "c.safetensors", {MALICIOUS_NAME: f32(1e-9)})
-    write_torch(files / "d.pt", {MALICIOUS_NAME + "no": 1, **torch_tensors({"v": f32(1e-9)})})
+    write_torch(files / "d.pt", {MALICIOUS_NAME + "no": 1, **to_torch_tensors({"v": f32(1e-9)})})
     for arguments in (
         ("merge", "c.safetensors", "d.pt", "-o", "out.safetensors", "--dtype", "f16", "--disjoint"),
         ("merge", "c.safetensors", "d.pt", "-o", "other.safetensors"),
@@ -240,7 +240,7 @@ def test_non_utf8_file_names(run: Run, files: Path) -> None:
     code, stdout, _ = run("merge", non_utf8, "-o", "out.safetensors", "--json")
     assert code == 0 and json.loads(stdout)["sources"][0]["path"] == "\ufffd.safetensors"
     code, stdout, _ = run("verify", os.fsdecode(b"\xfe.safetensors"), non_utf8)
-    assert code == 0 and "\\udcfe.safetensors matches the active-mean of its 1 input" in stdout
+    assert code == 0 and "\\udcfe.safetensors matches its 1 input" in stdout
     code, stdout, _ = run("inspect", os.fsdecode(b"\xfe.safetensors"))
     assert code == 0 and "\n\\udcfe.safetensors: 2 tensors" in stdout
 
@@ -251,13 +251,17 @@ def test_non_utf8_file_names(run: Run, files: Path) -> None:
         (["gone", "-o", "out.safetensors"], 11, "spikemesh: gone does not exist."),
         (["a.safetensors", "-o", "b.safetensors"], 11, "b.safetensors already exists. Choose another name"),
         (["a.safetensors", "-o", "x/out"], 11, "The folder x does not exist"),
-        (["a.safetensors", "c.safetensors", "-o", "out.safetensors"], 11, "do not fit together"),
+        (["a.safetensors", "c.safetensors", "-o", "out.safetensors"], 11, "incompatible tensors"),
         (["cut.safetensors", "-o", "out.safetensors"], 10, "is not a valid safetensors file"),
-        (["nan.safetensors", "a.safetensors", "-o", "out.safetensors"], 10, "has NaN or an infinity in tensor 'w'"),
+        (["nan.safetensors", "a.safetensors", "-o", "out.safetensors"], 10, "has NaN or infinity in tensor 'w'"),
         (["a.safetensors", "-o", "out.safetensors", "--weight", "x"], 2, "expected a weight such as 1, 0.7 or 2/3"),
         (["a.safetensors", "-o", "out.safetensors", "--weight", "1", "--weight", "1"], 2, "got 2 for 1"),
-        (["a.safetensors", "-o", "out.safetensors", "--method", "median"], 2, "expected a rule of active-mean"),
-        (["a.safetensors", "-o", "out.safetensors", "--dtype", "int8"], 2, "expected a type of keep"),
+        (
+            ["a.safetensors", "-o", "out.safetensors", "--method", "median"],
+            2,
+            "expected method to be one of active-mean",
+        ),
+        (["a.safetensors", "-o", "out.safetensors", "--dtype", "int8"], 2, "expected dtype to be one of keep"),
         (["a.safetensors", "-o", "out", "--shard-size", "lots"], 2, "expected a size such as 5GB"),
         (
             ["a.safetensors", "-o", "out.safetensors", "--shard-size", "5GB"],
@@ -368,7 +372,7 @@ def test_python_api_exports_the_same_functions(files: Path) -> None:
     assert spikemesh.verify("out.safetensors", ["a.safetensors", "b.safetensors"]).differences == ()
     assert spikemesh.inspect("out.safetensors").checksum == report.checksum
     assert spikemesh.merge is merge_files
-    assert spikemesh.unmerge is unmerge and "bit for bit" in (unmerge.__doc__ or "")
+    assert spikemesh.unmerge is unmerge and "bit-identical" in (unmerge.__doc__ or "")
 
 
 @pytest.mark.parametrize(
@@ -446,4 +450,4 @@ def test_counts_of_one_are_singular(run: Run, files: Path) -> None:
     _, stdout, _ = run("inspect", "m.safetensors")
     assert ": 1 tensor, 1 element, " in stdout and "from 1 checkpoint:" in stdout
     _, stdout, _ = run("verify", "m.safetensors")
-    assert "active-mean of its 1 input bit for bit (1 tensor, " in stdout
+    assert "its 1 input bit for bit (active-mean; 1 tensor, " in stdout

@@ -56,7 +56,7 @@ def test_dry_run_prints_the_plan_and_writes_nothing(folder: Path) -> None:
     text = run_cli(*arguments)
     assert "Would write 4 tensors, " in text and "base.safetensors and 2 adapters. Nothing was written." in text
     assert "2 summed, from base.safetensors, a0, a1: l.k_proj.weight, l.q_proj.weight." in text
-    assert json.loads(run_cli(*arguments, "--weight", "1", "--weight", "2", "--json"))["adapters"] == {
+    assert json.loads(run_cli(*arguments, "--weight", "1", "--weight", "2", "--json"))["weights"] == {
         "a0": "1",
         "a1": "2",
     }
@@ -115,6 +115,6 @@ def test_stacked_adapter_is_inspected_replayed_and_verified(folder: Path) -> Non
     assert "one adapter of rank 6" in text and "weight 1/2" in text
     for path in (folder / "both").iterdir():
         assert (folder / "again" / path.name).read_bytes() == path.read_bytes()
-    assert "both matches the sum of adapters of its 2 inputs bit for bit (4 tensors" in run_cli("verify", "both")
-    with pytest.raises(CheckpointError, match="a0 is an adapter that does not say that it was made of adapters"):
+    assert "both matches its 2 inputs bit for bit (sum of adapters; 4 tensors" in run_cli("verify", "both")
+    with pytest.raises(CheckpointError, match="a0 has no merge recipe in its metadata"):
         run_cli("verify", "a0")

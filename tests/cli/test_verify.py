@@ -27,7 +27,7 @@ EXTRAS = ("--base", "base.safetensors", "--mask-from", "a.safetensors")
 
 
 def test_intact_file_passes(run: Run, files: Path) -> None:
-    expected = "out.safetensors matches the active-mean of its 2 inputs bit for bit (7 tensors, 84 B).\n"
+    expected = "out.safetensors matches its 2 inputs bit for bit (active-mean; 7 tensors, 84 B).\n"
     assert run("verify", "out.safetensors", "a.safetensors", "b.safetensors", *EXTRAS) == (0, expected, "")
     assert run("verify", "out.safetensors") == (0, expected, "")
     code, stdout, _ = run("verify", "out.safetensors", "--json")
@@ -57,9 +57,9 @@ def test_modified_file_fails_and_lists_differences(run: Run, files: Path) -> Non
     ("arguments", "code", "message"),
     [
         (["gone"], 11, "gone does not exist"),
-        (["a.safetensors"], 11, "does not say that it was merged from anything"),
-        (["out.safetensors", "base.safetensors"], 11, "base.safetensors was not merged into this file"),
-        (["out.safetensors", "--base", "a.safetensors"], 11, "the base is not the one that was merged with"),
+        (["a.safetensors"], 11, "has no merge recipe in its metadata"),
+        (["out.safetensors", "base.safetensors"], 11, "base.safetensors is not a source of this merge"),
+        (["out.safetensors", "--base", "a.safetensors"], 11, "the base differs from the one in the recipe"),
         (["cut.safetensors"], 10, "is not a valid safetensors file"),
         ([], 2, "Missing argument"),
     ],

@@ -21,8 +21,8 @@ from spikemesh.checkpoint.recipe import DTYPES
 from spikemesh.errors import CheckpointError
 from spikemesh.kernels import ALL_DTYPES, DType, Method, combine
 from tests.checkpoint import reference
-from tests.checkpoint.conftest import place
-from tests.checkpoint.files import torch_tensors, write_shards, write_torch
+from tests.checkpoint.conftest import temp_folder
+from tests.checkpoint.files import to_torch_tensors, write_shards, write_torch
 from tests.checkpoint.full.test_values import check_values
 from tests.checkpoint.strategies import Case, Workspace, cases, compute_source_weights, trees
 
@@ -45,7 +45,7 @@ def test_merge_is_order_independent(case: Case, data: st.DataObject) -> None:
 
 def check_order(case: Case, order: Sequence[int]) -> None:
     weights = None if case.weights is None else [case.weights[i] for i in order]
-    with place() as folder:
+    with temp_folder() as folder:
         workspace = Workspace(folder, case)
         expected = run_merge(workspace.merge_all)
         assert run_merge(lambda: workspace.merge([workspace.inputs[i] for i in order], weights)) == expected
@@ -55,7 +55,7 @@ def check_order(case: Case, order: Sequence[int]) -> None:
 @given(cases(max_inputs=3), st.data())
 def test_merge_ignores_duplicates(case: Case, data: st.DataObject) -> None:
     """Duplicates include renamed copies, and the same tensors in a PyTorch file or in shards."""
-    with place() as folder:
+    with temp_folder() as folder:
         workspace = Workspace(folder, case)
         expected = run_merge(lambda: workspace.merge(workspace.inputs))
         extra = [
@@ -70,7 +70,7 @@ def test_merge_ignores_duplicates(case: Case, data: st.DataObject) -> None:
 COPIES: dict[str, Callable[[Workspace, int], Path]] = {
     "the same": lambda workspace, i: workspace.inputs[i],
     "other name": lambda workspace, i: workspace.write(dict(reversed(workspace.case.inputs[i].items()))),
-    "pytorch": lambda workspace, i: write_torch(workspace.new_path(".pt"), torch_tensors(workspace.case.inputs[i])),
+    "pytorch": lambda workspace, i: write_torch(workspace.new_path(".pt"), to_torch_tensors(workspace.case.inputs[i])),
     "shards": lambda workspace, i: write_shards(workspace.new_path(""), workspace.case.inputs[i]),
 }
 
@@ -84,7 +84,7 @@ def test_merge_is_grouping_independent(case: Case, data: st.DataObject) -> None:
     are_distinct = all(dict(x) != dict(y) for x, y in itertools.combinations(case.inputs, 2))
     weight_per_source = are_distinct and data.draw(st.booleans())
     weights = compute_source_weights(tree, method=case.method, weight_per_source=weight_per_source)
-    with place() as folder:
+    with temp_folder() as folder:
         workspace = Workspace(folder, case)
         paths = [workspace.inputs[i] for i in weights]
         expected = run_merge(lambda: workspace.merge(paths, list(weights.values()) if weighted else None))

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from spikemesh.checkpoint import merge, verify
 from spikemesh.errors import CheckpointError
-from tests.checkpoint.conftest import place
+from tests.checkpoint.conftest import temp_folder
 from tests.checkpoint.files import Raw, f32, read_safetensors, values, write_safetensors
 
 NAMES = ("q.weight", "q.bias", "k[0].weight", "k[0].bias")
@@ -42,7 +42,7 @@ def read_values(path: Path) -> dict[str, float]:
 
 @given(st.sampled_from(["mean", "sum"]), st.lists(STEP, min_size=2, max_size=3))
 def test_weighting_a_merged_input_equals_weighting_its_values(method: str, steps: list[Any]) -> None:
-    with place() as folder:
+    with temp_folder() as folder:
         files = write_three_inputs(folder)
         for chosen, weights, overrides in steps:
             inputs = [files[-1 - chosen[0] % 2], files[chosen[1] % len(files)]]

@@ -16,7 +16,7 @@ from spikemesh.checkpoint.recipe import DTYPES
 from spikemesh.errors import CheckpointError
 from spikemesh.kernels import ALL_DTYPES
 from tests.checkpoint import reference
-from tests.checkpoint.conftest import place
+from tests.checkpoint.conftest import temp_folder
 from tests.checkpoint.files import Raw, Tensors, f32, i64, read_safetensors, values, write_safetensors
 from tests.checkpoint.strategies import FLOATS, Case, Workspace, cases, list_edge_case_bits
 
@@ -73,7 +73,7 @@ def test_merge_is_exact_and_rounded_once(case: Case) -> None:
 
 def check_values(case: Case) -> None:
     exact = compute_expected(case)
-    with place() as folder:
+    with temp_folder() as folder:
         workspace = Workspace(folder, case)
         try:
             report = workspace.merge_all()

@@ -15,7 +15,7 @@ from spikemesh.checkpoint.hf import auxiliary_files
 from spikemesh.checkpoint.hf.auxiliary_files import scan_folder
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.files.hub import shorten_cache_paths
-from tests.checkpoint.files import f32, leftovers, read_safetensors, values, write_safetensors
+from tests.checkpoint.files import f32, list_leftovers, read_safetensors, values, write_safetensors
 
 FILES = ("config.json", "tokenizer.json", "tokenizer_config.json", "merges.txt", "chat_template.jinja")
 EXTRA_FILES = (
@@ -443,12 +443,12 @@ def test_force_replaces_previous_output_and_its_aux_files(folder: Path) -> None:
     a, b = write_model(folder / "A", texts), write_model(folder / "B", texts, value=3)
     out = merge([a], out=folder / "M", shard_bytes=4).out
     merge([a, b], out=out, force=True)
-    assert set(read_folder(out)) == {"model.safetensors", *texts} and not leftovers(folder)
+    assert set(read_folder(out)) == {"model.safetensors", *texts} and not list_leftovers(folder)
     c = write_model(folder / "C", {"config.json": "{}"}, value=9)
     before = read_folder(out)
     with pytest.raises(CheckpointError, match=r"such as 1_Pooling/config\.json, and --force would delete"):
         merge([c], out=out, force=True)  # The new output has no such file, so it could be the user's.
-    assert read_folder(out) == before and not leftovers(folder)
+    assert read_folder(out) == before and not list_leftovers(folder)
 
 
 @pytest.mark.parametrize("name", ["optimizer.pt", "trainer_state.json", "sub/train.py", "a.csv", ".env", "notes.txt"])

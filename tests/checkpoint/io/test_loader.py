@@ -20,7 +20,7 @@ from tests.checkpoint.files import (
     f32,
     i64,
     read_safetensors,
-    torch_tensors,
+    to_torch_tensors,
     values,
     write_safetensors,
     write_shards,
@@ -137,7 +137,7 @@ def test_every_dtype_reads_identically_from_every_format(folder: Path) -> None:
     paths = [
         write_safetensors(folder / "a.safetensors", tensors),
         write_safetensors(folder / "b.safetensors", dict(reversed(tensors.items())), {"other": "words"}),
-        write_torch(folder / "c.pt", torch_tensors(tensors)),
+        write_torch(folder / "c.pt", to_torch_tensors(tensors)),
         write_shards(folder / "d", tensors, 4),
         folder / "d" / "model.safetensors.index.json",
     ]
@@ -204,9 +204,9 @@ def test_complex_sparse_and_meta_tensors_are_rejected(folder: Path, tensor: torc
 
 def test_format_is_detected_from_contents(folder: Path) -> None:
     assert read_all(write_safetensors(folder / "a.pt", TENSORS)) == TENSORS
-    assert read_all(write_torch(folder / "b.model", torch_tensors(TENSORS))) == dict(sorted(TENSORS.items()))
+    assert read_all(write_torch(folder / "b.model", to_torch_tensors(TENSORS))) == dict(sorted(TENSORS.items()))
     with pytest.raises(InvalidData, match=r"c\.safetensors is a PyTorch file .* Rename it to end in \.pt"):
-        open_checkpoint(write_torch(folder / "c.safetensors", torch_tensors(TENSORS)))
+        open_checkpoint(write_torch(folder / "c.safetensors", to_torch_tensors(TENSORS)))
 
 
 @pytest.mark.parametrize("length", [0x80, 0x180, 0x280, 0x380, 0x480, 0x580])

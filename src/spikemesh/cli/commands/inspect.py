@@ -108,7 +108,7 @@ def _build_json(report: InspectReport) -> dict[str, object]:
         "tensors": [
             {
                 "name": tensor.name,
-                "dtype": tensor.element,
+                "dtype": tensor.dtype,
                 "shape": tensor.shape,
                 "density": tensor.density,
                 "non_finite": tensor.num_non_finite,
@@ -152,7 +152,7 @@ def _format_table(report: InspectReport) -> Iterator[str]:
 def _format_row(tensor: TensorReport) -> tuple[str, ...]:
     return (
         escape_name(tensor.name),
-        tensor.element,
+        tensor.dtype,
         "x".join(map(str, tensor.shape)) or "scalar",
         f"{tensor.density:.2%}",
         f"{tensor.smallest:.4g}",

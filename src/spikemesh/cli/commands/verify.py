@@ -42,9 +42,9 @@ def verify(
     elif not differences:
         exception = f", except for {format_count(len(calibrated), 'calibrated threshold tensor')}" if calibrated else ""
         print(
-            f"{escape_name(out)} matches the {report.recipe.method} of its "
-            f"{format_count(len(report.recipe.sources), 'input')} bit for bit "
-            f"({format_count(report.num_tensors, 'tensor')}, {format_bytes(report.num_bytes)}){exception}."
+            f"{escape_name(out)} matches its {format_count(len(report.recipe.sources), 'input')} bit for bit "
+            f"({report.recipe.method}; {format_count(report.num_tensors, 'tensor')}, "
+            f"{format_bytes(report.num_bytes)}){exception}."
         )
     if differences:
         details = "; ".join(
