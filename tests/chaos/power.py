@@ -100,14 +100,14 @@ class PowerCutSimulation:
         """Run all volunteers for `duration_s`. They train only if `watch` is given."""
 
         async def run_all() -> None:
-            leaving = asyncio.Event()
+            stop = asyncio.Event()
             async with asyncio.TaskGroup() as group:
                 for number, member in enumerate(self.members):
                     contact = self.contact if number else None
-                    group.create_task(join(member.folder, contact, leaving, trains=watch is not None))
+                    group.create_task(join(member.folder, contact, stop, trains=watch is not None))
                     await asyncio.sleep(0.1)
                 await asyncio.sleep(duration_s)
-                leaving.set()
+                stop.set()
 
         with in_virtual_time(self.rng, watch) as runner:
             runner.run(run_all())

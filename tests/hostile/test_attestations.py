@@ -68,7 +68,7 @@ def test_snapshot_requests_back_off_while_the_run_progresses(tmp_path: Path) -> 
         attacker = await cluster.start(ATTACKER, first, prepare=delay_replies(2, GetSnapshot))
         second.catch_up._context.events.emit = events.append  # type: ignore[method-assign]
         for seq in range(2, 100):
-            await push_records(attacker, second, forge_contribution(b"nobody has this", seq))
+            await push_records(attacker, second, forge_contribution(b"withheld delta", seq))
             await publish(first, *make_contribution(1, seq))
             await cluster.clock.sleep(1)
 
@@ -156,7 +156,7 @@ def test_hidden_record_does_not_block_catching_up(tmp_path: Path) -> None:
         await publish(returning, own, delta)
         await publish(founder, *make_contribution(0, 1))
         await cluster.wait_until_equal(founder, returning)
-        hidden = forge_contribution(b"nobody has this", 3)
+        hidden = forge_contribution(b"withheld delta", 3)
         first, second = make_retraction(ATTACKER, 2, hidden), make_retraction(ATTACKER, 2, hidden, own)
         await cluster.stop(1)
         returning = await cluster.start(1)

@@ -41,17 +41,17 @@ def test_forged_addresses_do_not_separate_honest_nodes(tmp_path: Path, cut: bool
 
 
 def test_lost_peer_is_dialed_at_its_confirmed_and_reported_addresses() -> None:
-    known, _ = make_table(1, 0)
-    known.add(ORIGINAL)
-    known.record_success(ID)
-    known.add(FORGED, secondhand=True)
-    assert known.addresses() == (ORIGINAL,)
-    known.record_failure(ID)
+    peer_table, _ = make_table(1, 0)
+    peer_table.add(ORIGINAL)
+    peer_table.record_success(ID)
+    peer_table.add(FORGED, secondhand=True)
+    assert peer_table.addresses() == (ORIGINAL,)
+    peer_table.record_failure(ID)
     for reported in (FORGED, MOVED):
-        known.add(reported, secondhand=True)
-        assert known.addresses() == (PeerAddress(id=ID, addresses=ORIGINAL.addresses + reported.addresses),)
-    known.add(MOVED)
-    assert known.addresses() == (MOVED,)
+        peer_table.add(reported, secondhand=True)
+        assert peer_table.addresses() == (PeerAddress(id=ID, addresses=ORIGINAL.addresses + reported.addresses),)
+    peer_table.add(MOVED)
+    assert peer_table.addresses() == (MOVED,)
 
 
 def test_sybils_filling_the_peer_table_do_not_lock_nodes_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

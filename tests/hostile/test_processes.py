@@ -147,7 +147,7 @@ def test_forged_accumulator_is_rejected(tmp_path: Path) -> None:
             run_attacker_node(tmp_path, swarm.ticket, ATTACKER + 1) as ally,
         ):
             forged_replica = forge_replica(
-                attacker.ledger.replica, forge_contribution(b"nobody has this", 1, run_id=swarm.run_id)
+                attacker.ledger.replica, forge_contribution(b"withheld delta", 1, run_id=swarm.run_id)
             )
             for node in (attacker, ally):
                 await node.admission.adopt(forged_replica)
@@ -277,7 +277,7 @@ def test_attacker_keeps_only_its_valid_contributions(tmp_path: Path) -> None:
                 await push_with_retry(
                     attacker.transport, address, [forge_contribution(delta, NUM_HONEST + 1, run_id=swarm.run_id).wire]
                 )
-            withheld = forge_contribution(b"nobody has this", NUM_HONEST + 2, run_id=swarm.run_id)
+            withheld = forge_contribution(b"withheld delta", NUM_HONEST + 2, run_id=swarm.run_id)
             await attacker.admission.adopt(forge_replica(attacker.ledger.replica, withheld))
             await swarm.wait_for_all(has_rejected_snapshot)
             await swarm.train_and_converge(num_others=NUM_HONEST)

@@ -115,9 +115,8 @@ class AttackMachine(RuleBasedStateMachine):
 
     def push(self, attacker: int, to: Iterable[int], record: Record) -> Record:
         for number in to:
-            self.run(
-                self.nodes[attacker].gossip.greet(self.nodes[number].transport.address)
-            )  # It may have been evicted.
+            # It may have been evicted.
+            self.run(self.nodes[attacker].gossip.greet(self.nodes[number].transport.address))
             self.run(push_records(self.nodes[attacker], self.nodes[number], record))
         return record
 

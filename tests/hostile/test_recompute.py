@@ -26,9 +26,8 @@ class EventRecorder:
 
     def __call__(self, node: Node) -> None:
         node.events._listeners = (self.events.append,)
-        node.ledger.store.blobs.put_verified(
-            blake3(INITIAL_WEIGHTS).digest(), INITIAL_WEIGHTS
-        )  # Every real node has this blob.
+        # Every real node has this blob.
+        node.ledger.store.blobs.put_verified(blake3(INITIAL_WEIGHTS).digest(), INITIAL_WEIGHTS)
 
     def get_corrections(self) -> list[bool]:
         """Return, for each recompute, whether it corrected the accumulator."""

@@ -74,7 +74,7 @@ def test_equivocated_retraction_does_not_revive_an_invalid_record(tmp_path: Path
         value, delta = make_contribution(ATTACKER, 1)
         await publish(first, value, delta)
         await cluster.wait_until_equal(first, second)
-        hidden = forge_contribution(b"nobody has this", 3)
+        hidden = forge_contribution(b"withheld delta", 3)
         records = [
             hidden,
             make_retraction(ATTACKER, 2, value, hidden),

@@ -93,11 +93,11 @@ def read_log(read_end: int) -> list[LogEntry]:
         return [(stage, int(seq), hex_id) for stage, seq, hex_id in map(str.split, lines)]
 
 
-def run_with_fault(folder: Path, at: int, fault: int) -> tuple[list[LogEntry], bool]:
+def run_with_fault(folder: Path, call_index: int, fault: int) -> tuple[list[LogEntry], bool]:
     """Run a session with a fault in a forked process. Return its log and whether it finished."""
     read_end, write_end = os.pipe()
     if (pid := os.fork()) == 0:
-        LIBRARY.faults_arm(at, fault, 0)
+        LIBRARY.faults_arm(call_index, fault, 0)
         try:
             run_in_virtual_time(run_session(folder, 1, write_end))
         except StoreError:
@@ -106,7 +106,7 @@ def run_with_fault(folder: Path, at: int, fault: int) -> tuple[list[LogEntry], b
     os.close(write_end)
     entries = read_log(read_end)
     status = os.waitpid(pid, 0)[1]
-    assert status in (0, signal.SIGKILL) or os.WEXITSTATUS(status) == FAILED, f"call {at}: exit status {status}"
+    assert status in (0, signal.SIGKILL) or os.WEXITSTATUS(status) == FAILED, f"call {call_index}: exit status {status}"
     return entries, status == 0
 
 
@@ -115,14 +115,14 @@ def sweep(root: Path, fault: int) -> tuple[int, int]:
     LIBRARY.faults_arm(0, 0, 0)
     run_without_fault(root / "no-fault", 1)
     num_calls, num_ended = int(LIBRARY.faults_calls()), 0
-    for at in range(1, num_calls + 1):
+    for call_index in range(1, num_calls + 1):
         folder = root / "node"
         shutil.rmtree(folder, ignore_errors=True)
-        entries, survived = run_with_fault(folder, at, fault)
+        entries, survived = run_with_fault(folder, call_index, fault)
         num_ended += not survived
         node, later_entries = run_without_fault(folder, 2)
-        check(node, entries + later_entries, f"{fault} at call {at}")
-        assert not [*folder.glob("identity-*.key")], f"{fault} at call {at}: the crash invalidated the key"
+        check(node, entries + later_entries, f"{fault} at call {call_index}")
+        assert not [*folder.glob("identity-*.key")], f"{fault} at call {call_index}: the crash invalidated the key"
     return num_calls, num_ended
 
 

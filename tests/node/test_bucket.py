@@ -212,9 +212,8 @@ def test_malicious_objects_are_ignored_and_retried_with_backoff(tmp_path: Path) 
         before = get_digests(node)
         await cluster.clock.sleep(200)
         assert get_digests(node) == before
-        assert (
-            node.admission.num_rejected == 2
-        )  # The forged signature and the invalid delta, but not the partial upload.
+        # The forged signature and the invalid delta, but not the partial upload.
+        assert node.admission.num_rejected == 2
         (backend,) = node.buckets
         await publish(node, *make_contribution(1, 1))
         await cluster.wait_until(lambda: backend.num_uploaded == 1, timeout_s=60)

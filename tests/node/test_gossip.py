@@ -226,8 +226,8 @@ def test_contradicted_snapshot_is_rejected(tmp_path: Path) -> None:
         for seq in range(1, 11):
             await publish(first, *make_contribution(1, seq))
         await cluster.wait_until_equal(first, second)
-        attacker = second.ledger.replica
-        second.ledger.replica = Replica(attacker.records, Accumulator.zero(300))
+        replica = second.ledger.replica
+        second.ledger.replica = Replica(replica.records, Accumulator.zero(300))
         third = await cluster.start(3, second)
         assert not third.catch_up.started_from_snapshot
         await cluster.wait_until_equal(first, third)  # It accumulates the deltas itself.

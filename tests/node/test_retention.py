@@ -173,22 +173,22 @@ def test_open_deletes_orphan_blobs_but_keeps_the_initial_weights(tmp_path: Path)
     import msgspec
 
     with Store.open(tmp_path) as store:
-        begin = store.blobs.put(b"initial weights")
-        genesis = msgspec.structs.replace(GENESIS, init_hash=begin)
+        init_hash = store.blobs.put(b"initial weights")
+        genesis = msgspec.structs.replace(GENESIS, init_hash=init_hash)
         leftover = store.blobs.put(b"a delta whose record never came")
         Ledger.open(store, genesis, RUN_ID, THETA0, 0)
-        assert store.blobs.has(begin) and not store.blobs.has(leftover)
+        assert store.blobs.has(init_hash) and not store.blobs.has(leftover)
 
 
 def test_adopt_needs_only_the_local_deltas(tmp_path: Path) -> None:
     """The local side is larger but lacks the snapshot's deltas, so the merge starts from the snapshot."""
-    mine, theirs = [make_contribution(2, seq) for seq in range(1, 11)], CONTRIBUTIONS[:3]
+    local, remote = [make_contribution(2, seq) for seq in range(1, 11)], CONTRIBUTIONS[:3]
     with Store.open(tmp_path / "a") as a, Store.open(tmp_path / "b") as b:
         own, other = (Ledger.open(store, GENESIS, RUN_ID, THETA0, 0) for store in (a, b))
-        own.insert([record for record, _ in mine], {get_delta_hash(record): delta for record, delta in mine})
-        other.insert([record for record, _ in theirs], {get_delta_hash(record): delta for record, delta in theirs})
+        own.insert([record for record, _ in local], {get_delta_hash(record): delta for record, delta in local})
+        other.insert([record for record, _ in remote], {get_delta_hash(record): delta for record, delta in remote})
         own.adopt(other.replica)
-        other.insert([record for record, _ in mine], {get_delta_hash(record): delta for record, delta in mine})
+        other.insert([record for record, _ in local], {get_delta_hash(record): delta for record, delta in local})
         assert own.replica.accumulator.digest == other.replica.accumulator.digest
         reopened = Ledger.open(a, GENESIS, RUN_ID, THETA0, 0)
         assert reopened.replica == own.replica
@@ -237,8 +237,8 @@ def test_retraction_works_only_while_some_node_has_the_delta(tmp_path: Path, kee
         first = await cluster.start(1, archive, retention_bytes=0)
         third = await cluster.start(3, first, retention_bytes=0)
         records = []
-        for begin in range(1, 151, 5):
-            records += await publish_many(first, 1, begin, begin + 4)
+        for first_seq in range(1, 151, 5):
+            records += await publish_many(first, 1, first_seq, first_seq + 4)
             await cluster.wait_until_equal(first, archive, third)
         target = records[0]
         assert not first.ledger.store.blobs.has(get_delta_hash(target))

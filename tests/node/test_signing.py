@@ -117,14 +117,14 @@ def test_restored_backup_does_not_reuse_a_sequence_number(tmp_path: Path, backen
         before = get_digests(first)
         shutil.rmtree(node)
         backup.rename(node)
-        again = await start(2)
+        restored = await start(2)
         if backend == "peer":
-            again.peers.add(first.transport.address)
-            assert await again.gossip.greet(first.transport.address)
-        worker, _ = make_volunteer(cluster, again, 2, num_rounds=6)
+            restored.peers.add(first.transport.address)
+            assert await restored.gossip.greet(first.transport.address)
+        worker, _ = make_volunteer(cluster, restored, 2, num_rounds=6)
         await worker.run()
-        assert worker.statistics().state == "stopped" and again.has_duplicate_key
-        await cluster.wait_until_equal(first, again)
+        assert worker.statistics().state == "stopped" and restored.has_duplicate_key
+        await cluster.wait_until_equal(first, restored)
         assert get_digests(first) == before
 
     run_in_cluster(tmp_path, scenario)

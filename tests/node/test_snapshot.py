@@ -80,9 +80,8 @@ def test_pieces_are_downloaded_from_all_sources(tmp_path: Path) -> None:
             node.transport.statistics().wire_sent_bytes - before
             for node, before in zip((first, second), sent, strict=True)
         ]
-        assert min(sent_bytes) > 8 * len(
-            first.ledger.theta0
-        )  # One sent the records and the other sent the accumulator.
+        # One sent the records and the other sent the accumulator.
+        assert min(sent_bytes) > 8 * len(first.ledger.theta0)
 
     run_in_cluster(tmp_path, scenario)
 
@@ -196,10 +195,10 @@ def test_gossip_resumes_when_the_snapshot_is_too_slow(tmp_path: Path, monkeypatc
         first = await cluster.start(1, prepare=wrap_handler(delay_offers_and_push(9.0)))
         for seq in range(1, 31):
             await publish(first, *make_contribution(1, seq))
-        opened: list[Node] = []
-        joining = asyncio.ensure_future(cluster.start(3, first, prepare=opened.append))
+        created: list[Node] = []
+        joining = asyncio.ensure_future(cluster.start(3, first, prepare=created.append))
         await cluster.clock.sleep(6.5)
-        [joiner] = opened
+        [joiner] = created
         assert not len(joiner.ledger.replica.records)
         await cluster.clock.sleep(1.0)
         assert len(joiner.ledger.replica.records)

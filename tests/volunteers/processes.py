@@ -112,7 +112,7 @@ def train_more_rounds(members: Sequence[ControlledVolunteer], count: int = 3) ->
     """Let every volunteer publish at least `count` more rounds, then hold them all."""
 
     def published() -> list[int]:
-        return [seen.num_own_contributions if (seen := member.statistics()) else 0 for member in members]
+        return [statistics.num_own_contributions if (statistics := member.statistics()) else 0 for member in members]
 
     before = [len(member.acknowledged()) for member in members]
     for member in members:

@@ -8,7 +8,8 @@ and the delta is downloaded separately as a blob. Each record is admitted in thi
 3. Write the deltas and the record to disk.
 4. Add the record to the in-memory replica. Only now can it be forwarded to other peers.
 
-A "wire" is the signed, encoded form of a record. The record's id is the BLAKE3 hash of its wire.
+A "wire" is the signed, encoded form of a record. The record's id is the BLAKE3 hash of its wire. The "announcer" of a
+record is the peer or bucket that sent it to this node, which need not be its author.
 """
 
 from __future__ import annotations
@@ -70,7 +71,6 @@ class BlobSource(Protocol):
 
     async def fetch_blob(self, digest: bytes, num_bytes: int) -> bytes:
         """Download the blob with this hash and length, or raise `TransportError` if it is unavailable."""
-        ...
 
 
 class OverdueFetches:
@@ -294,12 +294,8 @@ class Admission:
         """
         required = self._ledger.find_required_deltas(records)
         with self._claim_scope() as claims:
-            fetches = {
-                asyncio.ensure_future(
-                    self._fetch_in_slot(record_id, required[record_id], source, claims, timed_out)
-                ): record_id
-                for record_id in required
-            }
+            start_fetch = partial(self._fetch_in_slot, source=source, claims=claims, timed_out=timed_out)
+            fetches = {asyncio.ensure_future(start_fetch(key, body)): key for key, body in required.items()}
             checked, blobs = set[bytes](), dict[bytes, bytes]()
             try:
                 while records:
@@ -401,14 +397,8 @@ class Admission:
     def _choose_sender(self, contribution: Contribution, source: PeerAddress | BlobSource) -> bytes:
         """Return the id of the source to ask first: the announcer or, if that is slow, the delta's author."""
         announcer = source.id if isinstance(source, PeerAddress) else b"bucket"
-        author = contribution.author
-        return (
-            author
-            if announcer in self.downlink.slow_peers
-            and author not in self.downlink.slow_peers
-            and self._peers.get(author)
-            else announcer
-        )
+        author, slow = contribution.author, self.downlink.slow_peers
+        return author if announcer in slow and author not in slow and self._peers.get(author) else announcer
 
     async def _load_checked_delta(
         self, record_id: bytes, contribution: Contribution, source: PeerAddress | BlobSource | None

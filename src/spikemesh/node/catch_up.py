@@ -2,6 +2,9 @@
 
 A node does this when it first joins, and after an absence so long that its peers have pruned the deltas that it missed.
 This module decides when to take a snapshot and from which peer. `node.snapshot` downloads and validates it.
+
+An "offer" is a peer's description of its snapshot. An "attestation" is another node's signed statement that the same
+records gave it the same accumulator (the sum of all deltas).
 """
 
 from __future__ import annotations
@@ -54,7 +57,7 @@ UNTRUSTED_MESSAGE = (
 )
 
 CONFLICT_MESSAGE = (
-    "two peers report different accumulators for the same records, so neither is used. This node will download the "
+    "two peers report different merged weights for the same records, so neither is used. This node will download the "
     "contributions one by one, as far as they are still available."
 )
 

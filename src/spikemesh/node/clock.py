@@ -25,15 +25,12 @@ class Clock(Protocol):
 
     def monotonic_s(self) -> float:
         """Return seconds since a fixed moment. Time spent in system suspend may or may not be included."""
-        ...
 
     def boottime_s(self) -> float:
         """Return seconds since a fixed moment, including time spent in system suspend."""
-        ...
 
     async def sleep(self, duration_s: float) -> None:
         """Sleep for `duration_s`. Time spent in system suspend counts toward the duration."""
-        ...
 
 
 class SystemClock:

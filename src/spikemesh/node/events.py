@@ -235,20 +235,16 @@ class EventBus:
         self._peer_limits.move_to_end((event_type, event.peer))
         if len(self._peer_limits) > MAX_TRACKED_PAIRS:
             self._peer_limits.popitem(last=False)
-        if not peer_limit.has_capacity(now_s) or not self._type_limits.setdefault(
-            event_type, _RateLimit(MAX_EVENTS_PER_TYPE)
-        ).try_acquire(now_s):
+        type_limit = self._type_limits.setdefault(event_type, _RateLimit(MAX_EVENTS_PER_TYPE))
+        if not peer_limit.has_capacity(now_s) or not type_limit.try_acquire(now_s):
             peer_limit.num_suppressed += 1
             return
         peer_limit.try_acquire(now_s)
-        emitted = (
-            msgspec.structs.replace(event, count=event.count + peer_limit.num_suppressed)
-            if peer_limit.num_suppressed
-            else event
-        )
+        if peer_limit.num_suppressed:
+            event = msgspec.structs.replace(event, count=event.count + peer_limit.num_suppressed)
         peer_limit.num_suppressed = 0
         for listener in self._listeners:
-            listener(emitted)
+            listener(event)
 
 
 class _RateLimit:

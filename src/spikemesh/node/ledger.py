@@ -313,11 +313,8 @@ class Ledger:
             self._num_confirmed = max(self._num_confirmed, entry[1])
 
     def _append_history(self) -> None:
-        self._history[self.replica.records.digest] = (
-            self.replica.accumulator.digest,
-            self._num_arrived,
-            len(self.replica.records),
-        )
+        records = self.replica.records
+        self._history[records.digest] = self.replica.accumulator.digest, self._num_arrived, len(records)
         while len(self._history) > MAX_HISTORY:
             self._history.popitem(last=False)
 

@@ -69,13 +69,8 @@ class PeerTable:
         events: EventBus,
         is_contributor: ContributorCheck = no_contributors,
     ) -> None:
-        self._own_id, self._clock, self._rng, self._events, self._is_contributor = (
-            own_id,
-            clock,
-            rng,
-            events,
-            is_contributor,
-        )
+        self._own_id, self._clock, self._rng, self._events = own_id, clock, rng, events
+        self._is_contributor = is_contributor
         self._reachable: dict[bytes, Peer] = {}
         self._unreachable: dict[bytes, Peer] = {}
 
@@ -105,9 +100,8 @@ class PeerTable:
         Unconfirmed peers are evicted first. A peer that contacts us directly may displace any other, so that an
         attacker cannot lock it out by filling the table with fake identities. Contributors are evicted last.
         """
-        victim = self._find_non_contributor(
-            [peer_id for peer_id, peer in self._unreachable.items() if peer.confirmed_address is None]
-        )
+        unconfirmed = [peer_id for peer_id, peer in self._unreachable.items() if peer.confirmed_address is None]
+        victim = self._find_non_contributor(unconfirmed)
         if victim is None and not secondhand:
             all_ids = [*self._unreachable, *self._reachable]
             victim = self._find_non_contributor(all_ids) or self._rng.choice(all_ids)
@@ -127,10 +121,9 @@ class PeerTable:
 
     def addresses(self) -> tuple[PeerAddress, ...]:
         """Return the addresses of all known peers, with the reachable ones first."""
-        ranked = sorted(self._unreachable.values(), key=lambda peer: (peer.failures, peer.address.id))
-        return tuple(self._reachable[peer_id].address for peer_id in sorted(self._reachable)) + tuple(
-            peer.address for peer in ranked
-        )
+        reachable = [self._reachable[peer_id] for peer_id in sorted(self._reachable)]
+        unreachable = sorted(self._unreachable.values(), key=lambda peer: (peer.failures, peer.address.id))
+        return tuple(peer.address for peer in reachable + unreachable)
 
     def sample(self, count: int, *, exclude: bytes) -> list[PeerAddress]:
         """Return up to `count` random addresses other than `exclude`, preferring reachable peers."""
@@ -198,10 +191,8 @@ class PeerTable:
 
     def list_recent(self, limit: int) -> list[Peer]:
         """Return up to `limit` confirmed peers, sorted by reachability and then by most recently seen."""
-        confirmed = [
-            *self._reachable.values(),
-            *(peer for peer in self._unreachable.values() if peer.confirmed_address),
-        ]
+        lost = [peer for peer in self._unreachable.values() if peer.confirmed_address]
+        confirmed = [*self._reachable.values(), *lost]
         return heapq.nsmallest(limit, confirmed, key=lambda peer: (not peer.is_reachable, -peer.last_seen_s))
 
     def record_failure(self, peer_id: bytes) -> None:

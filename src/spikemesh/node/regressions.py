@@ -23,20 +23,13 @@ class RegressionDetector:
 
     def record_loss(self, loss: float, records: RecordSet) -> None:
         """Record the loss, in nats per byte, of the model merged from `records`. Emit an event if it rose."""
-        (previous_loss, previous_records), self._last = self._last, (loss, records)
-        if loss <= previous_loss + THRESHOLD_NATS:
+        (before, previous_records), self._last = self._last, (loss, records)
+        if loss <= before + THRESHOLD_NATS:
             return
-        new = sorted(
-            (body.author.hex(), body.seq)
-            for record_id, body in records.visible.items()
-            if record_id not in previous_records.visible
-        )
+        added = (body for record_id, body in records.visible.items() if record_id not in previous_records.visible)
+        new = sorted((body.author.hex(), body.seq) for body in added)
         labels = tuple(f"{author}:{seq}" for author, seq in new[:MAX_LISTED_CONTRIBUTIONS])
         self.regressions.append(
-            Regression(
-                loss_before_nats=previous_loss, loss_after_nats=loss, num_contributions=len(new), contributions=labels
-            )
+            Regression(loss_before_nats=before, loss_after_nats=loss, num_contributions=len(new), contributions=labels)
         )
-        self._events.emit(
-            LossRegressed(loss_before_nats=previous_loss, loss_after_nats=loss, num_contributions=len(new))
-        )
+        self._events.emit(LossRegressed(loss_before_nats=before, loss_after_nats=loss, num_contributions=len(new)))

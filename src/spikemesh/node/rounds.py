@@ -63,18 +63,15 @@ class OuterOptimizer(Protocol):
 
     def rebase(self, theta: Theta) -> None:
         """Make `theta` the new base, and add the same change to the live weights."""
-        ...
 
     def compute_update(self, num_authors: int, staleness: float, is_alone: bool) -> Update:
         """Return the update to publish, and reset the live weights to the base.
 
         The arguments are the result of `estimate_participation`.
         """
-        ...
 
     def state(self) -> Tensors:
         """Return the tensors that `load_state` needs. They are written to disk before any other method is called."""
-        ...
 
     def load_state(self, state: Mapping[str, npt.NDArray[Any]], /) -> None: ...
 
@@ -217,7 +214,7 @@ class RoundManager:
         Publishing completes even if the caller is canceled, because the round's work exists nowhere else.
 
         Returns:
-            False if the run is full or this node's key is in use elsewhere. An event reports the reason.
+            False if the accumulator is full or this node's key is in use elsewhere. An event reports the reason.
         """
         return await await_uninterrupted(asyncio.ensure_future(self._publish()))
 
@@ -288,10 +285,8 @@ def estimate_completed_rounds(records: RecordSet, present: Collection[bytes]) ->
     Only authors with at least two visible contributions are considered. If any of them are in `present` (the reachable
     peers), only those are used.
     """
-    latest = {
-        author: records.find_latest_contribution(author) for author, count in records.num_visible.items() if count > 1
-    }
-    rounds = {author: newest.round for author, newest in latest.items() if newest is not None}
+    latest = (records.find_latest_contribution(author) for author, count in records.num_visible.items() if count > 1)
+    rounds = {contribution.author: contribution.round for contribution in latest if contribution is not None}
     return median_low([rounds[a] for a in rounds.keys() & present] or [*rounds.values()] or [0])
 
 

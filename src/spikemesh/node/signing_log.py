@@ -41,16 +41,16 @@ class SigningLog:
         end = max(0, data.rfind(CHECKSUM.encode()))
         if data[end:] != _format_checksum(data[:end]):
             raise InvalidData("the signing log is corrupt: its checksum does not match")
-        records, newest, strange = [], b"", None
+        records, newest, foreign = [], b"", None
         for line in data[len(HEADER) : end].decode().splitlines():
             match line.split():
                 case [keyword, wire] if keyword == NEWEST:
                     newest = bytes.fromhex(wire)
                 case [keyword, seq, record_id] if keyword == FOREIGN:
-                    strange = int(seq), bytes.fromhex(record_id)
+                    foreign = int(seq), bytes.fromhex(record_id)
                 case [seq, record_id]:
                     records.append((int(seq), bytes.fromhex(record_id)))
-        return cls(tuple(records), newest, strange)
+        return cls(tuple(records), newest, foreign)
 
 
 def _format_checksum(data: bytes) -> bytes:

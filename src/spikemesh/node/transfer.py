@@ -181,9 +181,8 @@ async def fetch_blob(
     """
     errors: list[SpikemeshError] = []
     if num_bytes > PART_BYTES:
-        data = await _MultipartDownload(
-            transport, digest, num_bytes, cache or MemoryPartCache(num_bytes), errors
-        ).fetch(sources)
+        download = _MultipartDownload(transport, digest, num_bytes, cache or MemoryPartCache(num_bytes), errors)
+        data = await download.fetch(sources)
     else:
         data = await _fetch_small(transport, digest, num_bytes, sources, errors, downlink or Downlink())
     if data is not None:

@@ -27,18 +27,12 @@ class Trainer(OuterOptimizer, Protocol):
     @property
     def round_steps(self) -> int:
         """Number of inner steps since the last `compute_update`."""
-        ...
 
     def evaluate(self) -> float | None:
         """Return the held-out loss in nats per byte, or None without held-out data. This is called between rounds."""
-        ...
 
     def train(
-        self,
-        num_steps: int,
-        progress: float,
-        poll: Callable[[], Theta | None],
-        on_step: Callable[[StepReport], None],
+        self, num_steps: int, progress: float, poll: Callable[[], Theta | None], on_step: Callable[[StepReport], None]
     ) -> None:
         """Run `num_steps` inner steps.
 
@@ -48,7 +42,6 @@ class Trainer(OuterOptimizer, Protocol):
             poll: Called between steps. It returns new merged weights to rebase on, or None.
             on_step: Called with the metrics of each step.
         """
-        ...
 
 
 class StepReport(Protocol):

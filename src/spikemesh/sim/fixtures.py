@@ -82,10 +82,6 @@ def make_contribution(
 def make_retraction(author: int, seq: int, *targets: Record) -> Record:
     """Return a signed record in which node `author` retracts `targets`."""
     body = Retraction(
-        run_id=RUN_ID,
-        author=peer_id(author),
-        seq=seq,
-        past=(),
-        targets=tuple(sorted(record.id for record in targets)),
+        run_id=RUN_ID, author=peer_id(author), seq=seq, past=(), targets=tuple(sorted(record.id for record in targets))
     )
     return sign_record(body, make_identity(author).private_key)

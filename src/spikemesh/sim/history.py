@@ -47,10 +47,8 @@ class History:
     def check_digests(self, replicas: Iterable[Replica]) -> None:
         """Check that equal record sets have equal accumulators, including all sets from earlier calls."""
         for replica in replicas:
-            if (
-                self._digests.setdefault(replica.records.digest, replica.accumulator.digest)
-                != replica.accumulator.digest
-            ):
+            digest = replica.accumulator.digest
+            if self._digests.setdefault(replica.records.digest, digest) != digest:
                 raise InvariantViolation("two nodes have the same records but different accumulators")
 
     def check_durability(self, number: int, before: Replica, after: Replica) -> None:

@@ -265,7 +265,7 @@ async def chaos(swarm: Swarm, num_nodes: int) -> Metrics:
 async def start_swarm(swarm: Swarm, num_nodes: int, num_publishers: int | None = None) -> None:
     """Start all nodes at once with up to three contacts each. Then the first `num_publishers` (or all) publish."""
     contacts = [swarm.rng.sample(range(number), min(3, number)) for number in range(num_nodes)]
-    await asyncio.gather(*(swarm.start(number, *known) for number, known in enumerate(contacts)))
+    await asyncio.gather(*(swarm.start(number, *node_contacts) for number, node_contacts in enumerate(contacts)))
     await asyncio.gather(*map(swarm.publish, range(num_nodes if num_publishers is None else num_publishers)))
 
 

@@ -79,8 +79,8 @@ class Swarm:
             raise ValueError(f"node {number} is already online")
         self._record("start", number)
         node = await self.open(member)
-        known = {address.id: address for address in (*map(_make_address, contacts), *member.contacts)}
-        bootstrap = asyncio.ensure_future(node.bootstrap(tuple(known.values())))
+        addresses = {address.id: address for address in (*map(_make_address, contacts), *member.contacts)}
+        bootstrap = asyncio.ensure_future(node.bootstrap(tuple(addresses.values())))
         self._running[number].push_async_callback(_cancel_and_wait, bootstrap)
         await asyncio.wait({bootstrap})
         if not bootstrap.cancelled():  # A crash cancels it.

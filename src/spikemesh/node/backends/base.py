@@ -22,11 +22,9 @@ class SyncBackend(Protocol):
 
     async def run(self) -> None:
         """Sync until canceled. Local disk errors propagate, but errors caused by other nodes must not."""
-        ...
 
     def announce(self, records: Sequence[Record]) -> None:
         """Schedule newly inserted records to be sent to other nodes soon."""
-        ...
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,7 +13,8 @@ Objects are immutable, because each name is determined by the content. A blob is
 to it. The bucket is untrusted, so its records pass the same validation as records from a peer. An attacker with write
 access can fill or empty the bucket, which slows nodes down but cannot corrupt their state.
 
-A "poll" is one pass that downloads the bucket's new records and uploads those that it lacks.
+A "poll" is one pass that downloads the bucket's new records and uploads those that it lacks. An "offer" is a `Snapshot`
+message. See `node.snapshot` for snapshots and attestations.
 """
 
 from __future__ import annotations
@@ -86,12 +87,7 @@ class BucketBackend:
     """The sync backend that keeps a node and one bucket in sync."""
 
     def __init__(
-        self,
-        *,
-        context: NodeContext,
-        client: BucketClient,
-        rng: random.Random,
-        config: BucketConfig | None = None,
+        self, *, context: NodeContext, client: BucketClient, rng: random.Random, config: BucketConfig | None = None
     ) -> None:
         self._client, self._ledger, self._admission = client, context.ledger, context.admission
         self._snapshots, self._clock, self._offload = context.snapshots, context.clock, context.offload
@@ -105,7 +101,7 @@ class BucketBackend:
         self._absent_last_poll: set[bytes] = set()
         self._attested: set[bytes] = set()
         self._confirmed: set[bytes] = set()
-        self._deferred: dict[bytes, tuple[int, int]] = {}
+        self._deferred: dict[bytes, tuple[int, int]] = {}  # Record id -> (failures, poll of the next retry).
         self._author_cursor = ""
         self._num_polls = 0
         self.num_uploaded = self.num_downloaded = self.num_attestations = 0
@@ -191,7 +187,7 @@ class BucketBackend:
         Records that both have are added to `_in_bucket`.
         """
         records = self._ledger.replica.records
-        local = {record.id: record for log in (records.logs.get(author, {}),) for rs in log.values() for record in rs}
+        local = {record.id: record for versions in records.logs.get(author, {}).values() for record in versions}
         after = "" if full else f"{records.context.prefix(author) + 1:07d}"
         new_records: list[tuple[str, bytes]] = []
         for _ in range(MAX_PAGES):

@@ -141,9 +141,8 @@ class GossipBackend:
         return [*contributors, *(peer for peer in chosen if peer not in contributors)][:count]
 
     def _is_fast_contributor(self, peer: Peer) -> bool:
-        return (
-            self._ledger.is_contributor(peer.address.id) and peer.address.id not in self._admission.downlink.slow_peers
-        )
+        peer_id = peer.address.id
+        return self._ledger.is_contributor(peer_id) and peer_id not in self._admission.downlink.slow_peers
 
     async def _reconcile_forever(self) -> None:
         async with asyncio.TaskGroup() as exchanges:
