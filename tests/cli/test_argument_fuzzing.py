@@ -36,7 +36,7 @@ from spikemesh.train import Corpus, Document
 from spikemesh.transport import PeerAddress
 from tests.checkpoint.adapter_folders import write_adapter, write_base
 from tests.checkpoint.files import f32, write_safetensors
-from tests.volunteers.join import found_cheap_run
+from tests.volunteers.join import create_fake_run
 
 CODES = {0, *(code for code, _, _ in EXIT_CODES)}
 HANG_S = 60
@@ -50,9 +50,9 @@ TEXTS = [
     "\udcff",
     "\x1b[2J\u202e",
     "x" * 5000,
-    *"""9/9999999999999 0/0 127.0.0.1:99999 localhost:1 http://u:p@relay --help -- -x = model.d_model=-1 model.d_model=[]
-    model.family=none train.num_rounds=1e999 model.d_ff=99999999999999999999 a.safetensors:*=nan 1/0 0GB a::b
-    s3://k@b x://y file:///nowhere ftp://127.0.0.1:9/x spikemesh3abc [/red] %s {0} ü ~ $HOME""".split(),  # noqa: SIM905
+    *"""9/9999999999999 0/0 127.0.0.1:99999 localhost:1 http://u:p@relay --help -- -x = model.d_model=-1
+    model.d_model=[] model.family=none train.num_rounds=1e999 model.d_ff=99999999999999999999 a.safetensors:*=nan 1/0
+    0GB a::b s3://k@b x://y file:///nowhere ftp://127.0.0.1:9/x spikemesh3abc [/red] %s {0} ü ~ $HOME""".split(),  # noqa: SIM905
 ]
 
 PATHS = """nowhere nowhere/deeper a.safetensors b.safetensors model.safetensors base.safetensors lora0 lora1 run
@@ -69,18 +69,18 @@ VALID_VALUES = {
     "integers": "counters max first refuse",
     "preset": "tiny demo",
     "relay": "http://relay:1",
-    "rule": "mean sum slerp passthrough trimmed-mean sign-elect",
+    "method": "mean sum task-arithmetic slerp passthrough trimmed-mean sign-elect",
     "run": "run nowhere",
     "scenario": "chaos only-peer-leaves",
     "data_shard": "0/4 3/4",
     "shard_size": "5GB 1B",
     "show": "tiny",
-    "skip": "w *",
+    "exclude": "w *",
     "duration": "2h 90m",
     "take": "w=a.safetensors *=base",
     "vocab": "base union",
     "weight": "1 0.7 2/3 -1",
-    "weight_of": "a.safetensors:w=0.5",
+    "tensor_weight": "a.safetensors:w=0.5",
 }
 """Valid values by parameter name, which let a command get past one option and reach the others."""
 
@@ -168,7 +168,7 @@ def fixture_files(tmp_path_factory: pytest.TempPathFactory) -> Path:
     write_base(folder / "base.safetensors")
     for number in range(2):
         write_adapter(folder / f"lora{number}", seed=number)
-    found_cheap_run(folder / "run")
+    create_fake_run(folder / "run")
     (folder / "text.txt").write_text("some words to train on\n" * 500)
     (folder / "empty.txt").touch()
     for name in ("noise.txt", "noise.safetensors", "noise.pt", "recipe.toml", "x\udcff.txt"):

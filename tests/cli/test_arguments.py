@@ -48,7 +48,7 @@ def new_run(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
         (("join", "RUN", "--data", "p.txt"), "p.txt is a named pipe"),
         (("join", "RUN", "--data", ""), "Is a shell variable unset?"),
         (("inspect", "p.txt"), "p.txt is a named pipe"),
-        (("merge", "loop/../x", "-o", "p.txt", "--force"), "p.txt is a named pipe"),
+        (("merge", "x", "-o", "p.txt", "--force"), "p.txt is a named pipe"),
         (("status", "x" * 300), "File name too long"),
         (("status", "loop"), "symbolic links"),
     ],
@@ -139,7 +139,7 @@ def test_ascii_terminal_without_color(tmp_path: Path) -> None:
 def test_invalid_kernels_variable_is_usage_error(arguments: tuple[str, ...]) -> None:
     command, environment = [*SPIKEMESH, *arguments], {**os.environ, "SPIKEMESH_KERNELS": "abacus"}
     result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=HANG_S)
-    assert result.returncode == 2 and result.stderr.startswith("spikemesh: expected SPIKEMESH_KERNELS to be one of")
+    assert result.returncode == 2 and result.stderr.startswith("spikemesh: SPIKEMESH_KERNELS must be one of")
 
 
 def test_ticket_requires_running_node_or_bucket(run: Run, tmp_path: Path) -> None:

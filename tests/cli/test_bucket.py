@@ -10,7 +10,7 @@ from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converge
 from spikemesh.run.folder import RunFolder
 from tests.cli.test_swarm import spikemesh
 from tests.s3_server import make_bucket, s3_server, use_s3
-from tests.volunteers.crew import until
+from tests.volunteers.processes import wait_for
 
 
 @pytest.mark.parametrize("kind", ["folder", "s3"])
@@ -33,7 +33,7 @@ def test_two_nodes_converge_through_bucket(
         with LocalSwarm([first, second]) as swarm:
             second.start(ticket)  # The bucket is enough to join before the founder starts.
             first.start(str(first.folder.path))
-            until(lambda: have_converged([member.statistics() for member in swarm]), [first, second])
+            wait_for(lambda: have_converged([member.statistics() for member in swarm]), [first, second])
             all_statistics = [member.statistics() for member in swarm]
     for statistics in all_statistics:
         assert statistics is not None

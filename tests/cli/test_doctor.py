@@ -29,8 +29,8 @@ from spikemesh.system import available_memory_bytes
 from spikemesh.transport import PeerAddress
 from tests.hang import HANG_S
 from tests.machine import make_read_only, small_disk
-from tests.volunteers.crew import ROOT, Crewman
-from tests.volunteers.join import found_cheap_run
+from tests.volunteers.join import create_fake_run
+from tests.volunteers.processes import ROOT, ControlledVolunteer
 
 Run = Callable[..., tuple[int, str, str]]
 Report = tuple[int, dict[str, dict[str, Any]]]
@@ -53,7 +53,7 @@ def doctor(run: Run) -> Callable[..., Report]:
 
 @pytest.fixture
 def node(tmp_path: Path) -> RunFolder:
-    return found_cheap_run(tmp_path / "node")
+    return create_fake_run(tmp_path / "node")
 
 
 @pytest.fixture
@@ -136,13 +136,13 @@ def test_a_full_disk(doctor: Callable[..., Report], disk: Path) -> None:
 
 def test_a_read_only_disk(doctor: Callable[..., Report], disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "BASE_DISK_BYTES", 1000)
-    folder = found_cheap_run(disk / "node").path
+    folder = create_fake_run(disk / "node").path
     make_read_only(disk)
     code, findings = doctor(folder, "--bind", "127.0.0.1:0")
     assert code == 7 and findings["disk space"]["state"] == "ok"
     assert (
         "Fix the permissions" in findings["disk"]["message"]
-        and "Make the folder writable" in findings["folder"]["message"]
+        and "Permission denied while locking" in findings["folder"]["message"]
     )
 
 
@@ -265,12 +265,12 @@ def test_reachable_bucket_is_sufficient(doctor: Callable[..., Report], run: Run,
     )
     shutil.rmtree(bucket)
     code, findings = doctor(folder, "--bind", "127.0.0.1:0")
-    assert code == 0 and "does not hold run" in findings[f"bucket {bucket}"]["message"]
+    assert code == 0 and "was not found in" in findings[f"bucket {bucket}"]["message"]
 
 
 def test_peer_in_same_or_different_run(doctor: Callable[..., Report], tmp_path: Path) -> None:
-    member = Crewman(tmp_path / "volunteer", ["--bind", "127.0.0.1:0"])
-    found_cheap_run(member.folder.path)
+    member = ControlledVolunteer(tmp_path / "volunteer", ["--bind", "127.0.0.1:0"])
+    create_fake_run(member.folder.path)
     new = ("--folder", tmp_path / "new", "--bind", "127.0.0.1:0")
     with LocalSwarm([member]):
         member.start(str(member.folder.path))
@@ -281,7 +281,7 @@ def test_peer_in_same_or_different_run(doctor: Callable[..., Report], tmp_path: 
         assert address is not None and address.num_peers == 0  # The doctor did not register as a peer.
         code, findings = doctor(encode_ticket(bytes(32), _decode_peer(ticket)), *new)
         assert code == 4
-        assert "takes part in run" in findings[f"peer {_decode_peer(ticket).id.hex()[:8]}"]["message"]
+        assert "belongs to run" in findings[f"peer {_decode_peer(ticket).id.hex()[:8]}"]["message"]
 
 
 def _decode_peer(ticket: str) -> PeerAddress:

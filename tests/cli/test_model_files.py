@@ -166,7 +166,9 @@ def test_non_model_files_are_rejected(run: Run, parents: list[Path], tmp_path: P
         path.write_bytes(content)
         code, out, err = run("generate", path)
         assert code == 10 and out == ""
-        assert err.startswith(f"spikemesh: {path} does not contain a usable model") and len(err.strip().splitlines()) == 1
+        assert (
+            err.startswith(f"spikemesh: {path} does not contain a usable model") and len(err.strip().splitlines()) == 1
+        )
     code, _, err = run("generate", tmp_path / "nowhere.safetensors")
     assert code == 3 and "nowhere" in err
 

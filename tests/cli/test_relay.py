@@ -9,8 +9,8 @@ import pytest
 
 from spikemesh.codec import decode_ticket
 from spikemesh.demo.processes import LocalSwarm
-from tests.volunteers.crew import Crewman
-from tests.volunteers.join import found_cheap_run
+from tests.volunteers.join import create_fake_run
+from tests.volunteers.processes import ControlledVolunteer
 
 DEAD_RELAY, OTHER_RELAY = "http://127.0.0.1:9/", "https://relay.invalid/"
 """Unreachable relays. A node keeps retrying them and works without them."""
@@ -48,9 +48,12 @@ def get_relay(ticket: str) -> str | None:
 def test_most_recent_relay_is_saved(tmp_path: Path) -> None:
     """The option overrides the ticket's relay. With neither, the saved relay is used."""
     bind = ["--bind", "127.0.0.1:0"]
-    first = Crewman(tmp_path / "first", [*bind, "--relay", DEAD_RELAY])
-    found_cheap_run(first.folder.path)
-    follower, other = Crewman(tmp_path / "follower", bind), Crewman(tmp_path / "other", [*bind, "--relay", OTHER_RELAY])
+    first = ControlledVolunteer(tmp_path / "first", [*bind, "--relay", DEAD_RELAY])
+    create_fake_run(first.folder.path)
+    follower, other = (
+        ControlledVolunteer(tmp_path / "follower", bind),
+        ControlledVolunteer(tmp_path / "other", [*bind, "--relay", OTHER_RELAY]),
+    )
     with LocalSwarm([first, follower, other]):
         first.start(str(first.folder.path))
         ticket = first.wait_for_ticket()

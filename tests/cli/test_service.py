@@ -11,14 +11,14 @@ import pytest
 
 from tests.cli.conftest import Run
 from tests.hang import HANG_S
-from tests.volunteers.join import found_cheap_run
+from tests.volunteers.join import create_fake_run
 
 
 @pytest.mark.parametrize(
     ("name", "written"), [("node", "node"), ('a b%c$d"é\n', r"a b%%c$$d\x22é\x0a")], ids=["plain", "odd"]
 )
 def test_unit_is_valid_and_quotes_folder(run: Run, tmp_path: Path, name: str, written: str) -> None:
-    folder = found_cheap_run(tmp_path / name).path
+    folder = create_fake_run(tmp_path / name).path
     code, unit, _ = run("service", folder)
     assert code == 0
     assert f'ExecStart="{sys.executable}" -m spikemesh join "{tmp_path}/{written}"\n' in unit

@@ -21,8 +21,8 @@ from spikemesh.store import Store
 from spikemesh.transport import PeerAddress
 from tests import hang
 from tests.hang import HANG_S
-from tests.volunteers.processes import ROOT, ControlledVolunteer, wait_for
 from tests.volunteers.join import create_fake_run
+from tests.volunteers.processes import ROOT, ControlledVolunteer, wait_for
 
 BIND = ["--bind", "127.0.0.1:0"]
 StopRequest = Callable[[subprocess.Popen[bytes]], None]

@@ -25,7 +25,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.store import Store
 from tests import hang
 from tests.hang import HANG_S
-from tests.volunteers.crew import Crewman, until
+from tests.volunteers.processes import ControlledVolunteer, wait_for
 
 
 def spikemesh(*arguments: str, **options: object) -> subprocess.CompletedProcess[str]:
@@ -33,9 +33,9 @@ def spikemesh(*arguments: str, **options: object) -> subprocess.CompletedProcess
     return subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, **options)  # type: ignore[call-overload, no-any-return]
 
 
-def make_volunteer(root: Path, number: int, text: Path) -> Crewman:
+def make_volunteer(root: Path, number: int, text: Path) -> ControlledVolunteer:
     options = ["--data", str(text), "--data-shard", f"{number % 3}/3", "--bind", "127.0.0.1:0", "--threads", "1"]
-    return Crewman(root / f"node-{number}", options, step_s=None)
+    return ControlledVolunteer(root / f"node-{number}", options, step_s=None)
 
 
 def count_rounds(member: VolunteerProcess) -> int:
@@ -64,16 +64,16 @@ def finished_run(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Iterat
         first.start(str(first.folder.path))
         second.start(first.wait_for_ticket())
         third.start(second.wait_for_ticket())
-        until(lambda: all(m.is_held for m in (first, second, third)), members)
+        wait_for(lambda: all(m.is_held for m in (first, second, third)), members)
         second.kill()
         published = count_rounds(second)
-        second.start(str(second.folder.path), forgets=False)
+        second.start(str(second.folder.path), reset_status=False)
         late.start(third.wait_for_ticket())
         for member in (second, late):
             member.wait_for_ticket()
         for member in members:
-            member.let_go()
-        until(lambda: have_converged([m.statistics() for m in members]), members)
+            member.release()
+        wait_for(lambda: have_converged([m.statistics() for m in members]), members)
         statistics = [m.statistics() for m in members]
         assert len({s.digest for s in statistics if s}) == 1
         assert count_rounds(second) >= published

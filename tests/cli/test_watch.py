@@ -14,7 +14,7 @@ from tests.cli.conftest import Run
     [
         (("-o", "x.pdf"), 2, "expected a file name that ends in .svg or .png, got x.pdf"),
         (("-o", "there.svg"), 11, "there.svg already exists"),
-        ((), 3, "there is no model file and no run's folder gone"),
+        ((), 3, "there is no model file or run folder at gone"),
     ],
 )
 def test_invalid_arguments_are_rejected(

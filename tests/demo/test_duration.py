@@ -28,7 +28,9 @@ WORKLOAD = Workload(num_rounds=48, inner_steps=20, num_cores=2)
 
 
 def make_shortened_report() -> Report:
-    sample_report = make_report(length=choose_length(0.442, WORKLOAD), num_rounds=choose_length(0.442, WORKLOAD).num_rounds)
+    sample_report = make_report(
+        length=choose_length(0.442, WORKLOAD), num_rounds=choose_length(0.442, WORKLOAD).num_rounds
+    )
     return msgspec.structs.replace(
         sample_report, loss=msgspec.structs.replace(sample_report.loss, merged_nats=2.4, gap_closed=None)
     )

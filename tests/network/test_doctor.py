@@ -11,8 +11,8 @@ from typing import Any
 from spikemesh.demo.processes import LocalSwarm
 from tests.hang import HANG_S
 from tests.network.lab import PUBLIC_PORT, Host, Lab, both_ways, run
-from tests.volunteers.crew import Crewman
-from tests.volunteers.join import found_cheap_run
+from tests.volunteers.join import create_fake_run
+from tests.volunteers.processes import ControlledVolunteer
 
 NO_UDP_OUT = "table ip wall { chain out { type filter hook output priority filter; meta l4proto udp drop; }\n}\n"
 
@@ -25,8 +25,8 @@ def run_doctor(host: Host, ticket: str, folder: Path) -> tuple[int, dict[str, di
 
 def test_doctor_distinguishes_nat_partition_firewall_and_no_route(lab: Lab, tmp_path: Path) -> None:
     outside, home = lab.host("outside"), lab.host("home", nat=True)
-    member = Crewman(tmp_path / "volunteer", ["--bind", f"0.0.0.0:{PUBLIC_PORT}"], prefix=outside.prefix)
-    found_cheap_run(member.folder.path)
+    member = ControlledVolunteer(tmp_path / "volunteer", ["--bind", f"0.0.0.0:{PUBLIC_PORT}"], prefix=outside.prefix)
+    create_fake_run(member.folder.path)
     with LocalSwarm([member]):
         member.start(str(member.folder.path))
         ticket = member.wait_for_ticket()

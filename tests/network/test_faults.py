@@ -18,18 +18,25 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.transport import PeerAddress
 from tests.hang import HANG_S
 from tests.network.lab import PUBLIC_PORT, Host, Lab
-from tests.volunteers.crew import ROOT, Crewman, more_rounds, start_all, until, until_equal
-from tests.volunteers.join import found_cheap_run
+from tests.volunteers.join import create_fake_run
+from tests.volunteers.processes import (
+    ROOT,
+    ControlledVolunteer,
+    start_all,
+    train_more_rounds,
+    wait_for,
+    wait_until_equal,
+)
 
 HEAL_PERIODS = 3
 """The number of gossip periods within which all nodes must converge after a network change."""
 
 
-def make_volunteers(folder: Path, hosts: Sequence[Host], *, first: Sequence[str] = ()) -> list[Crewman]:
+def make_volunteers(folder: Path, hosts: Sequence[Host], *, first: Sequence[str] = ()) -> list[ControlledVolunteer]:
     """Create one volunteer per host. Only the first gets the extra options in `first`."""
-    found_cheap_run(folder / "volunteer-1")
+    create_fake_run(folder / "volunteer-1")
     return [
-        Crewman(
+        ControlledVolunteer(
             folder / f"volunteer-{number}",
             ["--seed", str(number), "--bind", f"0.0.0.0:{PUBLIC_PORT + number}", *(first if number == 1 else ())],
             prefix=host.prefix,
@@ -38,17 +45,17 @@ def make_volunteers(folder: Path, hosts: Sequence[Host], *, first: Sequence[str]
     ]
 
 
-def start_and_connect(volunteers: Sequence[Crewman]) -> str:
+def start_and_connect(volunteers: Sequence[ControlledVolunteer]) -> str:
     """Start all volunteers with the first one's ticket, wait until they know each other, and return the ticket."""
     ticket = start_all(volunteers)
-    more_rounds(volunteers)
+    train_more_rounds(volunteers)
     num_peers = len(volunteers) - 1
-    until(lambda: all(len(m.folder.read_peers()) == num_peers for m in volunteers), volunteers)
+    wait_for(lambda: all(len(m.folder.read_peers()) == num_peers for m in volunteers), volunteers)
     return ticket
 
 
-def wait_converged(volunteers: Sequence[Crewman], num_periods: int | None = HEAL_PERIODS) -> float:
-    return until_equal(volunteers, num_periods)
+def wait_converged(volunteers: Sequence[ControlledVolunteer], num_periods: int | None = HEAL_PERIODS) -> float:
+    return wait_until_equal(volunteers, num_periods)
 
 
 def test_gossip_routes_around_one_way_link(lab: Lab, tmp_path: Path) -> None:
@@ -59,7 +66,7 @@ def test_gossip_routes_around_one_way_link(lab: Lab, tmp_path: Path) -> None:
         start_and_connect(volunteers)
         wait_converged(volunteers)
         lab.set_faults(cut=[(hosts[1], hosts[2])])
-        more_rounds(volunteers, 20)
+        train_more_rounds(volunteers, 20)
         wait_converged(volunteers)
 
 
@@ -71,7 +78,7 @@ def test_swarm_converges_after_address_change(lab: Lab, tmp_path: Path) -> None:
         start_and_connect(volunteers)
         wait_converged(volunteers)
         lab.change_address(hosts[0])
-        more_rounds(volunteers, 20)
+        train_more_rounds(volunteers, 20)
         wait_converged(volunteers)
 
 
@@ -83,10 +90,10 @@ def test_nodes_behind_nat_reconnect_to_restarted_public_peer(lab: Lab, tmp_path:
         start_and_connect(volunteers)
         wait_converged(volunteers)
         volunteers[0].kill()
-        more_rounds(volunteers[1:], 5)
+        train_more_rounds(volunteers[1:], 5)
         volunteers[0].start(str(volunteers[0].folder.path))
         volunteers[0].wait_for_ticket()
-        more_rounds(volunteers)
+        train_more_rounds(volunteers)
         wait_converged(volunteers)
 
 
@@ -130,7 +137,7 @@ CONTACTS = [mute_socket_ticket, silent_node_ticket, closed_port_ticket]
 
 
 def test_join_reports_unresponsive_contact(stack: ExitStack, tmp_path: Path) -> None:
-    run = found_cheap_run(tmp_path / "founder")
+    run = create_fake_run(tmp_path / "founder")
     command = [sys.executable, "-m", "tests.volunteers.join", "--cheap", "0.05", "join"]
     joiners = {}
     for contact in CONTACTS:
@@ -148,17 +155,19 @@ def test_node_with_unresponsive_peers_trains_alone(stack: ExitStack, tmp_path: P
     """The nodes keep training, and a new volunteer can still join them."""
     volunteers = []
     for number, contact in enumerate(CONTACTS, 1):
-        run = found_cheap_run(tmp_path / contact.__name__)
+        run = create_fake_run(tmp_path / contact.__name__)
         run.write_peers((to_peer_address(decode_ticket(contact(stack, run))[1]),))
-        volunteers.append(Crewman(run.path, ["--seed", str(number), "--bind", "127.0.0.1:0"]))
-    late = Crewman(tmp_path / "late", ["--seed", "9", "--bind", "127.0.0.1:0"])
+        volunteers.append(ControlledVolunteer(run.path, ["--seed", str(number), "--bind", "127.0.0.1:0"]))
+    late = ControlledVolunteer(tmp_path / "late", ["--seed", "9", "--bind", "127.0.0.1:0"])
     with LocalSwarm([*volunteers, late]):
         for member in volunteers:
             member.start(str(member.folder.path))
-        until(lambda: all((seen := m.statistics()) and seen.num_own_contributions > 3 for m in volunteers), volunteers)
+        wait_for(
+            lambda: all((seen := m.statistics()) and seen.num_own_contributions > 3 for m in volunteers), volunteers
+        )
         for member in volunteers[1:]:
             member.hold()
         late.start(volunteers[0].wait_for_ticket())
         late.wait_for_ticket()
-        more_rounds([volunteers[0], late])
+        train_more_rounds([volunteers[0], late])
         wait_converged([volunteers[0], late])

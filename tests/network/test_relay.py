@@ -14,7 +14,7 @@ from spikemesh.demo.processes import LocalSwarm
 from tests.network.lab import Host, Lab
 from tests.network.test_doctor import run_doctor
 from tests.network.test_faults import make_volunteers, start_and_connect, wait_converged
-from tests.volunteers.crew import ROOT, Crewman, more_rounds
+from tests.volunteers.processes import ROOT, ControlledVolunteer, train_more_rounds
 
 PORT = 3340
 
@@ -47,7 +47,7 @@ def relay(lab: Lab) -> Iterator[RelayProcess]:
 
 
 @pytest.fixture
-def crew(lab: Lab, relay: RelayProcess, tmp_path: Path) -> Iterator[list[Crewman]]:
+def crew(lab: Lab, relay: RelayProcess, tmp_path: Path) -> Iterator[list[ControlledVolunteer]]:
     """Create two volunteers, of which only the first is configured with the relay."""
     homes = [lab.host("left", nat=True), lab.host("right", nat=True)]
     crew = make_volunteers(tmp_path, homes, first=["--relay", relay.url])
@@ -55,25 +55,25 @@ def crew(lab: Lab, relay: RelayProcess, tmp_path: Path) -> Iterator[list[Crewman
         yield crew
 
 
-def test_relay_is_passed_on_by_ticket(relay: RelayProcess, crew: list[Crewman]) -> None:
+def test_relay_is_passed_on_by_ticket(relay: RelayProcess, crew: list[ControlledVolunteer]) -> None:
     ticket = start_and_connect(crew)
     assert decode_ticket(ticket)[1].relay_url == relay.url
     wait_converged(crew)
     crew[1].kill()
-    more_rounds(crew[:1])
+    train_more_rounds(crew[:1])
     crew[1].start(str(crew[1].folder.path))  # The relay is saved in the node's folder.
     crew[1].wait_for_ticket()
-    more_rounds(crew)
+    train_more_rounds(crew)
     wait_converged(crew)
 
 
 def test_swarm_converges_after_relay_restart(
-    relay: RelayProcess, crew: list[Crewman], capsys: pytest.CaptureFixture[str]
+    relay: RelayProcess, crew: list[ControlledVolunteer], capsys: pytest.CaptureFixture[str]
 ) -> None:
     start_and_connect(crew)
     wait_converged(crew)
     relay.kill()
-    more_rounds(crew, 10)
+    train_more_rounds(crew, 10)
     assert len({member.statistics().digest for member in crew}) == 2, "the nodes synchronized without the relay"  # type: ignore[union-attr]
     relay.start()
     took_s = wait_converged(crew, None)  # No deadline, because iroh reconnects with exponential backoff.
@@ -81,7 +81,9 @@ def test_swarm_converges_after_relay_restart(
         print(f"\n{took_s:.1f} s to equal digests after a relay came back")  # noqa: T201
 
 
-def test_doctor_probes_through_relay(lab: Lab, relay: RelayProcess, crew: list[Crewman], tmp_path: Path) -> None:
+def test_doctor_probes_through_relay(
+    lab: Lab, relay: RelayProcess, crew: list[ControlledVolunteer], tmp_path: Path
+) -> None:
     """The relay is the only route to a volunteer behind another NAT."""
     visitor = lab.host("visitor", nat=True)
     crew[0].start(str(crew[0].folder.path))

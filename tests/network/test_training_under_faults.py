@@ -26,7 +26,14 @@ from spikemesh.run.create import create_run
 from spikemesh.run.folder import RunFolder
 from tests.network.lab import PUBLIC_PORT, Host, Lab, both_ways
 from tests.network.test_faults import HEAL_PERIODS
-from tests.volunteers.crew import ROOT, Crewman, more_rounds, start_all, until, until_equal
+from tests.volunteers.processes import (
+    ROOT,
+    ControlledVolunteer,
+    start_all,
+    train_more_rounds,
+    wait_for,
+    wait_until_equal,
+)
 
 PERIOD_S = GossipConfig().period_s
 DEGRADED_PERIODS = 15
@@ -46,7 +53,7 @@ class Scenario:
         self.crew = [self._volunteer(folder, number, host) for number, host in enumerate(self.hosts, 1)]
         self.took_s: list[tuple[str, float]] = []
 
-    def _volunteer(self, folder: Path, number: int, host: Host) -> Crewman:
+    def _volunteer(self, folder: Path, number: int, host: Host) -> ControlledVolunteer:
         options = [
             "--data",
             str(folder / "text"),
@@ -58,11 +65,11 @@ class Scenario:
             "1",
         ]
         options += ["--bind", f"0.0.0.0:{PUBLIC_PORT + number}"]
-        return Crewman(folder / f"volunteer-{number}", options, step_s=None, prefix=host.prefix)
+        return ControlledVolunteer(folder / f"volunteer-{number}", options, step_s=None, prefix=host.prefix)
 
     def train(self, num_rounds: int = NUM_ROUNDS) -> None:
         """Let every volunteer publish `num_rounds` more rounds, then hold them all."""
-        more_rounds(self.crew, num_rounds)
+        train_more_rounds(self.crew, num_rounds)
 
     def count_published(self) -> list[int]:
         return [
@@ -72,7 +79,7 @@ class Scenario:
 
     def wait_converged(self, label: str, num_periods: int) -> None:
         """Wait until all volunteers hold every published record and the same accumulator, and record the time."""
-        self.took_s.append((label, until_equal(self.crew, num_periods)))
+        self.took_s.append((label, wait_until_equal(self.crew, num_periods)))
 
     def train_and_converge(self, label: str) -> None:
         self.train()
@@ -117,7 +124,7 @@ def test_five_volunteers_converge_through_network_faults(
     scenario: Scenario, capsys: pytest.CaptureFixture[str]
 ) -> None:
     start_all(scenario.crew)
-    until(lambda: all(count >= 1 for count in scenario.count_published()), scenario.crew)
+    wait_for(lambda: all(count >= 1 for count in scenario.count_published()), scenario.crew)
     scenario.train_and_converge("NAT on both sides")
     losses = [member.statistics().volunteer.loss_nats for member in scenario.crew]  # type: ignore[union-attr]
 

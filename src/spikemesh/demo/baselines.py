@@ -144,7 +144,7 @@ def _train(
     import torch
 
     from spikemesh.run.model_file import build_model
-    from spikemesh.train import AdamW, Corpus, Reader, TrainConfig, held_out_loss
+    from spikemesh.train import AdamW, Corpus, TBPTTRunner, TrainConfig, held_out_loss
 
     torch.set_num_threads(threads)
     keep_freed_memory()
@@ -153,7 +153,7 @@ def _train(
     train_config, corpus = TrainConfig.from_dict(genesis.train), Corpus.load(data)
     train_config = train_config.replace(batch_size=train_config.batch_size * batch_factor)
     reader, optimizer = (
-        Reader(corpus.share(*data_shard), train_config, seed=BASELINE_SEED + seed),
+        TBPTTRunner(corpus.get_shard(*data_shard), train_config, seed=BASELINE_SEED + seed),
         AdamW(model, train_config),
     )
     start_s, num_tokens = time.monotonic(), 0

@@ -42,13 +42,13 @@ def make_report(
 ) -> Report:
     """Evaluate the merged model of the node in `folder`, and write `report.json` and `report.html` to `demo_folder`."""
     from spikemesh.inference import generate
-    from spikemesh.models import weight_densities
+    from spikemesh.models import compute_weight_densities
     from spikemesh.train import Corpus, TrainConfig
 
     genesis = folder.read_genesis()
     train_config, corpus = TrainConfig.from_dict(genesis.train), Corpus.load(data)
     model = load_model(folder.model_path, genesis)
-    densities = weight_densities(model)
+    densities = compute_weight_densities(model)
     progress.begin("generating a sample", 0)
     sample = generate(model, SAMPLE_PROMPT, num_bytes=SAMPLE_BYTES, temperature=SAMPLE_TEMPERATURE, seed=state.seed)
     swarm_train_seconds = (state.train_end_s or 0.0) - (state.train_start_s or 0.0)
@@ -131,11 +131,11 @@ def _measure_spike_rates(model: SpikingLM, corpus: Corpus, seq_len: int) -> dict
     """Return the spike rate of each population on the held-out text."""
     import torch
 
-    from spikemesh.models import spike_rates
-    from spikemesh.train import held_out_windows
+    from spikemesh.models import measure_spike_rates
+    from spikemesh.train import take_eval_sequences
 
-    sequences = held_out_windows(corpus.held_out_text, num_bytes=SPIKE_RATE_SEQUENCES * seq_len, num_tokens=seq_len)
-    return spike_rates(model, torch.from_numpy(sequences[:, :-1]))
+    sequences = take_eval_sequences(corpus.held_out_text, num_bytes=SPIKE_RATE_SEQUENCES * seq_len, seq_len=seq_len)
+    return measure_spike_rates(model, torch.from_numpy(sequences[:, :-1]))
 
 
 def _measure_traffic(folder: RunFolder, num_coordinates: int, nodes: Sequence[NodeReport]) -> WireReport:

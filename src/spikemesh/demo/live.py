@@ -34,7 +34,7 @@ Row: TypeAlias = tuple[str, NodeStatistics | None, str]
 LINE_PERIOD_S = 10.0
 NUM_EVENTS = 4
 DIGEST_CHARS = 6
-FULL_WIDTH, COMPACT_WIDTH = 106, 80
+FULL_WIDTH, COMPACT_WIDTH = 111, 80
 ROUND_BAR_WIDTH, HEADLINE_BAR_WIDTH = 8, 20
 MIN_PROGRESS = 0.02
 """The fraction of the run that must be observed before the remaining time is estimated."""

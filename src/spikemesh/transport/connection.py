@@ -142,6 +142,8 @@ class Connection:
     async def _exchange(
         self, stream: Any, peer: PeerAddress, message: bytes, max_reply_bytes: int, on_send: Callable[[], None]
     ) -> bytes:
+        """Write the request while reading the reply, so that an early rejection is seen before the upload ends."""
+
         async def write() -> None:
             async with self._limiter.lock_for(len(message)):
                 await write_frame(stream.send(), FrameKind.REQUEST, message, self._limiter, on_send)
@@ -185,6 +187,7 @@ class Connection:
             await asyncio.gather(*self._handler_tasks, *self._reset_tasks, return_exceptions=True)
 
     async def _serve_stream(self, stream: Any, dispatcher: Dispatcher) -> None:
+        """Read one request from `stream` and reply to it. Abort the stream if the request is malformed or stalls."""
         done = False
         try:
             async with asyncio.timeout(self._limits.receive_timeout_s):
@@ -233,6 +236,7 @@ class Connection:
 
 
 async def _reset(stream: Any, write_task: asyncio.Future[None] | None) -> None:
+    """Abort both directions of `stream`, once the canceled `write_task` has finished."""
     if write_task is not None:
         await asyncio.wait({write_task})
     for abort in (stream.send().reset, stream.recv().stop):

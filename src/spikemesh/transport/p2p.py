@@ -125,6 +125,7 @@ class P2PTransport:
         self._spawn(self._close_idle())
 
     async def _bind_endpoint(self) -> Any:
+        """Open the iroh endpoint on the first set of sockets that can be bound."""
         failure: Exception | None = None
         for sockets in _list_bind_candidates(self._bind, self._last_port):
             builder = EndpointBuilder()
@@ -205,6 +206,7 @@ class P2PTransport:
             self._pool.remove(connection, b"closed")
 
     async def _accept(self) -> None:
+        """Accept incoming connections, and refuse them while too many handshakes are in progress."""
         while (incoming := await self._endpoint.accept_next()) is not None:
             if self._num_handshakes >= self._limits.max_connections:
                 self._num_refused += 1

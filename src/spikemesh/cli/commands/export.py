@@ -72,13 +72,13 @@ def export(
 
 
 def _serialize(file_format: Format, config: ModelConfig, tensors: Tensors) -> bytes:
-    from spikemesh.models import model_metadata
+    from spikemesh.models import build_model_metadata
 
     if file_format is Format.SAFETENSORS:
-        return write_tensors(tensors, model_metadata(config))
-    from spikemesh.models.nir import nir_core, nir_graph
+        return write_tensors(tensors, build_model_metadata(config))
+    from spikemesh.models.nir import to_nir_core, to_nir_graph
 
-    graph = (nir_core if file_format is Format.NIR_CORE else nir_graph)(config, tensors)
+    graph = (to_nir_core if file_format is Format.NIR_CORE else to_nir_graph)(config, tensors)
     import nir  # Building the graph has already checked that the package is installed.
 
     data = io.BytesIO()

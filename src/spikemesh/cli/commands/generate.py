@@ -181,14 +181,14 @@ def _load_held_out(data: Path) -> Text:
 def _measure_losses(
     config: ModelConfig, tensors: Tensors, quantize: Quantization, text: Text, *, hidden: bool
 ) -> Losses:
-    from spikemesh.inference import EventEngine, engine_loss
-    from spikemesh.train import HELD_OUT_BYTES, WINDOW_TOKENS, held_out_windows
+    from spikemesh.inference import EventEngine, compute_engine_loss
+    from spikemesh.train import EVAL_BYTES, EVAL_SEQ_LEN, take_eval_sequences
 
-    windows = held_out_windows(text, num_bytes=HELD_OUT_BYTES, num_tokens=WINDOW_TOKENS)
+    windows = take_eval_sequences(text, num_bytes=EVAL_BYTES, seq_len=EVAL_SEQ_LEN)
     formats = dict.fromkeys([Quantization.NONE, quantize])
     with show_progress(hidden=hidden) as progress:
         measured = {
-            kind: engine_loss(EventEngine(config, tensors, weights=kind.weight_format), windows, progress)
+            kind: compute_engine_loss(EventEngine(config, tensors, weights=kind.weight_format), windows, progress)
             for kind in formats
         }
     quantized = None if quantize is Quantization.NONE else nats_to_bits(measured[quantize])

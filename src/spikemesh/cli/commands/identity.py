@@ -21,7 +21,7 @@ class Action(StrEnum):
 def identity(
     action: Annotated[Action, typer.Argument(metavar="new", help="The action. `new` is the only one.")],
     folder: Annotated[Path, FOLDER_ARGUMENT],
-    not_founder: Annotated[
+    give_up_founder: Annotated[
         bool, typer.Option("--give-up-founder", help="Replace the key even if it is the one that created the run.")
     ] = False,
 ) -> None:
@@ -37,6 +37,6 @@ def identity(
     require_extras("node")
     from spikemesh.run.identity import renew_identity
 
-    old_key_path, new_identity = renew_identity(RunFolder.open_existing(folder), not_founder=not_founder)
+    old_key_path, new_identity = renew_identity(RunFolder.open_existing(folder), give_up_founder=give_up_founder)
     print(f"{folder} now has the identity {new_identity.id.hex()}. Its old key is saved as {old_key_path.name}")
     print(f"start it with: spikemesh join {quote_path(folder)}")

@@ -117,7 +117,7 @@ def join(
             max=MAX_KEEP_GB,
         ),
     ] = None,
-    not_founder: Annotated[
+    give_up_founder: Annotated[
         bool, _option(NODE, "Switch to a new key if the founder's key can no longer sign.", "--give-up-founder")
     ] = False,
     exit_on_eof: Annotated[
@@ -168,7 +168,7 @@ def join(
     options = {name: value for name, value in options.items() if value is not None}
     shutdown = context.with_resource(graceful_shutdown(on_eof=exit_on_eof))
     with show_progress(hidden=json_lines) as progress:
-        setup = prepare_join(run, folder, options, not_founder=not_founder, progress=progress)
+        setup = prepare_join(run, folder, options, give_up_founder=give_up_founder, progress=progress)
     if setup.training is not None:
         keep_freed_memory()  # This must happen before the transport starts its threads.
     listener = context.with_resource(print_events(setup.folder, json_lines=json_lines, verbose=verbose, quiet=quiet))

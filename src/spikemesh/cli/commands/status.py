@@ -1,4 +1,8 @@
-"""`spikemesh status`: show whether a node is running and the statistics that it last saved."""
+"""`spikemesh status`: show whether a node is running and the statistics that it last saved.
+
+A contribution is the signed update from one round of training, and its author is the key that signed it. The digest is
+a hash of the node's merged state, so nodes with equal digests have identical weights.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +84,7 @@ def _format_row(name: str, text: str) -> str:
 
 
 def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s: float) -> Iterator[tuple[str, str]]:
+    """Yield the `(label, text)` rows of the output. `age_s` is the time since `stats` was saved."""
     names = {peer.id: f"{peer.id[:10]} {peer.name}".strip() for peer in stats.peers} | {stats.id: "you"}
     yield "run", f"{stats.run_name}\n{stats.run_id}"
     yield "node", stats.id
