@@ -1,0 +1,203 @@
+"""The figures in docs/benchmarks/index.md are those of the committed results in benchmarks/results.
+
+A pattern `FILE:NAME` selects result lines. Braces expand as in a shell, so `seed{0,1}` selects two lines.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+ROOT = Path(__file__).parent.parent
+PAGE = (ROOT / "docs" / "benchmarks" / "index.md").read_text()
+TABLE_ROWS = [line[2:-1].split("| ") for line in PAGE.splitlines() if line.startswith("| ")]
+CELLS = {label.strip(): [cell.strip() for cell in cells] for label, *cells in TABLE_ROWS}
+DOCUMENTS = {path.stem: json.loads(path.read_text()) for path in (ROOT / "benchmarks" / "results").glob("*.json")}
+LINES = {f"{stem}:{line['name']}": line for stem, document in DOCUMENTS.items() for line in document["results"]}
+
+DEMO = "swarm_quality:seed{0,1}"
+EMULATION = "swarm_emulation.{nano:nano,small:small}"
+MERGE = "merge_checkpoints.{avx512,avx2}:side.{400MB,3GB}"
+LARGE_MERGE = "merge_checkpoints.{avx512,avx2}:shape"
+SETS = "{avx2,avx512}"
+QUALITY = "quality:{prose,code}.1500"
+RECALL = "800.{nano,nano_without_recall,transformer.0.004}"
+
+# Each table row's label, with the pattern and format of its cells. One further cell, if present, is the target.
+ROWS = {
+    "Loss of the merged model (bpb)": (f"{DEMO}.loss.merged", "bpb"),
+    "Loss of a single worker (bpb)": (f"{DEMO}.loss.lone", "bpb"),
+    "Loss of centralized training (bpb)": (f"{DEMO}.loss.joint", "bpb"),
+    "Gap closed (%)": (f"{DEMO}.gap_closed", "%"),
+    "Distinct model digests among five nodes": (f"{DEMO}.different_digests", ".0f"),
+    "Peak memory of a volunteer (MB)": (f"{DEMO}.peak_rss", "MB"),
+    "Training time, including both baselines (s)": (f"{DEMO}.train_seconds", ".0f"),
+    "Merged loss (bpb)": (f"{EMULATION}.async.seed0.loss", "bpb"),
+    "Centralized loss (bpb)": (f"{EMULATION}.joint.seed0.loss", "bpb"),
+    "Merged loss / centralized loss": (f"{EMULATION}.async.seed0.behind", ".3f"),
+    "Mean shift of firing rates by a merge (%)": (f"{EMULATION}.async.seed0.rates", "%"),
+    "Largest shift of firing rates by a merge (%)": (f"{EMULATION}.async.seed0.rates.most", "%"),
+    "Never wait (spikemesh)": ("heterogeneous:ours.{139,278,557}s", "bpb"),
+    "Drop late updates": ("heterogeneous:drop.{139,278,557}s", "bpb"),
+    "Wait for the slowest": ("heterogeneous:wait.{139,278,557}s", "bpb"),
+    "Top 1/4 (all presets)": ("wire:wire.top25", ".4f"),
+    "Top 1/64": ("wire:wire.top1_64", ".4f"),
+    "Top 1/4 in the demo, with all protocol overhead": ("swarm_quality:seed0.wire.transport", ".4f"),
+    "Gossip periods until 99 % of the nodes have a record": ("swarm_scale:nodes10000.periods_to_99", ".2f"),
+    "Duplicate payload / payload": ("swarm_scale:nodes10000.repeated", ".2f"),
+    "Control traffic per node, relative to 100 nodes": ("swarm_scale:growth.control_busy", ".2f"),
+    "Slowdown when 10 % of the nodes are malicious": ("byzantine_swarm:nodes10000.liars1000.reach", ".2f"),
+    "Time without failures (s)": ("convergence_time:{ours,hivemind}.undisturbed.seconds", ".1f"),
+    "Time with one peer killed per round (s)": ("convergence_time:{ours,hivemind}.killed.seconds", ".1f"),
+    "Traffic without failures (MB)": ("convergence_time:{ours,hivemind}.undisturbed.bytes", "MB"),
+    "Time until new work reaches a peer (s)": ("fault_recovery:{slept,offline,killed1,full}.first", ".1f"),
+    "Work lost (rounds)": ("fault_recovery:{slept,offline,killed1,full}.lost", ".2f"),
+    "`spikemesh merge` (s)": (f"{MERGE}.ours.wall", ".2f"),
+    "Speedup over crdt-merge, weight average": (f"{MERGE}.faster_than.crdt_merge", ".1f"),
+    "Speedup over crdt-merge, `.crdt_merge`": (f"{MERGE}.faster_than.crdt_merge_crdt", ".1f"),
+    "Speedup over mergekit, `linear`": (f"{MERGE}.faster_than.mergekit_linear", ".1f"),
+    "Speedup over mergekit, `ties` with a zero base": (f"{MERGE}.faster_than.mergekit_ties", ".1f"),
+    "Peak private memory, spikemesh (MB)": (f"{MERGE}.ours.peak", "MB"),
+    "Peak private memory, mergekit `linear` (MB)": (f"{MERGE}.mergekit_linear.peak", "MB"),
+    "Merge time (s)": (f"{LARGE_MERGE}.ours.wall", ".1f"),
+    "Merge time / time of `cat A B; cp A C`": (f"{LARGE_MERGE}.times_cat_and_cp", ".2f"),
+    "Peak private memory (MB)": (f"{LARGE_MERGE}.ours.peak_memory", "MB"),
+    "Busy cores": (f"{LARGE_MERGE}.ours.cores", ".2f"),
+    "LIF neurons, against SpikingJelly 2.0": (f"neuron_kernels.{SETS}:neurons.over_spikingjelly", ".1f"),
+    "LIF neurons, against snnTorch 1.0": (f"neuron_kernels.{SETS}:neurons.over_snntorch", ".1f"),
+    "LIF neurons, against norse 1.1": (f"neuron_kernels.{SETS}:neurons.over_norse", ".1f"),
+    "Sparse layer, against masked dense weights": (f"neuron_kernels.{SETS}:synapses.over_masked", ".1f"),
+    "Training step, against masked dense PyTorch": (f"train_step.{SETS}:one_core.ratio", ".1f"),
+    "Generation, against the same model in dense PyTorch": (f"generation.{SETS}:batch1.float.over_same", ".1f"),
+    "Generation, against a dense model with as many parameters": (f"generation.{SETS}:batch1.float.over_alive", ".2f"),
+    "Generation in batches of 32, against that dense model": (f"generation.{SETS}:batch32.float.over_alive", ".2f"),
+    "Accumulating a top-1/4 update, against a memory copy": (f"accumulate.{SETS}:fold.top25", ".2f"),
+    "Accumulating a top-1/64 update, against a memory copy": (f"accumulate.{SETS}:fold.top1_64", ".2f"),
+    "`nano`, 3 MB": (f"{QUALITY}.nano", "bpb"),
+    "Plain transformer, 3 MB": (f"{QUALITY}.transformer", "bpb"),
+    "LSTM, 3 MB": (f"{QUALITY}.lstm", "bpb"),
+    "`nano`, 8 MB": ("quality:{prose,code}.4000.nano", "bpb"),
+    "Plain transformer, 8 MB": ("quality:{prose,code}.4000.transformer", "bpb"),
+    "`small` (1 M parameters), 3 MB": ("quality:small.{prose,code}.1500.small", "bpb"),
+    "Plain transformer (1 M parameters), 3 MB": ("quality:small.{prose,code}.1500.transformer", "bpb"),
+    "`base` (10 M parameters), 3 MB": ("quality:base.prose.1500.base", "bpb"),
+    "Plain transformer (10 M parameters), 3 MB": ("quality:base.prose.1500.transformer", "bpb"),
+    "Full `nano` (mean of two seeds)": (f"{QUALITY}.nano", "bpb"),
+    "Binary spikes": (f"{QUALITY}.nano.no_bursts", "bpb"),
+    "No n-gram or word embeddings (176,000 parameters)": (f"{QUALITY}.nano.no_ngrams", "bpb"),
+    "No word embedding (219,000 parameters)": (f"{QUALITY}.nano.no_words", "bpb"),
+    "No column embedding": (f"{QUALITY}.nano.no_lines", "bpb"),
+    "No fast weights": (f"{QUALITY}.nano.no_memory", "bpb"),
+    "No copy head": (f"{QUALITY}.nano.no_recall", "bpb"),
+    "No leak in the readout": (f"{QUALITY}.nano.no_leak", "bpb"),
+    "Dense weights and fewer neurons": (f"{QUALITY}.nano.no_zeros", "bpb"),
+    "Axonal delays of up to three bytes": (f"{QUALITY}.nano.with_delays", "bpb"),
+    "Two blocks of half the size": (f"{QUALITY}.nano.with_depth", "bpb"),
+    "State carried over eight training sequences": (f"{QUALITY}.nano.with_passages", "bpb"),
+    "Recall 16 key-value pairs in 512 bytes": (f"associative_recall:recall.{RECALL}.16.512", "%"),
+    "Recall 64 key-value pairs in 2,048 bytes": (f"associative_recall:recall.{RECALL}.64.2048", "%"),
+    "Copy 64 bytes": (f"associative_recall:copying.{RECALL}.64", "%"),
+    "Copy 2,048 bytes": (f"associative_recall:copying.{RECALL}.2048", "%"),
+}
+
+# Phrases in the page's prose, with the pattern and format of their figures.
+PHRASES = {
+    "{} times smaller than fp32": ("wire:wire.top25_times_smaller", ".0f"),
+    "ready to train after {} s": ("late_join:newcomer.seconds", ".0f"),
+    "downloads {} times the size of both, or {} times": ("late_join:{newcomer,killed}.bytes", ".2f"),
+    "starts training after {} s": ("fault_recovery:text.seconds", ".0f"),
+    "and needs {} MB": ("fault_recovery:text.peak", "MB"),
+    "the ratio is {}": ("swarm_emulation.nano:nano.async.seed0.behind_trend", ".3f"),
+    "takes {} times as long as mergekit": ("merge_checkpoints.avx2:imports.times_mergekit_unwritten.wall", ".1f"),
+    "differ by at most {}": ("train_step.avx512:loss.apart", ".1e"),
+    "take {} % of the dense memory": ("train_step.avx512:memory.share", "%"),
+    "takes {} times as long as the transformer's": ("quality:prose.1500.time", ".2f"),
+    "needs {} to {} % of its arithmetic": ("quality:{code,prose}.1500.operations", "%"),
+    "costs {} bpb on prose and {} on code": (f"{QUALITY}.nano.int4", "bpb"),
+    "reaches {} bpb, and {} with": ("quality:prose.once.nano{.alone,}", "bpb"),
+    "`xz -9e` reaches {} bpb": ("quality:prose.xz -9e", "bpb"),
+}
+
+MISSED_TARGETS = (
+    f"{EMULATION}.async.seed0.rates.most",
+    "merge_checkpoints.avx2:side.400MB.faster_than.crdt_merge",
+    "merge_checkpoints.avx2:side.3GB.faster_than.{crdt_merge,crdt_merge_crdt,mergekit_linear}",
+    "merge_checkpoints.avx2:imports.times_mergekit_unwritten.wall",
+)
+
+
+def expand(pattern: str) -> list[str]:
+    if not (braces := re.search(r"\{(.*?)\}", pattern)):
+        return [pattern]
+    return [name for choice in braces[1].split(",") for name in expand(pattern.replace(braces[0], choice, 1))]
+
+
+def select(pattern: str) -> list[dict[str, Any]]:
+    return [LINES[name] for name in expand(pattern)]
+
+
+def format_figure(value: float, unit: str, style: str) -> str:
+    if style == "bpb":
+        return f"{value / math.log(2) if 'nats' in unit else value:.3f}"
+    if style == "MB":
+        return f"{value if unit == 'MB' else value / 1e6:,.0f}"
+    return f"{100 * value:.0f}" if style == "%" else format(value, style)
+
+
+def format_values(pattern: str, style: str) -> list[str]:
+    """Format the selected values as the page shows them, with missed targets in bold."""
+    lines = select(pattern)
+    return [("{}" if x["holds"] else "**{}**").format(format_figure(x["value"], x["unit"], style)) for x in lines]
+
+
+@pytest.mark.parametrize("label", ROWS)
+def test_table_row_matches_the_results(label: str) -> None:
+    pattern, style = ROWS[label]
+    values = format_values(pattern, style)
+    assert CELLS[label][: len(values)] == values
+    for cell in CELLS[label][len(values) :]:
+        lines = [line for line in select(pattern) if line["target"] is not None]
+        assert {cell.lstrip("≤≥ ")} == ({format_figure(x["target"], x["unit"], style) for x in lines} or {""})
+
+
+def test_every_row_with_figures_is_checked() -> None:
+    labels = [label.strip() for label, first, *_ in TABLE_ROWS if re.fullmatch(r"[\d.,* ]+", first)]
+    assert sorted(labels) == sorted(ROWS)
+
+
+@pytest.mark.parametrize("phrase", PHRASES)
+def test_phrase_matches_the_results(phrase: str) -> None:
+    assert phrase.format(*format_values(*PHRASES[phrase])) in PAGE
+
+
+def test_only_the_documented_targets_are_missed() -> None:
+    missed = {name for name, line in LINES.items() if not line["holds"]}
+    assert missed == {name for pattern in MISSED_TARGETS for name in expand(pattern)}
+
+
+@pytest.mark.parametrize("stem", sorted(DOCUMENTS))
+def test_results_name_their_command_date_and_hardware(stem: str) -> None:
+    document, benchmark = DOCUMENTS[stem], stem.partition(".")[0]
+    assert document["command"].startswith(f"python -m benchmarks {benchmark} ")
+    assert document["date"] and document["hardware"]["cpu"]
+    if benchmark in ("neuron_kernels", "train_step", "generation", "accumulate"):
+        assert stem == f"{benchmark}.{document['set']}"
+
+
+def test_merge_invariance_claims_match_the_results() -> None:
+    laws, prefix = "{order,repeat,copy,grouping}", "merge_checkpoints.avx512:laws"
+    assert all(line["value"] == 0 for line in select(f"{prefix}.spikemesh.{laws}.different_files"))
+    for tool in ("crdt_merge", "crdt_merge_crdt", "mergekit_linear", "mergekit_ties"):
+        names = expand(f"{prefix}.{tool}.{laws}.different_values")
+        assert any(LINES[name]["value"] != 0 for name in names if name in LINES), tool
+    ours, theirs = select(f"{prefix}.{{spikemesh,mergekit_linear}}.dilution")
+    assert ours["value"] == 0 and round(theirs["value"], 1) == 0.5
+
+
+def test_hub_models_were_compared_in_full() -> None:
+    assert all(line["value"] > 1e7 for line in select("hub_models:{bert,search,gpt2}.compared"))
