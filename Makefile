@@ -1,64 +1,76 @@
-# Each target does its whole set-up by itself; .venv/installed and .venv/developed say for which pins that was done.
+# Every target sets up what it needs. The stamp files in .venv record that this was done for the current pins.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 WORKERS := 2
 PIP := $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt
-# Says what it runs and how long that takes, and goes on saying so.
+# Runs a slow command and prints its progress every ten seconds.
 STEP := $(PYTHON) .ci/step
 
-.PHONY: install develop demo test test-long test-busy test-avx512 check bench clean
+.PHONY: install develop demo wheel docs docs-serve test test-long test-busy test-avx512 check bench clean
 
 install: $(VENV)/installed
 
-# Also what tests and benchmarks need, a gigabyte more.
+# Adds the dependencies of the tests, benchmarks and documentation (about 1 GB).
 develop: $(VENV)/developed
 
-# torch first and by its pin, so that nothing else can pull in another build of it. Bytecode last, which pip leaves out
-# of an editable install: where Python may not write it, as in many containers, every command would compile it anew.
+# torch is installed first, at its pinned version, so that no other package pulls in a different build of it.
+# pip does not byte-compile an editable install, which would slow down every command in a read-only container.
 $(VENV)/installed: pyproject.toml constraints.txt
-	@$(STEP) 1/3 10 'an environment in $(VENV)' $(PYTHON) -m venv $(VENV)
-	@$(STEP) 2/3 120 'torch, hundreds of MB' $(PIP) torch
-	@$(STEP) 3/3 120 'spikemesh: what it needs, and compiled kernels' $(PIP) --editable '.[all]'
+	@$(STEP) 1/3 10 'Creating $(VENV)' $(PYTHON) -m venv $(VENV)
+	@$(STEP) 2/3 120 'Installing torch' $(PIP) torch
+	@$(STEP) 3/3 120 'Installing spikemesh and compiling its kernels' $(PIP) --editable '.[all]'
 	@$(BIN)/python -m compileall -q src
 	@touch $@
 
 $(VENV)/developed: $(VENV)/installed
-	@$(STEP) 1/1 90 'what tests and benchmarks need' $(PIP) 'spikemesh[dev]'
+	@$(STEP) 1/1 90 'Installing development dependencies' $(PIP) 'spikemesh[dev]'
 	@touch $@
 
 demo: install
 	$(BIN)/spikemesh demo
 
-# One process more than cores, as many tests wait for a network; fails if it finds no test. ARGS are pytest's: ARGS=--durations=20.
+# Builds a wheel in dist/ that installs without a compiler. Unlike `pip install .`, it fails if the kernels do not build.
+wheel:
+	@$(STEP) 1/1 120 'Building a wheel' $(PYTHON) -m pip wheel --quiet --disable-pip-version-check --no-deps \
+		--wheel-dir dist --config-settings wheel.cmake=true .
+
+# Builds the documentation site in build/site. Broken links and other warnings are errors.
+docs: develop
+	$(BIN)/mkdocs build --strict
+
+docs-serve: develop
+	$(BIN)/mkdocs serve
+
+# Uses one more process than cores, because many tests wait for the network. ARGS go to pytest: ARGS=--durations=20.
 test: develop
 	$(BIN)/pytest -m 'not long' -n $$(($(WORKERS) + 1)) --dist worksteal $(ARGS)
 
-# What is long on purpose: hundreds of kills, a storm over a thousand nodes, a demo from end to end.
+# The slow tests: hundreds of process kills, a simulation of a thousand nodes, and the whole demo.
 test-long: develop
 	$(BIN)/pytest -m long -n $(WORKERS) --dist worksteal $(ARGS)
 
-# What works with real time, sockets and processes, on one core that two busy loops share: no test may need a fast machine.
+# Runs the tests that use real time on one overloaded core, to show that none of them needs a fast machine.
 test-busy: develop
 	BIN=$(BIN) tests/busy.sh $(ARGS)
 
-# The kernels for AVX-512 on a processor that has only AVX2, by SIMDe (Debian: libsimde-dev). For who has changed them there.
+# Tests the AVX-512 kernels on a CPU that has only AVX2, by emulating them with SIMDe (Debian: libsimde-dev).
 test-avx512: develop
 	rm -rf build/avx512
-	@CXXFLAGS='-w -include $(CURDIR)/tests/kernels/avx512/stand_in.hpp' $(STEP) 1/1 300 'kernels with a stand-in for AVX-512' \
+	@CXXFLAGS='-w -include $(CURDIR)/tests/kernels/avx512/stand_in.hpp' $(STEP) 1/1 300 'Compiling emulated AVX-512 kernels' \
 		$(BIN)/pip wheel --quiet --no-deps --wheel-dir build/avx512 -C build-dir=build/avx512/objects \
 		-C 'cmake.define.AVX512=-march=x86-64-v3;-DAS_AVX512' .
 	PYTHONPATH=$(CURDIR)/tests/kernels/avx512 SPIKEMESH_KERNELS=avx512 $(BIN)/pytest -m 'not long' -n $(WORKERS) --dist worksteal \
-		tests/kernels tests/codec tests/snn tests/models $(ARGS)
+		tests/kernels tests/codec tests/snn tests/models tests/inference $(ARGS)
 
 check: develop
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 
-# Each prints JSON lines and fails when a bar does not hold; add ARGS=--commit to keep the results.
+# Lists the benchmarks, or runs one: make bench ARGS='wire --commit'.
 bench: develop
-	set -e; for script in wire merge_path kernels train_step swarm_quality merge_checkpoints loaders published adapters real_merge init generate swarm_scale heterogeneous all_equal newcomer memory volunteer_day hostile swarm_liars; do echo "benchmark: $$script" >&2; $(BIN)/python benchmarks/$$script.py $(ARGS); done
+	$(BIN)/python -m benchmarks $(ARGS)
 
 clean:
 	rm -rf $(VENV) build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis

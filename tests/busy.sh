@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# busy.sh [options or paths for pytest]: what works with real time, sockets and processes, on one core beside two busy
-# loops. It is slow and must be green: a bound on real time in a test may only tell a hang from an end.
+# Usage: busy.sh [pytest options or paths]
+# Runs the tests that use real time, sockets and processes on one core shared with two busy loops. They must still pass,
+# because a timeout in a test may only detect a hang, never a slow machine.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

@@ -1,4 +1,4 @@
-"""One hypothesis profile for every room: the same examples on every run, and a failure prints how to repeat it."""
+"""Shared test settings. Hypothesis draws the same examples on every run and prints how to reproduce a failure."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ settings.register_profile(
 )
 settings.load_profile("spikemesh")
 
-# Tests started in a shell's background would ignore SIGINT, and with them every process that they start.
+# A shell starts background jobs with SIGINT ignored, and every process that a test starts would inherit that.
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN and threading.current_thread() is threading.main_thread():
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# Several workers of pytest-xdist share the processors already; before torch is loaded, here and in what a test starts.
+# The pytest-xdist workers already use all cores. This must be set before torch is imported, also in subprocesses.
 if "PYTEST_XDIST_WORKER" in os.environ:
     os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 
 def pytest_collection_finish() -> None:
-    """Torch and thousands of tests stay to the end: the collector of garbage need not go through them every time."""
+    """Exclude torch and the collected tests, which live until exit, from garbage collection."""
     gc.freeze()

@@ -1,7 +1,7 @@
-"""How long a test waits for what has to happen before it calls it a hang.
+"""The timeout after which a test reports a hang.
 
-No machine needs this long for any of it, so the number tells an end from none and never a fast machine from a slow
-one. What must happen *soon* is counted (calls, rounds, bytes) or runs on a virtual clock.
+It is far longer than any machine needs, so it never distinguishes a fast machine from a slow one. Tests of promptness
+count calls, rounds or bytes, or use a virtual clock.
 """
 
 from __future__ import annotations
@@ -10,15 +10,20 @@ import time
 from collections.abc import Callable
 
 HANG_S = 300.0
-LOOK_S = 0.02
+POLL_S = 0.02
 
 
-def until(condition: Callable[[], bool], told: Callable[[], object], look: Callable[[], None] = lambda: None) -> float:
-    """Seconds until what other processes bring about holds. Fails with `told()` if it hangs; `look` may fail sooner."""
+def wait_until(
+    condition: Callable[[], bool], describe: Callable[[], object], check: Callable[[], None] = lambda: None
+) -> float:
+    """Poll until `condition` holds and return the seconds waited.
+
+    On a timeout the failure includes `describe()`. `check` runs at every poll and may raise to fail sooner.
+    """
     start_s = time.monotonic()
     while not condition():
-        look()
+        check()
         if time.monotonic() > start_s + HANG_S:
-            raise AssertionError(f"did not happen within {HANG_S:.0f} s: {told()}")
-        time.sleep(LOOK_S)
+            raise AssertionError(f"did not happen within {HANG_S:.0f} s: {describe()}")
+        time.sleep(POLL_S)
     return time.monotonic() - start_s

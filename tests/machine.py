@@ -1,4 +1,4 @@
-"""What a machine must let a test do. Otherwise the test is skipped or, where `REQUIRED` is set, as in CI, fails."""
+"""Helpers for tests that need special capabilities. Without one, a test is skipped locally and fails in CI."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ from typing import NoReturn
 
 import pytest
 
-REQUIRED = "SPIKEMESH_REQUIRE_CHAOS"
+REQUIRE_VARIABLE = "SPIKEMESH_REQUIRE_CHAOS"
 FAULTS_SOURCE = Path(__file__).parent / "store" / "faults.c"
 
 
-def cannot(why: str) -> NoReturn:
-    """End the test. `why` goes on after "this machine"."""
-    if os.environ.get(REQUIRED):
-        pytest.fail(f"{REQUIRED} is set, and this machine {why}")
-    pytest.skip(f"this machine {why}")
+def skip_unsupported(reason: str) -> NoReturn:
+    """Skip the test, or fail it in CI. `reason` completes a sentence that starts with "this machine"."""
+    if os.environ.get(REQUIRE_VARIABLE):
+        pytest.fail(f"{REQUIRE_VARIABLE} is set, and this machine {reason}")
+    pytest.skip(f"this machine {reason}")
 
 
 @contextmanager
-def small_disk(place: Path, size: str = "3m") -> Iterator[Path]:
-    """A file system of its own at `place`, which fills up soon."""
-    command = ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", place]
+def small_disk(mount_point: Path, size: str = "3m") -> Iterator[Path]:
+    """Mount a small tmpfs, for tests of a full disk."""
+    command = ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", mount_point]
     if shutil.which("mount") is None or subprocess.run(command, capture_output=True).returncode:
-        cannot("may not mount a tmpfs")
+        skip_unsupported("may not mount a tmpfs")
     try:
-        yield place
+        yield mount_point
     finally:
-        subprocess.run(["umount", "-l", place], check=True)
+        subprocess.run(["umount", "-l", mount_point], check=True)
 
 
 def make_read_only(disk: Path) -> None:
@@ -41,10 +41,10 @@ def make_read_only(disk: Path) -> None:
 
 
 def faults_library(folder: Path) -> Path:
-    """`faults.c`, to be preloaded, in `folder`."""
+    """Compile `faults.c` into `folder` and return the library, for use with LD_PRELOAD."""
     compiler = shutil.which("gcc") or shutil.which("cc")
     if compiler is None or sys.platform != "linux":
-        cannot("needs Linux and a C compiler for faults")
+        skip_unsupported("needs Linux and a C compiler for faults")
     library = folder / "faults.so"
     subprocess.run([compiler, "-shared", "-fPIC", "-o", library, FAULTS_SOURCE, "-ldl"], check=True)
     return library

@@ -1,7 +1,7 @@
-"""Who may import whom, and why: every file of the package is read as a syntax tree, nothing is run.
+"""Enforce the import rules of ARCHITECTURE.md by parsing every source file.
 
-The table is that of the design: a room imports the rooms named for it, and no other. It is what lets a thousand nodes
-run without torch, training run without a network, and the merge be tested with nothing around it.
+The rules let a thousand simulated nodes run without torch, training run without a network, and the CRDT be tested in
+isolation.
 """
 
 from __future__ import annotations
@@ -21,80 +21,87 @@ PACKAGE = Path(__file__).parent.parent / "src" / "spikemesh"
 
 
 @dataclass(frozen=True)
-class Room:
-    """What a room may import: rooms (their public names or files), packages from outside; and what it is for."""
+class Layer:
+    """The subpackages and third-party packages that one subpackage may import, and the reason for the restriction."""
 
-    why: str
-    rooms: frozenset[str] = frozenset()
+    reason: str
+    subpackages: frozenset[str] = frozenset()
     packages: frozenset[str] = frozenset()
-    late: frozenset[str] = frozenset()
-    """Packages that only a function may import, when it is called."""
+    lazy_packages: frozenset[str] = frozenset()
+    """Packages that may be imported only inside a function."""
 
 
-def _room(why: str, rooms: str = "", packages: str = "", late: str = "") -> Room:
-    return Room(why, *(frozenset(names.split()) for names in (rooms, packages, late)))
+def _layer(reason: str, subpackages: str = "", packages: str = "", lazy_packages: str = "") -> Layer:
+    return Layer(reason, *(frozenset(names.split()) for names in (subpackages, packages, lazy_packages)))
 
 
-ROOMS: Mapping[str, Room] = {
-    "coordinates": _room("which number is which weight is known below everything", "", "numpy msgspec blake3"),
-    "kernels": _room("compiled loops over plain arrays know nothing of the rest", "coordinates", "numpy"),
-    "crdt": _room("the merge is pure: it stands on arrays and hashes alone", "coordinates", "numpy msgspec blake3"),
-    "codec": _room(
-        "bytes in and out of the merge's values, without a disk or a network",
+UTILITIES = frozenset({"errors", "progress", "system", "units"})
+"""Small modules that need only the standard library. Every subpackage may import them, but `crdt` only `errors`."""
+
+LAYERS: Mapping[str, Layer] = {
+    **{name: _layer("utilities depend on nothing else") for name in UTILITIES},
+    "config": _layer("the base class of all configs depends on no particular one", "", "msgspec"),
+    "coordinates": _layer("parameter indexing is the lowest layer", "", "numpy msgspec blake3"),
+    "kernels": _layer("kernels operate on plain arrays", "coordinates", "numpy"),
+    "crdt": _layer("the CRDT is pure and needs only arrays and hashes", "coordinates", "numpy msgspec blake3"),
+    "codec": _layer(
+        "encoding needs neither a disk nor a network",
         "coordinates crdt kernels files",
         "numpy msgspec blake3 cryptography safetensors",
     ),
-    "files": _room("how files are written and fail is said once, below all who have some"),
-    "store": _room("the store is what I hold; what the bytes mean is decided above it", "coordinates files", "blake3"),
-    "transport": _room(
-        "the transport is how bytes reach others; what they mean is decided above it", "", "iroh fsspec"
+    "files": _layer("file utilities are below everything that uses files"),
+    "store": _layer("the store does not interpret what it stores", "coordinates files", "blake3"),
+    "transport": _layer("the transport does not interpret what it carries", "", "iroh fsspec"),
+    "snn": _layer("neurons and layers do not depend on any model", "kernels", "numpy torch triton"),
+    "outer": _layer(
+        "the outer optimizer does not depend on any model", "config coordinates codec snn", "numpy torch msgspec"
     ),
-    "snn": _room("neurons and layers know of no model they are part of", "memory kernels", "numpy torch triton"),
-    "models": _room(
-        "a model is one graph, and knows of no delta, network or disk",
-        "coordinates kernels progress snn",
-        "numpy torch",
+    "models": _layer(
+        "a model needs neither a network nor a disk",
+        "config coordinates kernels outer snn",
+        "numpy torch msgspec",
         "nir",
     ),
-    "train": _room(
-        "training runs without a network", "memory progress coordinates snn models codec", "numpy torch", "pyarrow"
+    "inference": _layer("the event engine runs without torch", "kernels models snn", "numpy", "torch"),
+    "train": _layer(
+        "training runs without a network",
+        "config coordinates snn models outer codec",
+        "numpy torch msgspec",
+        "pyarrow",
     ),
-    "checkpoint": _room(
-        "merging files needs no torch; only reading a .pt file does, late",
-        "kernels files memory progress",
-        "numpy safetensors blake3 xxhash msgspec",
+    "checkpoint": _layer(
+        "merging needs torch only to read a .pt file",
+        "kernels files",
+        "numpy safetensors blake3 xxhash msgspec tomli_w",
         "torch",
     ),
-    "node": _room(
-        "a node runs without torch, so that a thousand simulated ones are cheap; it is handed its learner",
+    "node": _layer(
+        "a node runs without torch and receives its trainer as an argument",
         "coordinates crdt codec files store transport",
         "numpy msgspec blake3 cryptography",
     ),
-    "sim": _room("the simulation runs real nodes", "coordinates node crdt codec store transport", "numpy blake3"),
-    "run": _room(
-        "composition: the one room that wires the others together, and what Python users are offered",
-        "memory progress kernels coordinates crdt codec files store transport snn models train checkpoint node",
-        "numpy msgspec blake3",
+    "sim": _layer("the simulator runs real nodes", "coordinates node crdt codec store transport", "numpy blake3"),
+    "run": _layer(
+        "run composes the lower layers and displays nothing",
+        "config kernels coordinates crdt codec files store transport snn outer models inference train checkpoint node",
+        "numpy msgspec blake3 tomli_w",
         "torch",
     ),
-    "report": _room(
-        "a report reads what runs have left behind: statistics, and what it was measured on",
-        "files node run progress",
-        "msgspec matplotlib rich",
+    "report": _layer("reports only display results", "files inference node run", "msgspec matplotlib rich"),
+    "demo": _layer(
+        "the demo orchestrates runs and parses no arguments",
+        "coordinates crdt codec files store snn outer models inference train node run report",
+        "torch numpy msgspec rich",
     ),
-    "cli": _room(
-        "a verb parses and prints; what it does stands in the rooms below",
-        "memory progress kernels coordinates crdt codec files store transport snn models train checkpoint node sim run "
-        "report",
+    "cli": _layer(
+        "a subcommand only parses and prints",
+        "kernels coordinates crdt codec files store transport snn models inference train checkpoint node sim run "
+        "report demo",
         "torch numpy msgspec typer rich",
         "nir",
     ),
-    "memory": _room("how memory is kept is a matter of processes, not of what they work on"),
-    "progress": _room("who works says how far it is; who shows it stands far above"),
-    "lazy": _room("a name that is not asked for loads nothing"),
-    "errors": _room("the error tree stands below everything"),
-    "__init__": _room("importing the package must cost nothing: it would be paid by every room", "checkpoint run lazy"),
-    "__main__": _room("python -m spikemesh is the command line", "cli"),
+    "__init__": _layer("importing the package must be cheap", "checkpoint run"),
+    "__main__": _layer("the entry point only starts the command line", "cli"),
 }
 
 PURE_STDLIB = frozenset(
@@ -115,10 +122,11 @@ PURE_STDLIB = frozenset(
         "typing",
     ]
 )
-"""What the merge may use: nothing that sees a file, a socket, a clock, a thread or randomness."""
+"""The standard modules that `crdt` may use. None of them exposes files, sockets, clocks, threads or randomness."""
 
-ASYNC_ROOMS = frozenset({"node", "transport", "sim", "run", "cli"})
+ASYNC_SUBPACKAGES = frozenset({"node", "transport", "sim", "run", "demo", "cli"})
 
+INJECTED = "a node receives its clock and rng as arguments, so that simulations are reproducible"
 UNSAFE = frozenset(["pickle", "cPickle", "_pickle", "dill", "cloudpickle", "joblib", "shelve", "marshal"])
 
 FORBIDDEN_CALLS = {
@@ -128,30 +136,30 @@ FORBIDDEN_CALLS = {
 }
 
 GUARDED_CALLS = frozenset({("checkpoint/io/torch_file.py", "torch.load")})
-"""People have .pt files. The one reader of them uses `weights_only`, torch's unpickler of tensors and nothing else."""
+"""Users have .pt files. Their only reader passes `weights_only`, which restricts torch's unpickler to tensors."""
 
 IMPURE_CALLS = frozenset({"open", "print", "input", "exec", "eval", "__import__", "hash", "id"})
-"""`hash` of bytes differs between processes and `id` between runs, so both are randomness to a merge."""
+"""`hash` of bytes differs between processes and `id` between runs, so both count as randomness."""
 
 
 @dataclass(frozen=True)
 class Import:
     module: str
     line: int
-    late: bool
+    is_lazy: bool
 
     @property
     def top(self) -> str:
         return self.module.partition(".")[0]
 
 
-def imports(tree: ast.Module, module: str, *, files: bool = False) -> Iterator[Import]:
-    """Every module that is imported anywhere in the file, by its full name; also by `import_module("...")`.
+def find_imports(tree: ast.Module, module: str, *, files: bool = False) -> Iterator[Import]:
+    """Yield the full name of every module that the file imports, including through `import_module("...")`.
 
-    `from spikemesh import crdt` is `spikemesh.crdt`. `module` is the full name of the package that the file lies in.
-    With `files`, every name is given with the module it comes from: it may be a file itself.
+    `module` is the file's package. `from spikemesh import crdt` yields `spikemesh.crdt`. With `files`, each imported
+    name is appended to its module, because the name may be a submodule.
     """
-    late = {id(node) for function in ast.walk(tree) if _is_function(function) for node in ast.walk(function)}
+    in_functions = {id(node) for function in ast.walk(tree) if _is_function(function) for node in ast.walk(function)}
     for node in ast.walk(tree):
         match node:
             case ast.Import():
@@ -167,7 +175,7 @@ def imports(tree: ast.Module, module: str, *, files: bool = False) -> Iterator[I
             case _:
                 continue
         for name in names:
-            yield Import(name, node.lineno, id(node) in late)
+            yield Import(name, node.lineno, id(node) in in_functions)
 
 
 def _is_function(node: ast.AST) -> bool:
@@ -175,7 +183,7 @@ def _is_function(node: ast.AST) -> bool:
 
 
 def _dotted(node: ast.AST) -> str:
-    """`a.b.c` as text; an expression in front counts as nothing."""
+    """Return an attribute chain such as `a.b.c` as a string, ignoring any leading expression."""
     match node:
         case ast.Name(id=name):
             return name
@@ -185,50 +193,49 @@ def _dotted(node: ast.AST) -> str:
             return ""
 
 
-def violations(source: str, path: str) -> list[str]:
-    """What a file at `path` inside the package does against the table, each with its line and the reason."""
+def find_violations(source: str, path: str) -> list[str]:
+    """Return the rule violations in `source`, treated as the file at `path` within the package."""
     parts = Path(path).with_suffix("").parts
-    room, package = parts[0], ".".join(("spikemesh", *parts[:-1]))
-    if room not in ROOMS:
-        return [f"{path}: the design names no room {room!r}; add it to the design and to this table, or move the file"]
+    subpackage, package = parts[0], ".".join(("spikemesh", *parts[:-1]))
+    if subpackage not in LAYERS:
+        return [f"{path}: unknown subpackage {subpackage!r}; add it to ARCHITECTURE.md and to LAYERS, or move the file"]
     tree = ast.parse(source)
-    found = [*_import_violations(tree, path, package), *_call_violations(tree, room, path)]
+    found = [*_import_violations(tree, path, package), *_call_violations(tree, subpackage, path)]
     return [f"{path}:{line}: {text}" for line, text in sorted(found)]
 
 
 def _import_violations(tree: ast.Module, path: str, package: str) -> Iterator[tuple[int, str]]:
-    room = Path(path).with_suffix("").parts[0]
-    rule = ROOMS[room]
-    for item in imports(tree, package):
+    subpackage = Path(path).with_suffix("").parts[0]
+    rule = LAYERS[subpackage]
+    for item in find_imports(tree, package):
         if item.top in UNSAFE:
             yield item.line, f"imports {item.module}: it runs code from data, and no bytes from outside are trusted"
         elif item.top == "spikemesh":
             target = item.module.split(".")[1] if "." in item.module else "__init__"
-            is_own = target in (room, "errors", "lazy", "__init__") or target.startswith("__version__")
-            if target in ROOMS and not is_own and target not in rule.rooms:
-                allowed = ", ".join(sorted(rule.rooms)) or "no other room"
-                yield item.line, f"{room} imports {item.module}, but may import {allowed}: {rule.why}"
+            is_own = target in (subpackage, "errors", "__init__") or (target in UTILITIES and subpackage != "crdt")
+            if target in LAYERS and not is_own and target not in rule.subpackages:
+                allowed = ", ".join(sorted(rule.subpackages)) or "no other subpackage"
+                yield item.line, f"{subpackage} imports {item.module}, but may import {allowed}: {rule.reason}"
         elif item.top in sys.stdlib_module_names:
-            yield from _stdlib_violations(item, room, path)
-        elif item.top not in rule.packages and not (item.late and item.top in rule.late):
-            allowed = ", ".join(sorted(rule.packages)) or "no package from outside"
-            late = f" (and {', '.join(sorted(rule.late))} inside a function)" if rule.late else ""
-            yield item.line, f"{room} imports {item.module}, but may import {allowed}{late}: {rule.why}"
+            yield from _stdlib_violations(item, subpackage, path)
+        elif item.top == "lazy_loader" and path.endswith("__init__.py"):
+            continue
+        elif item.top not in rule.packages and not (item.is_lazy and item.top in rule.lazy_packages):
+            allowed = ", ".join(sorted(rule.packages)) or "no third-party package"
+            late = f" (and {', '.join(sorted(rule.lazy_packages))} inside a function)" if rule.lazy_packages else ""
+            yield item.line, f"{subpackage} imports {item.module}, but may import {allowed}{late}: {rule.reason}"
 
 
-def _stdlib_violations(item: Import, room: str, path: str) -> Iterator[tuple[int, str]]:
-    if room == "crdt" and item.top not in PURE_STDLIB:
-        yield item.line, f"crdt imports {item.module}: the merge sees no file, socket, clock, thread or randomness"
-    elif room == "node" and item.top in ("time", "datetime", "secrets") and path != "node/clock.py":
-        yield (
-            item.line,
-            f"node imports {item.module}: a node is handed its clock and rng, so that a run can be repeated",
-        )
-    elif item.top == "asyncio" and room not in ASYNC_ROOMS:
-        yield item.line, f"{room} imports asyncio: only node and transport are async, and sim, run and cli to run them"
+def _stdlib_violations(item: Import, subpackage: str, path: str) -> Iterator[tuple[int, str]]:
+    if subpackage == "crdt" and item.top not in PURE_STDLIB:
+        yield item.line, f"crdt imports {item.module}: the CRDT uses no file, socket, clock, thread or randomness"
+    elif subpackage == "node" and item.top in ("time", "datetime", "secrets") and path != "node/clock.py":
+        yield item.line, f"node imports {item.module}: {INJECTED}"
+    elif item.top == "asyncio" and subpackage not in ASYNC_SUBPACKAGES:
+        yield item.line, f"{subpackage} imports asyncio: only node, transport and their callers are async"
 
 
-def _call_violations(tree: ast.Module, room: str, path: str) -> Iterator[tuple[int, str]]:
+def _call_violations(tree: ast.Module, subpackage: str, path: str) -> Iterator[tuple[int, str]]:
     aliases = _aliases(tree)
     for node in ast.walk(tree):
         if isinstance(node, ast.Attribute | ast.Name):
@@ -236,22 +243,19 @@ def _call_violations(tree: ast.Module, room: str, path: str) -> Iterator[tuple[i
             name = f"{aliases.get(head, head)}.{rest}".rstrip(".")
             if name in FORBIDDEN_CALLS and (path, name) not in GUARDED_CALLS:
                 yield node.lineno, f"uses {name}: {FORBIDDEN_CALLS[name]}"
-            if room == "node" and name.startswith("random.") and name != "random.Random":
-                yield (
-                    node.lineno,
-                    f"node uses {name}: a node is handed its clock and rng, so that a run can be repeated",
-                )
-            if room == "crdt" and name.startswith("numpy.random"):
-                yield node.lineno, "crdt uses numpy.random: no randomness is in the merge"
+            if subpackage == "node" and name.startswith("random.") and name != "random.Random":
+                yield node.lineno, f"node uses {name}: {INJECTED}"
+            if subpackage == "crdt" and name.startswith("numpy.random"):
+                yield node.lineno, "crdt uses numpy.random: the CRDT has no randomness"
         if isinstance(node, ast.keyword) and node.arg == "allow_pickle":
             yield node.value.lineno, "passes allow_pickle: no pickle is ever loaded"
         is_call = isinstance(node, ast.Call) and isinstance(node.func, ast.Name)
-        if room == "crdt" and is_call and node.func.id in IMPURE_CALLS and not _inside_hash(tree, node):
+        if subpackage == "crdt" and is_call and node.func.id in IMPURE_CALLS and not _inside_hash(tree, node):
             yield node.lineno, f"crdt calls {node.func.id}: the merge is a function of its arguments and nothing else"
 
 
 def _aliases(tree: ast.Module) -> dict[str, str]:
-    """Local name -> what it was imported as: np -> numpy, load -> torch.load."""
+    """Map each local name to what it was imported as: np -> numpy, load -> torch.load."""
     names: dict[str, str] = {}
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
@@ -262,7 +266,7 @@ def _aliases(tree: ast.Module) -> dict[str, str]:
 
 
 def _inside_hash(tree: ast.Module, call: ast.Call) -> bool:
-    """Python's own protocol for dictionary keys is the one place for `hash`."""
+    """Return whether `call` is inside a `__hash__` method, the only place where `hash` is allowed."""
     return any(
         isinstance(node, ast.FunctionDef) and node.name == "__hash__" and call in ast.walk(node)
         for node in ast.walk(tree)
@@ -270,66 +274,61 @@ def _inside_hash(tree: ast.Module, call: ast.Call) -> bool:
 
 
 FILES = sorted(path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("*.py"))
+STUBS = sorted(path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("*.pyi"))
 
 
-def test_the_package_is_found() -> None:
+def test_source_files_are_found() -> None:
     assert {"errors.py", "crdt/replica.py"} <= set(FILES)
 
 
-@pytest.mark.parametrize("path", FILES)
-def test_imports(path: str) -> None:
-    found = violations((PACKAGE / path).read_text(encoding="utf-8"), path)
+@pytest.mark.parametrize("path", [*FILES, *STUBS])
+def test_imports_follow_the_rules(path: str) -> None:
+    found = find_violations((PACKAGE / path).read_text(encoding="utf-8"), path)
     assert not found, "\n".join(found)
 
 
-def test_rooms_have_no_cycle() -> None:
-    """Everything can be put in an order in which each room imports only earlier ones."""
-    left = {name: set(room.rooms) for name, room in ROOMS.items()}
-    while left:
-        ready = {name for name, needs in left.items() if not needs & left.keys()}
-        assert ready, f"these rooms import each other: {sorted(left)}"
-        for name in ready:
-            del left[name]
+def test_subpackages_have_no_import_cycle() -> None:
+    assert not find_cycles({name: set(layer.subpackages) for name, layer in LAYERS.items()})
 
 
-def circle(arrows: Mapping[str, set[str]]) -> set[str]:
-    """The files that import each other, over however many others; none where everything can be put in an order."""
-    left = {path: set(targets) for path, targets in arrows.items()}
-    while ready := {path for path, targets in left.items() if not targets & left.keys()}:
+def find_cycles(graph: Mapping[str, set[str]]) -> set[str]:
+    """Return the nodes that are on an import cycle or lead to one."""
+    remaining = {path: set(targets) for path, targets in graph.items()}
+    while ready := {path for path, targets in remaining.items() if not targets & remaining.keys()}:
         for path in ready:
-            del left[path]
-    return set(left)
+            del remaining[path]
+    return set(remaining)
 
 
-def file_arrows() -> dict[str, set[str]]:
-    """Which file imports which, wherever in the file. A package's own names count as its `__init__`."""
-    arrows: dict[str, set[str]] = {}
+def build_import_graph() -> dict[str, set[str]]:
+    """Map each file to the files that it imports, including imports inside functions."""
+    graph: dict[str, set[str]] = {}
     for path in FILES:
         package = ".".join(("spikemesh", *Path(path).parts[:-1]))
-        found = imports(ast.parse((PACKAGE / path).read_text(encoding="utf-8")), package, files=True)
-        arrows[path] = {file for item in found for file in _files_of(item.module)} - {path}
-    return arrows
+        found = find_imports(ast.parse((PACKAGE / path).read_text(encoding="utf-8")), package, files=True)
+        graph[path] = {file for item in found for file in _defining_file(item.module)} - {path}
+    return graph
 
 
-def _files_of(module: str) -> Iterator[str]:
-    """The file that `module` or the name in it stands in."""
-    place = module.removeprefix("spikemesh").strip(".").replace(".", "/")
-    candidates = (f"{place}.py", f"{place}/__init__.py", f"{place.rpartition('/')[0]}.py")
+def _defining_file(module: str) -> Iterator[str]:
+    """Yield the file that defines a dotted module or attribute name, if it is in the package."""
+    stem = module.removeprefix("spikemesh").strip(".").replace(".", "/")
+    candidates = (f"{stem}.py", f"{stem}/__init__.py", f"{stem.rpartition('/')[0]}.py")
     yield from [name for name in candidates if name in FILES][:1]
 
 
-def test_no_file_is_in_a_circle() -> None:
-    assert len(file_arrows()["node/node.py"]) > 5
-    assert not circle(file_arrows())
+def test_files_have_no_import_cycle() -> None:
+    assert len(build_import_graph()["node/node.py"]) > 5
+    assert not find_cycles(build_import_graph())
 
 
-def test_a_circle_is_seen() -> None:
-    assert circle({"a": {"b"}, "b": {"c"}, "c": {"b"}, "d": set()}) == {"a", "b", "c"}
+def test_cycle_detection() -> None:
+    assert find_cycles({"a": {"b"}, "b": {"c"}, "c": {"b"}, "d": set()}) == {"a", "b", "c"}
 
 
-# The walker tested: each of these lines must be caught, in the file it stands in, for the reason given.
+# Tests of the checker: each line must be reported, with the given reason, when it appears in the given file.
 
-CAUGHT = [
+VIOLATIONS = [
     ("crdt/x.py", "import os", "no file, socket, clock"),
     ("crdt/x.py", "import io", "no file, socket, clock"),
     ("crdt/x.py", "from pathlib import Path", "no file, socket, clock"),
@@ -349,29 +348,32 @@ CAUGHT = [
     ("crdt/x.py", "import torch", "may import blake3, msgspec, numpy"),
     ("codec/x.py", "from spikemesh import node", "may import coordinates, crdt, files, kernels"),
     ("codec/x.py", "import spikemesh.transport.meter as m", "may import coordinates, crdt, files, kernels"),
-    ("codec/x.py", "import asyncio", "only node and transport are async"),
+    ("codec/x.py", "import asyncio", "only node, transport and their callers are async"),
     ("store/x.py", "from spikemesh.crdt import Record", "may import coordinates, files"),
     ("store/x.py", "if True:\n    import torch.nn", "may import blake3"),
-    ("transport/x.py", "from spikemesh.codec import Message", "how bytes reach others"),
-    ("transport/x.py", "import torch", "how bytes reach others"),
-    ("snn/x.py", "from spikemesh.train import Learner", "neurons and layers"),
+    ("transport/x.py", "from spikemesh.codec import Message", "does not interpret what it carries"),
+    ("transport/x.py", "import torch", "does not interpret what it carries"),
+    ("snn/x.py", "from spikemesh.train import Trainer", "neurons and layers"),
     ("train/x.py", "from spikemesh.transport import Transport", "without a network"),
     ("train/x.py", "from spikemesh.node import Node", "without a network"),
     ("node/x.py", "def f():\n    import torch", "a node runs without torch"),
-    ("node/x.py", "from spikemesh.train import Learner", "a node runs without torch"),
+    ("node/x.py", "from spikemesh.train import Trainer", "a node runs without torch"),
     ("node/x.py", "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    import spikemesh.snn", "without torch"),
     ("node/x.py", "import importlib\nimportlib.import_module('spikemesh.train')", "a node runs without torch"),
     ("node/x.py", "from importlib import import_module\nimport_module('torch')", "a node runs without torch"),
-    ("node/x.py", "import time", "handed its clock"),
-    ("node/x.py", "import random\nrandom.shuffle([])", "handed its clock and rng"),
-    ("node/x.py", "from random import choice\nchoice([])", "handed its clock and rng"),
+    ("node/x.py", "import time", "receives its clock"),
+    ("node/x.py", "import random\nrandom.shuffle([])", "receives its clock and rng"),
+    ("node/x.py", "from random import choice\nchoice([])", "receives its clock and rng"),
     ("checkpoint/x.py", "import torch", "torch inside a function"),
-    ("checkpoint/x.py", "import torch\ndef f():\n    pass", "only reading a .pt file"),
+    ("checkpoint/x.py", "import torch\ndef f():\n    pass", "only to read a .pt file"),
+    ("outer/x.py", "from spikemesh.models import SpikingLM", "does not depend on any model"),
+    ("crdt/x.py", "from spikemesh import system", "the CRDT is pure"),
+    ("demo/x.py", "import typer", "parses no arguments"),
     ("train/x.py", "import spikemesh.cli", "without a network"),
-    ("node/x.py", "from spikemesh.cli import main", "handed its learner"),
-    ("errors.py", "import spikemesh.crdt", "no other room"),
-    ("__init__.py", "from spikemesh.crdt import Record", "must cost nothing"),
-    ("__init__.py", "from .train import Learner", "must cost nothing"),
+    ("node/x.py", "from spikemesh.cli import main", "receives its trainer"),
+    ("errors.py", "import spikemesh.crdt", "no other subpackage"),
+    ("__init__.py", "from spikemesh.crdt import Record", "must be cheap"),
+    ("__init__.py", "from .train import Trainer", "must be cheap"),
     ("cli/x.py", "import pickle", "runs code from data"),
     ("train/x.py", "from pickle import loads", "runs code from data"),
     ("train/x.py", "import torch\ntorch.load('x')", "torch.load runs pickle"),
@@ -382,18 +384,18 @@ CAUGHT = [
     ("train/x.py", "import numpy as np\nnp.load('x')", "numpy.load can run pickle"),
     ("codec/x.py", "f('x', allow_pickle=True)", "no pickle is ever loaded"),
     ("cli/x.py", "import torchvision", "parses and prints"),
-    ("helpers/x.py", "import math", "names no room 'helpers'"),
-    ("utils.py", "import math", "names no room 'utils'"),
+    ("helpers/x.py", "import math", "unknown subpackage 'helpers'"),
+    ("utils.py", "import math", "unknown subpackage 'utils'"),
 ]
 
 
-@pytest.mark.parametrize(("path", "source", "reason"), CAUGHT)
-def test_walker_catches(path: str, source: str, reason: str) -> None:
-    found = violations(source, path)
+@pytest.mark.parametrize(("path", "source", "reason"), VIOLATIONS)
+def test_checker_reports_violation(path: str, source: str, reason: str) -> None:
+    found = find_violations(source, path)
     assert any(reason in text for text in found), found
 
 
-FINE = [
+ALLOWED = [
     ("crdt/x.py", "import numpy as np\nfrom spikemesh.crdt.records import Record\nfrom . import orset\nimport math"),
     ("crdt/x.py", "class A:\n    def __hash__(self):\n        return hash(self.digest)"),
     ("crdt/x.py", "from spikemesh.errors import InvalidData\nfrom spikemesh import errors, coordinates"),
@@ -408,32 +410,32 @@ FINE = [
 ]
 
 
-@pytest.mark.parametrize(("path", "source"), FINE)
-def test_walker_lets_pass(path: str, source: str) -> None:
-    assert violations(source, path) == []
+@pytest.mark.parametrize(("path", "source"), ALLOWED)
+def test_checker_accepts_valid_code(path: str, source: str) -> None:
+    assert find_violations(source, path) == []
 
 
-# What the syntax tree cannot see: what is really loaded.
+# A syntax tree cannot show indirect imports, so these tests check what a fresh process loads.
 
 TORCH_FREE = [
-    room
-    for room in ("kernels", "crdt", "codec", "store", "transport", "checkpoint", "node", "sim")
-    if (PACKAGE / room / "__init__.py").exists()
+    subpackage
+    for subpackage in ("kernels", "crdt", "codec", "store", "transport", "checkpoint", "node", "sim")
+    if (PACKAGE / subpackage / "__init__.py").exists()
 ]
 
 
 def test_no_torch_below_training() -> None:
     code = (
         "import importlib, sys\n"
-        f"for room in {TORCH_FREE!r}:\n"
-        "    importlib.import_module('spikemesh.' + room)\n"
-        "    assert 'torch' not in sys.modules, f'spikemesh.{room} loads torch; a node must start without it'\n"
+        f"for name in {TORCH_FREE!r}:\n"
+        "    importlib.import_module('spikemesh.' + name)\n"
+        "    assert 'torch' not in sys.modules, f'spikemesh.{name} loads torch; a node must start without it'\n"
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S, check=False)
     assert result.returncode == 0, result.stderr
 
 
-def test_importing_the_package_costs_nothing() -> None:
+def test_importing_the_package_loads_no_heavy_dependency() -> None:
     code = (
         "import sys, spikemesh\n"
         "assert not {'numpy', 'torch', 'spikemesh.checkpoint'} & set(sys.modules)\n"
@@ -443,14 +445,14 @@ def test_importing_the_package_costs_nothing() -> None:
     assert result.returncode == 0, result.stderr
 
 
-def test_the_merge_loads_no_network_or_event_loop() -> None:
+def test_crdt_loads_no_network_or_event_loop() -> None:
     code = (
-        "import sys, logging, numpy, msgspec, blake3\n"  # logging, in which the kernels say if they are missing
+        "import sys, logging, numpy, msgspec, blake3\n"  # The kernels log a warning if they are not compiled.
         "before = set(sys.modules)\n"
         "import spikemesh.crdt\n"
         "new = {name.partition('.')[0] for name in set(sys.modules) - before}\n"
         "bad = new & {'asyncio', 'socket', 'ssl', 'sqlite3', 'threading', 'random', 'secrets', 'subprocess'}\n"
-        "assert not bad, f'importing the merge loads {sorted(bad)}'\n"
+        "assert not bad, f'importing crdt loads {sorted(bad)}'\n"
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S, check=False)
     assert result.returncode == 0, result.stderr

@@ -1,4 +1,4 @@
-"""`make install` and `make develop` say each step before it runs, and how long it takes."""
+"""`make install` and `make develop` announce each slow step and report its progress."""
 
 from __future__ import annotations
 
@@ -13,37 +13,33 @@ ROOT = Path(__file__).parent.parent
 STEP = ROOT / ".ci" / "step"
 
 
-def test_a_step_is_told_before_and_after() -> None:
-    done = subprocess.run(
-        [sys.executable, STEP, "1/3", "75", "torch", "echo", "at work"], capture_output=True, text=True
-    )
-    before, output, after = done.stdout.splitlines()
-    assert before == "[1/3] torch: about 1 min 15 s on a common machine" and output == "at work"
-    assert after.startswith("[1/3] torch: done in") and done.returncode == 0
+def test_step_is_reported_before_and_after_it_runs() -> None:
+    result = subprocess.run([sys.executable, STEP, "1/3", "75", "torch", "echo", "hi"], capture_output=True, text=True)
+    before, output, after = result.stdout.splitlines()
+    assert before == "[1/3] torch: usually takes about 1 min 15 s" and output == "hi"
+    assert after.startswith("[1/3] torch: done in") and result.returncode == 0
 
 
-def test_a_step_that_fails_says_so_and_ends_with_its_code() -> None:
+def test_failed_step_reports_and_returns_its_exit_code() -> None:
     command = [sys.executable, STEP, "2/3", "9", "compiler", "sh", "-c", "exit 7"]
-    done = subprocess.run(command, capture_output=True, text=True)
-    assert done.returncode == 7 and "[2/3] compiler: failed with code 7 in" in done.stdout
+    result = subprocess.run(command, capture_output=True, text=True)
+    assert result.returncode == 7 and "[2/3] compiler: failed with code 7 in" in result.stdout
 
 
 @pytest.mark.parametrize(
-    ("spent_s", "words"),
+    ("elapsed_s", "expected"),
     [
         (10, "10 s, about 1 min 05 s left"),
-        (74.9, "1 min 15 s, slower than usual, still at work"),
-        (200, "3 min 20 s, slower than usual, still at work"),
+        (74.9, "1 min 15 s, slower than usual, still running"),
+        (200, "3 min 20 s, slower than usual, still running"),
     ],
 )
-def test_time_left(spent_s: float, words: str) -> None:
-    assert runpy.run_path(str(STEP))["progress"](spent_s, 75.0) == words
+def test_time_left(elapsed_s: float, expected: str) -> None:
+    assert runpy.run_path(str(STEP))["format_progress"](elapsed_s, 75.0) == expected
 
 
-def test_every_command_that_takes_long_is_a_step() -> None:
-    """What make would run in a clean clone, without running it."""
-    plan = subprocess.run(
-        ["make", "--dry-run", "--always-make", "develop"], cwd=ROOT, capture_output=True, text=True, check=True
-    ).stdout.splitlines()
-    long = [line for line in plan if "pip install" in line or "-m venv" in line]
-    assert len(long) == 4 and all(".ci/step" in line for line in long), plan
+def test_every_slow_command_reports_progress() -> None:
+    command = ["make", "--dry-run", "--always-make", "develop", "wheel"]
+    plan = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()
+    slow = [line for line in plan if any(words in line for words in ("pip install", "pip wheel", "-m venv"))]
+    assert len(slow) == 5 and all(".ci/step" in line for line in slow), plan

@@ -1,3 +1,20 @@
-from spikemesh.cli import main
+"""Entry point of the `spikemesh` command and of `python -m spikemesh`."""
 
-main()
+import sys
+
+from spikemesh.errors import UnsupportedPlatform
+
+
+def main() -> None:
+    """Run the command line, or exit with one sentence on an unsupported operating system."""
+    try:
+        import spikemesh.system  # noqa: F401
+    except UnsupportedPlatform as error:
+        sys.exit(f"spikemesh: {error}")
+    from spikemesh import cli
+
+    cli.main()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,27 +1,27 @@
-"""Everything spikemesh raises on purpose.
+"""The exceptions that spikemesh raises, and checks for optional dependencies.
 
-A class stands here because some caller decides differently on it; the message always says what was expected,
-what was seen and what to do. Plain misuse of the Python interface raises ``ValueError``.
+A class exists only if some caller handles it differently. Misuse of the Python API raises `ValueError`.
 
     SpikemeshError
-    ├── InvalidData          bytes from outside failed validation: drop them and mark down who sent them
-    │   └── OtherFormat      they are whole, and made by another version of spikemesh
-    ├── Divergence           the same inputs and another result: stop trusting one of the two
-    ├── SumFull              the run has as many contributions as its sum can hold
-    ├── PromiseBroken        a simulated swarm did what no swarm may: the message says with which seed
-    ├── MissingPackage       a package that only some of us need is not installed; it is an ImportError too
-    ├── TicketError          the ticket, run folder or genesis does not name a run we can take part in
-    ├── DataError            a text cannot be read
-    ├── CheckpointError      checkpoints that do not fit together, or one that is needed and not there
-    ├── StoreError           what this node holds on disk
-    │   ├── StoreFull        no space left: free some, nothing was lost
-    │   ├── StoreCorrupt     bytes on disk are not the bytes that were written
-    │   ├── StoreBusy        another process uses this folder
-    │   └── BlobMissing      this node does not hold that blob: ask another one
-    └── TransportError       moving bytes to a peer
-        └── PeerUnreachable  this peer, now: try another one, or later
-            ├── PeerRefused  it lives and said why it does not do this now
-            └── BlobGone     it answers, and holds those bytes no more: take its snapshot instead
+    ├── InvalidData            untrusted bytes failed validation
+    │   └── UnsupportedFormat  the data was written by another version of spikemesh
+    ├── Divergence             the same inputs produced a different result
+    ├── AccumulatorFull        the run has reached its maximum number of contributions
+    ├── InvariantViolation     a simulated swarm violated an invariant
+    ├── MissingPackage         an optional dependency is not installed (also an ImportError)
+    ├── UnsupportedPlatform    the operating system is not supported (also an ImportError)
+    ├── TicketError            a ticket, run folder or genesis is not usable
+    ├── DataError              a dataset cannot be read
+    ├── CheckpointError        checkpoints are incompatible or missing
+    ├── StoreError             a local file operation failed
+    │   ├── StoreFull          the disk is full
+    │   ├── StoreCorrupt       stored data is damaged
+    │   ├── StoreBusy          another process is using the folder
+    │   └── BlobMissing        this node does not have the blob
+    └── TransportError         communication with a peer failed
+        └── PeerUnreachable    the peer is unavailable for now
+            ├── PeerRefused    the peer declined the request
+            └── BlobPruned     the peer no longer has the blob
 """
 
 from __future__ import annotations
@@ -32,62 +32,73 @@ from os import PathLike
 
 
 class SpikemeshError(Exception):
-    """Base of every error that spikemesh raises on purpose."""
+    """Base class of all spikemesh errors. The message states what is wrong and what to do next."""
 
 
 class InvalidData(SpikemeshError):
-    """Bytes from outside that failed validation."""
+    """Bytes from a peer or a file failed validation."""
 
 
-class OtherFormat(InvalidData):
-    """A run of a format or with rules that this version does not have."""
+class UnsupportedFormat(InvalidData):
+    """The data uses a format or merge rules that this version does not support."""
 
 
 class Divergence(SpikemeshError):
-    """A merged file is not what its inputs give."""
+    """A merged file differs from the result of merging its inputs again."""
 
 
-class SumFull(SpikemeshError):
-    """The sum holds as many contributions as it is proven for: what comes later cannot count."""
+class AccumulatorFull(SpikemeshError):
+    """The accumulator holds the maximum number of contributions for which it cannot overflow."""
 
 
-class PromiseBroken(SpikemeshError):
-    """A simulation in which something acknowledged was lost, counted twice, or never became equal."""
+class InvariantViolation(SpikemeshError):
+    """In a simulation, an acknowledged update was lost or counted twice, or replicas did not converge."""
 
 
 class MissingPackage(SpikemeshError, ImportError):
-    """Packages that `pip install spikemesh` alone does not bring; the text has the line that does."""
+    """An optional dependency is not installed. The message includes the command that installs it.
+
+    Args:
+        packages: The name of the extra that provides each missing package, by package name.
+        what: The feature that needs them, used as the subject of the message.
+    """
 
     def __init__(self, packages: Mapping[str, str], what: str) -> None:
-        """`packages` with the extra that brings each; `what` needs them."""
         *others, last = packages
         names, verb = (f"{', '.join(others)} and {last}", "are") if others else (last, "is")
         extras = ",".join(dict.fromkeys(packages.values()))
-        super().__init__(f'{what} needs {names}, which {verb} not installed: pip install "spikemesh[{extras}]"')
+        command = f'pip install ".[{extras}]"'
+        super().__init__(
+            f"{what} needs {names}, which {verb} not installed. In the spikemesh source folder, run: {command}"
+        )
+
+
+class UnsupportedPlatform(SpikemeshError, ImportError):
+    """The operating system lacks POSIX features that spikemesh needs."""
 
 
 class TicketError(SpikemeshError):
-    """A ticket, run folder or genesis that does not name a run we can take part in."""
+    """A ticket, run folder or genesis does not identify a run that this node can join."""
 
 
 class DataError(SpikemeshError):
-    """Training text that cannot be read or is too small."""
+    """A dataset cannot be read or is too small."""
 
 
 class CheckpointError(SpikemeshError):
-    """Checkpoints that do not fit together, one that is needed and not there, or an output that is in the way."""
+    """Checkpoints are incompatible, a required one is missing, or the output path is already in use."""
 
 
 class StoreError(SpikemeshError):
-    """The node's own folder on disk."""
+    """Reading or writing a local file failed."""
 
 
 class StoreFull(StoreError):
-    """No space left on the disk; nothing that was acknowledged is lost."""
+    """The disk is full. No acknowledged data has been lost."""
 
 
 class StoreCorrupt(StoreError):
-    """Bytes on disk are not the bytes that were written."""
+    """Stored data differs from what was written."""
 
 
 class StoreBusy(StoreError):
@@ -95,65 +106,66 @@ class StoreBusy(StoreError):
 
 
 class BlobMissing(StoreError):
-    """This node does not hold the blob."""
+    """This node does not have the blob. A peer may have it."""
 
 
 class TransportError(SpikemeshError):
-    """Moving bytes to or from a peer failed."""
+    """Communication with a peer failed."""
 
 
 class PeerUnreachable(TransportError):
-    """This peer does not answer now; another may, or it may later."""
+    """The peer is not answering. Try another peer, or retry later."""
 
 
 class PeerRefused(PeerUnreachable):
-    """This peer answered, and said no. `reason` is the word for programs in its refusal."""
+    """The peer declined the request. `reason` is a machine-readable code."""
 
-    def __init__(self, text: str, reason: str) -> None:
-        super().__init__(text)
+    def __init__(self, message: str, reason: str) -> None:
+        super().__init__(message)
         self.reason = reason
 
 
-class BlobGone(PeerUnreachable):
-    """A peer names a record whose blob it does not hold (any more): its snapshot stands for it."""
+class BlobPruned(PeerUnreachable):
+    """The peer has a record but no longer has its delta, so the caller must download a snapshot instead."""
 
 
-def check_is_list(given: object, what: str) -> None:
-    """`ValueError` for one thing in the place of a list of them: a text would be taken apart into letters."""
-    if isinstance(given, str | PathLike | Mapping):
-        kind = "state dict" if isinstance(given, Mapping) else "path" if isinstance(given, PathLike) else "text"
-        raise ValueError(f"expected a list of {what}, got one {kind}: put it into a list")
+def check_is_list(value: object, what: str) -> None:
+    """Raise `ValueError` if a single item was passed instead of a list; a string would iterate as characters."""
+    if isinstance(value, str | PathLike | Mapping):
+        kind = "state dict" if isinstance(value, Mapping) else "path" if isinstance(value, PathLike) else "string"
+        raise ValueError(f"expected a list of {what}, got one {kind}: wrap it in a list")
 
 
-def first_error(error: BaseException) -> BaseException | None:
-    """The error to show: the first explained one, also inside a group; None if nothing here was expected."""
+def first_expected_error(error: BaseException) -> BaseException | None:
+    """Return the first error with a message meant for users, searching exception groups. Return None for a bug."""
     if isinstance(error, BaseExceptionGroup):
-        return next((known for inner in error.exceptions if (known := first_error(inner)) is not None), None)
-    if isinstance(error, ModuleNotFoundError) and (extra := _extras().get(error.name or "")):
+        return next((known for inner in error.exceptions if (known := first_expected_error(inner)) is not None), None)
+    if isinstance(error, ModuleNotFoundError) and (extra := _extra_by_package().get(error.name or "")):
         return MissingPackage({str(error.name): extra}, "this")
     return error if isinstance(error, SpikemeshError | KeyboardInterrupt) else None
 
 
-def require(*extras: str, what: str = "this") -> None:
-    """Before long work: `MissingPackage` if something that these extras bring is not installed. Nothing is loaded."""
-    if lacking := missing(*extras):
-        raise MissingPackage(lacking, what)
+def require_extras(*extras: str, what: str = "this") -> None:
+    """Raise `MissingPackage` unless all packages of these extras are installed. Does not import them."""
+    if packages := missing_packages(*extras):
+        raise MissingPackage(packages, what)
 
 
-def missing(*extras: str) -> Mapping[str, str]:
-    """The packages that these extras bring and that are not installed, each with its extra."""
+def missing_packages(*extras: str) -> Mapping[str, str]:
+    """Return the packages of these extras that are not installed, each mapped to its extra."""
     from importlib.util import find_spec
 
-    return {name: extra for name, extra in _extras().items() if extra in extras and find_spec(name) is None}
+    return {name: extra for name, extra in _extra_by_package().items() if extra in extras and find_spec(name) is None}
 
 
-def _extras() -> Mapping[str, str]:
-    """Which extra brings a package, as the installed spikemesh says itself; empty where it was not installed."""
-    from importlib import metadata  # takes a while, and few need it
+def _extra_by_package() -> Mapping[str, str]:
+    """Map each optional package to its extra, using the metadata of the installed distribution if there is one."""
+    from importlib import metadata  # Slow to import, and rarely needed.
 
     try:
         lines = metadata.requires("spikemesh") or []
     except metadata.PackageNotFoundError:
         return {}
     found = (re.match(r"""([\w.-]+).*\bextra == ["']([\w-]+)""", line) for line in lines)
-    return {match[1]: match[2] for match in found if match and match[1] != "spikemesh" and match[2] != "dev"}
+    matches = (match.groups() for match in found if match)
+    return {package: extra for package, extra in matches if package != "spikemesh" and extra not in ("dev", "docs")}

@@ -1,4 +1,4 @@
-"""How long work tells how far it is: it is handed a `Progress`. Whether and how that is shown is decided above."""
+"""The interface through which long operations report progress. The caller decides how to display it."""
 
 from __future__ import annotations
 
@@ -6,18 +6,17 @@ from typing import Protocol
 
 
 class Progress(Protocol):
-    """Told what is going on: a label and how much of it there is, then, from any thread, how much more of it is done.
+    """A receiver of progress reports."""
 
-    `total` and `amount` are counted in `unit`, a plural: bytes, tensors, steps. A total of 0 is one that nobody knows.
-    """
+    def begin(self, label: str, total: int, unit: str = "bytes") -> None:
+        """Start a phase of `total` units, or of unknown length if `total` is 0. `unit` is a plural noun."""
 
-    def begin(self, label: str, total: int, unit: str = "bytes") -> None: ...
-
-    def advance(self, amount: int) -> None: ...
+    def advance(self, amount: int) -> None:
+        """Record that `amount` more units are done. May be called from any thread."""
 
 
 class Silent:
-    """Progress that nobody watches."""
+    """A `Progress` that discards all reports."""
 
     def begin(self, label: str, total: int, unit: str = "bytes") -> None: ...
 

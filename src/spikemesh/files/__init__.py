@@ -1,4 +1,4 @@
-"""Below every room with files: whole writes, the system's errors in our words, the header of tensor files."""
+"""File utilities: atomic writes, folder locks, readable I/O errors, safetensors headers and the Hub cache."""
 
 from spikemesh.files.atomic import write_file_atomic
 

@@ -1,10 +1,8 @@
-"""Whole files: durable and complete, or as they were before."""
+"""Atomic, durable file writes: write a temporary file, fsync it, rename it, and fsync the folder."""
 
 from __future__ import annotations
 
 import contextlib
-import ctypes
-import errno
 import os
 import re
 import shutil
@@ -12,42 +10,40 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
-from spikemesh.files.lock import is_free
+from spikemesh.files.lock import is_unused
 from spikemesh.files.os_errors import os_errors
 
-UNFINISHED = ".unfinished"
-"""How the name of a file ends until it is complete. After a crash, `remove_unfinished` finds it by this."""
+TEMP_SUFFIX = ".unfinished"
+"""Suffix of a file that is still being written. It identifies leftovers after a crash."""
 
-JUST_MADE_S = 60.0
-"""A file that is younger may not be held yet by whoever makes it."""
-
-AT_FDCWD, RENAME_EXCHANGE = -100, 2
-"""Of Linux's renameat2."""
+MIN_ABANDONED_AGE_S = 60.0
+"""A temporary file younger than this is never removed, because its writer may not have locked it yet."""
 
 
 Data = bytes | Iterable[bytes | memoryview]
-"""The bytes of a file, or its parts one after the other, which then never are in memory together."""
+"""File contents, either whole or as a sequence of parts that need not be in memory together."""
 
 
 def write_file_atomic(path: Path, data: Data, *, mode: int = 0o644) -> None:
-    """Put `data` at `path`, durable on return: a reader, or a restart after a crash, sees the old bytes or the new.
+    """Write `data` to `path` durably. Readers, and a restart after a crash, see either the old or the new contents.
 
-    `StoreFull` or `StoreError` leave the old file in place.
+    Raises:
+        StoreError: The write failed (`StoreFull` if the disk is full). The old file is left in place.
     """
     with os_errors("writing", path):
-        unfinished = write_unfinished(path, data, mode)
+        temp = write_temp_file(path, data, mode)
         try:
-            unfinished.replace(path)
+            temp.replace(path)
         except OSError:
-            discard(unfinished)
+            discard(temp)
             raise
-        sync(path.parent)
+        fsync_path(path.parent)
 
 
-def write_unfinished(path: Path, data: Data, mode: int = 0o644) -> Path:
-    """Write and sync `data` beside `path`; returns where. The caller renames it, which makes it a file."""
-    unfinished = unfinished_path(path)
-    fd = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+def write_temp_file(path: Path, data: Data, mode: int = 0o644) -> Path:
+    """Write and fsync `data` to a temporary file next to `path`, and return its path for the caller to rename."""
+    temp = temp_path(path)
+    fd = os.open(temp, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     try:
         try:
             for part in (data,) if isinstance(data, bytes) else data:
@@ -55,24 +51,28 @@ def write_unfinished(path: Path, data: Data, mode: int = 0o644) -> Path:
             os.fsync(fd)
         finally:
             os.close(fd)
-    except BaseException:  # whatever makes the parts may fail too
-        discard(unfinished)
+    except BaseException:  # The iterator that produces the parts can fail too.
+        discard(temp)
         raise
-    return unfinished
+    return temp
 
 
-def unfinished_path(path: Path) -> Path:
-    """A name beside `path` that nobody else uses, and that says what it is."""
-    return path.with_name(f"{path.name}.{os.urandom(4).hex()}{UNFINISHED}")
+def temp_path(path: Path) -> Path:
+    """Return a unique temporary path next to `path`."""
+    return path.with_name(f"{path.name}.{os.urandom(4).hex()}{TEMP_SUFFIX}")
 
 
 def remove_abandoned(path: Path) -> None:
-    """Remove what killed writers of `path` left beside it: files and folders that nobody holds, and not just made."""
-    name = re.compile(re.escape(path.name) + r"\.[0-9a-f]{8}" + re.escape(UNFINISHED))
+    """Remove the temporary files and folders that killed writers of `path` left behind."""
+    pattern = re.compile(re.escape(path.name) + r"\.[0-9a-f]{8}" + re.escape(TEMP_SUFFIX))
     with contextlib.suppress(OSError):
-        for left in [entry for entry in path.parent.iterdir() if name.fullmatch(entry.name)]:
-            if time.time() - left.lstat().st_mtime > JUST_MADE_S and not left.is_symlink() and is_free(left):
-                shutil.rmtree(left) if left.is_dir() else left.unlink()
+        for candidate in [entry for entry in path.parent.iterdir() if pattern.fullmatch(entry.name)]:
+            if (
+                time.time() - candidate.lstat().st_mtime > MIN_ABANDONED_AGE_S
+                and not candidate.is_symlink()
+                and is_unused(candidate)
+            ):
+                shutil.rmtree(candidate) if candidate.is_dir() else candidate.unlink()
 
 
 def _write_all(fd: int, data: bytes | memoryview) -> None:
@@ -81,26 +81,14 @@ def _write_all(fd: int, data: bytes | memoryview) -> None:
         rest = rest[os.write(fd, rest) :]
 
 
-def exchange(one: Path, other: Path) -> bool:
-    """Give each the other's name in one step, whatever they are. False where the system or the file system cannot."""
-    call = getattr(ctypes.CDLL(None, use_errno=True), "renameat2", None)
-    if call is None:
-        return False
-    if call(AT_FDCWD, os.fsencode(one), AT_FDCWD, os.fsencode(other), ctypes.c_uint(RENAME_EXCHANGE)) == 0:
-        return True
-    code = ctypes.get_errno()
-    if code in (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EXDEV):
-        return False
-    raise OSError(code, os.strerror(code), str(other))
-
-
 def discard(path: Path) -> None:
+    """Delete a file, ignoring errors."""
     with contextlib.suppress(OSError):
         path.unlink()
 
 
-def sync(path: Path) -> None:
-    """Make the bytes of a file durable, or the names in a folder: what was created, renamed or removed there."""
+def fsync_path(path: Path) -> None:
+    """Flush a file's contents, or a folder's entries, to disk."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(fd)
@@ -109,18 +97,18 @@ def sync(path: Path) -> None:
 
 
 def make_folder(folder: Path) -> None:
-    """Create `folder` and its missing parents, each durable before anything is put inside."""
+    """Create `folder` and its missing parents, and flush each new entry to disk."""
     if folder.is_dir():
         return
     make_folder(folder.parent)
     with contextlib.suppress(FileExistsError):
         folder.mkdir()
-    sync(folder.parent)
+    fsync_path(folder.parent)
 
 
-def remove_unfinished(folder: Path) -> None:
-    """Remove what a crash left behind. Only for the one process that holds the folder."""
+def remove_temp_files(folder: Path) -> None:
+    """Remove all temporary files in `folder`. The caller must hold the folder's lock."""
     with os.scandir(folder) as entries:
         for entry in entries:
-            if entry.name.endswith(UNFINISHED) and entry.is_file(follow_symlinks=False):
+            if entry.name.endswith(TEMP_SUFFIX) and entry.is_file(follow_symlinks=False):
                 Path(entry.path).unlink(missing_ok=True)

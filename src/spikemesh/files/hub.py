@@ -1,4 +1,4 @@
-"""Models that were downloaded from the Hugging Face hub, by the names that they have there."""
+"""Find models in the local Hugging Face Hub cache by repository id, such as `distilbert/distilgpt2`."""
 
 from __future__ import annotations
 
@@ -8,43 +8,43 @@ from pathlib import Path
 
 from spikemesh.files.os_errors import os_errors
 
-NAME = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)
+REPO_ID = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)
 COMMIT = re.compile(r"[0-9a-f]{40}")
 SNAPSHOT = re.compile(
     r"(?:(?:[\w.~][\w.~+-]{0,254})?(?:/[^/\s]{1,255}){0,64}/)?"
     r"models--([^/\s]{1,96}?)--([^/\s]{1,96})/snapshots/[0-9a-f]{40}"
 )
-"""Where their tools put a model, in the midst of any text: bounded, as that may be a stranger's and long."""
+"""Matches a path into the cache within any text. All repetitions are bounded, because the text may be untrusted."""
 
 
-def located(path: Path) -> Path:
-    """`path` itself or, where nothing is there and it is the name of a model of the hub, what was last downloaded."""
+def resolve_model_path(path: Path) -> Path:
+    """Return the cached snapshot folder if `path` does not exist and names a downloaded model, otherwise `path`."""
     with os_errors("opening", path):
-        if path.exists() or not is_name(path):
+        if path.exists() or not is_repo_id(path):
             return path
-        model = _cache() / f"models--{str(path).replace('/', '--')}"
-        said = model / "refs" / "main"
-        commit = said.read_text(errors="replace").strip() if said.is_file() else ""
+        model = _cache_dir() / f"models--{str(path).replace('/', '--')}"
+        ref = model / "refs" / "main"
+        commit = ref.read_text(errors="replace").strip() if ref.is_file() else ""
         snapshot = model / "snapshots" / commit
         return snapshot if COMMIT.fullmatch(commit) and snapshot.is_dir() else path
 
 
-def is_name(path: Path) -> bool:
-    """Whether a model of the hub may be called so."""
-    return NAME.fullmatch(str(path)) is not None and ".." not in path.parts
+def is_repo_id(path: Path) -> bool:
+    """Return whether `path` has the form of a Hub repository id."""
+    return REPO_ID.fullmatch(str(path)) is not None and ".." not in path.parts
 
 
-def by_name(text: str) -> str:
-    """The text with the names of models of the hub in place of the folders that they were put into."""
+def shorten_cache_paths(text: str) -> str:
+    """Replace the paths of cached snapshots in `text` with their repository ids."""
     return SNAPSHOT.sub(r"\1/\2", text) if "models--" in text else text
 
 
-def _cache() -> Path:
-    """Where the hub's own tools put them."""
-    said = next(filter(None, map(os.environ.get, ("HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"))), None)
+def _cache_dir() -> Path:
+    """Return the cache folder, following the same environment variables as `huggingface_hub`."""
+    override = next(filter(None, map(os.environ.get, ("HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"))), None)
     home = os.environ.get("HF_HOME") or Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache") / "huggingface"
-    cache = Path(said) if said is not None else Path(home) / "hub"
+    cache = Path(override) if override is not None else Path(home) / "hub"
     try:
         return cache.expanduser()
-    except RuntimeError:  # a user without a home, as in some containers
+    except RuntimeError:  # The user has no home folder, as in some containers.
         return cache

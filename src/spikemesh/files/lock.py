@@ -1,38 +1,46 @@
-"""One process for one folder, also where other machines reach it."""
+"""Advisory file locks that keep two processes from using the same folder, also on network file systems."""
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 from collections.abc import Iterator
 from pathlib import Path
 
 from spikemesh.errors import StoreBusy, StoreError
 from spikemesh.files.os_errors import os_errors
+from spikemesh.system import lock_file, read_proc
 
-WITHOUT_LOCKS = frozenset((errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP))
+LOCKING_UNSUPPORTED = frozenset((errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP))
 
-LOCAL_LOCKS = {
+LOCAL_LOCK_OPTIONS = {
     "nfs": frozenset(("nolock", "local_lock=flock", "local_lock=all")),
     "nfs4": frozenset(("nolock", "local_lock=flock", "local_lock=all")),
     "cifs": frozenset(("nobrl",)),
     "smb3": frozenset(("nobrl",)),
 }
-"""Network disks by type, with the mount options under which flock stays on this machine; else the server has the lock:
-flock(2), nfs(5), mount.cifs(8)."""
+"""For each network file system, the mount options that hide `flock` locks from other machines.
 
-UNKNOWN_LOCKS = frozenset(("9p", "afs", "fuse.gcsfuse", "fuse.rclone", "fuse.s3fs", "fuse.sshfs", "vboxsf", "virtiofs"))
-"""Disks that other machines may reach, and of whose locks these need not know."""
+Without these options the server holds the lock. See flock(2), nfs(5) and mount.cifs(8).
+"""
+
+UNRELIABLE_LOCK_FILESYSTEMS = frozenset(
+    ("9p", "afs", "fuse.gcsfuse", "fuse.rclone", "fuse.s3fs", "fuse.sshfs", "vboxsf", "virtiofs")
+)
+"""File systems that can be shared between machines and do not guarantee that locks are shared too."""
 
 
 @contextlib.contextmanager
 def folder_lock(folder: Path) -> Iterator[None]:
-    """Hold `<folder>/lock` against every other opener, in this process or another; `StoreBusy` if one holds it.
+    """Hold an exclusive lock on `<folder>/lock`, against both other processes and this one.
 
-    The kernel lets go of it when the process ends, however it ends: there are no stale locks. On a network disk it
-    holds against other machines too, unless `unseen_locks` says otherwise.
+    The kernel releases the lock when the process ends, so it cannot become stale. On a network file system it also
+    excludes other machines, unless `find_unsafe_filesystem` reports otherwise.
+
+    Raises:
+        StoreBusy: The folder is already locked.
+        StoreError: The file system does not support locks.
     """
     path = folder / "lock"
     with os_errors("locking", path):
@@ -40,12 +48,12 @@ def folder_lock(folder: Path) -> Iterator[None]:
     try:
         with os_errors("locking", path):
             try:
-                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock_file(fd)
             except OSError as error:
-                if error.errno in WITHOUT_LOCKS:
+                if error.errno in LOCKING_UNSUPPORTED:
                     raise StoreError(
-                        f"{folder} lies where files cannot be locked ({error.strerror}), so two nodes could use it at "
-                        "once. Choose a folder on a local disk."
+                        f"{folder} is on a file system that does not support locks ({error.strerror}), so two nodes "
+                        "could use it at once. Choose a folder on a local disk."
                     ) from error
                 if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
                     raise
@@ -58,38 +66,38 @@ def folder_lock(folder: Path) -> Iterator[None]:
 
 
 def is_locked(folder: Path) -> bool:
-    """Whether a process holds `folder` by `folder_lock`. Nothing is written."""
+    """Return whether any process holds the `folder_lock` of `folder`. Writes nothing."""
     try:
-        return not _can_lock(folder / "lock", fcntl.LOCK_SH)
-    except OSError:  # there is none
+        return not _can_lock(folder / "lock", shared=True)
+    except OSError:  # There is no lock file.
         return False
 
 
 @contextlib.contextmanager
-def held(unfinished: Path) -> Iterator[None]:
-    """Whoever writes an unfinished file or folder for long holds it, so that nobody takes it for abandoned."""
-    fd = os.open(unfinished, os.O_RDONLY | os.O_CLOEXEC)
+def mark_in_use(path: Path) -> Iterator[None]:
+    """Lock a temporary file or folder during a long write, so that it is not removed as abandoned."""
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        with contextlib.suppress(OSError):  # where nothing can be locked, nothing is free either
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        with contextlib.suppress(OSError):  # Without lock support, `is_unused` is always False, which is safe.
+            lock_file(fd)
         yield
     finally:
         os.close(fd)
 
 
-def is_free(unfinished: Path) -> bool:
-    """Whether nobody holds it, for certain."""
+def is_unused(path: Path) -> bool:
+    """Return True only if it is certain that no process has marked `path` as in use."""
     try:
-        return _can_lock(unfinished, fcntl.LOCK_EX)
+        return _can_lock(path, shared=False)
     except OSError:
         return False
 
 
-def _can_lock(path: Path, how: int) -> bool:
-    """`OSError` if it cannot be opened."""
+def _can_lock(path: Path, *, shared: bool) -> bool:
+    """Return whether `path` can be locked right now. Raises `OSError` if it cannot be opened."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     try:
-        fcntl.flock(fd, how | fcntl.LOCK_NB)
+        lock_file(fd, shared=shared)
     except OSError:
         return False
     finally:
@@ -97,20 +105,18 @@ def _can_lock(path: Path, how: int) -> bool:
     return True
 
 
-def unseen_locks(folder: Path) -> str | None:
-    """The type of the file system that `folder` lies on, if other machines may reach it and not see its locks."""
+def find_unsafe_filesystem(folder: Path) -> str | None:
+    """Return the type of the folder's file system if other machines could use it without seeing its locks."""
     device = folder.stat().st_dev
-    with contextlib.suppress(OSError):  # only Linux tells
-        return shared_without_locks(Path("/proc/self/mountinfo").read_text(), os.major(device), os.minor(device))
-    return None
+    return parse_unsafe_filesystem(read_proc("self/mountinfo"), os.major(device), os.minor(device))
 
 
-def shared_without_locks(mounts: str, major: int, minor: int) -> str | None:
-    """The same for a device, from the lines of Linux's mountinfo."""
+def parse_unsafe_filesystem(mounts: str, major: int, minor: int) -> str | None:
+    """Find a device in the text of `/proc/self/mountinfo`, and return its file system type if locks are unsafe."""
     for line in mounts.splitlines():
-        place, _, system = line.partition(" - ")
-        if place.split()[2] == f"{major}:{minor}":
-            kind, _, options = system.split(" ")[:3]
-            is_local = LOCAL_LOCKS.get(kind, frozenset()) & set(options.split(","))
-            return kind if is_local or kind in UNKNOWN_LOCKS else None
+        mount, _, filesystem = line.partition(" - ")
+        if mount.split()[2] == f"{major}:{minor}":
+            kind, _, options = filesystem.split(" ")[:3]
+            is_local = LOCAL_LOCK_OPTIONS.get(kind, frozenset()) & set(options.split(","))
+            return kind if is_local or kind in UNRELIABLE_LOCK_FILESYSTEMS else None
     return None

@@ -1,4 +1,4 @@
-"""Where the operating system's and SQLite's errors become ours: what happened, where, what to do."""
+"""Translate `OSError` and `sqlite3.Error` into `StoreError`s that name the file and suggest a remedy."""
 
 from __future__ import annotations
 
@@ -10,74 +10,81 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from spikemesh.errors import StoreBusy, StoreCorrupt, StoreError, StoreFull
+from spikemesh.system import NO_SPACE_ERRNOS
 
-FULL = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
-DENIED = frozenset((errno.EROFS, errno.EACCES, errno.EPERM))
-MISPLACED = frozenset((errno.ENOTDIR, errno.EISDIR, errno.EEXIST, errno.ENOTEMPTY, errno.ELOOP, errno.ENAMETOOLONG))
+PERMISSION_ERRNOS = frozenset((errno.EROFS, errno.EACCES, errno.EPERM))
+BAD_PATH_ERRNOS = frozenset(
+    (errno.ENOTDIR, errno.EISDIR, errno.EEXIST, errno.ENOTEMPTY, errno.ELOOP, errno.ENAMETOOLONG)
+)
 PROBE_BYTES = 64 * 1024
 
-REBUILD = "Move it away and start this node again: its records come back from any peer."
-"""What to do about a damaged index. Which numbers the node has signed is listed beside its key."""
+REBUILD_ADVICE = "Move it elsewhere and restart this node, which will download its records from a peer."
+"""Advice for a damaged database. It is safe because the sequence numbers already signed are logged next to the key."""
 
 
 @contextlib.contextmanager
-def os_errors(doing: str, path: Path) -> Iterator[None]:
-    """Raise `StoreFull` or `StoreError` for an `OSError` of the block; `doing` is a verb in -ing."""
+def os_errors(action: str, path: Path) -> Iterator[None]:
+    """Re-raise an `OSError` as a `StoreError`. `action` completes the message, for example "reading"."""
     try:
         yield
     except OSError as error:
-        raise from_os_error(error, doing, path) from error
+        raise from_os_error(error, action, path) from error
 
 
 @contextlib.contextmanager
-def sqlite_errors(doing: str, path: Path) -> Iterator[None]:
-    """The same for a `sqlite3.Error`, which may also mean `StoreCorrupt` or `StoreBusy`."""
+def sqlite_errors(action: str, path: Path) -> Iterator[None]:
+    """Re-raise a `sqlite3.Error` as a `StoreError`. `action` completes the message, for example "reading"."""
     try:
         yield
     except sqlite3.Error as error:
-        raise from_sqlite_error(error, doing, path) from error
-    except UnicodeDecodeError as error:  # Python, over a message of SQLite that quotes a damaged schema
-        raise corrupt(path, "its schema is not text") from error
+        raise from_sqlite_error(error, action, path) from error
+    except UnicodeDecodeError as error:  # SQLite's error message quotes a damaged schema that is not valid UTF-8.
+        raise corruption_error(path, "its schema is not text") from error
 
 
-def from_os_error(error: OSError, doing: str, path: Path) -> StoreError:
+def from_os_error(error: OSError, action: str, path: Path) -> StoreError:
+    """Return the `StoreError` that describes a failed `action` on `path`."""
     reason = error.strerror or str(error)
-    if error.errno in FULL:
+    if error.errno in NO_SPACE_ERRNOS:
         return StoreFull(
-            f"No space left while {doing} {path} ({reason}). Free some, or raise the quota or file size limit, and "
-            "run the same command again: nothing that was acknowledged is lost."
+            f"No space left while {action} {path} ({reason}). Free some space, or raise the quota or file size limit, "
+            "and run the same command again. No saved data was lost."
         )
-    if error.errno in DENIED:
-        return StoreError(f"Not allowed while {doing} {path} ({reason}). Make the folder writable, or choose another.")
+    if error.errno in PERMISSION_ERRNOS:
+        return StoreError(
+            f"Permission denied while {action} {path} ({reason}). Fix the permissions or use another path."
+        )
     if error.errno == errno.ENOENT and not path.parent.exists():
-        return StoreError(f"There is no folder {path.parent}, so {doing} {path} failed. Make it, or choose another.")
-    if error.errno in MISPLACED:
-        return StoreError(f"Something is in the wrong place: {doing} {path} failed ({reason}). Look what is there.")
-    return StoreError(f"The disk failed while {doing} {path} ({reason}). Check the path and the disk, then try again.")
+        return StoreError(f"The folder {path.parent} does not exist, so {action} {path} failed. Create it first.")
+    if error.errno in BAD_PATH_ERRNOS:
+        return StoreError(f"Invalid path: {action} {path} failed ({reason}). Check what exists at that path.")
+    return StoreError(f"I/O error while {action} {path} ({reason}). Check the path and the disk, then try again.")
 
 
-def from_sqlite_error(error: sqlite3.Error, doing: str, path: Path) -> StoreError:
+def from_sqlite_error(error: sqlite3.Error, action: str, path: Path) -> StoreError:
+    """Return the `StoreError` that describes a failed `action` on the database at `path`."""
     extended = getattr(error, "sqlite_errorcode", None) or sqlite3.SQLITE_ERROR
     code = extended & 0xFF
     if code == sqlite3.SQLITE_FULL:
-        return from_os_error(OSError(errno.ENOSPC, str(error)), doing, path)
+        return from_os_error(OSError(errno.ENOSPC, str(error)), action, path)
     if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or extended == sqlite3.SQLITE_IOERR_CORRUPTFS:
-        return corrupt(path, str(error))
+        return corruption_error(path, str(error))
     if code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
-        return StoreBusy(f"Another program holds {path} ({error}). Close it and try again.")
+        return StoreBusy(f"Another program has locked {path} ({error}). Close that program and try again.")
     if code in (sqlite3.SQLITE_READONLY, sqlite3.SQLITE_PERM, sqlite3.SQLITE_AUTH):
-        return from_os_error(OSError(errno.EACCES, str(error)), doing, path)
+        return from_os_error(OSError(errno.EACCES, str(error)), action, path)
     if code in (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN) and (cause := _probe(path)) is not None:
-        return from_os_error(cause, doing, path)
-    return StoreError(f"SQLite failed while {doing} {path} ({error}). Check the path and the disk, then try again.")
+        return from_os_error(cause, action, path)
+    return StoreError(f"SQLite failed while {action} {path} ({error}). Check the path and the disk, then try again.")
 
 
-def corrupt(path: Path, seen: str) -> StoreCorrupt:
-    return StoreCorrupt(f"{path} is damaged ({seen}). {REBUILD}")
+def corruption_error(path: Path, detail: str) -> StoreCorrupt:
+    """Return the error for a damaged database."""
+    return StoreCorrupt(f"{path} is damaged ({detail}). {REBUILD_ADVICE}")
 
 
 def _probe(database: Path) -> OSError | None:
-    """SQLite hides errno for all but ENOSPC, so write where it would have written and see what the disk says."""
+    """Find the cause of an SQLite I/O error by repeating a similar write, since SQLite hides errno except ENOSPC."""
     probe = database.with_name(database.name + ".probe")
     log = database.with_name(database.name + "-wal")
     try:
@@ -85,7 +92,7 @@ def _probe(database: Path) -> OSError | None:
         fd = os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             end = offset + PROBE_BYTES
-            while offset < end:  # a first write may be cut short where the second one gets the error
+            while offset < end:  # The first write may be short, with only the next one reporting the error.
                 offset += os.pwrite(fd, bytes(end - offset), offset)
             os.fsync(fd)
         finally:

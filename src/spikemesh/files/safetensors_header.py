@@ -1,9 +1,9 @@
-"""The container of everything with tensors in it: a safetensors file, its header written in one fixed way.
+"""Write safetensors headers deterministically.
 
-    u64 length of the header | JSON header, padded with spaces to 8 bytes | the tensors' bytes, nothing between
+    u64 header length | JSON header, padded with spaces to a multiple of 8 bytes | tensor data, without gaps
 
-Any safetensors reader reads these files. The library writes metadata in an order that changes from run to run, which
-is why the few lines that write them are here.
+The safetensors library writes metadata in an order that varies between runs, which would change a file's hash. Any
+safetensors reader can read the files written here.
 """
 
 from __future__ import annotations
@@ -22,9 +22,12 @@ Entry = tuple[str, str, tuple[int, ...], int]
 def pack_header(
     entries: Sequence[Entry], metadata: Mapping[str, str] | None = None, *, alignment: int = ALIGNMENT
 ) -> bytes:
-    """Everything before the tensors' bytes, which start at a multiple of `alignment` (a multiple of 8).
+    """Return the bytes that precede the tensor data in a safetensors file.
 
-    `entries` lie one after the other in the order given.
+    Args:
+        entries: The tensors, in the order in which their data follows.
+        metadata: Optional strings to store under `__metadata__`.
+        alignment: The data starts at a multiple of this many bytes. Must be a multiple of 8.
     """
     header: dict[str, object] = {} if metadata is None else {"__metadata__": dict(sorted(metadata.items()))}
     end = 0

@@ -1,0 +1,111 @@
+"""MkDocs hooks that generate the reference pages and include files from outside `docs/`.
+
+Links in Markdown files are written relative to the repository, so that they also work when browsing the source. The
+hooks translate them to the site's layout, in which `docs/` is the root.
+"""
+
+from __future__ import annotations
+
+import html
+import json
+import posixpath
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import typer.main
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.files import File, Files
+from mkdocs.structure.pages import Page
+
+from spikemesh.cli import SECTIONS, build_app
+
+ROOT = Path(__file__).parent.parent
+ROOT_PAGES = ("ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")
+RESULTS = ROOT / "benchmarks" / "results"
+RELATIVE_LINK = re.compile(r"(?<=\]\()(?!\w+:|#)[^)#\s]+")
+
+
+def on_files(files: Files, config: MkDocsConfig) -> Files:
+    """Add the generated pages, the top-level Markdown files and the benchmark plots to the site."""
+    generated = {
+        "reference/cli.md": render_cli(),
+        "reference/config.md": render_config(),
+        "benchmarks/all-results.md": render_results(),
+        "decisions/index.md": render_decisions(),
+    }
+    for uri, blocks in generated.items():
+        files.append(File.generated(config, uri, content="\n\n".join(blocks) + "\n"))
+    for path in (*(ROOT / name for name in ROOT_PAGES), *RESULTS.rglob("*.svg")):
+        files.append(File.generated(config, path.relative_to(ROOT).as_posix(), abs_src_path=str(path)))
+    return files
+
+
+def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
+    """Translate the page's links from the repository's layout to the site's."""
+    folder = posixpath.dirname(page.file.src_uri)
+    repository_folder = "" if page.file.src_uri in ROOT_PAGES else posixpath.join("docs", folder)
+
+    def translate(link: re.Match[str]) -> str:
+        target = posixpath.normpath(posixpath.join(repository_folder, link[0])).removeprefix("docs/")
+        return posixpath.relpath(target, folder or ".")
+
+    return RELATIVE_LINK.sub(translate, markdown)
+
+
+def render_cli() -> Iterator[str]:
+    """Yield the Markdown blocks of the command-line reference, which shows each subcommand's `--help`."""
+    group: Any = typer.main.get_command(build_app())
+    root = typer.Context(group, info_name="spikemesh", terminal_width=96)
+    yield "# Command line"
+    yield f"This page is generated from `--help`.\n\n```text\n{group.get_help(root)}\n```"
+    for section, names in SECTIONS.items():
+        yield f"## {section}"
+        for name in names:
+            command = group.commands[name]
+            yield f"### {name}\n\n```text\n{command.get_help(typer.Context(command, root, name))}\n```"
+
+
+def render_config() -> Iterator[str]:
+    """Yield the Markdown blocks of the configuration reference."""
+    command = [sys.executable, "-m", "spikemesh", "init", "--show", "nano"]
+    preset = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    yield "# Run configuration"
+    yield (
+        "A preset defines a run's model, inner optimizer and outer optimizer. Change one value with "
+        "`spikemesh init FOLDER --set train.batch_size=8`, or save a preset to a file, edit it, and pass the file to "
+        "`--preset`. The values are fixed once the run exists, and all volunteers use the same ones."
+    )
+    yield f"This is the output of `spikemesh init --show nano`:\n\n```toml\n{preset}```"
+
+
+def render_results() -> Iterator[str]:
+    """Yield the Markdown blocks of a page that lists every committed benchmark result."""
+    yield "# All results"
+    yield "This page is generated from `benchmarks/results/`. [Benchmarks](index.md) explains the main figures."
+    for path in sorted(RESULTS.glob("*.json")):
+        document = json.loads(path.read_text())
+        yield f"## {path.stem}"
+        yield f"Measured on {document['date']}, on {document['hardware']['cpu']}:\n\n```sh\n{document['command']}\n```"
+        rows = ["| name | value | unit | target | |", "|---|--:|---|--:|---|"]
+        for line in document["results"]:
+            cells = (_format_cell(line[key]) for key in ("name", "value", "unit", "target"))
+            rows.append(f"| {' | '.join(cells)} | {'' if line['holds'] else '**missed**'} |")
+        yield "\n".join(rows)
+
+
+def render_decisions() -> Iterator[str]:
+    """Yield the Markdown blocks of the index of decision records."""
+    paths = sorted((ROOT / "docs" / "decisions").glob("0*.md"))
+    yield "# Decision records"
+    yield "Each record explains one design choice that could surprise a reader, and the evidence for it."
+    yield "\n".join(f"- [{path.read_text().splitlines()[0].lstrip('# ')}]({path.name})" for path in paths)
+
+
+def _format_cell(value: object) -> str:
+    if isinstance(value, int | float):
+        return f"{value:,.0f}" if abs(value) >= 1e4 else f"{value:g}"
+    return html.escape(str(value or "")).replace("|", "&#124;")

@@ -1,0 +1,108 @@
+site_name: spikemesh
+site_description: Train one model together over the internet, and merge checkpoints exactly.
+site_dir: build/site
+use_directory_urls: false # The site also works from a local folder, without a server.
+exclude_docs: |
+  *.py
+  __pycache__/
+not_in_nav: |
+  /decisions/0*.md
+hooks:
+  - docs/hooks.py
+watch: [src, benchmarks/results]
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false
+  icon:
+    logo: material/graph-outline
+  features: [content.code.copy, navigation.footer, navigation.indexes, navigation.tabs, search.highlight]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      primary: indigo
+      toggle: { icon: material/weather-night, name: Switch to dark mode }
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      primary: indigo
+      toggle: { icon: material/weather-sunny, name: Switch to light mode }
+extra_css: [assets/extra.css]
+
+markdown_extensions:
+  - admonition
+  - def_list
+  - tables
+  - toc: { permalink: true, toc_depth: 3 }
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      custom_fences:
+        - { name: mermaid, class: mermaid, format: !!python/name:pymdownx.superfences.fence_code_format "" }
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [src]
+          options:
+            heading_level: 2
+            show_root_heading: true
+            show_root_full_path: false
+            show_source: false
+            show_signature_annotations: true
+            separate_signature: true
+            merge_init_into_class: true
+            members_order: source
+            docstring_section_style: list
+            docstring_options: { warn_missing_types: false, warn_unknown_params: true }
+
+nav:
+  - Home: index.md
+  - Tutorial: tutorial.md
+  - How-to guides:
+      - how-to/install.md
+      - how-to/train-together.md
+      - how-to/datasets.md
+      - how-to/bucket.md
+      - how-to/volunteer.md
+      - how-to/merge-checkpoints.md
+      - how-to/merge-lora.md
+      - how-to/run-a-model.md
+      - how-to/python.md
+      - how-to/troubleshoot.md
+  - Concepts:
+      - concepts/training.md
+      - concepts/exact-merge.md
+      - concepts/networking.md
+      - concepts/models.md
+      - design/merging.md
+      - design/threat-model.md
+  - Reference:
+      - reference/cli.md
+      - reference/config.md
+      - reference/api.md
+      - reference/snn.md
+      - reference/glossary.md
+      - Specifications:
+          - design/wire-format.md
+          - design/store.md
+          - design/bucket.md
+          - design/limits.md
+  - Results:
+      - benchmarks/index.md
+      - claims.md
+      - findings.md
+      - benchmarks/all-results.md
+  - Development:
+      - CONTRIBUTING.md
+      - ARCHITECTURE.md
+      - how-to/extend.md
+      - decisions/index.md
+      - SECURITY.md
+      - CHANGELOG.md

@@ -1,0 +1,162 @@
+"""Operating-system calls that are not portable, each with a fallback.
+
+Linux provides all of them. On macOS and other POSIX systems a missing call costs speed or precision, never
+correctness. Windows has no POSIX file locks, so importing this module there raises `UnsupportedPlatform`.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import sys
+import threading
+import time
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from spikemesh.errors import UnsupportedPlatform
+
+try:
+    import fcntl
+    import resource
+except ImportError:
+    raise UnsupportedPlatform("Windows is not supported; run spikemesh under WSL (https://aka.ms/wsl).") from None
+
+NO_SPACE_ERRNOS = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
+
+# Constants from <malloc.h>, <sys/mman.h>, <fcntl.h> and <stdio.h> on Linux.
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_MMAP_MAX, _M_ARENA_MAX = -1, -3, -4, -8
+_MADV_HUGEPAGE, _AT_FDCWD, _RENAME_EXCHANGE = 14, -100, 2
+_HUGE_PAGE_BYTES = 2 << 20
+
+
+@cache
+def _libc_function(name: str) -> Any:
+    """Return a function of the Linux C library, or None if it is missing or this is another system."""
+    return getattr(ctypes.CDLL(None, use_errno=True), name, None) if sys.platform == "linux" else None
+
+
+def read_proc(name: str) -> str:
+    """Return the contents of `/proc/<name>`, or an empty string on a system without it."""
+    try:
+        return Path("/proc", name).read_text()
+    except OSError:
+        return ""
+
+
+def usable_cores() -> int:
+    """Return the number of CPU cores that this process may run on."""
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+def lower_thread_priority(niceness: int) -> None:
+    """Raise the nice value of the calling thread and of the threads that it starts. Does nothing outside Linux."""
+    if sys.platform == "linux":
+        thread = threading.get_native_id()
+        os.setpriority(os.PRIO_PROCESS, thread, max(niceness, os.getpriority(os.PRIO_PROCESS, thread)))
+
+
+def uptime_s() -> float:
+    """Return a monotonic time in seconds that, unlike `time.monotonic`, advances while the machine is suspended."""
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+
+
+def lock_file(fd: int, *, shared: bool = False) -> None:
+    """Lock an open file with `flock` until it is closed. Raises `OSError` instead of waiting for another holder."""
+    fcntl.flock(fd, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+
+
+def swap_paths(first: Path, second: Path) -> bool:
+    """Atomically swap the names of two files or folders. Return False if the OS or the file system cannot."""
+    if (renameat2 := _libc_function("renameat2")) is None:
+        return False
+    if renameat2(_AT_FDCWD, os.fsencode(first), _AT_FDCWD, os.fsencode(second), ctypes.c_uint(_RENAME_EXCHANGE)) == 0:
+        return True
+    code = ctypes.get_errno()
+    if code in (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EXDEV):
+        return False
+    raise OSError(code, os.strerror(code), str(second))
+
+
+def preallocate(fd: int, num_bytes: int) -> None:
+    """Set the size of an empty file and, if possible, reserve its blocks, which shortens writing it by a third."""
+    # os.posix_fallocate would write the whole file on file systems that cannot reserve blocks.
+    if (fallocate := _libc_function("fallocate")) is not None and num_bytes:
+        if fallocate(fd, 0, ctypes.c_int64(0), ctypes.c_int64(num_bytes)) == 0:
+            return
+        if (code := ctypes.get_errno()) in NO_SPACE_ERRNOS:
+            raise OSError(code, os.strerror(code))
+    os.ftruncate(fd, num_bytes)
+
+
+def open_direct(path: Path) -> int | None:
+    """Open a file for writes that bypass the page cache. Return None if the OS or the file system cannot."""
+    try:
+        return os.open(path, os.O_WRONLY | os.O_DIRECT | os.O_CLOEXEC)
+    except (OSError, AttributeError):
+        return None
+
+
+def keep_freed_memory() -> bool:
+    """Make the allocator reuse the memory of freed tensors. Return False if the C library is not glibc.
+
+    By default glibc unmaps every freed block above 32 MB, so each training step page-faults on its activations again,
+    which can nearly double the step time. A thread with its own arena does the same above 64 MB whatever the settings,
+    so this also limits the process to one arena (decision 013). It asks torch for huge pages too, because a neuron's
+    activations are kilobytes apart and would each cause a TLB miss.
+
+    Call this before starting any thread and before torch allocates a large tensor.
+    """
+    os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
+    if (mallopt := _libc_function("mallopt")) is None:
+        return False
+    # glibc before 2.35 rejects a threshold of 1 GiB; disabling mmap has the same effect there.
+    avoids_mmap = mallopt(_M_MMAP_THRESHOLD, 1 << 30) or mallopt(_M_MMAP_MAX, 0)
+    return bool(avoids_mmap and mallopt(_M_TRIM_THRESHOLD, -1) and mallopt(_M_ARENA_MAX, 1))
+
+
+def return_freed_memory() -> bool:
+    """Make the allocator unmap freed blocks above 128 KiB at once. Return False if the C library is not glibc.
+
+    By default glibc raises this threshold as blocks are freed, and every thread then keeps its freed memory.
+    """
+    mallopt = _libc_function("mallopt")
+    return mallopt is not None and bool(mallopt(_M_MMAP_THRESHOLD, 1 << 17))
+
+
+def request_huge_pages(address: int, num_bytes: int) -> None:
+    """Ask Linux to back the aligned 2 MiB pages within an untouched buffer with huge pages.
+
+    With 4 KiB pages, the page fault on first write costs more than the neuron kernels' work on that page.
+    """
+    first = -(-address // _HUGE_PAGE_BYTES) * _HUGE_PAGE_BYTES
+    size = (address + num_bytes) // _HUGE_PAGE_BYTES * _HUGE_PAGE_BYTES - first
+    if size > 0 and (madvise := _libc_function("madvise")) is not None:
+        madvise(ctypes.c_void_p(first), ctypes.c_size_t(size), _MADV_HUGEPAGE)
+
+
+def peak_rss_bytes() -> int:
+    """Return the peak resident memory of this process."""
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return peak if sys.platform == "darwin" else peak * 1024  # macOS reports bytes, other systems KiB.
+
+
+def available_memory_bytes(root: Path = Path("/")) -> int:
+    """Return how much more memory can be allocated, within the container's limit if there is one.
+
+    Without `/proc`, this is the machine's total memory. Tests pass another file system `root`.
+    """
+    limits = []
+    try:
+        lines = (root / "proc/meminfo").read_text().splitlines()
+        limits += [int(line.split()[1]) * 1024 for line in lines if line.startswith("MemAvailable:")]
+    except OSError:
+        limits.append(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
+    try:
+        cgroup = root / "sys/fs/cgroup"
+        limits.append(int((cgroup / "memory.max").read_text()) - int((cgroup / "memory.current").read_text()))
+    except (OSError, ValueError):  # There is no cgroup, or its limit is "max".
+        pass
+    return max(0, min(limits, default=0))

@@ -1,0 +1,177 @@
+"""The base install is enough for merging, and a missing extra is reported with the command that installs it."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tomllib
+import venv
+import zipfile
+from collections.abc import Sequence
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+
+from spikemesh.checkpoint.file_index import CACHE_VARIABLE
+from spikemesh.cli import VERBS
+from tests.checkpoint.adapter_folders import write_adapter, write_base
+from tests.checkpoint.files import f32, write_safetensors
+from tests.hang import HANG_S
+from tests.test_architecture import LAYERS
+
+ROOT = Path(__file__).parent.parent
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+EXTRAS = {
+    extra: {Requirement(line).name for line in lines} - {"spikemesh"}
+    for extra, lines in PROJECT["optional-dependencies"].items()
+}
+BASE = {Requirement(line).name for line in PROJECT["dependencies"]}
+
+
+def test_every_imported_package_is_declared_exactly_once() -> None:
+    extras = (name for extra, names in EXTRAS.items() if extra != "dev" for name in names)
+    declared = [name.replace("-", "_") for name in (*BASE, *extras)]
+    assert len(declared) == len(set(declared))
+    assert set(declared) >= {name for layer in LAYERS.values() for name in layer.packages | layer.lazy_packages}
+    assert LAYERS["checkpoint"].packages <= {name.replace("-", "_") for name in BASE}
+
+
+def resolve_installed(requirements: Sequence[str]) -> dict[str, metadata.Distribution]:
+    """Return the installed distributions that satisfy `requirements`, including their dependencies."""
+    found: dict[str, metadata.Distribution] = {}
+    pending = [Requirement(line) for line in requirements]
+    while pending:
+        requirement = pending.pop()
+        if requirement.name not in found and (requirement.marker is None or requirement.marker.evaluate({"extra": ""})):
+            found[requirement.name] = metadata.distribution(requirement.name)
+            pending += map(Requirement, found[requirement.name].requires or ())
+    return found
+
+
+def top_level_names(distribution: metadata.Distribution) -> set[str]:
+    """Return the files and folders that a distribution installed in site-packages."""
+    return {file.parts[0] for file in distribution.files or ()} - {"..", "__pycache__"}
+
+
+@pytest.fixture(scope="module")
+def bare(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the bin folder of an environment with only this package and its base dependencies, built offline.
+
+    The kernels are not compiled, which is faster. Their NumPy reference implementations give the same bytes.
+    """
+    folder = tmp_path_factory.mktemp("bare")
+    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet"]
+    build = ["--no-build-isolation", "-C", "wheel.cmake=false", "-C", f"build-dir={folder / 'build'}"]
+    subprocess.run([*pip, "wheel", ROOT, "--no-deps", "--no-index", *build, "-w", folder], check=True, timeout=HANG_S)
+    (wheel,) = folder.glob("spikemesh-*.whl")
+    venv.create(folder / "venv", symlinks=True)
+    python = folder / "venv/bin/python"
+    install = ["--python", python, "install", "--no-deps", "--no-index", "--no-compile", wheel]
+    subprocess.run([*pip, *install], check=True, timeout=HANG_S)
+    (site,) = (folder / "venv/lib").glob("python*/site-packages")
+    (own,) = metadata.distributions(name="spikemesh", path=[str(site)])
+    for distribution in resolve_installed(own.requires or ()).values():
+        for name in top_level_names(distribution):
+            (site / name).symlink_to(Path(str(distribution.locate_file(name))))
+    return python.parent
+
+
+def run(*command: str | Path) -> subprocess.CompletedProcess[str]:
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    return subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, env=environment)
+
+
+@pytest.fixture(autouse=True)
+def isolated_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(CACHE_VARIABLE, str(tmp_path / "cache"))
+
+
+@pytest.fixture
+def inputs(tmp_path: Path) -> list[Path]:
+    return [
+        write_safetensors(tmp_path / "a.safetensors", {"w": f32(1, 0, 0.1, 3), "only.a": f32(7)}),
+        write_safetensors(tmp_path / "b.safetensors", {"w": f32(0, 2, 0.2, 4)}),
+    ]
+
+
+RUN_WITH_HIDDEN_PACKAGES = """
+import json, sys
+shown, commands = json.loads(sys.argv[1]), json.loads(sys.argv[2])
+
+class Hiding:
+    def __init__(self, finder): self.finder = finder
+    def __getattr__(self, name): return getattr(self.finder, name)
+    def find_spec(self, name, path=None, target=None):
+        return self.finder.find_spec(name, path, target) if name.partition(".")[0] in shown else None
+
+sys.meta_path[:] = map(Hiding, sys.meta_path)
+from spikemesh.cli import main
+for sys.argv[1:] in commands:
+    try:
+        main()
+    except SystemExit as end:
+        print(sys.argv[1:3], "ended with", end.code or 0)
+"""
+"""A script that runs commands while hiding all packages except the listed ones."""
+
+
+def test_merging_and_help_need_no_other_packages(inputs: list[Path], tmp_path: Path) -> None:
+    write_base(tmp_path / "base.safetensors")
+    for number in range(2):
+        write_adapter(tmp_path / f"lora{number}", seed=number)
+    out, adapted, loras = tmp_path / "out.safetensors", tmp_path / "adapted.safetensors", sorted(tmp_path.glob("lora?"))
+    commands = [
+        *([name, "--help"] for name in VERBS),
+        ["merge", *inputs, "-o", out],
+        ["verify", out, *inputs],
+        ["inspect", out],
+        ["merge", *loras, "--base", tmp_path / "base.safetensors", "-o", adapted, "--keep-residual"],
+        ["unmerge", adapted, loras[0], "-o", tmp_path / "back.safetensors"],
+    ]
+    visible = {
+        name.partition(".")[0]
+        for needed in resolve_installed(PROJECT["dependencies"]).values()
+        for name in top_level_names(needed)
+    }
+    visible |= {"spikemesh", *sys.stdlib_module_names}
+    result = run(
+        sys.executable, "-c", RUN_WITH_HIDDEN_PACKAGES, json.dumps(sorted(visible)), json.dumps(commands, default=str)
+    )
+    ends = [line for line in result.stdout.splitlines() if "ended with" in line]
+    assert len(ends) == len(commands) and all(line.endswith("ended with 0") for line in ends), (ends, result.stderr)
+
+
+def test_base_install_merges_like_a_full_install(bare: Path, inputs: list[Path], tmp_path: Path) -> None:
+    assert all(run(bare / "python", "-c", f"import {package}").returncode for package in ("torch", "iroh"))
+    merged = {}
+    for name, command in {"bare": [bare / "spikemesh"], "whole": [sys.executable, "-m", "spikemesh"]}.items():
+        out = tmp_path / f"{name}.safetensors"
+        for arguments in (["merge", *inputs, "-o", out], ["verify", out, *inputs], ["inspect", out]):
+            result = run(*command, *arguments)
+            assert result.returncode == 0, result.stderr
+        merged[name] = out.read_bytes()
+    assert merged["bare"] == merged["whole"]
+
+
+def test_missing_extra_is_reported_with_the_install_command(bare: Path, tmp_path: Path) -> None:
+    advice = "In the spikemesh source folder, run: pip install"
+    both = f'this needs iroh, fsspec, cryptography and torch, which are not installed. {advice} ".[node,train]"\n'
+    result = run(bare / "spikemesh", "join", "TICKET")
+    assert result.returncode == 1 and result.stderr.endswith(f"\nspikemesh: {both}")
+    result = run(bare / "python", "-c", "import spikemesh; spikemesh.join('TICKET')")
+    assert result.returncode and result.stderr.endswith(f"spikemesh.errors.MissingPackage: {both}")
+    result = run(bare / "spikemesh", "simulate")  # Fails on an import, without checking first.
+    expected = f'this needs cryptography, which is not installed. {advice} ".[node]"\n'
+    assert result.returncode == 1 and result.stderr.endswith(f"spikemesh: {expected}")
+    with zipfile.ZipFile(tmp_path / "old.pt", "w") as file:
+        file.writestr("old/data.pkl", b"")
+    result = run(bare / "spikemesh", "inspect", tmp_path / "old.pt")
+    assert result.returncode == 1 and f'needs torch, which is not installed. {advice} ".[train]"' in result.stderr
+    result = run(bare / "spikemesh", "doctor", "--bind", "127.0.0.1:0", "--json")
+    version, *others = json.loads(result.stdout)["findings"]
+    assert result.returncode == 1 and version["seen"].endswith('".[node,train]"')
+    assert {finding["name"] for finding in others} >= {"disk", "socket", "clock"}
