@@ -1,9 +1,11 @@
-"""What a few malicious participants can do to a node, and what keeping them from it costs.
+"""Measure what malicious peers can do to one node, and what the defenses cost.
 
-`stand`: how long the event loop stands still under the worst message of each kind. `delivery`: how much later honest
-work arrives while free keys hold connections or announce deltas that never come. `flood`: what an hour of virtual flood
-leaves on the disk and in memory. `cost`: what the checks cost where everybody is honest. What liars do to a large swarm
-is in `swarm_liars.py`. Takes about ten minutes.
+    stall     how long the worst message of each kind blocks the event loop
+    delivery  how much honest updates are delayed while attackers hold connections or withhold deltas
+    flood     how much disk and memory an hour of flooding takes, in virtual time
+    overhead  the extra traffic and CPU instructions that the defenses cost when all peers are honest
+
+The benchmark takes about ten minutes. `byzantine_swarm` measures attacks on a large swarm.
 """
 
 from __future__ import annotations

@@ -1,11 +1,12 @@
-"""A swarm in which members lie: how much later honest news arrive, and how much more honest nodes send.
+"""Measure how malicious members slow down gossip and increase traffic in a large swarm.
 
-The swarm of `swarm_scale.py`, in which every member's work counts. One in a hundred or one in ten lies, each in one of
-the ways of `lying/members.py`, in turn, from the start. Then a few honest volunteers publish, each somewhere in one
-period, and it is measured when 99 % of the honest hold it. Traffic is what honest nodes send, to whomever, in a fixed
-number of periods; what liars send is theirs to choose. The same swarm without liars is what both are held against.
-Takes about two hours on one core and 6 GB. Every swarm is kept under benchmarks/results/swarm_liars as soon as it is
-done, and only what is missing is measured; `--again` measures it all.
+The swarm is that of `swarm_scale`, in which every node is a contributor. From the start, 1% or 10% of the nodes are
+malicious, and they divide the attacks in `parts/attacks.py` evenly among them. A few honest nodes then publish, and the
+benchmark times how long 99% of the honest nodes take to receive each record. It also counts the bytes that honest nodes
+send in a fixed number of periods. The baseline is the same swarm without attackers.
+
+The benchmark takes about two hours and 6 GB on one core. Each finished swarm is cached in
+benchmarks/results/byzantine_swarm.
 """
 
 from __future__ import annotations
@@ -16,21 +17,21 @@ import statistics
 from dataclasses import asdict, dataclass, fields
 from functools import partial
 
-from benchmarks.byzantine.parts.attacks import LIES
+from benchmarks.byzantine.parts.attacks import ATTACKS
 from benchmarks.common.cache import Rerun, add_rerun_option, load_or_measure
 from benchmarks.common.report import Report
-from benchmarks.swarm.swarm_scale import NUM_RECORDS, settled_swarm, spread
+from benchmarks.swarm.swarm_scale import NUM_RECORDS, populate_swarm, time_spread
 from spikemesh.sim import Swarm, run_in_virtual_time
 
 SIZES = (1000, 10_000)
-SHARES = (0.01, 0.1)
+ATTACKER_FRACTIONS = (0.01, 0.1)
 WARM_PERIODS = 8
 MEASURED_PERIODS = 8
 
 
 @dataclass(frozen=True, kw_only=True)
-class Measured:
-    """Of one swarm. Bytes are per honest node and period; periods are of gossip."""
+class SwarmResult:
+    """The results for one swarm. Byte counts are per honest node and period, and times are in gossip periods."""
 
     reach_periods: float
     slowest_periods: float
@@ -38,28 +39,33 @@ class Measured:
     received_bytes: float
 
 
-async def measure(num_nodes: int, num_liars: int, seed: int) -> Measured:
+async def simulate(num_nodes: int, num_attackers: int, seed: int) -> SwarmResult:
     async with Swarm(seed=seed) as swarm:
         period_s, clock = swarm.gossip.period_s, swarm.clock
-        drawn = swarm.rng.sample(range(num_nodes), num_nodes)
-        authors, liars = drawn[:NUM_RECORDS], drawn[num_nodes - num_liars :]
-        honest = sorted(drawn[: num_nodes - num_liars])
-        await settled_swarm(swarm, num_nodes, {liar: LIES[n % len(LIES)] for n, liar in enumerate(liars)})
+        shuffled = swarm.rng.sample(range(num_nodes), num_nodes)
+        authors, attackers = shuffled[:NUM_RECORDS], shuffled[num_nodes - num_attackers :]
+        honest = sorted(shuffled[: num_nodes - num_attackers])
+        await populate_swarm(
+            swarm, num_nodes, {attacker: ATTACKS[n % len(ATTACKS)] for n, attacker in enumerate(attackers)}
+        )
 
-        def traffic() -> tuple[int, int]:
-            ends = [swarm.node(number).transport.statistics() for number in honest]
-            return sum(end.wire_sent_bytes for end in ends), sum(end.wire_received_bytes for end in ends)
+        def count_traffic() -> tuple[int, int]:
+            counters = [swarm.node(number).transport.statistics() for number in honest]
+            return sum(counter.wire_sent_bytes for counter in counters), sum(
+                counter.wire_received_bytes for counter in counters
+            )
 
         await clock.sleep(WARM_PERIODS * period_s)
-        before = traffic()
-        measuring = asyncio.ensure_future(clock.sleep(MEASURED_PERIODS * period_s))
-        spreading = [asyncio.ensure_future(spread(swarm, author, honest)) for author in authors]
-        await measuring
+        before = count_traffic()
+        measurement_timer = asyncio.ensure_future(clock.sleep(MEASURED_PERIODS * period_s))
+        spread_tasks = [asyncio.ensure_future(time_spread(swarm, author, honest)) for author in authors]
+        await measurement_timer
         sent, received = (
-            (now - then) / MEASURED_PERIODS / len(honest) for now, then in zip(traffic(), before, strict=True)
+            (now - earlier) / MEASURED_PERIODS / len(honest)
+            for now, earlier in zip(count_traffic(), before, strict=True)
         )
-        spreads = [spread_s / period_s for spread_s in await asyncio.gather(*spreading)]
-        return Measured(
+        spreads = [spread_s / period_s for spread_s in await asyncio.gather(*spread_tasks)]
+        return SwarmResult(
             reach_periods=statistics.mean(spreads),
             slowest_periods=max(spreads),
             sent_bytes=sent,
@@ -67,23 +73,41 @@ async def measure(num_nodes: int, num_liars: int, seed: int) -> Measured:
         )
 
 
-def measured(num_nodes: int, num_liars: int, seed: int, *, rerun: Rerun) -> Measured:
-    """What is kept of this swarm, or else what is measured now."""
-    swarm = {"nodes": num_nodes, "liars": num_liars, "seed": seed}
-    name = f"nodes{num_nodes}.liars{num_liars}.seed{seed}"
-    done = load_or_measure(
-        "swarm_liars", name, swarm, lambda: asdict(run_in_virtual_time(measure(num_nodes, num_liars, seed))), rerun=rerun
+def simulate_cached(num_nodes: int, num_attackers: int, seed: int, *, rerun: Rerun) -> SwarmResult:
+    """Return the cached result for a swarm, or simulate it."""
+    inputs = {"nodes": num_nodes, "attackers": num_attackers, "seed": seed}
+    name = f"nodes{num_nodes}.attackers{num_attackers}.seed{seed}"
+    result = load_or_measure(
+        "byzantine_swarm",
+        name,
+        inputs,
+        lambda: asdict(run_in_virtual_time(simulate(num_nodes, num_attackers, seed))),
+        rerun=rerun,
     )
-    return Measured(**{field.name: done[field.name] for field in fields(Measured)})
+    return SwarmResult(**{field.name: result[field.name] for field in fields(SwarmResult)})
 
 
-def tell(report: Report, num_nodes: int, num_liars: int, calm: Measured, lied_to: Measured) -> None:
-    name, periods, per = f"nodes{num_nodes}.liars{num_liars}", "gossip periods", "bytes per node and period"
-    reach, sent = lied_to.reach_periods / calm.reach_periods, lied_to.sent_bytes / calm.sent_bytes
-    report.at_most(f"{name}.reach", reach, "times", target=1.5, note=f"none: {calm.reach_periods:.2f} {periods}")
-    report.at_most(f"{name}.sent", sent, "times", target=1.5, note=f"none: {calm.sent_bytes:.0f} {per}")
-    report.record(f"{name}.slowest", lied_to.slowest_periods, periods, note=f"none: {calm.slowest_periods:.2f}")
-    report.record(f"{name}.received", lied_to.received_bytes, per, note=f"none: {calm.received_bytes:.0f}")
+def report_attack(
+    report: Report, num_nodes: int, num_attackers: int, baseline: SwarmResult, attacked: SwarmResult
+) -> None:
+    name, periods, traffic_unit = (
+        f"nodes{num_nodes}.attackers{num_attackers}",
+        "gossip periods",
+        "bytes per node and period",
+    )
+    reach, sent = attacked.reach_periods / baseline.reach_periods, attacked.sent_bytes / baseline.sent_bytes
+    report.at_most(
+        f"{name}.reach", reach, "times", target=1.5, note=f"no attackers: {baseline.reach_periods:.2f} {periods}"
+    )
+    report.at_most(
+        f"{name}.sent", sent, "times", target=1.5, note=f"no attackers: {baseline.sent_bytes:.0f} {traffic_unit}"
+    )
+    report.record(
+        f"{name}.slowest", attacked.slowest_periods, periods, note=f"no attackers: {baseline.slowest_periods:.2f}"
+    )
+    report.record(
+        f"{name}.received", attacked.received_bytes, traffic_unit, note=f"no attackers: {baseline.received_bytes:.0f}"
+    )
 
 
 def main() -> int:
@@ -92,10 +116,10 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0)
     add_rerun_option(parser)
     report = Report(__file__, parser=parser)
-    swarm = partial(measured, seed=report.arguments.seed, rerun=report.arguments.rerun)
+    run_swarm = partial(simulate_cached, seed=report.arguments.seed, rerun=report.arguments.rerun)
     for num_nodes in report.arguments.nodes:
-        calm = swarm(num_nodes, 0)
-        for share in SHARES:
-            num_liars = round(share * num_nodes)
-            tell(report, num_nodes, num_liars, calm, swarm(num_nodes, num_liars))
+        baseline = run_swarm(num_nodes, 0)
+        for fraction in ATTACKER_FRACTIONS:
+            num_attackers = round(fraction * num_nodes)
+            report_attack(report, num_nodes, num_attackers, baseline, run_swarm(num_nodes, num_attackers))
     return report.finish()

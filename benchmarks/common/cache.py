@@ -17,7 +17,7 @@ from benchmarks.common.report import RESULTS
 from spikemesh.run.hardware import detect_hardware
 
 Rerun = Sequence[str] | None
-"""Substrings of the names of cached runs to measure again. An empty sequence selects all runs, and None selects none."""
+"""Substrings of the names of cached runs to measure again. An empty sequence selects all, and None selects none."""
 
 
 def add_rerun_option(parser: argparse.ArgumentParser) -> None:

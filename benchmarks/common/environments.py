@@ -1,6 +1,6 @@
-"""Virtual environments for the programs that we are held against, made on first use.
+"""Create virtual environments for the third-party tools that benchmarks compare with.
 
-Nothing of theirs is imported by us.
+These tools always run as subprocesses, so their dependencies never mix with ours.
 """
 
 from __future__ import annotations
@@ -15,24 +15,29 @@ from benchmarks import ROOT
 TORCH = "torch==2.13.0"
 
 
-def environment(place: Path, *, packages: Sequence[str], alone: Sequence[str] = ()) -> Path:
-    """The folder of programs of an environment under `place` with our torch and `packages`.
+def ensure_environment(folder: Path, *, packages: Sequence[str], no_deps: Sequence[str] = ()) -> Path:
+    """Create a virtual environment with the pinned torch, or reuse one that has the same packages.
 
-    `alone` come without what they ask for: some would bring builds of torchvision for CUDA. What is there for the same
-    packages is taken as it is.
+    Args:
+        folder: The folder that holds the environment.
+        packages: Requirements to install with their dependencies.
+        no_deps: Requirements to install without their dependencies, which could pull in a CUDA build of torchvision.
+
+    Returns:
+        The environment's `bin` folder.
     """
-    programs, ready = place / "venv" / "bin", place / "ready"
-    pins = "\n".join((TORCH, *packages, *alone))
-    if ready.exists() and ready.read_text() == pins:
-        return programs
-    print(f"installing {', '.join((*packages, *alone))}", file=sys.stderr, flush=True)
-    place.mkdir(parents=True, exist_ok=True)
-    subprocess.run([sys.executable, "-m", "venv", "--clear", programs.parent], check=True)
-    pip = [programs / "python", "-m", "pip", "install", "-qq", "--disable-pip-version-check"]
+    bin_folder, marker = folder / "venv" / "bin", folder / "ready"
+    pins = "\n".join((TORCH, *packages, *no_deps))
+    if marker.exists() and marker.read_text() == pins:
+        return bin_folder
+    print(f"installing {', '.join((*packages, *no_deps))}", file=sys.stderr, flush=True)
+    folder.mkdir(parents=True, exist_ok=True)
+    subprocess.run([sys.executable, "-m", "venv", "--clear", bin_folder.parent], check=True)
+    pip = [bin_folder / "python", "-m", "pip", "install", "-qq", "--disable-pip-version-check"]
     pip += ["--constraint", ROOT / "constraints.txt"]
-    # torch first and by its pin, so that nothing else pulls in another build of it.
-    for wanted in ((TORCH,), (TORCH, *packages), ("--no-deps", *alone) if alone else ()):
-        if wanted:
-            subprocess.run([*pip, *wanted], check=True, stdout=sys.stderr)
-    ready.write_text(pins)
-    return programs
+    # Install the pinned torch first, so that no other package pulls in a different build.
+    for requirements in ((TORCH,), (TORCH, *packages), ("--no-deps", *no_deps) if no_deps else ()):
+        if requirements:
+            subprocess.run([*pip, *requirements], check=True, stdout=sys.stderr)
+    marker.write_text(pins)
+    return bin_folder

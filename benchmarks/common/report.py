@@ -1,12 +1,15 @@
-"""What every benchmark shares: lines of JSON, bars that hold or do not, and committed results.
+"""Print benchmark results as JSON lines, check them against their targets, and save them.
 
     report = Report(__file__, __doc__)
-    report.at_most("wire.bytes", 0.23, "bytes per coordinate", bar=0.24, against="fp32: 4")
-    sys.exit(report.finish())
+    report.at_most("wire.bytes", 0.23, "bytes per parameter", target=0.24, note="fp32: 4")
+    return report.finish()
 
-Each line is {"name", "value", "unit", "bar", "holds", "against"}; a fact has no bar (null) and holds. A median of pairs
-has its "spread" as well, a script that runs per instruction set (`sets`) its "set". With `--commit` the lines go to
-benchmarks/results/<script>.json, or <script>.<set>.json, with the command, the date and the hardware.
+Each line has the fields `name`, `value`, `unit`, `target`, `holds` and `note`. The note gives the conditions of the
+measurement or the baseline of a comparison. A result without a target has `"target": null` and always holds. A median
+also has `spread`, the minimum and maximum of its samples. A benchmark that runs once per instruction set adds `set`.
+
+With `--commit`, the lines are saved with the command, the date and the hardware in
+`benchmarks/results/NAME[.VARIANT].json`.
 """
 
 from __future__ import annotations
@@ -34,27 +37,33 @@ RESULTS = ROOT / "benchmarks" / "results"
 
 @dataclass(frozen=True)
 class Spread:
-    """The median of several measurements, and the least and the largest of them."""
+    """The median, minimum and maximum of several measurements."""
 
     median: float
-    least: float
-    most: float
+    minimum: float
+    maximum: float
 
     @classmethod
-    def of(cls, values: Sequence[float]) -> Spread:
+    def from_values(cls, values: Sequence[float]) -> Spread:
         return cls(statistics.median(values), min(values), max(values))
 
     @classmethod
-    def of_ratios(cls, above: Sequence[float], below: Sequence[float]) -> Spread:
-        """Of pairs that were measured in turn; what one side measured more often is left out."""
-        return cls.of([a / b for a, b in zip(above, below, strict=False)])
+    def from_ratios(cls, numerators: Sequence[float], denominators: Sequence[float]) -> Spread:
+        """Summarize the ratios of paired measurements. Measurements without a partner are ignored."""
+        return cls.from_values([a / b for a, b in zip(numerators, denominators, strict=False)])
 
 
 class Report:
-    """The results of one script. `arguments` are those after the script's name; `parser` may add the script's own.
+    """Collects the results of one benchmark, and prints a progress line to stderr every ten seconds.
 
-    While it is open, stderr says every ten seconds what is measured. `silent` is for who leaves the work to others.
-    `instruction_set` and `limits` say what the script and its opponents were limited to, see `sets`.
+    Args:
+        script: The benchmark's `__file__`, which determines its name.
+        description: The text of `--help`, used when there is no `parser`.
+        parser: A parser with the benchmark's own options. The report adds `--commit` and parses the command line.
+        arguments: The command-line arguments. Defaults to `sys.argv[1:]`.
+        instruction_set: The instruction set that the benchmark and its baselines are limited to.
+        limits: The environment variables that enforce this limit.
+        silent: Whether to omit progress lines, as in a process that only starts other processes.
     """
 
     def __init__(
@@ -69,7 +78,7 @@ class Report:
         silent: bool = False,
     ) -> None:
         parser = parser or argparse.ArgumentParser(description=description)
-        parser.add_argument("--commit", action="store_true", help="write the results to benchmarks/results")
+        parser.add_argument("--commit", action="store_true", help="save the results in benchmarks/results")
         self._script = Path(script).stem
         parser.prog = f"python -m benchmarks {self._script}"
         parser.formatter_class = argparse.RawDescriptionHelpFormatter
@@ -80,51 +89,54 @@ class Report:
         self.arguments = parser.parse_args(self._arguments)
         self._stack = ExitStack()
         self._progress: Progress = SILENT if silent else self._stack.enter_context(show_progress_lines())
-        self.begin(f"{self._script}, the first result")
+        self.begin(f"{self._script}, first result")
 
     def begin(self, part: str) -> None:
-        """What is measured from here on: a line on stderr says so every ten seconds until its result is there."""
-        self._progress.begin(f"next: {part}", 0)
+        """Name the step that progress lines show until the next result is reported."""
+        self._progress.begin(f"measuring {part}", 0)
 
     def at_most(self, name: str, value: float, unit: str, *, target: float | None, note: str) -> None:
-        """A number that must not exceed `bar`, where there is one."""
+        """Report a value that must not exceed `target`. None means that there is no target."""
         self._add(name, value, unit, target, target is None or value <= target, note)
 
     def at_least(
         self, name: str, value: float | Spread, unit: str, *, target: float | None, note: str, unless: bool = False
     ) -> None:
-        """A number that must reach `bar`, where there is one, `unless` another claim holds that `against` names."""
-        middle = value.median if isinstance(value, Spread) else value
-        self._add(name, value, unit, target, target is None or unless or middle >= target, note)
+        """Report a value that must reach `target`. `unless` waives the target if an alternative condition is met."""
+        median = value.median if isinstance(value, Spread) else value
+        self._add(name, value, unit, target, target is None or unless or median >= target, note)
 
     def record(self, name: str, value: float | str | Spread, unit: str, *, note: str) -> None:
-        """A number worth knowing that nothing is claimed of."""
+        """Report a value that has no target."""
         self._add(name, value, unit, None, True, note)
 
     def finish(self, variant: str | None = None) -> int:
-        """Write the results if asked to, each `variant`'s apart. The script's exit code: 0 if all bars hold."""
+        """Save the results if `--commit` was given, and return the exit code: 0 if all targets hold, otherwise 1.
+
+        `variant` becomes part of the file name, so that runs with different options do not overwrite each other.
+        """
         self._stack.close()
         if self.arguments.commit:
             RESULTS.mkdir(exist_ok=True)
             name = ".".join(filter(None, (self._script, variant, self.instruction_set)))
-            (RESULTS / f"{name}.json").write_text(json.dumps(self._document(), indent=1) + "\n")
+            (RESULTS / f"{name}.json").write_text(json.dumps(self._build_document(), indent=1) + "\n")
         return 0 if all(line["holds"] for line in self.lines) else 1
 
     def _add(
         self, name: str, value: float | str | Spread, unit: str, target: float | None, holds: bool, note: str
     ) -> None:
-        middle = value.median if isinstance(value, Spread) else value
-        line: dict[str, object] = {"name": name, "value": _rounded(middle), "unit": unit}
+        median = value.median if isinstance(value, Spread) else value
+        line: dict[str, object] = {"name": name, "value": _round_value(median), "unit": unit}
         line |= {"target": target, "holds": bool(holds), "note": note}
         if isinstance(value, Spread):
-            line["spread"] = [_rounded(value.least), _rounded(value.most)]
+            line["spread"] = [_round_value(value.minimum), _round_value(value.maximum)]
         if self.instruction_set is not None:
             line["set"] = self.instruction_set
         self.lines.append(line)
         print(json.dumps(line), flush=True)
-        self.begin(f"{self._script}, what follows {name}")
+        self.begin(f"{self._script}, the result after {name}")
 
-    def _document(self) -> dict[str, object]:
+    def _build_document(self) -> dict[str, object]:
         return {
             "command": " ".join(("python -m benchmarks", self._script, *self._arguments)),
             "date": datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%d"),
@@ -134,5 +146,5 @@ class Report:
         }
 
 
-def _rounded(value: float | str) -> float | str:
+def _round_value(value: float | str) -> float | str:
     return value if isinstance(value, str) else float(f"{value:.5g}")

@@ -1,15 +1,18 @@
-"""The kernels, measured on one core: against other spiking libraries, torch, and plain x86-64.
+"""Time the kernels on one core against other spiking libraries, torch and a plain x86-64 build.
 
-  neurons   leaky integrate-and-fire, forward and backward, T = 8, batch 4,096, width 512: SpikingJelly 2.0 (torch
-            backend), snnTorch 1.0, norse 1.1, and our own loop in torch; and as a share of the bandwidth with which
-            this core copies or adds arrays of that size
-  synapses  a training step of a layer 512 x 2048 with 93 % zeros, 4,096 tokens: dense weights with a mask in torch
-  alone     each kernel at shapes of the demo, against the same one compiled for plain x86-64; also those of a delta and
-            of a merge
+The parts are:
 
-Each program runs in a process of its own and all take their steps in turn; ratios are medians of these pairs, and
-printed with the least and the largest. All of it once per instruction set that the machine has, others limited alike
-(`sets`). The libraries live in a virtual environment under --work-dir, made on first use.
+    neurons      Forward and backward pass of leaky integrate-and-fire neurons (8 steps, batch 4,096, width 512). The
+                 baselines are SpikingJelly 2.0 (torch backend), snnTorch 1.0, norse 1.1, our own loop in torch, and
+                 the bandwidth at which this core copies or adds arrays of the same size.
+    synapses     One training step of a 512 x 2048 layer with 93% zeros on 4,096 tokens. The baseline multiplies dense
+                 weights with a mask in torch.
+    each_kernel  Every kernel in isolation at the demo's shapes, including the delta and merge kernels. The baseline is
+                 the same kernel compiled for plain x86-64.
+
+Each contender runs in its own process, and the processes take turns. A ratio is the median over paired steps. The
+benchmark runs once per instruction set, with the baselines limited to the same set. The other libraries are installed
+under --work-dir on first use.
 """
 
 from __future__ import annotations
@@ -21,108 +24,116 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks import ROOT
-from benchmarks.common.environments import environment
+from benchmarks.common.environments import ensure_environment
 from benchmarks.common.instruction_sets import run_per_instruction_set, target_if_simd
 from benchmarks.common.report import Report, Spread
-from benchmarks.kernels.workers.driver import Worker, build_command, in_turn, seconds_of
+from benchmarks.kernels.workers.driver import Worker, build_command, extract_seconds, run_in_turns
 
-LOOP = {"SPIKEMESH_KERNELS": "numpy"}
-PLAIN = {"SPIKEMESH_KERNELS": "generic"}
+TORCH_LOOP_ENV = {"SPIKEMESH_KERNELS": "numpy"}
+GENERIC_ENV = {"SPIKEMESH_KERNELS": "generic"}
 PACKAGES = ("spikingjelly==2.0.0", "snntorch==1.0.0", "norse==1.1.0", "nir==1.0.8", "nirtorch==2.6")
-NEEDS = ("numpy", "h5py", "loguru")
-"""What the packages import here; they ask for more, such as torchvision."""
-PEERS = {"spikingjelly": ("SpikingJelly 2.0", 8.0), "snntorch": ("snnTorch 1.0", 10.0), "norse": ("norse 1.1", 10.0)}
+DEPENDENCIES = ("numpy", "h5py", "loguru")
+"""The dependencies that `PACKAGES` actually import here. They declare more, such as torchvision."""
+LIBRARIES = {
+    "spikingjelly": ("SpikingJelly 2.0", 8.0),
+    "snntorch": ("snnTorch 1.0", 10.0),
+    "norse": ("norse 1.1", 10.0),
+}
 NEURON_BYTES = 5 * 4 * 8 * 4096 * 512
-"""Forward reads currents and writes spikes; backward reads currents and a gradient and writes one."""
-ENOUGH_BANDWIDTH = 0.8
-"""Who is this near to what memory can do cannot be ten times faster than others."""
+"""The memory traffic of one step: five float32 arrays (currents twice, spikes and two gradients)."""
+MEMORY_BOUND_FRACTION = 0.8
+"""The fraction of memory bandwidth above which a kernel is memory-bound, and the speedup targets are waived."""
 
 
-def measure_neurons(report: Report, place: Path, rounds: int) -> None:
-    python = environment(place, packages=NEEDS, alone=PACKAGES) / "python"
-    makers = {
+def measure_neurons(report: Report, work_dir: Path, rounds: int) -> None:
+    python = ensure_environment(work_dir, packages=DEPENDENCIES, no_deps=PACKAGES) / "python"
+    factories = {
         "kernel": partial(Worker, build_command("lif", "spikemesh")),
         "copy": partial(Worker, build_command("bandwidth", "copy")),
         "add": partial(Worker, build_command("bandwidth", "add")),
-        "loop": partial(Worker, build_command("lif", "spikemesh"), LOOP),
-        **{name: partial(Worker, build_command("lif", name, python=python), {"PYTHONPATH": ""}) for name in PEERS},
+        "loop": partial(Worker, build_command("lif", "spikemesh"), TORCH_LOOP_ENV),
+        **{name: partial(Worker, build_command("lif", name, python=python), {"PYTHONPATH": ""}) for name in LIBRARIES},
     }
-    answers = in_turn(makers, rounds)
-    check_alike({name: given[0]["rate"] for name, given in answers.items() if "rate" in given[0]})
-    seconds = seconds_of(answers)
-    share = report_bandwidth(report, seconds, {name: answers[name][0]["bytes"] for name in ("copy", "add")})
-    for name in ("kernel", "loop", *PEERS):
+    replies = run_in_turns(factories, rounds)
+    check_equal_rates({name: steps[0]["rate"] for name, steps in replies.items() if "rate" in steps[0]})
+    seconds = extract_seconds(replies)
+    fraction = report_bandwidth(report, seconds, {name: replies[name][0]["bytes"] for name in ("copy", "add")})
+    for name in ("kernel", "loop", *LIBRARIES):
         report_ms(report, f"neurons.{name}", seconds[name], "forward and backward")
-    over_loop = Spread.of_ratios(seconds["loop"], seconds["kernel"])
+    over_loop = Spread.from_ratios(seconds["loop"], seconds["kernel"])
     report.record("neurons.over_loop", over_loop, "times faster", note="our loop in torch")
-    for name, (title, target) in PEERS.items():
+    for name, (title, target) in LIBRARIES.items():
         report.at_least(
             f"neurons.over_{name}",
-            Spread.of_ratios(seconds[name], seconds["kernel"]),
+            Spread.from_ratios(seconds[name], seconds["kernel"]),
             "times faster",
             target=target_if_simd(report, target),
-            note=f"{title}; or {ENOUGH_BANDWIDTH:.0%} of memory bandwidth",
-            unless=share.median >= ENOUGH_BANDWIDTH,
+            note=f"{title}; or {MEMORY_BOUND_FRACTION:.0%} of memory bandwidth",
+            unless=fraction.median >= MEMORY_BOUND_FRACTION,
         )
 
 
 def report_bandwidth(report: Report, seconds: Mapping[str, Sequence[float]], num_bytes: Mapping[str, int]) -> Spread:
-    """Returns our share of the faster of two plain loops."""
+    """Report the memory bandwidth of a copy and an add loop. Return our kernel's fraction of the higher one."""
     for name, count in num_bytes.items():
-        rate = Spread.of([count / each / 1e9 for each in seconds[name]])
+        rate = Spread.from_values([count / step_s / 1e9 for step_s in seconds[name]])
         report.record(f"bandwidth.{name}", rate, "GB/s", note=f"one core; {count / 1e6:.0f} MB read and written")
     best = max(num_bytes, key=lambda name: num_bytes[name] / statistics.median(seconds[name]))
     factor = NEURON_BYTES / num_bytes[best]
-    share = Spread.of_ratios([factor * each for each in seconds[best]], seconds["kernel"])
+    fraction = Spread.from_ratios([factor * step_s for step_s in seconds[best]], seconds["kernel"])
     note = f"{best}; {NEURON_BYTES / 1e6:.0f} MB counted: currents twice, spikes, two gradients"
-    report.record("neurons.of_bandwidth", share, "of memory bandwidth", note=note)
-    return share
+    report.record("neurons.bandwidth_fraction", fraction, "of memory bandwidth", note=note)
+    return fraction
 
 
 def report_ms(report: Report, name: str, seconds: Sequence[float], note: str) -> None:
-    report.record(name, Spread.of([1000 * each for each in seconds]), "ms", note=note)
+    report.record(name, Spread.from_values([1000 * step_s for step_s in seconds]), "ms", note=note)
 
 
-def check_alike(rates: Mapping[str, float]) -> None:
-    """Neurons that fire differently do different work; a spike on the threshold may fall on either side."""
+def check_equal_rates(rates: Mapping[str, float]) -> None:
+    """Check that all libraries do the same work. The tolerance covers potentials that lie exactly at the threshold."""
     if max(rates.values()) - min(rates.values()) > 1e-4:
-        raise RuntimeError(f"expected equal rates of spikes, got {rates}; the parameters in lif_worker.py differ")
+        raise RuntimeError(f"expected equal spike rates, got {rates}; check the parameters in workers/lif.py")
 
 
 def measure_synapses(report: Report, rounds: int) -> None:
-    makers = {how: partial(Worker, build_command("layer", how)) for how in ("masked", "synapses", "moved")}
-    seconds = seconds_of(in_turn(makers, rounds))
+    factories = {
+        variant: partial(Worker, build_command("layer", variant)) for variant in ("masked", "sparse", "relayout")
+    }
+    seconds = extract_seconds(run_in_turns(factories, rounds))
     for name, values in seconds.items():
         report_ms(report, f"synapses.{name}", values, "forward, backward, AdamW")
     note = "dense weights with a mask in torch"
-    ratio = Spread.of_ratios(seconds["masked"], seconds["synapses"])
+    ratio = Spread.from_ratios(seconds["masked"], seconds["sparse"])
     report.at_least("synapses.over_masked", ratio, "times faster", target=target_if_simd(report, 4.0), note=note)
-    moved = Spread.of_ratios(seconds["masked"], seconds["moved"])
-    note = f"{note}; layout changed before and after"
-    report.record("synapses.moved_over_masked", moved, "times faster", note=note)
+    relayout_ratio = Spread.from_ratios(seconds["masked"], seconds["relayout"])
+    note = f"{note}; includes converting the memory layout before and after"
+    report.record("synapses.relayout_over_masked", relayout_ratio, "times faster", note=note)
 
 
-def measure_alone(report: Report, rounds: int) -> None:
-    """Instructions of its own must be worth their while, kernel by kernel; a difference within the spread holds."""
+def measure_each_kernel(report: Report, rounds: int) -> None:
+    """Check that each SIMD kernel is at least as fast as its generic build, within the spread of the samples."""
     command = build_command("each_kernel")
-    makers = {"own": partial(Worker, command), "generic": partial(Worker, command, PLAIN)}
+    factories = {"simd": partial(Worker, command), "generic": partial(Worker, command, GENERIC_ENV)}
     if report.instruction_set == "generic":
-        del makers["generic"]
-    answers = in_turn(makers, rounds)
-    for kernel, shape in answers["own"][0]["shapes"].items():
+        del factories["generic"]
+    replies = run_in_turns(factories, rounds)
+    for kernel, shape in replies["simd"][0]["shapes"].items():
         seconds = {
-            name: [answer["kernels"][kernel] for answer in given if answer["counts"]] for name, given in answers.items()
+            name: [reply["kernels"][kernel] for reply in steps if reply["timed"]] for name, steps in replies.items()
         }
-        report_ms(report, f"alone.{kernel}", seconds["own"], shape)
+        report_ms(report, f"each_kernel.{kernel}", seconds["simd"], shape)
         if "generic" in seconds:
-            ratio = Spread.of_ratios(seconds["generic"], seconds["own"])
-            note = f"the same for plain x86-64; {shape}"
-            name = f"alone.{kernel}.over_generic"
-            within = ratio.most >= 1.0
-            report.at_least(name, ratio, "times faster", target=target_if_simd(report, 1.0), note=note, unless=within)
+            ratio = Spread.from_ratios(seconds["generic"], seconds["simd"])
+            note = f"the same kernel for plain x86-64; {shape}"
+            name = f"each_kernel.{kernel}.over_generic"
+            is_within_spread = ratio.maximum >= 1.0
+            report.at_least(
+                name, ratio, "times faster", target=target_if_simd(report, 1.0), note=note, unless=is_within_spread
+            )
 
 
-PARTS = ("neurons", "synapses", "alone")
+PARTS = ("neurons", "synapses", "each_kernel")
 
 
 def measure(report: Report) -> None:
@@ -132,13 +143,18 @@ def measure(report: Report) -> None:
         measure_neurons(report, arguments.work_dir.resolve(), arguments.rounds)
     if "synapses" in parts:
         measure_synapses(report, arguments.rounds)
-    if "alone" in parts:
-        measure_alone(report, arguments.rounds)
+    if "each_kernel" in parts:
+        measure_each_kernel(report, arguments.rounds)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=PARTS)
-    parser.add_argument("--rounds", type=int, default=15, help="how often each step is timed (default 15)")
-    parser.add_argument("--work-dir", type=Path, default=ROOT / "build" / "spiking", help="default build/spiking")
+    parser.add_argument("--only", choices=PARTS, help="run only this part")
+    parser.add_argument("--rounds", type=int, default=15, help="timed repetitions of each step (default: 15)")
+    parser.add_argument(
+        "--work-dir",
+        type=Path,
+        default=ROOT / "build" / "spiking",
+        help="folder for the libraries (default: build/spiking)",
+    )
     return run_per_instruction_set(__file__, parser, measure)

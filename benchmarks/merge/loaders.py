@@ -1,11 +1,10 @@
-"""Folders that `spikemesh merge` writes, loaded by transformers, diffusers and PEFT: is every element where it belongs?
+"""Check that transformers, diffusers and PEFT load the folders that `spikemesh merge` writes.
 
-The three live in an environment of their own, which this script makes under `build/loaders` on first use. They make
-pairs of tiny models from configurations, offline; the command line merges them; their own loaders read every result
-(`loading/in_ecosystem.py`): whole, in shards, in other types, tied, with remote code, as a variant, with other tokens
-than one of the inputs, an adapter, an adapter made of two.
+The libraries are installed under build/loaders on first use. `scripts/check_loaders.py` creates pairs of tiny models
+offline, the command line merges them, and the script compares every loaded element with the expected value.
 
-    python benchmarks/loaders.py --commit
+The cases cover single files, shards, dtype conversion, tied weights, remote code, variants, different vocabularies, a
+single adapter, and two stacked adapters.
 """
 
 from __future__ import annotations
@@ -17,9 +16,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from benchmarks.common.environments import environment
+from benchmarks.common.environments import ensure_environment
 from benchmarks.common.report import Report
-from benchmarks.merge.support.hf_environment import PACKAGES, PLACE
+from benchmarks.merge.support.hf_environment import ENVIRONMENT_FOLDER, PACKAGES
 
 SCRIPT = Path(__file__).parent / "scripts" / "check_loaders.py"
 OFFLINE = {"HF_HUB_OFFLINE": "1", "TRANSFORMERS_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "PYTHONPATH": ""}
@@ -39,49 +38,62 @@ MERGES: dict[str, dict[str, tuple[str, ...]]] = {
     },
     "adapter": {"a": (), "ab": ()},
 }
-"""By case: the inputs and the way in the name of each result, and the options. Of a `.bin`, head and embedding are both
-in the file; the tokenizers of `words` have other words in another order, those of `added` other added tokens."""
+"""The merge options for each case and output name. The letters before the first dash of a name select the inputs.
+
+In `bin`, the file contains both the tied head and the embedding. The tokenizers in `words` have different words in a
+different order, and those in `added` have different added tokens.
+"""
 FLOAT32_ROUNDING = 1e-6
 NOTES = {
-    "apart": "elements that are not the active mean",
-    "absent": "tensors that the loaded model lacks",
-    "types": "tensors of another type than in the file",
-    "keys": "keys that the loader missed or did not expect",
-    "untied": "heads that are not the embedding",
-    "tokenizer": "tokenizers or chat templates that say something else",
+    "wrong_elements": "elements that are not the active mean",
+    "missing_tensors": "tensors that the loaded model lacks",
+    "wrong_dtypes": "tensors whose dtype differs from the file's",
+    "wrong_keys": "keys that the loader missed or did not expect",
+    "untied": "heads that are not tied to the embedding",
+    "tokenizer": "tokenizers or chat templates with wrong output",
 }
 
 
-def in_ecosystem(python: Path, what: str, place: Path) -> str:
-    home = {"HF_HOME": str(place / "home"), "PATH": os.environ["PATH"]}
-    command = [str(python), str(SCRIPT), what, str(place)]
-    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, env={**OFFLINE, **home}).stdout
+def run_script(python: Path, action: str, folder: Path) -> str:
+    environment_variables = {"HF_HOME": str(folder / "home"), "PATH": os.environ["PATH"]}
+    command = [str(python), str(SCRIPT), action, str(folder)]
+    return subprocess.run(
+        command, check=True, stdout=subprocess.PIPE, text=True, env={**OFFLINE, **environment_variables}
+    ).stdout
 
 
-def merge_all(place: Path) -> None:
-    home = {**os.environ, "SPIKEMESH_CACHE": str(place / "c")}
-    for case, ways in MERGES.items():
-        for way, options in ways.items():
-            inputs = way.split("-")[0]
-            command = [sys.executable, "-m", "spikemesh", "merge", *inputs, "-o", f"out-{way}", *options]
-            subprocess.run(command, check=True, stdout=sys.stderr, env=home, cwd=place / case)
+def merge_all(folder: Path) -> None:
+    environment_variables = {**os.environ, "SPIKEMESH_CACHE": str(folder / "c")}
+    for case, outputs in MERGES.items():
+        for output, options in outputs.items():
+            inputs = output.split("-")[0]
+            command = [sys.executable, "-m", "spikemesh", "merge", *inputs, "-o", f"out-{output}", *options]
+            subprocess.run(command, check=True, stdout=sys.stderr, env=environment_variables, cwd=folder / case)
 
 
 def main() -> int:
     report = Report(__file__, __doc__)
-    python = environment(PLACE, packages=PACKAGES) / "python"
+    python = ensure_environment(ENVIRONMENT_FOLDER, packages=PACKAGES) / "python"
     with tempfile.TemporaryDirectory() as name:
-        place = Path(name)
-        in_ecosystem(python, "make", place)
-        merge_all(place)
-        checked = [json.loads(line) for line in in_ecosystem(python, "check", place).splitlines()]
+        folder = Path(name)
+        run_script(python, "make", folder)
+        merge_all(folder)
+        checks = [json.loads(line) for line in run_script(python, "check", folder).splitlines()]
     report.record("loaders", ", ".join(PACKAGES[:3]), "versions", note="torch 2.13.0")
-    report.at_least("folders", len(checked), "folders loaded", target=sum(map(len, MERGES.values())), note="merged")
-    for line in checked:
+    report.at_least(
+        "folders", len(checks), "folders loaded", target=sum(map(len, MERGES.values())), note="all merged folders"
+    )
+    for line in checks:
         for key, note in NOTES.items():
             if key in line:
                 report.at_most(f"{line['case']}.{line['out']}.{key}", line[key], "wrong", target=0, note=note)
         if "logits" in line:
-            name, note = f"{line['case']}.{line['out']}.logits", "PEFT with the adapters active at once"
-            report.at_most(name, line["logits"], "apart, of the largest logit", target=FLOAT32_ROUNDING, note=note)
+            name, note = f"{line['case']}.{line['out']}.logits", "compared with both adapters active in PEFT"
+            report.at_most(
+                name,
+                line["logits"],
+                "largest difference, relative to the largest logit",
+                target=FLOAT32_ROUNDING,
+                note=note,
+            )
     return report.finish()

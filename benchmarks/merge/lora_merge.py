@@ -1,11 +1,11 @@
-"""Adapters exactly: 50 of rank 16 on a model of 1.1 billion parameters in bf16, in and out again.
+"""Merge 50 LoRA adapters into a 1.1-billion-parameter model, and unmerge them bit for bit.
 
-    python benchmarks/adapters.py --commit
+The base model is in bf16, and the adapters have rank 16. After a merge with --keep-residual, 17 random adapters are
+removed, and the result must equal a fresh merge of the other 33. Removing all adapters must restore the base. Time and
+memory are measured, with `cp` of the base as the baseline.
 
-Merged with --keep-residual; 17 at random taken out by the remainder, against a fresh merge of the other 33; all taken
-out, against the base; both ways timed, and memory measured. Beside it what reading and writing the base once takes, by
-cp, and PEFT on a small Llama: how much of the base its merge and unmerge give back, and logits in float32.
---size small makes everything smaller, to try the script; --only ours leaves PEFT out.
+The second part compares with PEFT on a small Llama. It reports the differences between float32 logits, and the fraction
+of base weights that PEFT's merge and unmerge restore.
 """
 
 from __future__ import annotations
@@ -19,141 +19,167 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks import ROOT
-from benchmarks.common.environments import environment
+from benchmarks.common.environments import ensure_environment
 from benchmarks.common.report import Report
 from benchmarks.merge.support import adapter_files
-from benchmarks.merge.support.meter import Run, measure, read_through, tell, told
+from benchmarks.merge.support.meter import Run, log, measure, parse_output, warm_page_cache
 from spikemesh.checkpoint import open_checkpoint
 
-PEFT = ("peft==0.21.2", "transformers==5.24.0")
-PEER = Path(__file__).parent / "scripts" / "run_peft.py"
+PEFT_PACKAGES = ("peft==0.21.2", "transformers==5.24.0")
+PEFT_SCRIPT = Path(__file__).parent / "scripts" / "run_peft.py"
 NUM_PEFT_ADAPTERS = 8
 SIZES = {
     "1b": ((22, 2048, 5632, 32000), 50, 17),
     "100m": ((8, 1024, 2816, 4000), 50, 17),
     "small": ((2, 64, 176, 100), 6, 2),
 }
-PEAK_BYTES = 200_000_000
+"""For each size: the model's dimensions, the number of adapters, and the number of adapters to remove."""
+MAX_PEAK_BYTES = 200_000_000
 
 
-def spikemesh(folder: Path, *words: str | Path) -> Run:
-    command = [sys.executable, "-m", "spikemesh", *words, "--json", "--force"]
+def run_spikemesh(folder: Path, *arguments: str | Path) -> Run:
+    """Run and measure a subcommand. Raise `RuntimeError` if it fails."""
+    command = [sys.executable, "-m", "spikemesh", *arguments, "--json", "--force"]
     run = measure(command, environment={"SPIKEMESH_CACHE": str(folder / "cache")})
-    tell(f"{words[0]}: {run.error or f'{run.wall_s:.1f} s, {run.peak_bytes / 1e6:.0f} MB'}")
-    told(run)
+    log(f"{arguments[0]}: {run.error or f'{run.wall_s:.1f} s, {run.peak_bytes / 1e6:.0f} MB'}")
+    parse_output(run)
     return run
 
 
-def same_tensors(one: Path, other: Path) -> bool:
-    """Whether two checkpoints have the same tensors, bit for bit."""
-    a, b = open_checkpoint(one), open_checkpoint(other)
+def have_equal_tensors(path_a: Path, path_b: Path) -> bool:
+    """Return whether two checkpoints have bit-identical tensors."""
+    a, b = open_checkpoint(path_a), open_checkpoint(path_b)
     if a.tensors != b.tensors:
         return False
     for name, tensor in a.tensors.items():
         for start in range(0, tensor.size_bytes, 1 << 24):
             size = min(1 << 24, tensor.size_bytes - start)
-            mine, theirs = bytearray(size), bytearray(size)
-            tensor.read(start, memoryview(mine))
-            b.tensors[name].read(start, memoryview(theirs))
-            if mine != theirs:
+            bytes_a, bytes_b = bytearray(size), bytearray(size)
+            tensor.read(start, memoryview(bytes_a))
+            b.tensors[name].read(start, memoryview(bytes_b))
+            if bytes_a != bytes_b:
                 return False
     return True
 
 
 def measure_ours(report: Report, folder: Path, size: str) -> None:
     shape, count, num_removed = SIZES[size]
-    tensors = adapter_files.shape(*shape)
-    base, out, fresh, back = (folder / f"{name}.safetensors" for name in ("base", "all", "fresh", "back"))
-    adapters = [folder / f"adapter{number}" for number in range(count)]
-    tell(f"writing a base and {count} adapters")
+    tensors = adapter_files.build_llama_shapes(*shape)
+    base, out, fresh, unmerged = (folder / f"{name}.safetensors" for name in ("base", "all", "fresh", "back"))
+    adapters = [folder / f"adapter{index}" for index in range(count)]
+    log(f"writing a base and {count} adapters")
     adapter_files.write_base(base, tensors)
-    for number, adapter in enumerate(adapters):
-        adapter_files.write_adapter(adapter, tensors, number)
+    for index, adapter in enumerate(adapters):
+        adapter_files.write_adapter(adapter, tensors, index)
     num_parameters = base.stat().st_size // 2
     report.record("adapters.parameters", num_parameters, "parameters", note=f"{count} adapters of rank 16")
     removed = random.Random(0).sample(adapters, num_removed)
-    kept = [adapter for adapter in adapters if adapter not in removed]
+    remaining = [adapter for adapter in adapters if adapter not in removed]
 
-    read_through(base, *(adapter / "adapter_model.safetensors" for adapter in adapters))
+    warm_page_cache(base, *(adapter / "adapter_model.safetensors" for adapter in adapters))
     copy = measure(["cp", base, folder / "copy"])
     (folder / "copy").unlink()
-    plain = spikemesh(folder, "merge", *adapters, "--base", base, "-o", out)
-    merged = spikemesh(folder, "merge", *adapters, "--base", base, "-o", out, "--keep-residual")
-    facts = told(merged)
-    spikemesh(folder, "merge", *kept, "--base", base, "-o", fresh)
-    sources = spikemesh(folder, "unmerge", out, *removed, "--base", base, "-o", back)
-    equal = filecmp.cmp(back, fresh, shallow=False)
-    report.at_least("adapters.sources.equal", float(equal), "1 is equal", target=1, note="a fresh merge")
-    remainder = Path(facts["residual"])
-    taken = spikemesh(folder, "unmerge", out, *removed, "--residual", remainder, "-o", back)
-    equal = filecmp.cmp(back, fresh, shallow=False)
-    report.at_least("adapters.remainder.equal", float(equal), "1 is equal", target=1, note="a fresh merge")
+    plain = run_spikemesh(folder, "merge", *adapters, "--base", base, "-o", out)
+    merged = run_spikemesh(folder, "merge", *adapters, "--base", base, "-o", out, "--keep-residual")
+    summary = parse_output(merged)
+    run_spikemesh(folder, "merge", *remaining, "--base", base, "-o", fresh)
+    with_base = run_spikemesh(folder, "unmerge", out, *removed, "--base", base, "-o", unmerged)
+    equal = filecmp.cmp(unmerged, fresh, shallow=False)
+    report.at_least(
+        "adapters.unmerge_with_base.equal", float(equal), "1 if equal", target=1, note="compared with a fresh merge"
+    )
+    residual = Path(summary["residual"])
+    with_residual = run_spikemesh(folder, "unmerge", out, *removed, "--residual", residual, "-o", unmerged)
+    equal = filecmp.cmp(unmerged, fresh, shallow=False)
+    report.at_least(
+        "adapters.unmerge_with_residual.equal", float(equal), "1 if equal", target=1, note="compared with a fresh merge"
+    )
     fresh.unlink()
-    emptied = spikemesh(folder, "unmerge", out, *adapters, "--residual", remainder, "-o", back)
-    equal = same_tensors(back, base)
-    report.at_least("adapters.base.equal", float(equal), "1 is equal", target=1, note="the base")
+    all_removed = run_spikemesh(folder, "unmerge", out, *adapters, "--residual", residual, "-o", unmerged)
+    equal = have_equal_tensors(unmerged, base)
+    report.at_least("adapters.unmerge_all.equal", float(equal), "1 if equal", target=1, note="compared with the base")
 
-    report.record("adapters.cp", copy.wall_s, "seconds", note="the base read and written once")
-    runs = {"merge": plain, "keep_remainder": merged, "sources": sources, "remainder": taken, "all": emptied}
+    report.record("adapters.cp", copy.wall_s, "seconds", note="reading and writing the base once")
+    runs = {
+        "merge": plain,
+        "keep_residual": merged,
+        "unmerge_with_base": with_base,
+        "unmerge_with_residual": with_residual,
+        "unmerge_all": all_removed,
+    }
     for name, run in runs.items():
         report.record(f"adapters.{name}.seconds", run.wall_s, "seconds", note=f"cp: {copy.wall_s:.2f}")
-        report.at_most(f"adapters.{name}.peak", run.peak_bytes, "bytes", target=PEAK_BYTES, note="private memory")
-    factors = sum((adapter / "adapter_model.safetensors").stat().st_size for adapter in adapters)
-    kept_bytes = facts["residual_bytes"]
-    lost = (kept_bytes - factors) * 8 / num_parameters
-    report.record("adapters.remainder.bytes", kept_bytes, "bytes", note=f"base: {base.stat().st_size}")
-    report.record("adapters.remainder.lost", lost, "bits per parameter", note="beside the adapters")
-    report.record("adapters.wide", facts["num_exact_fallbacks"], "by integers", note=f"of {facts['num_elements']} elements")
+        report.at_most(f"adapters.{name}.peak", run.peak_bytes, "bytes", target=MAX_PEAK_BYTES, note="private memory")
+    adapter_bytes = sum((adapter / "adapter_model.safetensors").stat().st_size for adapter in adapters)
+    residual_bytes = summary["residual_bytes"]
+    rounding_bits = (residual_bytes - adapter_bytes) * 8 / num_parameters
+    report.record("adapters.residual.bytes", residual_bytes, "bytes", note=f"base: {base.stat().st_size}")
+    report.record(
+        "adapters.residual.rounding_bits", rounding_bits, "bits per parameter", note="excluding the stored adapters"
+    )
+    report.record(
+        "adapters.exact_fallbacks",
+        summary["num_exact_fallbacks"],
+        "elements recomputed with integers",
+        note=f"of {summary['num_elements']} elements",
+    )
 
 
-def measure_peft(report: Report, folder: Path, place: Path) -> None:
-    python = environment(place, packages=PEFT) / "python"
+def measure_peft(report: Report, folder: Path, environment_folder: Path) -> None:
+    python = ensure_environment(environment_folder, packages=PEFT_PACKAGES) / "python"
     offline = {"HF_HUB_OFFLINE": "1", "PYTHONPATH": ""}
 
-    def peft(task: str) -> Run:
-        return measure([python, PEER, task, folder, str(NUM_PEFT_ADAPTERS)], environment=offline)
+    def run_peft(task: str) -> Run:
+        return measure([python, PEFT_SCRIPT, task, folder, str(NUM_PEFT_ADAPTERS)], environment=offline)
 
-    made = peft("make")
-    if made.error:
-        raise RuntimeError(made.error)
-    adapters: Sequence[Path] = [folder / f"adapter{number}" for number in range(NUM_PEFT_ADAPTERS)]
-    spikemesh(folder, "merge", *adapters, "--base", folder / "base32", "-o", folder / "merged32")
-    spikemesh(folder, "merge", *adapters, "--base", folder / "base", "-o", folder / "merged", "--keep-residual")
-    spikemesh(folder, "unmerge", folder / "merged", *adapters, "-o", folder / "back")
-    spikemesh(folder, "merge", *adapters, "-o", folder / "stacked")
-    found = told(peft("compare"))
-    note = f"largest logit {found['largest_logit']:.3f}; {NUM_PEFT_ADAPTERS} adapters on a Llama in float32"
-    report.record("peft.logits.ours", found["ours_from_adapters"], "our merge less adapters apart", note=note)
+    setup = run_peft("make")
+    if setup.error:
+        raise RuntimeError(setup.error)
+    adapters: Sequence[Path] = [folder / f"adapter{index}" for index in range(NUM_PEFT_ADAPTERS)]
+    run_spikemesh(folder, "merge", *adapters, "--base", folder / "base32", "-o", folder / "merged32")
+    run_spikemesh(folder, "merge", *adapters, "--base", folder / "base", "-o", folder / "merged", "--keep-residual")
+    run_spikemesh(folder, "unmerge", folder / "merged", *adapters, "-o", folder / "back")
+    run_spikemesh(folder, "merge", *adapters, "-o", folder / "stacked")
+    comparison = parse_output(run_peft("compare"))
+    note = f"largest logit {comparison['largest_logit']:.3f}; {NUM_PEFT_ADAPTERS} adapters on a Llama in float32"
+    report.record("peft.logits.ours_vs_unmerged", comparison["ours_vs_unmerged"], "largest difference", note=note)
+    report.record("peft.logits.peft_vs_unmerged", comparison["peft_vs_unmerged"], "largest difference", note=note)
+    stacked = comparison["stacked_vs_unmerged"]
+    report.record("peft.logits.stacked_vs_unmerged", stacked, "largest difference", note=note)
+    report.record("peft.logits.ours_vs_peft", comparison["ours_vs_peft"], "largest difference", note=note)
     report.record(
-        "peft.logits.theirs", found["theirs_from_adapters"], "PEFT's merge less adapters apart", note=note
+        "peft.restored_fraction",
+        comparison["restored_fraction"],
+        "of the base weights, after PEFT's merge and unmerge in bf16",
+        note="ours: 1",
     )
-    stacked = found["stacked_from_adapters"]
-    report.record("peft.logits.stacked", stacked, "adapters as one less adapters apart", note=note)
-    report.record("peft.logits.between", found["ours_from_theirs"], "our merge less PEFT's", note=note)
-    report.record(
-        "peft.came_back", found["came_back"], "of the base, by PEFT's merge and unmerge in bf16", note="ours: 1"
+    equal = have_equal_tensors(folder / "back", folder / "base")
+    report.at_least(
+        "peft.ours_restored", float(equal), "1 if equal", target=1, note="the base after our merge and unmerge"
     )
-    equal = same_tensors(folder / "back", folder / "base")
-    report.at_least("peft.ours_came_back", float(equal), "1 is all of it", target=1, note="by our merge and unmerge")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--size", choices=SIZES, default="1b", help="of the model (default 1b)")
-    parser.add_argument("--only", choices=("ours", "peft"), help="one of the two parts")
-    parser.add_argument("--work-dir", type=Path, default=ROOT / "build" / "adapters", help="default build/adapters")
+    parser.add_argument(
+        "--size", choices=SIZES, default="1b", help="model size; small is for quick trials (default: 1b)"
+    )
+    parser.add_argument("--only", choices=("ours", "peft"), help="run only this part")
+    parser.add_argument(
+        "--work-dir", type=Path, default=ROOT / "build" / "adapters", help="scratch folder (default: build/adapters)"
+    )
     report = Report(__file__, parser=parser)
-    place = report.arguments.work_dir.resolve()
+    work_dir = report.arguments.work_dir.resolve()
     for part in ("ours", "peft"):
         if report.arguments.only in (None, part):
-            folder = place / part
+            folder = work_dir / part
             shutil.rmtree(folder, ignore_errors=True)
             folder.mkdir(parents=True)
             try:
                 if part == "ours":
                     measure_ours(report, folder, report.arguments.size)
                 else:
-                    measure_peft(report, folder, place / "environment")
+                    measure_peft(report, folder, work_dir / "environment")
             finally:
                 shutil.rmtree(folder, ignore_errors=True)
     return report.finish()

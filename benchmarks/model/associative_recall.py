@@ -1,8 +1,8 @@
-"""How well models remember: keys that were given values, and a text that is copied. Ours against a dense transformer.
+"""Compare `nano` with a transformer on associative recall and on copying.
 
-Each learns a task from texts of 64 to 512 bytes, and is asked in texts of up to 2,048. Every run is kept under
-benchmarks/results/recall_task as soon as it is done, and only what is missing is computed; `--again` computes it all. A
-run takes two to seven minutes on one core. What was kept is told also of models that are not asked for.
+Each model learns a task from sequences of 64 to 512 bytes and is tested on sequences of up to 2,048 bytes. A run takes
+two to seven minutes on one core. Each finished run is cached in benchmarks/results/associative_recall. Cached runs are
+reported even if the options do not select them.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from itertools import product
 
 from benchmarks.common.cache import add_rerun_option, load_cached, load_or_measure
 from benchmarks.common.report import Report
-from benchmarks.model.support.recall_tasks import Learning, learn
-from benchmarks.model.support.training import Dense, Spiking
+from benchmarks.model.support.recall_tasks import TaskRun, train_on_task
+from benchmarks.model.support.training import SpikingSpec, TransformerSpec
 
 MODELS = {
-    "nano": Spiking(),
-    "nano_without_recall": Spiking(settings=(("model.copy_length", 0),)),
-    **{f"transformer.{rate:g}": Dense(learning_rate=rate) for rate in (1e-3, 4e-3)},
+    "nano": SpikingSpec(),
+    "nano_no_copy_head": SpikingSpec(overrides=(("model.copy_length", 0),)),
+    **{f"transformer.{rate:g}": TransformerSpec(learning_rate=rate) for rate in (1e-3, 4e-3)},
 }
 TASKS = ("recall", "copying")
 STEPS = (400, 800)
-"""Of 2,048 bytes."""
+"""The training lengths, in steps of 2,048 bytes."""
 TARGETS = {"recall.800.nano.16.512": 0.9}
 
 
@@ -34,15 +34,15 @@ def main() -> int:
     parser.add_argument("--steps", nargs="+", type=int, choices=STEPS, default=STEPS)
     add_rerun_option(parser)
     report = Report(__file__, parser=parser)
-    given = report.arguments
+    arguments = report.arguments
     for task, steps, name in product(TASKS, STEPS, MODELS):
-        run = Learning(model=MODELS[name], task=task, num_steps=steps)
-        place = ("recall_task", f"{task}.{name}.{steps}", run.describe())
-        if task in given.task and steps in given.steps and name in given.model:
-            done = load_or_measure(*place, partial(learn, run), rerun=given.rerun)
+        run = TaskRun(model=MODELS[name], task=task, num_steps=steps)
+        cache_key = ("associative_recall", f"{task}.{name}.{steps}", run.describe())
+        if task in arguments.task and steps in arguments.steps and name in arguments.model:
+            result = load_or_measure(*cache_key, partial(train_on_task, run), rerun=arguments.rerun)
         else:
-            done = load_cached(*place)
-        for kind, right in (done["right"] if done else {}).items():
-            key = f"{task}.{steps}.{name}.{kind}"
-            report.at_least(key, right, "of the answers", target=TARGETS.get(key), note=f"after {steps} steps")
+            result = load_cached(*cache_key)
+        for size, accuracy in (result["accuracy"] if result else {}).items():
+            key = f"{task}.{steps}.{name}.{size}"
+            report.at_least(key, accuracy, "accuracy", target=TARGETS.get(key), note=f"after {steps} steps")
     return report.finish()

@@ -1,9 +1,9 @@
-"""What a start is worth to volunteers who train apart: five ways to begin, and the model half way between two of them.
+"""Compare five initialization schemes by how well two separately trained models merge.
 
-`nano`, two volunteers with half of the standard library each, 16 rounds without a word between them. The ways are those
-of `starting/starts.py`; what they are measured by stands in `starting/apart.py`. A way and a seed take about three
-minutes on one core. Each is kept under benchmarks/results/init_study as soon as it is done, and only what is missing is
-computed; `--again` computes it all.
+Two volunteers start from the same `nano` model and train for 16 rounds without communicating, each on half of Python's
+standard library. The schemes are in `support/init_schemes.py` and the metrics in `support/divergence.py`.
+
+One scheme and seed take about three minutes on one core. Each finished run is cached in benchmarks/results/init_study.
 """
 
 from __future__ import annotations
@@ -19,66 +19,72 @@ import torch
 
 from benchmarks.common.cache import add_rerun_option, load_or_measure
 from benchmarks.common.report import Report
-from benchmarks.model.support.divergence import APART, grow_apart
-from benchmarks.model.support.init_schemes import KINDS, start
-from benchmarks.model.support.training import when_alone
+from benchmarks.model.support.divergence import EVAL_ROUNDS, train_separately
+from benchmarks.model.support.init_schemes import SCHEMES, initialize_with_scheme
+from benchmarks.model.support.training import describe_training
 from spikemesh.run.config.presets import load_preset
 from spikemesh.train import Corpus, sample_batch
 
 SEEDS = (0, 1)
 UNITS = {
-    "loss": "nats per byte, mean of both",
-    "merged_loss": "nats per byte, half way between them",
-    "barrier": "nats per byte above the line between both",
-    "rate_shift": "of the rate of both, mean of populations",
-    "distance": "squared van Rossum distance from both, per neuron and token",
-    "parents_distance": "the same between both",
+    "loss": "nats per byte, mean of both parents",
+    "merged_loss": "nats per byte of the averaged model",
+    "barrier": "nats per byte above the line between the parents' losses",
+    "rate_shift": "relative change from the parents' spike rate, mean over populations",
+    "distance": "squared van Rossum distance to the parents, per neuron and token",
+    "parents_distance": "squared van Rossum distance between the parents, per neuron and token",
     "dead": "of the neurons never fire",
     "saturated": "of the neurons fire at nearly every token",
 }
 
 
-def measure(kind: str, seed: int) -> dict[str, Any]:
+def measure(scheme: str, seed: int) -> dict[str, Any]:
     torch.set_num_threads(1)
     corpus = Corpus.standard_library()
-    config, train_config, outer_config = _nano()
+    config, train_config, outer_config = _load_configs()
 
-    def windows(number: int) -> npt.NDArray[np.int64]:
-        """What a run's start is calibrated on, and more like it."""
-        rows = sample_batch(corpus.train_text, seed=seed, step=1_000_000 + number, batch_size=16, seq_len=train_config.seq_len)
+    def sample_sequences(index: int) -> npt.NDArray[np.int64]:
+        """Return a batch of sequences. Batch 0 is the one that the model is calibrated on."""
+        rows = sample_batch(
+            corpus.train_text, seed=seed, step=1_000_000 + index, batch_size=16, seq_len=train_config.seq_len
+        )
         return rows[:, :-1]
 
-    return grow_apart(start(kind, config, windows, seed), train_config, outer_config, corpus, seed)
+    return train_separately(
+        initialize_with_scheme(scheme, config, sample_sequences, seed), train_config, outer_config, corpus, seed
+    )
 
 
-def _nano() -> Any:
+def _load_configs() -> Any:
     config, train_config, outer_config = load_preset("nano")
-    return config, train_config.replace(num_rounds=APART[-1]), outer_config
+    return config, train_config.replace(num_rounds=EVAL_ROUNDS[-1]), outer_config
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS)
-    parser.add_argument("--start", nargs="+", choices=KINDS, default=KINDS)
+    parser.add_argument("--init", nargs="+", choices=SCHEMES, default=SCHEMES)
     add_rerun_option(parser)
     report = Report(__file__, parser=parser)
-    given = report.arguments
-    config, train_config, _ = _nano()
-    setting = {"model": config.to_dict(), "train": when_alone(train_config)}
-    for kind in given.start:
+    arguments = report.arguments
+    config, train_config, _ = _load_configs()
+    inputs = {"model": config.to_dict(), "train": describe_training(train_config)}
+    for scheme in arguments.init:
         runs = [
             load_or_measure(
                 "init_study",
-                f"{kind}.{seed}",
-                {**setting, "seed": seed},
-                partial(measure, kind, seed),
-                rerun=given.rerun,
+                f"{scheme}.{seed}",
+                {**inputs, "seed": seed},
+                partial(measure, scheme, seed),
+                rerun=arguments.rerun,
             )
-            for seed in given.seeds
+            for seed in arguments.seeds
         ]
-        for moment in ("start", *(f"apart{rounds}" for rounds in APART)):
-            for name in runs[0][moment]:
-                values = [run[moment][name] for run in runs]
-                said = "; ".join(f"{value:g}" for value in values)
-                report.record(f"{kind}.{moment}.{name}", statistics.mean(values), UNITS[name], note=f"seeds: {said}")
+        for stage in ("initial", *(f"round{rounds}" for rounds in EVAL_ROUNDS)):
+            for name in runs[0][stage]:
+                values = [run[stage][name] for run in runs]
+                per_seed = "; ".join(f"{value:g}" for value in values)
+                report.record(
+                    f"{scheme}.{stage}.{name}", statistics.mean(values), UNITS[name], note=f"seeds: {per_seed}"
+                )
     return report.finish()

@@ -1,13 +1,14 @@
-"""How long until eight peers hold the same 100 MB of weights, with one of them killed in each round: we and hivemind.
+"""Time how long eight peers need to agree on 100 MB of weights when one is killed, against hivemind.
 
-A round: every peer changes its weights, as training would, and then all are made equal. hivemind averages the weights
-themselves (all-reduce in a group that its peers find by a DHT), as its own benchmark does. We send each peer's change,
-its largest quarter in 4 bits, and fold all of them. Half-way through a round, as long as an undisturbed one took, one
-peer gets SIGKILL; a new one takes its place, untimed, before the next round begins. A round is over when all that are
-alive hold the same: we to the bit, hivemind to a thousandth of the change; a try that leaves them unequal is a lost
-one, and is tried again. Bytes are those of the loopback interface, so give it a machine on which nothing else talks.
+In each round, every peer changes its weights as training would, and then the peers synchronize. hivemind averages the
+weights with an all-reduce in a group that it finds through a DHT, as in its own benchmark. spikemesh sends the largest
+quarter of each peer's update in 4 bits, and every peer accumulates all updates.
 
-    python benchmarks/all_equal.py --commit
+One peer gets SIGKILL after half the duration of an undisturbed round. It is replaced, untimed, before the next round. A
+round ends when all surviving peers agree: bit for bit in spikemesh, and within a thousandth of the update's size in
+hivemind. An attempt that leaves the peers unequal counts as failed and is repeated.
+
+Traffic is read from the loopback interface, so nothing else on the machine should use it.
 """
 
 from __future__ import annotations
@@ -26,146 +27,148 @@ from typing import Any
 import numpy as np
 
 from benchmarks import ROOT
-from benchmarks.common.environments import environment
+from benchmarks.common.environments import ensure_environment
 from benchmarks.common.report import Report
-from benchmarks.swarm.support.peer_process import OUR_PEER, Peer, found_run
+from benchmarks.swarm.support.peer_process import SPIKEMESH_PEER, Peer, create_vector_run
 
 PACKAGES = ("hivemind==1.1.12",)
 NUM_PEERS = 8
-CHANGE = 1e-3
+UPDATE_STD = 1e-3
 TOLERANCE = 1e-3
-"""Of the change, up to which hivemind's weights count as equal: each peer adds a difference that was rounded."""
+"""The fraction of `UPDATE_STD` within which hivemind's weights count as equal, since each peer rounds differently."""
 GROUP_TIMEOUT_S = 30.0
-MAX_TRIES = 5
-LIMIT_S = 120.0
-"""After this a round is given up, and everybody is started anew."""
-LOOK_S = 0.05
+MAX_ATTEMPTS = 5
+ROUND_TIMEOUT_S = 120.0
+"""After this time, a round is abandoned and all peers are restarted."""
+POLL_S = 0.05
 
 
 class Swarm:
-    """Peers of one kind, those that are alive."""
+    """The running peers of one system."""
 
-    def __init__(self, place: Path, num_values: int) -> None:
-        self.place, self.num_values = place, num_values
+    def __init__(self, folder: Path, num_values: int) -> None:
+        self.folder, self.num_values = folder, num_values
         self.peers: list[Peer] = []
         self._num_started = 0
 
     def fill(self) -> None:
-        """Start peers until there are enough."""
+        """Start peers until there are `NUM_PEERS`."""
         while len(self.peers) < NUM_PEERS:
-            self.peers.append(Peer(self.command(self._num_started)))
+            self.peers.append(Peer(self.build_command(self._num_started)))
             self._num_started += 1
 
-    def ask(self, **question: object) -> list[dict[str, Any]]:
-        """The answers of all; who dies meanwhile is counted out."""
-        asked = [peer for peer in self.peers if _try(lambda peer=peer: peer.tell(**question)) is not None]
-        answers = [(peer, _try(peer.hear)) for peer in asked]
-        self.peers = [peer for peer, answer in answers if answer is not None]
-        return [answer for _, answer in answers if answer is not None]
+    def request_all(self, **request: object) -> list[dict[str, Any]]:
+        """Send a request to all peers and return their replies. Peers that die meanwhile are dropped."""
+        reached = [peer for peer in self.peers if _call_if_alive(lambda peer=peer: peer.send(**request)) is not None]
+        replies = [(peer, _call_if_alive(peer.receive)) for peer in reached]
+        self.peers = [peer for peer, reply in replies if reply is not None]
+        return [reply for _, reply in replies if reply is not None]
 
-    def end(self) -> None:
+    def kill_all(self) -> None:
         for peer in self.peers:
             peer.kill()
 
-    def command(self, number: int) -> Sequence[str | Path]:
+    def build_command(self, index: int) -> Sequence[str | Path]:
         raise NotImplementedError
 
-    def equalise(self, number: int) -> int:
-        """Change all weights and make them equal; how many tries were lost. `TimeoutError` if that does not come."""
+    def synchronize(self, index: int) -> int:
+        """Change all weights and synchronize them. Return the number of failed attempts, or raise `TimeoutError`."""
         raise NotImplementedError
 
 
-def _try(work: Any) -> Any:
+def _call_if_alive(function: Any) -> Any:
+    """Call a peer's method. Return None if the peer has died, and a value other than None otherwise."""
     try:
-        result = work()
+        result = function()
         return True if result is None else result
     except EOFError:
         return None
 
 
-class Ours(Swarm):
-    def command(self, number: int) -> Sequence[str | Path]:
-        folder = self.place / f"peer-{number}"
+class SpikemeshSwarm(Swarm):
+    def build_command(self, index: int) -> Sequence[str | Path]:
+        folder = self.folder / f"peer-{index}"
         if not self.peers:
-            found_run(folder, self.num_values)
+            create_vector_run(folder, self.num_values)
         return (
             sys.executable,
-            OUR_PEER,
+            SPIKEMESH_PEER,
             folder,
-            str(number),
+            str(index),
             *(p.hello["ticket"] for p in self.peers[:1]),
         )
 
-    def equalise(self, number: int) -> int:
-        before = {peer.hello["id"]: view["rounds"].get(peer.hello["id"], 0) for peer, view in self._views()}
-        self.ask(do="publish", number=number)
+    def synchronize(self, index: int) -> int:
+        before = {peer.hello["id"]: status["rounds"].get(peer.hello["id"], 0) for peer, status in self._poll_statuses()}
+        self.request_all(action="publish", round_index=index)
         while True:
-            views = self._views()
-            wanted = {peer.hello["id"]: before[peer.hello["id"]] + 1 for peer, _ in views}
-            if not views:
+            statuses = self._poll_statuses()
+            expected = {peer.hello["id"]: before[peer.hello["id"]] + 1 for peer, _ in statuses}
+            if not statuses:
                 raise TimeoutError
-            if len({view["digest"] for _, view in views}) == 1 and all(
-                view["rounds"].get(author, 0) >= last for _, view in views for author, last in wanted.items()
+            if len({status["digest"] for _, status in statuses}) == 1 and all(
+                status["rounds"].get(author, 0) >= last for _, status in statuses for author, last in expected.items()
             ):
-                self.ask(do="resolve")
+                self.request_all(action="materialize")
                 return 0
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
-    def _views(self) -> list[tuple[Peer, dict[str, Any]]]:
-        answers = self.ask(do="look")
-        return list(zip(self.peers, answers, strict=True))
+    def _poll_statuses(self) -> list[tuple[Peer, dict[str, Any]]]:
+        replies = self.request_all(action="status")
+        return list(zip(self.peers, replies, strict=True))
 
 
-class Hivemind(Swarm):
-    def command(self, number: int) -> Sequence[str | Path]:
-        python = environment(ROOT / "build" / "equal" / "peers", packages=PACKAGES) / "python"
+class HivemindSwarm(Swarm):
+    def build_command(self, index: int) -> Sequence[str | Path]:
+        python = ensure_environment(ROOT / "build" / "equal" / "peers", packages=PACKAGES) / "python"
         others = [address for peer in self.peers for address in peer.hello["addresses"]]
         return (
             python,
-            OUR_PEER.with_name("hivemind_peer.py"),
+            SPIKEMESH_PEER.with_name("hivemind_peer.py"),
             str(self.num_values),
-            str(number),
+            str(index),
             str(NUM_PEERS),
             *others,
         )
 
-    def equalise(self, number: int) -> int:
-        self.ask(do="change", number=number)
-        for lost in range(MAX_TRIES):
-            answers = self.ask(do="step", timeout_s=GROUP_TIMEOUT_S)
-            if not answers:
+    def synchronize(self, index: int) -> int:
+        self.request_all(action="change", round_index=index)
+        for failed_attempts in range(MAX_ATTEMPTS):
+            replies = self.request_all(action="step", timeout_s=GROUP_TIMEOUT_S)
+            if not replies:
                 raise TimeoutError
-            samples = np.array([answer["sample"] for answer in answers])
-            if float(np.ptp(samples, axis=0).max()) <= TOLERANCE * CHANGE:
-                return lost
+            samples = np.array([reply["sample"] for reply in replies])
+            if float(np.ptp(samples, axis=0).max()) <= TOLERANCE * UPDATE_STD:
+                return failed_attempts
         raise TimeoutError
 
 
-KINDS: dict[str, type[Swarm]] = {"ours": Ours, "hivemind": Hivemind}
+SYSTEMS: dict[str, type[Swarm]] = {"ours": SpikemeshSwarm, "hivemind": HivemindSwarm}
 
 
 @dataclass
 class Round:
     seconds: float
     num_bytes: int
-    lost: int
+    failed_attempts: int
     is_equal: bool
 
 
-def play(swarm: Swarm, number: int, kill_after_s: float | None) -> Round:
+def run_round(swarm: Swarm, index: int, kill_after_s: float | None) -> Round:
+    """Run one round, and kill a peer after `kill_after_s` unless that is None."""
     swarm.fill()
-    victim = swarm.peers[1 + number % (NUM_PEERS - 1)]
+    victim = swarm.peers[1 + index % (NUM_PEERS - 1)]
     timer = threading.Timer(kill_after_s, victim.kill) if kill_after_s is not None else None
-    watchdog = threading.Timer(LIMIT_S, swarm.end)
-    sent, start = loopback_bytes(), time.monotonic()
+    watchdog = threading.Timer(ROUND_TIMEOUT_S, swarm.kill_all)
+    bytes_before, start = read_loopback_bytes(), time.monotonic()
     for each in (watchdog, timer):
         if each is not None:
             each.start()
     try:
-        lost, is_equal = swarm.equalise(number), bool(swarm.peers)
+        failed_attempts, is_equal = swarm.synchronize(index), bool(swarm.peers)
     except TimeoutError:
-        lost, is_equal = MAX_TRIES, False
-    result = Round(time.monotonic() - start, loopback_bytes() - sent, lost, is_equal)
+        failed_attempts, is_equal = MAX_ATTEMPTS, False
+    result = Round(time.monotonic() - start, read_loopback_bytes() - bytes_before, failed_attempts, is_equal)
     watchdog.cancel()
     if timer is not None:
         timer.join()
@@ -173,7 +176,7 @@ def play(swarm: Swarm, number: int, kill_after_s: float | None) -> Round:
     return result
 
 
-def loopback_bytes() -> int:
+def read_loopback_bytes() -> int:
     for line in Path("/proc/net/dev").read_text().splitlines():
         name, _, numbers = line.partition(":")
         if name.strip() == "lo":
@@ -182,38 +185,40 @@ def loopback_bytes() -> int:
 
 
 def measure(report: Report, name: str, swarm: Swarm, num_rounds: int) -> float:
-    """Median seconds of the rounds in which somebody was killed."""
+    """Report one system's results. Return the median duration of the rounds in which a peer was killed."""
     try:
-        play(swarm, 0, None)
-        quiet = play(swarm, 1, None)
-        _tell(report, f"{name}.undisturbed", [quiet], "nobody killed")
-        rounds = [play(swarm, number + 2, quiet.seconds / 2) for number in range(num_rounds)]
+        run_round(swarm, 0, None)
+        undisturbed = run_round(swarm, 1, None)
+        _report_rounds(report, f"{name}.undisturbed", [undisturbed], "no peer killed")
+        rounds = [run_round(swarm, index + 2, undisturbed.seconds / 2) for index in range(num_rounds)]
     finally:
-        swarm.end()
-    _tell(report, f"{name}.killed", rounds, f"one of {NUM_PEERS} killed in each of {num_rounds} rounds; medians")
+        swarm.kill_all()
+    _report_rounds(
+        report, f"{name}.killed", rounds, f"one of {NUM_PEERS} killed in each of {num_rounds} rounds; medians"
+    )
     return statistics.median(each.seconds for each in rounds)
 
 
-def _tell(report: Report, name: str, rounds: list[Round], note: str) -> None:
-    report.record(f"{name}.seconds", statistics.median(r.seconds for r in rounds), "s to all equal", note=note)
+def _report_rounds(report: Report, name: str, rounds: list[Round], note: str) -> None:
+    report.record(f"{name}.seconds", statistics.median(r.seconds for r in rounds), "s until all peers agree", note=note)
     report.record(f"{name}.bytes", statistics.median(r.num_bytes for r in rounds), "bytes on loopback", note=note)
-    report.record(f"{name}.lost", sum(r.lost for r in rounds), "tries lost", note=note)
-    report.record(f"{name}.unequal", sum(not r.is_equal for r in rounds), "rounds never equal", note=note)
+    report.record(f"{name}.failed_attempts", sum(r.failed_attempts for r in rounds), "attempts", note=note)
+    report.record(f"{name}.unequal", sum(not r.is_equal for r in rounds), "rounds without agreement", note=note)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--megabytes", type=float, default=100.0, help="of float32 weights")
-    parser.add_argument("--rounds", type=int, default=5, help="in which a peer is killed")
-    parser.add_argument("--only", choices=KINDS, nargs="+", default=[*KINDS])
+    parser.add_argument("--megabytes", type=float, default=100.0, help="size of the float32 weights")
+    parser.add_argument("--rounds", type=int, default=5, help="rounds in which a peer is killed")
+    parser.add_argument("--only", choices=SYSTEMS, nargs="+", default=[*SYSTEMS])
     report = Report(__file__, parser=parser)
     num_values = int(report.arguments.megabytes * 1e6 / 4)
     report.record("weights", 4 * num_values, "bytes", note=f"{NUM_PEERS} peers on loopback")
     seconds = {}
     for name in report.arguments.only:
-        with tempfile.TemporaryDirectory() as place:
-            seconds[name] = measure(report, name, KINDS[name](Path(place), num_values), report.arguments.rounds)
-    if len(seconds) == len(KINDS):
+        with tempfile.TemporaryDirectory() as temp_dir:
+            seconds[name] = measure(report, name, SYSTEMS[name](Path(temp_dir), num_values), report.arguments.rounds)
+    if len(seconds) == len(SYSTEMS):
         ratio = seconds["hivemind"] / seconds["ours"]
-        report.record("ours_sooner", ratio, "times", note="median seconds with a peer killed")
+        report.record("speedup", ratio, "times", note="hivemind's median time over ours, with a peer killed")
     return report.finish()

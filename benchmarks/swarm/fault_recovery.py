@@ -1,14 +1,11 @@
-"""A day of a volunteer with a laptop: what each mishap costs, and how soon work goes out again after it.
+"""Measure how quickly a volunteer recovers from sleep, network loss, crashes and a full disk.
 
-Somebody else's node is up all day. The volunteer joins with a ticket and a text, sleeps, loses the network, is killed
-twice, runs out of disk, leaves in the evening and comes back with more text. All are `spikemesh join` processes on
-loopback with one thread each. A sleeping machine is a stopped process, a lost network is one where everybody else is
-stopped, and a full disk is a limit on the size of the volunteer's files: none of it needs to be root.
+Two `spikemesh join` processes run on loopback with one thread each. The founder stays up. The volunteer sleeps, loses
+the network, is killed twice, runs out of disk space, and finally leaves and returns with more data. No fault needs
+root: sleep is SIGSTOP, network loss is SIGSTOP of the founder, and a full disk is a limit on the file size.
 
-For each return: how many rounds of training are in no contribution, and seconds until the others hold a new one. Before
-the day, a text of 10 GB: how soon training begins, and in how much memory. Takes ten minutes at most.
-
-    python benchmarks/volunteer_day.py --commit
+After each fault, the benchmark reports the rounds of training that were lost, and the seconds until the founder has a
+new contribution. It also measures startup time and memory with a 10 GB dataset. It takes at most ten minutes.
 """
 
 from __future__ import annotations
@@ -36,212 +33,242 @@ from spikemesh.node import NodeStatistics
 from spikemesh.run.folder import RunFolder
 
 STEPS_PER_ROUND = 20
-"""Of `classic-nano`."""
+"""The `inner_steps` of the `classic-nano` preset."""
 NUM_ROUNDS = 100_000
-"""More than a day has."""
+"""Enough rounds that the run does not finish during the benchmark."""
 OPTIONS = ["--bind", "127.0.0.1:0", "--threads", "1"]
 
-AWAY_S = 60.0
-SOON_S = 30.0
-"""The bar for a return, on top of one round."""
+OUTAGE_S = 60.0
+MAX_RECOVERY_S = 30.0
+"""The target for a recovery, in addition to the duration of one round."""
 
-NUM_CALM_ROUNDS = 3
-FULL_BYTES = 1 << 16
-"""So large may a file be when the disk is full: the log has room, the node has not."""
+NUM_BASELINE_ROUNDS = 3
+FILE_LIMIT_BYTES = 1 << 16
+"""The file size limit that emulates a full disk. The log still fits, but the node's state does not."""
 
-NUM_ASKED = 9
-LOOK_S = 0.05
-HANG_S = 300.0
+NUM_STATUS_CALLS = 9
+POLL_S = 0.05
+TIMEOUT_S = 300.0
 
 
 class Node(VolunteerProcess):
-    """One `spikemesh join`."""
+    """A `spikemesh join` process."""
 
     def __init__(self, path: Path, *options: str) -> None:
         super().__init__(RunFolder(path), [*OPTIONS, *options])
 
     @property
     def pid(self) -> int:
-        assert self._process is not None, f"{self.name} does not run"
+        assert self._process is not None, f"{self.name} is not running"
         return self._process.pid
 
-    def signal(self, number: signal.Signals) -> None:
-        assert self._process is not None, f"{self.name} does not run"
+    def send_signal(self, number: signal.Signals) -> None:
+        assert self._process is not None, f"{self.name} is not running"
         self._process.send_signal(number)
 
-    def wait_for_end(self) -> int:
-        """Its exit code, when it ends by itself."""
-        assert self._process is not None, f"{self.name} does not run"
-        code = self._process.wait(HANG_S)
+    def wait_for_exit(self) -> int:
+        """Wait until the process exits by itself, and return its exit code."""
+        assert self._process is not None, f"{self.name} is not running"
+        code = self._process.wait(TIMEOUT_S)
         self._reap()
         return code
 
 
-def wait_until(condition: Callable[[], bool], what: str) -> float:
-    """When it was so, by the monotonic clock."""
-    deadline = time.monotonic() + HANG_S
+def wait_until(condition: Callable[[], bool], description: str) -> float:
+    """Poll until the condition holds, and return the monotonic time at which it did."""
+    deadline = time.monotonic() + TIMEOUT_S
     while not condition():
         if time.monotonic() > deadline:
-            raise RuntimeError(f"{what}: not within {HANG_S:.0f} s")
-        time.sleep(LOOK_S)
+            raise RuntimeError(f"timed out after {TIMEOUT_S:.0f} s while waiting for {description}")
+        time.sleep(POLL_S)
     return time.monotonic()
 
 
-def seen_of(node: Node) -> NodeStatistics:
-    """What it said last."""
-    seen = node.statistics()
-    if seen is None:
-        raise RuntimeError(f"{node.name} has not said anything yet")
-    return seen
+def read_statistics(node: Node) -> NodeStatistics:
+    """Return the node's latest statistics."""
+    latest = node.statistics()
+    if latest is None:
+        raise RuntimeError(f"{node.name} has not written any statistics yet")
+    return latest
 
 
-class Day:
-    """What the others hold of the volunteer, and what it has trained."""
+class RecoveryMonitor:
+    """Compares the rounds that the volunteer has trained with the contributions that the founder has received."""
 
-    def __init__(self, report: Report, others: Node, laptop: Node) -> None:
-        self.report, self.others, self.laptop = report, others, laptop
+    def __init__(self, report: Report, founder: Node, volunteer: Node) -> None:
+        self.report, self.founder, self.volunteer = report, founder, volunteer
         self.round_s = math.inf
-        self._lost = 0.0
+        self._missing_rounds = 0.0
 
     @property
-    def num_held(self) -> int:
-        """Contributions of the volunteer that count at somebody else's."""
-        me = seen_of(self.laptop).id
-        return next((one.num_contributions for one in seen_of(self.others).authors if one.id == me), 0)
+    def num_received(self) -> int:
+        """The number of the volunteer's contributions that the founder has accumulated."""
+        volunteer_id = read_statistics(self.volunteer).id
+        return next(
+            (author.num_contributions for author in read_statistics(self.founder).authors if author.id == volunteer_id),
+            0,
+        )
 
-    def next_contribution(self) -> float:
-        """When the others hold one more."""
-        before = self.num_held
-        return wait_until(lambda: self.num_held > before, "another contribution")
+    def wait_for_contribution(self) -> float:
+        """Wait until the founder has one more contribution, and return the monotonic time."""
+        before = self.num_received
+        return wait_until(lambda: self.num_received > before, "another contribution")
 
-    def num_unpublished(self) -> float:
-        """Rounds that were trained since the first start, and that are in no contribution the others hold: as few as
-        they get within a round, which is right after one has gone out."""
-        fewest, end = math.inf, seen_of(self.laptop).num_own_contributions + 2  # what was made while nobody answered is on its way
+    def count_missing_rounds(self) -> float:
+        """Return the number of trained rounds that have not reached the founder.
 
-        def look() -> bool:
+        The number rises during each round, so this returns its minimum, which occurs right after a contribution.
+        """
+        # Wait for two new contributions, because those made while offline may still be in transit.
+        fewest, end = math.inf, read_statistics(self.volunteer).num_own_contributions + 2
+
+        def poll() -> bool:
             nonlocal fewest
-            text = seen_of(self.laptop).dataset
-            if text is not None:
-                fewest = min(fewest, text.num_steps / STEPS_PER_ROUND - self.num_held)
-            return self.num_held >= end
+            dataset = read_statistics(self.volunteer).dataset
+            if dataset is not None:
+                fewest = min(fewest, dataset.num_steps / STEPS_PER_ROUND - self.num_received)
+            return self.num_received >= end
 
-        wait_until(look, "two more contributions")
+        wait_until(poll, "two more contributions")
         return fewest
 
-    def begin(self) -> None:
-        """The first rounds, by which the others are measured."""
-        times = [self.next_contribution() for _ in range(NUM_CALM_ROUNDS + 1)]
+    def measure_baseline(self) -> None:
+        """Measure the duration of an undisturbed round, which the recovery targets depend on."""
+        times = [self.wait_for_contribution() for _ in range(NUM_BASELINE_ROUNDS + 1)]
         self.round_s = statistics.median(after - before for before, after in pairwise(times))
         self.report.record("round", self.round_s, "s", note=f"{STEPS_PER_ROUND} steps of `classic-nano`, one thread")
-        self._lost = self.num_unpublished()
+        self._missing_rounds = self.count_missing_rounds()
 
-    def back(self, name: str, since_s: float, what: str) -> None:
-        """The volunteer is back since then."""
-        took_s = self.next_contribution() - since_s
+    def report_recovery(self, name: str, since_s: float, description: str) -> None:
+        """Report the recovery from a fault that ended at the monotonic time `since_s`."""
+        elapsed_s = self.wait_for_contribution() - since_s
         self.report.at_most(
-            f"{name}.first", took_s, "s until the others hold new work", target=SOON_S + self.round_s, note=what
+            f"{name}.recovery",
+            elapsed_s,
+            "s until the founder has a new contribution",
+            target=MAX_RECOVERY_S + self.round_s,
+            note=description,
         )
-        before, self._lost = self._lost, self.num_unpublished()
-        self.report.at_most(f"{name}.lost", max(0.0, self._lost - before), "rounds", target=1, note="the one under way")
+        before, self._missing_rounds = self._missing_rounds, self.count_missing_rounds()
+        self.report.at_most(
+            f"{name}.lost",
+            max(0.0, self._missing_rounds - before),
+            "rounds",
+            target=1,
+            note="at most the round in progress",
+        )
 
 
-def live_through_it(day: Day, others: Node, laptop: Node, text: Path) -> None:
-    report = day.report
-    report.begin("a night: the volunteer's process is stopped")
-    laptop.signal(signal.SIGSTOP)
-    time.sleep(AWAY_S)
-    laptop.signal(signal.SIGCONT)
-    day.back("slept", time.monotonic(), f"a process that was stopped for {AWAY_S:.0f} s")
+def inject_faults(monitor: RecoveryMonitor, founder: Node, volunteer: Node, dataset_path: Path) -> None:
+    report = monitor.report
+    report.begin("sleep: the volunteer's process is stopped")
+    volunteer.send_signal(signal.SIGSTOP)
+    time.sleep(OUTAGE_S)
+    volunteer.send_signal(signal.SIGCONT)
+    monitor.report_recovery("slept", time.monotonic(), f"a process that was stopped for {OUTAGE_S:.0f} s")
 
-    report.begin("no network: everybody else is stopped")
-    others.signal(signal.SIGSTOP)
-    time.sleep(AWAY_S)
-    others.signal(signal.SIGCONT)
-    day.back("offline", time.monotonic(), f"nobody answered for {AWAY_S:.0f} s")
+    report.begin("network loss: the founder's process is stopped")
+    founder.send_signal(signal.SIGSTOP)
+    time.sleep(OUTAGE_S)
+    founder.send_signal(signal.SIGCONT)
+    monitor.report_recovery("offline", time.monotonic(), f"no peer responded for {OUTAGE_S:.0f} s")
 
     for number in (1, 2):
         report.begin(f"kill {number}")
-        day.next_contribution()
-        time.sleep(day.round_s / 2)
-        laptop.kill()
+        monitor.wait_for_contribution()
+        time.sleep(monitor.round_s / 2)
+        volunteer.kill()
         since_s = time.monotonic()
-        laptop.start(str(laptop.folder.path))
-        day.back(f"killed{number}", since_s, "SIGKILL in the middle of a round, and the same command again")
+        volunteer.start(str(volunteer.folder.path))
+        monitor.report_recovery(f"killed{number}", since_s, "SIGKILL in the middle of a round, then a restart")
 
     report.begin("a full disk")
-    _, hard = resource.prlimit(laptop.pid, resource.RLIMIT_FSIZE)
-    resource.prlimit(laptop.pid, resource.RLIMIT_FSIZE, (FULL_BYTES, hard))
-    code = laptop.wait_for_end()
-    report.at_least("full.said", code == get_exit_code(StoreFull()), "yes", target=1, note="the exit code of a full disk")
-    since_s = time.monotonic()
-    laptop.start(str(laptop.folder.path))
-    day.back("full", since_s, "room again, and the same command again")
-
-    report.begin("leaving, and coming back with more text")
-    before = trained_on(laptop)
-    laptop.request_stop()
-    laptop.wait_until_stopped()
-    with text.open("ab") as file:
-        file.write(text.read_bytes())
-    since_s = time.monotonic()
-    laptop.start(str(laptop.folder.path))
-    day.back("left", since_s, "Ctrl-C, and the same command again")
+    _, hard = resource.prlimit(volunteer.pid, resource.RLIMIT_FSIZE)
+    resource.prlimit(volunteer.pid, resource.RLIMIT_FSIZE, (FILE_LIMIT_BYTES, hard))
+    code = volunteer.wait_for_exit()
     report.at_least(
-        "left.text", trained_on(laptop) / before, "times", target=1.9, note="a text twice as long as before"
+        "disk_full.exit_code",
+        code == get_exit_code(StoreFull()),
+        "1 if true",
+        target=1,
+        note="the node exits with the code for a full disk",
+    )
+    since_s = time.monotonic()
+    volunteer.start(str(volunteer.folder.path))
+    monitor.report_recovery("disk_full", since_s, "a restart after disk space is freed")
+
+    report.begin("leaving and returning with more data")
+    before = read_dataset_bytes(volunteer)
+    volunteer.request_stop()
+    volunteer.wait_until_stopped()
+    with dataset_path.open("ab") as file:
+        file.write(dataset_path.read_bytes())
+    since_s = time.monotonic()
+    volunteer.start(str(volunteer.folder.path))
+    monitor.report_recovery("left", since_s, "Ctrl-C, then a restart")
+    report.at_least(
+        "left.dataset_growth",
+        read_dataset_bytes(volunteer) / before,
+        "times",
+        target=1.9,
+        note="the dataset file was doubled",
     )
 
 
-def trained_on(node: Node) -> int:
-    """Bytes of its text."""
-    text = seen_of(node).dataset
-    return 0 if text is None else text.num_bytes
+def read_dataset_bytes(node: Node) -> int:
+    """Return the size of the node's dataset in bytes."""
+    dataset = read_statistics(node).dataset
+    return 0 if dataset is None else dataset.num_bytes
 
 
-def ask_for_status(report: Report, node: Node) -> None:
-    """While it trains, and with the modules that are loaded for it."""
+def measure_status(report: Report, node: Node) -> None:
+    """Time `spikemesh status` while the node trains, and check that it does not import torch."""
     command = [str(Path(sys.executable).with_name("spikemesh")), "status", str(node.folder.path)]
-    told = [sys.executable, "-X", "importtime", *command]
-    loaded = subprocess.run(told, check=True, capture_output=True, text=True).stderr
-    report.at_most("status.torch", loaded.count("| torch"), "modules of torch", target=0, note="those that are loaded")
+    traced = [sys.executable, "-X", "importtime", *command]
+    import_log = subprocess.run(traced, check=True, capture_output=True, text=True).stderr
+    report.at_most(
+        "status.torch", import_log.count("| torch"), "modules of torch", target=0, note="imported by `spikemesh status`"
+    )
     times = []
-    for _ in range(NUM_ASKED):
+    for _ in range(NUM_STATUS_CALLS):
         start_s = time.monotonic()
         subprocess.run(command, check=True, capture_output=True)
         times.append(time.monotonic() - start_s)
     report.at_most(
-        "status.seconds", min(times), "s", target=0.3, note=f"the fastest of {NUM_ASKED}, while two nodes train"
+        "status.seconds", min(times), "s", target=0.3, note=f"the fastest of {NUM_STATUS_CALLS}, while two nodes train"
     )
 
 
-def join_with_much_text(report: Report, place: Path, text: bytes, num_bytes: int) -> None:
-    """A node of its own with one file of so many bytes."""
-    if shutil.disk_usage(place).free < 1.1 * num_bytes:
-        raise SystemExit(f"{place} needs {1.1 * num_bytes / 1e9:.0f} GB of room; set TMPDIR, or say --gigabytes")
-    path = place / "much.txt"
+def measure_large_dataset(report: Report, folder: Path, text: bytes, num_bytes: int) -> None:
+    """Measure the startup time and memory of a new node whose dataset is one file of `num_bytes`."""
+    if shutil.disk_usage(folder).free < 1.1 * num_bytes:
+        raise SystemExit(
+            f"{folder} needs {1.1 * num_bytes / 1e9:.0f} GB of free space; set TMPDIR or lower --gigabytes"
+        )
+    path = folder / "large.txt"
     with path.open("wb") as file:
         while file.tell() < num_bytes:
             file.write(text)
-    node = found(place / "reader", "--data", str(path))
+    node = create_run(folder / "reader", "--data", str(path))
     with LocalSwarm([node]):
         start_s = time.monotonic()
         node.start(str(node.folder.path))
-        took_s = wait_until(lambda: is_training(node), "training") - start_s
-        wait_until(lambda: seen_of(node).num_own_contributions >= 2, "two rounds")
-        peak_bytes = seen_of(node).peak_rss_bytes
+        elapsed_s = wait_until(lambda: is_training(node), "training") - start_s
+        wait_until(lambda: read_statistics(node).num_own_contributions >= 2, "two rounds")
+        peak_bytes = read_statistics(node).peak_rss_bytes
     path.unlink()
-    what = f"{num_bytes / 1e9:.0f} GB of text in one file"
-    report.at_most("text.seconds", took_s, "s until it trains", target=10, note=what)
-    report.at_most("text.peak", peak_bytes / 1e6, "MB", target=600, note=what)
+    description = f"{num_bytes / 1e9:.0f} GB of text in one file"
+    report.at_most("large_dataset.seconds", elapsed_s, "s until training starts", target=10, note=description)
+    report.at_most("large_dataset.peak", peak_bytes / 1e6, "MB", target=600, note=description)
 
 
 def is_training(node: Node) -> bool:
-    seen = node.statistics()
-    return seen is not None and seen.volunteer is not None and seen.volunteer.step > 0
+    latest = node.statistics()
+    return latest is not None and latest.volunteer is not None and latest.volunteer.step > 0
 
 
-def found(path: Path, *options: str) -> Node:
-    """The first node of a new run."""
+def create_run(path: Path, *options: str) -> Node:
+    """Create a run, and return its founder without starting it."""
     command = [
         sys.executable,
         "-m",
@@ -259,26 +286,31 @@ def found(path: Path, *options: str) -> Node:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--gigabytes", type=float, default=10.0, help="of the large text")
+    parser.add_argument("--gigabytes", type=float, default=10.0, help="size of the large dataset")
     report = Report(__file__, parser=parser)
     text = b"".join(path.read_bytes() for path in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")))
     with tempfile.TemporaryDirectory() as name:
-        place = Path(name)
-        report.begin("a large text")
-        join_with_much_text(report, place, text, round(report.arguments.gigabytes * 1e9))
-        (place / "mine.txt").write_bytes(text)
-        others, laptop = found(place / "others"), Node(place / "laptop", "--data", str(place / "mine.txt"))
-        with LocalSwarm([others, laptop]):
-            others.start(str(others.folder.path))
-            ticket = others.wait_for_ticket()
-            laptop.start(ticket)
-            wait_until(lambda: is_training(laptop), "training")
-            day = Day(report, others, laptop)
-            day.begin()
-            ask_for_status(report, laptop)
-            live_through_it(day, others, laptop, place / "mine.txt")
-            laptop.request_stop()
-            laptop.wait_until_stopped()
-            wait_until(lambda: day.num_held >= seen_of(laptop).num_own_contributions, "the others to hold all")
-            report.record("signed", day.num_held, "contributions", note="what the others hold: all")
+        folder = Path(name)
+        report.begin("a large dataset")
+        measure_large_dataset(report, folder, text, round(report.arguments.gigabytes * 1e9))
+        (folder / "mine.txt").write_bytes(text)
+        founder, volunteer = create_run(folder / "founder"), Node(folder / "laptop", "--data", str(folder / "mine.txt"))
+        with LocalSwarm([founder, volunteer]):
+            founder.start(str(founder.folder.path))
+            ticket = founder.wait_for_ticket()
+            volunteer.start(ticket)
+            wait_until(lambda: is_training(volunteer), "training")
+            monitor = RecoveryMonitor(report, founder, volunteer)
+            monitor.measure_baseline()
+            measure_status(report, volunteer)
+            inject_faults(monitor, founder, volunteer, folder / "mine.txt")
+            volunteer.request_stop()
+            volunteer.wait_until_stopped()
+            wait_until(
+                lambda: monitor.num_received >= read_statistics(volunteer).num_own_contributions,
+                "the founder to receive all contributions",
+            )
+            report.record(
+                "contributions", monitor.num_received, "contributions", note="all of them reached the founder"
+            )
     return report.finish()

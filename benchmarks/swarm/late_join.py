@@ -1,12 +1,10 @@
-"""A newcomer to a run of a large model: how long until it could train, how many bytes that takes, and how much memory.
+"""Measure the time, traffic and memory that a node needs to join a large run.
 
-A founder holds a run of 250 million float32 weights (1 GB) with a history of contributions. A newcomer comes with its
-ticket: it downloads the weights that the run started with, and the sum of all contributions as a snapshot. Another is
-killed on the way (SIGKILL) and started again. Each is done when it has the weights that its trainer would start with.
+The founder has a run with 250 million float32 weights (1 GB) and a history of contributions. A joining node uses the
+ticket to download the initial weights and a snapshot of the accumulator. A second joining node is killed with SIGKILL
+during its download and restarted. A node is done when it has materialized the weights that training would start from.
 
-Beside them the physical limit: the same bytes over one plain TCP connection on loopback into one file, synced.
-
-    python benchmarks/newcomer.py --commit
+The baseline sends the same number of bytes over one TCP connection on loopback into a synced file.
 """
 
 from __future__ import annotations
@@ -26,8 +24,8 @@ from pathlib import Path
 from blake3 import blake3
 
 from benchmarks.common.report import Report
-from benchmarks.swarm.support.peer_process import OUR_PEER, Peer, found_run
-from benchmarks.swarm.support.spikemesh_peer import WEIGHT, drawn_delta
+from benchmarks.swarm.support.peer_process import SPIKEMESH_PEER, Peer, create_vector_run
+from benchmarks.swarm.support.spikemesh_peer import WEIGHT, sample_delta
 from spikemesh.codec import compute_run_id, read_tensors, sign_record
 from spikemesh.coordinates import get_initial_shapes
 from spikemesh.crdt import Contribution
@@ -35,23 +33,24 @@ from spikemesh.node import Identity, Ledger
 from spikemesh.run.folder import RunFolder
 from spikemesh.store import Store
 
-DENSITY = 0.25
+TOPK_FRACTION = 0.25
 NUM_DELTAS = 2
-"""Drawn; the history uses them in turn."""
+"""The number of distinct random deltas. The history cycles through them."""
 KILLED_AT = 2 / 3
-LOOK_S = 0.05
+"""The fraction of the download after which the second node is killed."""
+POLL_S = 0.05
 
 
 def write_history(folder: Path, num_contributions: int) -> int:
-    """Contributions of the founder, folded into its sum. Returns the bytes of their deltas: a replay's download."""
+    """Add contributions to the founder's ledger. Return the size of their deltas, which a replay would download."""
     genesis = RunFolder(folder).read_genesis()
-    me = Identity.load_or_create(folder)
+    identity = Identity.load_or_create(folder)
     with Store.open(folder) as store:
-        start = read_tensors(store.blobs.get(genesis.init_hash), expected=get_initial_shapes(genesis.tensors))
-        ledger = Ledger.open(store, genesis, compute_run_id(genesis), start["theta0"])
+        initial_tensors = read_tensors(store.blobs.get(genesis.init_hash), expected=get_initial_shapes(genesis.tensors))
+        ledger = Ledger.open(store, genesis, compute_run_id(genesis), initial_tensors["theta0"])
         deltas = [
-            drawn_delta(ledger.num_coordinates, genesis.fixed_point_exponent, 0, number, DENSITY)
-            for number in range(NUM_DELTAS)
+            sample_delta(ledger.num_coordinates, genesis.fixed_point_exponent, 0, index, TOPK_FRACTION)
+            for index in range(NUM_DELTAS)
         ]
         blobs = {blake3(delta).digest(): delta for delta in deltas}
         records = []
@@ -59,7 +58,7 @@ def write_history(folder: Path, num_contributions: int) -> int:
             delta = deltas[seq % len(deltas)]
             body = Contribution(
                 run_id=ledger.run_id,
-                author=me.id,
+                author=identity.id,
                 seq=seq,
                 past=(),
                 round=seq,
@@ -68,14 +67,14 @@ def write_history(folder: Path, num_contributions: int) -> int:
                 delta_bytes=len(delta),
                 num_tokens=1,
             )
-            records.append(sign_record(body, me.private_key))
+            records.append(sign_record(body, identity.private_key))
         ledger.insert(records, blobs)
         ledger.save()
     return sum(record.body.delta_bytes for record in records)
 
 
-def copy_bytes(num_bytes: int, file: Path) -> float:
-    """Seconds for so many bytes over plain TCP on loopback into a file that is synced."""
+def time_tcp_copy(num_bytes: int, file: Path) -> float:
+    """Return the seconds needed to send `num_bytes` over TCP on loopback into a synced file."""
     block = os.urandom(1 << 20)
 
     def send(listener: socket.socket) -> None:
@@ -97,73 +96,90 @@ def copy_bytes(num_bytes: int, file: Path) -> float:
 
 @dataclass(frozen=True)
 class Run:
-    """What a newcomer comes to."""
+    """The run that a node joins."""
 
     ticket: str
     digest: str
     num_bytes: int
-    """Of the weights that it started with, and of its snapshot."""
+    """The combined size of the initial weights and the snapshot."""
 
 
-def join(report: Report, name: str, run: Run, folder: Path, here_bytes: int = 0) -> float:
-    """A newcomer's way to its weights, with so many bytes of them in its folder already; seconds."""
+def measure_join(report: Report, name: str, run: Run, folder: Path, existing_bytes: int = 0) -> float:
+    """Join the run, with `existing_bytes` already downloaded. Report the costs and return the seconds taken."""
     start_s = time.monotonic()
-    with Peer((sys.executable, OUR_PEER, folder, "1", run.ticket)) as peer:
-        peer.ask(do="resolve")
+    with Peer((sys.executable, SPIKEMESH_PEER, folder, "1", run.ticket)) as peer:
+        peer.request(action="materialize")
         seconds = time.monotonic() - start_s
-        seen = peer.ask(do="look")
-    total = (here_bytes + seen["received_bytes"]) / run.num_bytes
-    report.record(f"{name}.seconds", seconds, "s until it could train", note="the start of its process")
-    report.at_most(f"{name}.bytes", total, "times", target=1.1, note="start and snapshot, once")
-    report.at_most(f"{name}.deltas", seen["deltas_fetched"], "deltas", target=0, note="those of the history")
-    report.at_least(f"{name}.equal", seen["digest"] == run.digest, "yes", target=1, note="the founder's digest")
-    report.record(f"{name}.peak", seen["peak_rss_bytes"] / run.num_bytes, "times", note="start and snapshot")
+        status = peer.request(action="status")
+    total = (existing_bytes + status["received_bytes"]) / run.num_bytes
+    report.record(f"{name}.seconds", seconds, "s until ready to train", note="measured from process start")
+    report.at_most(
+        f"{name}.bytes", total, "times", target=1.1, note="relative to the size of the initial weights and the snapshot"
+    )
+    report.at_most(
+        f"{name}.deltas",
+        status["deltas_fetched"],
+        "deltas",
+        target=0,
+        note="deltas of the history that were downloaded",
+    )
+    report.at_least(
+        f"{name}.equal", status["digest"] == run.digest, "1 if true", target=1, note="the digest equals the founder's"
+    )
+    report.record(
+        f"{name}.peak",
+        status["peak_rss_bytes"] / run.num_bytes,
+        "times",
+        note="relative to the size of the initial weights and the snapshot",
+    )
     return seconds
 
 
-def kill_late(run: Run, folder: Path) -> int:
-    """A newcomer that gets SIGKILL when two thirds are there. How many bytes that were."""
-    command = [sys.executable, OUR_PEER, folder, "1", run.ticket]
+def kill_during_download(run: Run, folder: Path) -> int:
+    """Start a joining node and kill it partway through its download. Return the bytes that it had downloaded."""
+    command = [sys.executable, SPIKEMESH_PEER, folder, "1", run.ticket]
     process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
-    while (here_bytes := folder_bytes(folder)) < KILLED_AT * run.num_bytes:
+    while (existing_bytes := count_downloaded_bytes(folder)) < KILLED_AT * run.num_bytes:
         if process.poll() is not None:
-            raise RuntimeError(f"the newcomer in {folder} ended early, with code {process.returncode}")
-        time.sleep(LOOK_S)
+            raise RuntimeError(f"the joining node in {folder} exited early with code {process.returncode}")
+        time.sleep(POLL_S)
     process.kill()
     process.wait()
-    return here_bytes
+    return existing_bytes
 
 
-def folder_bytes(folder: Path) -> int:
-    """Of the start, or of its parts while it is not complete, and of the snapshot's pieces."""
-    held = 0
+def count_downloaded_bytes(folder: Path) -> int:
+    """Return the bytes of initial weights and snapshot pieces in a folder, including partial downloads."""
+    total = 0
     for path in [*folder.glob("blobs/*/*"), *folder.glob("pieces/*/*")]:
         with contextlib.suppress(FileNotFoundError):
-            held += path.stat().st_size
-    return held
+            total += path.stat().st_size
+    return total
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--megabytes", type=float, default=1000.0, help="of float32 weights")
+    parser.add_argument("--megabytes", type=float, default=1000.0, help="size of the float32 weights")
     parser.add_argument("--contributions", type=int, default=200)
     report = Report(__file__, parser=parser)
     num_values = int(report.arguments.megabytes * 1e6 / 4)
     num_bytes = 4 * num_values + 8 * num_values
-    with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as ending:
-        place = Path(name)
-        found_run(place / "founder", num_values)
-        history_bytes = write_history(place / "founder", report.arguments.contributions)
+    with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
+        folder = Path(name)
+        create_vector_run(folder / "founder", num_values)
+        history_bytes = write_history(folder / "founder", report.arguments.contributions)
         report.record("weights", 4 * num_values, "bytes", note="float32")
         report.record("snapshot", 8 * num_values, "bytes", note=f"a history of {history_bytes / 1e6:.0f} MB of deltas")
-        copied_s = copy_bytes(num_bytes, place / "copy")
-        (place / "copy").unlink()
-        report.record("copy.seconds", copied_s, "s", note="the same bytes by TCP into a file")
-        founder = ending.enter_context(Peer((sys.executable, OUR_PEER, place / "founder", "0")))
-        run = Run(founder.hello["ticket"], founder.ask(do="look")["digest"], num_bytes)
-        seconds = join(report, "newcomer", run, place / "first")
-        report.record("newcomer.ratio", seconds / copied_s, "times", note="the copy")
-        here_bytes = kill_late(run, place / "second")
-        report.record("killed.at", here_bytes / num_bytes, "fraction", note="bytes that were there when it was killed")
-        join(report, "killed", run, place / "second", here_bytes)
+        copy_s = time_tcp_copy(num_bytes, folder / "copy")
+        (folder / "copy").unlink()
+        report.record("copy.seconds", copy_s, "s", note="the same bytes over TCP into a file")
+        founder = stack.enter_context(Peer((sys.executable, SPIKEMESH_PEER, folder / "founder", "0")))
+        run = Run(founder.hello["ticket"], founder.request(action="status")["digest"], num_bytes)
+        seconds = measure_join(report, "join", run, folder / "first")
+        report.record("join.ratio", seconds / copy_s, "times", note="relative to the TCP copy")
+        existing_bytes = kill_during_download(run, folder / "second")
+        report.record(
+            "killed.at", existing_bytes / num_bytes, "fraction", note="of the download, when the node was killed"
+        )
+        measure_join(report, "killed", run, folder / "second", existing_bytes)
     return report.finish()

@@ -1,8 +1,8 @@
-"""The main job, measured: `spikemesh demo` for two seeds, from nothing to its report, held against the bars.
+"""Run `spikemesh demo` end to end, and compare the merged model with its baselines.
 
-Each demo starts four volunteers as processes, kills one with SIGKILL, lets another join late, and then trains what the
-merged model is compared with: one volunteer alone for the same steps, and one joint run with four times the batch.
-Takes about six minutes per seed on two cores.
+Each demo starts four volunteer processes, kills one with SIGKILL, and lets another join late. It then trains two
+baselines for the same number of steps: a single worker, and a centralized run with four times the batch size. Each seed
+takes about six minutes on two cores.
 """
 
 from __future__ import annotations
@@ -20,36 +20,52 @@ from benchmarks.common.report import Report
 from spikemesh.run.config.presets import DEFAULT_PRESET
 
 
-def demo(folder: Path, preset: str, seed: int) -> tuple[dict[str, Any], float]:
-    """Run the demo in a process of its own; its report and the wall seconds."""
+def run_demo(folder: Path, preset: str, seed: int) -> tuple[dict[str, Any], float]:
+    """Run the demo in a subprocess. Return its report and its wall time in seconds."""
     start_s = time.monotonic()
-    told = ["--full", "--preset", preset, "--folder", str(folder), "--seed", str(seed)]
-    subprocess.run([sys.executable, "-m", "spikemesh", "demo", *told], check=True, stdout=sys.stderr)
+    options = ["--full", "--preset", preset, "--folder", str(folder), "--seed", str(seed)]
+    subprocess.run([sys.executable, "-m", "spikemesh", "demo", *options], check=True, stdout=sys.stderr)
     return json.loads((folder / "report.json").read_text()), time.monotonic() - start_s
 
 
-def tell(report: Report, name: str, run: dict[str, Any], wall_s: float) -> None:
-    """The bars and facts of one demo."""
+def report_demo(report: Report, name: str, run: dict[str, Any], wall_s: float) -> None:
+    """Report the results of one demo."""
     loss, wire = run["loss"], run["wire"]
-    nats, per_coordinate = "nats per byte", "bytes per coordinate"
+    nats, per_parameter = "nats per byte", "bytes per parameter"
     digests = {(node["digest"], node["set_digest"]) for node in run["nodes"]}
     report.at_most(
         f"{name}.different_digests", len(digests), "digests", target=1, note=f"{len(run['nodes'])} volunteers"
     )
     target = 1.35 if report.arguments.preset == DEFAULT_PRESET else 2.0
-    report.at_most(f"{name}.loss.merged", loss["merged_nats"], nats, target=target, note=f"bigram: {loss['bigram_nats']:.3f}")
-    report.record(f"{name}.loss.lone", loss["single_worker_nats"], nats, note="one volunteer alone, same steps")
-    report.record(f"{name}.loss.joint", loss["centralized_nats"], nats, note="one run, four times the batch")
-    report.at_least(f"{name}.gain", loss["single_worker_nats"] - loss["merged_nats"], nats, target=0.08, note="the lone volunteer")
-    report.at_least(f"{name}.gap_closed", loss["gap_closed"], "fraction", target=0.6, note="from lone to joint")
-    report.record(f"{name}.wire.encoded", wire["bytes_per_parameter"], per_coordinate, note="fp32: 4")
+    report.at_most(
+        f"{name}.loss.merged", loss["merged_nats"], nats, target=target, note=f"bigram: {loss['bigram_nats']:.3f}"
+    )
+    report.record(
+        f"{name}.loss.single_worker", loss["single_worker_nats"], nats, note="one volunteer alone, same steps"
+    )
+    report.record(f"{name}.loss.centralized", loss["centralized_nats"], nats, note="one run, four times the batch")
+    report.at_least(
+        f"{name}.gain",
+        loss["single_worker_nats"] - loss["merged_nats"],
+        nats,
+        target=0.08,
+        note="over the single-worker baseline",
+    )
+    report.at_least(
+        f"{name}.gap_closed",
+        loss["gap_closed"],
+        "fraction",
+        target=0.6,
+        note="from the single-worker to the centralized baseline",
+    )
+    report.record(f"{name}.wire.encoded", wire["bytes_per_parameter"], per_parameter, note="fp32: 4")
     transport = wire["transport_bytes_per_parameter"]
-    report.at_most(f"{name}.wire.transport", transport, f"{per_coordinate} and receiver", target=0.4, note="fp32: 4")
+    report.at_most(f"{name}.wire.transport", transport, f"{per_parameter} and receiver", target=0.4, note="fp32: 4")
     report.at_most(f"{name}.peak_rss", run["peak_rss_bytes"], "bytes", target=1.5e9, note="the largest volunteer")
     report.at_most(f"{name}.train_seconds", run["train_seconds"], "s", target=360, note="swarm and both baselines")
     report.at_most(f"{name}.wall_seconds", wall_s, "s", target=900, note="from start to report")
-    report.record(f"{name}.num_coordinates", run["num_parameters"], "alive coordinates", note="")
-    report.record(f"{name}.density", run["density"], "fraction", note="of the weights behind masks")
+    report.record(f"{name}.num_parameters", run["num_parameters"], "trainable parameters", note="")
+    report.record(f"{name}.density", run["density"], "fraction", note="nonzero weights in the masked tensors")
 
 
 def main() -> int:
@@ -58,11 +74,17 @@ def main() -> int:
     parser.add_argument("--preset", default=DEFAULT_PRESET)
     report = Report(__file__, parser=parser)
     losses = []
-    with tempfile.TemporaryDirectory() as place:
+    with tempfile.TemporaryDirectory() as temp_dir:
         for seed in report.arguments.seeds:
-            run, wall_s = demo(Path(place) / f"seed-{seed}", report.arguments.preset, seed)
-            tell(report, f"seed{seed}", run, wall_s)
+            run, wall_s = run_demo(Path(temp_dir) / f"seed-{seed}", report.arguments.preset, seed)
+            report_demo(report, f"seed{seed}", run, wall_s)
             losses.append(run["loss"])
-    merged, joint = (sum(loss[name] for loss in losses) for name in ("merged_nats", "centralized_nats"))
-    report.at_most("behind", merged / joint, "times", target=1.03, note="the loss of the joint run, mean of the seeds")
+    merged, centralized = (sum(loss[name] for loss in losses) for name in ("merged_nats", "centralized_nats"))
+    report.at_most(
+        "loss_ratio",
+        merged / centralized,
+        "times",
+        target=1.03,
+        note="relative to the centralized baseline, mean of the seeds",
+    )
     return report.finish()

@@ -1,10 +1,12 @@
-"""A swarm from ten to ten thousand nodes: how fast news spread, what that repeats, and what silence costs.
+"""Measure gossip latency and traffic in simulated swarms of 10 to 10,000 nodes.
 
-Real node code in the simulator, a clean network with 10 to 200 ms of delay. Every node is an author with a contribution
-in the common history, as if all had taken the same snapshot, and knows a few random peers. First nothing happens for a
-few periods; then a few volunteers publish, each somewhere in one period. Payload is signed records and deltas; control
-is every other byte of a request or a reply. Nodes that hold equal record sets share one copy of them in memory; each
-verifies, folds and stores for itself. Takes about ten minutes on one core.
+The real node code runs in the simulator, on a lossless network with 10 to 200 ms of delay. All nodes start from the
+same history, in which each has one contribution, and each knows a few random peers. The swarm first idles for a few
+gossip periods. Then eight nodes publish, each at a random time within one period.
+
+Payload is signed records and deltas. Control traffic is all other bytes of requests and replies. Nodes with equal
+record sets share one copy in memory, but each verifies, accumulates and stores on its own. The benchmark takes about
+ten minutes on one core.
 """
 
 from __future__ import annotations
@@ -35,14 +37,14 @@ KNOWN_PEERS = 20
 WARM_PERIODS = 6
 IDLE_PERIODS = 4
 BUSY_PERIODS = 5
-SHARE = 0.99
-LOOK_S = 0.1
+REACH_FRACTION = 0.99
+POLL_S = 0.1
 MAX_PERIODS = 60
 
 
 @dataclass(frozen=True, kw_only=True)
-class Measured:
-    """Of one swarm. Bytes are per node; periods are of gossip."""
+class ScaleResult:
+    """The results for one swarm size. Byte counts are per node, and times are in gossip periods."""
 
     num_nodes: int
     slowest_periods: float
@@ -54,22 +56,22 @@ class Measured:
     cpu_s: float
 
 
-async def measure(num_nodes: int, seed: int) -> Measured:
+async def measure(num_nodes: int, seed: int) -> ScaleResult:
     start_s = time.process_time()
     async with Swarm(seed=seed, measure_traffic=True) as swarm:
         period_s = swarm.gossip.period_s
-        await settled_swarm(swarm, num_nodes)
+        await populate_swarm(swarm, num_nodes)
         await swarm.clock.sleep(WARM_PERIODS * period_s)
         swarm.traffic.reset()
         await swarm.clock.sleep(IDLE_PERIODS * period_s)
         idle_bytes = swarm.traffic.control_bytes / IDLE_PERIODS / num_nodes
         swarm.traffic.reset()
         authors = swarm.rng.sample(range(num_nodes), min(NUM_RECORDS, num_nodes))
-        busy = asyncio.ensure_future(busy_bytes(swarm))
-        spreads_s = await asyncio.gather(*(spread(swarm, author, swarm.members) for author in authors))
+        busy = asyncio.ensure_future(measure_busy_bytes(swarm))
+        spreads_s = await asyncio.gather(*(time_spread(swarm, author, swarm.members) for author in authors))
         await swarm.settle()
         busy_total, traffic = await busy, swarm.traffic
-        return Measured(
+        return ScaleResult(
             num_nodes=num_nodes,
             slowest_periods=max(spreads_s) / period_s,
             median_periods=sorted(spreads_s)[len(spreads_s) // 2] / period_s,
@@ -81,62 +83,73 @@ async def measure(num_nodes: int, seed: int) -> Measured:
         )
 
 
-async def settled_swarm(
-    swarm: Swarm, num_nodes: int, prepared: Mapping[int, Callable[[Node], None]] = MappingProxyType({})
+async def populate_swarm(
+    swarm: Swarm, num_nodes: int, patches: Mapping[int, Callable[[Node], None]] = MappingProxyType({})
 ) -> None:
-    """Everybody is up, has the same history with everybody in it, and knows a few others. `prepared` are not as they
-    should be."""
+    """Start nodes that share one history and each know a few peers.
+
+    `patches` maps a node's index to a function that modifies the node before it starts, for example to make it
+    malicious.
+    """
     delta = make_delta(0)
-    records = [make_contribution(number, 1, delta=delta)[0] for number in range(num_nodes)]
+    records = [make_contribution(index, 1, delta=delta)[0] for index in range(num_nodes)]
     first = Ledger.open(MemoryStore(), GENESIS, RUN_ID, THETA0)
     first.insert(records, {blake3(delta).digest(): delta})
     for record in records:
         swarm.history.acknowledge(record, delta)
-    for number in range(num_nodes):
-        member = swarm.members[number] = Member(number)
+    for index in range(num_nodes):
+        member = swarm.members[index] = Member(index)
         ledger = Ledger(member.store, GENESIS, RUN_ID, THETA0, first.replica, RETENTION_BYTES)
-        node = await swarm.open(member, ledger, prepared.get(number, lambda _: None))
-        for known in swarm.rng.sample(range(num_nodes), min(KNOWN_PEERS, num_nodes)):
-            node.peers.add(PeerAddress(id=peer_id(known)))
+        node = await swarm.open(member, ledger, patches.get(index, lambda _: None))
+        for peer_index in swarm.rng.sample(range(num_nodes), min(KNOWN_PEERS, num_nodes)):
+            node.peers.add(PeerAddress(id=peer_id(peer_index)))
 
 
-async def spread(swarm: Swarm, author: int, among: Collection[int]) -> float:
-    """Publish some time within a period; virtual seconds until 99 % of the nodes `among` all hold the record."""
-    period_s, wanted = swarm.gossip.period_s, math.ceil(SHARE * len(among))
+async def time_spread(swarm: Swarm, author: int, among: Collection[int]) -> float:
+    """Publish at a random time within a period. Return the virtual seconds until 99% of `among` have the record."""
+    period_s, required = swarm.gossip.period_s, math.ceil(REACH_FRACTION * len(among))
     await swarm.clock.sleep(random.Random(author).uniform(0.0, period_s))
     record_id, start_s = await swarm.publish(author), swarm.clock.monotonic_s()
-    while swarm.count_holders(record_id, author, among) < wanted:
-        await swarm.clock.sleep(LOOK_S)
+    while swarm.count_holders(record_id, author, among) < required:
+        await swarm.clock.sleep(POLL_S)
         if swarm.clock.monotonic_s() - start_s > MAX_PERIODS * period_s:
             return math.inf
     return swarm.clock.monotonic_s() - start_s
 
 
-async def busy_bytes(swarm: Swarm) -> float:
-    """Control bytes per period of the whole swarm, in the periods in which news spread."""
+async def measure_busy_bytes(swarm: Swarm) -> float:
+    """Return the whole swarm's control bytes per period while new records spread."""
     await swarm.clock.sleep(BUSY_PERIODS * swarm.gossip.period_s)
     return swarm.traffic.control_bytes / BUSY_PERIODS
 
 
-def tell(report: Report, m: Measured) -> None:
-    name, per = f"nodes{m.num_nodes}", "bytes per node and period"
-    bound = 1.5 * math.log2(m.num_nodes)
+def report_size(report: Report, result: ScaleResult) -> None:
+    name, traffic_unit = f"nodes{result.num_nodes}", "bytes per node and period"
+    bound = 1.5 * math.log2(result.num_nodes)
     report.at_most(
-        f"{name}.periods_to_99", m.slowest_periods, "gossip periods", target=bound, note="1.5 log2(N), slowest of 8"
+        f"{name}.periods_to_99",
+        result.slowest_periods,
+        "gossip periods",
+        target=bound,
+        note="1.5 log2(N), slowest of 8",
     )
-    report.record(f"{name}.median_periods_to_99", m.median_periods, "gossip periods", note="the slowest of 8")
+    report.record(f"{name}.median_periods_to_99", result.median_periods, "gossip periods", note="median of 8 records")
     report.at_most(
-        f"{name}.repeated", m.repeated, "times the payload", target=3.0, note="payload each node had already"
+        f"{name}.repeated",
+        result.repeated,
+        "times the payload",
+        target=3.0,
+        note="payload that the receiver already had",
     )
-    report.record(f"{name}.payload", m.payload_bytes, "bytes per node", note="records and deltas, once each")
-    report.record(f"{name}.control_idle", m.idle_bytes, per, note="nothing is published")
-    report.record(f"{name}.control_busy", m.busy_bytes, per, note="8 records in 5 periods")
-    report.record(f"{name}.cpu", m.cpu_s, "s", note="one core")
+    report.record(f"{name}.payload", result.payload_bytes, "bytes per node", note="records and deltas, once each")
+    report.record(f"{name}.control_idle", result.idle_bytes, traffic_unit, note="nothing is published")
+    report.record(f"{name}.control_busy", result.busy_bytes, traffic_unit, note="8 records in 5 periods")
+    report.record(f"{name}.cpu", result.cpu_s, "s", note="one core")
 
 
-def tell_growth(report: Report, measured: Sequence[Measured]) -> None:
-    """Flat: from a hundred nodes on, when tables of peers are no longer filled by knowing everybody."""
-    large = [m for m in measured if m.num_nodes >= 100]
+def report_growth(report: Report, results: Sequence[ScaleResult]) -> None:
+    """Check that control traffic per node stays flat from 100 nodes on, where peer tables no longer hold everyone."""
+    large = [result for result in results if result.num_nodes >= 100]
     if len(large) < 2:
         return
     span = f"{large[-1].num_nodes} nodes against {large[0].num_nodes}"
@@ -147,21 +160,21 @@ def tell_growth(report: Report, measured: Sequence[Measured]) -> None:
         report.at_most(f"growth.control_{name}", last / first, "times", target=1.5, note=span)
 
 
-def plot(measured: Sequence[Measured], path: Path) -> None:
+def plot(results: Sequence[ScaleResult], path: Path) -> None:
     from matplotlib.figure import Figure
 
-    sizes = [m.num_nodes for m in measured]
+    sizes = [result.num_nodes for result in results]
     figure = Figure(figsize=(12, 3.6), layout="constrained")
     spreading, repeats, control = figure.subplots(1, 3)
-    spreading.plot(sizes, [1.5 * math.log2(n) for n in sizes], "--", color="gray", label="bar: 1.5 log2(N)")
-    spreading.plot(sizes, [m.slowest_periods for m in measured], "o-", label="slowest of 8 records")
-    spreading.plot(sizes, [m.median_periods for m in measured], "o-", label="median")
-    spreading.set(title="A record reaches 99 % of the nodes", ylabel="gossip periods")
-    repeats.axhline(3.0, ls="--", color="gray", label="bar: 3")
-    repeats.plot(sizes, [m.repeated for m in measured], "o-", label="records and deltas a node had already")
+    spreading.plot(sizes, [1.5 * math.log2(n) for n in sizes], "--", color="gray", label="target: 1.5 log2(N)")
+    spreading.plot(sizes, [result.slowest_periods for result in results], "o-", label="slowest of 8 records")
+    spreading.plot(sizes, [result.median_periods for result in results], "o-", label="median")
+    spreading.set(title="Time for a record to reach 99% of the nodes", ylabel="gossip periods")
+    repeats.axhline(3.0, ls="--", color="gray", label="target: 3")
+    repeats.plot(sizes, [result.repeated for result in results], "o-", label="records and deltas received again")
     repeats.set(title="Repeated payload", ylabel="times the payload", ylim=(0, 3.3))
-    control.plot(sizes, [m.idle_bytes for m in measured], "o-", label="nothing new")
-    control.plot(sizes, [m.busy_bytes for m in measured], "o-", label="8 records in 5 periods")
+    control.plot(sizes, [result.idle_bytes for result in results], "o-", label="idle")
+    control.plot(sizes, [result.busy_bytes for result in results], "o-", label="8 records in 5 periods")
     control.set(title="Control traffic", ylabel="bytes per node and period", ylim=(0, None))
     for axes in (spreading, repeats, control):
         axes.set(xscale="log", xlabel="nodes")
@@ -175,11 +188,11 @@ def main() -> int:
     parser.add_argument("--nodes", type=int, nargs="+", default=list(SIZES))
     parser.add_argument("--seed", type=int, default=0)
     report = Report(__file__, parser=parser)
-    measured = []
+    results = []
     for num_nodes in report.arguments.nodes:
-        measured.append(run_in_virtual_time(measure(num_nodes, report.arguments.seed)))
-        tell(report, measured[-1])
-    tell_growth(report, measured)
+        results.append(run_in_virtual_time(measure(num_nodes, report.arguments.seed)))
+        report_size(report, results[-1])
+    report_growth(report, results)
     if report.arguments.commit:
-        plot(measured, RESULTS / "swarm_scale.svg")
+        plot(results, RESULTS / "swarm_scale.svg")
     return report.finish()

@@ -1,9 +1,11 @@
-"""Bytes on the wire: a delta with its signed record, over 2^20 coordinates, in bytes per coordinate.
+"""Measure the size and quantization error of a compressed update.
 
-Values are Laplace (heavy tails), so the sent positions are uniformly random, which is the worst case for gaps. The
-record is a real one: signed, and with a causal past of four volunteers, as in the demo. Beside that: how far the 4-bit
-values are from what they stand for (|values - decoded| / |values|), and how long the codec takes (`merge_path.py` says
-more).
+The size is that of a delta over 2^20 parameters plus its signed record, in bytes per parameter. The record has a causal
+context of four volunteers, as in the demo. Values are Laplace-distributed, so the selected positions are uniformly
+random, which is the worst case for gap coding.
+
+The error of the 4-bit values is |values - decoded| / |values|. Codec times are reported briefly here, and in detail by
+the `accumulate` benchmark.
 """
 
 from __future__ import annotations
@@ -34,22 +36,22 @@ from spikemesh.codec import (
 from spikemesh.crdt import CausalContext, ContextEntry, Contribution
 
 NUM_COORDINATES = 1 << 20
-GRID = -26
+FIXED_POINT_EXPONENT = -26
 REPEATS = 9
 
 UNIFORM = Codebook("uniform", tuple(range(-120, 120, 15)))
-"""Plain 4-bit integers, with our scales."""
+"""A baseline codebook of evenly spaced 4-bit levels, with the same scales as ours."""
 
 Floats = npt.NDArray[np.float32]
 
 
-def delta_of(values: Floats, density: float, codebook: Codebook) -> QuantizedDelta:
+def compress(values: Floats, density: float, codebook: Codebook) -> QuantizedDelta:
     indices = select_top_k(values, density)
-    return QuantizedDelta.from_values(values[indices], indices, len(values), codebook, GRID)
+    return QuantizedDelta.from_values(values[indices], indices, len(values), codebook, FIXED_POINT_EXPONENT)
 
 
-def record_bytes(delta: bytes, num_authors: int) -> int:
-    """The size of a signed record that names `delta`, by one of `num_authors` volunteers in their 100th round."""
+def compute_record_bytes(delta: bytes, num_authors: int) -> int:
+    """Return the size of the signed record for `delta`, after 100 rounds of `num_authors` volunteers."""
     key = Ed25519PrivateKey.from_private_bytes(bytes(32))
     author = key.public_key().public_bytes_raw()
     others = [ContextEntry(blake3(bytes([n])).digest(), 100) for n in range(num_authors - 1)]
@@ -71,18 +73,18 @@ def record_bytes(delta: bytes, num_authors: int) -> int:
     return len(record.wire)
 
 
-def relative_error(values: Floats, density: float, codebook: Codebook) -> float:
-    delta = delta_of(values, density, codebook)
-    sent = values[delta.indices]
-    return float(np.linalg.norm(delta.dequantize(GRID) - sent) / np.linalg.norm(sent))
+def compute_relative_error(values: Floats, density: float, codebook: Codebook) -> float:
+    delta = compress(values, density, codebook)
+    selected = values[delta.indices]
+    return float(np.linalg.norm(delta.dequantize(FIXED_POINT_EXPONENT) - selected) / np.linalg.norm(selected))
 
 
-def seconds(work: Callable[[], object]) -> float:
-    """The median of a few runs."""
+def time_call(function: Callable[[], object]) -> float:
+    """Return the median wall time of several calls."""
     times = []
     for _ in range(REPEATS):
         start = time.perf_counter()
-        work()
+        function()
         times.append(time.perf_counter() - start)
     return statistics.median(times)
 
@@ -92,10 +94,15 @@ def measure(report: Report) -> None:
     laplace = (rng.laplace(size=NUM_COORDINATES) * 1e-3).astype(np.float32)
     gaussian = (rng.standard_normal(NUM_COORDINATES) * 1e-3).astype(np.float32)
     for name, density, target in (("top25", 0.25, 0.24), ("top1_64", 1 / 64, 0.024)):
-        delta = encode_delta(delta_of(laplace, density, TOP_K))
-        size, largest = ((len(delta) + record_bytes(delta, n)) / NUM_COORDINATES for n in (4, 64))
-        report.at_most(f"wire.{name}", size, "bytes per coordinate", target=target, note="fp32: 4")
-        report.record(f"wire.{name}_64_authors", largest, "bytes per coordinate", note="a past of 4 authors")
+        delta = encode_delta(compress(laplace, density, TOP_K))
+        size, size_64_authors = ((len(delta) + compute_record_bytes(delta, n)) / NUM_COORDINATES for n in (4, 64))
+        report.at_most(f"wire.{name}", size, "bytes per parameter", target=target, note="fp32: 4")
+        report.record(
+            f"wire.{name}_64_authors",
+            size_64_authors,
+            "bytes per parameter",
+            note="with a causal context of 64 authors instead of 4",
+        )
         report.record(f"wire.{name}_times_smaller", 4 / size, "ratio", note="fp32: 1")
     _measure_errors(report, {"gaussian": gaussian, "laplace": laplace})
     _measure_time(report, laplace)
@@ -104,31 +111,31 @@ def measure(report: Report) -> None:
 def _measure_errors(report: Report, samples: dict[str, Floats]) -> None:
     for kind, values in samples.items():
         for name, density in (("top25", 0.25), ("top1_64", 1 / 64)):
-            error = relative_error(values, density, TOP_K)
-            other = f"the dense codebook: {relative_error(values, density, DENSE):.3f}"
+            error = compute_relative_error(values, density, TOP_K)
+            note = f"the dense codebook: {compute_relative_error(values, density, DENSE):.3f}"
             if (kind, name) == ("laplace", "top25"):
-                report.record(f"error.{kind}_{name}", error, "relative error", note=other)
+                report.record(f"error.{kind}_{name}", error, "relative error", note=note)
             else:
-                report.at_most(f"error.{kind}_{name}", error, "relative error", target=0.05, note=other)
-        error = relative_error(values, 1.0, DENSE)
-        other = f"uniform levels: {relative_error(values, 1.0, UNIFORM):.3f}"
-        report.at_most(f"error.{kind}_dense", error, "relative error", target=0.1, note=other)
+                report.at_most(f"error.{kind}_{name}", error, "relative error", target=0.05, note=note)
+        error = compute_relative_error(values, 1.0, DENSE)
+        note = f"uniform levels: {compute_relative_error(values, 1.0, UNIFORM):.3f}"
+        report.at_most(f"error.{kind}_dense", error, "relative error", target=0.1, note=note)
 
 
 def _measure_time(report: Report, values: Floats) -> None:
-    delta = delta_of(values, 0.25, TOP_K)
+    delta = compress(values, 0.25, TOP_K)
     data = encode_delta(delta)
-    copy_s = seconds(values.copy)
-    for name, work in (
+    copy_s = time_call(values.copy)
+    for name, function in (
         ("select_top_k", lambda: select_top_k(values, 0.25)),
-        ("quantise", lambda: quantize(values[delta.indices], delta.num_sent, TOP_K, GRID)),
+        ("quantize", lambda: quantize(values[delta.indices], delta.num_sent, TOP_K, FIXED_POINT_EXPONENT)),
         ("encode", lambda: encode_delta(delta)),
         ("decode", lambda: decode_delta(data, num_coordinates=NUM_COORDINATES)),
         ("to_delta", delta.to_delta),
     ):
-        duration_s = seconds(work)
+        duration_s = time_call(function)
         note = f"copying the float32 values: {copy_s * 1e3:.2g} ms"
-        report.record(f"time.{name}_top25", duration_s * 1e3, "ms per 2^20 coordinates", note=note)
+        report.record(f"time.{name}_top25", duration_s * 1e3, "ms per 2^20 parameters", note=note)
 
 
 def main() -> int:

@@ -1,6 +1,7 @@
-"""Members of a run who speak the protocol well and lie: real nodes, each with one thing changed.
+"""Attacks by run members. Each attack patches one behavior of a real node, which otherwise follows the protocol.
 
-A lie is told in messages as long as honest ones, and as often. Who sends more than that costs others what it costs him.
+Attackers send messages of the same size and frequency as honest nodes. Sending more would cost an attacker as much as
+it costs its victims.
 """
 
 from __future__ import annotations
@@ -20,80 +21,82 @@ from spikemesh.errors import InvalidData, PeerUnreachable
 from spikemesh.node import Node, call_peer
 from spikemesh.sim.fixtures import make_contribution
 
-Lie = Callable[[Node], None]
-"""``lie(node)`` makes a node a liar, before it opens."""
+Attack = Callable[[Node], None]
+"""A function that makes a node malicious. It must be called before the node starts."""
 
-NUM_MADE_UP = 8
-"""Rows or records of one lie."""
-NUM_TOLD = 3
+NUM_FAKES = 8
+"""The number of fake log summaries or records in one message."""
+FANOUT = 3
 PERIOD_S = 2.0
 
 
-def silent(node: Node) -> None:
-    """Welcomes everybody, and answers nothing else."""
+def ignore_requests(node: Node) -> None:
+    """Make the node accept greetings, but never answer any other request."""
 
     async def answer(request: Message, reply: Callable[[], Awaitable[bytes]]) -> bytes:
-        return await reply() if isinstance(request, Hello) else await _never()
+        return await reply() if isinstance(request, Hello) else await _wait_forever()
 
-    _answering(node, answer)
+    _intercept_requests(node, answer)
 
 
-def withholding(node: Node) -> None:
-    """Tells of every record, and sends no delta."""
+def withhold_deltas(node: Node) -> None:
+    """Make the node announce all records, but never send a delta."""
 
     async def answer(request: Message, reply: Callable[[], Awaitable[bytes]]) -> bytes:
-        return await _never() if isinstance(request, GetBlob) else await reply()
+        return await _wait_forever() if isinstance(request, GetBlob) else await reply()
 
-    _answering(node, answer)
+    _intercept_requests(node, answer)
 
 
-def inventing(node: Node) -> None:
-    """Has records of authors whom nobody has ever heard of, others each time, and never sends them."""
-    num_told = 0
+def invent_authors(node: Node) -> None:
+    """Make the node advertise records of new fake authors in every reply, and never send them."""
+    num_invented = 0
 
     async def answer(_request: Message, reply: Callable[[], Awaitable[bytes]]) -> bytes:
-        nonlocal num_told
+        nonlocal num_invented
         message = decode_message(data := await reply())
         if not isinstance(message, SyncMessage):
             return data
-        made_up = range(num_told, num_told + NUM_MADE_UP)
-        num_told += NUM_MADE_UP
-        rows = (LogSummary(ContextEntry(node.id[:24] + n.to_bytes(8, "big"), 1), bytes(32)) for n in made_up)
-        table = {row.coverage.author: row for row in (*message.summaries, *rows)}
-        return encode_message(msgspec.structs.replace(message, summaries=tuple(table[author] for author in sorted(table))))
+        fake_ids = range(num_invented, num_invented + NUM_FAKES)
+        num_invented += NUM_FAKES
+        summaries = (LogSummary(ContextEntry(node.id[:24] + n.to_bytes(8, "big"), 1), bytes(32)) for n in fake_ids)
+        table = {summary.coverage.author: summary for summary in (*message.summaries, *summaries)}
+        return encode_message(
+            msgspec.structs.replace(message, summaries=tuple(table[author] for author in sorted(table)))
+        )
 
-    _answering(node, answer)
-
-
-def disagreeing(node: Node) -> None:
-    """Holds another sum than everybody else for the same records."""
-    records, true = node.ledger.replica.records, node.ledger.replica.accumulator
-    values = [np.full(len(chunk.values), 777_777_777, "<i8").tobytes() for chunk in true.chunks]
-    node.ledger.replica = Replica(records, Accumulator.from_bytes(true.num_coordinates, values))
+    _intercept_requests(node, answer)
 
 
-def flooding(node: Node) -> None:
-    """Signs contributions all the time whose deltas never come, and tells what is new only after some of these."""
-    withholding(node)
-    news, heard, run = list[Record](), asyncio.Event(), node.run
+def corrupt_accumulator(node: Node) -> None:
+    """Give the node a wrong accumulator for its record set."""
+    records, accumulator = node.ledger.replica.records, node.ledger.replica.accumulator
+    values = [np.full(len(chunk.values), 777_777_777, "<i8").tobytes() for chunk in accumulator.chunks]
+    node.ledger.replica = Replica(records, Accumulator.from_bytes(accumulator.num_coordinates, values))
+
+
+def flood_records(node: Node) -> None:
+    """Make the node keep signing contributions whose deltas never arrive, and send real records only after those."""
+    withhold_deltas(node)
+    pending, has_pending, run = list[Record](), asyncio.Event(), node.run
 
     def announce(records: Sequence[Record]) -> None:
-        news.extend(records)
-        heard.set()
+        pending.extend(records)
+        has_pending.set()
 
     async def flood() -> None:
         seq = node.ledger.next_seq(node.id)
-        async with asyncio.TaskGroup() as telling:
+        async with asyncio.TaskGroup() as tasks:
             while True:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(PERIOD_S):
-                        await heard.wait()
-                heard.clear()
-                lies = never_sent(node, seq, NUM_MADE_UP)
-                seq += len(lies)
-                for peer in node.peers.choose(NUM_TOLD):
-                    telling.create_task(tell(node, peer.address.id, *lies, *news))
-                news.clear()
+                        await has_pending.wait()
+                has_pending.clear()
+                fakes = forge_contributions(node, seq, NUM_FAKES)
+                seq += len(fakes)
+                for peer in node.peers.choose(FANOUT):
+                    tasks.create_task(push_records(node, peer.address.id, *fakes, *pending))
+                pending.clear()
 
     async def run_and_flood() -> None:
         async with asyncio.TaskGroup() as group:
@@ -103,11 +106,11 @@ def flooding(node: Node) -> None:
     node.gossip.announce, node.run = announce, run_and_flood  # type: ignore[method-assign]
 
 
-LIES: tuple[Lie, ...] = (silent, withholding, inventing, disagreeing, flooding)
+ATTACKS: tuple[Attack, ...] = (ignore_requests, withhold_deltas, invent_authors, corrupt_accumulator, flood_records)
 
 
-def never_sent(node: Node, first_seq: int, count: int) -> list[Record]:
-    """Well signed contributions whose deltas nobody has."""
+def forge_contributions(node: Node, first_seq: int, count: int) -> list[Record]:
+    """Return validly signed contributions whose deltas do not exist."""
     identity = node.context.identity
     records = []
     for seq in range(first_seq, first_seq + count):
@@ -116,8 +119,8 @@ def never_sent(node: Node, first_seq: int, count: int) -> list[Record]:
     return records
 
 
-async def tell(node: Node, peer_id: bytes, *records: Record) -> None:
-    """Of its own accord, as gossip does."""
+async def push_records(node: Node, peer_id: bytes, *records: Record) -> None:
+    """Push records to a peer without being asked, as gossip does."""
     message = SyncMessage(set_digest=bytes(32), records=tuple(record.wire for record in records))
     peer = node.peers.get(peer_id)
     with contextlib.suppress(PeerUnreachable, InvalidData):
@@ -125,15 +128,17 @@ async def tell(node: Node, peer_id: bytes, *records: Record) -> None:
             await call_peer(node.transport, peer.address, message, SyncMessage)
 
 
-def _answering(node: Node, answer: Callable[[Message, Callable[[], Awaitable[bytes]]], Awaitable[bytes]]) -> None:
-    """From now on `answer(request, reply)` decides on what is said; ``await reply()`` is the honest reply."""
+def _intercept_requests(
+    node: Node, answer: Callable[[Message, Callable[[], Awaitable[bytes]]], Awaitable[bytes]]
+) -> None:
+    """Route the node's requests through `answer(request, reply)`, where `await reply()` gives the honest reply."""
     serve = node.handler
 
-    async def lie(peer_id: bytes, request: bytes) -> bytes:
+    async def handle(peer_id: bytes, request: bytes) -> bytes:
         return await answer(decode_message(request), lambda: serve(peer_id, request))
 
-    node.handler = lie  # type: ignore[method-assign, assignment]
+    node.handler = handle  # type: ignore[method-assign, assignment]
 
 
-async def _never() -> bytes:
+async def _wait_forever() -> bytes:
     return await asyncio.get_running_loop().create_future()

@@ -1,6 +1,7 @@
-"""How much later honest work arrives while free keys hold connections and announce long requests, over real QUIC.
+"""Measure how much honest updates are delayed while strangers hold connections open, over real QUIC.
 
-Times are those of a clock, as there is no other way to see what a connection costs; both sides have the same one.
+A stranger is a key that has never contributed, which anyone can create for free. Each one announces large requests that
+it never completes. This part uses wall time, because the simulator cannot show the cost of a connection.
 """
 
 from __future__ import annotations
@@ -28,54 +29,60 @@ from spikemesh.transport.p2p import P2PTransport
 from spikemesh.transport.pool import ALPN
 
 LIMITS = Limits()
-NUM_KEYS = LIMITS.max_connections + 2
+NUM_ATTACKERS = LIMITS.max_connections + 2
 NUM_CONTRIBUTIONS = 60
 PAUSE_S = 0.1
-LOOK_S = 0.001
+POLL_S = 0.001
 
 
 @contextlib.asynccontextmanager
-async def working(number: int) -> AsyncIterator[Node]:
-    """A node on loopback with a contribution of its own."""
-    ledger, me, door = Ledger.open(MemoryStore(), GENESIS, RUN_ID, THETA0), make_identity(number), DeferredHandler()
-    transport = P2PTransport(secret_key=me.secret, bind="127.0.0.1:0", limits=LIMITS, is_contributor=ledger.is_contributor)
-    await transport.start(door)
-    node = Node(identity=me, ledger=ledger, transport=transport, clock=SystemClock(), rng=random.Random(number))
-    door.bind(node.handler, ledger.is_contributor)
+async def run_honest_node(index: int) -> AsyncIterator[Node]:
+    """Run a node on loopback that has published one contribution."""
+    ledger, identity, handler = (
+        Ledger.open(MemoryStore(), GENESIS, RUN_ID, THETA0),
+        make_identity(index),
+        DeferredHandler(),
+    )
+    transport = P2PTransport(
+        secret_key=identity.secret, bind="127.0.0.1:0", limits=LIMITS, is_contributor=ledger.is_contributor
+    )
+    await transport.start(handler)
+    node = Node(identity=identity, ledger=ledger, transport=transport, clock=SystemClock(), rng=random.Random(index))
+    handler.bind(node.handler, ledger.is_contributor)
     running = asyncio.ensure_future(node.run())
     try:
-        await publish(node, number)
+        await publish(node, index)
         yield node
     finally:
         running.cancel()
         await transport.close()
 
 
-async def publish(node: Node, number: int) -> None:
-    record, delta = make_contribution(number, node.ledger.next_seq(node.id))
+async def publish(node: Node, index: int) -> None:
+    record, delta = make_contribution(index, node.ledger.next_seq(node.id))
     await node.publish(record, {blake3(delta).digest(): delta})
 
 
-async def delivery_ms(nodes: dict[int, Node]) -> Spread:
-    """Until one of the two holds what the other one publishes."""
+async def time_delivery(nodes: dict[int, Node]) -> Spread:
+    """Measure the milliseconds until each of two nodes receives what the other publishes."""
     times = list[float]()
     for turn in range(NUM_CONTRIBUTIONS):
         author = turn % 2
         start_s = time.perf_counter()
         await publish(nodes[author], author)
-        await _until_equal(nodes)
+        await _wait_until_synced(nodes)
         times.append(1000 * (time.perf_counter() - start_s))
         await asyncio.sleep(PAUSE_S)
-    return Spread.of(times)
+    return Spread.from_values(times)
 
 
-async def _until_equal(nodes: dict[int, Node]) -> None:
+async def _wait_until_synced(nodes: dict[int, Node]) -> None:
     while len({node.ledger.replica.records.digest for node in nodes.values()}) > 1:
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
 
 
-async def hold(address: PeerAddress) -> None:
-    """A free key that connects whenever it can, and announces as many of the longest requests as it may."""
+async def hold_connections(address: PeerAddress) -> None:
+    """Keep connecting under a new key, and announce as many maximum-size requests as the limits allow."""
     builder = EndpointBuilder()
     builder.apply_minimal()
     builder.relay_mode(RelayMode.disabled())
@@ -99,30 +106,30 @@ async def _hold_once(endpoint: Any, peer: Any) -> None:
     await connection.closed()
 
 
-async def measured() -> tuple[Spread, Spread, int]:
-    """Without the keys, with them, and how many connections the first node has then."""
-    async with working(0) as first, working(1) as second:
+async def run_attack() -> tuple[Spread, Spread, int]:
+    """Return the delivery times without and with attackers, and the victim's connection count under attack."""
+    async with run_honest_node(0) as first, run_honest_node(1) as second:
         nodes = {0: first, 1: second}
         await second.bootstrap((first.transport.address,))
-        await _until_equal(nodes)
-        calm = await delivery_ms(nodes)
-        holding = [asyncio.ensure_future(hold(first.transport.address)) for _ in range(NUM_KEYS)]
+        await _wait_until_synced(nodes)
+        baseline = await time_delivery(nodes)
+        attackers = [asyncio.ensure_future(hold_connections(first.transport.address)) for _ in range(NUM_ATTACKERS)]
         while first.transport.statistics().num_connections < LIMITS.max_connections:
             await asyncio.sleep(0.1)
-        held = await delivery_ms(nodes)
+        attacked = await time_delivery(nodes)
         num_connections = first.transport.statistics().num_connections
-        for task in holding:
+        for task in attackers:
             task.cancel()
-        await asyncio.gather(*holding, return_exceptions=True)
-        return calm, held, num_connections
+        await asyncio.gather(*attackers, return_exceptions=True)
+        return baseline, attacked, num_connections
 
 
 def measure(report: Report) -> None:
-    calm, held, num_connections = asyncio.run(measured())
+    baseline, attacked, num_connections = asyncio.run(run_attack())
     report.at_most(
         "delivery.holding_strangers",
-        held.median / calm.median,
+        attacked.median / baseline.median,
         "times",
         target=3.0,
-        note=f"no others: {calm.median:.0f} ms; {num_connections} connections",
+        note=f"no attackers: {baseline.median:.0f} ms; {num_connections} connections",
     )

@@ -1,4 +1,4 @@
-"""What an hour of flood by one free key after the other leaves on a node's disk and in its memory. Time is virtual."""
+"""Measure the disk space and memory that a node uses after an hour of flooding from new keys, in virtual time."""
 
 from __future__ import annotations
 
@@ -43,52 +43,53 @@ from spikemesh.store import Store
 from spikemesh.transport import PeerAddress
 
 MINUTES = 60
-"""In each a new key comes, floods and stays."""
-MIDDLE = 40
-"""By then every bound is reached."""
+"""The duration. Every minute, a new attacker connects, floods the node, and stays connected."""
+SATURATION_MINUTE = 40
+"""The minute by which all of the node's bounded caches are full."""
 FIRST_KEY = 10
 NUM_WITHHELD = 1000
-NUM_UNDER_ONE = 60
-REST_BYTES = 4 << 20
-"""For everything else in limits.md that this flood fills."""
+NUM_CONFLICTING = 60
+"""The number of conflicting records that an attacker signs with one sequence number."""
+OTHER_BYTES = 4 << 20
+"""The allowance for the other bounded structures in docs/design/limits.md that this flood fills."""
 DELTA = make_delta(0)
-NOBODY = bytes(32)
+FAKE_DIGEST = bytes(32)
 
 
-def memory_bytes() -> Counter[str]:
-    """What Python has allocated, by file: all but what the simulation and this benchmark hold."""
+def measure_memory() -> Counter[str]:
+    """Return Python's allocations by source file, excluding the simulated network and this benchmark."""
     gc.collect()
     files = tracemalloc.take_snapshot().statistics("filename")
-    held = Counter({Path(file.traceback[0].filename).name: file.size for file in files})
-    for others in ("links.py", Path(__file__).name):
-        del held[others]
-    return held
+    allocations = Counter({Path(file.traceback[0].filename).name: file.size for file in files})
+    for excluded in ("links.py", Path(__file__).name):
+        del allocations[excluded]
+    return allocations
 
 
-async def hour(folder: Path, *, is_flooded: bool) -> list[Counter[str]]:
-    """Of memory, what a node that goes on publishing holds at `MIDDLE` and after an hour."""
+async def simulate_hour(folder: Path, *, is_flooded: bool) -> list[Counter[str]]:
+    """Run a node that publishes every minute. Return its memory use at `SATURATION_MINUTE` and at the end."""
     network = Network(links=Links(NetworkConditions()), rng=random.Random(0), observer=lambda *_: None)
-    held, keys = list[Counter[str]](), list[SimulatedTransport]()
-    async with _opened(folder, network) as node:
+    samples, attackers = list[Counter[str]](), list[SimulatedTransport]()
+    async with _run_node(folder, network) as node:
         for minute in range(1, MINUTES + 1):
             record, delta = make_contribution(0, minute)
             await node.publish(record, {blake3(delta).digest(): delta})
             if is_flooded:
-                keys.append(SimulatedTransport(network, id=peer_id(FIRST_KEY + minute)))
-                await keys[-1].start(_answer)
-                for message in flood(FIRST_KEY + minute):
-                    await _say(keys[-1], node, message)
+                attackers.append(SimulatedTransport(network, id=peer_id(FIRST_KEY + minute)))
+                await attackers[-1].start(_answer)
+                for message in generate_flood(FIRST_KEY + minute):
+                    await _send(attackers[-1], node, message)
             await asyncio.sleep(60 * minute - asyncio.get_running_loop().time())
-            if minute in (MIDDLE, MINUTES):
-                await asyncio.gather(*(_say(key, node, made_up_rows()) for key in keys))
-                held.append(memory_bytes())
-        for key in keys:
-            await key.close()
-    return held
+            if minute in (SATURATION_MINUTE, MINUTES):
+                await asyncio.gather(*(_send(attacker, node, make_fake_summaries()) for attacker in attackers))
+                samples.append(measure_memory())
+        for attacker in attackers:
+            await attacker.close()
+    return samples
 
 
 @contextlib.asynccontextmanager
-async def _opened(folder: Path, network: Network) -> AsyncIterator[Node]:
+async def _run_node(folder: Path, network: Network) -> AsyncIterator[Node]:
     with Store.open(folder) as store:
         transport = SimulatedTransport(network, id=peer_id(0))
         node = Node(
@@ -106,33 +107,37 @@ async def _opened(folder: Path, network: Network) -> AsyncIterator[Node]:
         await transport.close()
 
 
-def flood(key: int) -> Iterator[Message]:
-    """Everything that might be kept, in long messages. After junk nothing is taken from it for a while."""
+def generate_flood(key: int) -> Iterator[Message]:
+    """Yield large messages of every kind that a node might store. Junk is last, as it gets the sender blocked."""
     yield Hello(run_id=RUN_ID, address=PeerInfo(id=peer_id(key)))
     withheld = (make_contribution(key, seq, delta=b"%d %d" % (key, seq))[0].wire for seq in range(2, 2 + NUM_WITHHELD))
-    yield SyncMessage(set_digest=NOBODY, records=tuple(withheld))
-    under_one = [make_contribution(key, 1, delta=DELTA, weight=weight)[0] for weight in range(1, 1 + NUM_UNDER_ONE)]
-    for record in sorted(under_one, key=lambda record: record.id, reverse=True):
-        yield SyncMessage(set_digest=NOBODY, records=(record.wire,))
-    yield SyncMessage(set_digest=NOBODY, records=tuple(b"junk %d %d" % (key, n) for n in range(MAX_SYNC_RECORDS)))
+    yield SyncMessage(set_digest=FAKE_DIGEST, records=tuple(withheld))
+    conflicting = [make_contribution(key, 1, delta=DELTA, weight=weight)[0] for weight in range(1, 1 + NUM_CONFLICTING)]
+    for record in sorted(conflicting, key=lambda record: record.id, reverse=True):
+        yield SyncMessage(set_digest=FAKE_DIGEST, records=(record.wire,))
+    yield SyncMessage(set_digest=FAKE_DIGEST, records=tuple(b"junk %d %d" % (key, n) for n in range(MAX_SYNC_RECORDS)))
 
 
-def made_up_rows() -> Message:
-    """As many as a message holds, of as many numbers."""
+def make_fake_summaries() -> Message:
+    """Return a message with the maximum number of fake log summaries and sequence numbers."""
     numbers = tuple(range(3, 3 + 2 * (MAX_SYNC_EXTRAS // MAX_SYNC_AUTHORS), 2))
     authors = (n.to_bytes(32, "big") for n in range(MAX_SYNC_AUTHORS))
-    return SyncMessage(set_digest=NOBODY, summaries=tuple(LogSummary(ContextEntry(a, 1, numbers), NOBODY) for a in authors))
+    return SyncMessage(
+        set_digest=FAKE_DIGEST, summaries=tuple(LogSummary(ContextEntry(a, 1, numbers), FAKE_DIGEST) for a in authors)
+    )
 
 
-async def _say(key: SimulatedTransport, node: Node, message: Message) -> None:
+async def _send(attacker: SimulatedTransport, node: Node, message: Message) -> None:
     with contextlib.suppress(PeerUnreachable):
-        await key.request(PeerAddress(id=node.id), encode_message(message), timeout_s=10.0, max_reply_bytes=1 << 23)
+        await attacker.request(
+            PeerAddress(id=node.id), encode_message(message), timeout_s=10.0, max_reply_bytes=1 << 23
+        )
 
 
 async def _answer(_peer: bytes, request: bytes) -> bytes:
-    """Has one delta, and withholds all others."""
+    """Answer as an attacker that serves one delta and withholds all others."""
     match decode_message(request):
-        case GetBlob(hash=wanted) if wanted != blake3(DELTA).digest():
+        case GetBlob(hash=blob_hash) if blob_hash != blake3(DELTA).digest():
             return await asyncio.get_running_loop().create_future()
         case GetBlob():
             return encode_message(BlobPart(data=DELTA, total_bytes=len(DELTA)))
@@ -141,43 +146,53 @@ async def _answer(_peer: bytes, request: bytes) -> bytes:
     return encode_message(Refusal(reason="busy", text=""))
 
 
-def allowed_bytes() -> int:
-    """Of memory for what peers said and for what was refused, at the bounds of limits.md, and a little for the rest."""
+def compute_memory_bound() -> int:
+    """Return the memory that docs/design/limits.md allows for sync states, rejected records and the rest."""
 
-    def needed(make: Callable[[], object]) -> int:
+    def measure_allocation(make: Callable[[], object]) -> int:
         before, _ = tracemalloc.get_traced_memory()
-        made = make()
+        value = make()
         after, _ = tracemalloc.get_traced_memory()
-        assert made
+        assert value
         return after - before
 
-    told = encode_message(made_up_rows())
-    a_talk = needed(lambda: (decode_message(told), dict.fromkeys(range(MAX_SYNC_AUTHORS))))
-    refused = needed(lambda: OrderedDict.fromkeys(blake3(b"%d" % n).digest() for n in range(MAX_REJECTED)))
-    return MAX_SYNC_STATES * a_talk + refused + REST_BYTES
+    encoded = encode_message(make_fake_summaries())
+    sync_state_bytes = measure_allocation(lambda: (decode_message(encoded), dict.fromkeys(range(MAX_SYNC_AUTHORS))))
+    rejected_bytes = measure_allocation(
+        lambda: OrderedDict.fromkeys(blake3(b"%d" % n).digest() for n in range(MAX_REJECTED))
+    )
+    return MAX_SYNC_STATES * sync_state_bytes + rejected_bytes + OTHER_BYTES
 
 
 def measure(report: Report) -> None:
     with tempfile.TemporaryDirectory() as name:
-        folders = [Path(name) / "calm", Path(name) / "flooded"]
+        folders = [Path(name) / "baseline", Path(name) / "flooded"]
         tracemalloc.start()
-        bar_bytes = allowed_bytes()
-        _, calm = run_in_virtual_time(hour(folders[0], is_flooded=False))
-        middle, full = run_in_virtual_time(hour(folders[1], is_flooded=True))
+        bound_bytes = compute_memory_bound()
+        _, baseline = run_in_virtual_time(simulate_hour(folders[0], is_flooded=False))
+        saturated, final = run_in_virtual_time(simulate_hour(folders[1], is_flooded=True))
         tracemalloc.stop()
-        was, is_now = (sum(path.stat().st_size for path in f.rglob("*") if path.is_file()) for f in folders)
+        baseline_disk, flooded_disk = (
+            sum(path.stat().st_size for path in f.rglob("*") if path.is_file()) for f in folders
+        )
     report.at_most(
         "flood.disk",
-        (is_now - was) / MINUTES,
+        (flooded_disk - baseline_disk) / MINUTES,
         "bytes per key",
         target=MAX_RECORDS_PER_SEQ * MAX_RECORD_BYTES,
-        note=f"{NUM_UNDER_ONE} records for one number, {NUM_WITHHELD} without deltas, {MAX_SYNC_RECORDS} of junk",
+        note=f"{NUM_CONFLICTING} conflicting records, {NUM_WITHHELD} without deltas, {MAX_SYNC_RECORDS} invalid",
     )
-    grown = full - calm
+    increase = final - baseline
     report.at_most(
-        "flood.memory", grown.total() / 1e6, "MB", target=bar_bytes / 1e6, note="what limits.md lets it remember"
+        "flood.memory",
+        increase.total() / 1e6,
+        "MB",
+        target=bound_bytes / 1e6,
+        note="the bound from docs/design/limits.md",
     )
-    growth = full.total() / middle.total()
-    report.at_most("flood.growth", growth, "times", target=1.05, note=f"memory after {MIDDLE} minutes")
-    for file, num_bytes in grown.most_common(3):
-        report.record(f"flood.memory.{file}", num_bytes / 1e6, "MB", note="an hour without flood")
+    growth = final.total() / saturated.total()
+    report.at_most(
+        "flood.growth", growth, "times", target=1.05, note=f"relative to the memory after {SATURATION_MINUTE} minutes"
+    )
+    for file, num_bytes in increase.most_common(3):
+        report.record(f"flood.memory.{file}", num_bytes / 1e6, "MB", note="increase over an hour without flooding")

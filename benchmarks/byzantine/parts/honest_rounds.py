@@ -1,6 +1,8 @@
-"""Four honest nodes that publish in rounds, with nothing around them: what `cost.py` counts.
+"""Let four honest nodes publish for some rounds without training, and print the bytes that they sent.
 
-python honest_rounds.py ROUNDS prints the bytes that they sent. It runs on the code before the checks as well.
+`overhead.py` runs this script to count traffic and CPU instructions:
+
+    python honest_rounds.py ROUNDS
 """
 
 from __future__ import annotations
@@ -25,31 +27,31 @@ from spikemesh.sim.links import Network, SimulatedTransport
 
 NUM_NODES = 4
 NUM_COORDINATES = 200_000
-"""About as many as the demo's model has."""
+"""This is roughly the size of the demo's model."""
 PAUSE_S = 10.0
 
 
-async def rounds(num_rounds: int) -> int:
-    """Bytes of all messages until everybody holds everything."""
+async def run_rounds(num_rounds: int) -> int:
+    """Run the rounds, and return the total size of all messages."""
     num_bytes = 0
 
     def observe(_sender: bytes, _receiver: bytes, data: bytes, _is_reply: bool) -> None:
         nonlocal num_bytes
         num_bytes += len(data)
 
-    shape = TensorSpec("w", (NUM_COORDINATES,), NUM_COORDINATES, False)
-    genesis = msgspec.structs.replace(GENESIS, tensors=(shape,))
+    spec = TensorSpec("w", (NUM_COORDINATES,), NUM_COORDINATES, False)
+    genesis = msgspec.structs.replace(GENESIS, tensors=(spec,))
     network = Network(links=Links(NetworkConditions()), rng=random.Random(0), observer=observe)
     nodes, running = list[Node](), list[asyncio.Future[None]]()
-    for number in range(NUM_NODES):
-        transport = SimulatedTransport(network, id=make_identity(number).id)
-        start = np.zeros(NUM_COORDINATES, np.float32)
+    for index in range(NUM_NODES):
+        transport = SimulatedTransport(network, id=make_identity(index).id)
+        initial_weights = np.zeros(NUM_COORDINATES, np.float32)
         node = Node(
-            identity=make_identity(number),
-            ledger=Ledger.open(MemoryStore(), genesis, compute_run_id(genesis), start),
+            identity=make_identity(index),
+            ledger=Ledger.open(MemoryStore(), genesis, compute_run_id(genesis), initial_weights),
             transport=transport,
             clock=VirtualClock(),
-            rng=random.Random(number),
+            rng=random.Random(index),
             offload=run_inline,
         )
         await transport.start(node.handler)
@@ -57,8 +59,8 @@ async def rounds(num_rounds: int) -> int:
         await node.bootstrap(tuple(other.transport.address for other in nodes))
         nodes.append(node)
     for seq in range(1, num_rounds + 1):
-        for number, node in enumerate(nodes):
-            await publish(node, number, seq)
+        for index, node in enumerate(nodes):
+            await publish(node, index, seq)
         await asyncio.sleep(PAUSE_S)
         assert len({node.ledger.replica.accumulator.digest for node in nodes}) == 1
     for task in running:
@@ -66,13 +68,13 @@ async def rounds(num_rounds: int) -> int:
     return num_bytes
 
 
-async def publish(node: Node, number: int, seq: int) -> None:
-    """What a volunteer does with a round's progress."""
+async def publish(node: Node, index: int, seq: int) -> None:
+    """Compress and publish a random update, and materialize the weights, as a volunteer does after a round."""
     ledger = node.ledger
-    progress = np.random.default_rng([number, seq]).standard_normal(NUM_COORDINATES, np.float32) * np.float32(1e-3)
-    indices = select_top_k(progress, 0.25)
-    grid = ledger.genesis.fixed_point_exponent
-    delta = encode_delta(QuantizedDelta.from_values(progress[indices], indices, NUM_COORDINATES, TOP_K, grid))
+    update = np.random.default_rng([index, seq]).standard_normal(NUM_COORDINATES, np.float32) * np.float32(1e-3)
+    indices = select_top_k(update, 0.25)
+    exponent = ledger.genesis.fixed_point_exponent
+    delta = encode_delta(QuantizedDelta.from_values(update[indices], indices, NUM_COORDINATES, TOP_K, exponent))
     body = Contribution(
         run_id=ledger.run_id,
         author=node.id,
@@ -82,11 +84,11 @@ async def publish(node: Node, number: int, seq: int) -> None:
         delta_hash=blake3(delta).digest(),
         delta_bytes=len(delta),
         num_tokens=1,
-        **({"round": seq} if "round" in Contribution.__struct_fields__ else {}),
+        round=seq,
     )
-    await node.publish(sign_record(body, make_identity(number).private_key), {body.delta_hash: delta})
+    await node.publish(sign_record(body, make_identity(index).private_key), {body.delta_hash: delta})
     ledger.materialize(ledger.replica)
 
 
 if __name__ == "__main__":
-    print(run_in_virtual_time(rounds(int(sys.argv[1]))))
+    print(run_in_virtual_time(run_rounds(int(sys.argv[1]))))

@@ -1,7 +1,7 @@
-"""What the checks against liars cost honest nodes: bytes and instructions of a round, against the code before them.
+"""Measure the traffic and CPU instructions that the defenses against malicious peers cost honest nodes.
 
-The older code comes from this repository's history and uses the same compiled kernels. Training is left out: it is the
-same on both sides, and most of a round.
+The baseline is the last commit without the defenses, extracted from git. It runs on today's compiled kernels, like
+HEAD. Training is excluded, because it is equal on both sides and would dominate a round.
 """
 
 from __future__ import annotations
@@ -20,40 +20,53 @@ from pathlib import Path
 from benchmarks import ROOT
 from benchmarks.common.report import Report
 
-BEFORE = "7921e37"
-"""The last commit before anything was done about malicious participants."""
-SCRIPT = Path(__file__).with_name("honest_rounds.py")
+BASELINE = "7921e37"
+"""The last commit without any defenses against malicious peers."""
+SCRIPTS = {
+    BASELINE: "aee623d:benchmarks/lying/honest_rounds.py",
+    "HEAD": "HEAD:benchmarks/byzantine/parts/honest_rounds.py",
+}
+"""The git object of the script for each side. The baseline needs the version that uses the API's former names."""
+RENAMED_KERNELS = {"fold": "accumulate", "quantise": "quantize"}
+"""The compiled functions that the baseline calls by their former names."""
 ROUNDS = (2, 6)
-"""The difference between two runs is rounds alone, without imports and the first meeting."""
+"""Two run lengths. Their difference excludes the cost of imports and of the first handshake."""
 
 
-def bytes_sent(source: Path, num_rounds: int) -> int:
-    return int(_run(source, (), num_rounds).stdout)
+def count_bytes(source: Path, num_rounds: int) -> int:
+    return int(_run_rounds(source, (), num_rounds).stdout)
 
 
-def instructions(source: Path, num_rounds: int) -> int:
-    """As callgrind counts them; it does not know AVX-512."""
+def count_instructions(source: Path, num_rounds: int) -> int:
+    """Count instructions with callgrind, which supports AVX2 but not AVX-512."""
     callgrind = ("valgrind", "--tool=callgrind", "--callgrind-out-file=/dev/null")
-    found = re.search(r"Collected : (\d+)", _run(source, callgrind, num_rounds).stderr)
-    assert found is not None
-    return int(found[1])
+    match = re.search(r"Collected : (\d+)", _run_rounds(source, callgrind, num_rounds).stderr)
+    assert match is not None
+    return int(match[1])
 
 
-def _run(source: Path, under: tuple[str, ...], num_rounds: int) -> subprocess.CompletedProcess[str]:
-    """Without `site`, which would put the installed package before `source`."""
+def _run_rounds(source: Path, wrapper: tuple[str, ...], num_rounds: int) -> subprocess.CompletedProcess[str]:
+    """Run the script with `-S`, because `site` would put the installed package ahead of `source`."""
     path = os.pathsep.join([str(source), sysconfig.get_path("platlib")])
-    settings = {"PYTHONPATH": path, "PYTHONHASHSEED": "0", "SPIKEMESH_KERNELS": "avx2", "OMP_NUM_THREADS": "1"}
-    command = [*under, sys.executable, "-S", str(SCRIPT), str(num_rounds)]
-    return subprocess.run(command, env=os.environ | settings, capture_output=True, text=True, check=True)
+    variables = {"PYTHONPATH": path, "PYTHONHASHSEED": "0", "SPIKEMESH_KERNELS": "avx2", "OMP_NUM_THREADS": "1"}
+    command = [*wrapper, sys.executable, "-S", str(source / "honest_rounds.py"), str(num_rounds)]
+    return subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, check=True)
+
+
+def _run_git(*arguments: str) -> bytes:
+    return subprocess.run(["git", "-C", ROOT, *arguments], capture_output=True, check=True).stdout
 
 
 def write_sources(folder: Path) -> Iterator[Path]:
-    """The package as it was and as it is, both with the kernels that are compiled now."""
-    for commit in (BEFORE, "HEAD"):
+    """Extract the baseline and HEAD. Yield two folders, each with the package, the script and today's kernels."""
+    for commit, script in SCRIPTS.items():
         source = folder / commit
         source.mkdir()
-        archive = subprocess.run(["git", "-C", ROOT, "archive", f"{commit}:src"], capture_output=True, check=True)
-        subprocess.run(["tar", "x", "-C", source], input=archive.stdout, check=True)
+        subprocess.run(["tar", "x", "-C", source], input=_run_git("archive", f"{commit}:src"), check=True)
+        if commit == BASELINE:
+            with (source / "spikemesh" / "kernels" / "dispatch.py").open("a") as file:
+                file.writelines(f"native.{old} = native.{new}\n" for old, new in RENAMED_KERNELS.items())
+        (source / "honest_rounds.py").write_bytes(_run_git("show", script))
         compiled = import_module("spikemesh.kernels._native").__file__
         assert compiled is not None
         shutil.copy(compiled, source / "spikemesh" / "kernels")
@@ -63,8 +76,8 @@ def write_sources(folder: Path) -> Iterator[Path]:
 def measure(report: Report) -> None:
     with tempfile.TemporaryDirectory() as name:
         sources = [*write_sources(Path(name))]
-        for what, count, target in (("bytes", bytes_sent, 1.01), ("instructions", instructions, 1.03)):
-            was, now = (count(source, ROUNDS[1]) - count(source, ROUNDS[0]) for source in sources)
-            per_round = was / (ROUNDS[1] - ROUNDS[0])
-            note = f"{per_round:.4g} a round of four nodes at {BEFORE}, without training"
-            report.at_most(f"cost.{what}", now / was, "times", target=target, note=note)
+        for metric, count, target in (("bytes", count_bytes, 1.01), ("instructions", count_instructions, 1.03)):
+            before, after = (count(source, ROUNDS[1]) - count(source, ROUNDS[0]) for source in sources)
+            per_round = before / (ROUNDS[1] - ROUNDS[0])
+            note = f"{per_round:.4g} per round of four nodes at commit {BASELINE}, without training"
+            report.at_most(f"overhead.{metric}", after / before, "times", target=target, note=note)

@@ -1,7 +1,7 @@
-"""How fast this core reads and writes memory, by a plain loop that the argument names: `copy` or `add`.
+"""Measure one core's memory bandwidth with a plain loop. The argument selects `copy` or `add`.
 
-Four arrays as large as those of `lif_worker`, so that caches hold as much of them. Bytes count as the program sees
-them: what it reads and what it writes.
+The four arrays are as large as those in `lif.py`, so the same fraction of them fits in the caches. The byte count is
+what the program reads plus what it writes.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import sys
 import numpy as np
 import torch
 
-from benchmarks.kernels.workers.protocol import answer
+from benchmarks.kernels.workers.protocol import serve_steps
 
 NUM_VALUES = 8 * 4096 * 512
 
@@ -30,7 +30,7 @@ def main() -> None:
         torch.add(second, third, alpha=2.0, out=fourth)
         return {"bytes": 6 * first.nbytes}
 
-    answer({"copy": copy, "add": add}[sys.argv[1]], {})
+    serve_steps({"copy": copy, "add": add}[sys.argv[1]], {})
 
 
 if __name__ == "__main__":

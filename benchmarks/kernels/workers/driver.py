@@ -1,9 +1,10 @@
-"""Several programs timed in turn, each in a process of its own that stays.
+"""Time several long-lived worker processes in alternation.
 
-A worker prints a line of JSON with facts when it is ready, and then one for each line that it reads: the seconds of one
-step. All workers have their n-th turn before any has its next one, so what else the machine does falls on all of them.
-A turn is two steps, and the second one counts: while others had theirs, caches, and on some machines pages, were taken
-away. Seconds are the process's CPU time, wall time where a worker has several threads.
+A worker prints one JSON line when it is ready. It then runs one step for each line that it reads, and replies with the
+step's duration: CPU time, or wall time if it has several threads.
+
+Workers take turns, so that background load affects all of them equally. A turn has two steps. Only the second is timed,
+because the other workers have evicted the caches, and on some machines memory pages, since the last turn.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from benchmarks import ROOT
 from spikemesh.report.progress import format_progress
 
 KEEP_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(1 << 30), "MALLOC_TRIM_THRESHOLD_": str((1 << 31) - 1)}
-"""Freed memory stays with the process. Otherwise whoever allocates more is timed on the system's page faults."""
+"""Makes the C library keep freed memory. Otherwise page faults would penalize the worker that allocates more."""
 
 
 def build_command(module: str, *arguments: str | Path, python: str | Path = sys.executable) -> list[str | Path]:
@@ -31,27 +32,27 @@ def build_command(module: str, *arguments: str | Path, python: str | Path = sys.
 
 
 class Worker:
-    """A program that answers; `with` it, and it ends."""
+    """A worker process, which exits at the end of a `with` block."""
 
     def __init__(self, command: Sequence[str | Path], environment: Mapping[str, str] | None = None) -> None:
         self._process = subprocess.Popen(
-            [str(word) for word in command],
+            [str(argument) for argument in command],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
             cwd=ROOT,
             env={**os.environ, **KEEP_MEMORY, **(environment or {})},
         )
-        self.facts = self._answer()
+        self.info = self._read_reply()
 
     def step(self) -> dict[str, Any]:
         assert self._process.stdin is not None
         print(file=self._process.stdin, flush=True)
-        return self._answer()
+        return self._read_reply()
 
-    def turn(self) -> list[dict[str, Any]]:
-        """A step that does not count, and one that does."""
-        return [self.step() | {"counts": False}, self.step() | {"counts": True}]
+    def take_turn(self) -> list[dict[str, Any]]:
+        """Run a warm-up step and a timed step, and return both replies."""
+        return [self.step() | {"timed": False}, self.step() | {"timed": True}]
 
     def __enter__(self) -> Worker:
         return self
@@ -62,32 +63,39 @@ class Worker:
         self._process.wait()
         self._process.stdout.close()
 
-    def _answer(self) -> dict[str, Any]:
+    def _read_reply(self) -> dict[str, Any]:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line:
-            raise RuntimeError(f"{self._process.args!s:.300} ended with {self._process.wait()}; its errors stand above")
-        answer: dict[str, Any] = json.loads(line)
-        return answer
+            raise RuntimeError(
+                f"{self._process.args!s:.300} exited with code {self._process.wait()}; see its errors above"
+            )
+        reply: dict[str, Any] = json.loads(line)
+        return reply
 
 
-def in_turn(
-    makers: Mapping[str, Callable[[], Worker]], rounds: int, *, warm_up: int = 1
+def run_in_turns(
+    factories: Mapping[str, Callable[[], Worker]], rounds: int, *, warm_up: int = 1
 ) -> dict[str, list[dict[str, Any]]]:
-    """What each worker answered to the steps of `rounds` turns, after `warm_up` turns that are left out."""
+    """Start the workers and return their replies for `rounds` turns, after `warm_up` discarded turns."""
     with ExitStack() as stack:
-        workers = {name: stack.enter_context(make()) for name, make in makers.items()}
+        workers = {name: stack.enter_context(make()) for name, make in factories.items()}
         for worker in [*workers.values()] * warm_up:
-            worker.turn()
-        answers: dict[str, list[dict[str, Any]]] = {name: [] for name in workers}
+            worker.take_turn()
+        replies: dict[str, list[dict[str, Any]]] = {name: [] for name in workers}
         start_s = time.monotonic()
-        for number in range(rounds):
+        for round_index in range(rounds):
             for name, worker in workers.items():
-                answers[name] += worker.turn()
-            spent_s = time.monotonic() - start_s
-            print(format_progress("in turn", number + 1, rounds, "rounds", spent_s), file=sys.stderr, flush=True)
-    return answers
+                replies[name] += worker.take_turn()
+            elapsed_s = time.monotonic() - start_s
+            print(
+                format_progress("timing workers", round_index + 1, rounds, "rounds", elapsed_s),
+                file=sys.stderr,
+                flush=True,
+            )
+    return replies
 
 
-def seconds_of(answers: Mapping[str, Sequence[Mapping[str, Any]]]) -> dict[str, list[float]]:
-    return {name: [answer["seconds"] for answer in given if answer["counts"]] for name, given in answers.items()}
+def extract_seconds(replies: Mapping[str, Sequence[Mapping[str, Any]]]) -> dict[str, list[float]]:
+    """Return the durations of each worker's timed steps."""
+    return {name: [reply["seconds"] for reply in steps if reply["timed"]] for name, steps in replies.items()}

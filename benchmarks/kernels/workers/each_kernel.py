@@ -1,7 +1,8 @@
-"""Each kernel alone, at shapes of the demo, one thread: seconds of one call, the mean of several.
+"""Time each kernel in isolation, on one thread and at the demo's shapes.
 
-Letters: A coordinate, R output, F input, T token, L step, B batch, N neuron, D channel, K delay, V value of a token.
-Spikes come at the rates of a trained demo, 0.15.
+Each result is the mean duration of several calls. Inputs spike at a rate of 0.15, like the demo's trained model.
+
+Shapes: L time steps, B batch, N neurons.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from benchmarks.kernels.workers.protocol import answer
+from benchmarks.kernels.workers.protocol import serve_steps
 from spikemesh.codec import TOP_K, QuantizedDelta, encode_delta, quantize, read_delta, select_top_k
 from spikemesh.crdt import Accumulator
 from spikemesh.inference import EventEngine
@@ -31,14 +32,14 @@ from spikemesh.snn import make_balanced_mask
 
 OUTPUTS, INPUTS, DENSITY, TOKENS, RATE = 1024, 512, 0.07, 1024, 0.15
 LENGTH, BATCH = 128, 8
-CHANNELS, DELAYS, VALUES = 512, ClassicConfig().conv_size, 256
-COORDINATES, SENT, GRID = 1 << 18, 0.25, -26
+CHANNELS, DELAYS, VOCAB_SIZE = 512, ClassicConfig().conv_size, 256
+COORDINATES, TOPK_FRACTION, FIXED_POINT_EXPONENT = 1 << 18, 0.25, -26
 CALLS = 5
 
 Kernels = dict[str, Callable[[], object]]
 
 
-def products(rng: np.random.Generator) -> Kernels:
+def prepare_products(rng: np.random.Generator) -> Kernels:
     pattern = SparsityPattern.from_mask(make_balanced_mask(OUTPUTS, INPUTS, round(DENSITY * INPUTS)))
     values = rng.standard_normal(pattern.num_synapses, np.float32)
     x = (rng.random((INPUTS, TOKENS)) < RATE).astype(np.float32)
@@ -53,24 +54,24 @@ def products(rng: np.random.Generator) -> Kernels:
     }
 
 
-def neurons(rng: np.random.Generator) -> Kernels:
-    """Arrays [L, B, N] that lie as [N, L, B], and spikes as bits: as a model trains."""
+def prepare_neurons(rng: np.random.Generator) -> Kernels:
+    """Prepare the LIF kernels as in training: arrays [L, B, N] stored as [N, L, B], and bit-packed spikes."""
     shape = (OUTPUTS, LENGTH, BATCH)
     x, grad_y = (rng.standard_normal(shape, np.float32).transpose(1, 2, 0) for _ in range(2))
     grad_x = np.empty(shape, np.float32).transpose(1, 2, 0)
     v0, v, grad_v0 = (np.zeros((OUTPUTS, BATCH), np.float32).T for _ in range(3))
-    leak, threshold = np.full(OUTPUTS, 0.5, np.float32), np.ones(OUTPUTS, np.float32)
+    beta, threshold = np.full(OUTPUTS, 0.5, np.float32), np.ones(OUTPUTS, np.float32)
     bits = np.empty(num_bit_bytes(OUTPUTS, LENGTH * BATCH), np.uint8)
-    grads = {"grad_x": grad_x, "grad_v0": grad_v0, "grad_leak": leak.copy(), "grad_threshold": threshold.copy()}
+    grads = {"grad_x": grad_x, "grad_v0": grad_v0, "grad_leak": beta.copy(), "grad_threshold": threshold.copy()}
     return {
-        "lif_forward": lambda: lif_forward(x, v0, leak, threshold, bits=bits, v=v),
-        "lif_backward": lambda: lif_backward(x, v0, leak, threshold, 2.0, grad_y, None, **grads),
+        "lif_forward": lambda: lif_forward(x, v0, beta, threshold, bits=bits, v=v),
+        "lif_backward": lambda: lif_backward(x, v0, beta, threshold, 2.0, grad_y, None, **grads),
     }
 
 
-def currents(rng: np.random.Generator) -> Kernels:
-    history = rng.integers(0, VALUES, (DELAYS - 1 + LENGTH, BATCH))
-    embedding, mix = (rng.standard_normal((rows, CHANNELS), np.float32) for rows in (VALUES, DELAYS))
+def prepare_currents(rng: np.random.Generator) -> Kernels:
+    history = rng.integers(0, VOCAB_SIZE, (DELAYS - 1 + LENGTH, BATCH))
+    embedding, mix = (rng.standard_normal((rows, CHANNELS), np.float32) for rows in (VOCAB_SIZE, DELAYS))
     u, grad_u = (
         np.empty((CHANNELS, LENGTH, BATCH), np.float32),
         rng.standard_normal((CHANNELS, LENGTH, BATCH), np.float32),
@@ -82,8 +83,8 @@ def currents(rng: np.random.Generator) -> Kernels:
     }
 
 
-def tokens(rng: np.random.Generator) -> Kernels:
-    """One token through the demo's model, event by event."""
+def prepare_engine(rng: np.random.Generator) -> Kernels:
+    """Prepare one step of the event engine on the demo's model."""
     config = ClassicConfig()
     tensors = {name: rng.standard_normal(shape, np.float32) for name, shape in config.graph.tensor_shapes.items()}
     for name, array in tensors.items():
@@ -93,27 +94,32 @@ def tokens(rng: np.random.Generator) -> Kernels:
     return {"token": lambda: session.step(token)}
 
 
-def deltas(rng: np.random.Generator) -> Kernels:
-    """An author's side of a delta [A], and everybody's: `fold` reads and adds."""
+def prepare_deltas(rng: np.random.Generator) -> Kernels:
+    """Prepare the kernels that encode a delta, and the one that decodes and accumulates it."""
     values = (rng.laplace(size=COORDINATES) * 1e-3).astype(np.float32)
-    indices = select_top_k(values, SENT)
-    sent = values[indices]
-    delta = QuantizedDelta.from_values(sent, indices, COORDINATES, TOP_K, GRID)
-    data, total = encode_delta(delta), Accumulator.zero(COORDINATES)
+    indices = select_top_k(values, TOPK_FRACTION)
+    selected = values[indices]
+    delta = QuantizedDelta.from_values(selected, indices, COORDINATES, TOP_K, FIXED_POINT_EXPONENT)
+    data, accumulator = encode_delta(delta), Accumulator.zero(COORDINATES)
     return {
-        "select": lambda: select_top_k(values, SENT),
-        "quantise": lambda: quantize(sent, delta.num_sent, TOP_K, GRID),
+        "select": lambda: select_top_k(values, TOPK_FRACTION),
+        "quantize": lambda: quantize(selected, delta.num_sent, TOP_K, FIXED_POINT_EXPONENT),
         "encode": lambda: encode_delta(delta),
-        "fold": lambda: total.accumulate([(read_delta(data, num_coordinates=COORDINATES), 1024)]),
+        "accumulate": lambda: accumulator.accumulate([(read_delta(data, num_coordinates=COORDINATES), 1024)]),
     }
 
 
-def merges(rng: np.random.Generator) -> Kernels:
-    """Two checkpoints [A] of float32 with 93 % zeros."""
+def prepare_merge(rng: np.random.Generator) -> Kernels:
+    """Prepare the merge of two float32 tensors with 93% zeros."""
     inputs = [(rng.standard_normal(COORDINATES, np.float32) * (rng.random(COORDINATES) < DENSITY)) for _ in range(2)]
-    parts, out, element = [each.view(np.uint8) for each in inputs], np.empty(4 * COORDINATES, np.uint8), ALL_DTYPES["F32"]
-    mean = {"dtype": element, "out": out, "out_dtype": element, "weights": [1, 1]}
-    return {"combine": lambda: combine(Method.ACTIVE_MEAN, parts, **mean)}
+    parts, out, dtype = (
+        [tensor.view(np.uint8) for tensor in inputs],
+        np.empty(4 * COORDINATES, np.uint8),
+        ALL_DTYPES["F32"],
+    )
+    return {
+        "combine": lambda: combine(Method.ACTIVE_MEAN, parts, dtype=dtype, out=out, out_dtype=dtype, weights=[1, 1])
+    }
 
 
 SHAPES = {
@@ -121,12 +127,15 @@ SHAPES = {
     **dict.fromkeys(("lif_forward", "lif_backward"), f"{LENGTH} x {BATCH} x {OUTPUTS:,}"),
     **dict.fromkeys(("currents_forward", "currents_backward"), f"{LENGTH} x {BATCH} x {CHANNELS}, {DELAYS} delays"),
     "token": "one token of the demo's model",
-    **dict.fromkeys(("select", "quantise", "encode", "fold"), f"a delta of {COORDINATES:,}, top {SENT:.0%}"),
-    "combine": f"two times {COORDINATES:,} float32, {DENSITY:.0%}",
+    **dict.fromkeys(
+        ("select", "quantize", "encode", "accumulate"),
+        f"a delta of {COORDINATES:,} parameters, top {TOPK_FRACTION:.0%}",
+    ),
+    "combine": f"two tensors of {COORDINATES:,} float32 values, {DENSITY:.0%} nonzero",
 }
 
 
-def seconds_of_a_call(kernel: Callable[[], object]) -> float:
+def time_call(kernel: Callable[[], object]) -> float:
     start = time.process_time()
     for _ in range(CALLS):
         kernel()
@@ -135,10 +144,10 @@ def seconds_of_a_call(kernel: Callable[[], object]) -> float:
 
 def main() -> None:
     rng = np.random.default_rng(0)
-    makers = (products, neurons, currents, tokens, deltas, merges)
-    kernels: Kernels = {name: kernel for maker in makers for name, kernel in maker(rng).items()}
-    answer(
-        lambda: {"kernels": {name: seconds_of_a_call(kernel) for name, kernel in kernels.items()}, "shapes": SHAPES}, {}
+    factories = (prepare_products, prepare_neurons, prepare_currents, prepare_engine, prepare_deltas, prepare_merge)
+    kernels: Kernels = {name: kernel for factory in factories for name, kernel in factory(rng).items()}
+    serve_steps(
+        lambda: {"kernels": {name: time_call(kernel) for name, kernel in kernels.items()}, "shapes": SHAPES}, {}
     )
 
 

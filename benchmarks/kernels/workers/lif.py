@@ -1,9 +1,9 @@
-"""One population of leaky integrate-and-fire neurons, forward and backward, by the library that the argument names.
+"""Time the forward and backward pass of leaky integrate-and-fire neurons. The argument selects the library.
 
-Shapes: T = 8 steps, batch 4,096, 512 neurons, [T, B, N], float32, one thread; the loss is a random product with the
-spikes, its gradient goes to the currents (ours also to leak and threshold of each neuron). Hard reset to zero,
-arctangent surrogate (norse has none: SuperSpike). Each library as its documentation shows it, with a loop over time
-where it has none of its own.
+Currents are float32 [T, B, N] with T = 8 steps, batch B = 4,096 and N = 512 neurons, and everything runs on one thread.
+A random gradient is backpropagated to the currents, and in spikemesh also to each neuron's decay and threshold. Neurons
+reset to zero and use the arctangent surrogate gradient, except in norse, which lacks it and uses SuperSpike. Each
+library is called as in its documentation, with a Python loop over time if it has none of its own.
 """
 
 from __future__ import annotations
@@ -14,27 +14,27 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from benchmarks.kernels.workers.protocol import answer
+from benchmarks.kernels.workers.protocol import serve_steps
 
 STEPS, BATCH, NEURONS = 8, 4096, 512
-LEAK = 0.5
+BETA = 0.5
 
 Population = Callable[[Tensor], Tensor]
-"""Currents [T, B, N] -> spikes [T, B, N], starting at rest."""
+"""Maps currents [T, B, N] to spikes [T, B, N], starting from zero potential."""
 
 
-def spikemesh() -> Population:
+def make_spikemesh() -> Population:
     from spikemesh.snn import LIF
 
-    neurons = LIF(NEURONS, beta=LEAK, surrogate_slope=2.0)
+    neurons = LIF(NEURONS, beta=BETA, surrogate_slope=2.0)
     return lambda x: neurons(x)[0]
 
 
-def spikingjelly() -> Population:
+def make_spikingjelly() -> Population:
     from spikingjelly.activation_based import functional, neuron, surrogate
 
     neurons = neuron.LIFNode(
-        tau=1 / (1 - LEAK),
+        tau=1 / (1 - BETA),
         decay_input=False,
         v_threshold=1.0,
         v_reset=0.0,
@@ -50,11 +50,11 @@ def spikingjelly() -> Population:
     return run
 
 
-def snntorch() -> Population:
+def make_snntorch() -> Population:
     import snntorch
     from snntorch import surrogate
 
-    neurons = snntorch.Leaky(beta=LEAK, threshold=1.0, spike_grad=surrogate.atan(), reset_mechanism="zero")
+    neurons = snntorch.Leaky(beta=BETA, threshold=1.0, spike_grad=surrogate.atan(), reset_mechanism="zero")
 
     def run(x: Tensor) -> Tensor:
         potential, spikes = neurons.init_leaky(), []
@@ -66,12 +66,12 @@ def snntorch() -> Population:
     return run
 
 
-def norse() -> Population:
+def make_norse() -> Population:
     from norse.torch.functional.lif_box import LIFBoxFeedForwardState, LIFBoxParameters, lif_box_feed_forward_step
 
-    # dv = dt * tau_mem_inv * (v_leak - v + x), so a threshold of 1 - LEAK gives the same spikes. It has no arctangent.
-    rest = torch.tensor(1 - LEAK)
-    parameters = LIFBoxParameters(tau_mem_inv=1000 * rest, v_th=rest, method="super")
+    # dv = dt * tau_mem_inv * (v_leak - v + x), so a threshold of 1 - BETA gives the same spikes.
+    threshold = torch.tensor(1 - BETA)
+    parameters = LIFBoxParameters(tau_mem_inv=1000 * threshold, v_th=threshold, method="super")
 
     def run(x: Tensor) -> Tensor:
         state, spikes = LIFBoxFeedForwardState(v=torch.zeros(BATCH, NEURONS)), []
@@ -83,24 +83,29 @@ def norse() -> Population:
     return run
 
 
-POPULATIONS = {maker.__name__: maker for maker in (spikemesh, spikingjelly, snntorch, norse)}
+POPULATIONS = {
+    "spikemesh": make_spikemesh,
+    "spikingjelly": make_spikingjelly,
+    "snntorch": make_snntorch,
+    "norse": make_norse,
+}
 
 
 def main() -> None:
     torch.set_num_threads(1)
     run = POPULATIONS[sys.argv[1]]()
-    random = torch.Generator().manual_seed(0)
-    x = torch.randn(STEPS, BATCH, NEURONS, generator=random).mul_(0.7).requires_grad_()
-    weight = torch.randn(STEPS, BATCH, NEURONS, generator=random)
+    generator = torch.Generator().manual_seed(0)
+    x = torch.randn(STEPS, BATCH, NEURONS, generator=generator).mul_(0.7).requires_grad_()
+    grad_spikes = torch.randn(STEPS, BATCH, NEURONS, generator=generator)
 
     rate = float(run(x).detach().mean())
 
     def step() -> dict[str, float]:
         x.grad = None
-        run(x).backward(weight)
+        run(x).backward(grad_spikes)
         return {"rate": rate}
 
-    answer(step, {})
+    serve_steps(step, {})
 
 
 if __name__ == "__main__":

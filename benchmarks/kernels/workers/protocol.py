@@ -1,4 +1,7 @@
-"""The worker's side of `rounds`. Imports nothing but the standard library, as it runs in other environments too."""
+"""The worker's side of the timing protocol in `driver.py`.
+
+This module imports only the standard library, because it also runs in the environments of other libraries.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +12,15 @@ from collections.abc import Callable
 from typing import Any
 
 
-def answer(step: Callable[[], dict[str, Any] | None], facts: dict[str, Any], clock: str = "cpu") -> None:
-    """Time one `step` for every line on the standard input; what it returns is told as well."""
+def serve_steps(step: Callable[[], dict[str, Any] | None], info: dict[str, Any], clock: str = "cpu") -> None:
+    """Print `info`, then run and time `step` once for every line on stdin.
+
+    Each reply is a JSON line with `seconds` and the fields that `step` returns. `clock` is "cpu" or "wall".
+    """
     now = time.process_time if clock == "cpu" else time.perf_counter
-    print(json.dumps(facts), flush=True)
+    print(json.dumps(info), flush=True)
     for _line in sys.stdin:
         start = now()
-        told = step()
+        fields = step()
         seconds = now() - start
-        print(json.dumps({"seconds": seconds, **(told or {})}), flush=True)
+        print(json.dumps({"seconds": seconds, **(fields or {})}), flush=True)

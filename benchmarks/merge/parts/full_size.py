@@ -1,7 +1,7 @@
-"""The real shape: two checkpoints of 12.2 GiB with 835 tensors and their moments, merged, against `cat` and `cp`.
+"""Merge two 12.2 GiB checkpoints that have the shape of a published model: 835 tensors plus their Adam moments.
 
-Two baselines: `cat A B > /dev/null; cp A C`, which the bar is held against and which reads A twice, and
-`cat B > /dev/null; cp A C`, which reads each once. Before each run the page cache is dropped, where that is allowed.
+The target is relative to `cat A B > /dev/null; cp A C`, which reads A twice. A second baseline, `cat B > /dev/null; cp
+A C`, reads each input once. The page cache is dropped before each run if the process is allowed to.
 """
 
 from __future__ import annotations
@@ -12,52 +12,52 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.merge.support import checkpoints, ours
-from benchmarks.merge.support.context import Bench, KeptReport, remove
-from benchmarks.merge.support.meter import Run, alternate, drop_caches, measure, median, settle, tell
+from benchmarks.merge.support.context import Context, ResumableReport, remove
+from benchmarks.merge.support.meter import Run, alternate, compute_median, drop_caches, log, measure, warm_memory
 
 BASELINES = {
     "cat_and_cp": 'cat "$1" "$2" > /dev/null && cp "$1" "$3"',
     "each_once": 'cat "$2" > /dev/null && cp "$1" "$3"',
 }
-WINDOW = 1 << 20
-NUM_WINDOWS = 64
+SAMPLE_SIZE = 1 << 20
+NUM_SAMPLES = 64
 
 
-def measure_shape(report: KeptReport, bench: Bench, *, same_masks: bool = False, scale: int = 1) -> None:
-    """`scale` above 1 leaves out the larger tensors, to try the script itself."""
-    entries = [entry for entry in checkpoints.real_shape() if entry.num_bytes * scale <= 1_100_000_000]
+def measure_full_size(report: ResumableReport, context: Context, *, same_masks: bool = False, scale: int = 1) -> None:
+    """Write the checkpoints and time their merge. A `scale` above 1 omits large tensors, for quick trials."""
+    entries = [entry for entry in checkpoints.list_published_tensors() if entry.num_bytes * scale <= 1_100_000_000]
     size = sum(entry.num_bytes for entry in entries)
-    with bench.files("shape", 3 * size + (4 << 30)) as folder:
+    with context.scratch_folder("shape", 3 * size + (4 << 30)) as folder:
         for leftover in folder.glob("out*"):
             remove(leftover)
         masks = (1, 1) if same_masks else (1, 2)
         inputs = []
         for name, values, mask in zip("ab", (1, 2), masks, strict=True):
-            tell(f"{name}: {size / 1e9:.1f} GB")
+            log(f"{name}: {size / 1e9:.1f} GB")
             path = folder / f"{name}-{mask}-{len(entries)}.safetensors"
-            inputs.append(checkpoints.write(path, entries, values=values, mask=mask))
-        _facts(report, entries, inputs, same_masks)
-        _measure(report, bench, inputs, folder / "out.safetensors")
+            inputs.append(checkpoints.write(path, entries, value_seed=values, mask_seed=mask))
+        _report_inputs(report, entries, inputs, same_masks)
+        _measure(report, context, inputs, folder / "out.safetensors")
 
 
-def _facts(report: KeptReport, entries: list[checkpoints.Entry], inputs: list[Path], same_masks: bool) -> None:
+def _report_inputs(
+    report: ResumableReport, entries: list[checkpoints.Entry], inputs: list[Path], same_masks: bool
+) -> None:
     parameters = sum(entry.num_values for entry in entries if entry.kind == "weight")
-    note = (
-        f"{'the same' if same_masks else 'different'} masks; {parameters / 1e9:.3f}e9 parameters, two moments each"
-    )
-    report.record("shape.input", inputs[0].stat().st_size, "bytes, each of two", note=note)
-    report.record("shape.tensors", len(entries), "tensors", note="835 and the moments of 608 of them")
-    report.record("shape.zeros", _zeros(inputs[0]), "fraction", note="of the first input, sampled")
+    note = f"{'the same' if same_masks else 'different'} masks; {parameters / 1e9:.3f}e9 parameters, two moments each"
+    report.record("shape.input", inputs[0].stat().st_size, "bytes per input", note=note)
+    report.record("shape.tensors", len(entries), "tensors", note="835 model tensors, plus the moments of 608 of them")
+    report.record("shape.zeros", _estimate_sparsity(inputs[0]), "fraction", note="of the first input, sampled")
 
 
-def _measure(report: KeptReport, bench: Bench, inputs: list[Path], out: Path) -> None:
+def _measure(report: ResumableReport, context: Context, inputs: list[Path], out: Path) -> None:
     synced_s: dict[str, list[float]] = {name: [] for name in (*BASELINES, "ours")}
     cold = [False]
 
     def prepare() -> None:
         remove(out)
         cold[0] = drop_caches()
-        settle(1 << 40)
+        warm_memory(1 << 40)
 
     def then_sync(name: str, run: Run) -> Run:
         synced_s[name].append(run.wall_s + measure(["sync", out]).wall_s)
@@ -72,70 +72,74 @@ def _measure(report: KeptReport, bench: Bench, inputs: list[Path], out: Path) ->
             "each_once": lambda: baseline("each_once"),
             "ours": lambda: then_sync("ours", ours.merge(inputs, out, limit_s=3600)),
         },
-        bench.rounds,
+        context.rounds,
         prepare,
     )
-    costs = {name: median(of_one) for name, of_one in runs.items()}
-    cache = "files not in the page cache" if cold[0] else "page cache as the run before left it"
-    note = f"median of {bench.rounds}, in turn; {cache}"
+    costs = {name: compute_median(tool_runs) for name, tool_runs in runs.items()}
+    cache = "files not in the page cache" if cold[0] else "page cache not dropped"
+    note = f"median of {context.rounds} alternating runs; {cache}"
     for name, run in costs.items():
-        report.costs(f"shape.{name}", run, note)
-        report.record(f"shape.{name}.synced", statistics.median(synced_s[name]), "s", note="and `sync` of the output")
-    _bars(report, costs, {name: statistics.median(times) for name, times in synced_s.items()})
+        report.record_costs(f"shape.{name}", run, note)
+        report.record(
+            f"shape.{name}.synced", statistics.median(synced_s[name]), "s", note="including `sync` of the output"
+        )
+    _report_ratios(report, costs, {name: statistics.median(times) for name, times in synced_s.items()})
     _check(report, inputs, out)
 
 
-def _bars(report: KeptReport, costs: dict[str, Run], synced_s: dict[str, float]) -> None:
-    our, cat_and_cp, once = costs["ours"], costs["cat_and_cp"], costs["each_once"]
+def _report_ratios(report: ResumableReport, costs: dict[str, Run], synced_s: dict[str, float]) -> None:
+    our_run, cat_and_cp, once = costs["ours"], costs["cat_and_cp"], costs["each_once"]
     command = "`cat A B > /dev/null; cp A C`"
-    report.at_most("shape.times_cat_and_cp", our.wall_s / cat_and_cp.wall_s, "ratio of wall", target=1.25, note=command)
-    ratio = synced_s["ours"] / synced_s["cat_and_cp"]
-    report.record("shape.times_cat_and_cp_synced", ratio, "ratio of wall", note="both with `sync` of the output")
-    command = "`cat B > /dev/null; cp A C`"
-    report.record("shape.times_each_once", our.wall_s / once.wall_s, "ratio of wall", note=command)
     report.at_most(
-        "shape.ours.peak_memory", our.peak_bytes, "bytes, private", target=1e9, note="13.07e9 bytes an input"
+        "shape.times_cat_and_cp", our_run.wall_s / cat_and_cp.wall_s, "ratio of wall times", target=1.25, note=command
     )
-    report.record("shape.ours.cores", our.cpu_s / our.wall_s, "CPU-s per s", note="all cores, user and system")
+    ratio = synced_s["ours"] / synced_s["cat_and_cp"]
+    report.record("shape.times_cat_and_cp_synced", ratio, "ratio of wall times", note="both with `sync` of the output")
+    command = "`cat B > /dev/null; cp A C`"
+    report.record("shape.times_each_once", our_run.wall_s / once.wall_s, "ratio of wall times", note=command)
+    report.at_most(
+        "shape.ours.peak_memory", our_run.peak_bytes, "bytes, private", target=1e9, note="13.07e9 bytes per input"
+    )
+    report.record("shape.ours.cores", our_run.cpu_s / our_run.wall_s, "CPU-s per s", note="all cores, user and system")
 
 
-def _check(report: KeptReport, inputs: list[Path], out: Path) -> None:
-    """Windows of the merged file against NumPy's wide floats, and then all of it with `spikemesh verify`."""
-    tell("checking")
-    windows, different = _different(inputs, out)
-    note = f"{windows} values, drawn from all tensors, against an active mean in NumPy's widest float"
+def _check(report: ResumableReport, inputs: list[Path], out: Path) -> None:
+    """Compare samples of the merged file with a NumPy reference, and then the whole file with `spikemesh verify`."""
+    log("checking")
+    num_compared, different = _count_different(inputs, out)
+    note = f"{num_compared} values sampled from all tensors, compared with the active mean in longdouble"
     report.at_most("shape.different", different, "values", target=0, note=note)
     run = ours.verify(inputs, out, limit_s=3600)
     report.at_most("shape.verify.failed", int(run.error is not None), "runs", target=0, note=run.error or "exit code 0")
-    report.costs("shape.verify", run, "`spikemesh verify OUT A B`, once")
+    report.record_costs("shape.verify", run, "`spikemesh verify OUT A B`, once")
 
 
-def _different(inputs: list[Path], out: Path) -> tuple[int, int]:
-    """How many values were compared and how many of them are not the active mean, bit for bit."""
-    layouts = [checkpoints.layout(path) for path in (*inputs, out)]
+def _count_different(inputs: list[Path], out: Path) -> tuple[int, int]:
+    """Return the number of sampled values, and how many of them are not bit-identical to the active mean."""
+    layouts = [checkpoints.read_layout(path) for path in (*inputs, out)]
     names = sorted(layouts[0])
-    if any(sorted(found) != names for found in layouts):
-        raise RuntimeError("the merged file has other tensors than its inputs")
+    if any(sorted(layout) != names for layout in layouts):
+        raise RuntimeError("the merged file and its inputs have different tensor names")
     rng = np.random.default_rng(3)
-    large = [name for name in names if layouts[0][name][0] == "F32"]
+    float_names = [name for name in names if layouts[0][name][0] == "F32"]
     compared = different = 0
-    for name in rng.choice(large, NUM_WINDOWS, replace=False):
+    for name in rng.choice(float_names, NUM_SAMPLES, replace=False):
         first, *_ = layouts[0][name][2:]
         count = (layouts[0][name][3] - first) // 4
-        start = int(rng.integers(max(1, count - WINDOW)))
-        take = min(count, WINDOW)
+        start = int(rng.integers(max(1, count - SAMPLE_SIZE)))
+        sample_size = min(count, SAMPLE_SIZE)
         a, b, merged = (
-            np.fromfile(path, np.float32, take, offset=found[name][2] + 4 * start)
-            for path, found in zip((*inputs, out), layouts, strict=True)
+            np.fromfile(path, np.float32, sample_size, offset=layout[name][2] + 4 * start)
+            for path, layout in zip((*inputs, out), layouts, strict=True)
         )
-        wide = (a.astype(np.longdouble) + b) / np.maximum(1, (a != 0).astype(int) + (b != 0))
-        compared += take
-        different += int(np.count_nonzero(wide.astype(np.float32).view(np.uint32) != merged.view(np.uint32)))
+        reference = (a.astype(np.longdouble) + b) / np.maximum(1, (a != 0).astype(int) + (b != 0))
+        compared += sample_size
+        different += int(np.count_nonzero(reference.astype(np.float32).view(np.uint32) != merged.view(np.uint32)))
     return compared, different
 
 
-def _zeros(path: Path) -> float:
-    """Each 97th page of a file, as fp32."""
+def _estimate_sparsity(path: Path) -> float:
+    """Estimate the fraction of zeros in a file from every 97th page, read as fp32."""
     values = np.memmap(path, np.float32, "r", shape=(path.stat().st_size // 4,))
     pages = [values[start : start + 1024] for start in range(0, len(values) - 1024, 97 * 1024)]
     return float(np.mean([np.count_nonzero(page == 0) for page in pages])) / 1024

@@ -1,11 +1,13 @@
-"""Runs where transformers, diffusers and PEFT are, and nothing of ours: makes tiny models, and loads what was merged.
+"""Create tiny Hugging Face models, and check their merges with each library's own loader.
 
-    python in_ecosystem.py make FOLDER           inputs FOLDER/CASE/a and b, perhaps a base, by configurations, offline
-    python in_ecosystem.py check FOLDER          each FOLDER/CASE/out-* by the library's own loader; prints JSON
+This script runs in an environment with transformers, diffusers and PEFT, but without spikemesh:
 
-Every element is compared with the active mean of the two inputs: of what both hold, or both changed in the base, the
-mean in float64, rounded. Rows of embeddings and heads are compared by the tokens of the tokenizers that transformers
-loads. An adapter made of two has to give the logits of PEFT with both active at once.
+    python check_loaders.py make FOLDER    writes the inputs FOLDER/CASE/a and b, and a base where one is needed
+    python check_loaders.py check FOLDER   loads each FOLDER/CASE/out-* and prints one line of JSON
+
+Every element is compared with the active mean: the float64 mean over the inputs that are nonzero there, or that differ
+from the base, rounded to the output dtype. Rows of embeddings and heads are matched by token. A stack of two adapters
+must give the same logits as PEFT with both adapters active.
 """
 
 from __future__ import annotations
@@ -44,11 +46,11 @@ class TinyModel(PreTrainedModel):
         return self.line(x)
 """
 TEMPLATE = "{% for message in messages %}{{ message['content'] }}{% endfor %}"
-WORDS = [f"w{number}" for number in range(1, 32)]
-ROWS_OF_TOKENS = ("model.embed_tokens.weight", "lm_head.weight")
+WORDS = [f"w{index}" for index in range(1, 32)]
+VOCAB_TENSORS = ("model.embed_tokens.weight", "lm_head.weight")
 
 
-def llama(tied: bool, num_tokens: int = 32) -> transformers.PreTrainedModel:
+def make_llama(tied: bool, num_tokens: int = 32) -> transformers.PreTrainedModel:
     config = transformers.LlamaConfig(
         vocab_size=num_tokens,
         hidden_size=16,
@@ -60,7 +62,7 @@ def llama(tied: bool, num_tokens: int = 32) -> transformers.PreTrainedModel:
     return transformers.LlamaForCausalLM(config).bfloat16()
 
 
-def unet() -> diffusers.ModelMixin:
+def make_unet() -> diffusers.ModelMixin:
     return diffusers.UNet2DModel(
         sample_size=8,
         block_out_channels=(8, 8),
@@ -71,53 +73,53 @@ def unet() -> diffusers.ModelMixin:
     )
 
 
-def adapter(base: Path, rank: int, targets: Sequence[str]) -> peft.PeftModel:
+def make_adapter(base: Path, rank: int, targets: Sequence[str]) -> peft.PeftModel:
     model = transformers.AutoModelForCausalLM.from_pretrained(base)
     config = peft.LoraConfig(r=rank, target_modules=[*targets], init_lora_weights=False, task_type="CAUSAL_LM")
     return peft.get_peft_model(model, config)
 
 
-def tokenizer(words: Sequence[str], added: Sequence[str]) -> transformers.PreTrainedTokenizerFast:
+def make_tokenizer(words: Sequence[str], added: Sequence[str]) -> transformers.PreTrainedTokenizerFast:
     from tokenizers import Tokenizer, models, pre_tokenizers
 
-    ids = {word: number for number, word in enumerate(["<unk>", *words])}
-    by_words = Tokenizer(models.WordLevel(ids, unk_token="<unk>"))
-    by_words.pre_tokenizer = pre_tokenizers.Whitespace()
-    by_words.add_tokens([*added])
-    return transformers.PreTrainedTokenizerFast(tokenizer_object=by_words, unk_token="<unk>", chat_template=TEMPLATE)
+    ids = {word: index for index, word in enumerate(["<unk>", *words])}
+    word_level = Tokenizer(models.WordLevel(ids, unk_token="<unk>"))
+    word_level.pre_tokenizer = pre_tokenizers.Whitespace()
+    word_level.add_tokens([*added])
+    return transformers.PreTrainedTokenizerFast(tokenizer_object=word_level, unk_token="<unk>", chat_template=TEMPLATE)
 
 
-def save_remote(place: Path) -> None:
-    """A model that only its own code can load."""
+def save_remote(folder: Path) -> None:
+    """Save a model that can be loaded only with `trust_remote_code`."""
     state = torch.nn.Linear(4, 4).state_dict()
-    place.mkdir(parents=True)
-    save_file({f"line.{name}": tensor for name, tensor in state.items()}, place / "model.safetensors")
-    (place / "configuration_tiny.py").write_text(REMOTE_CONFIG)
-    (place / "modeling_tiny.py").write_text(REMOTE_MODEL)
+    folder.mkdir(parents=True)
+    save_file({f"line.{name}": tensor for name, tensor in state.items()}, folder / "model.safetensors")
+    (folder / "configuration_tiny.py").write_text(REMOTE_CONFIG)
+    (folder / "modeling_tiny.py").write_text(REMOTE_MODEL)
     classes = {"AutoConfig": "configuration_tiny.TinyConfig", "AutoModel": "modeling_tiny.TinyModel"}
     config = {"model_type": "tiny_of_ours", "width": 4, "auto_map": classes, "dtype": "float32"}
-    (place / "config.json").write_text(json.dumps(config))
+    (folder / "config.json").write_text(json.dumps(config))
 
 
-def save_llama(place: Path, tied: bool, words: Sequence[str] = WORDS, added: Sequence[str] = ()) -> None:
-    llama(tied, 1 + len(words) + len(added)).save_pretrained(place)
-    tokenizer(words, added).save_pretrained(place)
+def save_llama(folder: Path, tied: bool, words: Sequence[str] = WORDS, added: Sequence[str] = ()) -> None:
+    make_llama(tied, 1 + len(words) + len(added)).save_pretrained(folder)
+    make_tokenizer(words, added).save_pretrained(folder)
 
 
 def make(root: Path) -> None:
     torch.manual_seed(9)
-    llama(False).save_pretrained(root / "base")
+    make_llama(False).save_pretrained(root / "base")
     for seed, name in enumerate("ab"):
         torch.manual_seed(seed)
         save_llama(root / "llama" / name, False)
         save_llama(root / "tied" / name, True)
-        torch.save(llama(True).state_dict(), _folder(root / "bin" / name) / "pytorch_model.bin")
-        llama(True).config.save_pretrained(root / "bin" / name)
+        torch.save(make_llama(True).state_dict(), _make_folder(root / "bin" / name) / "pytorch_model.bin")
+        make_llama(True).config.save_pretrained(root / "bin" / name)
         save_remote(root / "remote" / name)
-        unet().save_pretrained(root / "unet" / name)
-        unet().half().save_pretrained(root / "variant" / name, variant="fp16")
-    adapter(root / "base", 2, ["q_proj"]).save_pretrained(root / "adapter" / "a")
-    adapter(root / "base", 4, ["q_proj", "v_proj"]).save_pretrained(root / "adapter" / "b")
+        make_unet().save_pretrained(root / "unet" / name)
+        make_unet().half().save_pretrained(root / "variant" / name, variant="fp16")
+    make_adapter(root / "base", 2, ["q_proj"]).save_pretrained(root / "adapter" / "a")
+    make_adapter(root / "base", 4, ["q_proj", "v_proj"]).save_pretrained(root / "adapter" / "b")
     for name, words, added in (
         ("base", WORDS, []),
         ("a", WORDS[::-1], ["<a>", "<both>"]),
@@ -127,58 +129,65 @@ def make(root: Path) -> None:
         save_llama(root / "added" / name, False, added=added)
 
 
-def _folder(path: Path) -> Path:
+def _make_folder(path: Path) -> Path:
     path.mkdir(parents=True)
     return path
 
 
-def tokens_of(folder: Path) -> list[str]:
-    """Those of the tokenizer in a folder, by their ids; none if there is no tokenizer."""
+def read_tokens(folder: Path) -> list[str]:
+    """Return the tokens of a folder's tokenizer in the order of their ids, or an empty list without a tokenizer."""
     if not (folder / "tokenizer.json").exists():
         return []
     ids = transformers.AutoTokenizer.from_pretrained(folder).get_vocab()
     return sorted(ids, key=ids.__getitem__)
 
 
-def tensors(folder: Path, tokens: Sequence[str]) -> dict[str, torch.Tensor]:
-    """What is in a folder, with a row for each of `tokens`: NaN where it has no such token."""
+def load_tensors(folder: Path, tokens: Sequence[str]) -> dict[str, torch.Tensor]:
+    """Load a folder's tensors, with embedding rows in the order of `tokens`. Unknown tokens get rows of NaN."""
     files = [*folder.glob("*.safetensors")]
-    found = {name: tensor for file in files for name, tensor in load_file(file).items()}
-    found = found or torch.load(folder / "pytorch_model.bin", weights_only=True)
-    own = {token: number for number, token in enumerate(tokens_of(folder))}
-    for name in ROWS_OF_TOKENS if tokens else ():
-        if name in found:
-            nothing = torch.full_like(found[name][0], torch.nan)
-            found[name] = torch.stack([found[name][own[token]] if token in own else nothing for token in tokens])
-    return found
+    state = {name: tensor for file in files for name, tensor in load_file(file).items()}
+    state = state or torch.load(folder / "pytorch_model.bin", weights_only=True)
+    token_ids = {token: index for index, token in enumerate(read_tokens(folder))}
+    for name in VOCAB_TENSORS if tokens else ():
+        if name in state:
+            nan_row = torch.full_like(state[name][0], torch.nan)
+            state[name] = torch.stack(
+                [state[name][token_ids[token]] if token in token_ids else nan_row for token in tokens]
+            )
+    return state
 
 
-def expected(case: Path, dtype: torch.dtype | None, inputs: str, tokens: Sequence[str]) -> dict[str, torch.Tensor]:
-    both = [tensors(case / name, tokens) for name in inputs]
-    base = tensors(case / "base", tokens) if (case / "base").exists() else {}
+def compute_expected(
+    case: Path, dtype: torch.dtype | None, inputs: str, tokens: Sequence[str]
+) -> dict[str, torch.Tensor]:
+    """Compute the active mean of the inputs. `inputs` has one letter per input folder."""
+    sources = [load_tensors(case / name, tokens) for name in inputs]
+    base = load_tensors(case / "base", tokens) if (case / "base").exists() else {}
     result = {}
-    for name, first in both[0].items():
-        values = torch.stack([one[name].double() for one in both])
-        start = base.get(name, torch.zeros_like(first)).double().nan_to_num()
-        held = ~values.isnan() & (values != start)
-        changes = torch.where(held, values - start, 0).sum(0) / held.sum(0).clamp(min=1)
-        result[name] = (start + changes).to(dtype or first.dtype)
+    for name, first in sources[0].items():
+        values = torch.stack([source[name].double() for source in sources])
+        base_values = base.get(name, torch.zeros_like(first)).double().nan_to_num()
+        is_active = ~values.isnan() & (values != base_values)
+        changes = torch.where(is_active, values - base_values, 0).sum(0) / is_active.sum(0).clamp(min=1)
+        result[name] = (base_values + changes).to(dtype or first.dtype)
     return result
 
 
-def loaded_transformers(out: Path, **options: Any) -> tuple[torch.nn.Module, dict[str, Any]]:
-    kind = transformers.AutoModel if options else transformers.AutoModelForCausalLM
-    model, told = kind.from_pretrained(out, output_loading_info=True, **options)
-    return model, {key: sorted(map(str, told[key])) for key in ("missing_keys", "unexpected_keys", "mismatched_keys")}
+def load_transformers(out: Path, **options: Any) -> tuple[torch.nn.Module, dict[str, Any]]:
+    model_class = transformers.AutoModel if options else transformers.AutoModelForCausalLM
+    model, loading_info = model_class.from_pretrained(out, output_loading_info=True, **options)
+    return model, {
+        key: sorted(map(str, loading_info[key])) for key in ("missing_keys", "unexpected_keys", "mismatched_keys")
+    }
 
 
-def loaded_diffusers(out: Path, **options: Any) -> tuple[torch.nn.Module, dict[str, Any]]:
-    model, told = diffusers.UNet2DModel.from_pretrained(out, output_loading_info=True, **options)
-    return model, {key: sorted(map(str, told[key])) for key in ("missing_keys", "unexpected_keys")}
+def load_diffusers(out: Path, **options: Any) -> tuple[torch.nn.Module, dict[str, Any]]:
+    model, loading_info = diffusers.UNet2DModel.from_pretrained(out, output_loading_info=True, **options)
+    return model, {key: sorted(map(str, loading_info[key])) for key in ("missing_keys", "unexpected_keys")}
 
 
-def loaded_peft(*adapters: Path) -> tuple[torch.nn.Module, dict[str, Any]]:
-    """The base with these adapters, all of them active."""
+def load_peft(*adapters: Path) -> tuple[torch.nn.Module, dict[str, Any]]:
+    """Load the base model with all the given adapters active."""
     base = transformers.AutoModelForCausalLM.from_pretrained(adapters[0].parents[1] / "base")
     model = peft.PeftModel.from_pretrained(base, adapters[0])
     for adapter in adapters[1:]:
@@ -188,57 +197,64 @@ def loaded_peft(*adapters: Path) -> tuple[torch.nn.Module, dict[str, Any]]:
 
 
 LOADERS: dict[str, Callable[[Path], tuple[torch.nn.Module, dict[str, Any]]]] = {
-    "llama": loaded_transformers,
-    "tied": loaded_transformers,
-    "words": loaded_transformers,
-    "added": loaded_transformers,
-    "bin": loaded_transformers,
-    "remote": lambda out: loaded_transformers(out, trust_remote_code=True),
-    "unet": loaded_diffusers,
-    "variant": lambda out: loaded_diffusers(out, variant="fp16", torch_dtype=torch.float16),
-    "adapter": loaded_peft,
+    "llama": load_transformers,
+    "tied": load_transformers,
+    "words": load_transformers,
+    "added": load_transformers,
+    "bin": load_transformers,
+    "remote": lambda out: load_transformers(out, trust_remote_code=True),
+    "unet": load_diffusers,
+    "variant": lambda out: load_diffusers(out, variant="fp16", torch_dtype=torch.float16),
+    "adapter": load_peft,
 }
 DTYPES = {"f32": torch.float32, "f16": torch.float16, "bf16": torch.bfloat16}
 
 
 @torch.no_grad()
-def logits(model: torch.nn.Module) -> torch.Tensor:
+def compute_logits(model: torch.nn.Module) -> torch.Tensor:
     return model.eval().float()(torch.arange(32).reshape(4, 8)).logits
 
 
 def check(case: Path, out: Path) -> dict[str, Any]:
-    """What the loader makes of one folder: elements that are not the active mean, keys that it missed, and the rest."""
-    _, inputs, *how = out.name.split("-")
-    model, told = LOADERS[case.name](out)
+    """Load one merged folder, and count each kind of error in it."""
+    _, inputs, *suffixes = out.name.split("-")
+    model, loading_info = LOADERS[case.name](out)
     if case.name == "adapter" and len(inputs) > 1:
-        together = logits(loaded_peft(*(case / name for name in inputs))[0])
-        return {"logits": float((logits(model) - together).abs().max() / together.abs().max())}
-    tokens = tokens_of(out)
-    dtype = next((DTYPES[word] for word in how if word in DTYPES), None)
+        reference = compute_logits(load_peft(*(case / name for name in inputs))[0])
+        return {"logits": float((compute_logits(model) - reference).abs().max() / reference.abs().max())}
+    tokens = read_tokens(out)
+    dtype = next((DTYPES[word] for word in suffixes if word in DTYPES), None)
     state = model.state_dict()
     if case.name == "adapter":
         state = peft.get_peft_model_state_dict(model)
-    wanted = expected(case, dtype, inputs, tokens)
-    absent = sorted(wanted.keys() - state.keys())
-    apart = sum(int((state[name] != tensor).sum()) for name, tensor in wanted.items() if name in state)
-    types = sum(state[name].dtype != tensor.dtype for name, tensor in wanted.items() if name in state)
-    said = {"apart": apart, "absent": len(absent), "types": types, "keys": sum(map(len, told.values()))}
+    expected_state = compute_expected(case, dtype, inputs, tokens)
+    missing = sorted(expected_state.keys() - state.keys())
+    num_wrong = sum(int((state[name] != tensor).sum()) for name, tensor in expected_state.items() if name in state)
+    num_wrong_dtypes = sum(
+        state[name].dtype != tensor.dtype for name, tensor in expected_state.items() if name in state
+    )
+    errors = {
+        "wrong_elements": num_wrong,
+        "missing_tensors": len(missing),
+        "wrong_dtypes": num_wrong_dtypes,
+        "wrong_keys": sum(map(len, loading_info.values())),
+    }
     if case.name in ("tied", "bin"):
-        same = model.get_input_embeddings().weight is model.get_output_embeddings().weight
-        said["untied"] = int(not same)
+        is_tied = model.get_input_embeddings().weight is model.get_output_embeddings().weight
+        errors["untied"] = int(not is_tied)
     if tokens:
-        sources = [set(tokens_of(case / name)) for name in ("base", *inputs) if (case / name).exists()]
-        words = transformers.AutoTokenizer.from_pretrained(out)
-        is_whole = set(tokens) == (set.union(*sources) if "union" in how else sources[0])
-        is_right = words(" ".join(tokens))["input_ids"] == [*range(len(tokens))]
-        text = words.apply_chat_template([{"role": "user", "content": "w3"}], tokenize=False)
-        said["tokenizer"] = int(not (is_whole and is_right and text == "w3"))
-    return said
+        sources = [set(read_tokens(case / name)) for name in ("base", *inputs) if (case / name).exists()]
+        merged_tokenizer = transformers.AutoTokenizer.from_pretrained(out)
+        has_all_tokens = set(tokens) == (set.union(*sources) if "union" in suffixes else sources[0])
+        has_right_ids = merged_tokenizer(" ".join(tokens))["input_ids"] == [*range(len(tokens))]
+        text = merged_tokenizer.apply_chat_template([{"role": "user", "content": "w3"}], tokenize=False)
+        errors["tokenizer"] = int(not (has_all_tokens and has_right_ids and text == "w3"))
+    return errors
 
 
 def main() -> None:
-    what, root = sys.argv[1], Path(sys.argv[2])
-    if what == "make":
+    action, root = sys.argv[1], Path(sys.argv[2])
+    if action == "make":
         make(root)
         return
     for out in sorted(root.glob("*/out-*")):

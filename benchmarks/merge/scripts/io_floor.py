@@ -1,4 +1,7 @@
-"""The least for inputs that are named by content: `floor.py OUT INPUT...` reads and hashes all, and writes one."""
+"""Read and hash all inputs and write one output, which is a lower bound for a merge that hashes its inputs.
+
+python io_floor.py OUT INPUT...
+"""
 
 import os
 import sys
@@ -6,23 +9,23 @@ import threading
 
 from blake3 import blake3
 
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 
 
 def main(out: str, *inputs: str) -> None:
     sources, target = [os.open(path, os.O_RDONLY) for path in inputs], os.open(out, os.O_CREAT | os.O_WRONLY, 0o644)
     size = os.fstat(sources[0]).st_size
     os.posix_fallocate(target, 0, size)
-    starts, turn = iter(range(0, size, PIECE_BYTES)), threading.Lock()
+    starts, write_lock = iter(range(0, size, CHUNK_BYTES)), threading.Lock()
 
     def work() -> None:
-        piece = bytearray(PIECE_BYTES)
+        chunk = bytearray(CHUNK_BYTES)
         for start in starts:
             for source in sources:
-                os.preadv(source, [piece], start)
-                blake3(piece).digest()
-            with turn:
-                os.pwrite(target, piece, start)
+                os.preadv(source, [chunk], start)
+                blake3(chunk).digest()
+            with write_lock:
+                os.pwrite(target, chunk, start)
 
     for _ in range(2 * len(os.sched_getaffinity(0))):
         threading.Thread(target=work).start()

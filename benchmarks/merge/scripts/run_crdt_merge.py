@@ -1,6 +1,10 @@
-"""Runs in the peers' environment: crdt-merge's weight average of safetensors files, read and written whole.
+"""Average safetensors files with crdt-merge, loading each file whole.
 
-`peer_crdt_merge.py merge|crdt_merge OUT A B ...`; both are methods of its class, called as its README and docs do.
+This script runs in crdt-merge's environment:
+
+    python run_crdt_merge.py merge|crdt_merge OUT INPUT...
+
+The first argument selects the method of `ModelMerge`, which is called as in its documentation.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""Wall and CPU time inside a process. Needs the standard library alone: it also runs in the peers' environment."""
+"""Measure wall and CPU time inside a process. Only the standard library is used, so this runs in any environment."""
 
 import json
 import resource
@@ -6,20 +6,21 @@ import time
 
 
 class Stopwatch:
-    """Started when made; `tell` prints what each lap ended at, as one line of JSON."""
+    """Records the time from its creation to the end of each named lap."""
 
     def __init__(self) -> None:
-        self._wall_s, self._cpu_s = time.perf_counter(), _cpu_s()
+        self._wall_s, self._cpu_s = time.perf_counter(), _read_cpu_s()
         self._laps: dict[str, dict[str, float]] = {}
 
     def lap(self, name: str) -> None:
-        self._laps[name] = {"wall_s": time.perf_counter() - self._wall_s, "cpu_s": _cpu_s() - self._cpu_s}
+        self._laps[name] = {"wall_s": time.perf_counter() - self._wall_s, "cpu_s": _read_cpu_s() - self._cpu_s}
 
-    def tell(self) -> None:
+    def print_laps(self) -> None:
+        """Print the laps as one line of JSON."""
         print(json.dumps(self._laps))
 
 
-def _cpu_s() -> float:
-    """Of all threads, and of children that ended."""
+def _read_cpu_s() -> float:
+    """Return the CPU time of all threads and of finished child processes."""
     usages = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
     return sum(usage.ru_utime + usage.ru_stime for usage in usages)

@@ -1,6 +1,10 @@
-"""Runs in the peers' environment: mergekit's in-memory API, linear, timed after imports and a first, tiny merge.
+"""Time mergekit's in-memory linear merge after its imports and a warm-up merge of a tiny pair.
 
-`peer_mergekit.py OUT TINY_A TINY_B A B`. The lap "merged" is after reading and merging, "written" with writing too.
+This script runs in mergekit's environment:
+
+    python time_mergekit.py OUT TINY_A TINY_B A B
+
+The lap "merged" ends after reading and merging, and the lap "written" after writing.
 """
 
 import sys
@@ -19,4 +23,4 @@ for inputs in (paths[:2], paths[2:]):
     stopwatch.lap("merged")
     save_file(merged, out)
     stopwatch.lap("written")
-stopwatch.tell()
+stopwatch.print_laps()

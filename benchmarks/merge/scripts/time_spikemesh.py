@@ -1,7 +1,6 @@
-"""`spikemesh.merge` in a process that has imported it and done a first, tiny merge: what reading, checking, merging,
-hashing and writing take.
+"""Time `spikemesh.merge` after its imports and a warm-up merge of a tiny pair.
 
-`in_process.py OUT TINY_A TINY_B A B`.
+python time_spikemesh.py OUT TINY_A TINY_B A B
 """
 
 import sys
@@ -17,4 +16,4 @@ for inputs in (paths[:2], paths[2:]):
     stopwatch = Stopwatch()
     spikemesh.merge([Path(path) for path in inputs], out=Path(out))
     stopwatch.lap("written")
-stopwatch.tell()
+stopwatch.print_laps()

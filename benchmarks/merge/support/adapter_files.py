@@ -1,4 +1,4 @@
-"""A base in bf16 and adapters as PEFT saves them, with random values, written in bounded memory."""
+"""Write a random bf16 base model and random LoRA adapters in PEFT's format, using bounded memory."""
 
 from __future__ import annotations
 
@@ -14,62 +14,62 @@ import numpy.typing as npt
 from spikemesh.files.safetensors_header import pack_header
 
 RANK, ALPHA = 16, 32
-POOL = 1 << 22
-WINDOW = 1 << 20
-Words = npt.NDArray[np.uint16]
+POOL_SIZE = 1 << 22
+CHUNK_SIZE = 1 << 20
+BFloat16Bits = npt.NDArray[np.uint16]
 
 
-def shape(num_layers: int, width: int, inner: int, vocabulary: int) -> dict[str, tuple[int, int]]:
-    """A Llama with an eighth of its heads for keys and values; the projections are what adapters change."""
-    found = {"model.embed_tokens.weight": (vocabulary, width), "lm_head.weight": (vocabulary, width)}
+def build_llama_shapes(num_layers: int, width: int, d_ff: int, vocab_size: int) -> dict[str, tuple[int, int]]:
+    """Return the weight shapes of a Llama with one key-value head per eight query heads."""
+    shapes = {"model.embed_tokens.weight": (vocab_size, width), "lm_head.weight": (vocab_size, width)}
     for layer in range(num_layers):
-        at = f"model.layers.{layer}"
+        prefix = f"model.layers.{layer}"
         for name in ("q", "o"):
-            found[f"{at}.self_attn.{name}_proj.weight"] = (width, width)
+            shapes[f"{prefix}.self_attn.{name}_proj.weight"] = (width, width)
         for name in ("k", "v"):
-            found[f"{at}.self_attn.{name}_proj.weight"] = (width // 8, width)
+            shapes[f"{prefix}.self_attn.{name}_proj.weight"] = (width // 8, width)
         for name in ("gate", "up"):
-            found[f"{at}.mlp.{name}_proj.weight"] = (inner, width)
-        found[f"{at}.mlp.down_proj.weight"] = (width, inner)
-    return found
+            shapes[f"{prefix}.mlp.{name}_proj.weight"] = (d_ff, width)
+        shapes[f"{prefix}.mlp.down_proj.weight"] = (width, d_ff)
+    return shapes
 
 
 def write_base(path: Path, tensors: Mapping[str, tuple[int, int]]) -> None:
-    """Normal values of deviation 0.02."""
+    """Write normally distributed weights with a standard deviation of 0.02."""
     _write(path, {name: (size, 0.02) for name, size in tensors.items()}, np.random.default_rng(0))
 
 
-def write_adapter(folder: Path, tensors: Mapping[str, tuple[int, int]], number: int) -> None:
-    """Rank 16 on every projection, in bf16."""
+def write_adapter(folder: Path, tensors: Mapping[str, tuple[int, int]], index: int) -> None:
+    """Write a bf16 adapter of rank 16 for every projection. `index` selects the random seed."""
     folder.mkdir(exist_ok=True)
     factors = {}
-    for name, (out, into) in tensors.items():
+    for name, (fan_out, fan_in) in tensors.items():
         if name.startswith("model.layers"):
             module = "base_model.model." + name.removesuffix(".weight")
-            factors[f"{module}.lora_A.weight"] = ((RANK, into), 0.02)
-            factors[f"{module}.lora_B.weight"] = ((out, RANK), 0.005)
-    _write(folder / "adapter_model.safetensors", factors, np.random.default_rng(1 + number))
+            factors[f"{module}.lora_A.weight"] = ((RANK, fan_in), 0.02)
+            factors[f"{module}.lora_B.weight"] = ((fan_out, RANK), 0.005)
+    _write(folder / "adapter_model.safetensors", factors, np.random.default_rng(1 + index))
     config = {"peft_type": "LORA", "r": RANK, "lora_alpha": ALPHA}
     (folder / "adapter_config.json").write_text(json.dumps(config))
 
 
 def _write(path: Path, tensors: Mapping[str, tuple[tuple[int, int], float]], rng: np.random.Generator) -> None:
-    pool = rng.standard_normal(POOL, np.float32)
-    pools = {deviation: _halves(pool * deviation) for deviation in {d for _, d in tensors.values()}}
+    pool = rng.standard_normal(POOL_SIZE, np.float32)
+    pools = {std: _to_bfloat16(pool * std) for std in {d for _, d in tensors.values()}}
     entries = [(name, "BF16", size, 2 * math.prod(size)) for name, (size, _) in tensors.items()]
     with path.open("wb", buffering=0) as file:
         file.write(pack_header(entries, {"format": "pt"}))
-        for size, deviation in tensors.values():
-            _write_values(file, pools[deviation], math.prod(size), rng)
+        for size, std in tensors.values():
+            _write_values(file, pools[std], math.prod(size), rng)
 
 
-def _write_values(file: IO[bytes], pool: Words, count: int, rng: np.random.Generator) -> None:
-    for start in range(0, count, WINDOW):
-        size = min(WINDOW, count - start)
-        at = int(rng.integers(0, POOL - size))
-        file.write(pool[at : at + size].tobytes())
+def _write_values(file: IO[bytes], pool: BFloat16Bits, count: int, rng: np.random.Generator) -> None:
+    for start in range(0, count, CHUNK_SIZE):
+        size = min(CHUNK_SIZE, count - start)
+        offset = int(rng.integers(0, POOL_SIZE - size))
+        file.write(pool[offset : offset + size].tobytes())
 
 
-def _halves(values: npt.NDArray[np.float32]) -> Words:
-    """bf16, cut off: these values are random anyway."""
+def _to_bfloat16(values: npt.NDArray[np.float32]) -> BFloat16Bits:
+    """Truncate to bf16. Rounding is unnecessary, because the values are random."""
     return (values.view(np.uint32) >> 16).astype(np.uint16)

@@ -1,8 +1,8 @@
-"""Checkpoints to merge: safetensors files with random values behind random masks, written in bounded memory.
+"""Write safetensors checkpoints with random values and random sparsity masks, using bounded memory.
 
-All values come from a pool of 2^24 that is drawn once per kind (weight, first moment, second moment); each stretch of
-a tensor is the pool from a random position on. Where a weight is masked its moments are zero too. Matrices are sparse,
-vectors and scalars dense, and buffers are the same in every file.
+One pool of 2^24 values is sampled for each kind of tensor (weight, first moment, second moment). A tensor consists of
+slices of its pool, which start at random offsets. The moments of a masked weight are zero too. Matrices are sparse,
+vectors and scalars are dense, and buffers are equal in all files.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from typing import IO, Any
 import numpy as np
 import numpy.typing as npt
 
-ZEROS = 0.93
-POOL = 1 << 24
-TABLE = Path(__file__).parent / "spiking_lm_1b.json"
-BYTES = {"BF16": 2, "F32": 4, "I64": 8}
+SPARSITY = 0.93
+POOL_SIZE = 1 << 24
+TENSOR_TABLE = Path(__file__).parent / "spiking_lm_1b.json"
+DTYPE_BYTES = {"BF16": 2, "F32": 4, "I64": 8}
 BUFFER = "buffer"
 
 Array = npt.NDArray[Any]
@@ -29,7 +29,10 @@ Array = npt.NDArray[Any]
 
 @dataclass(frozen=True)
 class Entry:
-    """One tensor of a checkpoint. `kind` is weight, exp_avg, exp_avg_sq or buffer; `source` names its mask."""
+    """One tensor of a checkpoint.
+
+    `kind` is "weight", "exp_avg", "exp_avg_sq" or "buffer". Tensors with the same `source` share a mask.
+    """
 
     name: str
     dtype: str
@@ -43,12 +46,12 @@ class Entry:
 
     @property
     def num_bytes(self) -> int:
-        return self.num_values * BYTES[self.dtype]
+        return self.num_values * DTYPE_BYTES[self.dtype]
 
 
-def real_shape() -> list[Entry]:
-    """The published model with two fp32 moments per parameter: 13.07e9 bytes, which is 12.2 GiB."""
-    table = json.loads(TABLE.read_text())["tensors"]
+def list_published_tensors() -> list[Entry]:
+    """List the tensors of the published 1.088-billion-parameter model, with two fp32 moments each (12.2 GiB)."""
+    table = json.loads(TENSOR_TABLE.read_text())["tensors"]
     entries = []
     for name, dtype, role, shape in table:
         kinds = ("weight", "exp_avg", "exp_avg_sq") if role == "param" else (BUFFER,)
@@ -58,43 +61,47 @@ def real_shape() -> list[Entry]:
     return entries
 
 
-def layers(num_bytes: int, num_layers: int = 60, *, dtype: str = "F32") -> list[Entry]:
-    """`num_layers` square matrices that together take about `num_bytes`."""
-    side = math.isqrt(num_bytes // BYTES[dtype] // num_layers)
+def list_square_layers(num_bytes: int, num_layers: int = 60, *, dtype: str = "F32") -> list[Entry]:
+    """List `num_layers` square matrices that take about `num_bytes` in total."""
+    side = math.isqrt(num_bytes // DTYPE_BYTES[dtype] // num_layers)
     names = [f"layer.{n}.weight" for n in range(num_layers)]
     return [Entry(name, dtype, "weight", (side, side), name) for name in names]
 
 
-def write(path: Path, entries: Sequence[Entry], *, values: int, mask: int | None, zeros: float = ZEROS) -> Path:
-    """Write a checkpoint, unless it is there; `values` and `mask` are seeds. Without `mask` all values are zero."""
-    # Eight-byte types first, so that everything is aligned.
-    entries = sorted(entries, key=lambda entry: (-BYTES[entry.dtype], entry.name))
-    header = _header(entries)
+def write(
+    path: Path, entries: Sequence[Entry], *, value_seed: int, mask_seed: int | None, sparsity: float = SPARSITY
+) -> Path:
+    """Write a checkpoint unless it exists. If `mask_seed` is None, all weights are zero."""
+    # Put the widest dtypes first, so that every tensor is aligned.
+    entries = sorted(entries, key=lambda entry: (-DTYPE_BYTES[entry.dtype], entry.name))
+    header = _encode_header(entries)
     if path.exists() and path.stat().st_size == len(header) + sum(entry.num_bytes for entry in entries):
         return path
-    pools = _pools(values, mask, zeros, {entry.kind for entry in entries})
+    pools = _sample_pools(value_seed, mask_seed, sparsity, {entry.kind for entry in entries})
     partial = path.with_suffix(".partial")
     with partial.open("wb", buffering=0) as file:
         file.write(header)
         for entry in entries:
-            for stretch in _stretches(entry, pools, 0 if mask is None else mask):
-                _write_all(file, stretch)
+            for piece in _iter_slices(entry, pools, 0 if mask_seed is None else mask_seed):
+                _write_all(file, piece)
         os.fsync(file.fileno())
     partial.rename(path)
     return path
 
 
 def save(path: Path, tensors: dict[str, npt.NDArray[np.float32]]) -> Path:
-    """Write given fp32 tensors."""
+    """Write the given fp32 tensors."""
     with path.open("wb", buffering=0) as file:
-        file.write(_header([Entry(name, "F32", "weight", values.shape, name) for name, values in tensors.items()]))
+        file.write(
+            _encode_header([Entry(name, "F32", "weight", values.shape, name) for name, values in tensors.items()])
+        )
         for values in tensors.values():
             _write_all(file, values)
     return path
 
 
-def layout(path: Path) -> dict[str, tuple[str, tuple[int, ...], int, int]]:
-    """Each tensor's type, shape, and first and last byte in the file."""
+def read_layout(path: Path) -> dict[str, tuple[str, tuple[int, ...], int, int]]:
+    """Return each tensor's dtype, shape, and start and end offsets in the file."""
     with path.open("rb") as file:
         size = int.from_bytes(file.read(8), "little")
         header = json.loads(file.read(size))
@@ -106,55 +113,57 @@ def layout(path: Path) -> dict[str, tuple[str, tuple[int, ...], int, int]]:
 
 
 def read(path: Path) -> dict[str, Array]:
-    """All tensors of a small checkpoint. Its types are ours or the peers' (crdt-merge writes F64)."""
+    """Read all tensors of a small checkpoint. F64 is supported because crdt-merge writes it."""
     types = {"F32": np.float32, "F64": np.float64, "I64": np.int64}
     data = path.read_bytes()
     return {
         name: np.frombuffer(data[begin:end], types[dtype]).reshape(shape)
-        for name, (dtype, shape, begin, end) in layout(path).items()
+        for name, (dtype, shape, begin, end) in read_layout(path).items()
     }
 
 
-def _pools(values: int, mask: int | None, zeros: float, kinds: set[str]) -> dict[str, Array]:
-    """Values of each kind, sparse for matrices and (name with a star) dense for vectors."""
-    held = None if mask is None else np.random.default_rng(mask).random(POOL, dtype=np.float32) >= zeros
-    pools = {BUFFER: np.random.default_rng(0).standard_normal(POOL >> 4, dtype=np.float32)}
+def _sample_pools(value_seed: int, mask_seed: int | None, sparsity: float, kinds: set[str]) -> dict[str, Array]:
+    """Sample the pools: `kind` is the sparse pool for matrices, and `kind*` the dense one for vectors."""
+    is_nonzero = (
+        None if mask_seed is None else np.random.default_rng(mask_seed).random(POOL_SIZE, dtype=np.float32) >= sparsity
+    )
+    pools = {BUFFER: np.random.default_rng(0).standard_normal(POOL_SIZE >> 4, dtype=np.float32)}
     for kind in sorted(kinds - {BUFFER}):
-        rng = np.random.default_rng([values, *kind.encode()])
-        if held is None:
-            pools[kind] = pools[f"{kind}*"] = np.zeros(POOL, np.float32)
+        rng = np.random.default_rng([value_seed, *kind.encode()])
+        if is_nonzero is None:
+            pools[kind] = pools[f"{kind}*"] = np.zeros(POOL_SIZE, np.float32)
             continue
-        pools[f"{kind}*"] = _draw(rng, kind, POOL >> 4)
-        pools[kind] = np.zeros(POOL, np.float32)
-        pools[kind][held] = _draw(rng, kind, int(np.count_nonzero(held)))
+        pools[f"{kind}*"] = _sample_values(rng, kind, POOL_SIZE >> 4)
+        pools[kind] = np.zeros(POOL_SIZE, np.float32)
+        pools[kind][is_nonzero] = _sample_values(rng, kind, int(np.count_nonzero(is_nonzero)))
     return pools
 
 
-def _draw(rng: np.random.Generator, kind: str, size: int) -> Array:
-    drawn = rng.standard_normal(size, dtype=np.float32)
-    drawn[drawn == 0] = 1
+def _sample_values(rng: np.random.Generator, kind: str, size: int) -> Array:
+    values = rng.standard_normal(size, dtype=np.float32)
+    values[values == 0] = 1
     if kind == "exp_avg_sq":
-        return np.maximum(drawn * drawn * np.float32(1e-6), np.float32(1e-20))
-    return drawn * np.float32(1e-3 if kind == "exp_avg" else 0.02)
+        return np.maximum(values * values * np.float32(1e-6), np.float32(1e-20))
+    return values * np.float32(1e-3 if kind == "exp_avg" else 0.02)
 
 
-def _stretches(entry: Entry, pools: dict[str, Array], mask: int) -> Iterator[Array]:
-    """The values of one tensor, as parts of pools."""
+def _iter_slices(entry: Entry, pools: dict[str, Array], mask_seed: int) -> Iterator[Array]:
+    """Yield the values of one tensor as slices of its pool."""
     if entry.dtype == "I64":
         yield np.arange(entry.num_values, dtype=np.int64) // 16
         return
     dense = "*" if len(entry.shape) < 2 and entry.kind != BUFFER else ""
     pool = pools[entry.kind + dense]
-    rng = np.random.default_rng([0 if entry.kind == BUFFER else mask, *entry.source.encode()])
-    left = entry.num_values
-    while left:
+    rng = np.random.default_rng([0 if entry.kind == BUFFER else mask_seed, *entry.source.encode()])
+    remaining = entry.num_values
+    while remaining:
         start = int(rng.integers(len(pool)))
-        stretch = pool[start : start + left]
-        yield stretch.view("<u2")[1::2] if entry.dtype == "BF16" else stretch
-        left -= len(stretch)
+        piece = pool[start : start + remaining]
+        yield piece.view("<u2")[1::2] if entry.dtype == "BF16" else piece
+        remaining -= len(piece)
 
 
-def _header(entries: Sequence[Entry]) -> bytes:
+def _encode_header(entries: Sequence[Entry]) -> bytes:
     header: dict[str, object] = {}
     offset = 0
     for entry in entries:
@@ -167,7 +176,7 @@ def _header(entries: Sequence[Entry]) -> bytes:
 
 
 def _write_all(file: IO[bytes], values: Array) -> None:
-    """An unbuffered write may take less than it is given (2 GB at most)."""
-    rest = memoryview(np.ascontiguousarray(values)).cast("B")
-    while rest:
-        rest = rest[file.write(rest) :]
+    """Write all values. A single unbuffered write may be partial, and takes 2 GB at most."""
+    unwritten = memoryview(np.ascontiguousarray(values)).cast("B")
+    while unwritten:
+        unwritten = unwritten[file.write(unwritten) :]

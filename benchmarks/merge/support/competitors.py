@@ -1,11 +1,11 @@
-"""The programs that merges are held against, in a virtual environment of their own.
+"""Run crdt-merge and mergekit in their own virtual environment, as their READMEs describe.
 
-Two ways to call each, as their READMEs show them:
-- crdt-merge 0.11.0: `ModelMerge(...).merge([a, b])` on dictionaries of torch tensors, which is the faster one, and
-  `.crdt_merge`, the one with its CRDT guarantee, which needs NumPy arrays and knows inputs by a name. Its command line
-  `crdt-merge model merge` fails at once (it calls its own class with an argument that this does not have), so a short
-  script reads and writes the files.
-- mergekit 0.1.5: the command `mergekit-pytorch` that it installs, and `merge_state_dicts` for tensors in memory.
+crdt-merge 0.11.0 has two entry points. `ModelMerge.merge` takes dictionaries of torch tensors and is the faster one.
+`ModelMerge.crdt_merge` gives the CRDT guarantee, needs NumPy arrays, and identifies inputs by name. The command
+`crdt-merge model merge` fails immediately, because it passes an unknown argument to its own class, so a short script
+reads and writes the files instead.
+
+mergekit 0.1.5 is run through its `mergekit-pytorch` command, and through `merge_state_dicts` for tensors in memory.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.common.environments import environment
+from benchmarks.common.environments import ensure_environment
 from benchmarks.merge.support.meter import Run, measure
 
 SCRIPTS = Path(__file__).parents[1] / "scripts"
@@ -21,19 +21,19 @@ PACKAGES = ("crdt-merge[model]==0.11.0", "mergekit==0.1.5")
 OFFLINE = {"HF_HUB_OFFLINE": "1", "PYTHONPATH": ""}
 
 
-class Peers:
-    """Their environment under `place`, made on first use, and what to run in it."""
+class Competitors:
+    """Runs the other tools in a virtual environment under `folder`."""
 
-    def __init__(self, place: Path) -> None:
-        self._place = place
-        self._bin = place / "venv" / "bin"
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._bin = folder / "venv" / "bin"
 
     def install(self) -> None:
-        """Make the environment, unless it is there."""
-        environment(self._place, packages=PACKAGES)
+        """Create the environment unless it exists."""
+        ensure_environment(self._folder, packages=PACKAGES)
 
     def crdt_merge(self, inputs: Sequence[Path], out: Path, *, crdt: bool = False, limit_s: float = 600) -> Run:
-        """Its weight average."""
+        """Measure crdt-merge's weight average."""
         method = "crdt_merge" if crdt else "merge"
         script = [self._bin / "python", SCRIPTS / "run_crdt_merge.py", method, out, *inputs]
         return measure(script, limit_s=limit_s, environment=OFFLINE)
@@ -47,20 +47,20 @@ class Peers:
         dtype: str = "float32",
         limit_s: float = 600,
     ) -> Run:
-        """Its linear merge; with a base `ties`, density 1. `out` becomes a folder with model.safetensors in it."""
+        """Measure a `linear` merge, or `ties` with density 1 if there is a base. It writes `out/model.safetensors`."""
         config = out.with_suffix(".yaml")
-        config.write_text(_recipe(inputs, base, dtype))
+        config.write_text(_format_config(inputs, base, dtype))
         command = [self._bin / "mergekit-pytorch", config, out, "--quiet"]
         return measure(command, limit_s=limit_s, environment=OFFLINE)
 
     def mergekit_in_memory(self, inputs: Sequence[Path], out: Path, warm_up: Sequence[Path]) -> Run:
-        """Its linear merge of tensors in memory; says what it took, without imports."""
+        """Run a script that times mergekit's in-memory linear merge without imports, and prints the result."""
         script = [self._bin / "python", SCRIPTS / "time_mergekit.py", out, *warm_up, *inputs]
         return measure(script, environment=OFFLINE)
 
 
-def _recipe(inputs: Sequence[Path], base: Path | None, dtype: str) -> str:
-    """YAML, written by hand: this environment has no need of a library for it."""
+def _format_config(inputs: Sequence[Path], base: Path | None, dtype: str) -> str:
+    """Format a mergekit config by hand, which avoids a dependency on a YAML library."""
     lines = ["merge_method: " + ("ties" if base else "linear"), f"dtype: {dtype}"]
     if base:
         lines.append(f"base_model: {base}")

@@ -1,4 +1,4 @@
-"""What the parts share: where files go, how often things are done, and a report that can go on where it stopped."""
+"""The settings and the resumable report that all parts of `merge_checkpoints` share."""
 
 from __future__ import annotations
 
@@ -12,65 +12,69 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common.report import Report
-from benchmarks.merge.support.competitors import Peers
-from benchmarks.merge.support.meter import Run, tell
+from benchmarks.merge.support.competitors import Competitors
+from benchmarks.merge.support.meter import Run, log
 
 
 @dataclass(frozen=True, kw_only=True)
-class Bench:
-    """`rounds`: how often each thing is timed; medians are reported."""
+class Context:
+    """The scratch folder, the number of timed repetitions, and the tools to compare with."""
 
-    place: Path
+    work_dir: Path
     rounds: int
-    peers: Peers
+    competitors: Competitors
 
     @contextmanager
-    def files(self, name: str, needed_bytes: int) -> Iterator[Path]:
-        """A folder for a part's files, of which there will be `needed_bytes` at once. It goes when the part is done,
-        and stays for the next try when the part fails."""
-        folder = self.place / "data" / name
+    def scratch_folder(self, name: str, needed_bytes: int) -> Iterator[Path]:
+        """Provide a folder for a part's files, after checking that `needed_bytes` fit on the disk.
+
+        The folder is deleted if the part succeeds, and kept for the next attempt if it fails.
+        """
+        folder = self.work_dir / "data" / name
         folder.mkdir(parents=True, exist_ok=True)
-        there = sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
-        free = shutil.disk_usage(folder).free
-        if free + there < needed_bytes:
-            raise OSError(f"{name} needs {needed_bytes / 1e9:.0f} GB of free space, {folder} has {free / 1e9:.0f} GB")
+        existing_bytes = sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
+        free_bytes = shutil.disk_usage(folder).free
+        if free_bytes + existing_bytes < needed_bytes:
+            raise OSError(
+                f"{name} needs {needed_bytes / 1e9:.0f} GB of free space, {folder} has {free_bytes / 1e9:.0f} GB"
+            )
         yield folder
         shutil.rmtree(folder)
 
 
 def remove(path: Path) -> None:
-    """Remove a file or a folder, if it is there."""
+    """Remove a file or a folder, if it exists."""
     if path.is_dir():
         shutil.rmtree(path)
     else:
         path.unlink(missing_ok=True)
 
 
-class KeptReport:
-    """A report that also notes what each part says, so that a part that was done need not be done again."""
+class ResumableReport:
+    """Wraps a `Report` and saves the results of each part, so that `--resume` can skip finished parts."""
 
     def __init__(self, report: Report, folder: Path) -> None:
         self._report, self._folder = report, folder
-        self._notes: list[tuple[str, list[Any], dict[str, Any]]] = []
+        self._calls: list[tuple[str, list[Any], dict[str, Any]]] = []
         self._prefix = ""
 
-    def under(self, prefix: str) -> KeptReport:
-        """The same report, where each name begins with a prefix."""
+    def with_prefix(self, prefix: str) -> ResumableReport:
+        """Return a view of this report that adds a prefix to every result name."""
         report = copy.copy(self)
         report._prefix = f"{prefix}."
         return report
 
-    def at_most(self, *words: Any, **named: Any) -> None:
-        self._note("at_most", words, named)
+    def at_most(self, *args: Any, **kwargs: Any) -> None:
+        self._forward("at_most", args, kwargs)
 
-    def at_least(self, *words: Any, **named: Any) -> None:
-        self._note("at_least", words, named)
+    def at_least(self, *args: Any, **kwargs: Any) -> None:
+        self._forward("at_least", args, kwargs)
 
-    def record(self, *words: Any, **named: Any) -> None:
-        self._note("record", words, named)
+    def record(self, *args: Any, **kwargs: Any) -> None:
+        self._forward("record", args, kwargs)
 
-    def costs(self, name: str, run: Run, note: str) -> None:
-        """Three facts."""
+    def record_costs(self, name: str, run: Run, note: str) -> None:
+        """Report a run's wall time, CPU time and peak memory, or its error."""
         if run.error is not None:
             self.record(f"{name}.error", run.error, "", note=note)
             return
@@ -78,22 +82,22 @@ class KeptReport:
         self.record(f"{name}.cpu", run.cpu_s, "CPU-s", note=note)
         self.record(f"{name}.peak", run.peak_bytes, "bytes, private", note=note)
 
-    def part(self, name: str, measure: Callable[[], None], *, resume: bool) -> None:
-        """Measure a part, or say again what was noted of it."""
-        notes = self._folder / f"{name}.json"
-        if resume and notes.exists():
-            tell(f"{name}: as measured before")
-            for method, words, named in json.loads(notes.read_text()):
-                getattr(self._report, method)(*words, **named)
+    def run_part(self, name: str, measure: Callable[[], None], *, resume: bool) -> None:
+        """Measure a part, or replay its saved results if `resume` is set and they exist."""
+        saved_path = self._folder / f"{name}.json"
+        if resume and saved_path.exists():
+            log(f"{name}: reusing earlier results")
+            for method, args, kwargs in json.loads(saved_path.read_text()):
+                getattr(self._report, method)(*args, **kwargs)
             return
-        tell(name)
-        self._notes = []
-        notes.unlink(missing_ok=True)
+        log(name)
+        self._calls = []
+        saved_path.unlink(missing_ok=True)
         measure()
         self._folder.mkdir(parents=True, exist_ok=True)
-        notes.write_text(json.dumps(self._notes, default=float))
+        saved_path.write_text(json.dumps(self._calls, default=float))
 
-    def _note(self, method: str, words: tuple[Any, ...], named: dict[str, Any]) -> None:
-        words = (self._prefix + words[0], *words[1:])
-        getattr(self._report, method)(*words, **named)
-        self._notes.append((method, list(words), named))
+    def _forward(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        args = (self._prefix + args[0], *args[1:])
+        getattr(self._report, method)(*args, **kwargs)
+        self._calls.append((method, list(args), kwargs))

@@ -1,10 +1,10 @@
-"""What a command costs as a whole process, with all its children: wall time, CPU time and private memory.
+"""Measure the wall time, CPU time and private memory of a command, including its child processes.
 
-Private memory is anonymous and shared-memory pages, read from /proc every 20 ms. A mapped file is not counted: the
-kernel can drop its pages at any time.
+Private memory is anonymous plus shared-memory pages, sampled from /proc every 20 ms. Mapped files do not count, because
+the kernel can drop their pages at any time.
 
-A virtual machine may hand memory that was free for a few seconds back to its host, and touching it again is then many
-times slower than any merge. `settle` therefore touches free memory right before each timed command.
+A virtual machine may return idle memory to its host after a few seconds, and touching that memory again is many times
+slower than any merge. `warm_memory` therefore touches free memory right before each timed command.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ DROP_CACHES = Path("/proc/sys/vm/drop_caches")
 
 @dataclass(frozen=True, kw_only=True)
 class Run:
-    """The cost of one command. `error` is None if it exited with 0, and otherwise why not; `said` is its output."""
+    """The cost and output of one command. `error` describes its failure, or is None if it exited with 0."""
 
     wall_s: float
     cpu_s: float
     peak_bytes: int
     error: str | None = None
-    said: str = ""
+    stdout: str = ""
 
 
 def measure(
@@ -46,12 +46,12 @@ def measure(
     limit_bytes: int | None = None,
     environment: Mapping[str, str] | None = None,
 ) -> Run:
-    """Run `command` to its end or until it exceeds a limit; by default 1 GiB of available memory is not for it."""
-    limit_bytes = limit_bytes or _memory_bytes("MemAvailable") - (1 << 30)
+    """Run a command until it exits or exceeds a limit. The default memory limit leaves 1 GiB available."""
+    limit_bytes = limit_bytes or _read_meminfo("MemAvailable") - (1 << 30)
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         start_s = time.perf_counter()
         process = subprocess.Popen(
-            [str(word) for word in command],
+            [str(argument) for argument in command],
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=errors,
@@ -59,69 +59,69 @@ def measure(
             start_new_session=True,
         )
         try:
-            peak_bytes, stopped = _watch(process.pid, start_s + limit_s, limit_bytes)
+            peak_bytes, stop_reason = _watch(process.pid, start_s + limit_s, limit_bytes)
         finally:
             _kill_group(process.pid)
         _, status, usage = os.wait4(process.pid, 0)
         wall_s = time.perf_counter() - start_s
         process.returncode = os.waitstatus_to_exitcode(status)
         error = None
-        if stopped is not None or process.returncode != 0:
-            error = stopped or f"exit code {process.returncode}: {_last_line(errors)}"
+        if stop_reason is not None or process.returncode != 0:
+            error = stop_reason or f"exit code {process.returncode}: {_read_last_line(errors)}"
         output.seek(0)
-        said = output.read().decode(errors="replace")
-    return Run(wall_s=wall_s, cpu_s=usage.ru_utime + usage.ru_stime, peak_bytes=peak_bytes, error=error, said=said)
+        stdout = output.read().decode(errors="replace")
+    return Run(wall_s=wall_s, cpu_s=usage.ru_utime + usage.ru_stime, peak_bytes=peak_bytes, error=error, stdout=stdout)
 
 
-def median(runs: Sequence[Run]) -> Run:
-    """Each cost's median, over the runs that did not fail; the first failure if all failed."""
-    good = [run for run in runs if run.error is None]
-    if not good:
+def compute_median(runs: Sequence[Run]) -> Run:
+    """Return the median of each cost over the successful runs, or the first run if all failed."""
+    successful = [run for run in runs if run.error is None]
+    if not successful:
         return runs[0]
     return Run(
-        wall_s=statistics.median(run.wall_s for run in good),
-        cpu_s=statistics.median(run.cpu_s for run in good),
-        peak_bytes=int(statistics.median(run.peak_bytes for run in good)),
+        wall_s=statistics.median(run.wall_s for run in successful),
+        cpu_s=statistics.median(run.cpu_s for run in successful),
+        peak_bytes=int(statistics.median(run.peak_bytes for run in successful)),
     )
 
 
 def alternate(
-    work: Mapping[str, Callable[[], Run]],
+    jobs: Mapping[str, Callable[[], Run]],
     rounds: int,
     prepare: Callable[[], None],
     *,
     may_fail: Collection[str] = (),
 ) -> dict[str, list[Run]]:
-    """Do each piece of work `rounds` times, in turn, with `prepare` before each.
+    """Run the jobs in alternation for `rounds` rounds, calling `prepare` before each run.
 
-    One that fails is not tried again if it is named in `may_fail`; else RuntimeError.
+    A failed job raises `RuntimeError`, unless it is listed in `may_fail`, in which case it is not run again.
     """
-    runs: dict[str, list[Run]] = {name: [] for name in work}
-    for turn in range(rounds):
-        for name, do in work.items():
+    runs: dict[str, list[Run]] = {name: [] for name in jobs}
+    for round_index in range(rounds):
+        for name, job in jobs.items():
             if any(run.error for run in runs[name]):
                 continue
             prepare()
-            run = do()
+            run = job()
             runs[name].append(run)
             outcome = run.error or f"{run.wall_s:.2f} s, {run.cpu_s:.2f} CPU-s, {run.peak_bytes / 1e6:.0f} MB"
-            tell(f"{name}, {turn + 1} of {rounds}: {outcome}")
+            log(f"{name}, {round_index + 1} of {rounds}: {outcome}")
             if run.error and name not in may_fail:
                 raise RuntimeError(f"{name}: {run.error}")
     return runs
 
 
-def settle(num_bytes: int) -> None:
-    """Wait for pending writes, then touch `num_bytes` of free memory (what there is, if that is less)."""
+def warm_memory(num_bytes: int) -> None:
+    """Flush pending writes, then touch up to `num_bytes` of free memory."""
     os.sync()
-    num_bytes = min(num_bytes, _memory_bytes("MemFree") - (1 << 29))
+    num_bytes = min(num_bytes, _read_meminfo("MemFree") - (1 << 29))
     if num_bytes > 0:
         touch = "import sys; bytes([1]) * int(sys.argv[1])"
         subprocess.run([sys.executable, "-c", touch, str(num_bytes)], check=False)
 
 
 def drop_caches() -> bool:
-    """Forget the content of all files, where we may; whether we may."""
+    """Drop the page cache if this process is allowed to. Return whether it was dropped."""
     os.sync()
     try:
         DROP_CACHES.write_text("3\n")
@@ -130,7 +130,7 @@ def drop_caches() -> bool:
     return True
 
 
-def read_through(*paths: Path) -> None:
+def warm_page_cache(*paths: Path) -> None:
     """Bring files into the page cache."""
     buffer = bytearray(1 << 22)
     for path in paths:
@@ -139,45 +139,45 @@ def read_through(*paths: Path) -> None:
                 pass
 
 
-def told(run: Run) -> dict[str, Any]:
-    """The JSON object on the last line of what the command printed."""
+def parse_output(run: Run) -> dict[str, Any]:
+    """Parse the last line of a command's output as JSON. Raise `RuntimeError` if the command failed."""
     if run.error is not None:
         raise RuntimeError(run.error)
-    return json.loads(run.said.strip().splitlines()[-1])
+    return json.loads(run.stdout.strip().splitlines()[-1])
 
 
-def tell(text: str) -> None:
-    """Progress, for the person who waits."""
+def log(text: str) -> None:
+    """Print a progress message with a timestamp to stderr."""
     print(f"{time.strftime('%H:%M:%S')} {text}", file=sys.stderr, flush=True)
 
 
-def _watch(pid: int, until_s: float, limit_bytes: int) -> tuple[int, str | None]:
-    """Wait for the process to end: the peak of its tree's private memory, and why it must be stopped, if it must."""
+def _watch(pid: int, deadline_s: float, limit_bytes: int) -> tuple[int, str | None]:
+    """Wait until the process exits or exceeds a limit. Return its peak private memory and the exceeded limit."""
     peak_bytes = 0
     handle = os.pidfd_open(pid)
     try:
         poll = select.poll()
         poll.register(handle, select.POLLIN)
         while not poll.poll(SAMPLE_EVERY_S * 1000):
-            peak_bytes = max(peak_bytes, _private_bytes(pid))
+            peak_bytes = max(peak_bytes, _read_private_bytes(pid))
             if peak_bytes > limit_bytes:
                 return peak_bytes, f"stopped: more than {limit_bytes / 1e9:.1f} GB of private memory"
-            if time.perf_counter() > until_s:
-                return peak_bytes, "stopped: the time limit"
+            if time.perf_counter() > deadline_s:
+                return peak_bytes, "stopped: time limit exceeded"
     finally:
         os.close(handle)
     return peak_bytes, None
 
 
-def _private_bytes(pid: int) -> int:
-    """Private memory of a process and all that descend from it. 0 for one that has just ended."""
+def _read_private_bytes(pid: int) -> int:
+    """Return the private memory of a process and its descendants, or 0 if it has just exited."""
     total = 0
     try:
         for line in Path(f"/proc/{pid}/status").read_text().splitlines():
             if line.startswith(("RssAnon:", "RssShmem:")):
                 total += int(line.split()[1]) * 1024
         for task in Path(f"/proc/{pid}/task").iterdir():
-            total += sum(_private_bytes(int(child)) for child in (task / "children").read_text().split())
+            total += sum(_read_private_bytes(int(child)) for child in (task / "children").read_text().split())
     except (FileNotFoundError, ProcessLookupError):
         pass
     return total
@@ -188,12 +188,12 @@ def _kill_group(pid: int) -> None:
         os.killpg(pid, signal.SIGKILL)
 
 
-def _memory_bytes(field: str) -> int:
+def _read_meminfo(field: str) -> int:
     line = next(line for line in Path("/proc/meminfo").read_text().splitlines() if line.startswith(f"{field}:"))
     return int(line.split()[1]) * 1024
 
 
-def _last_line(errors: IO[bytes]) -> str:
+def _read_last_line(errors: IO[bytes]) -> str:
     errors.seek(0)
     lines = errors.read().decode(errors="replace").replace("\r", "\n").strip().splitlines()
     return lines[-1][:300] if lines else "no message"

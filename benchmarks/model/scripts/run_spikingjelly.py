@@ -1,9 +1,12 @@
-"""Runs in SpikingJelly's environment: a NIR file through its importer, one step per token. Prints one line of JSON.
+"""Import a NIR graph into SpikingJelly, run it one token at a time, and print the spikes as JSON.
 
-    python in_spikingjelly.py GRAPH.nir NUMBERS.npz
+This script runs in SpikingJelly's environment:
 
-NUMBERS holds `currents` [L, D]; `delays` [D] of each stream population's axons, empty if there are none; `sizes` of the
-populations. Late spikes are kept here, as no node of the graph keeps them.
+    python run_spikingjelly.py GRAPH.nir ARRAYS.npz
+
+ARRAYS holds `currents` [tokens, width], the `sizes` of the populations, and the axonal `delays` [width] of the
+populations that read the residual stream (empty without delays). The graph has no delay nodes, so this script buffers
+the delayed spikes.
 """
 
 from __future__ import annotations
@@ -17,22 +20,22 @@ import torch
 from spikingjelly.activation_based.nir_exchange import import_from_nir
 
 
-def run(net: Any, numbers: Any) -> np.ndarray:
-    currents, delays, sizes = numbers["currents"], numbers["delays"], numbers["sizes"]
-    places = np.concatenate([[0], np.cumsum(sizes)])
+def run(net: Any, arrays: Any) -> np.ndarray:
+    currents, delays, sizes = arrays["currents"], arrays["delays"], arrays["sizes"]
+    offsets = np.concatenate([[0], np.cumsum(sizes)])
     num_blocks, width = len(sizes) // 2, currents.shape[1]
-    past = [np.zeros((num_blocks, width), np.float32)] * int(delays.max(initial=0))  # the last step last
+    past = [np.zeros((num_blocks, width), np.float32)] * int(delays.max(initial=0))  # oldest step first
     state, rows = None, []
     for u in currents:
         x = u
         if len(delays):
             by_delay = [np.zeros((num_blocks, width), np.float32), *reversed(past)]
-            late = [np.choose(delays, [spikes[b] for spikes in by_delay]) for b in range(num_blocks)]
-            x = np.concatenate([u, *late])
+            delayed = [np.choose(delays, [spikes[b] for spikes in by_delay]) for b in range(num_blocks)]
+            x = np.concatenate([u, *delayed])
         with torch.no_grad():
             out, state = net(torch.from_numpy(x)[None], state)
         rows.append(out[0].numpy())
-        streams = [rows[-1][places[2 * b] : places[2 * b + 1]] for b in range(num_blocks)]
+        streams = [rows[-1][offsets[2 * b] : offsets[2 * b + 1]] for b in range(num_blocks)]
         past = [*past, np.stack(streams)][1:]
     return np.stack(rows)
 
@@ -40,7 +43,12 @@ def run(net: Any, numbers: Any) -> np.ndarray:
 def main() -> None:
     try:
         net = import_from_nir(sys.argv[1], dt=1e-4)
-    except (ValueError, NotImplementedError, KeyError, TypeError) as error:  # how it says no
+    except (
+        ValueError,
+        NotImplementedError,
+        KeyError,
+        TypeError,
+    ) as error:  # The importer raises these for unsupported graphs.
         print(json.dumps({"error": f"{type(error).__name__}: {error}"}))
         return
     spikes = run(net, np.load(sys.argv[2]))

@@ -1,4 +1,7 @@
-"""What spiking models are held against: dense ones as people train them, of as many weights as `nano`."""
+"""Standard dense language models with as many parameters as `nano`.
+
+Both map tokens [batch, length] to next-byte logits [batch, length, 256].
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ MAX_TOKENS = 4096
 
 @dataclass(frozen=True, kw_only=True)
 class Shape:
-    """Of a transformer."""
+    """The dimensions of a transformer."""
 
     width: int = 64
     hidden: int = 184
@@ -23,7 +26,7 @@ class Shape:
 
 
 class LSTM(nn.Module):
-    """`forward(tokens [B, L]) -> logits [B, L, 256]`: one layer (Hochreiter & Schmidhuber 1997), as torch starts it."""
+    """A one-layer LSTM (Hochreiter & Schmidhuber 1997) with torch's default initialization."""
 
     def __init__(self, width: int, hidden: int, *, seed: int) -> None:
         super().__init__()
@@ -39,10 +42,11 @@ class LSTM(nn.Module):
 
 
 class Transformer(nn.Module):
-    """`forward(tokens [B, L]) -> logits [B, L, 256]`.
+    """A pre-norm decoder without biases.
 
-    Pre-norm with RMSNorm (Zhang & Sennrich 2019), rotary positions (Su et al. 2021), SwiGLU (Shazeer 2020), no biases.
-    It starts as torch does it: an embedding of 0.02, as in larger models, was up to 0.07 nats per byte worse.
+    It uses RMSNorm (Zhang & Sennrich 2019), rotary position embeddings (Su et al. 2021) and SwiGLU (Shazeer 2020). It
+    keeps torch's default initialization, because an embedding scale of 0.02, as in larger models, was up to 0.07 nats
+    per byte worse.
     """
 
     def __init__(self, shape: Shape, *, seed: int) -> None:
@@ -54,8 +58,8 @@ class Transformer(nn.Module):
             self.norm = nn.RMSNorm(shape.width)
             self.head = nn.Linear(shape.width, VOCAB, bias=False)
 
-    def multiplications(self, length: int) -> int:
-        """For each token of a text of so many, on average: every weight of a matrix, and each token heard so far."""
+    def count_multiplications(self, length: int) -> int:
+        """Return the mean multiplications per token in a sequence: one per matrix weight, plus attention."""
         weights = sum(layer.weight.numel() for layer in self.modules() if isinstance(layer, nn.Linear))
         return weights + len(self.layers) * self.embedding.embedding_dim * (length + 1)
 
@@ -74,25 +78,25 @@ class _Layer(nn.Module):
         super().__init__()
         width, hidden = shape.width, shape.hidden
         self.num_heads = shape.num_heads
-        self.before_attention, self.before_hidden = nn.RMSNorm(width), nn.RMSNorm(width)
-        self.queries_keys_values = nn.Linear(width, 3 * width, bias=False)
+        self.attention_norm, self.mlp_norm = nn.RMSNorm(width), nn.RMSNorm(width)
+        self.qkv = nn.Linear(width, 3 * width, bias=False)
         self.out = nn.Linear(width, width, bias=False)
         self.up, self.down = nn.Linear(width, 2 * hidden, bias=False), nn.Linear(hidden, width, bias=False)
-        size = width // shape.num_heads
-        frequencies = 10_000.0 ** -(torch.arange(0, size, 2) / size)
+        head_size = width // shape.num_heads
+        frequencies = 10_000.0 ** -(torch.arange(0, head_size, 2) / head_size)
         self.register_buffer("angles", torch.outer(torch.arange(MAX_TOKENS), frequencies), persistent=False)
 
     def forward(self, x: Tensor) -> Tensor:
         batch, length, width = x.shape
-        parts = self.queries_keys_values(self.before_attention(x)).view(batch, length, 3, self.num_heads, -1)
+        parts = self.qkv(self.attention_norm(x)).view(batch, length, 3, self.num_heads, -1)
         queries, keys, values = parts.permute(2, 0, 3, 1, 4)
-        heard = F.scaled_dot_product_attention(self._turned(queries), self._turned(keys), values, is_causal=True)
-        x = x + self.out(heard.transpose(1, 2).reshape(batch, length, width))
-        up, gate = self.up(self.before_hidden(x)).chunk(2, -1)
+        attended = F.scaled_dot_product_attention(self._rotate(queries), self._rotate(keys), values, is_causal=True)
+        x = x + self.out(attended.transpose(1, 2).reshape(batch, length, width))
+        up, gate = self.up(self.mlp_norm(x)).chunk(2, -1)
         result: Tensor = x + self.down(up * F.silu(gate))
         return result
 
-    def _turned(self, x: Tensor) -> Tensor:
+    def _rotate(self, x: Tensor) -> Tensor:
         angles = self.angles[: x.shape[2]]
         first, second = x.chunk(2, -1)
         cos, sin = angles.cos(), angles.sin()

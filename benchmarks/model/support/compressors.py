@@ -1,4 +1,4 @@
-"""How well programs that compress files predict the held-out text, with the training text as their past."""
+"""Measure how well file compressors predict held-out data after they have read the training data."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ XZ = [{"id": lzma.FILTER_LZMA2, "preset": 9 | lzma.PRESET_EXTREME}]
 PPM_ORDER, PPM_MEMORY = 5, 1 << 30
 
 
-def _ppm(text: bytes) -> int:
+def _compute_ppm_size(text: bytes) -> int:
     encoder = pyppmd.Ppmd7Encoder(PPM_ORDER, PPM_MEMORY)
     return len(encoder.encode(text)) + len(encoder.flush())
 
@@ -20,11 +20,11 @@ def _ppm(text: bytes) -> int:
 COMPRESSORS: Mapping[str, Callable[[bytes], int]] = {
     "bzip2 -9": lambda text: len(bz2.compress(text, 9)),
     "xz -9e": lambda text: len(lzma.compress(text, filters=XZ)),
-    "PPM of order 5": _ppm,
+    "PPM of order 5": _compute_ppm_size,
 }
 
 
-def compress(compressor: str, past: bytes, text: bytes) -> dict[str, float]:
-    """What `text` adds to the compressed size, behind `past`."""
-    size = COMPRESSORS[compressor]
-    return {"bits_per_byte": round(8 * (size(past + text) - size(past)) / len(text), 4)}
+def measure_compressor(compressor: str, prefix: bytes, text: bytes) -> dict[str, float]:
+    """Return the bits per byte that appending `text` to `prefix` adds to the compressed size."""
+    compressed_size = COMPRESSORS[compressor]
+    return {"bits_per_byte": round(8 * (compressed_size(prefix + text) - compressed_size(prefix)) / len(text), 4)}

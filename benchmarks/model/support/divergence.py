@@ -1,6 +1,6 @@
-"""Two volunteers who begin alike and train apart, and what becomes of the model half way between them.
+"""Train two copies of a model separately, and evaluate the average of their weights.
 
-Shapes: L token, B sequence, N neuron, A coordinate.
+The two trained copies are called the parents. Shapes: L tokens, B batch, N neurons.
 """
 
 from __future__ import annotations
@@ -15,109 +15,118 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from benchmarks.model.support.init_schemes import spike_trains
+from benchmarks.model.support.init_schemes import record_spikes
 from spikemesh.models import SpikingLM, to_flat_tensors
 from spikemesh.outer import Layout, OuterConfig
 from spikemesh.snn import prefers_sparse
 from spikemesh.snn.functional import leaky_integral
 from spikemesh.train import Corpus, TrainConfig, Trainer, evaluate_loss, take_eval_sequences
 
-APART = (1, 4, 16)
-"""Rounds after which both are compared."""
-BETWEEN = (0.25, 0.5, 0.75)
-HELD_OUT_BYTES, TOKENS = 100_000, 256
-SEEN_WINDOWS = 32
+EVAL_ROUNDS = (1, 4, 16)
+"""The rounds after which the parents are compared."""
+INTERPOLATION_POINTS = (0.25, 0.5, 0.75)
+"""The points on the line between the parents at which the loss barrier is measured."""
+HELD_OUT_BYTES, SEQ_LEN = 100_000, 256
+NUM_SPIKE_SEQUENCES = 32
 VAN_ROSSUM_TAU = 4.0
-"""Tokens: as the STDP window's."""
-SATURATED = 0.95
-"""Of the tokens, or more: such a neuron says nothing."""
+"""The time constant in tokens, which equals that of the STDP window."""
+SATURATED_RATE = 0.95
+"""A neuron that fires on at least this fraction of the tokens carries almost no information."""
 
 Floats = npt.NDArray[np.float32]
 
 
-def grow_apart(
+def train_separately(
     model: SpikingLM, train_config: TrainConfig, outer_config: OuterConfig, corpus: Corpus, seed: int
 ) -> dict[str, Any]:
-    """Both on their own half of the text, each as many bytes; a result for each of `APART`."""
+    """Train each parent on half of the corpus. Return the metrics at the start and after each of `EVAL_ROUNDS`."""
     tensors = to_flat_tensors(model)
     if prefers_sparse():
         model.to_sparse()
-    windows = take_eval_sequences(corpus.held_out_text, num_bytes=HELD_OUT_BYTES, seq_len=TOKENS)
-    pair = [
+    sequences = take_eval_sequences(corpus.held_out_text, num_bytes=HELD_OUT_BYTES, seq_len=SEQ_LEN)
+    trainers = [
         Trainer(model.config, train_config, outer_config, tensors, corpus.get_shard(half, 2), seed=2 * seed + half)
         for half in (0, 1)
     ]
-    found = {"start": {"loss": _rounded(evaluate_loss(model, windows)), **_neurons(_trains(model, windows))}}
-    for before, rounds in pairwise((0, *APART)):
-        for learner in pair:
-            learner.train((rounds - before) * train_config.inner_steps, learner.step / train_config.num_steps)
-        found[f"apart{rounds}"] = _compared(
-            model, [learner.outer_optimizer.layout.flatten(learner.model) for learner in pair], windows
+    metrics = {
+        "initial": {
+            "loss": _round(evaluate_loss(model, sequences)),
+            **_compute_activity(_record_spikes(model, sequences)),
+        }
+    }
+    for before, rounds in pairwise((0, *EVAL_ROUNDS)):
+        for trainer in trainers:
+            trainer.train((rounds - before) * train_config.inner_steps, trainer.step / train_config.num_steps)
+        metrics[f"round{rounds}"] = _compare_parents(
+            model, [trainer.outer_optimizer.layout.flatten(trainer.model) for trainer in trainers], sequences
         )
-    return found
+    return metrics
 
 
-def _compared(model: SpikingLM, ends: list[Floats], windows: npt.NDArray[np.int64]) -> dict[str, Any]:
-    """`model` is a place to put weights."""
+def _compare_parents(
+    model: SpikingLM, parent_weights: list[Floats], sequences: npt.NDArray[np.int64]
+) -> dict[str, Any]:
+    """Compute the metrics for two flat parameter vectors. This overwrites the weights of `model`."""
     layout = Layout.from_model(model)
 
-    def loss(share: float) -> float:
-        layout.unflatten_(model, ((1 - share) * ends[0] + share * ends[1]).astype(np.float32))
-        return evaluate_loss(model, windows)
+    def loss(fraction: float) -> float:
+        layout.unflatten_(model, ((1 - fraction) * parent_weights[0] + fraction * parent_weights[1]).astype(np.float32))
+        return evaluate_loss(model, sequences)
 
     first, second = loss(0.0), loss(1.0)
-    line = {share: loss(share) for share in BETWEEN}
-    barrier = max(value - ((1 - share) * first + share * second) for share, value in line.items())
-    layout.unflatten_(model, ((ends[0] + ends[1]) / 2).astype(np.float32))
-    merged = _trains(model, windows)
+    line = {fraction: loss(fraction) for fraction in INTERPOLATION_POINTS}
+    barrier = max(value - ((1 - fraction) * first + fraction * second) for fraction, value in line.items())
+    layout.unflatten_(model, ((parent_weights[0] + parent_weights[1]) / 2).astype(np.float32))
+    merged = _record_spikes(model, sequences)
     parents = []
-    for end in ends:
-        layout.unflatten_(model, end)
-        parents.append(_trains(model, windows))
+    for weights in parent_weights:
+        layout.unflatten_(model, weights)
+        parents.append(_record_spikes(model, sequences))
     return {
-        "loss": _rounded((first + second) / 2),
-        "merged_loss": _rounded(line[0.5]),
-        "barrier": _rounded(barrier),
-        "rate_shift": _rounded(statistics.mean(_shifts(merged, parents))),
-        "distance": _rounded(
-            statistics.mean(van_rossum(merged[n], parent[n]) for parent, n in product(parents, merged))
+        "loss": _round((first + second) / 2),
+        "merged_loss": _round(line[0.5]),
+        "barrier": _round(barrier),
+        "rate_shift": _round(statistics.mean(_iter_rate_shifts(merged, parents))),
+        "distance": _round(
+            statistics.mean(compute_van_rossum(merged[n], parent[n]) for parent, n in product(parents, merged))
         ),
-        "parents_distance": _rounded(statistics.mean(van_rossum(parents[0][n], parents[1][n]) for n in merged)),
-        **_neurons(merged),
+        "parents_distance": _round(statistics.mean(compute_van_rossum(parents[0][n], parents[1][n]) for n in merged)),
+        **_compute_activity(merged),
     }
 
 
-def _trains(model: SpikingLM, windows: npt.NDArray[np.int64]) -> dict[str, Tensor]:
-    return spike_trains(model, torch.from_numpy(windows[:SEEN_WINDOWS, :-1]))
+def _record_spikes(model: SpikingLM, sequences: npt.NDArray[np.int64]) -> dict[str, Tensor]:
+    return record_spikes(model, torch.from_numpy(sequences[:NUM_SPIKE_SEQUENCES, :-1]))
 
 
-def _shifts(merged: Mapping[str, Tensor], parents: list[dict[str, Tensor]]) -> Iterator[float]:
-    """How far each population's rate is from its parents' mean, relative to it."""
+def _iter_rate_shifts(merged: Mapping[str, Tensor], parents: list[dict[str, Tensor]]) -> Iterator[float]:
+    """Yield each population's relative deviation from the parents' mean spike rate."""
     for name, spikes in merged.items():
         before = statistics.mean(float(parent[name].mean()) for parent in parents)
         yield abs(float(spikes.mean()) / before - 1)
 
 
-def _neurons(trains: Mapping[str, Tensor]) -> dict[str, float]:
-    """Shares of the neurons that never fire, and that nearly always do."""
-    fired = torch.cat([(spikes > 0).float().mean((0, 1)) for spikes in trains.values()])
+def _compute_activity(trains: Mapping[str, Tensor]) -> dict[str, float]:
+    """Return the fractions of neurons that never fire and that almost always fire."""
+    rates = torch.cat([(spikes > 0).float().mean((0, 1)) for spikes in trains.values()])
     return {
-        "dead": _rounded(float((fired == 0).float().mean())),
-        "saturated": _rounded(float((fired >= SATURATED).float().mean())),
+        "dead": _round(float((rates == 0).float().mean())),
+        "saturated": _round(float((rates >= SATURATED_RATE).float().mean())),
     }
 
 
-def van_rossum(one: Tensor, other: Tensor) -> float:
-    """Squared distance of two sets of spike trains [L, B, N], per neuron and token (van Rossum 2001, eq. 4).
+def compute_van_rossum(spikes_a: Tensor, spikes_b: Tensor) -> float:
+    """Return the squared distance between two sets of spike trains [L, B, N], per neuron and token.
 
-    Both pass an exponential; the scale is such that a spike that only one of them has counts 1.
+    This is equation 4 of van Rossum (2001). The trains are filtered with an exponential kernel, scaled so that one
+    unmatched spike contributes 1.
     """
-    leak = float(np.exp(-1 / VAN_ROSSUM_TAU))
-    difference = one - other
-    rest = torch.zeros_like(difference[0])
-    traces = leaky_integral(difference, rest, torch.full_like(rest[0], leak))
-    return float(traces.square().mean()) * (1 - leak**2)
+    decay = float(np.exp(-1 / VAN_ROSSUM_TAU))
+    difference = spikes_a - spikes_b
+    zeros = torch.zeros_like(difference[0])
+    traces = leaky_integral(difference, zeros, torch.full_like(zeros[0], decay))
+    return float(traces.square().mean()) * (1 - decay**2)
 
 
-def _rounded(value: float) -> float:
+def _round(value: float) -> float:
     return round(value, 4)

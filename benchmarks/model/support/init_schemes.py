@@ -1,6 +1,6 @@
-"""Five ways to begin: weights as they are drawn, and what spikes in time make of them.
+"""Five initialization schemes, from random weights to pretraining with STDP.
 
-Shapes: L token, B sequence, N post-synaptic neuron, I pre-synaptic one.
+STDP is spike-timing-dependent plasticity. Shapes: L tokens, B batch, N postsynaptic neurons, I presynaptic neurons.
 """
 
 from __future__ import annotations
@@ -19,110 +19,120 @@ from spikemesh.snn import LIF, MaskedLinear, Spikes, StdpWindow, stdp_drift
 from spikemesh.snn.packed import PackedSpikes
 from spikemesh.train import calibrate
 
-DRAWN = "drawn"
-"""Weights and thresholds as most libraries start them: nothing is fitted to any text."""
+RANDOM = "random"
+"""Random weights and thresholds of 1, as in most libraries. Nothing is fitted to data."""
 CALIBRATED = "calibrated"
-"""The same weights; thresholds such that each neuron fires at its rate."""
+"""The same random weights, with thresholds fitted so that each neuron fires at its target rate."""
 STATIONARY = "stationary"
-"""What runs start with: STDP would also change no neuron's weights, on the whole."""
-TRAINED = "stdp"
-"""Calibrated, then pair-STDP on unlabelled text, and calibrated again."""
+"""The default in spikemesh: calibrated, and such that STDP would leave each neuron's mean weight unchanged."""
+STDP = "stdp"
+"""Calibrated, then trained with pair-based STDP on unlabeled text, and calibrated again."""
 SHUFFLED = "shuffled"
-"""The same, but it sees the post-synaptic spikes in another order: the control."""
-KINDS = (DRAWN, CALIBRATED, STATIONARY, TRAINED, SHUFFLED)
+"""The control for `STDP`: the postsynaptic spikes are shuffled in time."""
+SCHEMES = (RANDOM, CALIBRATED, STATIONARY, STDP, SHUFFLED)
 
 NO_STDP = StdpWindow(potentiation=0.0)
-PLASTIC_STEPS, PLASTIC_WINDOWS = 40, 4
-PLASTIC_RATE = 0.1
-"""How far a layer's weights move at each step, relative to their size."""
+STDP_STEPS, STDP_BATCH_SIZE = 40, 4
+STDP_STEP_SIZE = 0.1
+"""The size of one STDP step, relative to the root mean square of the layer's weights."""
 
 
-def start(kind: str, config: ModelConfig, windows: Callable[[int], npt.NDArray[np.int64]], seed: int) -> SpikingLM:
-    """A model that begins so. `windows` gives text, [B, L] for each number; it is fitted to the first."""
-    model = initialize(config, windows(0), seed=seed, window=None if kind == STATIONARY else NO_STDP)
-    if kind == DRAWN:
+def initialize_with_scheme(
+    scheme: str, config: ModelConfig, sample_sequences: Callable[[int], npt.NDArray[np.int64]], seed: int
+) -> SpikingLM:
+    """Initialize a model. `sample_sequences(i)` returns batch i of tokens [B, L], and calibration uses batch 0."""
+    model = initialize(config, sample_sequences(0), seed=seed, window=None if scheme == STATIONARY else NO_STDP)
+    if scheme == RANDOM:
         with torch.no_grad():
-            for neurons in populations(model).values():
+            for neurons in get_populations(model).values():
                 neurons.threshold.fill_(1.0)
-    if kind in (TRAINED, SHUFFLED):
-        for step in range(PLASTIC_STEPS):
-            _plastic_step(model, torch.from_numpy(windows(step)[:PLASTIC_WINDOWS]), shuffle=kind == SHUFFLED)
+    if scheme in (STDP, SHUFFLED):
+        for step in range(STDP_STEPS):
+            _apply_stdp(model, torch.from_numpy(sample_sequences(step)[:STDP_BATCH_SIZE]), shuffle=scheme == SHUFFLED)
         rates = {name: population.target_rate for name, population in config.graph.populations.items()}
-        calibrate(model, rates, torch.from_numpy(windows(0)))
+        calibrate(model, rates, torch.from_numpy(sample_sequences(0)))
     return model
 
 
-def populations(model: SpikingLM) -> Mapping[str, LIF]:
+def get_populations(model: SpikingLM) -> Mapping[str, LIF]:
     return {name: module for name, module in model.named_modules() if isinstance(module, LIF)}
 
 
-def spike_trains(model: SpikingLM, tokens: Tensor) -> dict[str, Tensor]:
-    """What every population fires on `tokens` [B, L]: [L, B, N]."""
-    seen: dict[str, Tensor] = {}
+def record_spikes(model: SpikingLM, tokens: Tensor) -> dict[str, Tensor]:
+    """Return the spikes [L, B, N] of every population on `tokens` [B, L]."""
+    captured: dict[str, Tensor] = {}
     with torch.no_grad(), ExitStack() as stack:
-        for name, neurons in populations(model).items():
-            stack.enter_context(_noted(neurons, seen, name, lambda _, outputs: _floats(outputs[0])))
+        for name, neurons in get_populations(model).items():
+            stack.enter_context(_capture(neurons, captured, name, lambda _, outputs: _unpack(outputs[0])))
         model(tokens)
-    return seen
+    return captured
 
 
-def _floats(spikes: Spikes) -> Tensor:
+def _unpack(spikes: Spikes) -> Tensor:
     return spikes.unpack() if isinstance(spikes, PackedSpikes) else spikes
 
 
-def _plastic_step(model: SpikingLM, tokens: Tensor, *, shuffle: bool) -> None:
-    """Each synapse takes its expected drift on the text. Each neuron keeps the mean and the spread of its weights, as
-    its thresholds are fitted to them (synaptic scaling)."""
-    arriving: dict[str, Tensor] = {}
+def _apply_stdp(model: SpikingLM, tokens: Tensor, *, shuffle: bool) -> None:
+    """Move each synapse by its expected STDP drift on the tokens.
+
+    Each neuron keeps the mean and standard deviation of its weights (synaptic scaling), because its threshold was
+    fitted to them.
+    """
+    pre_spikes: dict[str, Tensor] = {}
     layers = {name: layer for name, layer in model.layers() if isinstance(layer, MaskedLinear)}
     with ExitStack() as stack:
         for name, layer in layers.items():
-            stack.enter_context(_noted(layer, arriving, name, lambda inputs, _: torch.cat(inputs, -1)))
-        fired = spike_trains(model, tokens)
+            stack.enter_context(_capture(layer, pre_spikes, name, lambda inputs, _: torch.cat(inputs, -1)))
+        spikes = record_spikes(model, tokens)
     order = torch.randperm(tokens.shape[1], generator=torch.Generator().manual_seed(0))
     with torch.no_grad():
-        for projection, neurons in _driven(model):
-            layer, post = layers[projection.name], fired[neurons.name]
-            drift = stdp_drift(arriving[projection.name], post[order] if shuffle else post, StdpWindow()) * layer.mask
-            size = drift.square().sum().sqrt() / layer.num_synapses**0.5
-            spread = layer.weight.square().sum().sqrt() / layer.num_synapses**0.5
-            moved = layer.weight + PLASTIC_RATE * spread / size * drift
-            layer.weight.copy_(_scaled(moved, like=layer.weight, mask=layer.mask))
+        for projection, neurons in _iter_plastic_pairs(model):
+            layer, post = layers[projection.name], spikes[neurons.name]
+            drift = stdp_drift(pre_spikes[projection.name], post[order] if shuffle else post, StdpWindow()) * layer.mask
+            drift_rms = drift.square().sum().sqrt() / layer.num_synapses**0.5
+            weight_rms = layer.weight.square().sum().sqrt() / layer.num_synapses**0.5
+            updated = layer.weight + STDP_STEP_SIZE * weight_rms / drift_rms * drift
+            layer.weight.copy_(_match_moments(updated, like=layer.weight, mask=layer.mask))
 
 
-def _driven(model: SpikingLM) -> Iterator[tuple[Projection, Population]]:
-    """Every projection with the neurons that fire next by its current. The readout has none, and between synapses and
-    neurons that hear fast weights there is no pair of spikes."""
+def _iter_plastic_pairs(model: SpikingLM) -> Iterator[tuple[Projection, Population]]:
+    """Yield each projection together with the next population that its current drives.
+
+    The readout drives no population. Populations behind fast weights are skipped, because their spikes do not pair with
+    the projection's input spikes.
+    """
     parts = model.graph.parts
-    for place, part in enumerate(parts):
+    for index, part in enumerate(parts):
         if isinstance(part, Projection):
-            behind = (p for p in parts[place:] if isinstance(p, Population) and p.current == part.target)
-            yield from ((part, neurons) for neurons in [*behind][:1] if not neurons.fast_weights)
+            downstream = (p for p in parts[index:] if isinstance(p, Population) and p.current == part.target)
+            yield from ((part, neurons) for neurons in [*downstream][:1] if not neurons.fast_weights)
 
 
-def _scaled(weights: Tensor, *, like: Tensor, mask: Tensor) -> Tensor:
-    """`weights` [N, I] with each row's mean and spread as in `like`, over its synapses."""
+def _match_moments(weights: Tensor, *, like: Tensor, mask: Tensor) -> Tensor:
+    """Rescale each row of `weights` [N, I] to the mean and standard deviation of `like`, over the unmasked entries."""
     count = mask.sum(1, keepdim=True)
 
     def moments(values: Tensor) -> tuple[Tensor, Tensor]:
         mean = (values * mask).sum(1, keepdim=True) / count
         return mean, (((values - mean) * mask).square().sum(1, keepdim=True) / count).sqrt()
 
-    (mean, spread), (old_mean, old_spread) = moments(weights), moments(like)
-    return ((weights - mean) / spread * old_spread + old_mean) * mask
+    (mean, std), (old_mean, old_std) = moments(weights), moments(like)
+    return ((weights - mean) / std * old_std + old_mean) * mask
 
 
 @contextmanager
-def _noted(
+def _capture(
     module: nn.Module,
-    seen: dict[str, Tensor],
+    captured: dict[str, Tensor],
     name: str,
-    what: Callable[[tuple[Tensor, ...], tuple[Tensor, ...]], Tensor],
+    extract: Callable[[tuple[Tensor, ...], tuple[Tensor, ...]], Tensor],
 ) -> Iterator[None]:
-    def note(_: nn.Module, inputs: tuple[Tensor, ...], outputs: tuple[Tensor, ...]) -> None:
-        seen[name] = what(inputs, outputs)
+    """Store `extract(inputs, outputs)` in `captured[name]` on every forward pass of `module`."""
 
-    handle = module.register_forward_hook(note)
+    def hook(_: nn.Module, inputs: tuple[Tensor, ...], outputs: tuple[Tensor, ...]) -> None:
+        captured[name] = extract(inputs, outputs)
+
+    handle = module.register_forward_hook(hook)
     try:
         yield
     finally:

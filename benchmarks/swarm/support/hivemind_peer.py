@@ -1,6 +1,8 @@
-"""One peer of hivemind that averages a tensor, as hivemind's own averaging benchmark does.
+"""Run one hivemind peer that averages a tensor, as in hivemind's own averaging benchmark.
 
-python hivemind_peer.py NUM_VALUES SEED GROUP_SIZE [ADDRESS ...]
+This script runs in hivemind's environment, and answers JSON requests on stdin:
+
+    python hivemind_peer.py NUM_VALUES SEED GROUP_SIZE [ADDRESS ...]
 """
 
 from __future__ import annotations
@@ -21,36 +23,38 @@ def main(num_values: int, seed: int, group_size: int, addresses: list[str]) -> N
         dht,
         prefix="values",
         target_group_size=group_size,
-        # Without these a peer that dies is waited for without end.
+        # Without these timeouts, hivemind waits forever for a dead peer.
         next_chunk_timeout=5.0,
         allreduce_timeout=60.0,
         start=True,
     )
-    say({"addresses": [str(address) for address in dht.get_visible_maddrs()]})
+    reply({"addresses": [str(address) for address in dht.get_visible_maddrs()]})
     for line in sys.stdin:
-        asked = json.loads(line)
-        if asked["do"] == "change":
+        request = json.loads(line)
+        if request["action"] == "change":
             with averager.get_tensors() as (values,):
                 values.add_(
-                    torch.randn(num_values, generator=torch.Generator().manual_seed(1000 * seed + asked["number"]))
+                    torch.randn(
+                        num_values, generator=torch.Generator().manual_seed(1000 * seed + request["round_index"])
+                    )
                     * 1e-3
                 )
-            say({})
-        elif asked["do"] == "step":
-            group = averager.step(timeout=asked["timeout_s"])
+            reply({})
+        elif request["action"] == "step":
+            group = averager.step(timeout=request["timeout_s"])
             with averager.get_tensors() as (values,):
-                say(
+                reply(
                     {
                         "group": 0 if group is None else len(group),
                         "sample": values[:: max(1, num_values // 64)].tolist(),
                     }
                 )
         else:
-            say({})
+            reply({})
 
 
-def say(answer: dict[str, object]) -> None:
-    print(json.dumps(answer), flush=True)
+def reply(fields: dict[str, object]) -> None:
+    print(json.dumps(fields), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,7 @@
-"""One part of `memory.py` in a process of its own: python memory_worker.py create|train|write FOLDER [WIDTH HIDDEN]"""
+"""Run one step of the `volunteer_memory` benchmark, and print its measurements as JSON.
+
+python memory_worker.py create|train|write FOLDER [D_MODEL D_FF]
+"""
 
 from __future__ import annotations
 
@@ -18,12 +21,12 @@ from spikemesh.run.model_file import save_model
 from spikemesh.store import Store
 from spikemesh.train import Corpus, TrainConfig, Trainer
 
-STEPS = {"train.num_rounds": 2, "train.inner_steps": 2, "train.batch_size": 1, "train.seq_len": 16}
+TINY_TRAINING = {"train.num_rounds": 2, "train.inner_steps": 2, "train.batch_size": 1, "train.seq_len": 16}
 
 
-def create(folder: Path, width: int, hidden: int) -> dict[str, int]:
-    shape = {"model.d_model": width, "model.d_ff": hidden}
-    spikemesh.create(folder, overrides=shape | STEPS)
+def create(folder: Path, d_model: int, d_ff: int) -> dict[str, int]:
+    shape = {"model.d_model": d_model, "model.d_ff": d_ff}
+    spikemesh.create(folder, overrides=shape | TINY_TRAINING)
     return {"num_coordinates": RunFolder(folder).read_genesis().num_coordinates}
 
 
@@ -34,29 +37,41 @@ def train(folder: Path) -> dict[str, int]:
 
 
 def write(folder: Path) -> dict[str, int]:
-    """What writing adds to what is there anyway."""
+    """Return the extra memory needed to save the model and the training state."""
     run = RunFolder(folder)
     genesis = run.read_genesis()
     with Store.open(folder) as store:
-        start = read_tensor_file(store.blobs.get(genesis.init_hash))
+        initial_tensors = read_tensor_file(store.blobs.get(genesis.init_hash))
     train_config = TrainConfig.from_dict(genesis.train)
-    learner = Trainer(ClassicConfig.from_dict(genesis.model), train_config, OuterConfig.from_dict(genesis.outer), start, Corpus.load(None).get_shard(0, 1), seed=0)
-    learner.train(1, 0.0)
-    theta = start["theta0"]
+    trainer = Trainer(
+        ClassicConfig.from_dict(genesis.model),
+        train_config,
+        OuterConfig.from_dict(genesis.outer),
+        initial_tensors,
+        Corpus.load(None).get_shard(0, 1),
+        seed=0,
+    )
+    trainer.train(1, 0.0)
+    theta = initial_tensors["theta0"]
     return {
-        "model": added_bytes(lambda: save_model(folder / "again.safetensors", genesis, start, theta, bytes(32))),
-        "state": added_bytes(lambda: write_file_atomic(folder / "state.safetensors", iter_tensor_file_parts(learner.state()))),
+        "model": measure_added_bytes(
+            lambda: save_model(folder / "again.safetensors", genesis, initial_tensors, theta, bytes(32))
+        ),
+        "state": measure_added_bytes(
+            lambda: write_file_atomic(folder / "state.safetensors", iter_tensor_file_parts(trainer.state()))
+        ),
     }
 
 
-def added_bytes(work: Callable[[], None]) -> int:
-    Path("/proc/self/clear_refs").write_text("5")  # the peak counts from now on
-    before = _status_bytes("VmRSS")
-    work()
-    return _status_bytes("VmHWM") - before
+def measure_added_bytes(function: Callable[[], None]) -> int:
+    """Return how far resident memory rises above its current level during a call."""
+    Path("/proc/self/clear_refs").write_text("5")  # Resets the process's peak memory counter.
+    before = _read_status_bytes("VmRSS")
+    function()
+    return _read_status_bytes("VmHWM") - before
 
 
-def _status_bytes(name: str) -> int:
+def _read_status_bytes(name: str) -> int:
     lines = Path("/proc/self/status").read_text().splitlines()
     return 1024 * next(int(line.split()[1]) for line in lines if line.startswith(f"{name}:"))
 

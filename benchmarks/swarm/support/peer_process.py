@@ -1,4 +1,4 @@
-"""Peers as processes that are asked in lines of JSON, and the run of one vector that ours take part in."""
+"""Control peer processes through JSON lines, and create a minimal run for them to join."""
 
 from __future__ import annotations
 
@@ -21,32 +21,35 @@ from spikemesh.node import Identity
 from spikemesh.run.folder import RunFolder
 from spikemesh.store import Store
 
-OUR_PEER = Path(__file__).parent / "spikemesh_peer.py"
+SPIKEMESH_PEER = Path(__file__).parent / "spikemesh_peer.py"
 
 
 class Peer:
-    """A process that answers a line of JSON with one. A dead one raises `EOFError`."""
+    """A process that answers each JSON line with one JSON line. Its methods raise `EOFError` if it has died.
+
+    `hello` is the line that the process prints when it is ready.
+    """
 
     def __init__(self, command: Sequence[str | Path]) -> None:
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
         self._process = subprocess.Popen(  # type: ignore[call-overload]
             list(map(str, command)), text=True, start_new_session=True, **pipes
         )
-        self.hello = self.hear()
+        self.hello = self.receive()
 
-    def tell(self, **question: object) -> None:
+    def send(self, **fields: object) -> None:
         try:
-            print(json.dumps(question), file=self._process.stdin, flush=True)
+            print(json.dumps(fields), file=self._process.stdin, flush=True)
         except BrokenPipeError as error:
             raise EOFError from error
 
-    def hear(self) -> dict[str, Any]:
-        answer: dict[str, Any] = json.loads(self._process.stdout.readline() or _end())
-        return answer
+    def receive(self) -> dict[str, Any]:
+        reply: dict[str, Any] = json.loads(self._process.stdout.readline() or _raise_eof())
+        return reply
 
-    def ask(self, **question: object) -> dict[str, Any]:
-        self.tell(**question)
-        return self.hear()
+    def request(self, **fields: object) -> dict[str, Any]:
+        self.send(**fields)
+        return self.receive()
 
     def __enter__(self) -> Peer:
         return self
@@ -55,22 +58,22 @@ class Peer:
         self.kill()
 
     def kill(self) -> None:
-        """With all that it has started."""
+        """Kill the process and all its children."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
 
 
-def _end() -> str:
+def _raise_eof() -> str:
     raise EOFError
 
 
-def found_run(folder: Path, num_values: int) -> None:
-    """A run whose weights are one vector of zeros, and its founder's folder."""
-    start = write_tensors({"theta0": np.zeros(num_values, np.float32)})
+def create_vector_run(folder: Path, num_values: int) -> None:
+    """Create the founder's folder of a run whose model is a single vector of zeros."""
+    initial_weights = write_tensors({"theta0": np.zeros(num_values, np.float32)})
     folder.mkdir(parents=True)
     with Store.open(folder) as store:
-        store.blobs.put(start)
+        store.blobs.put(initial_weights)
         identity = Identity.load_or_create(folder)
     RunFolder(folder).write_genesis(
         Genesis(
@@ -81,7 +84,7 @@ def found_run(folder: Path, num_values: int) -> None:
             train={},
             outer={},
             tensors=(TensorSpec("values", (num_values,), num_values, False),),
-            init_hash=blake3(start).digest(),
-            init_bytes=len(start),
+            init_hash=blake3(initial_weights).digest(),
+            init_bytes=len(initial_weights),
         )
     )

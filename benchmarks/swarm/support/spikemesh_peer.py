@@ -1,6 +1,9 @@
-"""One of our nodes, without a trainer: publishes a delta when it is told to, and says what it holds.
+"""Run one spikemesh node without a trainer, controlled by JSON requests on stdin.
 
-python our_peer.py FOLDER SEED [TICKET]
+    python spikemesh_peer.py FOLDER SEED [TICKET]
+
+The action `publish` publishes a random delta, `status` prints the node's state, and `materialize` computes the merged
+weights.
 """
 
 from __future__ import annotations
@@ -20,44 +23,50 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import NodeSession, connect_to_run, open_node
 
-DENSITY = 0.25
+TOPK_FRACTION = 0.25
 WEIGHT = 512
 
 
-def drawn_delta(num_coordinates: int, fixed_point_exponent: int, seed: int, number: int, density: float = DENSITY) -> bytes:
-    """A delta as an author makes it of a round's progress: its largest part, a quarter, in 4 bits."""
-    progress = np.random.default_rng([seed, number]).standard_normal(num_coordinates, np.float32) * np.float32(1e-3)
-    indices = select_top_k(progress, density)
-    return encode_delta(QuantizedDelta.from_values(progress[indices], indices, num_coordinates, TOP_K, fixed_point_exponent))
+def sample_delta(
+    num_coordinates: int, fixed_point_exponent: int, seed: int, round_index: int, topk_fraction: float = TOPK_FRACTION
+) -> bytes:
+    """Encode a random update as a volunteer would: its largest values, quantized to 4 bits."""
+    update = np.random.default_rng([seed, round_index]).standard_normal(num_coordinates, np.float32) * np.float32(1e-3)
+    indices = select_top_k(update, topk_fraction)
+    return encode_delta(
+        QuantizedDelta.from_values(update[indices], indices, num_coordinates, TOP_K, fixed_point_exponent)
+    )
 
 
-async def publish(opened: NodeSession, seed: int, number: int) -> None:
-    ledger = opened.node.ledger
-    delta = await asyncio.to_thread(drawn_delta, ledger.num_coordinates, ledger.genesis.fixed_point_exponent, seed, number)
+async def publish(session: NodeSession, seed: int, round_index: int) -> None:
+    ledger = session.node.ledger
+    delta = await asyncio.to_thread(
+        sample_delta, ledger.num_coordinates, ledger.genesis.fixed_point_exponent, seed, round_index
+    )
     contribution = Contribution(
         run_id=ledger.run_id,
-        author=opened.node.id,
-        seq=ledger.next_seq(opened.node.id),
+        author=session.node.id,
+        seq=ledger.next_seq(session.node.id),
         past=(),
-        round=1 + number,
+        round=1 + round_index,
         weight=WEIGHT,
         delta_hash=blake3(delta).digest(),
         delta_bytes=len(delta),
         num_tokens=1,
     )
-    record = sign_record(contribution, opened.identity.private_key)
-    await opened.node.publish(record, {contribution.delta_hash: delta})
+    record = sign_record(contribution, session.node.context.identity.private_key)
+    await session.node.publish(record, {contribution.delta_hash: delta})
 
 
-def holdings(opened: NodeSession) -> dict[str, object]:
-    replica = opened.node.ledger.replica
+def read_status(session: NodeSession) -> dict[str, object]:
+    replica = session.node.ledger.replica
     context = replica.records.context
-    seen = opened.statistics()
+    statistics = session.statistics()
     return {
-        "received_bytes": seen.received_bytes,
-        "peak_rss_bytes": seen.peak_rss_bytes,
-        "from_snapshot": seen.started_from_snapshot,
-        "deltas_fetched": seen.num_deltas_fetched,
+        "received_bytes": statistics.received_bytes,
+        "peak_rss_bytes": statistics.peak_rss_bytes,
+        "from_snapshot": statistics.started_from_snapshot,
+        "deltas_fetched": statistics.num_deltas_fetched,
         "digest": replica.accumulator.digest.hex(),
         "rounds": {author.hex(): context.last_seq(author) for author in context.authors()},
     }
@@ -66,31 +75,31 @@ def holdings(opened: NodeSession) -> dict[str, object]:
 async def serve(folder: Path, seed: int, ticket: str | None) -> None:
     contact = None
     if ticket is not None:
-        told = decode_ticket(ticket)
-        contact = told.run_id, to_peer_address(told.peer)
+        decoded = decode_ticket(ticket)
+        contact = decoded.run_id, to_peer_address(decoded.peer)
     async with (
-        open_node(RunFolder(folder), NodeConfig(bind="127.0.0.1:0"), contact=contact) as opened,
+        open_node(RunFolder(folder), NodeConfig(bind="127.0.0.1:0"), contact=contact) as session,
         asyncio.TaskGroup() as group,
     ):
-        running = group.create_task(opened.node.run())
-        await connect_to_run(opened, contact)
-        say({"id": opened.node.id.hex(), "ticket": opened.ticket})
+        running = group.create_task(session.node.run())
+        await connect_to_run(session, contact)
+        reply({"id": session.node.id.hex(), "ticket": session.ticket})
         while line := await asyncio.to_thread(sys.stdin.readline):
-            asked = json.loads(line)
-            if asked["do"] == "publish":
-                await publish(opened, seed, asked["number"])
-                say({})
-            elif asked["do"] == "look":
-                say(holdings(opened))
-            elif asked["do"] == "resolve":
-                ledger = opened.node.ledger
+            request = json.loads(line)
+            if request["action"] == "publish":
+                await publish(session, seed, request["round_index"])
+                reply({})
+            elif request["action"] == "status":
+                reply(read_status(session))
+            elif request["action"] == "materialize":
+                ledger = session.node.ledger
                 theta = await asyncio.to_thread(ledger.materialize, ledger.replica)
-                say({"sample": [float(value) for value in theta[:: max(1, len(theta) // 64)]]})
+                reply({"sample": [float(value) for value in theta[:: max(1, len(theta) // 64)]]})
         running.cancel()
 
 
-def say(answer: dict[str, object]) -> None:
-    print(json.dumps(answer), flush=True)
+def reply(fields: dict[str, object]) -> None:
+    print(json.dumps(fields), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,72 @@
+"""Run the kernel benchmarks at a small scale, and check that both sides do the same work and report targets."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+import pytest
+from benchmarks.kernels.workers.driver import Worker, build_command, extract_seconds, run_in_turns
+from tests.hang import HANG_S
+
+from benchmarks import ROOT
+from spikemesh.kernels import native
+
+TORCH_LOOP_ENV = {"SPIKEMESH_KERNELS": "numpy"}
+
+pytestmark = pytest.mark.skipif(native is None, reason="the kernels are not compiled")
+
+
+def run_benchmark(name: str, *arguments: str) -> dict[str, dict[str, object]]:
+    command = [sys.executable, "-m", "benchmarks", name, "--set", native.instruction_sets[0], *arguments]
+    process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=HANG_S, check=False)
+    lines = [json.loads(line) for line in process.stdout.splitlines()]
+    assert lines, process.stderr
+    assert {line["set"] for line in lines} == {native.instruction_sets[0]}
+    return {line["name"]: line for line in lines}
+
+
+def test_lif_kernel_and_torch_loop_have_equal_spike_rates() -> None:
+    command = build_command("lif", "spikemesh")
+    factories = {"kernel": lambda: Worker(command), "loop": lambda: Worker(command, TORCH_LOOP_ENV)}
+    replies = run_in_turns(factories, 1)
+    kernel, loop = (replies[name][0]["rate"] for name in factories)
+    assert kernel == pytest.approx(loop, abs=1e-4) and 0.05 < kernel < 0.5
+    assert all(min(seconds) > 0 for seconds in extract_seconds(replies).values())
+
+
+def test_failed_worker_raises_with_its_exit_code() -> None:
+    with pytest.raises(RuntimeError, match="exited with code 3"), Worker([sys.executable, "-c", "raise SystemExit(3)"]):
+        pass
+
+
+def test_synapses_part_reports_all_variants() -> None:
+    lines = run_benchmark("neuron_kernels", "--only", "synapses", "--rounds", "1")
+    assert lines["synapses.over_masked"]["target"] == (None if native.instruction_sets[0] == "generic" else 4.0)
+    minimum, maximum = lines["synapses.over_masked"]["spread"]
+    assert 0 < minimum == lines["synapses.over_masked"]["value"] == maximum, "a single pair has no spread"
+    assert {"synapses.masked", "synapses.sparse", "synapses.relayout"} <= set(lines)
+
+
+def test_each_kernel_is_compared_with_the_generic_build() -> None:
+    lines = run_benchmark("neuron_kernels", "--only", "each_kernel", "--rounds", "1")
+    kernels = {"product", "transposed", "gradient", "token", "select", "quantize", "encode", "accumulate", "combine"}
+    kernels |= {f"{kind}_{direction}" for kind in ("lif", "currents") for direction in ("forward", "backward")}
+    assert {f"each_kernel.{kernel}" for kernel in kernels} <= set(lines)
+    compared = {f"each_kernel.{kernel}.over_generic" for kernel in kernels}
+    assert (compared <= set(lines)) == (native.instruction_sets[0] != "generic")
+
+
+@pytest.mark.parametrize("loop", ["copy", "add"])
+def test_bandwidth_counts_reads_and_writes(loop: str) -> None:
+    with Worker(build_command("bandwidth", loop)) as worker:
+        reply = worker.step()
+    assert reply["bytes"] == {"copy": 4, "add": 6}[loop] * 4 * 8 * 4096 * 512 and reply["seconds"] > 0
+
+
+def test_train_step_runs_on_a_small_model() -> None:
+    lines = run_benchmark("train_step", "--shape", "large", "--d-model", "64", "--d-ff", "160", "--steps", "3")
+    assert lines["loss.max_difference"]["holds"] and lines["one_core.ratio"]["target"] in (5.0, None)
+    assert lines["memory.fraction"]["target"] == 0.12 and lines["peak.sparse"]["unit"] == "bytes"
+    assert not lines["model.weights"]["holds"], "this model is smaller than the target size"
