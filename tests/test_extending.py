@@ -114,7 +114,7 @@ for name in ("a", "b"):
 
 
 def test_model_family_trains_merges_generates_and_exports(project: Project, tmp_path: Path) -> None:
-    (project.path / "family.toml").write_text("[train]\nbatch_size = 2\nseq_len = 16\n[outer]\ninner_steps = 2\n")
+    (project.path / "family.toml").write_text("[train]\nbatch_size = 2\nseq_len = 16\ninner_steps = 2\n")
     project.run_python("-c", TRAIN_TWO_MODELS)
     merged, graph = tmp_path / "merged.safetensors", tmp_path / "model.nir"
     project.run_cli("merge", "a/model.safetensors", "b/model.safetensors", "-o", merged)
