@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from spikemesh.checkpoint import MergeReport, inspect, merge, verify
+from spikemesh.checkpoint import MergeReport, inspect, merge, replay, verify
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.kernels import ALL_DTYPES
 from tests.checkpoint import reference
@@ -437,6 +437,20 @@ def test_mixing_tied_and_untied_heads_is_rejected(folder: Path) -> None:
     report, _ = merge_and_verify(folder, [a, b], exclude=["lm_head.weight"])
     assert report.excluded == ("lm_head.weight",)
     merge_and_verify(folder, [a, b], take=["lm_head.weight=a"])
+
+
+def test_verify_and_replay_do_not_depend_on_the_tying_of_the_base(folder: Path) -> None:
+    embedding = {"model.embed_tokens.weight": f32(1, 2, shape=(2, 1))}
+    (tuned,) = write(folder, tuned=embedding | {"lm_head.weight": f32(5, 6, shape=(2, 1))})
+    (folder / "base").mkdir()
+    base = folder / "base" / "model.safetensors"
+    write_safetensors(base, embedding)
+    report = merge([tuned], base=base, out=folder / "out.safetensors")
+    (base.parent / "config.json").write_text('{"tie_word_embeddings": true}')
+    with pytest.raises(CheckpointError, match="seems to be tied"):
+        merge([tuned], base=base, out=folder / "new.safetensors")
+    assert verify(report.out, [tuned], base=base).differences == ()
+    assert replay(report.recipe, out=folder / "replayed.safetensors").checksum == report.checksum
 
 
 # ---- slerp -----------------------------------------------------------------------------------------------------------

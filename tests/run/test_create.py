@@ -83,7 +83,7 @@ def test_generate_accepts_a_single_stop_string(trained: Any) -> None:
         spikemesh.generate(trained.folder.path, temperature=0, num_bytes=40, stop=stop) for stop in ((), "e, and never")
     )
     assert stopped_text == full_text and "e" in full_text
-    with pytest.raises(ValueError, match="float, int8, int4"):
+    with pytest.raises(ValueError, match="quantize must be 'int8', 'int4' or None, got 'int5'"):
         spikemesh.generate(trained.folder.path, quantize="int5")  # type: ignore[arg-type]
 
 

@@ -71,6 +71,8 @@ def test_non_utf8_path_round_trip() -> None:
         ('data = "MyText"', "expected an absolute path"),
         ('bucket = "s3://x"', "bucket = 's3://x'"),
         ('bucket = ["s3://key:secret@name/x"]', "Do not put credentials in the URL"),
+        ('bucket = "s3://name/x?token=secret"', "bucket: Expected `array`"),
+        ('relay = "https://name:secret@relay.example.org"', "relay: expected a relay"),
         ("keep-gb = nan", "keep-gb = nan"),
         ("version = 2", "install a newer one"),
         ("data = /home", "line 1"),
@@ -82,6 +84,7 @@ def test_invalid_config_error_names_the_line_and_file(tmp_path: Path, line: str,
     with pytest.raises(StoreError) as error:
         read_node_config(tmp_path)
     assert expected in str(error.value) and str(tmp_path / "config.toml") in str(error.value)
+    assert "secret" not in str(error.value)
 
 
 def test_unchanged_config_keeps_user_comments(tmp_path: Path) -> None:

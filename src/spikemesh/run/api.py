@@ -19,7 +19,6 @@ import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
-from types import TracebackType
 from typing import TYPE_CHECKING, Literal
 
 from spikemesh.errors import SpikemeshError, first_expected_error, require_extras
@@ -141,9 +140,7 @@ class Run:
     def __enter__(self) -> Run:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.leave()
 
 
@@ -208,14 +205,10 @@ def create(
         source = init_from.path if isinstance(init_from, Run) else Path(init_from)
         create_run_from_model(run_folder, PretrainedModel.read(source, preset, overrides), name=name)
     else:
+        corpus, preset = Corpus.load(data, column=column), preset or DEFAULT_PRESET
+        options = make_dataset_options(_to_path(data), column)
         create_run(
-            run_folder,
-            data=Corpus.load(data, column=column),
-            name=name,
-            preset=preset or DEFAULT_PRESET,
-            seed=seed,
-            overrides=overrides,
-            node_options=make_dataset_options(_to_path(data), column),
+            run_folder, data=corpus, name=name, preset=preset, seed=seed, overrides=overrides, node_options=options
         )
     if urls:
         upload_to_buckets(run_folder, urls)
@@ -335,13 +328,9 @@ def join(
         "name": name,
         "keep-gb": keep_bytes and keep_bytes / 1e9,
     }
-    plan = prepare_join(
-        run.path if isinstance(run, Run) else run,
-        _to_path(folder),
-        {name: value for name, value in arguments.items() if value is not None} | dict(options),
-        loop=train if callable(train) else None,
-        give_up_founder=give_up_founder,
-    )
+    options = {name: value for name, value in arguments.items() if value is not None} | dict(options)
+    source, loop = run.path if isinstance(run, Run) else run, train if callable(train) else None
+    plan = prepare_join(source, _to_path(folder), options, loop=loop, give_up_founder=give_up_founder)
     if plan.training is not None:
         keep_freed_memory()
     return Run(plan.folder, _NodeThread(plan, on_event))
@@ -395,6 +384,8 @@ def generate(
     from spikemesh.run.model_file import build_datastore, get_default_temperature, make_inference_model, read_model
     from spikemesh.train import Corpus
 
+    if quantize not in ("int8", "int4", None):
+        raise ValueError(f"quantize must be 'int8', 'int4' or None, got {quantize!r}")
     path = source.path if isinstance(source, Run) else Path(source)
     model = make_inference_model(*read_model(path), quantize or "float")
     if temperature is None:

@@ -1,4 +1,8 @@
-"""Reject merges that would run without error but produce a meaningless model."""
+"""Reject merges that would run without error but produce a meaningless model.
+
+The *base* is the model that the inputs were fine-tuned from. An output head is *tied* if it shares its weight matrix
+with the input embedding.
+"""
 
 from __future__ import annotations
 
@@ -23,18 +27,23 @@ LM_HEAD_ARCHITECTURES = ("ForCausalLM", "LMHeadModel", "ForMaskedLM", "ForCondit
 """Suffixes of the transformers architectures that have a language modeling head."""
 
 
-def check_plan(plan: Plan, *, disjoint: bool) -> None:
+def check_plan(plan: Plan, *, disjoint: bool, recorded: bool = False) -> None:
     """Check that a planned merge is meaningful.
 
+    Args:
+        disjoint: Whether the user has allowed files that share no tensor names with the other inputs.
+        recorded: Whether the merge repeats a recipe. If so, the base is not checked for a tied head, because that
+            depends on a `config.json`, which the recipe does not cover and which may have changed since the merge.
+
     Raises:
-        CheckpointError: If a file shares no tensor names with the inputs (unless `disjoint`), if LoRA factors would be
-            averaged, if FP8 tensors have different scales, or if only some of the models have a tied output head.
+        CheckpointError: If a file shares no tensor names with the other inputs, if LoRA factors would be averaged, if
+            FP8 tensors have different scales, or if only some of the models have a tied output head.
     """
     if not disjoint:
         _require_shared_names(plan)
     _reject_lora_factors(plan)
     _require_equal_scales(plan)
-    _require_consistent_tying(plan)
+    _require_consistent_tying(plan, None if recorded else plan.base)
 
 
 def _require_shared_names(plan: Plan) -> None:
@@ -45,7 +54,7 @@ def _require_shared_names(plan: Plan) -> None:
     if isolated is not None:
         others = {name for table in plan.inputs if table is not isolated for name in table.tensors}
         raise CheckpointError(
-            _describe_disjoint(isolated, others, "the other inputs", "use --disjoint to keep both sets")
+            _describe_disjoint(isolated, others, "the other inputs", "use --disjoint to keep the tensors of all inputs")
         )
     input_names = {name for table in plan.inputs for name in table.tensors}
     for extra, option, suffixes in ((plan.base, "--base", ("",)), (plan.mask, "--mask-from", ("", *MASK_SUFFIXES))):
@@ -63,8 +72,11 @@ def _find_isolated_input(tables: Sequence[TensorTable], excluded: Set[str]) -> T
 
 
 def _get_mergeable_names(table: TensorTable) -> Set[str]:
-    """Return the names of the float tensors, or all names if there are none. A shared counter is not enough."""
-    floats = {name for name, tensor in table.tensors.items() if tensor.element.kind == "float"}
+    """Return the names of the float tensors, or all names if there are no float tensors.
+
+    Integer tensors are left out because unrelated models can share the name of a counter, such as `step`.
+    """
+    floats = {name for name, tensor in table.tensors.items() if tensor.dtype.kind == "float"}
     return floats or table.tensors.keys()
 
 
@@ -133,24 +145,27 @@ def _find_differing_scales(tensor: MergedTensor, plan: Plan) -> Iterator[str]:
 
 def find_scales(name: str, tensors: Mapping[str, Tensor]) -> list[str]:
     """Return the names of the tensors that scale the FP8 tensor `name`. Other dtypes have no scales."""
-    if not tensors[name].element.name.startswith("F8"):
+    if not tensors[name].dtype.name.startswith("F8"):
         return []
     module = name.rpartition(".")[0]
     return [other for other in tensors if _is_scale_of(other, name, module)]
 
 
-def _is_scale_of(name: str, tensor: str, module: str) -> bool:
+def _is_scale_of(candidate: str, fp8_name: str, module: str) -> bool:
     """Match names such as `p.weight_scale`, `p.weight_scale_inv` and `p.weight.scale` for the tensor `p.weight`."""
     return (
-        name != tensor
-        and name.startswith(module)
-        and "scale" in name[len(module) :].lower()
-        and (name.rpartition(".")[0] in (module, tensor))
+        candidate != fp8_name
+        and candidate.startswith(module)
+        and "scale" in candidate[len(module) :].lower()
+        and (candidate.rpartition(".")[0] in (module, fp8_name))
     )
 
 
 def _read_scale(tensor: Tensor | None) -> bytes | None:
-    """Return a comparable form of a scale tensor. An oversized scale is not read and differs from all others."""
+    """Return bytes that are equal only for equal scale tensors, or None for a missing scale.
+
+    A scale above `MAX_SCALE_BYTES` is not read. It is treated as different from every other scale.
+    """
     if tensor is None or tensor.size_bytes > MAX_SCALE_BYTES:
         return None if tensor is None else str(id(tensor)).encode()
     data = bytearray(tensor.size_bytes)
@@ -161,17 +176,23 @@ def _read_scale(tensor: Tensor | None) -> bytes | None:
 # ---- tied output heads -----------------------------------------------------------------------------------------------
 
 
-def _require_consistent_tying(plan: Plan) -> None:
-    """Reject a mix of tied and untied output heads. A tied head is not stored, so the merge would ignore it."""
-    tables = [*plan.inputs, *([] if plan.base is None else [plan.base])]
+def _require_consistent_tying(plan: Plan, base: TensorTable | None) -> None:
+    """Reject a mix of tied and untied output heads.
+
+    A checkpoint does not store a tied head as a separate tensor. The merged head would therefore come from the untied
+    models only, while the merged embedding would come from all models.
+    """
+    tables = [*plan.inputs, *([] if base is None else [base])]
     for tensor in plan.tensors:
         in_inputs = any(tensor.name in table.tensors for table in plan.inputs)
+        if not in_inputs and base is None:
+            continue
         if not HEADS.fullmatch(tensor.name) or tensor.name in plan.taken or (tensor.copied and in_inputs):
             continue
         for table in tables:
             embedding = None if tensor.name in table.tensors else _find_matching_embedding(tensor, table)
-            # A missing head need not be tied: many models have none, and a fine-tune may drop the head of its base.
-            may_be_tied = in_inputs and table is not plan.base and not _is_declared_untied(table.checkpoint)
+            # A missing head is not always tied. Many models have no head, and a fine-tune may drop its base's head.
+            may_be_tied = in_inputs and table is not base and not _is_declared_untied(table.checkpoint)
             if embedding is not None and (may_be_tied or is_tied(table.checkpoint)):
                 raise CheckpointError(
                     f"{tensor.name[:200]!r} is missing from {table.checkpoint.path}, whose head seems to be tied to "
@@ -191,14 +212,12 @@ def _is_declared_untied(checkpoint: Checkpoint) -> bool:
 
 
 def is_tied(checkpoint: Checkpoint) -> bool:
-    """Return whether config.json describes a model that has an output head and does not untie it."""
+    """Return whether config.json describes a model with an output head that is tied, explicitly or by default."""
     config = _read_model_config(checkpoint)
     architectures, tied = config.get("architectures"), config.get("tie_word_embeddings")
     if not isinstance(architectures, list) or not architectures:
         return tied is True
-    return tied is not False and any(
-        str(architecture).endswith(LM_HEAD_ARCHITECTURES) for architecture in architectures
-    )
+    return tied is not False and any(str(name).endswith(LM_HEAD_ARCHITECTURES) for name in architectures)
 
 
 def _read_model_config(checkpoint: Checkpoint) -> Mapping[str, object]:

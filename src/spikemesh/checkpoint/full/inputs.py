@@ -1,7 +1,12 @@
-"""Turn the inputs of a merge into opened, weighted and checked source checkpoints.
+"""Open the files of a merge, work out the merge weight of each original checkpoint, and check the result.
 
-Duplicate inputs become a single source, and previously merged inputs are expanded into the sources in their recipes.
-Every error that can be detected before the engine runs is raised here.
+An *input* is a file that the user passed, and its *position* is its place in the argument list. A *source* is a
+distinct original checkpoint, identified by the hash of its tensors (its *content hash*). Duplicate inputs become a
+single source. An input that is itself the output of a merge stores a *recipe*, which lists the sources and options of
+that merge. Such an input is *expanded*, which means that it is replaced by those sources. Sources that the user did not
+pass are found in the *file index*, a local cache that maps content hashes to paths.
+
+Every error that can be detected without merging the tensor data is raised here.
 """
 
 from __future__ import annotations
@@ -16,8 +21,9 @@ from pathlib import Path
 from spikemesh.checkpoint.full.checks import check_plan
 from spikemesh.checkpoint.full.engine import EngineInputs
 from spikemesh.checkpoint.full.options import MergeOptions, TensorSelection, parse_selection
-from spikemesh.checkpoint.full.plan import ResolvedOptions, plan_merge
+from spikemesh.checkpoint.full.plan import plan_merge
 from spikemesh.checkpoint.full.resolve import (
+    TensorRules,
     TensorWeightResolver,
     apply_weight,
     build_resolved_options,
@@ -38,7 +44,6 @@ from spikemesh.checkpoint.full.sources import (
     require_same_weight,
 )
 from spikemesh.checkpoint.full.weights import WeightOverride, binarize_overrides, fit_weights_with_overrides
-from spikemesh.checkpoint.hf.vocab_alignment import VocabAlignment
 from spikemesh.checkpoint.io.hashing import CHECKSUM, hash_sample
 from spikemesh.checkpoint.io.source import Checkpoint
 from spikemesh.checkpoint.job import JobContext
@@ -47,7 +52,10 @@ from spikemesh.checkpoint.recipe import CHECKSUM_KEY, SLERP, TASK_ARITHMETIC, Me
 from spikemesh.errors import CheckpointError
 
 EXTRA_FLAGS = {"base": "--base", "mask": "--mask-from"}
-"""The extra files that a merge may use besides its inputs, and the command-line flag for each."""
+"""The command-line flag for each optional file that a merge reads besides its inputs. The code calls these `extras`.
+
+The base is the model that the inputs were fine-tuned from. The mask file marks elements that count in every input.
+"""
 
 
 class InputResolver:
@@ -75,7 +83,7 @@ class InputResolver:
         weights: Sequence[Fraction] | None,
         options: MergeOptions,
     ) -> PreparedMerge:
-        """Prepare a new merge. See `merge.merge` for the arguments and errors."""
+        """Prepare a new merge. See `spikemesh.merge` for the arguments and errors."""
         if not inputs:
             raise ValueError("expected at least one checkpoint, got none")
         if weights is not None and len(weights) != len(inputs):
@@ -87,30 +95,28 @@ class InputResolver:
             "base": self._open_extra("base", base, input_recipes[0].base if input_recipes else None),
             "mask": self._open_extra("mask", mask, input_recipes[0].mask if input_recipes else None),
         }
-        if options.method == TASK_ARITHMETIC and extras["base"] is None:
+        has_base = extras["base"] is not None
+        if options.method == TASK_ARITHMETIC and not has_base:
             raise ValueError("task-arithmetic needs a base model: pass --base, or use --method sum")
-        target = resolve_recipe(options, input_recipes)
-        signed = target.method == "sum"
+        new_recipe = resolve_recipe(options, input_recipes)
+        signed = new_recipe.method == "sum"
         if weights is not None and not signed and any(weight < 0 for weight in weights):
             raise ValueError("negative weights require --method sum, because the other methods compute averages")
-        selection = parse_selection(
-            options, [c.path for c in opened], has_base=extras["base"] is not None, signed=signed
-        )
+        selection = parse_selection(options, [c.path for c in opened], has_base=has_base, signed=signed)
         if not input_recipes:
-            provisional = build_resolved_options(target, [Fraction(1)] * len(opened), get_provisional_rules(selection))
-            if target.vocab is None:  # fail early, before any file is hashed
-                check_plan(plan_merge(opened, provisional, **extras), disjoint=target.disjoint)
+            provisional = build_resolved_options(
+                new_recipe, [Fraction(1)] * len(opened), get_provisional_rules(selection)
+            )
+            if new_recipe.vocab is None:  # fail early, before any file is hashed
+                check_plan(plan_merge(opened, provisional, **extras), disjoint=new_recipe.disjoint)
             sources = self._deduplicate(opened, weights)
         else:
-            sources = self._expand_merged_inputs(opened, recipes, weights, extras, target, options)
+            sources = self._expand_merged_inputs(opened, recipes, weights, extras, new_recipe, options)
+        split = not signed and not options.weight_per_source
         weight_resolver = TensorWeightResolver(
-            sources=sources,
-            recipes=recipes,
-            weights=weights,
-            explicit=selection.tensor_weights,
-            divided=not signed and not options.weight_per_source,
+            sources=sources, recipes=recipes, weights=weights, explicit=selection.tensor_weights, split_weights=split
         )
-        prepared = self._apply_tensor_weights(weight_resolver, extras, target, selection)
+        prepared = self._apply_tensor_weights(weight_resolver, extras, new_recipe, selection)
         require_inputs_used(prepared, opened, canceled=[source for source in sources if not source.weight])
         return prepared
 
@@ -118,13 +124,19 @@ class InputResolver:
         self,
         weight_resolver: TensorWeightResolver,
         extras: Mapping[str, Checkpoint | None],
-        target: MergeRecipe,
+        new_recipe: MergeRecipe,
         selection: TensorSelection,
     ) -> PreparedMerge:
-        """Plan the merge. With per-tensor weights, a first pass finds the tensor names that the patterns apply to."""
+        """Plan the merge, taking into account the merge weights that apply only to tensors matching a pattern.
+
+        Those weights depend on the names of the output tensors, which only a plan provides. If there are such weights,
+        the merge is therefore planned twice, the first time with dummy weights.
+        """
         overrides = weight_resolver.resolve()
-        sources = drop_canceled(weight_resolver.sources, has_patterns=bool(overrides or target.take or selection.take))
-        assemble = partial(self._assemble, extras=extras, target=target, selection=selection)
+        sources = drop_canceled(
+            weight_resolver.sources, has_patterns=bool(overrides or new_recipe.take or selection.take)
+        )
+        assemble = partial(self._assemble, extras=extras, new_recipe=new_recipe, selection=selection)
         unweighted = [replace(source, weight=Fraction(1)) for source in sources]
         initial = assemble(unweighted if overrides else sources, binarize_overrides(overrides), ())
         names = [tensor.name for tensor in initial.plan.tensors]
@@ -140,28 +152,30 @@ class InputResolver:
         names: Sequence[str],
         *,
         extras: Mapping[str, Checkpoint | None],
-        target: MergeRecipe,
+        new_recipe: MergeRecipe,
         selection: TensorSelection,
     ) -> PreparedMerge:
-        """Fit the weights to the kernel's range, translate the rules from inputs to sources, and plan the merge."""
-        if target.method == "max-magnitude" and len({source.weight for source in sources}) > 1:
+        """Round the merge weights if the kernel requires it, and build the plan.
+
+        Args:
+            overrides: Merge weights that replace a source's weight in the tensors that match a pattern.
+            names: The names of the output tensors, or an empty sequence if they are not known yet.
+            new_recipe: The method and options of the new merge.
+            selection: The user's `--take` and `--tensor-weight` rules.
+        """
+        if new_recipe.method == "max-magnitude" and len({source.weight for source in sources}) > 1:
             raise ValueError("max-magnitude selects one value instead of averaging, so it does not accept weights")
         exact, pattern_sets = [source.weight for source in sources], set(match_patterns(names, overrides).values())
-        weights, overrides, rounded = fit_weights_with_overrides(
-            exact, overrides, pattern_sets, absolute=target.method == "sum"
-        )
+        absolute = new_recipe.method == "sum"
+        weights, overrides, rounded = fit_weights_with_overrides(exact, overrides, pattern_sets, absolute=absolute)
         sources = [replace(source, weight=weight) for source, weight in zip(sources, weights, strict=True)]
-        if target.integers == "first":
+        if new_recipe.integers == "first":
             sources = [
                 replace(source, content_hash=source.content_hash or self._context.compute_hash(source.checkpoint))
                 for source in sources
             ]
-        resolved = build_resolved_options(
-            target, weights, (resolve_take_rules(sources, target, selection), overrides), sources
-        )
-        return _plan_and_check(
-            sources, extras, resolved, build_vocab_alignment(target, sources, extras["base"]), rounded
-        )
+        rules = resolve_take_rules(sources, new_recipe, selection), overrides
+        return _plan_and_check(new_recipe, sources, extras, rules, rounded=rounded)
 
     def resolve_recorded(
         self,
@@ -172,16 +186,14 @@ class InputResolver:
         mask: Path | Checkpoint | None,
     ) -> PreparedMerge:
         """Prepare the merge that a recipe describes, finding its sources among `inputs` or in the file index."""
-        extras = {
-            "base": self._open_extra("base", base, recipe.base),
-            "mask": self._open_extra("mask", mask, recipe.mask),
-        }
+        base, mask = self._open_extra("base", base, recipe.base), self._open_extra("mask", mask, recipe.mask)
+        extras = {"base": base, "mask": mask}
         for name, extra in extras.items():
             expected = getattr(recipe, name)
             if (None if extra is None else self._context.compute_hash(extra)) != expected:
-                advice = f"content hash {expected}" if expected else f"no {name}"
+                expectation = f"content hash {expected}" if expected else f"no {name}"
                 raise CheckpointError(
-                    f"the {name} differs from the one in the recipe: expected {advice}. Check {EXTRA_FLAGS[name]}."
+                    f"the {name} differs from the one in the recipe: expected {expectation}. Check {EXTRA_FLAGS[name]}."
                 )
         content_hashes = {source.content_hash for source in recipe.sources}
         copies: dict[str, list[tuple[int, Checkpoint]]] = {}
@@ -196,11 +208,7 @@ class InputResolver:
                 raise CheckpointError(f"{checkpoint.path} is not a source of this merge. Remove it from the inputs.")
         sources = self._open_sources(recipe, copies)
         indices = {str(source.content_hash): i for i, source in enumerate(sources)}
-        weights = [source.weight for source in sources]
-        resolved = build_resolved_options(recipe, weights, get_recorded_rules(recipe, indices), sources)
-        return _plan_and_check(
-            sources, extras, resolved, build_vocab_alignment(recipe, sources, extras["base"]), rounded=False
-        )
+        return _plan_and_check(recipe, sources, extras, get_recorded_rules(recipe, indices), recorded=True)
 
     def _open_extra(self, name: str, path: Path | Checkpoint | None, content_hash: str | None) -> Checkpoint | None:
         """Open the base or the mask. Without a path, look up the recipe's `content_hash` in the file index."""
@@ -216,9 +224,10 @@ class InputResolver:
     # ---- plain inputs ------------------------------------------------------------------------------------------------
 
     def _deduplicate(self, opened: Sequence[Checkpoint], weights: Sequence[Fraction] | None) -> list[SourceCheckpoint]:
-        """Combine identical inputs into one source. Explicit weights add up; without weights, duplicates count once.
+        """Combine identical inputs into one source.
 
-        A checkpoint is hashed in full only if a sample of its bytes matches that of another input.
+        If the user gave weights, the weights of identical inputs add up. Otherwise identical inputs count once. To save
+        time, a checkpoint is hashed in full only if a sample of its bytes matches the sample of another input.
         """
         samples = [hash_sample(checkpoint) for checkpoint in opened]
         repeated = {sample for sample, count in Counter(samples).items() if count > 1}
@@ -226,16 +235,10 @@ class InputResolver:
         for position, (checkpoint, sample) in enumerate(zip(opened, samples, strict=True)):
             weight = Fraction(1) if weights is None else weights[position]
             content_hash = self._context.compute_hash(checkpoint) if sample in repeated else None
-            index = next(
-                (i for i, other in enumerate(sources) if content_hash and other.content_hash == content_hash), None
-            )
-            if index is None:
-                positions = frozenset({position})
-                sources.append(
-                    SourceCheckpoint(
-                        checkpoint=checkpoint, weight=weight, content_hash=content_hash, positions=positions
-                    )
-                )
+            matches = (i for i, other in enumerate(sources) if content_hash and other.content_hash == content_hash)
+            if (index := next(matches, None)) is None:
+                source = SourceCheckpoint(checkpoint=checkpoint, weight=weight, content_hash=content_hash)
+                sources.append(replace(source, positions=frozenset({position})))
                 continue
             existing = sources[index]
             sources[index] = replace(
@@ -254,14 +257,12 @@ class InputResolver:
         recipes: Sequence[MergeRecipe | None],
         weights: Sequence[Fraction] | None,
         extras: Mapping[str, Checkpoint | None],
-        target: MergeRecipe,
+        new_recipe: MergeRecipe,
         options: MergeOptions,
     ) -> list[SourceCheckpoint]:
-        """Join the recipes of all inputs, scaled by the input weights, and open the resulting sources."""
-        base, mask = (
-            None if extra is None else self._context.compute_hash(extra) for extra in (extras["base"], extras["mask"])
-        )
-        joined = replace(target, base=base, mask=mask)
+        """Collect the sources of all inputs, scale their weights by the input's weight, and open them."""
+        base, mask = (None if extra is None else self._context.compute_hash(extra) for extra in extras.values())
+        joined = replace(new_recipe, base=base, mask=mask)
         explicit = get_explicit_overrides(joined, options)
         copies: dict[str, list[tuple[int, Checkpoint]]] = {}
         merges: dict[str, list[tuple[int, Checkpoint]]] = {}
@@ -282,9 +283,7 @@ class InputResolver:
             for source in weighted.sources:
                 total_weights[source.content_hash] = total_weights.get(source.content_hash, Fraction()) + source.weight
         if weights is not None:
-            joined = replace(
-                joined, sources=frozenset(Source(content_hash, total) for content_hash, total in total_weights.items())
-            )
+            joined = replace(joined, sources=frozenset(map(Source, total_weights, total_weights.values())))
         return [
             replace(
                 source,
@@ -308,7 +307,11 @@ class InputResolver:
     def _open_sources(
         self, recipe: MergeRecipe, copies: Mapping[str, Sequence[tuple[int, Checkpoint]]]
     ) -> list[SourceCheckpoint]:
-        """Open a recipe's sources. `copies` has the (position, checkpoint) of inputs that are already open, by hash."""
+        """Open the sources of a recipe.
+
+        `copies` maps a content hash to the (position, checkpoint) of each input with that hash. Those inputs are
+        already open. All other sources are looked up in the file index.
+        """
         sources: dict[str, SourceCheckpoint] = {}
         missing = []
         for source in sorted(recipe.sources):
@@ -339,13 +342,17 @@ class InputResolver:
 
 
 def _plan_and_check(
+    recipe: MergeRecipe,
     sources: Sequence[SourceCheckpoint],
     extras: Mapping[str, Checkpoint | None],
-    resolved: ResolvedOptions,
-    alignment: VocabAlignment | None,
-    rounded: bool,
+    rules: TensorRules,
+    *,
+    rounded: bool = False,
+    recorded: bool = False,
 ) -> PreparedMerge:
     """Reject unsupported combinations of options, then build and check the plan."""
+    resolved = build_resolved_options(recipe, [source.weight for source in sources], rules, sources)
+    alignment = build_vocab_alignment(recipe, sources, extras["base"])
     resolved = replace(resolved, alignment=alignment)
     inputs = [source.checkpoint for source in sources]
     if resolved.method == SLERP and (len(sources) > 2 or extras["base"] is not None):
@@ -358,7 +365,7 @@ def _plan_and_check(
     if alignment is not None and alignment.mode == "union" and resolved.method == "sum" and alignment.base is not None:
         raise ValueError("a sum with a base needs a base row for every token: use --vocab base instead of union")
     plan = plan_merge(inputs, resolved, **extras)
-    check_plan(plan, disjoint=resolved.disjoint)
+    check_plan(plan, disjoint=resolved.disjoint, recorded=recorded)
     engine_inputs = EngineInputs(
         inputs=inputs, tensors=plan.tensors, allow_non_finite=resolved.allow_non_finite, **extras
     )

@@ -137,7 +137,9 @@ def _validate_options(options: Mapping[str, object]) -> dict[str, Any]:
             if converted and name in _VALIDATORS:
                 _VALIDATORS[name](converted)
         except ValueError as error:
-            raise ValueError(f"{name} = {value!r:.80}: {error}") from error
+            may_hold_secret = name in ("bucket", "relay") and any(mark in str(value) for mark in "@?")
+            entry = name if may_hold_secret else f"{name} = {value!r:.80}"
+            raise ValueError(f"{entry}: {error}") from error
     return dict(options)
 
 

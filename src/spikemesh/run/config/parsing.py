@@ -106,15 +106,13 @@ def check_relay(text: str | None) -> str | None:
         or len(text) > MAX_RELAY_CHARS
         or set("?# ") & set(text)
     ):
-        raise ValueError(
-            f"expected a relay as http(s)://host or http(s)://host:port, with no path or credentials, got {text!r}"
-        )
+        raise ValueError("expected a relay as http(s)://host or http(s)://host:port, with no path or credentials")
     return text
 
 
 def check_name(text: str) -> str:
     """Check that `text` is a valid volunteer name."""
-    from spikemesh.codec import MAX_LABEL_CHARS  # Imported late, so that `spikemesh status` does not load NumPy.
+    from spikemesh.codec.messages import MAX_LABEL_CHARS
 
     if len(text) > MAX_LABEL_CHARS or not text.isprintable():
         raise ValueError(f"expected a name of at most {MAX_LABEL_CHARS} printable characters, got {text!r:.80}")
@@ -123,7 +121,7 @@ def check_name(text: str) -> str:
 
 def check_run_name(text: str) -> str:
     """Check that `text` is a valid run name."""
-    from spikemesh.codec import MAX_NAME_CHARS
+    from spikemesh.codec.records import MAX_NAME_CHARS
 
     if not text or len(text) > MAX_NAME_CHARS or not text.isprintable():
         raise ValueError(f"expected a name of 1 to {MAX_NAME_CHARS} printable characters, got {text!r:.80}")
