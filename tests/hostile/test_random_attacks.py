@@ -277,7 +277,7 @@ def has_record(replica: Replica, record: Record) -> bool:
 
 def is_idle(node: Node) -> bool:
     """Return whether the node has no pending downloads and holds no slots."""
-    slots = node.admission._fetches, node.gossip._inbox, node.gossip._admissions
+    slots = node.admission._fetch_slots, node.gossip._inbox_slots, node.gossip._admission_slots
     return not node.admission._claimed and not any(any(kind._num_taken.values()) for kind in slots)
 
 

@@ -1,23 +1,15 @@
-"""Binary encodings of deltas, records, messages, tickets and tensor files, and the 4-bit quantizer.
+"""Binary encodings of the data that nodes exchange and store, and the 4-bit quantizer.
+
+This covers weight updates (deltas), the signed records that publish them, network messages, the strings that invite a
+node to a run (tickets), and tensor files.
 
 Input is untrusted. Each format has one decoder, which validates everything before it returns a value. The formats are
 specified in docs/design/wire-format.md.
 """
 
-from spikemesh.codec.attestation import ATTESTATION_BYTES, sign_attestation, verify_attestation
-from spikemesh.codec.delta import (
-    MAX_COORDINATES,
-    PackedDelta,
-    QuantizedDelta,
-    decode_delta,
-    encode_delta,
-    max_delta_bytes,
-    read_delta,
-)
+from spikemesh.codec.attestation import sign_attestation, verify_attestation
+from spikemesh.codec.delta import PackedDelta, QuantizedDelta, decode_delta, encode_delta, max_delta_bytes, read_delta
 from spikemesh.codec.messages import (
-    MAX_ADDRESSES,
-    MAX_LABEL_CHARS,
-    MAX_MESSAGE_BYTES,
     MAX_PART_BYTES,
     PART_BYTES,
     Attestations,
@@ -33,24 +25,20 @@ from spikemesh.codec.messages import (
     PartHashes,
     PeerInfo,
     Refusal,
-    SignedAttestation,
     Snapshot,
     Welcome,
     decode_message,
     encode_message,
 )
-from spikemesh.codec.quantizer import CODEBOOKS, DENSE, TOP_K, Codebook, dequantize, quantize, select_top_k
+from spikemesh.codec.quantizer import DENSE, TOP_K, Codebook, dequantize, quantize, select_top_k
 from spikemesh.codec.records import (
-    MAX_NAME_CHARS,
     MAX_RECORD_BYTES,
     compute_run_id,
     decode_genesis,
     decode_record,
     encode_genesis,
-    pack_records,
     sign_record,
     truncate_context,
-    unpack_records,
 )
 from spikemesh.codec.tensors import (
     LazyTensor,
@@ -64,22 +52,13 @@ from spikemesh.codec.tensors import (
     write_tensors,
 )
 from spikemesh.codec.ticket import Ticket, decode_ticket, encode_ticket, is_portable_url
-from spikemesh.crdt import WEIGHT_ONE
 
 __all__ = [
-    "ATTESTATION_BYTES",
-    "CODEBOOKS",
     "DENSE",
-    "MAX_ADDRESSES",
-    "MAX_COORDINATES",
-    "MAX_LABEL_CHARS",
-    "MAX_MESSAGE_BYTES",
-    "MAX_NAME_CHARS",
     "MAX_PART_BYTES",
     "MAX_RECORD_BYTES",
     "PART_BYTES",
     "TOP_K",
-    "WEIGHT_ONE",
     "Attestations",
     "BlobPart",
     "Codebook",
@@ -97,7 +76,6 @@ __all__ = [
     "PeerInfo",
     "QuantizedDelta",
     "Refusal",
-    "SignedAttestation",
     "Snapshot",
     "TensorFileLayout",
     "Tensors",
@@ -117,7 +95,6 @@ __all__ = [
     "is_portable_url",
     "iter_tensor_file_parts",
     "max_delta_bytes",
-    "pack_records",
     "quantize",
     "read_delta",
     "read_metadata",
@@ -128,7 +105,6 @@ __all__ = [
     "sign_attestation",
     "sign_record",
     "truncate_context",
-    "unpack_records",
     "verify_attestation",
     "write_tensors",
 ]

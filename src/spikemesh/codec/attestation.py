@@ -1,4 +1,8 @@
-"""Attestations: signed statements that a given record set produces a given accumulator.
+"""Sign and verify attestations, with which a node confirms the result of merging a set of weight updates.
+
+An attestation links two hashes. `set_digest` identifies a set of records (signed weight updates and their retractions).
+`accumulator_digest` identifies the sum of those updates, as the signer computed it. A node that downloads such a sum
+instead of computing it uses attestations to decide whether to trust the download.
 
 The signature lets other nodes forward an attestation without being able to alter it.
 """
@@ -15,6 +19,7 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 DOMAIN = b"spikemesh/3 vouch\0"
+"""Prepended to the signed data, so that a signature made for another purpose is never a valid attestation."""
 ATTESTATION_BYTES = HASH_BYTES + SIGNATURE_BYTES
 
 
@@ -29,7 +34,7 @@ def verify_attestation(data: bytes, *, run_id: bytes, set_digest: bytes, author:
     """Verify an attestation and return the accumulator digest that it attests to.
 
     Raises:
-        InvalidData: If `data` has the wrong size, or `author` did not sign it for this run and record set.
+        InvalidData: If `data` has the wrong size, or the public key `author` did not sign it for this run and set.
     """
     if len(data) != ATTESTATION_BYTES:
         raise InvalidData(f"an attestation must have {ATTESTATION_BYTES} bytes, got {len(data)}")

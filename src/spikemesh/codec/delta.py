@@ -1,9 +1,13 @@
 """Encode and decode deltas, the sparse 4-bit weight updates that nodes exchange.
 
-An encoded delta is a safetensors file with two byte arrays. "chunks" is a table with one entry per chunk of the
-parameter vector. "sections" holds one *section* per chunk, which consists of the 4-bit codes of the sent values, their
-positions within the chunk, and their scales. See `quantizer` for codes and scales, and docs/design/wire-format.md for
-the specification.
+A delta updates the flat vector of all trainable parameters. A *coordinate* is an index into that vector, and a *chunk*
+is a block of `CHUNK_COORDINATES` consecutive coordinates. A delta contains values for only some coordinates (the *sent*
+values). Each sent value is stored as a 4-bit *code*, which selects one of the 16 levels of a codebook. That level is
+multiplied by a *scale*, which a group of up to 64 values shares. See `quantizer` for the details.
+
+An encoded delta is a safetensors file with two byte arrays. "chunks" is a table with one entry per chunk. "sections"
+holds one *section* per chunk. A section consists of the codes of the chunk's sent values, then their positions within
+the chunk, then their scales. See docs/design/wire-format.md for the specification.
 
 Shape letters: K is the number of sent values, C the number of chunks, and G the number of scale groups.
 """
@@ -43,8 +47,8 @@ MAX_HEADER_BYTES = 512
 CHUNK_ENTRY = np.dtype([("form_and_count", "<u4"), ("num_bytes", "<u2")])
 """One entry of the chunk table.
 
-`form_and_count` is `form << 24 | number of sent values`, where the form selects how positions are encoded (omitted,
-bitmap or Golomb-Rice). `num_bytes` is the size of the encoded positions.
+`form_and_count` is `form << 24 | number of sent values`. The form selects how the positions are encoded: as a bitmap,
+with a Golomb-Rice code, or not at all. `num_bytes` is the size of the encoded positions.
 """
 
 Bytes = npt.NDArray[np.uint8]
@@ -78,7 +82,7 @@ class QuantizedDelta:
         codebook: Codebook,
         fixed_point_exponent: int,
     ) -> QuantizedDelta:
-        """Quantize `values` [K] at the coordinates `indices` [K]. See `quantize` for the errors."""
+        """Quantize `values` [K] at the coordinates `indices` [K]. `quantize` documents the arguments and errors."""
         num_sent = np.diff(find_chunk_bounds(indices, num_coordinates))
         return cls(num_coordinates, indices, *quantize(values, num_sent, codebook, fixed_point_exponent), codebook)
 
@@ -111,12 +115,12 @@ class QuantizedDelta:
         return np.diff(find_chunk_bounds(self.indices, self.num_coordinates))
 
     def to_delta(self) -> Delta:
-        """Convert the codes and scales to the fixed-point values that an accumulator adds."""
+        """Convert the codes and scales to integer (fixed-point) values, which nodes can sum exactly."""
         values = decode_fixed_point(self.codes, self.scales, self.codebook.level_array, self.num_sent)
         return Delta(self.num_coordinates, self.indices, values)
 
     def dequantize(self, fixed_point_exponent: int) -> npt.NDArray[np.float32]:
-        """Return the float32 parameter changes [K], before the contribution's weight is applied."""
+        """Return the sent values as float32 parameter changes [K], in the order of `indices`."""
         return dequantize(self.codes, self.scales, self.num_sent, self.codebook, fixed_point_exponent)
 
 
@@ -124,8 +128,8 @@ class QuantizedDelta:
 class PackedDelta:
     """A validated delta whose codes and scales are still packed as they were received.
 
-    It implements `crdt.Addend`, so an accumulator can add it directly. This avoids the 12 bytes per sent value that
-    unpacked indices and values would take.
+    It implements `crdt.Addend`, so it can be added to the sum of all updates without being unpacked. Unpacked indices
+    and values would take 12 bytes per sent value.
     """
 
     num_coordinates: int
@@ -134,32 +138,23 @@ class PackedDelta:
     num_bytes: Integers
     """The size of the encoded positions in each chunk [C]."""
     positions: npt.NDArray[np.uint16]
-    """Decoded positions, ascending within each chunk. Chunks that are sent in full have none."""
+    """Positions of the sent values within each chunk, ascending. A chunk whose values are all sent has no entries."""
     sections: Bytes
     codebook: Codebook
 
     def touched_chunks(self) -> list[int]:
-        return [int(number) for number in np.flatnonzero(self.num_sent)]
+        return [int(chunk) for chunk in np.flatnonzero(self.num_sent)]
 
     def add_to(self, weight: int, before: Sequence[Integers], after: Sequence[Integers]) -> None:
         """Write `before + weight * delta` to `after`, as described in `Addend.add_to`."""
-        accumulate(
-            self.num_sent,
-            self.num_bytes,
-            self.num_coordinates,
-            self.positions,
-            self.sections,
-            self.codebook.level_array,
-            weight,
-            before,
-            after,
-        )
+        encoded = self.num_sent, self.num_bytes, self.num_coordinates, self.positions, self.sections
+        accumulate(*encoded, self.codebook.level_array, weight, before, after)
 
     def unpack(self) -> QuantizedDelta:
         """Unpack the indices, codes and scales into separate arrays."""
         position_offset = offset = 0
         indices, codes, scales = [np.empty(0, np.int64)], [np.empty(0, np.uint8)], [np.empty(0, np.uint8)]
-        groups = num_groups(self.num_sent)
+        groups_per_chunk = num_groups(self.num_sent)
         for chunk, (count, size) in enumerate(
             zip(self.num_sent, compute_chunk_sizes(self.num_coordinates), strict=True)
         ):
@@ -171,28 +166,22 @@ class PackedDelta:
             indices.append(local_indices + chunk * CHUNK_COORDINATES)
             codes.append(unpack_codes(self.sections[offset : offset + -(-count // 2)], count))
             offset += -(-count // 2) + self.num_bytes[chunk]
-            scales.append(self.sections[offset : offset + groups[chunk]])
-            offset += groups[chunk]
+            scales.append(self.sections[offset : offset + groups_per_chunk[chunk]])
+            offset += groups_per_chunk[chunk]
         return QuantizedDelta(
             self.num_coordinates, np.concatenate(indices), np.concatenate(codes), np.concatenate(scales), self.codebook
         )
 
 
 def max_delta_bytes(num_coordinates: int) -> int:
-    """Return an upper bound on the size of an encoded delta. Positions take at most a bitmap's space."""
-    chunks = count_chunks(num_coordinates)
-    return (
-        HEADER_LENGTH.size
-        + MAX_HEADER_BYTES
-        + chunks * CHUNK_ENTRY.itemsize
-        + -(-num_coordinates // 2)
-        + -(-num_coordinates // 8)
-        + -(-num_coordinates // GROUP_VALUES)
-    )
+    """Return an upper bound on the size of an encoded delta. Positions need at most one bit per coordinate."""
+    header_bytes = HEADER_LENGTH.size + MAX_HEADER_BYTES + count_chunks(num_coordinates) * CHUNK_ENTRY.itemsize
+    code_bytes, position_bytes, scale_bytes = (-(-num_coordinates // per_byte) for per_byte in (2, 8, GROUP_VALUES))
+    return header_bytes + code_bytes + position_bytes + scale_bytes
 
 
 def encode_delta(delta: QuantizedDelta) -> bytes:
-    """Return the canonical encoding of `delta`. Its BLAKE3 hash is the `delta_hash` of a contribution."""
+    """Return the only valid encoding of `delta`. Nodes identify the delta by the BLAKE3 hash of these bytes."""
     encoded = encode_positions(delta.indices, delta.num_coordinates)
     chunks = np.empty(len(encoded.forms), CHUNK_ENTRY)
     chunks["form_and_count"] = encoded.forms.astype(np.uint32) << 24 | encoded.num_sent.astype(np.uint32)
@@ -201,13 +190,13 @@ def encode_delta(delta: QuantizedDelta) -> bytes:
     counts = zip(
         encoded.num_sent.tolist(), encoded.num_bytes.tolist(), num_groups(encoded.num_sent).tolist(), strict=True
     )
-    for num_sent, num_bytes, groups in counts:
+    for num_sent, num_bytes, num_scales in counts:
         sections.append(pack_codes(delta.codes[code_offset : code_offset + num_sent]))
         sections.append(encoded.data[position_offset : position_offset + num_bytes])
-        sections.append(delta.scales[scale_offset : scale_offset + groups])
+        sections.append(delta.scales[scale_offset : scale_offset + num_scales])
         code_offset += num_sent
         position_offset += num_bytes
-        scale_offset += groups
+        scale_offset += num_scales
     parts = chunks.tobytes(), np.concatenate(sections).tobytes()
     return b"".join((_encode_header(delta.num_coordinates, delta.codebook, [len(part) for part in parts]), *parts))
 
@@ -220,8 +209,8 @@ def decode_delta(data: bytes, *, num_coordinates: int) -> QuantizedDelta:
 def read_delta(data: bytes, *, num_coordinates: int) -> PackedDelta:
     """Validate an encoded delta and return it in packed form.
 
-    Only the canonical encoding is accepted. Every size is checked before memory is allocated, so memory use is linear
-    in `len(data)` and `num_coordinates`.
+    Only the exact (canonical) bytes that `encode_delta` would produce are accepted. Every size is checked before memory
+    is allocated, so memory use is linear in `len(data)` and `num_coordinates`.
 
     Args:
         data: Untrusted bytes.
@@ -276,7 +265,7 @@ def _read_body_offset(data: bytes) -> int:
 
 
 def _read_chunk_table(data: bytes, body_offset: int, num_coordinates: int) -> tuple[Bytes, Integers, Integers]:
-    """Validate the chunk table and return each chunk's form, number of sent values and position bytes."""
+    """Validate the chunk table. Return each chunk's form, number of sent values and size of encoded positions."""
     num_chunks = count_chunks(num_coordinates)
     if len(data) - body_offset < num_chunks * CHUNK_ENTRY.itemsize:
         raise InvalidData(f"the delta needs a table of {num_chunks} chunks, got {len(data) - body_offset} bytes")

@@ -2,16 +2,20 @@
 
     Request          Reply           Purpose
     Hello            Welcome         introduce a node and discover peers
-    GetGenesis       GenesisReply    fetch the description of a run
-    SyncMessage      SyncMessage     reconcile record sets (see `crdt.sync`)
+    GetGenesis       GenesisReply    fetch the run's immutable description (its genesis)
+    SyncMessage      SyncMessage     exchange the records that one side lacks (see `crdt.sync`)
     GetBlob          BlobPart        fetch a byte range of a blob (data identified by its BLAKE3 hash)
     GetPartHashes    PartHashes      fetch hashes for verifying each part of a large blob on arrival
-    GetSnapshot      Snapshot        fetch the hashes of the blobs that make up a replica
-    GetAttestations  Attestations    fetch signed statements about the accumulator of a record set
+    GetSnapshot      Snapshot        fetch the hashes of the blobs that make up a snapshot
+    GetAttestations  Attestations    fetch attestations, to check a snapshot
     any request      Refusal         decline the request
 
-The type annotations bound most fields, and `decode_message` checks the rest, so handlers never see a value out of
-range. Unknown fields are ignored, which allows later versions to add some.
+A *record* is a signed message that adds or removes a weight update, and the *accumulator* is the exact sum of the
+updates. A *snapshot* is a copy of a node's records and accumulator. An *attestation* is a node's signed statement of
+which accumulator it has for a given set of records. A `set_digest` is the hash of a set of records.
+
+The type annotations limit the size or range of most fields, and `decode_message` checks the rest. Handlers therefore
+never see a value out of range. Unknown fields are ignored, so that later versions can add fields.
 """
 
 from __future__ import annotations
@@ -27,7 +31,8 @@ from spikemesh.codec.canonical import HASH_BYTES, ID_BYTES, Hash, Id, encode, pa
 from spikemesh.codec.delta import MAX_COORDINATES
 from spikemesh.codec.records import MAX_BLOB_BYTES, MAX_GENESIS_BYTES, MAX_RECORD_BYTES, find_context_problems
 from spikemesh.coordinates import CHUNK_COORDINATES
-from spikemesh.crdt import BRANCH_DIGEST_BYTES, Branch, LogSummary, SyncMessage
+from spikemesh.crdt import Branch, LogSummary, SyncMessage
+from spikemesh.crdt.orset import BRANCH_DIGEST_BYTES
 from spikemesh.crdt.sync import MAX_EXTRAS
 from spikemesh.errors import InvalidData
 
@@ -44,7 +49,10 @@ MAX_SYNC_RECORDS_BYTES = 1 << 20
 MAX_SYNC_RECORDS = 8192
 MAX_SYNC_AUTHORS = 16_384
 MAX_SYNC_EXTRAS = MAX_EXTRAS + MAX_SYNC_AUTHORS
-"""Maximum number of `ContextEntry.extras` accepted: the sender's limit, plus one per author."""
+"""Maximum number of `ContextEntry.extras` accepted in a sync message.
+
+A sender that has reached `MAX_EXTRAS` may still add one extra for each further author.
+"""
 MAX_SYNC_PREFIXES = 8192
 MAX_SYNC_BRANCHES = 256
 BRANCH_DIGESTS = 16
@@ -69,7 +77,7 @@ Label = Annotated[str, Meta(max_length=MAX_LABEL_CHARS)]
 
 
 class PeerInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A peer's public key, its last known `ip:port` addresses, and optionally the URL of its relay."""
+    """A peer's public key, its last known `ip:port` addresses, and the URL of a relay server that can reach it."""
 
     id: Id
     addresses: Annotated[tuple[Address, ...], Meta(max_length=MAX_ADDRESSES)] = ()
@@ -79,8 +87,8 @@ class PeerInfo(msgspec.Struct, frozen=True, kw_only=True):
 class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
     """Introduces the sender to a peer.
 
-    `name` is the volunteer's display name and `software` is its spikemesh version. Both are unverified and used only
-    for display.
+    `name` is the sender's display name, and `software` is its spikemesh version. These two *labels* are unverified and
+    used only for display.
     """
 
     run_id: Hash
@@ -91,7 +99,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
 
 
 class Welcome(msgspec.Struct, frozen=True, kw_only=True, tag="welcome"):
-    """The reply to `Hello`, with other peers of the run and the responder's own display labels."""
+    """The reply to `Hello`. It lists other peers of the run, and gives the responder's labels."""
 
     peers: Annotated[tuple[PeerInfo, ...], Meta(max_length=MAX_PEERS)]
     name: Label = ""
@@ -132,14 +140,14 @@ class GetPartHashes(msgspec.Struct, frozen=True, kw_only=True, tag="get_part_has
 
 
 class PartHashes(msgspec.Struct, frozen=True, kw_only=True, tag="part_hashes"):
-    """The hash of each part of a blob, as claimed by the sender. Only the whole blob's hash confirms them."""
+    """The hash of each part of a blob. A false list is detected only when the assembled blob has the wrong hash."""
 
     total_bytes: Size
     hashes: Annotated[tuple[Hash, ...], Meta(max_length=MAX_PARTS)]
 
 
 class GetSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="get_snapshot"):
-    """Requests a snapshot of the peer's replica.
+    """Requests a description of a snapshot that the peer can serve.
 
     `preferred_set_digest` identifies a snapshot that the requester has partly downloaded. The peer may still reply with
     a different one.
@@ -150,7 +158,7 @@ class GetSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="get_snapshot")
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True, tag="snapshot"):
-    """The blobs that make up a replica: its records (see `pack_records`) and its accumulator chunks."""
+    """Describes a snapshot by the hashes of its blobs: one with all records, and one per slice of the accumulator."""
 
     set_digest: Hash
     accumulator_digest: Hash
@@ -166,14 +174,14 @@ class GetAttestations(msgspec.Struct, frozen=True, kw_only=True, tag="get_attest
 
 
 class SignedAttestation(msgspec.Struct, frozen=True, array_like=True):
-    """An attestation and its claimed author. Check `data` with `verify_attestation`."""
+    """An attestation and the public key that supposedly signed it. Check `data` with `verify_attestation`."""
 
     author: Id
     data: Annotated[bytes, Meta(min_length=ATTESTATION_BYTES, max_length=ATTESTATION_BYTES)]
 
 
 class Attestations(msgspec.Struct, frozen=True, kw_only=True, tag="attestations"):
-    """The responder's attestations for the requested set, including its own if it computed the accumulator."""
+    """Attestations for the requested record set. The responder includes its own attestation if it has one."""
 
     attestations: Annotated[tuple[SignedAttestation, ...], Meta(max_length=MAX_ATTESTATIONS)]
 
@@ -265,7 +273,7 @@ def decode_message(data: bytes) -> Message:
 def _clear_unprintable_labels(message: Greeting) -> Greeting:
     """Clear the labels if they contain unprintable characters, such as terminal escape codes.
 
-    This is not an error, because Python versions disagree on which characters are printable.
+    The message is not rejected, because an honest peer's Python version may consider other characters printable.
     """
     if message.name.isprintable() and message.software.isprintable():
         return message
@@ -281,7 +289,7 @@ def check_peer(peer: PeerInfo) -> None:
         except ValueError as error:
             raise InvalidData(f"an address must be ip:port, got {text!r}") from error
         canonical_host = f"[{address}]" if address.version == 6 else str(address)
-        # iroh accepts only a numeric IPv6 scope id, and cannot dial an address with an interface name.
+        # The networking library (iroh) accepts only a numeric IPv6 scope id, and not an interface name such as "eth0".
         interface = host.removesuffix("]").partition("%")[2]
         if host != canonical_host or port not in PORTS or not set(interface) <= DIGITS or len(interface) > 9:
             raise InvalidData(f"an address must be ip:port, got {text!r}")

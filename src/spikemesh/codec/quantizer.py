@@ -1,12 +1,15 @@
 """Top-k sparsification and 4-bit block quantization of weight updates.
 
-The values that are sent are split into groups of up to 64 within each chunk. Each group has one scale byte `(e << 3) |
-m`, which represents the integer `(8 + m) * 2**e`. Each value has a 4-bit code, which selects one of the 16 integer
-levels of a codebook. The product of level and scale is a *fixed-point value*: an integer multiple of the step
-`2**fixed_point_exponent`.
+An update is a vector with one element (*coordinate*) per trainable parameter. It is divided into fixed-size *chunks*.
+Within each chunk, the values that are selected to be sent are split into groups of up to 64.
 
-All rounding happens here, on the sender's side, so merging is exact. The format does not prescribe how to round, and
-the sender carries the rounding error into its next update (error feedback).
+Each group has one scale byte. Its upper five bits are an exponent `e` and its lower three a mantissa `m`, and it
+represents the integer `(8 + m) * 2**e`. Each value has a 4-bit code, which selects one of the 16 integer levels of a
+codebook. The integer `level * scale` is a *fixed-point value*. It represents a parameter change of `level * scale *
+2**fixed_point_exponent`, where the last factor is called the *fixed-point step*.
+
+All rounding happens here, on the sender's side. Receivers only add integers, so merging is exact. The sender adds its
+rounding error to its next update (error feedback).
 
 Shape letters: A is the number of coordinates, K the number of sent values, C the number of chunks, and G the number of
 scale groups.
@@ -34,7 +37,7 @@ class Codebook:
     """The 16 values that a 4-bit code can represent.
 
     Attributes:
-        name: Identifies the codebook in the header of an encoded delta.
+        name: Identifies the codebook in the header of an encoded update.
         levels: Strictly ascending integers. A code is an index into them.
     """
 
@@ -53,20 +56,21 @@ class Codebook:
 
     @cached_property
     def nearest_codes(self) -> npt.NDArray[np.uint8]:
-        """A lookup table of the nearest code for each interval of width 0.5 from -128 to 128.
+        """A lookup table that rounds `value / scale` to the code of the nearest level.
 
-        The table is exact, because the midpoint between two integer levels is a multiple of 0.5.
+        It has one entry for each interval of width 0.5 from -128 to 128. The midpoint between two integer levels is a
+        multiple of 0.5, so all numbers inside one interval have the same nearest level.
         """
-        cells = (np.arange(512) - 255.5) / 2
-        codes: npt.NDArray[np.uint8] = np.abs(cells[:, None] - self.level_array).argmin(1).astype(np.uint8)
+        interval_centers = (np.arange(512) - 255.5) / 2
+        codes: npt.NDArray[np.uint8] = np.abs(interval_centers[:, None] - self.level_array).argmin(1).astype(np.uint8)
         return codes
 
 
 DENSE = Codebook("dense", (-127, -96, -75, -58, -44, -31, -20, -10, 0, 11, 22, 35, 50, 67, 88, 120))
-"""The codebook for deltas that send every coordinate. `tests/codec/fit_codebooks.py` fits it with Lloyd-Max."""
+"""The codebook for updates that send every coordinate. `tests/codec/fit_codebooks.py` fits it (Lloyd-Max method)."""
 
 TOP_K = Codebook("topk", (-127, -103, -86, -73, -63, -53, -43, -31, 31, 43, 53, 63, 73, 86, 103, 127))
-"""The codebook for top-k deltas, fitted like `DENSE`. It has no levels near zero, where nothing is sent."""
+"""The codebook for top-k updates, fitted like `DENSE`. Small values are not sent, so it has no levels near zero."""
 
 CODEBOOKS = {codebook.name: codebook for codebook in (DENSE, TOP_K)}
 
@@ -99,12 +103,12 @@ def quantize(
 ) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.uint8]]:
     """Quantize values to 4-bit codes with one scale per group, minimizing the error.
 
-    Groups that are too small for the fixed-point step get the smallest scale. Their values round to zero with `DENSE`,
-    and to one of the two levels nearest zero with `TOP_K`.
+    A group whose values are tiny compared to the fixed-point step gets the smallest scale. Those values round to zero
+    with `DENSE`, and to one of the two levels nearest zero with `TOP_K`.
 
     Args:
         values: The values to send [K], in coordinate order.
-        num_sent: How many of them belong to each chunk [C].
+        num_sent: The number of these values in each chunk [C].
         codebook: The levels to round to.
         fixed_point_exponent: Base-2 logarithm of the fixed-point step.
 

@@ -1,11 +1,17 @@
-"""Encode, sign and validate records and the genesis.
+"""Encode, sign and validate records and the genesis (a run's immutable description).
 
-    encoded record = Ed25519 signature of DOMAIN + body (64 bytes), followed by the body (canonical MessagePack)
+A *record* has a body and a signature. The body is a contribution, which publishes a weight update, or a retraction,
+which removes earlier contributions (its *targets*). The *author* is the public key that signed the record. The body's
+`past` field is a *causal context*: it lists the sequence numbers of the records that the author had seen.
+
+The encoding is canonical MessagePack, in which each value has exactly one encoding:
+
+    encoded record = 64-byte Ed25519 signature of (DOMAIN + encoded body), followed by the encoded body
     record id      = BLAKE3(encoded record)
-    run id         = BLAKE3(canonical MessagePack of the genesis)
+    run id         = BLAKE3(encoded genesis)
 
 Encoding and decoding share their checks. The `_find_*_problems` and `_check_*` generators yield one message per
-violation. Encoders raise the first as a `ValueError`, and decoders raise it as `InvalidData`.
+violation. Encoders raise the first message as a `ValueError`, and decoders raise it as `InvalidData`.
 """
 
 from __future__ import annotations
@@ -20,14 +26,15 @@ from blake3 import blake3
 from spikemesh.codec.canonical import HASH_BYTES, ID_BYTES, encode, is_strictly_ascending, parse, parse_canonical
 from spikemesh.codec.delta import MAX_COORDINATES, max_delta_bytes
 from spikemesh.codec.signatures import SIGNATURE_BYTES, is_valid_signature
-from spikemesh.crdt import FORMAT, MAX_SEQ, WEIGHT_ONE, CausalContext, ContextEntry, Contribution, Genesis, Record
-from spikemesh.crdt.records import Body, Scalar
+from spikemesh.crdt import WEIGHT_ONE, CausalContext, ContextEntry, Contribution, Genesis, Record
+from spikemesh.crdt.records import FORMAT, MAX_SEQ, Body, Scalar
 from spikemesh.errors import InvalidData, UnsupportedFormat
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 DOMAIN = b"spikemesh/3 record\0"
+"""Prepended to the signed data, so that a signature made for another purpose is never valid for a record."""
 
 MAX_RECORD_BYTES = 4096
 """Maximum size of an encoded record, including its signature."""
@@ -36,7 +43,7 @@ MAX_PAST_AUTHORS = 64
 """Maximum number of authors in a record's causal context."""
 
 MAX_EXTRAS = 128
-"""Maximum number of `ContextEntry.extras` in a record's causal context, summed over all authors."""
+"""Maximum total number of sequence numbers that a causal context lists singly, after a gap (`ContextEntry.extras`)."""
 
 MAX_ROUNDS = 1 << 20
 MAX_TOKENS = 1 << 48
@@ -45,7 +52,7 @@ MAX_BLOB_BYTES = 1 << 40
 MAX_GENESIS_BYTES = 1 << 20
 MAX_TENSORS = 65_536
 MAX_ELEMENTS = 1 << 48
-"""Maximum dense size of a tensor, enough for a matrix between two layers of 2**24 neurons."""
+"""Maximum number of elements in a tensor, enough for a matrix between two layers of 2**24 neurons."""
 MAX_DIMENSIONS = 8
 MAX_NAME_CHARS = 256
 MAX_CONFIG_KEYS = 256
@@ -53,14 +60,14 @@ MAX_CONFIG_VALUE_CHARS = 1024
 MIN_FIXED_POINT_EXPONENT = -64
 
 SUPPORTED_RULES: frozenset[str] = frozenset()
-"""The `Genesis.rules` that this version can enforce. It refuses to join runs with any other rule."""
+"""The optional validation rules (`Genesis.rules`) that this version can enforce. Other rules prevent joining."""
 
 _BODY_DECODER: msgspec.msgpack.Decoder[Body] = msgspec.msgpack.Decoder(Body)
 _GENESIS_DECODER = msgspec.msgpack.Decoder(Genesis)
 
 
 class _GenesisHeader(msgspec.Struct):
-    """The genesis fields that decide whether this version can interpret the others."""
+    """The genesis fields that determine whether this version of spikemesh can read the rest of the genesis."""
 
     format: int
     rules: dict[str, msgspec.Raw] = {}
@@ -113,12 +120,12 @@ def decode_record(wire: bytes, *, run_id: bytes) -> Record:
 def truncate_context(context: CausalContext, author: bytes, limit: int = MAX_PAST_AUTHORS) -> tuple[ContextEntry, ...]:
     """Shorten a causal context so that it fits in the `past` field of a record.
 
-    Omitting entries is safe, because `past` lists what was seen and makes no claim about the rest.
+    Omitting entries is safe. `past` proves that the author saw the listed records, but not that it saw no others.
 
     Args:
         context: The full causal context.
         author: The record's author, whose own entry is always kept.
-        limit: Maximum number of entries. The authors with the highest sequence numbers are kept.
+        limit: Maximum number of authors to list. The authors with the highest sequence numbers are kept.
     """
     entries = sorted(context.entries(), key=lambda e: (e.author != author, -context.last_seq(e.author), e.author))
     past, extras_left = [], MAX_EXTRAS
@@ -163,7 +170,7 @@ def decode_genesis(data: bytes) -> Genesis:
 
 
 def _find_compatibility_problems(format_version: int, rules: Iterable[str]) -> Iterator[str]:
-    """Check the format and rules first, so that another version's genesis is not reported as corrupt."""
+    """Check the format version and rules. This runs first, so that a newer genesis is not reported as corrupt."""
     if format_version != FORMAT:
         yield (
             f"this run uses format {format_version}, but this version of spikemesh supports only format {FORMAT}. "

@@ -1,7 +1,7 @@
 """Ed25519 signature verification.
 
-The `cryptography` package is imported on first use, because it is not needed, and may not be installed, for merging
-checkpoints.
+The `cryptography` package is imported on first use. Users who only merge checkpoints do not need it, and may not have
+it installed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ SIGNATURE_BYTES = 64
 
 
 def is_valid_signature(signature: bytes, data: bytes, *, author: bytes) -> bool:
-    """Return whether `signature` over `data` is valid for the public key `author`. Malformed keys fail."""
+    """Return whether the public key `author` signed `data`. Return False if the key is malformed."""
     key_type, signature_error = _import_ed25519()
     try:
         key_type.from_public_bytes(author).verify(signature, data)
@@ -25,7 +25,7 @@ def is_valid_signature(signature: bytes, data: bytes, *, author: bytes) -> bool:
     return True
 
 
-@cache  # Repeating the import statements would take as long as handling a small record.
+@cache  # Without the cache, the import statements would add noticeable overhead to every signature check.
 def _import_ed25519() -> tuple[type[Ed25519PublicKey], type[Exception]]:
     from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey

@@ -24,7 +24,7 @@ from spikemesh.kernels import ALL_DTYPES
 
 Array = npt.NDArray[Any]
 
-DTYPES = {name: element.numpy for name, element in ALL_DTYPES.items() if element.numpy}
+DTYPES = {name: dtype.numpy for name, dtype in ALL_DTYPES.items() if dtype.numpy}
 _DTYPE_NAMES = {np.dtype(code): name for name, code in DTYPES.items()}
 
 
@@ -48,18 +48,18 @@ class TensorFileLayout:
     ) -> TensorFileLayout:
         """Compute the layout from each tensor's `(dtype, shape)`.
 
-        Tensors are sorted by decreasing element size, so that all are aligned, and then by name.
+        Tensors are sorted by decreasing element size and then by name. This order keeps every tensor aligned.
 
         Raises:
             ValueError: If a dtype is not supported.
         """
-        types = {name: np.dtype(dtype) for name, (dtype, _) in shapes.items()}
-        unknown = {str(dtype) for dtype in types.values() if dtype not in _DTYPE_NAMES}
-        if unknown:
-            raise ValueError(f"expected arrays of {sorted(map(str, _DTYPE_NAMES))}, got {sorted(unknown)}")
+        dtypes = {name: np.dtype(dtype) for name, (dtype, _) in shapes.items()}
+        unsupported = {str(dtype) for dtype in dtypes.values() if dtype not in _DTYPE_NAMES}
+        if unsupported:
+            raise ValueError(f"expected arrays of {sorted(map(str, _DTYPE_NAMES))}, got {sorted(unsupported)}")
         entries = [
-            (name, _DTYPE_NAMES[types[name]], shapes[name][1], math.prod(shapes[name][1]) * types[name].itemsize)
-            for name in sorted(shapes, key=lambda name: (-types[name].itemsize, name))
+            (name, _DTYPE_NAMES[dtypes[name]], shapes[name][1], math.prod(shapes[name][1]) * dtypes[name].itemsize)
+            for name in sorted(shapes, key=lambda name: (-dtypes[name].itemsize, name))
         ]
         header = pack_header(entries, metadata)
         ends = list(accumulate((size for *_, size in entries), initial=len(header)))
@@ -70,7 +70,7 @@ class TensorFileLayout:
 class LazyTensor:
     """A tensor that is produced while it is written, so that it is never in memory all at once.
 
-    `iter_tiles` returns consecutive pieces of the tensor in row-major order.
+    `iter_tiles()` yields the tensor as consecutive pieces (tiles) in row-major order.
     """
 
     dtype: np.dtype[Any]
@@ -87,7 +87,7 @@ def write_tensors(tensors: Tensors, metadata: Mapping[str, str] | None = None) -
 
 
 def iter_tensor_file_parts(tensors: Tensors, metadata: Mapping[str, str] | None = None) -> Iterator[bytes | memoryview]:
-    """Yield the bytes of `write_tensors` in parts, reading each tensor only when it is reached."""
+    """Yield the bytes of a safetensors file in parts. Each tensor is read only when its turn comes."""
     shapes = {name: (array.dtype, array.shape) for name, array in tensors.items()}
     layout = TensorFileLayout.from_shapes(shapes, metadata)
     yield layout.header

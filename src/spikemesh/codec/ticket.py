@@ -5,7 +5,9 @@ A ticket can be pasted, emailed or read aloud. It has this structure:
     ticket  = "spikemesh3" + base32(checksum + payload), in lowercase and without padding
     payload = MessagePack [run id, peer id, addresses, relay URL, bucket URLs]
 
-The checksum is 4 bytes of BLAKE3. Later versions may append elements to the payload, which this version ignores.
+The peer id, addresses and relay URL describe how to reach one node of the run. A *bucket* is shared cloud storage
+through which nodes can also sync. The checksum is the first 4 bytes of a BLAKE3 hash. Later versions may append
+elements to the payload, and this version ignores them.
 """
 
 from __future__ import annotations
@@ -32,8 +34,9 @@ MAX_BUCKET_CHARS = 256
 BUCKET_SCHEMES = ("s3", "gs", "gcs", "az", "abfs", "hf", "gdrive")
 """The URL schemes allowed for buckets (shared storage) in a ticket.
 
-Local paths are excluded because they differ between machines. Other schemes, such as ssh, http or chained URLs, would
-let a malicious ticket make this node connect to any host.
+Local paths are excluded because they differ between machines. Other schemes, such as ssh and http, would let a
+malicious ticket make this node connect to any host. Chained fsspec URLs (`zip::http://...`) are excluded for the same
+reason.
 """
 
 _BUCKET_URL = re.compile(r"([a-z0-9]+)://[A-Za-z0-9._~/-]+")

@@ -1,11 +1,13 @@
-"""The flat parameter vector of a run: its tensor table, its chunks, and Merkle trees over chunk hashes.
+"""The layout of a model's trainable parameters in one flat vector.
 
-All trainable parameters of a model are laid out in one vector. A *coordinate* is an index into that vector. This
-package imports nothing else from spikemesh.
+A *coordinate* is an index into that vector. `table` maps the model's tensors to coordinates. `chunks` splits the vector
+into fixed-size blocks, and `merkle` combines the hashes of those blocks into one hash.
+
+This package imports nothing else from spikemesh.
 """
 
 from spikemesh.coordinates.chunks import CHUNK_COORDINATES, compute_chunk_sizes, count_chunks, find_chunk_bounds
-from spikemesh.coordinates.merkle import build_merkle_proof, compute_merkle_root, compute_root_from_proof
+from spikemesh.coordinates.merkle import compute_merkle_root
 from spikemesh.coordinates.table import (
     INITIAL_WEIGHTS_KEY,
     MASK_PREFIX,
@@ -19,10 +21,8 @@ __all__ = [
     "INITIAL_WEIGHTS_KEY",
     "MASK_PREFIX",
     "TensorSpec",
-    "build_merkle_proof",
     "compute_chunk_sizes",
     "compute_merkle_root",
-    "compute_root_from_proof",
     "count_chunks",
     "find_chunk_bounds",
     "get_initial_shapes",

@@ -1,8 +1,8 @@
-"""Split the flat parameter vector into chunks of consecutive coordinates.
+"""Split the flat vector of a model's trainable parameters into fixed-size blocks, called chunks.
 
-The chunk is the unit in which parameters are accumulated, hashed and transferred.
+A *coordinate* is an index into that vector. Nodes sum, hash and transfer parameter updates chunk by chunk.
 
-Shape letters: C is the number of chunks, and K is the number of indices.
+Shape letters: C is the number of chunks, and K is the number of coordinates passed in.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 CHUNK_COORDINATES = 65_536
-"""Coordinates per chunk, in both accumulators and deltas. The last chunk may be shorter."""
+"""Number of coordinates per chunk. The last chunk may be shorter."""
 
 Integers = npt.NDArray[np.int64]
 

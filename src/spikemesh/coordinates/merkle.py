@@ -14,7 +14,8 @@ def compute_merkle_root(hashes: Sequence[bytes]) -> bytes:
     """Return the 32-byte Merkle root of a list of 32-byte hashes.
 
     Adjacent pairs are hashed level by level, and an unpaired last hash moves up unchanged. The number of leaves is
-    hashed into the root, so that an inner node cannot pass for a leaf.
+    hashed into the root. Otherwise, the shorter list of hashes on any higher level would have the same root as the
+    leaves.
 
     Raises:
         ValueError: If `hashes` is empty.
@@ -71,5 +72,5 @@ def _hash_level(level: list[bytes]) -> list[bytes]:
 
 
 def _finalize_root(top: bytes, num_hashes: int) -> bytes:
-    """Hash the number of leaves into the top node."""
+    """Return the root, which is the hash of the number of leaves and the topmost hash of the tree."""
     return blake3(num_hashes.to_bytes(8, "little") + top).digest()

@@ -1,7 +1,10 @@
-"""The tensor table, which maps a model's tensors to coordinates of the flat parameter vector.
+"""The tensor table, a list of `TensorSpec`s that lays out a model's trainable parameters in one flat vector.
 
-Tensors are ordered by name, and the elements of each tensor are in row-major order. A masked weight matrix contributes
-only the elements where its connectivity mask is 1 (its synapses). Every other tensor contributes all of its elements.
+A *coordinate* is an index into that vector. Tensors are ordered by name, and the elements of each tensor are in
+row-major order.
+
+A sparse weight matrix has a fixed binary *connectivity mask*. Only the elements where the mask is 1 (the synapses) are
+trainable and appear in the vector. A tensor without a mask appears in full.
 """
 
 from __future__ import annotations
@@ -26,9 +29,9 @@ class TensorSpec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
     Attributes:
         name: The tensor's key in the model's state dict.
-        shape: Its dense shape.
-        num_coordinates: Its number of trainable parameters, which is the number of ones in its mask if it has one.
-        masked: Whether it has a connectivity mask.
+        shape: The tensor's full shape, including any masked-out elements.
+        num_coordinates: The number of trainable elements. For a masked tensor, this is the number of ones in the mask.
+        masked: Whether the tensor has a connectivity mask.
     """
 
     name: str
@@ -38,19 +41,19 @@ class TensorSpec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 def iter_dense_tiles(
-    tensor: TensorSpec, mask: npt.NDArray[np.uint8], values: npt.NDArray[np.float32]
+    spec: TensorSpec, mask: npt.NDArray[np.uint8], values: npt.NDArray[np.float32]
 ) -> Iterator[npt.NDArray[np.float32]]:
     """Expand a masked tensor to its dense form without holding all of it in memory.
 
     Args:
-        tensor: The tensor's entry in the table.
+        spec: The tensor's entry in the table.
         mask: Its connectivity mask, packed with `np.packbits`.
-        values: Its trainable parameters [tensor.num_coordinates].
+        values: Its trainable parameters [spec.num_coordinates].
 
     Yields:
-        Consecutive tiles of the flattened dense tensor, with zeros where the mask is 0.
+        Consecutive pieces (tiles) of the flattened dense tensor, with zeros where the mask is 0.
     """
-    size, offset = math.prod(tensor.shape), 0
+    size, offset = math.prod(spec.shape), 0
     for start in range(0, size, TILE_ELEMENTS):
         packed = mask[start // 8 : (start + TILE_ELEMENTS) // 8]
         bits = np.unpackbits(packed, count=min(TILE_ELEMENTS, size - start)).view(np.bool_)

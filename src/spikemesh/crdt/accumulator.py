@@ -1,9 +1,13 @@
-"""The accumulator: an exact int64 sum of weighted deltas, bit-identical in any order and on any hardware.
+"""The accumulator: the exact int64 sum of all weight updates, bit-identical in any order and on any hardware.
 
-A delta is a sparse vector of fixed-point values, and a contribution adds `weight * value` to each of its coordinates.
-The weight is at most 2**12. The magnitude of a value is below 2**27, because it is the product of a codebook level
-(below 2**7), a scale mantissa (below 2**4) and a power of two (at most 2**16). The sum of 2**20 contributions therefore
-stays below 2**59 and cannot overflow, so addition is associative and commutative.
+All trainable parameters of a model form one flat vector. A *coordinate* is an index into that vector, and a *chunk* is
+a block of `CHUNK_COORDINATES` consecutive coordinates. A *delta* is a sparse update of the vector. Its values are
+fixed-point numbers, which are integers that count multiples of a small step. A *contribution* is a published delta with
+an integer multiplier, its `weight`. It adds `weight * value` to the accumulator at each of its coordinates.
+
+The multiplier is at most 2**12. The magnitude of a value is below 2**27, because the quantizer forms it as the product
+of a quantization level (below 2**7), a scale mantissa (below 2**4) and a power of two (at most 2**16). The sum of 2**20
+contributions therefore stays below 2**59. It cannot overflow, so the order of the additions does not matter.
 
 See Hallberg and Adcroft 2014 (order-invariant fixed-point sums) and Sapio et al. 2019 (SwitchML, integer gradients).
 """
@@ -48,14 +52,15 @@ class Addend(Protocol):
     def add_to(self, weight: int, before: Sequence[ChunkValues], after: Sequence[ChunkValues]) -> None:
         """Write `before + weight * delta` to `after`.
 
-        Both sequences hold one array per entry of `touched_chunks()`, in that order. They may hold the same arrays.
+        `before` and `after` each hold one array per entry of `touched_chunks()`, in that order. To update in place,
+        pass the same arrays as both.
         """
         ...
 
 
 @dataclass(frozen=True, eq=False)
 class Delta:
-    """A sparse delta in coordinate format, which is the simplest `Addend`.
+    """A sparse delta stored as arrays of indices and values. This is the simplest `Addend`.
 
     Attributes:
         num_coordinates: Length of the parameter vector.
@@ -96,7 +101,7 @@ class Delta:
 
 @dataclass(frozen=True, eq=False)
 class Chunk:
-    """Up to `CHUNK_COORDINATES` consecutive values of an accumulator. Read-only, so accumulators can share it."""
+    """One block of an accumulator's values. It is read-only, so several accumulators can share it."""
 
     values: ChunkValues
 
@@ -150,8 +155,8 @@ class Accumulator:
         Chunks that no addend touches are shared with the result instead of being copied.
 
         Args:
-            terms: Pairs `(addend, weight)`, with the weight in units of `1 / WEIGHT_ONE`. A negative weight undoes an
-                earlier addition exactly.
+            terms: Pairs `(addend, weight)`. The weight is a multiplier in which `WEIGHT_ONE` represents 1.0. A negative
+                weight undoes an earlier addition exactly.
 
         Raises:
             ValueError: If an addend has a different length, or a weight is 0 or exceeds `WEIGHT_ONE` in magnitude.
@@ -178,13 +183,13 @@ class Accumulator:
     def materialize(
         self, initial_weights: npt.NDArray[np.float32], fixed_point_exponent: int
     ) -> npt.NDArray[np.float32]:
-        """Compute the model weights, `initial_weights + accumulator * 2**fixed_point_exponent / WEIGHT_ONE`.
+        """Compute the model's parameters, `initial_weights + accumulator * 2**fixed_point_exponent / WEIGHT_ONE`.
 
-        Each step is a single IEEE float64 operation, so the result is bit-identical on all hardware.
+        The formula uses only basic IEEE float64 operations, so the result is bit-identical on all hardware.
 
         Args:
             initial_weights: The run's initial flat parameter vector [num_coordinates].
-            fixed_point_exponent: Base-2 logarithm of the fixed-point step, from the genesis.
+            fixed_point_exponent: Base-2 logarithm of the fixed-point step. It is chosen when the run is created.
 
         Returns:
             The flat parameter vector [num_coordinates], rounded to float32.

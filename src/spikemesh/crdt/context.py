@@ -1,4 +1,7 @@
-"""The causal context: a version vector with gaps that tracks which sequence numbers of each author were seen.
+"""The causal context, a version vector that allows gaps. It tracks which records a node has seen.
+
+A record is a signed message that adds or removes a weight update. Its author (the public key that signed it) numbers
+its own records 1, 2, 3 and so on, so an author and a sequence number identify a record.
 
 See Preguiça et al. 2010, "Dotted version vectors", and Almeida, Shoker and Baquero 2018, "Delta state replicated data
 types".
@@ -16,15 +19,15 @@ from spikemesh.crdt.records import ContextEntry
 class CausalContext:
     """An immutable set of `(author, sequence number)` pairs.
 
-    For each author it stores a prefix `n`, meaning that 1..n were all seen, and the extra numbers seen after the first
-    gap.
+    For each author, the set stores a *prefix* `n`, which means that all of 1..n were seen. It also stores the *extras*,
+    which are the numbers seen after the first gap. For example, {1, 2, 3, 7} has the prefix 3 and the extra 7.
     """
 
     _seen: Mapping[bytes, tuple[int, frozenset[int]]] = field(default_factory=dict)
 
     @classmethod
     def from_entries(cls, entries: Iterable[ContextEntry]) -> CausalContext:
-        """Create the union of `entries`, which may repeat authors and need not be canonical."""
+        """Create the union of `entries`. They may be unsorted, and several may have the same author."""
         by_author: dict[bytes, tuple[int, frozenset[int]]] = {}
         for entry in entries:
             prefix, extras = by_author.get(entry.author, (0, frozenset()))
@@ -34,7 +37,7 @@ class CausalContext:
         return cls(by_author)
 
     def entries(self) -> tuple[ContextEntry, ...]:
-        """Return the canonical listing, with authors in byte order and extras ascending."""
+        """Return one entry per author, sorted by the author's key, with the extras in ascending order."""
         return tuple(
             ContextEntry(author, prefix, tuple(sorted(extras)))
             for author, (prefix, extras) in sorted(self._seen.items())
@@ -54,8 +57,8 @@ class CausalContext:
         """Return the authors with at least one sequence number."""
         return frozenset(self._seen)
 
-    def __contains__(self, dot: tuple[bytes, int]) -> bool:
-        author, seq = dot
+    def __contains__(self, author_and_seq: tuple[bytes, int]) -> bool:
+        author, seq = author_and_seq
         prefix, extras = self._seen.get(author, (0, frozenset()))
         return 0 < seq <= prefix or seq in extras
 

@@ -1,17 +1,20 @@
-"""The record set: an observed-remove set (OR-Set) of contributions.
+"""The record set: an observed-remove set (OR-Set) of signed weight updates.
 
-The OR-Set is from Shapiro et al. 2011, "A comprehensive study of convergent and commutative replicated data types".
-Here an add is a contribution (a signed weight update), tagged with its record id, and a remove is a retraction that
-lists such ids. See `records` for these types.
+A *record* is either a contribution, which adds a weight update to the model, or a retraction, which lists the ids of
+contributions to remove. These are the add and remove operations of the OR-Set (Shapiro et al. 2011, "A comprehensive
+study of convergent and commutative replicated data types"). The *author* of a record is the public key that signed it.
+Each author gives its records consecutive sequence numbers.
 
-Only *visible* contributions are added to the model. A contribution is visible unless one of these holds:
+A contribution is *visible* if it counts toward the model. It is visible unless one of these holds:
 
-- Its author signed another record with the same sequence number (an *equivocation*).
+- Its author signed another record with the same sequence number. Such a conflict is called an *equivocation*.
 - It was retracted by its author or by a *retractor*, an author who is allowed to retract any contribution.
-- Its author signed two retractions with the same sequence number.
+- Its author signed any two retractions that share a sequence number. This hides all of the author's contributions.
 
-Visibility depends only on which records are in the set, not on their order of arrival. Later records can hide a
-contribution, but they do not make a hidden one visible again (decision 020), unless a retractor equivocates.
+Visibility depends only on which records are in the set, not on their order of arrival. A new record can hide a
+contribution, but normally cannot make a hidden one visible again (decision 020). The one exception is a retractor who
+signs three retractions with one sequence number. The set keeps only two of them, so the third can displace a retraction
+that was already in effect.
 """
 
 from __future__ import annotations
@@ -32,13 +35,14 @@ Log = Mapping[int, tuple[Record, ...]]
 """One author's records by sequence number. Two records with the same number prove an equivocation."""
 
 ID_DIGITS = 64
+"""Number of hexadecimal digits in an author's public key."""
 BRANCH_DIGEST_BYTES = 16
 
 MAX_RECORDS_PER_SEQ = 2
 """The number of records kept per author and sequence number.
 
-Two are enough to prove an equivocation, and the limit bounds the memory that an equivocator can consume. Every node
-keeps the same two: retractions come first, and then the smallest ids.
+Two are enough to prove an equivocation, and the limit stops a malicious author from filling the memory with more. Every
+node keeps the same two records: it prefers retractions to contributions, and then smaller ids to larger ones.
 """
 
 
@@ -54,10 +58,10 @@ class _Visibility:
     retracted_by: Mapping[bytes, frozenset[bytes]] = field(default_factory=dict)
     """The authors who retracted each contribution id. The contribution may not have arrived yet."""
     banned: frozenset[bytes] = frozenset()
-    """Authors who signed two retractions with the same sequence number."""
+    """Authors whose contributions are all hidden, because they signed two retractions with one sequence number."""
 
     def apply(self, changes: Iterable[tuple[Slot, Slot]], retractors: frozenset[bytes]) -> _Visibility:
-        """Return the visibility after `changes`, each of which holds a slot's old and new records."""
+        """Return the visibility after `changes`. Each change is a pair of one slot's old and new records."""
         visible, retracted_by, banned = dict(self.visible), dict(self.retracted_by), set(self.banned)
         affected_ids: set[bytes] = set()
         for before, after in changes:
@@ -84,10 +88,10 @@ class _Visibility:
 
 @dataclass(frozen=True, eq=False)
 class RecordSet:
-    """An immutable, grow-only set of verified records.
+    """An immutable set of records whose signatures have been verified.
 
     Attributes:
-        retractors: Authors who may retract any contribution. Other authors may retract only their own.
+        retractors: Authors who may retract any contribution. Other authors may retract only their own contributions.
         logs: The records, by author and sequence number.
     """
 
@@ -175,7 +179,7 @@ class RecordSet:
     def retracted_by(self) -> Mapping[bytes, frozenset[bytes]]:
         """The authors who retracted each contribution id.
 
-        This includes contributions that have not arrived yet, and retractions by authors who are not entitled to them.
+        This also covers contributions that have not arrived yet, and retractions whose author lacks permission.
         Use `visible` to check whether a retraction took effect.
         """
         return self._visibility.retracted_by
@@ -186,9 +190,10 @@ class RecordSet:
         return _Visibility().apply(changes, self.retractors)
 
     def _evicts_retraction(self, before: Slot, after: Slot) -> bool:
-        """Return whether a slot lost a retraction by a retractor, in which case visibility must be recomputed.
+        """Return whether a change pushed a retractor's retraction out of its slot.
 
-        This happens when a retractor signs a third retraction with the same sequence number.
+        This happens when a retractor signs a third retraction with the same sequence number. The incremental update
+        cannot undo a retraction, so visibility must then be recomputed from scratch.
         """
         return any(
             record.author in self.retractors and isinstance(record.body, Retraction) and record not in after
@@ -234,16 +239,17 @@ class RecordSet:
         return entry
 
     def authors(self, prefix: str = "") -> list[bytes]:
-        """Return the authors whose hexadecimal ids start with `prefix`, in byte order."""
+        """Return the sorted authors whose public keys, written in hexadecimal, start with `prefix`."""
         start = bisect_left(self._authors, bytes.fromhex(prefix.ljust(ID_DIGITS, "0")))
         if start == len(self._authors) or not self._authors[start].hex().startswith(prefix):
             return []  # Fast path: most prefixes that a peer can send match no author.
         return self._authors[start : bisect_right(self._authors, bytes.fromhex(prefix.ljust(ID_DIGITS, "f")), start)]
 
     def branch_digest(self, prefix: str) -> bytes:
-        """Return a 16-byte digest of the records of all authors whose hexadecimal ids start with `prefix`.
+        """Return a 16-byte digest of the records of all authors whose hexadecimal keys start with `prefix`.
 
-        Finding a collision takes about 2**64 hashes, and it would hide a difference from only one comparison.
+        Two nodes compare these digests to find where their sets differ. The short digest is sufficient: an attacker
+        needs about 2**64 hashes to find a collision, and that would hide a difference from only one comparison.
         """
         digest = self._branch_digests.get(prefix)
         if digest is None:
@@ -270,14 +276,14 @@ class RecordSet:
 
 
 def diff_keys(before: Mapping[bytes, object], after: Mapping[bytes, object]) -> tuple[list[bytes], list[bytes]]:
-    """Return the added and the removed keys. This is fast for large mappings that are nearly equal."""
+    """Return the keys that are only in `after`, and the keys that are only in `before`."""
     added_keys = [*filterfalse(before.__contains__, after)]
     removed_keys = [] if len(before) + len(added_keys) == len(after) else [*filterfalse(after.__contains__, before)]
     return added_keys, removed_keys
 
 
 def _insert_into_slot(slot: Slot, record: Record) -> Slot:
-    """Return the slot with `record` inserted, or the same slot object if the record is not kept or not new."""
+    """Return the slot with `record` inserted. Return `slot` itself if `record` is a duplicate or does not fit."""
     if any(other.id == record.id for other in slot):
         return slot
     new_slot = sorted((*slot, record), key=lambda r: (isinstance(r.body, Contribution), r.id))[:MAX_RECORDS_PER_SEQ]

@@ -1,7 +1,12 @@
-"""The immutable data of a run: its genesis, and the records (contributions and retractions) that authors sign.
+"""The immutable data of a training run: its description (the *genesis*) and the signed records that nodes publish.
 
-An *author* is an Ed25519 public key. Each author numbers its records consecutively with a sequence number, `seq`. This
-module defines only the types. `spikemesh.codec` encodes, signs and validates them.
+A record is either a *contribution*, which adds a weight update (a *delta*) to the model, or a *retraction*, which
+removes earlier contributions. The exact integer sum of the deltas is the *accumulator*.
+
+The *author* of a record is the Ed25519 public key that signed it. Each author numbers its records consecutively with a
+sequence number, `seq`. A *causal context* lists the sequence numbers that a node has seen from each author.
+
+This module defines only the types. `spikemesh.codec` encodes, signs and validates them.
 """
 
 from __future__ import annotations
@@ -14,7 +19,7 @@ import msgspec
 from spikemesh.coordinates import TensorSpec
 
 WEIGHT_ONE = 4096
-"""The integer that represents a contribution weight of 1.0, which is the largest allowed."""
+"""The value of `Contribution.weight` that multiplies a delta by 1.0. No larger value is allowed."""
 
 MAX_SEQ = 1 << 20
 """The largest sequence number. Each author starts at 1."""
@@ -39,13 +44,14 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         model: The model configuration.
         train: The configuration of local training.
         outer: The configuration of the outer optimizer.
-        rules: Additional validation rules that every node must enforce, such as bounds, membership or further record
-            types.
-        tensors: The tensor table, sorted by name. The flat parameter vector concatenates the tensors in this order.
+        rules: Reserved for additional validation rules that every node must enforce, such as a limit on who may
+            contribute. A node refuses to join a run that has a rule it does not know.
+        tensors: The name and shape of each trainable tensor, sorted by name. The flat parameter vector concatenates the
+            tensors in this order.
         init_hash: BLAKE3 hash of the initial weights file.
         init_bytes: Size of that file.
-        fixed_point_exponent: Base-2 logarithm of the fixed-point step. An accumulator value `n` changes the initial
-            weight by `n * 2**fixed_point_exponent / WEIGHT_ONE`.
+        fixed_point_exponent: Sets the resolution of updates. An accumulator value `n` changes a parameter from its
+            initial value by `n * 2**fixed_point_exponent / WEIGHT_ONE`.
     """
 
     format: int = FORMAT
@@ -95,10 +101,10 @@ class Contribution(msgspec.Struct, frozen=True, kw_only=True, tag="contribution"
         run_id: Hash of the run's genesis.
         author: Public key of the signer.
         seq: The author's sequence number for this record.
-        past: The author's causal context when it signed. It does not affect merging, but it gives every verifier the
-            same evidence of what the author had seen.
-        round: The training round that this contribution completes, counted from 1. It does not affect merging, but
-            joining nodes use it to find the run's progress.
+        past: The author's causal context at the time of signing. It does not affect merging. It is signed evidence of
+            which records the author had seen.
+        round: The training round that this contribution completes, counted from 1. It does not affect merging. A
+            joining node uses it to estimate how far the run has progressed.
         weight: Multiplier of the delta, in units of `1 / WEIGHT_ONE`.
         delta_hash: BLAKE3 hash of the encoded delta, which is transferred separately.
         delta_bytes: Size of the encoded delta.
@@ -117,9 +123,9 @@ class Contribution(msgspec.Struct, frozen=True, kw_only=True, tag="contribution"
 
 
 class Retraction(msgspec.Struct, frozen=True, kw_only=True, tag="retraction", forbid_unknown_fields=True):
-    """A record body that removes contributions from the accumulator (the remove operation of the OR-Set).
+    """A record body that removes contributions from the accumulator.
 
-    `targets` holds the record ids of these contributions. The other fields are those of `Contribution`.
+    `targets` holds the record ids of the contributions to remove. The other fields mean the same as in `Contribution`.
     """
 
     run_id: bytes
@@ -134,7 +140,7 @@ Body = Contribution | Retraction
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A signed record that has been verified.
+    """A record whose signature has been verified.
 
     Attributes:
         id: BLAKE3 hash of `wire`.

@@ -1,4 +1,9 @@
-"""The replica: one node's copy of the shared state, consisting of a record set and its accumulator."""
+"""The replica: one node's copy of a run's shared state, consisting of a record set and an accumulator.
+
+A *record* is a signed contribution, which adds a weight update (a *delta*), or a signed retraction, which removes
+contributions. A contribution is *visible* if it counts toward the model, which normally means that it was not
+retracted. The *accumulator* is the exact integer sum of the deltas of all visible contributions.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,7 @@ from spikemesh.crdt.records import Contribution, Record
 from spikemesh.errors import AccumulatorFull
 
 DeltaLoader = Callable[[Contribution], Addend]
-"""A function that loads a contribution's delta. The caller must have verified it against `delta_hash`."""
+"""A function that returns a contribution's delta. `Replica` does not check the delta's hash, so the loader must."""
 
 
 @dataclass(frozen=True)
@@ -27,7 +32,7 @@ class Replica:
 
     @classmethod
     def empty(cls, num_coordinates: int, retractors: frozenset[bytes] = frozenset()) -> Replica:
-        """Create a replica without records."""
+        """Create a replica without records. `retractors` are the keys that may retract anyone's contribution."""
         return cls(RecordSet(retractors), Accumulator.zero(num_coordinates))
 
     @classmethod
@@ -46,8 +51,9 @@ class Replica:
             accumulator: The saved accumulator, which may be older than `records`.
             accumulated_ids: Record ids of the contributions in the saved accumulator.
             load_delta: Loads the deltas that must be added or subtracted.
-            history: Every record that was ever inserted. An accumulated contribution can be missing from `records`,
-                because a set keeps only two records per sequence number when an author equivocates.
+            history: Every record that was ever inserted. It supplies contributions that are in the saved accumulator
+                but no longer in `records`. That happens when an author signs more than two records with one sequence
+                number, because a record set keeps only two of them.
 
         Raises:
             ValueError: If an accumulated contribution is in neither `records` nor `history`.
@@ -64,11 +70,11 @@ class Replica:
         return self.advance_to(self.records.insert(records), load_delta)
 
     def join(self, other: Replica, load_delta: DeltaLoader) -> Replica:
-        """Merge two replicas into their least upper bound, without modifying either.
+        """Return a replica with the records of both replicas, without modifying either.
 
-        The merge starts from whichever accumulator is closer to the result. Joining a peer's snapshot therefore loads
-        only the deltas that the snapshot lacks. The arithmetic is exact, so the starting point does not affect the
-        result.
+        The new accumulator is computed from whichever of the two accumulators needs fewer deltas added or subtracted.
+        If `other` is far ahead, only the few deltas that it lacks are therefore loaded. The arithmetic is exact, so
+        this choice does not affect the result.
 
         Raises:
             ValueError: If the replicas belong to different runs.

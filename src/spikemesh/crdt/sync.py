@@ -1,38 +1,48 @@
-"""The protocol that reconciles the record sets of two nodes.
+"""The protocol by which two nodes find and exchange the records that only one of them has.
+
+A *record* is a small signed message that adds or removes a weight update. Its *author* is the public key that signed
+it. Each author numbers its records 1, 2, 3 and so on, and an author's records form its *log*.
 
 A node keeps one `SyncState` per peer. It calls `generate_sync_message` to get the next message for that peer, and
-`receive_sync_message` for each message from it. The exchange is over when neither side generates a message. The caller
-transports the messages, and this module does no I/O.
+`receive_sync_message` for each message from that peer. The exchange is over when neither side generates a message. This
+module does no I/O, so the caller transports the messages.
 
-A *summary* lists the sequence numbers that a node has from one author, with a hash of those records. A *branch* is a
-node of a Merkle tree over author ids (Merkle 1987), which is computed on demand. Each subtree covers the authors whose
-ids start with one hexadecimal *prefix*.
+Messages describe the sender's records in two ways:
 
-There are two kinds of exchange (Demers et al. 1987). A comparison (anti-entropy) finds all differences. Its cost grows
-with the size of the difference and with the logarithm of the number of authors:
+- A *summary* covers one author. It lists the sequence numbers of the records that the sender has from that author, and
+  a hash of those records.
+- A *branch* covers many authors. Authors are arranged in a Merkle tree (Merkle 1987) by their keys in hexadecimal, so
+  each subtree holds the authors whose keys start with the same digits (its *key prefix*). A branch lists the digests of
+  the 16 children of one subtree.
 
-    A                                            B
-    digests, restart="compare"      ------->     finds that the digests differ
-                                    <-------     root branch, with 16 subtree digests
-    branches of differing subtrees  ------->     (repeats until a subtree is small enough to send as summaries)
-                                    <-------     summaries
+There are two kinds of exchange (Demers et al. 1987). A *comparison* (anti-entropy) finds all differences. Its cost
+grows with the size of the difference and with the logarithm of the number of authors:
+
+    Node A                                       Node B
+    set digest, restart="compare"   ------->     (sees that its own set digest differs)
+                                    <-------     the branch for the root of the tree
+    branches of differing subtrees  ------->     (both sides descend until a differing subtree has few authors)
+                                    <-------     summaries of the authors in that subtree
     records that B lacks, summaries ------->
                                     <-------     records that A lacks
 
-An announcement (rumor spreading) covers only the authors of new records, so its cost does not depend on the total
+An *announcement* (rumor spreading) covers only the authors of new records, so its cost does not depend on the total
 number of authors:
 
-    summaries, restart="announce"   ------->     finds that it lacks some records
-                                    <-------     its own summaries of these authors
+    summaries, restart="announce"   ------->     (sees that it lacks some records)
+                                    <-------     B's summaries of the same authors
     records that B lacks            ------->
 
-Once the peer's summary of an author is known, new records of that author are sent immediately. If two summaries have
-the same sequence numbers but different hashes, the author has equivocated. All of its records are then sent, so that
-both conflicting records reach every node.
+A node remembers the peer's summaries. If it gets new records from a summarized author during the exchange, it sends
+them without asking the peer again.
 
-Each record is sent only once per exchange, because a record can be missing from the peer's summary while the peer is
-still fetching its delta. Lost messages are repaired by restarting the exchange with a fresh `SyncState`, which either
-side may do at any time.
+If two summaries have the same sequence numbers but different hashes, the author has signed two different records with
+one number. A summary does not show which number is affected. Both nodes therefore send all records of that author, so
+that each ends up with both conflicting records.
+
+A peer lists a record in its summaries only after it has downloaded the weight update that the record refers to. Until
+then, the record still appears to be missing. To avoid resending it in every message, each record is sent at most once
+per exchange. If a message is lost, either side can start a new exchange with a fresh `SyncState`.
 """
 
 from __future__ import annotations
@@ -55,17 +65,24 @@ LEAF_AUTHORS = 32
 """A subtree with at most this many authors is sent as summaries instead of a branch."""
 
 MAX_SUMMARIES = 4096
-"""Maximum summaries per message, apart from those of whole subtrees. The rest follow in the next message."""
+"""Maximum number of summaries of individually selected authors per message. The rest follow in the next message.
+
+Summaries that are sent to describe a whole subtree do not count toward this limit.
+"""
 MAX_BRANCHES = 256
 """Maximum number of subtrees per message. The rest are handled by the next comparison."""
 
 MAX_EXTRAS = 1 << 16
-"""Maximum number of `ContextEntry.extras` per message. Omitting some only causes records to be resent."""
+"""Maximum number of *extras* per message. These are sequence numbers that a summary lists singly, after a gap.
+
+Omitting some is harmless. The peer assumes that we lack those records, and sends them again.
+"""
 
 MAX_STATE_ENTRIES = 1 << 14
-"""Maximum number of summaries, prefixes and extras stored per peer.
+"""Maximum total number of summaries, key prefixes and extras in one `SyncState`.
 
-Beyond this limit, the latest message replaces the stored ones. The exchange then takes longer, but still terminates.
+When a message would exceed this limit, the state forgets all earlier summaries and key prefixes, and keeps only those
+in that message. The exchange then takes longer, but still terminates.
 """
 
 HEX_DIGITS = "0123456789abcdef"
@@ -73,14 +90,14 @@ EMPTY_DIGEST = RecordSet().digest
 
 
 class LogSummary(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The sequence numbers that a node has from one author, and the hash of those records' ids in order."""
+    """A summary: the sequence numbers of a node's records from one author, and a hash of the ids of those records."""
 
     coverage: ContextEntry
     digest: bytes
 
 
 class Branch(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The digests of the 16 subtrees below the hexadecimal author id prefix `prefix`, one per next digit."""
+    """The digests of the 16 children of the subtree with key prefix `prefix`, one for each next hexadecimal digit."""
 
     prefix: str
     digests: tuple[bytes, ...]
@@ -90,15 +107,16 @@ class SyncMessage(msgspec.Struct, frozen=True, kw_only=True, tag="sync", forbid_
     """One message of the sync protocol.
 
     Attributes:
-        set_digest: Digest of the sender's record set.
-        accumulator_digest: Digest of the sender's accumulator, or None if it holds only part of the accumulator.
-        restart: If set, the sender has started a new exchange, and the receiver must reset its state. "compare"
-            requests the receiver's Merkle tree, and "announce" does not.
+        set_digest: Digest of all records that the sender has.
+        accumulator_digest: Digest of the sender's accumulator (its sum of all weight updates). None if the sender does
+            not store the whole accumulator.
+        restart: If set, the sender has started a new exchange, and the receiver must reset its `SyncState`. "compare"
+            starts a comparison, and "announce" starts an announcement.
         summaries: The sender's summaries of some authors.
-        complete_prefixes: Author id prefixes that `summaries` covers completely. The sender has no records from any
-            other author with such a prefix.
-        branches: Nodes of the sender's Merkle tree.
-        records: Signed records in their wire encoding.
+        complete_prefixes: Key prefixes for which `summaries` is exhaustive. If an author's key starts with one of them
+            and the author has no summary, the sender has no records from that author.
+        branches: Branches of the sender's Merkle tree.
+        records: Encoded records that the receiver may lack.
     """
 
     set_digest: bytes
@@ -119,13 +137,13 @@ class SyncState:
     their_summaries: Mapping[bytes, LogSummary] = field(default_factory=dict)
     their_complete_prefixes: frozenset[str] = frozenset()
     their_branches: tuple[Branch, ...] = ()
-    """Branches from the peer that have not been answered yet."""
+    """Branches from the peer's latest message that we have not compared with our own tree yet."""
     sent_set_digest: bytes | None = None
     """The `set_digest` of our latest message."""
     sent_log_digests: Mapping[bytes, bytes | None] = field(default_factory=dict)
-    """The digest in the last summary that we sent for each author, or None if we had no records."""
+    """The digest in the last summary that we sent for each author, or None if we had no records from that author."""
     digest_at_root_sent: bytes | None = None
-    """Our set digest at the time when we last sent the root of our Merkle tree."""
+    """Our set digest when we last sent the root branch. The root is not sent again until our set changes."""
     is_responder: bool = False
     """Whether the peer started this exchange, so that our messages need no `restart`."""
     announce_only: bool = False
@@ -139,7 +157,7 @@ def generate_sync_message(
     """Generate the next message for a peer.
 
     Args:
-        replica: The local replica.
+        replica: This node's records and accumulator.
         state: The state of the exchange with this peer.
         updated_authors: Authors with new records. If given, a new exchange starts as an announcement of these authors
             instead of a full comparison.
@@ -193,7 +211,7 @@ def receive_sync_message(state: SyncState, message: SyncMessage) -> SyncState:
     if message.set_digest == EMPTY_DIGEST:
         prefixes, summaries = frozenset(("",)), {}
     elif message.complete_prefixes:
-        summaries = _drop_prefixes(summaries, message.complete_prefixes)
+        summaries = _drop_matching_summaries(summaries, message.complete_prefixes)
     new_summaries = {summary.coverage.author: summary for summary in message.summaries}
     summaries.update(new_summaries)
     num_summary_entries = sum(1 + len(summary.coverage.extras) for summary in summaries.values())
@@ -209,7 +227,9 @@ def receive_sync_message(state: SyncState, message: SyncMessage) -> SyncState:
     )
 
 
-def _drop_prefixes(summaries: Mapping[bytes, LogSummary], prefixes: Collection[str]) -> dict[bytes, LogSummary]:
+def _drop_matching_summaries(
+    summaries: Mapping[bytes, LogSummary], prefixes: Collection[str]
+) -> dict[bytes, LogSummary]:
     """Return the summaries of authors who match none of `prefixes`, without testing each prefix in turn."""
     prefix_set, lengths = frozenset(prefixes), {len(prefix) for prefix in prefixes}
     hex_ids = ((author, author.hex()) for author in summaries)
@@ -242,7 +262,7 @@ class _MessageBuilder:
             self.branches.append(Branch(prefix, tuple(map(self._records.branch_digest, _iter_child_prefixes(prefix)))))
 
     def add_summary(self, author: bytes) -> None:
-        """Add the author's summary. An author without records is encoded as a complete prefix with no summary."""
+        """Add the author's summary. If we have no records from the author, add its whole key as a complete prefix."""
         if author in self._records.logs:
             digest, coverage = self._records.log_digest(author), self._records.coverage(author)
             extras = coverage.extras[: max(1, MAX_EXTRAS - self._num_extras)]
@@ -269,7 +289,11 @@ def _find_differing_prefixes(records: RecordSet, branches: Iterable[Branch]) -> 
 def _find_authors_to_summarize(
     records: RecordSet, state: SyncState, updated_authors: Collection[bytes], is_restart: bool
 ) -> Iterator[bytes]:
-    """Yield the authors for whom the peer's records may differ and our current summary was not sent yet."""
+    """Yield the authors whose summaries should go in the next message.
+
+    The candidates are `updated_authors` and the authors that the peer has summarized. An author is skipped if the
+    peer's summary matches ours, or if we have already sent our current summary.
+    """
     for author in dict.fromkeys((*updated_authors, *(() if is_restart else state.their_summaries))):
         our_digest = records.log_digest(author) if author in records.logs else None
         their_summary = state.their_summaries.get(author)
@@ -279,7 +303,7 @@ def _find_authors_to_summarize(
 
 
 def _find_missing_records(records: RecordSet, state: SyncState) -> Iterator[Record]:
-    """Yield the unsent records that the peer may lack, judging by its summaries."""
+    """Yield the records that the peer's summaries do not list, except those already sent in this exchange."""
     if state.their_digest in (None, records.digest):
         return
     covered_authors = (author for prefix in sorted(state.their_complete_prefixes) for author in records.authors(prefix))

@@ -1,7 +1,7 @@
-"""A node of a training run: it keeps a replica of the run's records in sync with its peers.
+"""A node of a training run. It exchanges signed weight updates with its peers and merges them into its own model.
 
-Start with `Node`, which wires the parts together, and `Volunteer`, which trains on top of a node. This package does not
-import torch. Its exports load lazily, so that reading a node's statistics does not import the networking code.
+Start with `Node`, which syncs with peers, and `Volunteer`, which adds the training loop. This package does not import
+torch. Its exports load lazily, so that reading a node's statistics does not import the networking code.
 """
 
 import lazy_loader

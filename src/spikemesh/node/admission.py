@@ -1,15 +1,19 @@
-"""Validate the records that arrive from peers and buckets, and add them to the ledger.
+"""Validate incoming records and add them to the ledger, which is this node's stored copy of the run.
 
-A record is a signed contribution or retraction. A contribution refers to its delta (the encoded weight update) by hash,
-and the delta is downloaded separately as a blob. Each record is admitted in this order:
+A *record* is a signed contribution, which adds a weight update to the model, or a signed retraction, which removes
+contributions. Its *author* is the key that signed it. A contribution contains only the hash of its encoded update (its
+*delta*). The delta is downloaded separately as a *blob*, which means data that is identified by its hash.
+
+Records come from peers or from *buckets* (shared storage). Each record is *admitted* in these steps:
 
 1. Decode the record and verify its signature.
-2. Download and validate the deltas that it needs.
+2. Download and validate the deltas that must be added to the model or subtracted from it.
 3. Write the deltas and the record to disk.
-4. Add the record to the in-memory replica. Only now can it be forwarded to other peers.
+4. Add the record to the node's in-memory state (its replica). Only now can it be forwarded to other peers.
 
-A "wire" is the signed, encoded form of a record. The record's id is the BLAKE3 hash of its wire. The "announcer" of a
-record is the peer or bucket that sent it to this node, which need not be its author.
+A *wire* is the signed, encoded form of a record, and its BLAKE3 hash is the record's id. The *announcer* of a record is
+the peer or bucket that sent it to this node. The *sender* of a delta is the source that is expected to deliver it,
+which is normally the announcer. A download is *overdue* once it takes longer than the estimated link speed explains.
 """
 
 from __future__ import annotations
@@ -48,15 +52,16 @@ MAX_FETCHES = 8
 MAX_FETCHES_PER_SENDER = 4
 """Maximum number of concurrent downloads from one sender.
 
-A sender that was slow last time gets only one, because it may be withholding its deltas or sharing a slow link.
+A sender whose last download was overdue is limited to one. It may be withholding its deltas or be on a slow link.
 """
 MAX_OVERDUE_BYTES = 256 << 20
-"""Maximum total size of overdue downloads. Each one counts as at least `PART_BYTES`."""
+"""Maximum total size of the overdue downloads in progress. Each download counts as at least `PART_BYTES`."""
 MAX_BATCH_RECORDS = 64
 """Maximum number of records per database transaction. Batching speeds up downloading a long history."""
 MAX_OTHER_SOURCES = 3
-"""Number of random peers to ask for a delta, in addition to its sender and its author."""
+"""Number of random peers to ask for a delta, in addition to the record's announcer and author."""
 MAX_REJECTED = 65_536
+"""Maximum number of invalid records to remember, so that they are not validated again."""
 MAX_MISSING_DELTAS = 1024
 MAX_SLOW_PEERS = 1024
 """Maximum number of peers that are remembered as slow. Slow peers are asked for a delta last."""
@@ -74,13 +79,13 @@ class BlobSource(Protocol):
 
 
 class OverdueFetches:
-    """Downloads that missed their deadline. The oldest is canceled when their total exceeds `max_bytes`."""
+    """Overdue downloads that are still running. The oldest is canceled when their total size exceeds `max_bytes`."""
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes, self._num_bytes = max_bytes, dict[asyncio.Future[bytes | None], int]()
 
     async def wait_for(self, fetch: asyncio.Future[bytes | None], num_bytes: int) -> bytes | None:
-        """Return the result of `fetch`, or raise `PeerUnreachable` if it was canceled for a newer download."""
+        """Return the result of `fetch`. Raise `PeerUnreachable` if it is canceled to make room for a newer download."""
         if fetch.done():
             return fetch.result()
         self._num_bytes[fetch] = num_bytes
@@ -120,9 +125,10 @@ class Admission:
     """The single entry point for changes to the ledger. A lock serializes the changes.
 
     Args:
-        on_insert: Called with the records of each insert.
-        on_behind: Called with a peer that sent a record whose delta has been pruned. This node then needs a snapshot to
-            catch up.
+        offload: Runs blocking work outside the event loop.
+        on_insert: Called with the inserted records after each insert.
+        on_behind: Called with a peer that sent a record whose delta other nodes have already deleted to save space.
+            This node can then catch up only from a *snapshot*, which is a copy of a peer's merged state.
         on_seen: Called with valid records as soon as they arrive, before their deltas are downloaded.
     """
 
@@ -142,14 +148,14 @@ class Admission:
         self._offload, self._events, self._on_insert, self._on_behind = offload, events, on_insert, on_behind
         self._on_seen = on_seen
         self._lock = asyncio.Lock()
-        self._fetches = FairSlots(MAX_FETCHES)
-        self._per_sender: WeakValueDictionary[tuple[bytes, bool], asyncio.Semaphore] = WeakValueDictionary()
+        self._fetch_slots = FairSlots(MAX_FETCHES)
+        self._sender_limits: WeakValueDictionary[tuple[bytes, bool], asyncio.Semaphore] = WeakValueDictionary()
         self._overdue = OverdueFetches(MAX_OVERDUE_BYTES)
         self._claimed = set[bytes]()
         self._rejected: OrderedDict[bytes, RejectedPart] = OrderedDict()
         self._part_cache = MemoryPartCache()
-        self._open = asyncio.Event()
-        self._open.set()
+        self._not_suspended = asyncio.Event()
+        self._not_suspended.set()
         self.buckets: list[BlobSource] = []
         self.missing_deltas = dict[bytes, bytes]()
         """Maps record id to author for the newest contributions whose delta could not be downloaded."""
@@ -172,25 +178,27 @@ class Admission:
     def suspend(self, timeout_s: float) -> Iterator[None]:
         """Make `admit` wait until the `with` block ends or `timeout_s` has passed.
 
-        Snapshots and this node's own records are not held back.
+        Only `admit` waits. `adopt` and `publish` still change the ledger immediately.
         """
-        self._open.clear()
-        timer = asyncio.get_running_loop().call_later(timeout_s, self._open.set)
+        self._not_suspended.clear()
+        timer = asyncio.get_running_loop().call_later(timeout_s, self._not_suspended.set)
         try:
             yield
         finally:
             timer.cancel()
-            self._open.set()
+            self._not_suspended.set()
 
     async def wait_until_open(self) -> None:
         """Wait until admission is no longer suspended."""
-        await self._open.wait()
+        await self._not_suspended.wait()
 
     async def publish(self, record: Record, blobs: dict[bytes, bytes]) -> None:
-        """Insert one of this node's own records, first downloading any required delta that is not in `blobs`.
+        """Insert a record that this node has signed.
+
+        `blobs` holds deltas by hash. Any other delta that the record requires is downloaded first.
 
         Raises:
-            BlobMissing: The record retracts a contribution whose delta is no longer available.
+            BlobMissing: The record retracts a contribution whose delta is unavailable and so cannot be subtracted.
         """
         for contribution in self._ledger.find_required_deltas([record]).values():
             if contribution.delta_hash not in blobs:
@@ -212,7 +220,7 @@ class Admission:
         self._on_insert(records)
 
     async def ensure_delta(self, record_id: bytes, contribution: Contribution) -> bool:
-        """Make sure that the delta of an accumulated contribution is stored locally, downloading it if necessary.
+        """Download the delta of a contribution that is already in the model, unless that delta is stored locally.
 
         Returns:
             False if the blob is not a valid delta.
@@ -231,7 +239,7 @@ class Admission:
             await self._offload(self._ledger.store_deltas, blobs)
 
     async def recompute(self, excluded_ids: Set[bytes]) -> bool:
-        """Run `Ledger.recompute` while holding the lock, and return its result."""
+        """Run `Ledger.recompute` while holding the lock. Return True if it corrected the sum of the deltas."""
         async with self._lock:
             was_corrected = await self._offload(self._ledger.recompute, excluded_ids)
         self._on_insert([])
@@ -289,8 +297,8 @@ class Admission:
     ) -> None:
         """Download the required deltas concurrently, and insert each record as soon as its deltas are present.
 
-        A delta that never arrives does not block other records. `timed_out` collects the senders that failed to deliver
-        in time, which are not asked for more deltas.
+        A delta that never arrives does not block other records. Senders that fail to deliver in time are added to
+        `timed_out`, and are not asked for more deltas during this call of `admit`.
         """
         required = self._ledger.find_required_deltas(records)
         with self._claim_scope() as claims:
@@ -330,15 +338,15 @@ class Admission:
             )
 
     def _select_insertable(self, records: list[Record], missing: Set[bytes], checked: Set[bytes]) -> list[Record]:
-        """Return the records that can be inserted now. The others will arrive again in a later exchange.
+        """Return the records that can be inserted now, because all deltas that they require have been validated.
 
-        `checked` and `missing` hold the ids of the contributions whose deltas are validated and unavailable,
-        respectively.
+        `checked` holds the ids of the contributions whose deltas are validated. `missing` holds the ids of those whose
+        deltas have not arrived.
         """
         ready = [record for record in records if record.id not in missing]
         if not ready or self._ledger.find_required_deltas(ready).keys() <= checked:
             return ready
-        ready = []  # Some record retracts or re-enables a contribution whose delta is missing, so test each in turn.
+        ready = []  # Some record would add or subtract a delta that is missing. Test each record in turn to find it.
         for record in records:
             if self._ledger.find_required_deltas([*ready, record]).keys() <= checked:
                 ready.append(record)
@@ -352,23 +360,25 @@ class Admission:
         claims: _Claims,
         timed_out: set[bytes],
     ) -> bytes | None:
-        """Get a validated delta within the concurrency limits. Return None if it is invalid or unavailable.
+        """Get a validated delta, or None if it is invalid, unavailable or claimed by another task.
 
-        The record is claimed only after a slot is acquired, so another peer that announces it meanwhile can deliver it
-        first. A download that is overdue, or whose sender is known to be slow, releases its slot and continues without
-        one.
+        A download needs one of `MAX_FETCHES` slots to start. The record is claimed only after the slot is acquired. If
+        another peer announces the record during the wait, that peer can therefore deliver the delta first.
+
+        To avoid blocking other downloads, an overdue download releases its slot and continues without one. A download
+        from a sender that is known to be slow releases its slot immediately.
         """
         if record_id in self._rejected:
             return None
         sender = self._choose_sender(contribution, source)
         was_slow = sender in self.downlink.slow_peers
-        sender_limit = self._per_sender.setdefault(
+        sender_limit = self._sender_limits.setdefault(
             (sender, was_slow), asyncio.Semaphore(1 if was_slow else MAX_FETCHES_PER_SENDER)
         )
         async with sender_limit:
             if sender in timed_out:
                 return None
-            async with self._fetches.slot(is_contributor=self._ledger.is_contributor(contribution.author)):
+            async with self._fetch_slots.slot(is_contributor=self._ledger.is_contributor(contribution.author)):
                 if not claims.try_claim(record_id):
                     return None
                 deadline_s = self.downlink.deadline_s(contribution.delta_bytes)
@@ -395,7 +405,7 @@ class Admission:
                 return None
 
     def _choose_sender(self, contribution: Contribution, source: PeerAddress | BlobSource) -> bytes:
-        """Return the id of the source to ask first: the announcer or, if that is slow, the delta's author."""
+        """Return the id of the sender. It is the record's author if only the announcer is slow, else the announcer."""
         announcer = source.id if isinstance(source, PeerAddress) else b"bucket"
         author, slow = contribution.author, self.downlink.slow_peers
         return author if announcer in slow and author not in slow and self._peers.get(author) else announcer
@@ -415,7 +425,7 @@ class Admission:
         return blob
 
     async def _download_blob(self, contribution: Contribution, source: PeerAddress | BlobSource | None) -> bytes:
-        """Download a delta. Try the source that announced it, its author, other peers, then the buckets."""
+        """Download a delta. Try the record's announcer, then its author, then other peers, then the buckets."""
         announcers = [source] if isinstance(source, PeerAddress) else []
         author = self._peers.get(contribution.author)
         others = self._peers.sample(MAX_OTHER_SOURCES, exclude=announcers[0].id if announcers else b"")
@@ -427,20 +437,21 @@ class Admission:
         if source is not None and not isinstance(source, PeerAddress):
             fetchers.insert(0, source.fetch_blob)
         fetchers += [bucket.fetch_blob for bucket in self.buckets if bucket is not source]
-        reason: TransportError | None = None
+        failure: TransportError | None = None
         for fetch in fetchers:
             try:
                 return await fetch(contribution.delta_hash, contribution.delta_bytes)
             except TransportError as error:
-                reason = reason if isinstance(reason, BlobPruned) else error
-        assert reason is not None
-        raise reason
+                failure = failure if isinstance(failure, BlobPruned) else error
+        assert failure is not None
+        raise failure
 
     def _reject(self, record_id: bytes, kind: RejectedPart, peer: str, error: InvalidData) -> None:
         """Mark a record or its delta as invalid, so that it is not processed again.
 
         Validation is deterministic, so every node rejects the same data. A record with an invalid delta is still
-        decoded when it arrives again, because its signature can prove that its author equivocated.
+        decoded when it arrives again. Its signature is valid, so it can prove that its author signed two different
+        records with one sequence number.
         """
         self._events.emit(RecordRejected(peer=peer, kind=kind, reason=str(error)))
         self.num_rejected += 1

@@ -1,10 +1,13 @@
-"""Catch up with a run by downloading a snapshot instead of replaying every delta.
+"""Catch up with a run by downloading a snapshot instead of every individual weight update (*delta*).
 
-A node does this when it first joins, and after an absence so long that its peers have pruned the deltas that it missed.
-This module decides when to take a snapshot and from which peer. `node.snapshot` downloads and validates it.
+A *snapshot* is a copy of a peer's records and its accumulator. A *record* is a signed contribution of a delta, or a
+retraction of one. The *accumulator* is the exact sum of the deltas. A node needs a snapshot when it first joins. It
+also needs one after a long absence, because its peers delete old deltas to save space.
 
-An "offer" is a peer's description of its snapshot. An "attestation" is another node's signed statement that the same
-records gave it the same accumulator (the sum of all deltas).
+This module decides when to download a snapshot and from which peer. `node.snapshot` downloads and validates it.
+
+An *offer* is a peer's description of its snapshot. An *attestation* is another node's signed statement that it has the
+same accumulator for the same records. The *founder* is the node that created the run.
 """
 
 from __future__ import annotations
@@ -33,21 +36,23 @@ from spikemesh.node.snapshot import (
 from spikemesh.transport import PeerAddress, Transport
 
 SNAPSHOT_TRIES = 5
+"""Maximum number of offers to request from one peer while waiting for attestations."""
 SNAPSHOT_SOURCES = 3
-"""Number of contacts to ask for a snapshot, in turn. If all fail, the history arrives by gossip."""
+"""Number of peers to ask for a snapshot, in turn. If all fail, normal syncing fetches the deltas one by one."""
 
 CATCH_UP_PAUSE_S = 5.0
 MAX_CATCH_UP_PAUSE_S = 320.0
 """Upper limit of the pause between two snapshot downloads.
 
-The pause doubles after each download, and resets once no snapshot was needed for this long. It limits the damage from a
-peer that triggers full downloads by announcing records and withholding their deltas.
+The pause doubles after each download. It resets once no snapshot has been needed for `MAX_CATCH_UP_PAUSE_S`. Without
+the pause, a malicious peer could trigger constant downloads by announcing records and withholding their deltas.
 """
 
 MIN_SNAPSHOT_RECORD_BYTES = 2048
-"""Skip the snapshot if its records take fewer bytes than this (about eight records).
+"""A new node skips a snapshot whose records take fewer bytes than this (about eight records).
 
-Downloading so few deltas is cheaper: a snapshot has 8 bytes per parameter, and a top-25% delta has 0.23.
+Downloading so few deltas is cheaper than the snapshot. A snapshot takes 8 bytes per parameter, while a delta that
+updates a quarter of the parameters takes 0.23 bytes per parameter.
 """
 
 
@@ -74,7 +79,7 @@ class CatchUp:
         self.started_from_snapshot = False
 
     async def load_first_snapshot(self, contacts: Sequence[PeerAddress], buckets: Sequence[BucketBackend]) -> None:
-        """Adopt the first snapshot that can be downloaded, trying `contacts` before `buckets`."""
+        """Load the first snapshot that can be downloaded. Try the peers in `contacts`, then shared storage."""
         for address in contacts[:SNAPSHOT_SOURCES]:
             try:
                 return await self._adopt(address)
@@ -113,7 +118,7 @@ class CatchUp:
             pause_s = min(2 * pause_s, MAX_CATCH_UP_PAUSE_S)
 
     async def _adopt(self, peer: PeerAddress) -> None:
-        """Download and adopt the peer's snapshot, if trusted nodes attest to it."""
+        """Download the peer's snapshot and merge it into this node, if trusted nodes attest to it."""
         ledger, offload = self._context.ledger, self._context.offload
         others = self._rank_by_trust(address for address in self._peers.addresses() if address.id != peer.id)
         if not is_trusted(ledger, self._own_id, Votes(frozenset(p.id for p in (peer, *others[:MAX_ATTESTERS])))):
@@ -138,10 +143,12 @@ class CatchUp:
     ) -> tuple[Offer, tuple[PeerAddress, ...], int] | None:
         """Request a snapshot offer from `peer` and collect attestations for it from `others`.
 
-        A node without history retries until a second peer attests to the offer, and otherwise accepts the latest one.
+        A node that has no contributions yet requests new offers until a second peer attests to one. After
+        `SNAPSHOT_TRIES` attempts, it accepts the last offer without an attestation.
 
         Returns:
-            The offer, the peers that responded, and the number of attestations. None if a snapshot is not worthwhile.
+            The offer, the peers that responded, and the number of attestations. None if the snapshot is so small that
+            downloading the deltas is cheaper.
 
         Raises:
             InvalidData: The offer is not trusted.
@@ -169,6 +176,6 @@ class CatchUp:
         return offer, others, len(votes.agreeing)
 
     def _rank_by_trust(self, addresses: Iterable[PeerAddress]) -> tuple[PeerAddress, ...]:
-        """Sort peers with the founder first, then by their number of visible contributions, descending."""
+        """Sort peers with the founder first, then by how many contributions they have in the model, descending."""
         founder, num_visible = self._context.ledger.genesis.founder, self._context.ledger.replica.records.num_visible
         return tuple(sorted(addresses, key=lambda peer: (peer.id != founder, -num_visible.get(peer.id, 0))))

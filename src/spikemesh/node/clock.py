@@ -17,7 +17,11 @@ NICENESS = 10
 """Default Unix niceness of the training thread. Programs with normal priority run first."""
 
 MAX_TIMER_S = 5.0
-"""Longest single timer. Work that fell due during a system suspend starts this soon after wake-up."""
+"""Longest single timer within `SystemClock.sleep`.
+
+The timers of asyncio may stand still during a system suspend. Splitting a long sleep into short timers ensures that an
+expired sleep ends within this time after wake-up.
+"""
 
 
 class Clock(Protocol):
@@ -56,16 +60,20 @@ class Offload(Protocol):
 
 
 async def run_in_thread(work: Callable[..., Result], /, *args: Any) -> Result:
-    """Run `work` in a worker thread. Wait for it even if canceled, so that memory matches the disk."""
+    """Run `work` in a worker thread.
+
+    If the caller is canceled, wait for `work` to finish first. A thread cannot be interrupted, so it could otherwise
+    still be changing the node's state on disk and in memory while the caller moves on.
+    """
     return await await_uninterrupted(asyncio.ensure_future(asyncio.to_thread(work, *args)))
 
 
 def make_low_priority_offload(niceness: int = NICENESS) -> Offload:
     """Return an `Offload` that runs CPU-heavy work, such as training, in one low-priority thread.
 
-    Sending a delta takes about a dozen short steps in the event loop and on disk. At equal priority, each step would
-    wait for a core that is busy training. Only Linux has per-thread priorities, so elsewhere the thread is an ordinary
-    one.
+    Sending a weight update to a peer takes about a dozen short network and disk operations. If training had the same
+    priority, each of them would have to wait for a core that is busy training. Only Linux has per-thread priorities, so
+    on other systems the thread has normal priority.
     """
     thread = ThreadPoolExecutor(
         1, thread_name_prefix="training", initializer=lower_thread_priority, initargs=(niceness,)

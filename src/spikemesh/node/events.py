@@ -1,10 +1,12 @@
 """Typed events that describe what happens to a node, and the bus that delivers them to listeners.
 
-The bus is rate limited, so that peers cannot flood the log. Per minute, it delivers one event of each type about each
-peer, and at most `MAX_EVENTS_PER_TYPE` of each type overall. Suppressed events are added to the `count` of the next
-event that is delivered.
+The bus is rate limited, so that peers cannot flood the log. Per minute, it delivers at most one event of each type
+about each peer, and at most `MAX_EVENTS_PER_TYPE` of each type overall. The number of suppressed events is added to the
+`count` of the next delivered event with the same type and peer.
 
-Several events mention the accumulator, which is the exact sum of the deltas of all visible contributions.
+The events use these terms. A *record* is a signed contribution of a weight update (a *delta*), or a retraction of one.
+The *accumulator* is the exact sum of the deltas, and determines the merged weights. A *snapshot* is a copy of another
+node's records and accumulator. A *ticket* is the string with which a user joins a run.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="event", tag=_t
     """Whether the event is shown without `--verbose`."""
 
     peer: str = ""
-    """The subject: a peer or author id in hex, or a bucket URL. It is empty for the node itself."""
+    """What the event is about: a node's public key in hex, or the URL of shared storage. Empty for this node."""
     count: int = 1
     """Number of occurrences since this event was last delivered."""
 
@@ -91,7 +93,7 @@ class DeltaMissing(Event, frozen=True):
 
 
 class PeerDiverged(Event, frozen=True):
-    """A peer has the same records but a different accumulator. One of the two is faulty or malicious."""
+    """A peer has the same records but a different accumulator. The peer or this node is faulty or malicious."""
 
     is_important: ClassVar[bool] = True
 
@@ -114,7 +116,7 @@ class SnapshotUnverified(Event, frozen=True):
 
 
 class Recomputed(Event, frozen=True):
-    """The node rebuilt its accumulator from all deltas, because a peer disagreed or kept refusing a record."""
+    """The node rebuilt its accumulator from all deltas, because peers had another accumulator or refused a record."""
 
     is_important: ClassVar[bool] = True
     num_contributions: int
@@ -160,7 +162,7 @@ class LossRegressed(Event, frozen=True):
 
 
 class FellBehind(Event, frozen=True):
-    """A peer has contributions whose deltas were pruned or never sent, so this node needs its snapshot."""
+    """A peer has contributions whose deltas were deleted or never sent, so this node needs the peer's snapshot."""
 
     is_important: ClassVar[bool] = True
 
@@ -169,7 +171,7 @@ class FellBehind(Event, frozen=True):
 
 
 class DownloadingSnapshot(Event, frozen=True):
-    """A snapshot download started. `num_attestations` other peers confirmed the snapshot."""
+    """A snapshot download started. `num_attestations` is the number of other peers that confirmed the snapshot."""
 
     num_bytes: int
     num_attestations: int
@@ -198,7 +200,7 @@ class DuplicateKeyDetected(Event, frozen=True):
 
 
 class Failure(Event, frozen=True):
-    """An operation with a peer or bucket failed. The node retries it or tries another peer."""
+    """An operation with a peer or with shared storage failed. The node retries it or tries another peer."""
 
     summary: str
     reason: str

@@ -1,4 +1,8 @@
-"""A node's identity: an Ed25519 key in its folder. The public key is both its peer id and its author id."""
+"""A node's identity, which is an Ed25519 key stored in the node's folder.
+
+The public key identifies the node on the network, and also identifies it as the author of the updates that it signs.
+Next to the key is its *signing log*, which lists every record (published update) that the key has signed.
+"""
 
 from __future__ import annotations
 
@@ -60,11 +64,11 @@ class Identity:
         """Generate a key and save it in `folder`, readable only by its owner. Any existing key is replaced."""
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-        new = cls(Ed25519PrivateKey.generate().private_bytes_raw())
-        # Write the signing log first, because a key without a log is treated as having lost it.
-        write_file_atomic(new.signing_log_path(folder), SigningLog().to_bytes())
-        write_file_atomic(folder / KEY_FILE_NAME, new.secret, mode=0o600)
-        return new
+        identity = cls(Ed25519PrivateKey.generate().private_bytes_raw())
+        # Write the log first. If a crash left a key without a log, the log would count as lost and the key be retired.
+        write_file_atomic(identity.signing_log_path(folder), SigningLog().to_bytes())
+        write_file_atomic(folder / KEY_FILE_NAME, identity.secret, mode=0o600)
+        return identity
 
     def back_up(self, folder: Path) -> Path:
         """Copy the key to a separate file that no node reads, and return that file's path."""

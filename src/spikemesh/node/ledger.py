@@ -1,15 +1,19 @@
-"""The ledger: a node's in-memory replica together with its durable copy on disk.
+"""The ledger: a node's copy of the run's shared state, both in memory and on disk.
 
-A replica consists of a set of records and an accumulator, which is the exact integer sum of the deltas of all visible
-(neither retracted nor equivocated) contributions. `theta0` is the flat vector of initial weights.
+The state is called a *replica*, and consists of a set of records and an accumulator. A *record* is a signed
+contribution of a weight update (a *delta*), or a signed retraction of contributions. A contribution is *visible* if it
+counts toward the model. It becomes hidden if it is retracted, or if its *author* (signing key) uses its sequence number
+for a second record. The *accumulator* is the exact integer sum of the deltas of all visible contributions. Deltas are
+stored as *blobs*, which are files named by their hash. A *snapshot* is a replica downloaded from a peer.
 
 Write order: blobs are written first, then the records that refer to them. The in-memory replica, which is what peers
 see, is updated last. The accumulator is saved every few inserts, in one transaction with the ids of its contributions.
-After a crash, the deltas that arrived since the last save are accumulated again.
+After a crash, the deltas that arrived since the last save are added to the saved accumulator again.
 
-Retention (decision 012): once the saved accumulator reflects a contribution or its retraction, only other nodes need
-the delta. The most recently received `retention_bytes` of deltas are kept for them. An older delta is deleted after a
-peer has confirmed an accumulator that covers it, or when the deltas exceed twice `retention_bytes`.
+Retention (decision 012): once a delta has been added to the saved accumulator, this node keeps it mainly to serve it to
+other nodes. The most recently received deltas are always kept, up to a total of `retention_bytes`. An older delta is
+deleted (*pruned*) once a peer has reported the same accumulator for a record set that includes the delta. If the deltas
+exceed twice `retention_bytes`, older ones are pruned without waiting for a peer.
 """
 
 from __future__ import annotations
@@ -34,23 +38,26 @@ SAVE_EVERY = 16
 """Inserts between two saves of the accumulator. This bounds the work of recovering from a crash."""
 
 MAX_HISTORY = 256
-"""Number of recent (record set digest, accumulator digest) pairs that this node can attest to."""
+"""Number of recent record sets for which the ledger remembers the digest of the accumulator."""
 
 RETENTION_BYTES = 4 << 30
 """Default total size of the deltas that are kept for other nodes."""
 
 MAX_SCANNED_SEQS = 64
-"""Number of an author's first sequence numbers that `Ledger.is_contributor` examines."""
+"""`Ledger.is_contributor` examines at most this many records per author, which bounds its cost."""
 
 UNVERIFIED_SNAPSHOT_KEY = "unverified snapshot"
 """Store key whose value is non-empty while the accumulator is based on an unverified snapshot."""
 
 MIN_RETAINED_DELTAS = 16
-"""Retention always covers this many deltas of the maximum size, even if it is configured lower."""
+"""`retention_bytes` is raised if necessary, so that at least this many deltas of the maximum size are kept."""
 
 
 class Ledger:
-    """A replica backed by a store. Create one with `Ledger.open`. It is not thread-safe, so `Admission` locks it."""
+    """A replica backed by a store on disk. Create one with `Ledger.open`.
+
+    It is not thread-safe. A running node changes it only through `Admission`, which holds a lock.
+    """
 
     def __init__(
         self,
@@ -76,8 +83,8 @@ class Ledger:
         """The reason for each stored record that was skipped at startup because its delta was unusable."""
         self.has_unverified_snapshot = bool(store.get_value(UNVERIFIED_SNAPSHOT_KEY))
         """Whether the accumulator came from another node's snapshot and has not been recomputed."""
-        # Stored records to delete at the next save, because a replica keeps only two per equivocation as proof.
-        self._displaced: set[bytes] = set()
+        # Ids of stored records to delete at the next save. A replica keeps at most two records per sequence number.
+        self._displaced_ids: set[bytes] = set()
         self._append_history()
 
     @classmethod
@@ -92,8 +99,8 @@ class Ledger:
     ) -> Ledger:
         """Load the saved accumulator and all records from `store`, and bring the accumulator up to date.
 
-        A contribution that still has to be accumulated is skipped if its delta is missing or corrupt. Gossip delivers
-        both again later.
+        If a contribution is not yet in the saved accumulator and its delta is missing or corrupt, the contribution is
+        skipped. Peers will send the record and the delta again later.
 
         Args:
             store: The node's storage.
@@ -101,30 +108,31 @@ class Ledger:
             run_id: The hash of `genesis`.
             theta0: The initial weights, float32 with one entry per trainable parameter.
             retention_bytes: Total size of the deltas to keep for other nodes.
-            last_signed: The last record that this node signed. It is inserted if a crash kept it out of the store.
+            last_signed: The last record that this node signed, encoded. It is inserted in case the node crashed after
+                signing it but before storing it.
         """
         empty = RecordSet(frozenset((genesis.founder,)))
         zero = Replica(empty, Accumulator.zero(genesis.num_coordinates))
         ledger = cls(store, genesis, run_id, theta0, zero, retention_bytes)
-        saved = store.load_accumulator()
-        accumulated_ids = frozenset[bytes]() if saved is None else saved.contribution_ids
+        saved_accumulator = store.load_accumulator()
+        accumulated_ids = frozenset[bytes]() if saved_accumulator is None else saved_accumulator.contribution_ids
         accumulator = ledger.replica.accumulator
-        if saved is not None:
-            accumulator = Accumulator.from_bytes(genesis.num_coordinates, saved.chunks)
+        if saved_accumulator is not None:
+            accumulator = Accumulator.from_bytes(genesis.num_coordinates, saved_accumulator.chunks)
             ledger._saved_chunks = accumulator.chunks
-        stored = list(ledger._read_records())
-        record_set = empty.insert(stored)
-        ledger._displaced = {record.id for record in stored if record not in record_set}
+        stored_records = list(ledger._read_records())
+        record_set = empty.insert(stored_records)
+        ledger._displaced_ids = {record.id for record in stored_records if record not in record_set}
         pending_ids = record_set.visible.keys() - accumulated_ids
-        usable = [record for record in stored if record.id not in pending_ids or ledger._has_delta(record)]
+        usable = [record for record in stored_records if record.id not in pending_ids or ledger._has_delta(record)]
         ledger.replica = Replica.restore(
-            empty.insert(usable), accumulator, accumulated_ids, ledger.load_delta, history=stored
+            empty.insert(usable), accumulator, accumulated_ids, ledger.load_delta, history=stored_records
         )
-        own = [decode_record(last_signed, run_id=run_id)] if last_signed else []
-        ledger._restore_arrivals([*stored, *own])
+        own_records = [decode_record(last_signed, run_id=run_id)] if last_signed else []
+        ledger._restore_arrivals([*stored_records, *own_records])
         ledger._append_history()
         with contextlib.suppress(BlobMissing, StoreCorrupt, AccumulatorFull):
-            ledger.insert(own, {})
+            ledger.insert(own_records, {})
         return ledger
 
     def _read_records(self) -> Iterator[Record]:
@@ -172,9 +180,11 @@ class Ledger:
     def find_required_deltas(self, records: Iterable[Record]) -> dict[bytes, Contribution]:
         """Return the contributions, by record id, whose deltas must pass `check_blob` before inserting `records`.
 
-        There are two kinds. A contribution that becomes visible is always included, even if its blob is stored, because
-        a record may refer to any blob. A contribution that becomes hidden was validated when it arrived, so it is
-        included only if its delta has since been pruned.
+        The result covers two cases. A contribution that becomes visible is always included, even if its blob is already
+        stored. A malicious record could refer to a stored blob that is not a delta, such as the initial weights.
+
+        A contribution that becomes hidden needs its delta to be subtracted. That delta was validated when it arrived,
+        so the contribution is included only if the delta has since been pruned.
         """
         current, extended = self.replica.records, self.replica.records.insert(records)
         if extended is current:
@@ -215,7 +225,9 @@ class Ledger:
         replica = self.replica.insert(records, self._load_and_touch)
         self.store.add_records(_to_row(record) for record in records if record in replica.records)
         before = (self.replica.records.logs.get(record.author, {}).get(record.seq, ()) for record in records)
-        self._displaced.update(record.id for versions in before for record in versions if record not in replica.records)
+        self._displaced_ids.update(
+            record.id for versions in before for record in versions if record not in replica.records
+        )
         self.replica = replica
         self._append_history()
         self._num_unsaved += 1
@@ -223,7 +235,7 @@ class Ledger:
             self.save()
 
     def store_deltas(self, blobs: Mapping[bytes, bytes]) -> None:
-        """Write validated deltas, keyed by hash, to disk. They are subject to retention."""
+        """Write validated deltas, keyed by hash, to disk. They may later be pruned like any other delta."""
         for digest, blob in blobs.items():
             self.store.blobs.put_verified(digest, blob)
             self._record_arrival(digest, len(blob))
@@ -242,9 +254,7 @@ class Ledger:
         """
         records = self.replica.records
         if excluded_ids:
-            records = RecordSet(records.retractors).insert(
-                record for record in records if record.id not in excluded_ids
-            )
+            records = RecordSet(records.retractors).insert(item for item in records if item.id not in excluded_ids)
         zero = Accumulator.zero(self.num_coordinates)
         rebuilt = Replica.restore(records, zero, frozenset(), self.load_delta)
         was_corrected = rebuilt.accumulator != self.replica.accumulator
@@ -257,10 +267,11 @@ class Ledger:
         return was_corrected
 
     def adopt(self, snapshot: Replica) -> None:
-        """Merge another node's replica, whose digests have been verified, and save the result.
+        """Merge a snapshot into the replica and save the result. The caller must have verified the snapshot's digests.
 
         This normally starts from the snapshot's accumulator and applies the local records that the snapshot lacks. If
-        their deltas have been pruned, it starts from the local accumulator instead.
+        the deltas of those records have been pruned, it instead starts from the local accumulator and applies the
+        snapshot's additional records.
 
         Raises:
             BlobMissing: Both approaches need a delta that is not stored. Nothing is changed.
@@ -276,25 +287,25 @@ class Ledger:
         self._save_accumulator(joined, [_to_row(record) for record in joined.records])
         self.replica = joined
         self._append_history()
-        self._collect_garbage()
+        self._prune_deltas()
 
     def _set_unverified(self, is_unverified: bool) -> None:
         self.store.set_value(UNVERIFIED_SNAPSHOT_KEY, b"1" if is_unverified else b"")
         self.has_unverified_snapshot = is_unverified
 
     def save(self) -> None:
-        """Save the accumulator, so that a restart has nothing to replay, and prune old deltas."""
+        """Save the accumulator, so that a restart need not add any deltas again. Then prune old deltas."""
         self._save_accumulator(self.replica, [])
-        self._collect_garbage()
+        self._prune_deltas()
 
     def _save_accumulator(self, replica: Replica, rows: list[RecordRow]) -> None:
         chunks = replica.accumulator.chunks
         dirty = {i: c.data for i, c in enumerate(chunks) if c is not self._saved_chunks[i]}
         accumulated_ids = frozenset(replica.records.visible)
         self.store.save_accumulator(
-            dirty, accumulated_ids, replica.accumulator.digest, records=rows, removed=self._displaced
+            dirty, accumulated_ids, replica.accumulator.digest, records=rows, removed=self._displaced_ids
         )
-        self._saved_chunks, self._num_unsaved, self._displaced = chunks, 0, set()
+        self._saved_chunks, self._num_unsaved, self._displaced_ids = chunks, 0, set()
 
     def lookup_digest(self, set_digest: bytes) -> bytes | None:
         """Return the accumulator digest for a record set that this node held recently, or else None."""
@@ -302,12 +313,15 @@ class Ledger:
         return None if entry is None else entry[0]
 
     def count_missing_from(self, set_digest: bytes) -> int | None:
-        """Return how many local records a recently held record set lacks, or None if it is unknown."""
+        """Return how many more records this node has than the record set with this digest.
+
+        Return None unless this node held exactly that set recently.
+        """
         entry = self._history.get(set_digest)
         return None if entry is None else len(self.replica.records) - entry[2]
 
     def confirm(self, set_digest: bytes) -> None:
-        """Note that a peer has the same accumulator for this record set, so its deltas may be pruned."""
+        """Note that a peer has the same accumulator for this record set, which allows pruning the set's deltas."""
         entry = self._history.get(set_digest)
         if entry is not None:
             self._num_confirmed = max(self._num_confirmed, entry[1])
@@ -321,7 +335,7 @@ class Ledger:
     # --- Retention
 
     def _restore_arrivals(self, stored: Iterable[Record]) -> None:
-        """Rebuild the arrival order of the stored deltas, and delete blobs that a crash left unreferenced."""
+        """Rebuild the arrival order of the stored deltas. Delete leftover blobs that no stored record refers to."""
         on_disk = set(self.store.blobs.hashes())
         for record in stored:
             if isinstance(record.body, Contribution) and record.body.delta_hash in on_disk:
@@ -330,7 +344,7 @@ class Ledger:
             self.store.blobs.delete(digest)
 
     def _load_and_touch(self, contribution: Contribution) -> PackedDelta:
-        """Load a delta to add or subtract, and mark it as recent, because peers will need it now too."""
+        """Load a delta to add or subtract. Mark it as recently received, because peers will soon need it too."""
         delta = self.load_delta(contribution)
         self._record_arrival(contribution.delta_hash, contribution.delta_bytes)
         return delta
@@ -341,16 +355,17 @@ class Ledger:
         self._delta_bytes += num_bytes - replaced_bytes
         self._arrivals[digest] = self._num_arrived, num_bytes
 
-    def _collect_garbage(self) -> None:
+    def _prune_deltas(self) -> None:
         """Delete the deltas that are outside the retention limit.
 
-        Call this only directly after a save. The saved state then needs no delta to load, so a crash here is harmless.
+        Call this only directly after a save. A restart needs the deltas that are not yet in the saved accumulator, and
+        directly after a save there are none.
         """
-        full = self._delta_bytes > 2 * self.retention_bytes
+        is_over_hard_limit = self._delta_bytes > 2 * self.retention_bytes
         newer_bytes, expired = 0, []
         for digest, (arrival_index, num_bytes) in reversed(self._arrivals.items()):
             newer_bytes += num_bytes
-            if newer_bytes > self.retention_bytes and (full or arrival_index <= self._num_confirmed):
+            if newer_bytes > self.retention_bytes and (is_over_hard_limit or arrival_index <= self._num_confirmed):
                 expired.append((digest, num_bytes))
         for digest, num_bytes in reversed(expired):
             self.store.blobs.delete(digest)

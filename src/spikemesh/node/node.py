@@ -1,13 +1,16 @@
-"""The `Node` class, which keeps one replica of a run in sync with other nodes.
+"""The `Node` class, which keeps one machine's copy of a run in sync with other nodes.
 
-A node does not train. `Volunteer` adds training on top of it. All I/O is injected (ledger, transport, clock and random
-generator), so the same code runs in the simulator. A node consists of these parts:
+Nodes exchange *records*, which are signed messages that add or remove a weight update (a *delta*). Each node stores its
+records in its *ledger*, together with the exact sum of the deltas (the *accumulator*).
 
-- Sync backends exchange records with peers and buckets.
+A node does not train. `Volunteer` adds training on top of it. The ledger, transport, clock and random generator are
+passed in, so the same code runs in the simulator. A node consists of these parts:
+
+- Sync backends exchange records with peers (by gossip) and with *buckets* (shared storage).
 - `Admission` validates incoming records and writes them to the ledger.
 - `Service` answers requests from peers.
-- `CatchUp` downloads a snapshot when the node is new or far behind.
-- `Recomputer` rebuilds the accumulator (the sum of all deltas) when there is reason to doubt it.
+- `CatchUp` downloads a *snapshot*, a copy of a peer's records and accumulator, when the node is new or far behind.
+- `Recomputer` rebuilds the accumulator when there is reason to doubt it.
 """
 
 from __future__ import annotations
@@ -38,20 +41,22 @@ from spikemesh.node.snapshot_server import SnapshotServer
 from spikemesh.transport import PeerAddress, Transport
 
 MAX_GREETED = 16
-"""Maximum number of contacts to greet at startup. Gossip reaches the others later."""
+"""Maximum number of contacts (known peer addresses) to greet at startup. Gossip reaches the others later."""
 
 GREET_GRACE_S = 0.5
 """How long to wait for the other contacts after the first one has responded."""
 
 SNAPSHOT_TIMEOUT_S = 600.0
-"""How long a new node suspends gossip for its first snapshot. A slow source cannot block it for longer."""
+"""Longest time that a new node suspends gossip while it downloads its first snapshot."""
 
 CATCH_UP_TIMEOUT_S = 30.0
 """How long a starting node syncs before it begins to train. Gossip delivers the rest afterwards."""
 
 
 class Node:
-    """One participant in a run. Serve `handler` on the transport, then await `run` and `bootstrap` concurrently.
+    """One participant in a run.
+
+    To start it, pass `handler` to the transport as its request handler. Then await `run` and `bootstrap` concurrently.
 
     Args:
         name: The display name that peers see.
@@ -132,13 +137,13 @@ class Node:
             group.create_task(self.context.recomputer.run())
 
     def add_bucket(self, bucket: BucketBackend) -> None:
-        """Add a bucket backend before `bootstrap` and `run`. Records are relayed between all backends."""
+        """Add a bucket backend. Call this before `bootstrap` and `run`."""
         self.backends.append(bucket)
         self.buckets.append(bucket)
         self.admission.buckets.append(bucket)
 
     async def publish(self, record: Record, blobs: dict[bytes, bytes]) -> None:
-        """Write one of this node's own records and its `blobs` (keyed by hash) to disk, then announce it.
+        """Store a record that this node signed, with its deltas (`blobs`, keyed by hash). Then send it to peers.
 
         Raises:
             BlobMissing: The record retracts a contribution whose delta is no longer available. Nothing is published.
@@ -146,10 +151,10 @@ class Node:
         await self.admission.publish(record, blobs)
 
     async def bootstrap(self, contacts: tuple[PeerAddress, ...]) -> int:
-        """Greet `contacts`, poll the buckets, and catch up with those that respond.
+        """Introduce this node to the peers in `contacts`, and catch up with the peers and buckets that respond.
 
-        A node without records downloads a snapshot first. Gossip is suspended meanwhile, because it would fetch the
-        same contributions one delta at a time. If no snapshot is available, gossip delivers the history instead.
+        A node without records downloads a snapshot first. Gossip is suspended during the download, because it would
+        fetch the deltas that the snapshot already includes. If no snapshot is available, gossip fetches all deltas.
 
         Returns:
             The number of contacts and buckets that responded.
@@ -169,7 +174,7 @@ class Node:
         return len(reachable) + sum([await bucket.sync() for bucket in self.buckets])
 
     async def _greet(self, contacts: tuple[PeerAddress, ...]) -> list[PeerAddress]:
-        """Return the contacts that respond. Some are usually offline, so wait only briefly after the first."""
+        """Return the contacts that respond. Some are usually offline, so wait only briefly after the first reply."""
         tasks = {asyncio.ensure_future(self.gossip.greet(address)): address for address in contacts}
         pending, end_s = set(tasks), math.inf
         try:

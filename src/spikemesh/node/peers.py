@@ -1,7 +1,8 @@
 """The peer table: addresses, reachability and retry times of the peers that a node knows.
 
-A peer is "confirmed" once it has responded to this node or greeted it. It is "lost" if it is confirmed but currently
-unreachable. A "contributor" is a peer that has authored part of the merged model.
+A peer is *confirmed* once it has responded to this node or greeted it with a `Hello` message. It is *lost* if it is
+confirmed but currently unreachable. A *contributor* is a peer that has published a weight update that is part of the
+merged model. *Records* are the signed messages with which nodes publish such updates.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ import random
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from spikemesh.codec import MAX_ADDRESSES, Hello, PeerInfo, Welcome
+from spikemesh.codec import Hello, PeerInfo, Welcome
+from spikemesh.codec.messages import MAX_ADDRESSES
 from spikemesh.crdt import SyncState
 from spikemesh.node.clock import Clock
 from spikemesh.node.events import EventBus, PeerConnected, PeerLost
@@ -45,7 +47,7 @@ class Peer:
     retry_at_s: float = 0.0
     is_reachable: bool = False
     throttled_until_s: float = 0.0
-    """Records that the peer pushes before this time are refused."""
+    """Until this time, records that the peer sends unasked are refused."""
     confirmed_address: PeerAddress | None = None
     """The address at which the peer last responded or greeted, or None if it never has."""
     last_seen_s: float = 0.0
@@ -77,19 +79,19 @@ class PeerTable:
     def add(self, address: PeerAddress, *, secondhand: bool = False) -> None:
         """Add a peer or update its address.
 
-        A `secondhand` address comes from a third party and may be forged. It is ignored for a reachable peer, and it is
-        used in addition to the confirmed address of a lost peer.
+        A `secondhand` address was reported by another peer and may be forged. It is ignored if the peer is reachable.
+        If the peer is lost, the secondhand address is tried in addition to the confirmed address.
         """
         if address.id == self._own_id:
             return
-        known = self.get(address.id)
-        if known is not None:
-            if secondhand and known.is_reachable:
+        peer = self.get(address.id)
+        if peer is not None:
+            if secondhand and peer.is_reachable:
                 return
-            if secondhand and known.confirmed_address is not None:
-                address = _merge_addresses(known.confirmed_address, address)
-            if known.address != address:
-                known.address, known.retry_at_s = address, 0.0
+            if secondhand and peer.confirmed_address is not None:
+                address = _merge_addresses(peer.confirmed_address, address)
+            if peer.address != address:
+                peer.address, peer.retry_at_s = address, 0.0
             return
         if len(self._reachable) + len(self._unreachable) < MAX_PEERS or self._evict(secondhand):
             self._unreachable[address.id] = Peer(address)
@@ -97,8 +99,9 @@ class PeerTable:
     def _evict(self, secondhand: bool) -> bool:
         """Remove one peer to free a slot, and return whether that succeeded.
 
-        Unconfirmed peers are evicted first. A peer that contacts us directly may displace any other, so that an
-        attacker cannot lock it out by filling the table with fake identities. Contributors are evicted last.
+        Unconfirmed peers are evicted first. To make room for a `secondhand` address, no other peer is evicted. To make
+        room for a peer that contacts us directly, any peer may be evicted. Otherwise, an attacker could lock out new
+        peers by filling the table with fake identities. Contributors are evicted last.
         """
         unconfirmed = [peer_id for peer_id, peer in self._unreachable.items() if peer.confirmed_address is None]
         victim = self._find_non_contributor(unconfirmed)
@@ -112,7 +115,7 @@ class PeerTable:
         return True
 
     def _find_non_contributor(self, peer_ids: list[bytes]) -> bytes | None:
-        """Return a non-contributor from a random sample of `peer_ids`, or None if it has none."""
+        """Return a non-contributor from a random sample of `peer_ids`, or None if the sample has only contributors."""
         candidates = self._rng.sample(peer_ids, min(EVICTION_SAMPLE_SIZE, len(peer_ids)))
         return next((peer_id for peer_id in candidates if not self._is_contributor(peer_id)), None)
 
@@ -158,9 +161,10 @@ class PeerTable:
     def choose_lost(self) -> Peer | None:
         """Return a random lost peer to redial regardless of its retry time, or None.
 
-        A peer is returned with probability `2 * lost / (lost + reachable)`. If a third of the peers are lost, this
-        node's own network probably failed, and its recovery must be noticed quickly. A peer that has left for good is
-        dialed about twice per period by the whole swarm.
+        The gossip backend calls this at regular intervals. A peer is returned with probability `2 * lost / (lost +
+        reachable)`, where both terms count peers. If many peers are lost, this node's own network has probably failed,
+        and frequent attempts notice its recovery quickly. If a single peer has left for good, each node dials it
+        rarely, and all nodes together dial it about twice per interval.
         """
         lost = [peer for peer in self._unreachable.values() if peer.confirmed_address]
         if not lost or self._rng.random() * (len(lost) + self.num_reachable()) >= 2 * len(lost):
@@ -168,7 +172,11 @@ class PeerTable:
         return self._rng.choice(lost)
 
     def record_success(self, peer_id: bytes) -> None:
-        """Mark a peer as reachable. A greeting counts too: a peer behind NAT is reached over its own connection."""
+        """Mark a peer as reachable.
+
+        An incoming greeting also counts as success, even from a peer behind NAT that cannot be dialed. Requests to such
+        a peer reuse the connection that it opened.
+        """
         if (peer := self.get(peer_id)) is not None:
             peer.failures, peer.retry_at_s, peer.is_reachable, peer.confirmed_address = 0, 0.0, True, peer.address
             peer.last_seen_s = self._clock.monotonic_s()
@@ -185,7 +193,7 @@ class PeerTable:
                 self._events.emit(PeerConnected(peer=peer_id.hex(), name=peer.name))
 
     def throttle(self, peer_id: bytes) -> None:
-        """Refuse a peer's records for a while, because it sent an invalid one. Honest nodes never do."""
+        """Refuse a peer's records for `THROTTLE_S`, because it sent an invalid record. Honest nodes never send one."""
         if (peer := self.get(peer_id)) is not None:
             peer.throttled_until_s = self._clock.monotonic_s() + THROTTLE_S
 
@@ -196,7 +204,10 @@ class PeerTable:
         return heapq.nsmallest(limit, confirmed, key=lambda peer: (not peer.is_reachable, -peer.last_seen_s))
 
     def record_failure(self, peer_id: bytes) -> None:
-        """Back off exponentially with jitter, and reset the sync state, because the peer may have restarted."""
+        """Mark a peer as unreachable, and schedule a retry with exponential backoff and jitter.
+
+        The sync state is reset too, because the peer may have restarted and lost its side of that state.
+        """
         if (peer := self.get(peer_id)) is not None:
             wait_s = min(MAX_RETRY_S, FIRST_RETRY_S * 2.0 ** min(peer.failures, 10)) * self._rng.uniform(0.5, 1.0)
             peer.failures, peer.is_reachable, peer.sync = peer.failures + 1, False, SyncState()
@@ -210,6 +221,6 @@ class PeerTable:
 
 
 def _merge_addresses(confirmed: PeerAddress, reported: PeerAddress) -> PeerAddress:
-    """Combine two addresses of one peer. All are dialed concurrently, so a forged one causes no delay."""
+    """Combine two addresses of one peer. All entries are dialed concurrently, so a forged one causes no delay."""
     addresses = tuple(dict.fromkeys((*confirmed.addresses, *reported.addresses)))[:MAX_ADDRESSES]
     return PeerAddress(id=confirmed.id, addresses=addresses, relay_url=confirmed.relay_url or reported.relay_url)

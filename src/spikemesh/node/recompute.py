@@ -1,13 +1,19 @@
-"""Rebuild the accumulator (the sum of all deltas) from scratch when there is reason to doubt it.
+"""Rebuild the accumulator from scratch when there is reason to doubt it.
 
-An accumulator can be wrong because of a forged snapshot or faulty RAM. Two things trigger a recompute:
+The *accumulator* is the exact sum of all weight updates (*deltas*). Each delta is published by a *contribution*, which
+is a kind of signed *record*. An accumulator can be wrong because of faulty RAM. It can also be wrong if the node copied
+it from a malicious peer as part of a *snapshot*, instead of adding up the deltas itself.
 
-- A peer has the same records but a different accumulator. The node checks its own instead of holding a vote.
-- The node started from a snapshot and keeps sending a record that peers never accept. A forged snapshot can include an
-  invalid record. The record sets then never become equal, so the first trigger never fires.
+Two things trigger a recompute:
 
-Pruned deltas are downloaded again, up to `retention_bytes`, but only to check an unverified snapshot. For a node that
-has accumulated every delta itself, an attacker can therefore cause at most one read of its disk per day.
+- A peer has the same records but a different accumulator. Either side could be wrong, so this node checks its own.
+- This node started from a snapshot, and keeps sending a record that its peers never accept. This suggests that the
+  snapshot included an invalid record. Honest peers will then never have the same records as this node, so the first
+  trigger cannot detect the forgery.
+
+Nodes delete old deltas to save space. These are downloaded again only to check an accumulator that came from a
+snapshot, and only up to the ledger's `retention_bytes`. An attacker who reports false mismatches to any other node
+causes no downloads. At worst, that node rereads its stored deltas once per day.
 """
 
 from __future__ import annotations
@@ -28,17 +34,20 @@ from spikemesh.units import format_bytes
 
 FIRST_PAUSE_S = 60.0
 MAX_PAUSE_S = 86_400.0
-"""Pause after a successful recompute. After a failure, the pause doubles from `FIRST_PAUSE_S` up to this."""
+"""Pause after a successful recompute. After each failure, the pause doubles from `FIRST_PAUSE_S` up to this limit."""
 
 RESEND_SUSPICION_S = 600.0
-"""A record that peers still lack after this long has probably been rejected by them."""
+"""If peers still lack a record this long after it was first sent, they have probably rejected it."""
 RESEND_SUSPICION_COUNT = 16
-"""Sends before a record is suspect. Time alone is not enough, because a laptop may have been suspended."""
+"""Minimum number of times that a record is sent before it triggers a recompute.
+
+Elapsed time alone would give false alarms, because this machine may have been asleep for most of that time.
+"""
 MAX_TRACKED_RECORDS = 1024
 
 
 class Recomputer:
-    """Recomputes the accumulator in `run` when `report_mismatch` or `report_sent` triggers it."""
+    """Recomputes the accumulator in the background. `report_mismatch` and `report_sent` can trigger it."""
 
     def __init__(
         self, ledger: Ledger, admission: Admission, snapshots: SnapshotServer, events: EventBus, clock: Clock
@@ -49,14 +58,14 @@ class Recomputer:
         self._sent: dict[bytes, tuple[float, int]] = {}
         """Maps record id to the time when it was first sent and the number of sends."""
         self._suspect_id = b""
-        """The contribution most likely to fail, because peers refused it or its delta was unavailable."""
+        """Id of the contribution that is most likely invalid, because peers refused it or its delta was unavailable."""
 
     def report_mismatch(self) -> None:
         """Trigger a recompute, because a peer has a different accumulator for the same records."""
         self._triggered.set()
 
     def report_sent(self, wires: Iterable[bytes]) -> None:
-        """Count a send of these encoded records, and trigger a recompute if one is never accepted."""
+        """Note that these encoded records were sent to a peer. Trigger a recompute if one keeps being resent."""
         if not self._ledger.has_unverified_snapshot:
             return
         now_s, visible = self._clock.monotonic_s(), self._ledger.replica.records.visible
@@ -70,24 +79,22 @@ class Recomputer:
                 del self._sent[next(iter(self._sent))]
 
     async def run(self) -> None:
-        next_s = FIRST_PAUSE_S
+        retry_pause_s = FIRST_PAUSE_S
         while True:
             await self._triggered.wait()
             try:
                 await self._recompute()
-                pause_s, next_s = MAX_PAUSE_S, FIRST_PAUSE_S
+                pause_s, retry_pause_s = MAX_PAUSE_S, FIRST_PAUSE_S
             except (BlobMissing, StoreCorrupt, TransportError) as error:
                 self._events.emit(RecomputeFailed(reason=str(error)))
-                pause_s, next_s = next_s, min(2 * next_s, MAX_PAUSE_S)
+                pause_s, retry_pause_s = retry_pause_s, min(2 * retry_pause_s, MAX_PAUSE_S)
             self._triggered.clear()
             await self._clock.sleep(pause_s)
 
     async def _recompute(self) -> None:
-        """Fetch any missing deltas and recompute. If one is unavailable, raise and keep the accumulator."""
+        """Download any missing deltas and recompute. If a delta is unavailable, raise without changing anything."""
         visible, has_blob = self._ledger.replica.records.visible, self._ledger.store.blobs.has
-        missing_bytes = sum(
-            contribution.delta_bytes for contribution in visible.values() if not has_blob(contribution.delta_hash)
-        )
+        missing_bytes = sum(body.delta_bytes for body in visible.values() if not has_blob(body.delta_hash))
         if missing_bytes and not self._ledger.has_unverified_snapshot:
             return
         if missing_bytes > self._ledger.retention_bytes:
@@ -106,10 +113,12 @@ class Recomputer:
         self._events.emit(Recomputed(num_contributions=len(visible) - len(invalid_ids), was_corrected=was_corrected))
 
     def _order_suspect_first(self, visible: Mapping[bytes, Contribution]) -> list[tuple[bytes, Contribution]]:
-        """Sort the contributions so that the suspect is fetched early, and a hopeless attempt fails quickly.
+        """Sort the contributions so that the suspect's delta is fetched early.
 
-        Other contributions with the same blob go before it, because the suspect may state a wrong length, which would
-        make the download fail.
+        If that delta is unavailable, the recompute then fails before it has downloaded all the others.
+
+        Contributions with the same delta hash as the suspect go before the suspect. The suspect may state a wrong size
+        for the delta, and a download with the wrong size would fail even though the delta exists.
         """
         suspect = visible.get(self._suspect_id)
         suspect_hash = None if suspect is None else suspect.delta_hash

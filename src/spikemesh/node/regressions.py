@@ -1,4 +1,8 @@
-"""Detect when the merged model's held-out loss rises, and record which contributions preceded the rise."""
+"""Detect when the merged model's held-out loss rises, and note which contributions preceded the rise.
+
+A *contribution* is a weight update that a node has published. A `RecordSet` holds the contributions that a node has
+received, and its `visible` mapping lists those that are merged into the model.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,10 @@ from spikemesh.node.events import EventBus, LossRegressed
 from spikemesh.node.statistics import Regression
 
 THRESHOLD_NATS = 0.1
-"""Rise in nats per byte between rounds that is a regression. Honest runs vary less (docs/findings.md)."""
+"""The loss must rise by more than this between two rounds, in nats per byte, to count as a regression.
+
+In runs without malicious nodes, the loss fluctuates by less (see docs/findings.md).
+"""
 MAX_REGRESSIONS = 8
 MAX_LISTED_CONTRIBUTIONS = 64
 
@@ -22,14 +29,18 @@ class RegressionDetector:
         self.regressions: deque[Regression] = deque(maxlen=MAX_REGRESSIONS)
 
     def record_loss(self, loss: float, records: RecordSet) -> None:
-        """Record the loss, in nats per byte, of the model merged from `records`. Emit an event if it rose."""
-        (before, previous_records), self._last = self._last, (loss, records)
-        if loss <= before + THRESHOLD_NATS:
+        """Log the loss, in nats per byte, of the model merged from `records`. Emit an event if it is a regression."""
+        (previous_loss, previous_records), self._last = self._last, (loss, records)
+        if loss <= previous_loss + THRESHOLD_NATS:
             return
         added = (body for record_id, body in records.visible.items() if record_id not in previous_records.visible)
         new = sorted((body.author.hex(), body.seq) for body in added)
         labels = tuple(f"{author}:{seq}" for author, seq in new[:MAX_LISTED_CONTRIBUTIONS])
         self.regressions.append(
-            Regression(loss_before_nats=before, loss_after_nats=loss, num_contributions=len(new), contributions=labels)
+            Regression(
+                loss_before_nats=previous_loss, loss_after_nats=loss, num_contributions=len(new), contributions=labels
+            )
         )
-        self._events.emit(LossRegressed(loss_before_nats=before, loss_after_nats=loss, num_contributions=len(new)))
+        self._events.emit(
+            LossRegressed(loss_before_nats=previous_loss, loss_after_nats=loss, num_contributions=len(new))
+        )

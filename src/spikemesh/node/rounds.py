@@ -1,7 +1,12 @@
 """Manage a node's training rounds: track the current round, pass on newly merged weights, and publish updates.
 
-A round is a number of local training steps that ends with publishing one contribution. Training runs in a worker thread
-and picks up the updates from peers between steps. `theta` is the flat float32 vector of trainable parameters.
+A *round* is a number of local training steps. At its end, the node publishes a *contribution*, which is a signed
+*record* that refers to the encoded weight update (the *delta*). The *author* of a record is the node that signed it,
+and each author gives its records consecutive sequence numbers. The *merged weights* are the initial weights plus the
+deltas of all *visible* contributions, which are normally those that have not been retracted.
+
+Training runs in a worker thread, and picks up new merged weights between steps. `theta` is the flat float32 vector of
+trainable parameters.
 
 The optimizer state is saved before each contribution is published. After a crash, training therefore resumes from the
 last published round. After a clean shutdown, it resumes in the middle of the round.
@@ -33,7 +38,10 @@ from spikemesh.node.node import Node
 from spikemesh.node.signer import Signer
 
 OWN_RECORDS_TIMEOUT_S = 30.0
-"""How long to wait, before first signing, for peers to send any records that bear this node's key."""
+"""How long to wait, before signing the first record, for peers to return the records that bear this node's key.
+
+A record that this node did not sign would reveal that another node uses the same key.
+"""
 
 PAUSE_POLL_S = 1.0
 """Interval between checks of whether a pause has ended."""
@@ -44,7 +52,7 @@ ContributionCounts = Mapping[bytes, int]
 
 
 class Update(Protocol):
-    """The result of a round: an encoded delta, its merge weight in units of 1/4096, and the tokens trained on."""
+    """The result of a round: an encoded delta, its multiplier (4096 means 1.0), and the number of tokens trained on."""
 
     @property
     def delta(self) -> bytes: ...
@@ -55,14 +63,14 @@ class Update(Protocol):
 
 
 class OuterOptimizer(Protocol):
-    """The owner of the weights being trained. It is independent of records and networking.
+    """Holds the weights being trained and computes updates from them. It knows nothing about records or networking.
 
-    It has live weights, which training changes, and base weights, which are the latest merged weights. It is used by
-    one thread at a time.
+    It has two copies of the weights. Training changes the *live* weights. The *base* weights are the latest merged
+    weights. One thread uses the optimizer at a time.
     """
 
     def rebase(self, theta: Theta) -> None:
-        """Make `theta` the new base, and add the same change to the live weights."""
+        """Make `theta` the new base, and add `theta - old base` to the live weights to preserve local progress."""
 
     def compute_update(self, num_authors: int, staleness: float, is_alone: bool) -> Update:
         """Return the update to publish, and reset the live weights to the base.
@@ -71,13 +79,13 @@ class OuterOptimizer(Protocol):
         """
 
     def state(self) -> Tensors:
-        """Return the tensors that `load_state` needs. They are written to disk before any other method is called."""
+        """Return the tensors that `load_state` needs. The caller saves them at once, so they need not be copies."""
 
     def load_state(self, state: Mapping[str, npt.NDArray[Any]], /) -> None: ...
 
 
 class TrainingInterrupted(BaseException):
-    """Raised between steps to exit the training thread. `except Exception` does not catch it."""
+    """Raised between steps to exit the training thread. As a `BaseException`, it passes through `except Exception`."""
 
 
 def never_pause() -> str:
@@ -109,11 +117,11 @@ class RoundManager:
         self.get_pause_reason = get_pause_reason
         self.pause_reason = ""
         """Why training is paused, or "" if it is not."""
-        self._joined_at = 0
+        self._rounds_before_join = 0
         self._last_replica: Callable[[], Replica | None] = lambda: None
-        """A weak reference to the replica last passed on. Its accumulator is too large to keep alive."""
+        """The node's state when weights were last passed on. The reference is weak, so that old states are freed."""
         self.records = RecordSet()
-        """The record set of the merged weights that were last passed to the optimizer."""
+        """The records behind the merged weights that were last passed to the optimizer."""
         self._stopping = self._has_checked_key = False
         self._round_start_counts = (self._counts, self._counts)
         """Contribution counts at the start of the previous round and of the current round."""
@@ -122,7 +130,7 @@ class RoundManager:
     def num_completed(self) -> int:
         """Number of completed rounds, including those that the run had completed when this node joined."""
         own = self._node.ledger.replica.records.find_latest_contribution(self._node.id)
-        return min(self._joined_at if own is None else own.round, self.num_rounds)
+        return min(self._rounds_before_join if own is None else own.round, self.num_rounds)
 
     @property
     def is_finished(self) -> bool:
@@ -140,7 +148,7 @@ class RoundManager:
         return self.num_completed / self.num_rounds
 
     def start(self) -> None:
-        """Restore the optimizer state of this node's last record, if saved, and rebase on the merged weights."""
+        """Load the optimizer state that was saved with this node's last record, if any. Then call `rebase`."""
         with os_errors("creating", self._folder):
             make_folder(self._folder)
         path = self._state_path(self._last_seq)
@@ -148,8 +156,8 @@ class RoundManager:
             self._optimizer.load_state(read_tensor_file(path.read_bytes()))
         with contextlib.suppress(TrainingInterrupted):
             self.rebase()
-        present = {peer.address.id for peer in self._node.peers.reachable()}
-        self._joined_at = estimate_completed_rounds(self._node.ledger.replica.records, present)
+        reachable_ids = {peer.address.id for peer in self._node.peers.reachable()}
+        self._rounds_before_join = estimate_completed_rounds(self._node.ledger.replica.records, reachable_ids)
         self._round_start_counts = (self._counts, self._counts)
 
     async def wait_until_ready(self) -> bool:
@@ -211,10 +219,12 @@ class RoundManager:
     async def publish(self) -> bool:
         """End the round: compute the update, then sign and publish it.
 
-        Publishing completes even if the caller is canceled, because the round's work exists nowhere else.
+        Publishing completes even if the caller is canceled. Computing the update resets the live weights, so stopping
+        halfway could lose the round's work.
 
         Returns:
-            False if the accumulator is full or this node's key is in use elsewhere. An event reports the reason.
+            False if the run has reached its limit of contributions, or this node's key is in use elsewhere. An event
+            reports the reason.
         """
         return await await_uninterrupted(asyncio.ensure_future(self._publish()))
 
@@ -267,7 +277,7 @@ class RoundManager:
         return self._node.ledger.replica.records.last_seq(self._node.id)
 
     def _save_state(self, seq: int) -> None:
-        """Save the optimizer state for record `seq`. Keep the previous state, in case publishing fails."""
+        """Save the optimizer state for record `seq`. Also keep the last record's state, in case publishing fails."""
         write_file_atomic(self._state_path(seq), iter_tensor_file_parts(self._optimizer.state()))
         needed = self._state_path(seq), self._state_path(self._last_seq)
         with os_errors("cleaning up", self._folder):
@@ -279,35 +289,43 @@ class RoundManager:
         return self._folder / f"{seq}.safetensors"
 
 
-def estimate_completed_rounds(records: RecordSet, present: Collection[bytes]) -> int:
+def estimate_completed_rounds(records: RecordSet, reachable_ids: Collection[bytes]) -> int:
     """Estimate how many rounds the run has completed, as the median of the authors' latest round numbers.
 
-    Only authors with at least two visible contributions are considered. If any of them are in `present` (the reachable
-    peers), only those are used.
+    Only authors with at least two visible contributions are considered. `reachable_ids` holds the ids of the reachable
+    peers. If any of the considered authors are reachable, the median is taken over those authors only.
     """
     latest = (records.find_latest_contribution(author) for author, count in records.num_visible.items() if count > 1)
     rounds = {contribution.author: contribution.round for contribution in latest if contribution is not None}
-    return median_low([rounds[a] for a in rounds.keys() & present] or [*rounds.values()] or [0])
+    return median_low([rounds[a] for a in rounds.keys() & reachable_ids] or [*rounds.values()] or [0])
 
 
 def estimate_participation(
-    starts: Sequence[ContributionCounts], now: ContributionCounts, own_id: bytes, num_reachable: int
+    start_counts: Sequence[ContributionCounts], current_counts: ContributionCounts, own_id: bytes, num_reachable: int
 ) -> tuple[int, float, bool]:
     """Estimate how many authors are active, and how stale this node's update is, at the end of a round.
 
     Args:
-        starts: Contribution counts at the start of the previous round and of the current round.
-        now: Current contribution counts.
+        start_counts: Contribution counts at the start of the previous round and of the current round.
+        current_counts: Current contribution counts.
         own_id: This node's author id.
         num_reachable: Number of reachable peers.
 
     Returns:
-        A tuple `(num_authors, staleness, is_alone)`. `num_authors` counts this node and every author that has published
-        since the previous round started. If none has, `is_alone` is True and the reachable peers are counted instead.
-        `staleness` is the number of whole rounds, beyond the first, that the other authors completed on average during
-        this round. It is rounded down, so that timing jitter between equally fast nodes does not count.
+        A tuple `(num_authors, staleness, is_alone)`.
+
+        `num_authors` counts this node and every other author that has published since the previous round started. If no
+        other author has published, `is_alone` is True, and `num_authors` counts this node and its reachable peers.
+
+        `staleness` is the average number of contributions that each of those authors published during this round, minus
+        one, and at least 0. It is 0 if all nodes are equally fast. The average is rounded down, so that timing jitter
+        does not count as staleness.
     """
-    active = [author for author in now if author != own_id and now[author] > starts[0].get(author, 0)]
-    num_published = [now[author] - starts[1].get(author, 0) for author in active]
+    active = [
+        author
+        for author in current_counts
+        if author != own_id and current_counts[author] > start_counts[0].get(author, 0)
+    ]
+    num_published = [current_counts[author] - start_counts[1].get(author, 0) for author in active]
     whole_rounds = sum(num_published) // len(num_published) if num_published else 0
     return 1 + (len(active) or num_reachable), max(0.0, whole_rounds - 1.0), not active

@@ -25,14 +25,18 @@ from spikemesh.transport import PeerAddress, Transport
 Reply = TypeVar("Reply")
 
 MISSING = "missing"
-"""The `Refusal.reason` for a blob that the peer does not have."""
+"""The `Refusal.reason` when the peer does not have a requested blob (data that is identified by its hash)."""
 
 MAX_QUOTED_CHARS = 160
 """Maximum length of a peer's text in an error message. The text is untrusted, so it is also escaped."""
 
 REQUEST_TIMEOUT_S = 10.0
 MIN_BYTES_PER_S = 64 * 1024
-"""Slowest supported link (0.5 Mbit/s). Timeouts grow with size, so small requests are retried quickly."""
+"""Speed of the slowest supported link (0.5 Mbit/s).
+
+Callers extend `REQUEST_TIMEOUT_S` by the time that their data takes at this speed. Large transfers thus get enough
+time, while small requests still fail and are retried quickly.
+"""
 MAX_REPLY_BYTES = MAX_PART_BYTES + 64 * 1024
 MAX_INLINE_DECODE_BYTES = 64 * 1024
 
@@ -74,7 +78,10 @@ async def greet(transport: Transport, peer: PeerAddress, hello: Hello, timeout_s
 
 
 async def fetch_genesis(transport: Transport, peer: PeerAddress, expected_run_id: bytes) -> Genesis:
-    """Download a run's genesis. The peer need not be trusted, because the run id is the genesis's hash."""
+    """Download a run's genesis, which is its immutable description.
+
+    The peer need not be trusted. The run id is the hash of the genesis, so a forged genesis is detected.
+    """
     reply = await call_peer(transport, peer, GetGenesis(run_id=expected_run_id), GenesisReply)
     genesis = decode_genesis(reply.data)
     if compute_run_id(genesis) != expected_run_id:

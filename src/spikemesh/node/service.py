@@ -1,4 +1,8 @@
-"""The server side of a node: it answers each request from a peer with one reply, even if the request is invalid."""
+"""The server side of a node. It answers each request from a peer with one reply, even if the request is invalid.
+
+`codec.messages` describes the requests. A *blob* is data that is identified by its hash, such as a weight update. A
+large blob is served in *parts*, and a *part list* holds the hash of each part.
+"""
 
 from __future__ import annotations
 
@@ -32,19 +36,27 @@ from spikemesh.node.rpc import MISSING, read_message
 from spikemesh.transport import ContributorCheck, Handler, no_contributors
 
 NUM_WELCOME_PEERS = 8
-"""Number of random peers in a `Welcome`. Greetings are frequent, and a full list would favor the same few."""
+"""Number of random peers that are listed in the reply to a `Hello`.
+
+Nodes send `Hello` often, so small samples are enough for them to discover each other. If every reply listed the same
+peers, all nodes would connect to those few.
+"""
 
 MAX_PART_LISTS = 64
 
 
 class DeferredHandler:
-    """A request handler for a transport that starts before its node. It refuses requests until `bind`."""
+    """A request handler for a transport that starts before its node. It refuses requests until `bind` is called."""
 
     def __init__(self) -> None:
         self._handler: Handler | None = None
         self.is_contributor: ContributorCheck = no_contributors
 
     def bind(self, handler: Handler, is_contributor: ContributorCheck) -> None:
+        """Forward all further requests to `handler`.
+
+        `is_contributor` returns whether a peer has contributed to the model. The transport gives such peers priority.
+        """
         self._handler, self.is_contributor = handler, is_contributor
 
     async def __call__(self, peer_id: bytes, request: bytes) -> bytes:

@@ -1,8 +1,11 @@
 """Sign a node's records, and guarantee that it never uses a sequence number twice.
 
-Two different records with the same sequence number are an equivocation, and every node ignores both. The signer
-therefore keeps a log of everything that it has signed. The log is stored next to the key, separately from the database,
-and each record is logged before any other code sees it. docs/design/store.md explains why this is sufficient.
+A *record* is a message that publishes or retracts a weight update. Each key numbers its records consecutively. If a key
+signs two different records with the same number, every node ignores both.
+
+The signer therefore keeps a log of everything that it has signed. The log is stored next to the key, so it survives if
+the node's database is lost. Each record is logged before any other code sees it, so a crash cannot leave a published
+record out of the log. See docs/design/store.md for details.
 """
 
 from __future__ import annotations
@@ -33,7 +36,11 @@ class Signer:
 
     @classmethod
     def open(cls, folder: Path, identity: Identity) -> Signer | None:
-        """Load the key's signer. Return None if its log is missing or corrupt: the key must then never sign again."""
+        """Load the signer for an existing key.
+
+        Return None if the key's log is missing or corrupt. The key must then never sign again, because it is unknown
+        which sequence numbers it has used.
+        """
         path = identity.signing_log_path(folder)
         with os_errors("reading", path), contextlib.suppress(FileNotFoundError, InvalidData):
             return cls(folder, identity, SigningLog.from_bytes(path.read_bytes()))
@@ -41,7 +48,7 @@ class Signer:
 
     @classmethod
     def create(cls, folder: Path, identity: Identity) -> Signer:
-        """Start a signing log for a key that has signed exactly `records`, given as (sequence number, id) pairs."""
+        """Start an empty signing log. The key must not have signed any record yet."""
         log = SigningLog()
         write_file_atomic(identity.signing_log_path(folder), log.to_bytes())
         return cls(folder, identity, log)
@@ -58,7 +65,7 @@ class Signer:
 
     @property
     def foreign_seq(self) -> int | None:
-        """The sequence number of a record signed elsewhere with this key, if any. Once set, signing stops."""
+        """The sequence number of a record that another node signed with this key, or None. If set, `sign` refuses."""
         return None if self._log.foreign is None else self._log.foreign[0]
 
     def sign(self, body: Body) -> Record | None:
@@ -82,7 +89,10 @@ class Signer:
             return record
 
     def detect_duplicate_key(self, records: Iterable[Record]) -> bool:
-        """Look for a record that bears this key but is not in the log. Return True on the first discovery."""
+        """Set `foreign_seq` if one of `records` is signed with this key but is not in the log.
+
+        Return True only for the call that sets `foreign_seq`.
+        """
         foreign = next((r for r in records if r.author == self.identity.id and r.id not in self._ids), None)
         if foreign is None:
             return False
@@ -93,7 +103,10 @@ class Signer:
             return True
 
     def _write(self, log: SigningLog) -> None:
-        """Replace the log, after checking that it is unchanged. File locks may not work on a network disk."""
+        """Replace the log on disk, after checking that no other process has changed it.
+
+        The lock on the node's folder normally keeps other processes out, but file locks may not work on a network disk.
+        """
         path = self.identity.signing_log_path(self.folder)
         with os_errors("reading", path):
             if path.read_bytes() != self._log.to_bytes():

@@ -1,4 +1,8 @@
-"""The file format of the signing log, a checksummed text file that lists every record that a key has signed."""
+"""The file format of the signing log, a checksummed text file that lists every record that a key has signed.
+
+A *record* is a numbered message that publishes or retracts a weight update. The log lets a node avoid using the same
+sequence number twice, even after a crash.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +21,10 @@ class SigningLog:
     """The contents of a signing log.
 
     Attributes:
-        records: The (sequence number, id) of every record that was signed here.
-        newest: The last record in full, in case a crash kept it out of the database.
-        foreign: The (sequence number, id) of a record that was signed with this key elsewhere, if one was seen.
+        records: The (sequence number, id) of every record that this node signed.
+        newest: The last signed record, encoded in full. It is used if the node crashed before storing that record in
+            its database.
+        foreign: The (sequence number, id) of a record that another node signed with the same key, if one was seen.
     """
 
     records: tuple[tuple[int, bytes], ...] = ()

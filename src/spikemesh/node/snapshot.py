@@ -1,12 +1,14 @@
-"""Download and validate a snapshot, which is a copy of a peer's replica that replaces replaying the run's history.
+"""Download and validate a snapshot, which lets a node catch up without downloading every weight update (*delta*).
 
-A snapshot consists of pieces: one blob with all signed records, and one blob per chunk of the accumulator (the sum of
-their deltas). An "offer" is the `Snapshot` message that lists the hashes of these pieces.
+A *snapshot* is a copy of a peer's state (its *replica*). It consists of the peer's *records*, which are the signed
+contributions and retractions of deltas, and its *accumulator*, which is the exact sum of the deltas. It is downloaded
+in *pieces*: one with all records, and one for each fixed-size slice (*chunk*) of the accumulator. An *offer* is the
+`Snapshot` message that lists the hashes of these pieces.
 
-The accumulator cannot be verified without the deltas. Other peers are therefore first asked for attestations, which are
-signed statements of the accumulator that the same records gave them. The pieces are then downloaded by hash from all
-peers with the same offer, and every record is verified. Afterwards, gossip compares the accumulator with those of other
-nodes as usual.
+Without the deltas, a node cannot verify that the accumulator is their sum. It therefore first asks other peers for
+*attestations*. An attestation is a peer's signed statement of which accumulator it has for the same records. The node
+then downloads the pieces from all peers that make the same offer, and verifies the signature of every record.
+Afterwards, it keeps comparing its accumulator with those of its peers during normal syncing.
 
 Each piece is written to disk when it arrives, so an interrupted download can resume.
 """
@@ -18,15 +20,8 @@ import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
-from spikemesh.codec import (
-    Attestations,
-    GetAttestations,
-    GetSnapshot,
-    Snapshot,
-    decode_record,
-    unpack_records,
-    verify_attestation,
-)
+from spikemesh.codec import Attestations, GetAttestations, GetSnapshot, Snapshot, decode_record, verify_attestation
+from spikemesh.codec.records import unpack_records
 from spikemesh.coordinates import compute_chunk_sizes
 from spikemesh.crdt import Accumulator, RecordSet, Replica
 from spikemesh.errors import InvalidData, PeerUnreachable
@@ -39,15 +34,20 @@ from spikemesh.transport import PeerAddress, Transport
 
 MAX_SNAPSHOT_RECORDS_BYTES = 1 << 30
 MAX_ATTESTERS = 8
+"""Maximum number of peers to ask for an attestation."""
 MAX_CONCURRENT_PIECES = 8
 MAX_SOURCES = 4
+"""Maximum number of peers to download one snapshot from."""
 PENDING_SNAPSHOT_KEY = "snapshot"
 """Store key for the record set digest of the snapshot that is being downloaded."""
 
 Fetch = Callable[[bytes, int], Awaitable[bytes]]
 """`await fetch(digest, num_bytes)` returns the blob with that hash and length."""
 ATTESTATION_TIMEOUT_S = 3.0
-"""Timeout for attestations. It is short because peers behind NAT never reply, and waiting delays training."""
+"""Timeout for requesting an attestation.
+
+It is short because some peers cannot be reached, for example behind NAT, and waiting for them delays training.
+"""
 
 
 async def request_offer(
@@ -57,16 +57,15 @@ async def request_offer(
     set_digest: bytes | None = None,
     timeout_s: float = REQUEST_TIMEOUT_S,
 ) -> Snapshot:
-    """Request and validate a snapshot offer. The peer offers `set_digest` if it still has that snapshot."""
-    offer = await call_peer(
-        transport, peer, GetSnapshot(run_id=ledger.run_id, preferred_set_digest=set_digest), Snapshot, timeout_s
-    )
+    """Request and validate an offer. Pass `set_digest` to ask for a particular snapshot, if the peer still has it."""
+    request = GetSnapshot(run_id=ledger.run_id, preferred_set_digest=set_digest)
+    offer = await call_peer(transport, peer, request, Snapshot, timeout_s)
     check_offer(offer, ledger, f"peer {peer}")
     return offer
 
 
 def check_offer(offer: Snapshot, ledger: Ledger, source: str) -> None:
-    """Raise `InvalidData` unless the offer's sizes are valid for this run. `source` names it in the error."""
+    """Raise `InvalidData` unless the offer's sizes are valid for this run. `source` names the offer's sender."""
     if len(offer.chunk_hashes) != len(_get_chunk_sizes(ledger)) or offer.records_bytes > MAX_SNAPSHOT_RECORDS_BYTES:
         raise InvalidData(
             f"{source} offered a snapshot with {len(offer.chunk_hashes)} chunks and {offer.records_bytes} bytes of "
@@ -78,7 +77,8 @@ def check_offer(offer: Snapshot, ledger: Ledger, source: str) -> None:
 async def fetch_snapshot(fetch: Fetch, ledger: Ledger, offer: Snapshot) -> Replica:
     """Download the offered replica, and verify its signatures and digests.
 
-    This does not prove that the accumulator is the sum of the records' deltas. That relies on attestations.
+    This does not prove that the accumulator is the sum of the records' deltas. For that, the caller must check
+    attestations.
     """
     sizes = (offer.records_bytes, *(8 * size for size in _get_chunk_sizes(ledger)))
     packed, *chunks = await _fetch_all(fetch, list(zip((offer.records_hash, *offer.chunk_hashes), sizes, strict=True)))
@@ -160,7 +160,7 @@ async def find_sources(
             return False
 
     answers = await asyncio.gather(*map(has_offer, peers))
-    return tuple(peer for peer, offers in zip(peers, answers, strict=True) if offers)
+    return tuple(peer for peer, has_same_offer in zip(peers, answers, strict=True) if has_same_offer)
 
 
 @dataclass(frozen=True)
@@ -174,9 +174,12 @@ class Votes:
 def is_trusted(ledger: Ledger, own_id: bytes, votes: Votes) -> bool:
     """Decide whether `votes` justify adopting an accumulator that cannot be checked against its deltas.
 
-    The founder's attestation is always sufficient. Otherwise, the attesters must have authored more than half of the
-    contributions that this node has from others, and contradicting votes are ignored. A node without any contributions
-    has nothing to lose, so it trusts any offer that is not contradicted. See docs/design/threat-model.md.
+    An attestation from the *founder* (the run's creator) is always sufficient. Otherwise, consider the contributions of
+    other nodes that this node already has. The agreeing nodes must have signed more than half of them. Contradicting
+    votes are ignored in both cases.
+
+    A node without any contributions cannot weigh the votes in this way, and has no state to lose. It trusts any offer
+    that is not contradicted. See docs/design/threat-model.md.
     """
     num_visible, attesters = ledger.replica.records.num_visible, votes.agreeing - {own_id}
     num_total = sum(num_visible.values()) - num_visible.get(own_id, 0)
@@ -193,9 +196,8 @@ async def collect_votes(
 
     async def ask_one(peer: PeerAddress) -> Attestations | None:
         try:
-            return await call_peer(
-                transport, peer, GetAttestations(set_digest=offer.set_digest), Attestations, ATTESTATION_TIMEOUT_S
-            )
+            request = GetAttestations(set_digest=offer.set_digest)
+            return await call_peer(transport, peer, request, Attestations, ATTESTATION_TIMEOUT_S)
         except (PeerUnreachable, InvalidData):
             return None
 
@@ -206,9 +208,7 @@ async def collect_votes(
         for peer, reply in zip(attesters, replies, strict=True)
         if reply is not None
     }
-    agreeing = frozenset(
-        peer.id for peer, accumulator_digest in digests.items() if accumulator_digest == offer.accumulator_digest
-    )
+    agreeing = frozenset(peer.id for peer, digest in digests.items() if digest == offer.accumulator_digest)
     abstaining = frozenset(peer.id for peer, accumulator_digest in digests.items() if accumulator_digest is None)
     return Votes(agreeing, frozenset(peer.id for peer in digests) - agreeing - abstaining), tuple(digests)
 

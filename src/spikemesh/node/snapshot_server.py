@@ -1,6 +1,8 @@
-"""Serve snapshots of this node's replica to joining nodes.
+"""Serve snapshots to joining nodes, so that they need not download every weight update.
 
-An "offer" freezes the replica at one moment, so that it can be downloaded piece by piece while the run continues.
+A *snapshot* is a copy of this node's state (its *replica*). It consists of the signed records of all updates, and of
+the exact sum of the updates (the *accumulator*), which is stored in fixed-size *chunks*. An *offer* holds a snapshot of
+one moment, so that a peer can download it piece by piece while the run continues.
 """
 
 from __future__ import annotations
@@ -10,7 +12,8 @@ from dataclasses import dataclass
 
 from blake3 import blake3
 
-from spikemesh.codec import Snapshot, pack_records
+from spikemesh.codec import Snapshot
+from spikemesh.codec.records import pack_records
 from spikemesh.crdt import Chunk, Replica
 from spikemesh.node.clock import Clock
 from spikemesh.node.ledger import Ledger
@@ -19,16 +22,16 @@ MAX_OFFERS = 2
 IN_USE_S = 30.0
 """An offer is in use for this long after its last request, and is not evicted meanwhile.
 
-If all offers are in use, a joining node gets the newest of them. Otherwise, in an active run, each joining node would
-evict the snapshot that the previous one is still downloading.
+If all offers are in use, a joining node gets the newest existing offer instead of a new one. In an active run, each
+joining node would otherwise evict the snapshot that an earlier node is still downloading.
 """
 MAX_OFFER_AGE_S = 1800.0
-"""Age after which an offer can be evicted even while in use, so that a peer cannot pin an old snapshot."""
+"""Age after which an offer can be evicted even while in use, so that a peer cannot keep an old one alive forever."""
 
 
 @dataclass
 class _Offer:
-    """The data of one snapshot. It shares chunks with the replica, so only changed chunks cost extra memory."""
+    """The data of one snapshot. It shares chunks with the live replica, so only chunks changed since cost memory."""
 
     message: Snapshot
     records: bytes
@@ -48,7 +51,7 @@ class SnapshotServer:
         self._offers: OrderedDict[bytes, _Offer] = OrderedDict()
 
     def offer(self, set_digest: bytes | None = None) -> Snapshot:
-        """Return the offer for `set_digest` if it is still held, or else the most current offer available."""
+        """Return the offer whose records have the digest `set_digest`. If there is none, return the newest offer."""
         now_s = self._clock.monotonic_s()
         offer = self._offers.get(set_digest or b"") or self._get_newest(now_s)
         offer.last_used_s = now_s
@@ -81,13 +84,13 @@ class SnapshotServer:
 
 
 def _make_offer(replica: Replica, now_s: float) -> _Offer:
-    wires = pack_records(record.wire for record in replica.records)
+    packed_records = pack_records(record.wire for record in replica.records)
     message = Snapshot(
         set_digest=replica.records.digest,
         accumulator_digest=replica.accumulator.digest,
-        records_hash=blake3(wires).digest(),
-        records_bytes=len(wires),
+        records_hash=blake3(packed_records).digest(),
+        records_bytes=len(packed_records),
         chunk_hashes=tuple(chunk.digest for chunk in replica.accumulator.chunks),
     )
     chunks = {chunk.digest: chunk for chunk in replica.accumulator.chunks}
-    return _Offer(message, wires, chunks, created_s=now_s, last_used_s=now_s)
+    return _Offer(message, packed_records, chunks, created_s=now_s, last_used_s=now_s)

@@ -1,4 +1,9 @@
-"""The statistics that a node reports. `spikemesh status`, the progress display and the demo report read them."""
+"""The statistics that a node reports. `spikemesh status`, the progress display and the demo report read them.
+
+A *record* is a signed contribution of a weight update (a *delta*), or a retraction of one. Its *author* is the node
+that signed it. The *accumulator* is the exact sum of the deltas, and determines the merged model. A *snapshot* is a
+copy of another node's records and accumulator. A *bucket* is shared storage through which nodes sync.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +37,12 @@ class Regression(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DatasetStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """The data shard that a node trains on and its progress there, accumulated across restarts."""
+    """The part of the dataset that a node trains on, and the node's progress through it over all restarts."""
 
     path: str
     """The dataset's path, or "" for the default dataset (Python's standard library)."""
     data_shard: str
+    """Which part of the dataset this node trains on, as "index/count"."""
     num_bytes: int
     num_steps: int = 0
     num_tokens: int = 0
@@ -85,7 +91,7 @@ class PeerStatistics(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AuthorStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """An author and its number of visible contributions."""
+    """An author and the number of its contributions that are in the merged model."""
 
     id: str
     num_contributions: int
@@ -95,7 +101,7 @@ class VolunteerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The training status of a node. Losses are in nats per byte."""
 
     state: str
-    """One of "starting", "training", "paused", "done" or "stopped" (the key is in use elsewhere)."""
+    """One of "starting", "training", "paused", "done" or "stopped" (because another node uses this node's key)."""
     round: int
     num_rounds: int
     num_tokens: int
@@ -112,8 +118,9 @@ class VolunteerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     eta_s: float | None = None
     """Estimated time until the last round ends, based on the recent rounds."""
     spike_rate: float | None = None
+    """Mean number of spikes per neuron and token in the latest training step."""
     regressions: tuple[Regression, ...] = ()
-    """The most recent regressions, oldest first."""
+    """The most recent rises in the held-out loss, oldest first."""
 
 
 class ThroughputMeter:
@@ -140,7 +147,7 @@ class ThroughputMeter:
 
 
 def _median_high(values: Iterable[float]) -> float:
-    """Return the upper median. Importing the `statistics` module would slow down `spikemesh status`."""
+    """Return `statistics.median_high(values)`, without the import that would slow down `spikemesh status`."""
     ordered = sorted(values)
     return ordered[len(ordered) // 2]
 
@@ -178,15 +185,19 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     authors: tuple[AuthorStatistics, ...] = ()
     """The authors with the most contributions."""
     num_diverged: int
+    """Number of peers that have the same records as this node but a different accumulator."""
     num_rejected: int
+    """Number of invalid records and deltas that this node received."""
     num_deltas_fetched: int
     sent_bytes: int
     received_bytes: int
     stored_bytes: int
     peak_rss_bytes: int
     num_starts: int
+    """Number of times that this node has been started."""
     started_from_snapshot: bool
     num_attestations: int
+    """Number of other nodes that confirmed the snapshot that this node loaded."""
     has_unverified_snapshot: bool = False
     """Whether the accumulator came from another node's snapshot and has not been recomputed."""
     is_full: bool = False
@@ -196,6 +207,7 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     equivocating_authors: tuple[str, ...] = ()
     """The first few authors who signed two records with one sequence number. Both records are ignored."""
     num_equivocating: int = 0
+    """Total number of such authors, including those that `equivocating_authors` omits."""
     has_duplicate_key: bool = False
     """Whether this node stopped training because its key is in use elsewhere."""
     excluded_contributions: tuple[str, ...] = ()
@@ -208,4 +220,4 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     max_mbit: float = 0.0
     """The upload limit in Mbit/s, or 0 for no limit."""
     unreachable_relay: str = ""
-    """The URL of the node's relay while that is unreachable, and otherwise ""."""
+    """The URL of the relay server that forwards this node's traffic, if it is unreachable. Otherwise empty."""

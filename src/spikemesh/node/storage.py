@@ -9,7 +9,7 @@ from spikemesh.store import RecordRow, SavedAccumulator
 
 
 class BlobStorage(Protocol):
-    """Blobs addressed by their hash. See `spikemesh.store.BlobStore` for the methods."""
+    """Byte strings (blobs), such as weight updates, stored by hash. See `spikemesh.store.BlobStore` for the methods."""
 
     @property
     def total_bytes(self) -> int: ...
@@ -23,10 +23,10 @@ class BlobStorage(Protocol):
 
 
 class NodeStorage(Protocol):
-    """Blobs, records and the saved accumulator. Every write is durable when the call returns.
+    """A node's blobs, its signed records of updates, and its last saved accumulator (the sum of all updates).
 
-    `pieces` holds partial downloads of the initial weights or of a snapshot. See `spikemesh.store.Store` for the
-    methods.
+    Every write is durable when the call returns. `pieces` holds partial downloads of the initial weights or of a peer's
+    state. See `spikemesh.store.Store` for the methods.
     """
 
     @property

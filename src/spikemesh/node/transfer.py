@@ -1,13 +1,14 @@
-"""Download blobs from peers by their BLAKE3 hash.
+"""Download blobs from peers. A blob is data that is identified by its BLAKE3 hash, such as a weight update.
 
-A small blob is downloaded in one request. A blob larger than `PART_BYTES` is downloaded in parts from several peers at
-once, and each part is verified on arrival:
+A small blob is downloaded in one request. A blob larger than `PART_BYTES` is downloaded in parts from several peers
+(its *sources*) at once, and each part is verified on arrival:
 
-1. Every source is asked for its list of part hashes. Sources with the same list form a group.
+1. Every source is asked for its *part list*, which holds the hash of each part. Sources with the same list form a
+   group.
 2. The parts are downloaded from one group. A peer that sends a part with the wrong hash is dropped, and the part is
-requested from another peer.
-3. The assembled blob is checked against its hash. If it does not match, the list was forged, so the whole group is
-dropped and the next group is tried.
+   requested from another peer.
+3. The assembled blob is checked against its hash. If it does not match, the part list was forged, so the whole group is
+   dropped and the next group is tried.
 
 Verified parts are kept in a `PartCache`, so an interrupted download resumes where it stopped.
 """
@@ -32,7 +33,7 @@ from spikemesh.transport import PeerAddress, Transport
 Result = TypeVar("Result")
 
 REQUESTS_PER_PEER = 4
-"""Concurrent part requests per peer. This saturates a link and is half of what a peer allows."""
+"""Number of concurrent part requests per peer. This is enough to saturate a link. A peer accepts twice as many."""
 
 GRACE_S = 1.0
 """Time that a source gets beyond the expected transfer time before the next source is asked as well."""
@@ -40,7 +41,10 @@ GRACE_S = 1.0
 MIN_WAIT_S = 1e-3
 
 MAX_SHARING = 8
-"""Deadlines assume that at most this many blobs share the link, so fake announcements cannot extend them."""
+"""Deadlines assume that at most this many downloads share the link.
+
+Without this limit, an attacker could extend every deadline by announcing many blobs and never sending them.
+"""
 
 MAX_CACHE_BYTES = 256 << 20
 
@@ -77,9 +81,11 @@ class MemoryPartCache:
 class DiskPartCache:
     """A `PartCache` on disk, which lets a download resume after a crash.
 
-    `discard` does nothing, because an assembled blob is not yet durable. Call `keep_only` once it is. Only forged part
-    lists can push the cache over `max_bytes`. It is then cleared, which is safe because the running download also has
-    its parts in memory.
+    `discard` does nothing, because the parts are still needed if the node crashes before it has saved the assembled
+    blob. Call `keep_only` to delete them after the blob is saved.
+
+    `max_bytes` is the size of the expected download, so only parts from a forged part list can make the cache exceed
+    it. The cache is then cleared. This is safe, because the running download also holds its parts in memory.
     """
 
     def __init__(self, pieces: BlobStorage, offload: Offload, max_bytes: int) -> None:
@@ -110,7 +116,10 @@ class DiskPartCache:
 
 
 class Downlink:
-    """Estimates this node's download speed and tracks slow peers, so that a slow link is not blamed on a sender."""
+    """Estimates this node's download speed, and tracks which peers are slow.
+
+    Download deadlines follow the estimate. A peer is therefore not marked as slow when this node's own link is slow.
+    """
 
     def __init__(self) -> None:
         self.slow_peers = set[bytes]()
@@ -126,7 +135,8 @@ class Downlink:
     ) -> set[asyncio.Task[Result]]:
         """Wait for the first of `fetches` to finish, and return the finished ones.
 
-        Return an empty set at the deadline. Downloads that start in the meantime extend the deadline.
+        Return an empty set if `deadline_s(num_bytes)` passes first. The deadline is extended when other downloads start
+        in the meantime, because they share the link.
         """
         now_s = asyncio.get_running_loop().time
         start_s, done = now_s(), set[asyncio.Task[Result]]()
@@ -173,7 +183,7 @@ async def fetch_blob(
         digest: The blob's BLAKE3 hash.
         num_bytes: The blob's exact size.
         cache: Keeps the parts of a large blob, so that a later call can resume the download.
-        downlink: The speed estimate and slow peers to share with other downloads.
+        downlink: The speed estimate and the list of slow peers, shared between downloads.
 
     Raises:
         BlobPruned: No source delivered the blob, and at least one replied that it does not have it.
@@ -200,7 +210,7 @@ async def _fetch_small(
     errors: list[SpikemeshError],
     downlink: Downlink,
 ) -> bytes | None:
-    """Return the blob from the first source that delivers it. Ask the next when one fails or is overdue."""
+    """Return the blob from the first source that delivers it. Try the next source when one fails or is late."""
 
     async def fetch(peer: PeerAddress) -> bytes | None:
         try:
@@ -271,7 +281,10 @@ class _MultipartDownload:
         self._cache, self._errors = cache, errors
 
     async def fetch(self, sources: Sequence[PeerAddress]) -> bytes | None:
-        """Return the blob, or None with the reasons in `errors`. Do not wait for sources with late part lists."""
+        """Return the blob, or return None after appending the reasons for the failure to `errors`.
+
+        The download starts with the sources whose part lists arrive first, without waiting for slower sources.
+        """
         pending = {asyncio.create_task(self._fetch_part_hashes(peer)): peer for peer in sources}
         try:
             while pending:
@@ -284,8 +297,8 @@ class _MultipartDownload:
                     if (data := await self._fetch_parts(hashes, peers)) is None:
                         continue
                     if blake3(data).digest() == self._digest:
-                        for part in hashes:
-                            await self._cache.discard(part)
+                        for part_hash in hashes:
+                            await self._cache.discard(part_hash)
                         return data
                     self._errors.append(InvalidData(f"{len(peers)} peers sent wrong part hashes for the blob"))
             return None
@@ -307,7 +320,9 @@ class _MultipartDownload:
 
     async def _fetch_parts(self, hashes: tuple[bytes, ...], peers: list[PeerAddress]) -> bytes | None:
         """Download and concatenate all parts. Return None if every peer is dropped before the end."""
-        parts = {n: data for n, part in enumerate(hashes) if (data := await self._cache.get(part)) is not None}
+        parts = {
+            n: data for n, part_hash in enumerate(hashes) if (data := await self._cache.get(part_hash)) is not None
+        }
         active = {peer.id: peer for peer in peers}
         while active and len(parts) < len(hashes):
             requested_from: dict[int, set[bytes]] = {n: set() for n in range(len(hashes)) if n not in parts}
@@ -338,8 +353,15 @@ class _MultipartDownload:
     ) -> None:
         """Download parts from `peer` until none is missing or the peer fails.
 
-        Unrequested parts come first. After those, parts that are pending at other peers are requested too, so that a
-        slow peer cannot stall the download.
+        Parts that no peer has been asked for come first. After those, this also requests parts that other peers have
+        not delivered yet, so that a slow peer cannot stall the download.
+
+        Args:
+            peer: The peer to download from.
+            active: The peers that have not failed, by id.
+            hashes: The part list.
+            requested_from: Maps the index of each missing part to the ids of the peers that were asked for it.
+            parts: The verified parts, by index.
         """
         while peer.id in active and (candidates := [n for n, peers in requested_from.items() if peer.id not in peers]):
             index = min(candidates, key=lambda n: (len(requested_from[n]), n))

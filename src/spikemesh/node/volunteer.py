@@ -1,4 +1,8 @@
-"""The training loop of a node: train for a round, publish the update, and repeat until the run is complete."""
+"""The training loop of a node: train for a round, publish the update, and repeat until the run is complete.
+
+As in DiLoCo, a *round* consists of many local (*inner*) optimizer steps, and the *outer optimizer* turns their result
+into one update. The *merged* weights include the updates of all nodes.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +43,7 @@ class Trainer(OuterOptimizer, Protocol):
         Args:
             num_steps: The steps that remain in this round.
             progress: Completed fraction of the run at the first step, from 0 to 1.
-            poll: Called between steps. It returns new merged weights to rebase on, or None.
+            poll: Called between steps. If it returns new merged weights instead of None, pass them to `rebase`.
             on_step: Called with the metrics of each step.
         """
 
@@ -64,11 +68,11 @@ class TrainingPlan:
 
 
 class Volunteer:
-    """Trains on a node, round by round, and collects training statistics.
+    """Runs the training loop of one node, and collects training statistics.
 
     Args:
         folder: The node's folder, where the optimizer state is saved.
-        training_offload: Runs the inner steps. The default is the node's own offload.
+        training_offload: Runs the inner steps outside the event loop. The default is `node.offload`.
         dataset: The dataset statistics from the node's previous sessions.
         get_pause_reason: Returns a human-readable reason while training should pause, and "" otherwise.
     """
@@ -104,7 +108,7 @@ class Volunteer:
         self._dataset, self._losses = dataset, tuple[LossPoint, ...]()
 
     async def run(self) -> None:
-        """Train until the run is complete or the node's key is in use elsewhere. Cancellation stops between steps."""
+        """Train until the run is complete or another node uses this node's key. If canceled, stop after the step."""
         rounds = self._rounds
         rounds.start()
         while await rounds.wait_until_ready():
@@ -139,7 +143,7 @@ class Volunteer:
         return self._dataset and self._dataset.add_progress(self._step, self._num_tokens, self._losses)
 
     async def _evaluate(self) -> None:
-        """Measure the merged model's held-out loss at the start of a round, and check for a regression."""
+        """At the start of a round, measure the merged model's held-out loss, and report it if it has risen."""
         if self._trainer.round_steps == 0:
             records = self._rounds.records
             if (loss := await self._training_offload(self._trainer.evaluate)) is not None:

@@ -12,6 +12,8 @@ T = TypeVar("T")
 
 
 class _JumpingSelector(selectors.DefaultSelector):
+    """A selector that advances the virtual time by the timeout instead of waiting for it."""
+
     def __init__(self) -> None:
         super().__init__()
         self.now_s = 0.0
@@ -28,6 +30,8 @@ class _JumpingSelector(selectors.DefaultSelector):
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
+    """An event loop in which sleeping takes no real time."""
+
     def __init__(self) -> None:
         self._time_selector = _JumpingSelector()
         super().__init__(self._time_selector)
@@ -51,7 +55,8 @@ class VirtualClock:
 def run_in_virtual_time(main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine like `asyncio.run`, but in virtual time.
 
-    The garbage collector runs less often meanwhile. With 10,000 nodes it took half of the time and freed little.
+    The garbage collector is set to run less often during the call. At its default settings, it took half of the run
+    time with 10,000 nodes and freed little memory.
     """
     thresholds = gc.get_threshold()
     gc.set_threshold(100_000, 10, 100)

@@ -11,6 +11,8 @@ from spikemesh.store import RecordRow, SavedAccumulator
 
 
 class MemoryBlobs:
+    """A `BlobStorage` in memory. It stores byte strings (blobs) under their BLAKE3 hashes."""
+
     def __init__(self) -> None:
         self._blobs: dict[bytes, bytes] = {}
 
@@ -45,6 +47,12 @@ class MemoryBlobs:
 
 
 class MemoryStore:
+    """A `NodeStorage` in memory. See `spikemesh.store.Store` for the methods.
+
+    It holds a node's blobs, its signed records, and its last saved accumulator (the sum of all weight updates).
+    `pieces` holds partial downloads.
+    """
+
     def __init__(self) -> None:
         self.blobs, self.pieces = MemoryBlobs(), MemoryBlobs()
         self._values: dict[str, bytes] = {}
@@ -74,7 +82,7 @@ class MemoryStore:
         self.add_records(records)
         for record_id in removed:
             self._rows.pop(record_id, None)
-        self._chunks.update({number: bytes(data) for number, data in dirty_chunks.items()})
+        self._chunks.update({index: bytes(data) for index, data in dirty_chunks.items()})
         chunks = tuple(data for _, data in sorted(self._chunks.items()))
         self._saved = SavedAccumulator(chunks=chunks, contribution_ids=frozenset(contribution_ids), digest=digest)
 

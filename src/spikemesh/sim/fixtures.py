@@ -1,4 +1,7 @@
-"""A tiny run for simulations and tests, with numbered identities and random deltas in place of training."""
+"""A tiny run for simulations and tests, in which random weight updates (deltas) replace training.
+
+Nodes are identified by an index, from which their keys are derived.
+"""
 
 from __future__ import annotations
 
@@ -21,18 +24,20 @@ from spikemesh.crdt import CausalContext, Contribution, Genesis, Record, Retract
 from spikemesh.node import Identity
 
 NUM_COORDINATES = 300
+"""Number of trainable parameters."""
 THETA0 = np.linspace(-1, 1, NUM_COORDINATES, dtype=np.float32)
+"""The initial weights."""
 
 
-def make_identity(number: int) -> Identity:
-    """Return the deterministic identity of node `number`. Node 0 is the run's founder."""
-    return Identity(blake3(b"volunteer %d" % number).digest())
+def make_identity(index: int) -> Identity:
+    """Return the deterministic key pair of the node with this index. Node 0 created the run."""
+    return Identity(blake3(b"volunteer %d" % index).digest())
 
 
 @lru_cache(maxsize=65_536)
-def peer_id(number: int) -> bytes:
-    """Return the public key of node `number`. It is cached because deriving it is slow."""
-    return make_identity(number).id
+def peer_id(index: int) -> bytes:
+    """Return the public key of the node with this index. The result is cached, because deriving a key is slow."""
+    return make_identity(index).id
 
 
 GENESIS = Genesis(
@@ -46,10 +51,12 @@ GENESIS = Genesis(
     init_hash=bytes(32),
     init_bytes=1,
 )
+"""The run's immutable description."""
 RUN_ID = compute_run_id(GENESIS)
 
 
 def make_delta(seed: int) -> bytes:
+    """Return an encoded delta with random values for a quarter of the parameters."""
     values = np.random.default_rng(seed).standard_normal(NUM_COORDINATES).astype(np.float32) * 0.01
     indices = select_top_k(values, 0.25)
     return encode_delta(
@@ -60,9 +67,14 @@ def make_delta(seed: int) -> bytes:
 def make_contribution(
     author: int, seq: int, *, delta: bytes | None = None, weight: int = 1024, seen: CausalContext | None = None
 ) -> tuple[Record, bytes]:
-    """Return a signed contribution of node `author` and its encoded delta.
+    """Return a signed record that contributes a delta to the model, and the encoded delta.
 
-    `seen` is the author's causal context. The default delta is random, and is seeded by `author` and `seq`.
+    Args:
+        author: Index of the signing node.
+        seq: The record's sequence number among that node's records.
+        delta: The encoded delta. The default is random, and is seeded by `author` and `seq`.
+        weight: Multiplier of the delta, where 4096 represents 1.0.
+        seen: The records that the signing node has seen so far.
     """
     data = make_delta(author * 1000 + seq) if delta is None else delta
     body = Contribution(
@@ -80,7 +92,7 @@ def make_contribution(
 
 
 def make_retraction(author: int, seq: int, *targets: Record) -> Record:
-    """Return a signed record in which node `author` retracts `targets`."""
+    """Return a signed record in which node `author` removes the contributions `targets` from the model."""
     body = Retraction(
         run_id=RUN_ID, author=peer_id(author), seq=seq, past=(), targets=tuple(sorted(record.id for record in targets))
     )

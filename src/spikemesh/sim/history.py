@@ -1,7 +1,11 @@
-"""Record what happens in a simulation, and check the swarm's invariants.
+"""Log what happens in a simulation, and check the nodes against that log.
 
-As in Jepsen, the history lists what was done and acknowledged while faults were injected, and the checker compares it
-with the state of the nodes. Each check raises `InvariantViolation` if it fails.
+As in Jepsen (a tool for testing databases under faults), the history lists the operations that were acknowledged as
+successful. The checks compare this list with the state of the nodes, and raise `InvariantViolation` if they fail.
+
+A node's state is its *replica*, which consists of its signed records and its *accumulator*. A record normally
+contributes one weight update (a *delta*). The accumulator is the exact sum of the deltas of all *visible*
+contributions, which are those that count toward the model.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ from spikemesh.sim.fixtures import NUM_COORDINATES
 
 
 class History:
-    """An ordered log of a simulation. Two runs with the same `trace` did the same things at the same times."""
+    """An ordered log of a simulation."""
 
     def __init__(self) -> None:
         self._trace = blake3()
@@ -30,9 +34,11 @@ class History:
 
     @property
     def trace(self) -> str:
+        """A hash of all logged events. Simulations with equal traces did the same things at the same times."""
         return self._trace.hexdigest()[:32]
 
     def record(self, now_s: float, kind: str, *values: bytes | float) -> None:
+        """Add an event of type `kind` at virtual time `now_s` to the trace, and count it."""
         parts = (value if isinstance(value, bytes) else repr(value).encode() for value in values)
         self._trace.update(b" ".join((repr(now_s).encode(), kind.encode(), *parts)) + b"\n")
         self.counts[kind] += 1
@@ -45,16 +51,16 @@ class History:
     # --- Invariant checks
 
     def check_digests(self, replicas: Iterable[Replica]) -> None:
-        """Check that equal record sets have equal accumulators, including all sets from earlier calls."""
+        """Check that replicas with equal records have equal accumulators. Replicas from earlier calls also count."""
         for replica in replicas:
             digest = replica.accumulator.digest
             if self._digests.setdefault(replica.records.digest, digest) != digest:
                 raise InvariantViolation("two nodes have the same records but different accumulators")
 
-    def check_durability(self, number: int, before: Replica, after: Replica) -> None:
+    def check_durability(self, node_index: int, before: Replica, after: Replica) -> None:
         """Check that a node still has all of its records after a crash."""
         if missing := [record for record in before.records if record not in after.records]:
-            raise InvariantViolation(f"node {number} lost {len(missing)} records in a crash")
+            raise InvariantViolation(f"node {node_index} lost {len(missing)} records in a crash")
 
     def check_convergence(self, replicas: Mapping[int, Replica]) -> None:
         """Check that all replicas are equal, and that each acknowledged contribution is applied exactly once."""

@@ -62,7 +62,7 @@ class Links:
 
     def partition(self, *sides: Iterable[bytes]) -> None:
         """Drop all messages between different `sides` from now on."""
-        self.partitions = {peer: number for number, side in enumerate(sides) for peer in side}
+        self.partitions = {peer: side_index for side_index, side in enumerate(sides) for peer in side}
 
     def heal(self) -> None:
         """Remove all partitions, mutes and extra delays. The random faults in `conditions` remain."""
@@ -70,11 +70,11 @@ class Links:
 
 
 Observer = Callable[[bytes, bytes, bytes, bool], None]
-"""`observer(client, server, data, is_reply)` is called for each request sent and each reply accepted."""
+"""`observer(client, server, data, is_reply)` is called when a client sends a request or accepts a reply."""
 
 
 class Network:
-    """Delivers messages between transports. It uses timers instead of tasks, because there are millions."""
+    """Delivers messages between transports. There can be millions, so each gets a timer instead of a costlier task."""
 
     def __init__(self, *, links: Links, rng: random.Random, observer: Observer) -> None:
         self.links, self.observer, self._rng = links, observer, rng
@@ -89,7 +89,7 @@ class Network:
 
 
 class SimulatedTransport:
-    """One node's `Transport` in a `Network`. Its id can be reused after `close`."""
+    """One node's `Transport` in a `Network`. After `close`, a new transport may use the same peer id."""
 
     def __init__(self, network: Network, *, id: bytes) -> None:
         self._network, self._address = network, PeerAddress(id=id)

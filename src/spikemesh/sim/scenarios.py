@@ -1,8 +1,14 @@
 """Failure scenarios for the simulator.
 
-Most reproduce a problem that users of other volunteer training systems have reported, and `chaos` combines many faults.
-A scenario's script drives a `Swarm`, raises `InvariantViolation` if a guarantee is violated, and returns its metrics.
-Every script ends with `Swarm.settle`, which checks that all online nodes have converged.
+Most scenarios reproduce a problem that users of other volunteer training systems have reported. The `chaos` scenario
+combines many faults.
+
+Each scenario has a *script*, an async function that controls a `Swarm` of simulated nodes and returns metrics. It
+raises `InvariantViolation` if the nodes misbehave. Every script ends with `Swarm.settle`, which checks that all online
+nodes have converged to the same state.
+
+Nodes do not really train. `Swarm.publish` makes a node publish a *contribution*, which is a small signed *record* that
+refers to a random weight update (a *delta*). Peers receive the record first and then download its delta.
 """
 
 from __future__ import annotations
@@ -49,7 +55,7 @@ def scenario(
     conditions: NetworkConditions | None = None,
     gossip: GossipConfig | None = None,
 ) -> Callable[[Script], Script]:
-    """Register a script in `SCENARIOS` under its function name, with its docstring as the description."""
+    """Register a script in `SCENARIOS` under its function name. Its docstring becomes the scenario's description."""
 
     def register(script: Script) -> Script:
         name = getattr(script, "__name__", "").replace("_", "-")
@@ -71,15 +77,15 @@ async def only_peer_leaves(swarm: Swarm, num_nodes: int) -> Metrics:
     """All nodes but one leave. The remaining node must keep publishing without delay."""
     await start_swarm(swarm, num_nodes)
     await swarm.settle()
-    for number in range(1, num_nodes):
-        await swarm.crash(number)
+    for index in range(1, num_nodes):
+        await swarm.crash(index)
     for _ in range(5):
         start_s = swarm.clock.monotonic_s()
         await swarm.publish(0)
         expect(swarm.clock.monotonic_s() == start_s, "publishing was delayed on a node without peers")
         await swarm.clock.sleep(30.0)
-    for number in range(1, num_nodes):
-        await swarm.start(number)
+    for index in range(1, num_nodes):
+        await swarm.start(index)
     return {"convergence_s": await swarm.settle()}
 
 
@@ -95,8 +101,8 @@ async def all_peers_leave_during_join(swarm: Swarm, num_nodes: int) -> Metrics:
         joiner, start_s = num_nodes + attempt, swarm.clock.monotonic_s()
         joining = asyncio.ensure_future(swarm.start(joiner, *existing))
         await swarm.clock.sleep(0.05 + 0.15 * attempt)
-        for number in existing:
-            await swarm.crash(number)
+        for index in existing:
+            await swarm.crash(index)
         await joining
         longest_s = max(longest_s, swarm.clock.monotonic_s() - start_s)
         await swarm.publish(joiner)
@@ -129,11 +135,11 @@ async def join_storm(swarm: Swarm, num_nodes: int) -> Metrics:
     for _ in range(20):
         await swarm.publish(0)
     start_s = swarm.clock.monotonic_s()
-    await asyncio.gather(*(swarm.start(number, 0) for number in range(1, num_nodes)))
+    await asyncio.gather(*(swarm.start(index, 0) for index in range(1, num_nodes)))
     joined_s = swarm.clock.monotonic_s() - start_s
-    await asyncio.gather(*(swarm.publish(number) for number in range(0, num_nodes, 10)))
+    await asyncio.gather(*(swarm.publish(index) for index in range(0, num_nodes, 10)))
     settled_s = await swarm.settle()
-    snapshots = sum(swarm.node(number).catch_up.started_from_snapshot for number in range(1, num_nodes))
+    snapshots = sum(swarm.node(index).catch_up.started_from_snapshot for index in range(1, num_nodes))
     return {"all_joined_s": joined_s, "snapshots": snapshots, "convergence_s": settled_s}
 
 
@@ -142,16 +148,16 @@ async def week_offline(swarm: Swarm, num_nodes: int) -> Metrics:
     """One node goes offline for a week with an unsent contribution, while the others keep training."""
     await start_swarm(swarm, num_nodes)
     await swarm.settle(within_s=20 * HOUR_S)
-    away, others = num_nodes - 1, [*range(num_nodes - 1)]
-    swarm.links.partition(swarm.ids([away]))
-    swarm.links.muted.update(swarm.ids([away]))
-    await swarm.publish(away)
-    await swarm.crash(away)
+    offline_node, others = num_nodes - 1, [*range(num_nodes - 1)]
+    swarm.links.partition(swarm.ids([offline_node]))
+    swarm.links.muted.update(swarm.ids([offline_node]))
+    await swarm.publish(offline_node)
+    await swarm.crash(offline_node)
     swarm.links.heal()
     for _ in range(7 * 24 // 2):
         await swarm.clock.sleep(2 * HOUR_S)
         await swarm.publish(swarm.rng.choice(others))
-    await swarm.start(away)
+    await swarm.start(offline_node)
     return {"convergence_s": await swarm.settle(within_s=2 * HOUR_S)}
 
 
@@ -161,15 +167,15 @@ async def split_brain(swarm: Swarm, num_nodes: int) -> Metrics:
     await start_swarm(swarm, num_nodes)
     await swarm.settle()
     halves = [*range(0, num_nodes, 2)], [*range(1, num_nodes, 2)]
-    for is_cut in (False, True, True, False):
-        if is_cut:
+    for is_partitioned in (False, True, True, False):
+        if is_partitioned:
             swarm.links.partition(*map(swarm.ids, halves))
         else:
             swarm.links.heal()
         for _ in range(4):
             await asyncio.gather(*(swarm.publish(swarm.rng.choice(half)) for half in halves))
             await swarm.clock.sleep(5 * swarm.gossip.period_s)
-        if is_cut:
+        if is_partitioned:
             await asyncio.gather(*(swarm.wait_until_equal(half) for half in halves))
     return {"convergence_s": await swarm.settle()}
 
@@ -186,15 +192,15 @@ async def duplicate_flood(swarm: Swarm, num_nodes: int) -> Metrics:
         records=tuple(record.wire for record in replica.records),
     )
     await swarm.settle()
-    fetched = [swarm.node(number).admission.num_deltas_fetched for number in range(num_nodes)]
+    fetched = [swarm.node(index).admission.num_deltas_fetched for index in range(num_nodes)]
     transport = swarm.node(0).transport
     for _ in range(1000 // num_nodes):
         await asyncio.gather(
             *(call_peer(transport, peer, duplicate, SyncMessage) for peer in swarm.node(0).peers.addresses())
         )
-    for number in range(num_nodes):
-        num_refetched = swarm.node(number).admission.num_deltas_fetched - fetched[number]
-        expect(num_refetched == 0, f"node {number} downloaded {num_refetched} deltas that it already had")
+    for index in range(num_nodes):
+        num_refetched = swarm.node(index).admission.num_deltas_fetched - fetched[index]
+        expect(num_refetched == 0, f"node {index} downloaded {num_refetched} deltas that it already had")
     return {"convergence_s": await swarm.settle()}
 
 
@@ -263,15 +269,15 @@ async def chaos(swarm: Swarm, num_nodes: int) -> Metrics:
 
 
 async def start_swarm(swarm: Swarm, num_nodes: int, num_publishers: int | None = None) -> None:
-    """Start all nodes at once with up to three contacts each. Then the first `num_publishers` (or all) publish."""
-    contacts = [swarm.rng.sample(range(number), min(3, number)) for number in range(num_nodes)]
-    await asyncio.gather(*(swarm.start(number, *node_contacts) for number, node_contacts in enumerate(contacts)))
+    """Start all nodes at once, each knowing up to three others. Then the first `num_publishers` (or all) publish."""
+    contacts = [swarm.rng.sample(range(index), min(3, index)) for index in range(num_nodes)]
+    await asyncio.gather(*(swarm.start(index, *node_contacts) for index, node_contacts in enumerate(contacts)))
     await asyncio.gather(*map(swarm.publish, range(num_nodes if num_publishers is None else num_publishers)))
 
 
-async def restart_all(swarm: Swarm, numbers: list[int]) -> None:
+async def restart_all(swarm: Swarm, indices: list[int]) -> None:
     """Restart these nodes concurrently."""
-    await asyncio.gather(*map(swarm.start, numbers))
+    await asyncio.gather(*map(swarm.start, indices))
 
 
 def expect(condition: bool, message: str) -> None:

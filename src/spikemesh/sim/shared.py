@@ -1,7 +1,8 @@
-"""Intern record sets, so that simulated nodes with equal sets share one object.
+"""Let simulated nodes that hold the same records share one `RecordSet` object.
 
-This only saves memory and time, because record sets are immutable values. Each node still has its own accumulator, and
-still verifies the signatures, deltas and digests of every message.
+A record set is a node's immutable collection of signed weight updates and retractions. Sharing it saves memory and
+time, and cannot change any result. Each node still computes its own sum of the updates (its accumulator), and still
+verifies everything that it receives.
 """
 
 from __future__ import annotations
@@ -17,7 +18,11 @@ MAX_CACHED = 1024
 
 @dataclass(frozen=True, eq=False)
 class RecordSetPool:
-    """A cache of recent record sets, keyed by digest and by the insert operation that produced them."""
+    """A cache of recent record sets.
+
+    It has two kinds of key. A set's digest finds an equal set. A pair `(digest, record ids)` finds the result of
+    inserting those records into the set with that digest.
+    """
 
     _sets: OrderedDict[bytes | tuple[bytes, tuple[bytes, ...]], PooledRecordSet] = field(default_factory=OrderedDict)
 
@@ -35,6 +40,7 @@ class RecordSetPool:
         return pooled
 
     def insert(self, before: PooledRecordSet, records: list[Record]) -> PooledRecordSet:
+        """Return the result of inserting `records` into `before`, from the cache if possible."""
         key = before.digest, tuple(record.id for record in records)
         pooled = self._sets.get(key)
         if pooled is None:

@@ -13,7 +13,16 @@ from spikemesh.sim.swarm import Swarm
 
 @dataclass(frozen=True, kw_only=True)
 class SimulationResult:
-    """The summary of a simulation. `trace` is a hash of everything that happened, in order."""
+    """The summary of a simulation.
+
+    Attributes:
+        virtual_s: The simulated duration.
+        num_acknowledged: Number of weight updates that nodes published successfully.
+        set_digest: Hash of the signed records that the nodes hold at the end.
+        accumulator_digest: Hash of the final sum of all weight updates.
+        trace: Hash of everything that happened, in order.
+        metrics: Measurements that are specific to the scenario.
+    """
 
     scenario: str
     num_nodes: int
@@ -30,11 +39,11 @@ class SimulationResult:
 
 
 def simulate(name: str, *, num_nodes: int | None = None, seed: int = 0) -> SimulationResult:
-    """Run a scenario in virtual time and check the swarm's invariants.
+    """Run a scenario in virtual time, and check that the nodes converge and lose no published update.
 
     Args:
         name: A key of `SCENARIOS`.
-        num_nodes: Size of the swarm. The default depends on the scenario.
+        num_nodes: Number of simulated nodes. The default depends on the scenario.
         seed: The source of all randomness.
 
     Raises:
@@ -44,13 +53,13 @@ def simulate(name: str, *, num_nodes: int | None = None, seed: int = 0) -> Simul
     scenario = SCENARIOS.get(name)
     if scenario is None:
         raise ValueError(f"unknown scenario {name!r}; choose one of {', '.join(SCENARIOS)}")
-    count = scenario.num_nodes if num_nodes is None else num_nodes
-    if count < scenario.min_nodes:
-        raise ValueError(f"the scenario {name} needs at least {scenario.min_nodes} nodes, got {count}")
+    swarm_size = scenario.num_nodes if num_nodes is None else num_nodes
+    if swarm_size < scenario.min_nodes:
+        raise ValueError(f"the scenario {name} needs at least {scenario.min_nodes} nodes, got {swarm_size}")
     try:
-        return run_in_virtual_time(_run_scenario(scenario, count, seed))
+        return run_in_virtual_time(_run_scenario(scenario, swarm_size, seed))
     except InvariantViolation as error:
-        command = f"spikemesh simulate --scenario {name} --nodes {count} --seed {seed}"
+        command = f"spikemesh simulate --scenario {name} --nodes {swarm_size} --seed {seed}"
         raise InvariantViolation(f"{error}. Reproduce it with: {command}") from error
 
 

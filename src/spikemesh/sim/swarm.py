@@ -1,4 +1,8 @@
-"""A swarm of real nodes in one process, with a virtual clock, a simulated network and in-memory disks."""
+"""A swarm of real nodes in one process, with a virtual clock, a simulated network and in-memory disks.
+
+Nodes do not really train. They publish *contributions*, which are signed *records* that refer to random weight updates.
+A contribution is *acknowledged* once its node has published it, and it must never be lost afterwards.
+"""
 
 from __future__ import annotations
 
@@ -31,16 +35,16 @@ POLL_S = 0.5
 
 @dataclass
 class Member:
-    """A node that may be online or offline. Its store and its contacts survive a crash."""
+    """A node that may be online or offline. Its store and its contacts (known peer addresses) survive a crash."""
 
-    number: int
+    index: int
     store: MemoryStore = field(default_factory=MemoryStore)
     contacts: tuple[PeerAddress, ...] = ()
     node: Node | None = None
 
 
 class Swarm:
-    """Starts, crashes and inspects simulated nodes, which are identified by number.
+    """Starts, crashes and inspects simulated nodes, which are identified by an integer index.
 
     Use it as an async context manager inside `run_in_virtual_time`. All randomness derives from `seed`, so runs are
     reproducible.
@@ -72,16 +76,16 @@ class Swarm:
 
     # --- Actions
 
-    async def start(self, number: int, *contacts: int) -> Node:
-        """Start or restart node `number`, and wait until it has synced with `contacts` and its previous peers."""
-        member = self.members.setdefault(number, Member(number))
+    async def start(self, index: int, *contacts: int) -> Node:
+        """Start or restart a node. Wait until it has synced with the nodes `contacts` and any peers it knew before."""
+        member = self.members.setdefault(index, Member(index))
         if member.node is not None:
-            raise ValueError(f"node {number} is already online")
-        self._record("start", number)
+            raise ValueError(f"node {index} is already online")
+        self._record("start", index)
         node = await self.open(member)
         addresses = {address.id: address for address in (*map(_make_address, contacts), *member.contacts)}
         bootstrap = asyncio.ensure_future(node.bootstrap(tuple(addresses.values())))
-        self._running[number].push_async_callback(_cancel_and_wait, bootstrap)
+        self._running[index].push_async_callback(_cancel_and_wait, bootstrap)
         await asyncio.wait({bootstrap})
         if not bootstrap.cancelled():  # A crash cancels it.
             bootstrap.result()
@@ -90,14 +94,20 @@ class Swarm:
     async def open(
         self, member: Member, ledger: Ledger | None = None, prepare: Callable[[Node], None] = lambda node: None
     ) -> Node:
-        """Create and run a member's node without contacting any peer. `prepare` can modify the node first."""
+        """Create and run a member's node without contacting any peer.
+
+        Args:
+            member: The member whose node to run.
+            ledger: The node's records and merged updates. By default, they are loaded from the member's store.
+            prepare: Called with the node before it starts, so that a test can modify it.
+        """
         ledger = ledger or Ledger.open(member.store, GENESIS, RUN_ID, THETA0)
         ledger.replica = self._pool.share(ledger.replica)
         stack = AsyncExitStack()
-        rng = random.Random(f"node {self._seed} {member.number} {self.history.counts['start']}")
-        transport = SimulatedTransport(self._network, id=peer_id(member.number))
+        rng = random.Random(f"node {self._seed} {member.index} {self.history.counts['start']}")
+        transport = SimulatedTransport(self._network, id=peer_id(member.index))
         node = Node(
-            identity=make_identity(member.number),
+            identity=make_identity(member.index),
             ledger=ledger,
             transport=transport,
             clock=self.clock,
@@ -109,27 +119,27 @@ class Swarm:
         await transport.start(node.handler)
         stack.push_async_callback(transport.close)
         stack.push_async_callback(_cancel_and_wait, asyncio.ensure_future(node.run()))
-        member.node, self._running[member.number] = node, stack
+        member.node, self._running[member.index] = node, stack
         return node
 
-    async def crash(self, number: int) -> None:
-        """Kill a node abruptly and check that its records survived. A node that leaves looks the same to its peers."""
-        member = self.members[number]
+    async def crash(self, index: int) -> None:
+        """Kill a node abruptly, and check that its records survived. This also models a node that leaves the run."""
+        member = self.members[index]
         if member.node is None:
-            raise ValueError(f"node {number} is already offline")
-        self._record("crash", number)
+            raise ValueError(f"node {index} is already offline")
+        self._record("crash", index)
         before, member.contacts = member.node.ledger.replica, member.node.peers.addresses()
         member.node = None
-        await self._running.pop(number).aclose()
+        await self._running.pop(index).aclose()
         reopened = Ledger.open(member.store, GENESIS, RUN_ID, THETA0).replica
-        self.history.check_durability(number, before, reopened)
+        self.history.check_durability(index, before, reopened)
         self.history.check_digests([before, reopened])
 
-    async def publish(self, number: int) -> bytes:
-        """Publish a random contribution from node `number`, register it as acknowledged, and return its id."""
-        node = self.node(number)
+    async def publish(self, index: int) -> bytes:
+        """Publish a random contribution from this node, register it as acknowledged, and return its record id."""
+        node = self.node(index)
         records = node.ledger.replica.records
-        record, delta = make_contribution(number, node.ledger.next_seq(node.id), seen=records.context)
+        record, delta = make_contribution(index, node.ledger.next_seq(node.id), seen=records.context)
         await node.publish(record, {blake3(delta).digest(): delta})
         self.history.acknowledge(record, delta)
         self._record("publish", record.id)
@@ -137,38 +147,47 @@ class Swarm:
 
     # --- Inspection
 
-    def node(self, number: int) -> Node:
-        node = self.members[number].node
+    def node(self, index: int) -> Node:
+        """Return the running node with this index. Raise `ValueError` if it is offline."""
+        node = self.members[index].node
         if node is None:
-            raise ValueError(f"node {number} is offline")
+            raise ValueError(f"node {index} is offline")
         return node
 
     @property
     def online(self) -> list[int]:
-        return [number for number, member in self.members.items() if member.node is not None]
+        """The indices of the running nodes."""
+        return [index for index, member in self.members.items() if member.node is not None]
 
-    def ids(self, numbers: Iterable[int]) -> list[bytes]:
-        return [*map(peer_id, numbers)]
+    def ids(self, indices: Iterable[int]) -> list[bytes]:
+        """Return the peer ids (public keys) of the nodes with these indices."""
+        return [*map(peer_id, indices)]
 
     def count_holders(self, record_id: bytes, author: int, among: Iterable[int] | None = None) -> int:
-        """Count the nodes in `among` (by default, all online nodes) that have this record of `author`."""
-        numbers = self.online if among is None else among
-        logs = (self.node(number).ledger.replica.records.logs.get(peer_id(author), {}) for number in numbers)
+        """Count the nodes in `among` (by default, all online nodes) that have this record, signed by node `author`."""
+        indices = self.online if among is None else among
+        logs = (self.node(index).ledger.replica.records.logs.get(peer_id(author), {}) for index in indices)
         return sum(any(record.id == record_id for versions in log.values() for record in versions) for log in logs)
 
     async def wait_until(self, condition: Callable[[], bool], *, within_s: float, description: str) -> float:
-        """Wait until `condition` holds, checking all digests at every poll. Return the elapsed virtual seconds."""
+        """Wait until `condition` holds, and return the elapsed virtual seconds.
+
+        While waiting, check repeatedly that nodes with equal records have equal merged weights.
+
+        Raises:
+            InvariantViolation: That check failed, or `within_s` passed. `description` names the condition in the error.
+        """
         start_s = self.clock.monotonic_s()
         while not condition():
             if self.clock.monotonic_s() - start_s > within_s:
                 raise InvariantViolation(f"{description} did not happen within {within_s:g} virtual seconds")
             await self.clock.sleep(POLL_S)
-            self.history.check_digests(self.node(number).ledger.replica for number in self.online)
+            self.history.check_digests(self.node(index).ledger.replica for index in self.online)
         return self.clock.monotonic_s() - start_s
 
-    async def wait_until_equal(self, numbers: Iterable[int] | None = None, *, within_s: float = 300.0) -> float:
+    async def wait_until_equal(self, indices: Iterable[int] | None = None, *, within_s: float = 300.0) -> float:
         """Wait until the given nodes (by default, all online nodes) have the same records."""
-        selected = [*numbers] if numbers is not None else None
+        selected = [*indices] if indices is not None else None
 
         def equal() -> bool:
             return len({self.node(n).ledger.replica.records.digest for n in selected or self.online}) == 1
@@ -179,14 +198,14 @@ class Swarm:
         """Wait until all online nodes have every acknowledged record, run all checks, and return the time taken."""
 
         def settled() -> bool:
-            replicas = [self.node(number).ledger.replica for number in self.online]
+            replicas = [self.node(index).ledger.replica for index in self.online]
             first = replicas[0].records
             return all(r.records.digest == first.digest for r in replicas) and all(
                 record in first for record in self.history.acknowledged.values()
             )
 
         took_s = await self.wait_until(settled, within_s=within_s, description="convergence of all nodes")
-        self.history.check_convergence({number: self.node(number).ledger.replica for number in self.online})
+        self.history.check_convergence({index: self.node(index).ledger.replica for index in self.online})
         return took_s
 
     def _record(self, kind: str, value: bytes | float) -> None:
@@ -199,8 +218,8 @@ class Swarm:
             self.traffic.add(client if is_reply else server, len(data), decode_message(data))
 
 
-def _make_address(number: int) -> PeerAddress:
-    return PeerAddress(id=peer_id(number))
+def _make_address(index: int) -> PeerAddress:
+    return PeerAddress(id=peer_id(index))
 
 
 async def _cancel_and_wait(task: asyncio.Future[Any]) -> None:

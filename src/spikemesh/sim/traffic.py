@@ -9,7 +9,13 @@ from spikemesh.crdt import SyncMessage
 
 
 class TrafficMeter:
-    """Counts bytes. Payload means signed records and deltas, and control means the rest of each message."""
+    """Counts the bytes of all messages in three categories.
+
+    Attributes:
+        payload_bytes: Weight updates, and the signed records that publish them, when a node first receives them.
+        repeated_bytes: Payload that the same node had already received.
+        control_bytes: The rest of each message.
+    """
 
     def __init__(self) -> None:
         self.reset()
@@ -19,6 +25,7 @@ class TrafficMeter:
         self._seen: set[bytes] = set()
 
     def add(self, receiver: bytes, num_bytes: int, message: Message) -> None:
+        """Count a message that was sent to the peer id `receiver`. `num_bytes` is its encoded size."""
         num_payload_bytes = 0
         for piece in _get_payload(message):
             num_payload_bytes += len(piece)

@@ -1,6 +1,7 @@
-"""Sync backends, which exchange records with other nodes: gossip with peers, and shared buckets.
+"""Sync backends, which exchange signed weight updates with other nodes.
 
-Each backend implements `base.SyncBackend` and is independent of the others. The bucket backend also supplies blobs to
-`node.admission` and snapshots to `node.catch_up`. To support another kind of object storage, implement
-`bucket_client.ObjectStore` and reuse `bucket.BucketBackend`.
+`gossip` talks directly to peers. `bucket` reads and writes shared storage, such as a network folder or an S3 bucket.
+Each backend implements `base.SyncBackend` and is independent of the others.
+
+To support another kind of object storage, implement `bucket_client.ObjectStore` and reuse `bucket.BucketBackend`.
 """

@@ -1,4 +1,8 @@
-"""The interface between a node and its sync backends."""
+"""The interface between a node and its sync backends.
+
+A backend exchanges *records* with other nodes. A record is a signed message that adds a weight update to the model or
+removes earlier updates. The update itself is transferred separately, as a *blob* that is identified by its hash.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from spikemesh.codec import SignedAttestation, sign_attestation
+from spikemesh.codec import sign_attestation
+from spikemesh.codec.messages import SignedAttestation
 from spikemesh.crdt import Record
 from spikemesh.node.admission import Admission
 from spikemesh.node.clock import Clock, Offload
@@ -21,7 +26,7 @@ class SyncBackend(Protocol):
     """A mechanism for exchanging records and blobs with other nodes."""
 
     async def run(self) -> None:
-        """Sync until canceled. Local disk errors propagate, but errors caused by other nodes must not."""
+        """Sync until canceled. Let local disk errors propagate, but handle every error that another node causes."""
 
     def announce(self, records: Sequence[Record]) -> None:
         """Schedule newly inserted records to be sent to other nodes soon."""
@@ -29,7 +34,16 @@ class SyncBackend(Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class NodeContext:
-    """The parts of a node that a backend may use."""
+    """The parts of a node that a backend may use.
+
+    Attributes:
+        identity: The node's key pair.
+        ledger: The node's records, and its accumulator (the exact sum of all updates).
+        admission: Validates received records and adds them to the ledger.
+        snapshots: Serves copies of the ledger's state to joining nodes.
+        recomputer: Rebuilds the accumulator when a peer disagrees with it.
+        offload: Runs blocking work outside the event loop.
+    """
 
     identity: Identity
     ledger: Ledger
@@ -41,9 +55,9 @@ class NodeContext:
     offload: Offload
 
     def attest(self, set_digest: bytes) -> SignedAttestation | None:
-        """Sign a statement that the record set `set_digest` produced a certain accumulator digest on this node.
+        """Sign a statement of which accumulator this node had when its records had the digest `set_digest`.
 
-        Return None if this node did not hold that record set recently.
+        Return None if this node did not hold that set of records recently.
         """
         accumulator_digest = self.ledger.lookup_digest(set_digest)
         if accumulator_digest is None:

@@ -1,20 +1,26 @@
 """Sync through a bucket (a shared folder or object store), for nodes that cannot reach any peer directly.
 
+Nodes exchange *records*, which are signed messages that add or remove a weight update (a *delta*). Each *author*
+(signing key) gives its records consecutive sequence numbers. The exact sum of the deltas is the *accumulator*.
+
+A *snapshot* is a copy of a node's records and accumulator, split into pieces. It lets another node catch up without
+downloading every delta. An *offer* is a `Snapshot` message that lists the hashes of the pieces. An *attestation* is a
+node's signed statement of which accumulator it has for a given set of records. See `node.snapshot` for details.
+
 The run's folder in the bucket has this layout:
 
     genesis                              the run's description, whose hash is the folder's name
     blobs/<hash>                         deltas, the initial weights and snapshot pieces
     records/<author>/<seq>-<id>          one signed record per object
-    snapshots/<2^40 - records>-<hash>    a `Snapshot` message that lists the pieces (the newest sorts first)
-    attestations/<set digest>/<author>   a signed statement of the accumulator digest for a record set
+    snapshots/<rank>-<hash>              an offer (rank = 2**40 - number of records, so the newest sorts first)
+    attestations/<set digest>/<author>   one attestation for the set of records with that digest
     wanted/<hash>                        a request to upload a missing blob again
 
-Objects are immutable, because each name is determined by the content. A blob is uploaded before the record that refers
-to it. The bucket is untrusted, so its records pass the same validation as records from a peer. An attacker with write
-access can fill or empty the bucket, which slows nodes down but cannot corrupt their state.
+Each object's name is determined by its content, so objects never change. A blob is uploaded before the record that
+refers to it. The bucket is untrusted, so its records pass the same validation as records from a peer. An attacker with
+write access can fill or empty the bucket, which slows nodes down but cannot corrupt their state.
 
-A "poll" is one pass that downloads the bucket's new records and uploads those that it lacks. An "offer" is a `Snapshot`
-message. See `node.snapshot` for snapshots and attestations.
+A *poll* is one pass that downloads the bucket's new records and uploads the records that the bucket lacks.
 """
 
 from __future__ import annotations
@@ -31,8 +37,6 @@ from typing import Any
 from blake3 import blake3
 
 from spikemesh.codec import (
-    ATTESTATION_BYTES,
-    MAX_MESSAGE_BYTES,
     MAX_RECORD_BYTES,
     Snapshot,
     decode_message,
@@ -40,6 +44,8 @@ from spikemesh.codec import (
     sign_attestation,
     verify_attestation,
 )
+from spikemesh.codec.attestation import ATTESTATION_BYTES
+from spikemesh.codec.messages import MAX_MESSAGE_BYTES
 from spikemesh.crdt import Contribution, Record
 from spikemesh.errors import AccumulatorFull, BlobMissing, InvalidData, StoreCorrupt, TransportError
 from spikemesh.node.backends.base import NodeContext
@@ -54,19 +60,27 @@ MAX_PAGES = 64
 MAX_DOWNLOADS_PER_POLL = 1024
 """Maximum number of records to download per poll. The next poll continues with the rest."""
 RECHECK_PROBABILITY = 0.1
-"""Chance per poll that a node with an unverified snapshot reads the attestations again.
+"""Chance per poll of reading a snapshot's attestations again after two nodes have attested to it.
 
-The first two attesters may have colluded.
+This applies only to a node whose own accumulator came from a snapshot. The first two attesters may have colluded, and
+an honest node may have contradicted them since.
 """
 MAX_OFFERS = 4
 MAX_WANTED = 16
+"""Maximum number of requests in `wanted/` to serve per poll."""
 FULL_SYNC_EVERY = 16
-"""Polls between full listings, which detect deleted objects and reused sequence numbers."""
+"""Number of polls between two listings of all records.
+
+Other polls list only sequence numbers that are new to this node. They would not notice that an old record was deleted,
+or that its sequence number was used a second time.
+"""
 SNAPSHOT_EVERY = 64
-"""Minimum number of records by which the bucket's newest snapshot lags before a new one is written."""
+"""A node writes a new snapshot only if it has at least this many more records than the bucket's newest snapshot."""
 MAX_CONCURRENT_READS = 4
 FAILURES_BEFORE_SNAPSHOT = 3
-MAX_DEFERRED = 65_536
+"""Number of failed attempts to add one record, after which the node tries a snapshot instead."""
+MAX_RETRY_ENTRIES = 65_536
+"""Maximum number of failed records whose retry times are remembered."""
 MAX_BACKOFF_EXPONENT = 8
 
 _RECORD = re.compile(r"([0-9]{7})-([0-9a-f]{64})")
@@ -97,11 +111,11 @@ class BucketBackend:
         self._own_id = context.identity.id
         self._has_new_records = asyncio.Event()
         self._lock = asyncio.Lock()
-        self._in_bucket: set[bytes] = set()
+        self._ids_in_bucket: set[bytes] = set()
         self._absent_last_poll: set[bytes] = set()
         self._attested: set[bytes] = set()
         self._confirmed: set[bytes] = set()
-        self._deferred: dict[bytes, tuple[int, int]] = {}  # Record id -> (failures, poll of the next retry).
+        self._retries: dict[bytes, tuple[int, int]] = {}  # Record id -> (failures, poll of the next retry).
         self._author_cursor = ""
         self._num_polls = 0
         self.num_uploaded = self.num_downloaded = self.num_attestations = 0
@@ -129,10 +143,10 @@ class BucketBackend:
         wait_s = self._config.period_s
         while True:
             await self._clock.sleep(wait_s * self._rng.uniform(0.75, 1.25))
-            before = self.num_uploaded + self.num_downloaded
+            num_transferred_before = self.num_uploaded + self.num_downloaded
             await self.sync()
-            busy = self.error is None and self.num_uploaded + self.num_downloaded > before
-            wait_s = self._config.period_s if busy else min(2 * wait_s, self._config.max_period_s)
+            had_activity = self.error is None and self.num_uploaded + self.num_downloaded > num_transferred_before
+            wait_s = self._config.period_s if had_activity else min(2 * wait_s, self._config.max_period_s)
 
     async def _upload_forever(self) -> None:
         while True:
@@ -158,14 +172,14 @@ class BucketBackend:
     # --- Downloading
 
     async def _poll(self) -> None:
-        full = self._num_polls % FULL_SYNC_EVERY == 0
+        is_full_listing = self._num_polls % FULL_SYNC_EVERY == 0
         self._num_polls += 1
-        if full:
-            self._in_bucket.clear()
+        if is_full_listing:
+            self._ids_in_bucket.clear()
             genesis = self._ledger.genesis
             await self._client.initialize_run(genesis, lambda: self._read_local_blob(genesis.init_hash))
-        per_author = [await self._list_new_records(author, full) for author in await self._list_authors()]
-        # Take the authors in turn, so that one with thousands of records cannot starve the others.
+        per_author = [await self._list_new_records(author, is_full_listing) for author in await self._list_authors()]
+        # Interleave the authors' records, so that an author with thousands of records cannot starve the others.
         interleaved = chain.from_iterable(zip_longest(*per_author))
         await self._download([item for item in interleaved if item is not None][:MAX_DOWNLOADS_PER_POLL])
         if self._is_behind():
@@ -175,20 +189,20 @@ class BucketBackend:
         await self._maintain_snapshots()
 
     async def _list_authors(self) -> list[bytes]:
-        """Return the locally known authors and those on the next page of the bucket's listing."""
+        """Return the authors that this node knows, and the authors on the next page of the bucket's listing."""
         page = await self._client.list_page("records", self._author_cursor, MAX_AUTHORS_PAGE)
         self._author_cursor = page[-1][0] if len(page) == MAX_AUTHORS_PAGE else ""
         found = {bytes.fromhex(name) for name, _ in page if _HASH.fullmatch(name)}
         return sorted(found | self._ledger.replica.records.logs.keys())
 
-    async def _list_new_records(self, author: bytes, full: bool) -> list[tuple[str, bytes]]:
+    async def _list_new_records(self, author: bytes, is_full_listing: bool) -> list[tuple[str, bytes]]:
         """Return (object name, record id) for the author's records that are in the bucket but not on this node.
 
-        Records that both have are added to `_in_bucket`.
+        Records that are both in the bucket and on this node are added to `_ids_in_bucket`.
         """
         records = self._ledger.replica.records
         local = {record.id: record for versions in records.logs.get(author, {}).values() for record in versions}
-        after = "" if full else f"{records.context.prefix(author) + 1:07d}"
+        after = "" if is_full_listing else f"{records.context.prefix(author) + 1:07d}"
         new_records: list[tuple[str, bytes]] = []
         for _ in range(MAX_PAGES):
             page = await self._client.list_page(f"records/{author.hex()}", after)
@@ -197,7 +211,7 @@ class BucketBackend:
                 record_id = bytes.fromhex(match[2]) if match else b""
                 if (record := local.get(record_id)) is not None:
                     if num_bytes == len(record.wire):  # Any other size is a partial upload, which we will replace.
-                        self._in_bucket.add(record_id)
+                        self._ids_in_bucket.add(record_id)
                 elif match and 0 < num_bytes <= MAX_RECORD_BYTES and self._is_due(record_id):
                     new_records.append((f"records/{author.hex()}/{name}", record_id))
             if len(page) < MAX_AUTHORS_PAGE:
@@ -218,27 +232,30 @@ class BucketBackend:
             self._update_backoff(record_id, record_id in local_ids)
 
     def _is_behind(self) -> bool:
-        """Return whether a record keeps failing. Its delta may be pruned, and then only a snapshot helps."""
+        """Return whether adding a record keeps failing. If its delta was deleted everywhere, only a snapshot helps."""
         failure_counts = [
             failures
-            for failures, retry_poll in self._deferred.values()
+            for failures, retry_poll in self._retries.values()
             if retry_poll == self._num_polls + 2 ** (failures - 1)
         ]
         return max(failure_counts, default=0) >= FAILURES_BEFORE_SNAPSHOT
 
     def _is_due(self, record_id: bytes) -> bool:
-        return self._deferred.get(record_id, (0, 0))[1] <= self._num_polls
+        return self._retries.get(record_id, (0, 0))[1] <= self._num_polls
 
     def _update_backoff(self, record_id: bytes, admitted: bool) -> None:
-        """Schedule a record that was not admitted for a retry after 1, 2, 4, ... polls."""
-        failures, _ = self._deferred.pop(record_id, (0, 0))
+        """Schedule a retry after 1, 2, 4, ... polls for a record that could not be added to this node."""
+        failures, _ = self._retries.pop(record_id, (0, 0))
         if not admitted:
-            self._deferred[record_id] = failures + 1, self._num_polls + 2 ** min(failures, MAX_BACKOFF_EXPONENT)
-            if len(self._deferred) > MAX_DEFERRED:
-                del self._deferred[next(iter(self._deferred))]
+            self._retries[record_id] = failures + 1, self._num_polls + 2 ** min(failures, MAX_BACKOFF_EXPONENT)
+            if len(self._retries) > MAX_RETRY_ENTRIES:
+                del self._retries[next(iter(self._retries))]
 
     async def _read_record(self, name: str, record_id: bytes) -> bytes | None:
-        """Read a record. Return None if its hash is wrong, so that a partial upload is retried, not rejected."""
+        """Read a record, or return None if its hash does not match its name.
+
+        Such an object may be a partial upload. It must be read again later instead of being rejected as invalid.
+        """
         try:
             wire = await self._client.get(name, MAX_RECORD_BYTES)
         except InvalidData:
@@ -274,7 +291,7 @@ class BucketBackend:
         for author, log in sorted(records.logs.items()):
             if (author == self._own_id) == own:
                 for seq in sorted(log):
-                    yield from (record for record in log[seq] if record.id not in self._in_bucket)
+                    yield from (record for record in log[seq] if record.id not in self._ids_in_bucket)
 
     async def _upload(self, records: Iterable[Record]) -> None:
         for record in list(records):
@@ -284,7 +301,7 @@ class BucketBackend:
                     continue  # The delta is gone here, so other nodes must get this contribution from a snapshot.
                 await self._client.put(f"blobs/{record.body.delta_hash.hex()}", blob)
             await self._client.put(f"records/{record.author.hex()}/{record.seq:07d}-{record.id.hex()}", record.wire)
-            self._in_bucket.add(record.id)
+            self._ids_in_bucket.add(record.id)
             self.num_uploaded += 1
 
     async def _read_local_blob(self, digest: bytes) -> bytes | None:
@@ -324,7 +341,7 @@ class BucketBackend:
         return offers
 
     async def _maintain_snapshots(self) -> None:
-        """Attest the snapshots that this node can check, and write a new one if all are outdated."""
+        """Attest to the snapshots whose records this node recently held. Write a new snapshot if all are outdated."""
         offers = await self._list_offers()
         for offer in offers:
             local_digest = self._ledger.lookup_digest(offer.set_digest)
@@ -350,7 +367,7 @@ class BucketBackend:
         for digest in dict.fromkeys((offer.records_hash, *offer.chunk_hashes)):
             piece = self._snapshots.get_piece(digest)
             if piece is None:
-                return  # Newer offers evicted this one. The next poll tries again.
+                return  # The snapshot server has dropped this offer for a newer one. The next poll tries again.
             await self._client.put(f"blobs/{digest.hex()}", piece)
         await self._attest(offer.set_digest, offer.accumulator_digest)
         data = encode_message(offer)
@@ -363,7 +380,7 @@ class BucketBackend:
         self._attested.add(set_digest)
 
     async def adopt_snapshot(self) -> bool:
-        """Adopt the newest trusted snapshot in the bucket, preferring one with at least two attestations.
+        """Download the newest trusted snapshot and merge it into this node. Prefer one with two or more attestations.
 
         `is_trusted` decides which snapshots are acceptable. Return False if none could be adopted.
         """
@@ -381,7 +398,7 @@ class BucketBackend:
         return False
 
     async def _collect_votes(self, offer: Snapshot) -> Votes:
-        """Read the attestations of the founder, the top contributors and one page of other authors."""
+        """Read the attestations of the run's creator, the most active authors and a limited number of others."""
         folder = f"attestations/{offer.set_digest.hex()}"
         top_authors = sorted(self._ledger.replica.records.num_visible.items(), key=lambda item: -item[1])
         names = [

@@ -1,4 +1,8 @@
-"""An async client for a run's bucket. `backends.bucket` describes the layout of the objects."""
+"""An async client for a bucket, the shared folder or object store through which a run's nodes can sync.
+
+A *blob* is an object that is named by its BLAKE3 hash, and the *genesis* is the run's immutable description.
+`backends.bucket` describes the layout of the objects.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,11 @@ Result = TypeVar("Result")
 
 
 class ObjectStore(Protocol):
-    """The blocking object storage API that `transport.bucket.Bucket` implements."""
+    """The blocking object storage API that `transport.bucket.Bucket` implements.
+
+    `list_page` returns `(name, size in bytes)` for the entries of `folder` whose names sort after `after`. `get`
+    returns None if the object does not exist.
+    """
 
     def list_page(self, folder: str, *, after: str = "", limit: int = 1000) -> list[tuple[str, int]]: ...
     def get(self, name: str, *, max_bytes: int) -> bytes | None: ...
@@ -29,7 +37,7 @@ class ObjectStore(Protocol):
 
 
 class BucketClient:
-    """Runs each call to an `ObjectStore` in a worker with a timeout, so a hanging store cannot block the node."""
+    """Runs each `ObjectStore` call in a worker thread with a timeout, so a hanging store cannot block the node."""
 
     def __init__(self, objects: ObjectStore, offload: Offload, rate_limiter: RateLimiter | None = None) -> None:
         self._objects, self._offload, self._rate_limiter = objects, offload, rate_limiter or RateLimiter()
@@ -69,7 +77,7 @@ class BucketClient:
         return data
 
     async def fetch_genesis(self, expected_run_id: bytes) -> Genesis:
-        """Download the genesis (the run's description) and verify that it hashes to `expected_run_id`."""
+        """Download the genesis and verify that it hashes to `expected_run_id`."""
         data = await self.get("genesis", MAX_GENESIS_BYTES)
         if data is None:
             raise TransportError(f"run {expected_run_id.hex()[:8]} was not found in {self}: check the URL and ticket")

@@ -1,12 +1,15 @@
-"""The peer-to-peer sync backend: epidemic gossip with anti-entropy.
+"""The peer-to-peer sync backend, which spreads records by gossip.
 
-New records are pushed to a few peers immediately. In addition, once per period the node reconciles its whole record set
-with a random peer. Both use the same exchange of `generate_sync_message` and `receive_sync_message`, because for a
-CRDT, spreading an update and repairing a lost one are the same operation. See Demers et al., "Epidemic algorithms for
-replicated database maintenance" (1987).
+A *record* is a signed message that adds or removes a weight update (a *delta*), and its *author* is the key that signed
+it. Received records go through *admission*, which validates them, downloads their deltas and stores both.
 
-A "contributor" is a node that has authored part of the merged model (`Ledger.is_contributor`). Contributors get
-priority, because an attacker can create any number of other identities for free.
+New records are *pushed* to a few peers immediately. In addition, once per period the node *reconciles* with a random
+peer: the two compare all of their records and exchange what is missing (anti-entropy). Pushing and reconciling use the
+same protocol, `crdt.sync`. See Demers et al., "Epidemic algorithms for replicated database maintenance" (1987).
+
+A *greeting* is a `Hello` message and its reply, in which nodes exchange addresses. A *contributor* is a node that has
+published an update that is part of the merged model. Contributors get priority over other peers, because an attacker
+can create any number of identities that contribute nothing.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from spikemesh.node.rpc import REQUEST_TIMEOUT_S, call_peer, greet
 from spikemesh.transport import FairSlots, PeerAddress, Transport
 
 MAX_TURNS = 64
-"""Maximum messages per side in one exchange. Each has up to 0.5 MB of records, and the rest waits."""
+"""Maximum number of messages per side in one exchange. Any remaining records wait for a later exchange."""
 
 GREET_PROBABILITY = 0.5
 """Chance that a reconciliation starts with a greeting, which updates peer addresses on both sides."""
@@ -37,20 +40,24 @@ DISCOVERY_PROBABILITY = 0.25
 """Chance per period of also greeting a peer that is not yet known to be reachable."""
 
 MIN_CONTRIBUTORS = 2
-"""A contributor pushes new records to at least this many other contributors, if it knows that many."""
+"""Minimum number of contributors among the peers that a contributor pushes to, if it knows that many."""
 
 CONTRIBUTOR_PROBABILITY = 0.5
-"""Chance that a contributor insists on another contributor as its reconciliation partner."""
+"""Chance that a contributor picks its reconciliation partner from the other contributors instead of all peers."""
 
 REDIAL_TIMEOUT_S = 2.0
-"""Timeout for greeting a lost peer.
+"""Timeout for greeting a peer that has stopped responding.
 
-QUIC resends its first packet only after 1, 3 and 7 s, so an attempt that began during an outage is slow to notice that
-the outage is over. A new attempt in every period is faster.
+The transport (QUIC) resends an unanswered connection request only after 1, 3 and 7 s. A long attempt that began during
+an outage would therefore be slow to notice that the outage is over. Short, frequent attempts notice it sooner.
 """
 
 MAX_PUSHED_AUTHORS = 64
-"""Maximum authors per push. A node with more to push was catching up, so its peers have the records."""
+"""Maximum number of authors whose records are sent in one push.
+
+The rest are not pushed. A node gets new records from more authors at once only while it is catching up, and then its
+peers already have those records.
+"""
 
 MAX_INBOX = 32
 """Maximum number of messages whose records await admission. Further senders are asked to retry."""
@@ -62,7 +69,7 @@ NUM_OWN_RECORD_PEERS = 8
 """Number of peers to ask for records that are signed with this node's key."""
 
 MAX_SYNC_STATES = 32
-"""Sync state is kept for this many peers, namely those that sent a message most recently."""
+"""Maximum number of peers whose `SyncState` is kept. The peers that sent a message most recently are chosen."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,10 +104,10 @@ class GossipBackend:
         self._transport, self._rng, self._events = transport, rng, context.events
         self._has_new_records = asyncio.Event()
         self._updated_authors: dict[bytes, None] = {}
-        # The peers with an exchange in progress, each with the authors to push to it afterwards.
-        self._busy: dict[bytes, dict[bytes, None]] = {}
+        # Maps each peer with an exchange in progress to the authors whose records are pushed to it afterwards.
+        self._active_exchanges: dict[bytes, dict[bytes, None]] = {}
         self._inbound: asyncio.Queue[tuple[Peer, tuple[bytes, ...], bool]] = asyncio.Queue()
-        self._inbox, self._admissions = FairSlots(MAX_INBOX), FairSlots(MAX_ADMISSIONS)
+        self._inbox_slots, self._admission_slots = FairSlots(MAX_INBOX), FairSlots(MAX_ADMISSIONS)
         self._recent_peers: OrderedDict[bytes, Peer] = OrderedDict()
         self.diverged: set[bytes] = set()
 
@@ -128,8 +135,9 @@ class GossipBackend:
     def _pick_peers(self, count: int, min_contributors: int) -> list[Peer]:
         """Pick up to `count` random peers.
 
-        If this node is a contributor, include `min_contributors` other contributors that deliver deltas on time, as far
-        as it knows any. Among many fake identities, a uniform sample could miss them all.
+        If this node is a contributor, the result includes at least `min_contributors` other contributors, provided that
+        enough are known. Only contributors that deliver deltas on time count. Without this rule, an attacker with many
+        fake identities could make up the whole sample.
         """
         chosen = self._peers.choose(count)
         if not self._ledger.is_contributor(self._own_id):
@@ -169,7 +177,7 @@ class GossipBackend:
 
     async def _reconcile(self, peer: Peer, greet_timeout_s: float | None) -> None:
         """Compare the whole record set with a peer, greeting it first if `greet_timeout_s` is given."""
-        if peer.address.id not in self._busy and (
+        if peer.address.id not in self._active_exchanges and (
             greet_timeout_s is None or await self.greet(peer.address, greet_timeout_s)
         ):
             peer.sync = SyncState()
@@ -179,8 +187,8 @@ class GossipBackend:
         """Admit the records that peers pushed. A peer with slow deltas does not delay the others."""
 
         async def admit(peer: Peer, wires: tuple[bytes, ...], is_contributor: bool) -> None:
-            async with self._admissions.slot(is_contributor=is_contributor):
-                self._inbox.release(is_contributor=is_contributor)
+            async with self._admission_slots.slot(is_contributor=is_contributor):
+                self._inbox_slots.release(is_contributor=is_contributor)
                 await self._admission.admit(wires, peer.address)
 
         async with asyncio.TaskGroup() as admissions:
@@ -206,24 +214,24 @@ class GossipBackend:
         A peer that is new, or whose last request failed, may not know this node and is greeted first.
 
         Args:
-            peer: The other side. If an exchange with it is in progress, `authors` are queued for afterwards.
+            peer: The peer to sync with. If an exchange with it is in progress, `authors` are queued until that ends.
             authors: Sync only these authors' records. If empty, sync every difference.
 
         Returns:
             False if the exchange failed.
         """
-        if (queued := self._busy.get(peer.address.id)) is not None:
+        if (queued := self._active_exchanges.get(peer.address.id)) is not None:
             queued.update(dict.fromkeys(authors))
             return True
-        queued = self._busy[peer.address.id] = {}
+        queued = self._active_exchanges[peer.address.id] = {}
         try:
             succeeded = await self._exchange(peer, authors)
         finally:  # `Node.bootstrap` cancels an exchange that takes too long.
-            del self._busy[peer.address.id]
+            del self._active_exchanges[peer.address.id]
         return succeeded and (not queued or await self.exchange(peer, tuple(queued)))
 
     async def fetch_own_records(self, timeout_s: float) -> None:
-        """Fetch records signed with this node's key from reachable peers, even from busy ones."""
+        """Ask reachable peers for records signed with this node's key, even if other exchanges are in progress."""
         peers = [*self._peers.reachable()]
         chosen = self._rng.sample(peers, min(NUM_OWN_RECORD_PEERS, len(peers)))
         if tasks := [asyncio.ensure_future(self._exchange(peer, (self._own_id,))) for peer in chosen]:
@@ -264,12 +272,12 @@ class GossipBackend:
         is_contributor = self._ledger.is_contributor(peer_id)
         if message.records and self._clock.monotonic_s() < peer.throttled_until_s:
             return Refusal(reason="busy", text="you recently sent an invalid record; try again in a minute")
-        if message.records and not self._inbox.is_available(is_contributor=is_contributor):
+        if message.records and not self._inbox_slots.is_available(is_contributor=is_contributor):
             return Refusal(reason="busy", text="too many records are awaiting admission; try again")
         self._compare_digests(peer, message)
-        self._record_message(peer, message)
+        self._update_sync_state(peer, message)
         if message.records:
-            self._inbox.acquire_nowait(is_contributor=is_contributor)
+            self._inbox_slots.acquire_nowait(is_contributor=is_contributor)
             self._inbound.put_nowait((peer, message.records, is_contributor))
         peer.sync, reply = generate_sync_message(self._ledger.replica, peer.sync)
         if reply is None:
@@ -280,12 +288,12 @@ class GossipBackend:
 
     async def _handle_reply(self, peer: Peer, reply: SyncMessage) -> None:
         self._compare_digests(peer, reply)
-        self._record_message(peer, reply)
+        self._update_sync_state(peer, reply)
         if reply.records:
             await self._admission.admit(reply.records, peer.address)
 
-    def _record_message(self, peer: Peer, message: SyncMessage) -> None:
-        """Update the peer's sync state. The least recently used state is dropped, which is always safe."""
+    def _update_sync_state(self, peer: Peer, message: SyncMessage) -> None:
+        """Update the peer's sync state. If too many states are stored, reset the least recently used one."""
         peer.sync = receive_sync_message(peer.sync, message)
         peer.last_seen_s, peer.set_digest = self._clock.monotonic_s(), message.set_digest
         self._recent_peers[peer.address.id] = peer
@@ -294,7 +302,10 @@ class GossipBackend:
             self._recent_peers.popitem(last=False)[1].sync = SyncState()
 
     def _compare_digests(self, peer: Peer, message: SyncMessage) -> None:
-        """Detect equal record sets with different accumulators: a bug, faulty RAM or a malicious node."""
+        """Check whether the peer has the same records as this node but a different accumulator (sum of all deltas).
+
+        Such a mismatch indicates a bug, faulty RAM or a malicious node, so it makes this node recompute its own sum.
+        """
         local_digest = self._ledger.lookup_digest(message.set_digest)
         if message.accumulator_digest is None:
             return
