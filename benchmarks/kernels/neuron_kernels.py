@@ -7,7 +7,7 @@ The parts are:
                  the bandwidth at which this core copies or adds arrays of the same size.
     synapses     One training step of a 512 x 2048 layer with 93% zeros on 4,096 tokens. The baseline multiplies dense
                  weights with a mask in torch.
-    each_kernel  Every kernel in isolation at the demo's shapes, including the delta and merge kernels. The baseline is
+    each_kernel  Every kernel in isolation at small shapes, including the delta and merge kernels. The baseline is
                  the same kernel compiled for plain x86-64.
 
 Each contender runs in its own process, and the processes take turns. A ratio is the median over paired steps. The

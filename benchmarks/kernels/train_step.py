@@ -84,7 +84,9 @@ def report_speed(report: Report, replies: Replies, name: str, num_tokens: int, t
 
 def report_losses(report: Report, replies: Replies) -> None:
     losses = {kind: [reply["loss"] for reply in steps] for kind, steps in replies.items()}
-    max_difference = max(abs(ours - theirs) for ours, theirs in zip(losses["sparse"], losses["dense"], strict=True))
+    max_difference = max(
+        abs(sparse_loss - dense_loss) for sparse_loss, dense_loss in zip(losses["sparse"], losses["dense"], strict=True)
+    )
     report.record("loss.first", losses["sparse"][0], "nats per byte", note="training batch")
     report.record("loss.last", losses["sparse"][-1], "nats per byte", note="training batch")
     note = f"largest difference from the dense loss over {len(losses['dense'])} steps"

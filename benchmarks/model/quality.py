@@ -123,10 +123,10 @@ def train_best(name: str, runs: Mapping[str, Run], *, num_seeds: int = 1, rerun:
     return first | {"variant": variant, "loss": statistics.mean(losses), "losses": losses, "run": runs[variant]}
 
 
-def load_step_ratio(ours: Mapping[str, Any], baseline: Mapping[str, Any], report: Report) -> dict[str, Any]:
+def load_step_ratio(spiking: Mapping[str, Any], baseline: Mapping[str, Any], report: Report) -> dict[str, Any]:
     """Return the ratio of the step times of two results of `train_best`."""
-    runs: list[Run] = [ours["run"], baseline["run"]]
-    key = f"paired.{ours['run'].model.preset}.{runs[0].dataset}.{runs[0].num_steps}"
+    runs: list[Run] = [spiking["run"], baseline["run"]]
+    key = f"paired.{spiking['run'].model.preset}.{runs[0].dataset}.{runs[0].num_steps}"
     inputs = {"runs": [run.describe() for run in runs]}
     return load_or_measure(CACHE_FOLDER, key, inputs, partial(compare_step_times, *runs), rerun=report.arguments.rerun)
 
@@ -186,9 +186,9 @@ def compare_larger(preset: str, dataset: str, report: Report, *, rerun: Rerun) -
     return results[preset]
 
 
-def report_context_losses(key: str, ours: Mapping[str, Any], report: Report) -> None:
+def report_context_losses(key: str, spiking: Mapping[str, Any], report: Report) -> None:
     """Report how the loss depends on the context length."""
-    streaming, *reset_losses = (ours["by_context"][context] for context in ("streaming", *map(str, CONTEXT_LENGTHS)))
+    streaming, *reset_losses = (spiking["by_context"][context] for context in ("streaming", *map(str, CONTEXT_LENGTHS)))
     reset_summary = " and ".join(
         f"{loss} in sequences of {length}" for loss, length in zip(reset_losses, CONTEXT_LENGTHS, strict=True)
     )
@@ -211,10 +211,10 @@ def report_position_losses(key: str, run: Mapping[str, Any], report: Report) -> 
     report.record(f"{key}.late_positions", last[1], NATS, note=f"bytes {last[0]} of a sequence; {earlier_summary}")
 
 
-def report_ratios(key: str, ours: Mapping[str, Any], baseline: Mapping[str, Any], report: Report) -> None:
-    loss = ours["loss"] / baseline["loss"]
+def report_ratios(key: str, spiking: Mapping[str, Any], baseline: Mapping[str, Any], report: Report) -> None:
+    loss = spiking["loss"] / baseline["loss"]
     report.at_most(f"{key}.loss", loss, "times", target=TARGETS.get(key), note="relative to the transformer")
-    pairs = load_step_ratio(ours, baseline, report)
+    pairs = load_step_ratio(spiking, baseline, report)
     note = f"relative to a transformer step on one core; {pairs['num_pairs']} pairs, quartiles {pairs['quartiles']}"
     target = None if key.startswith("base") else 1.0  # Only `nano` and `small` have a target.
     report.at_most(f"{key}.time", pairs["ratio"], "times", target=target, note=note)
@@ -246,9 +246,9 @@ def report_operations(key: str, rates: Mapping[str, float], report: Report) -> N
     )
 
 
-def compare_matched(dataset: str, ours: Mapping[str, Any], baseline: Mapping[str, Any], report: Report) -> None:
+def compare_matched(dataset: str, spiking: Mapping[str, Any], baseline: Mapping[str, Any], report: Report) -> None:
     """Compare `nano` with a transformer at equal training time, and at equal operations per byte."""
-    compare_equal_time(SpikingSpec(), dataset, ours, baseline, report)
+    compare_equal_time(SpikingSpec(), dataset, spiking, baseline, report)
     runs = {
         f"{rate:g}": Run(model=TransformerSpec(shape=EQUAL_OPS_SHAPE, learning_rate=rate), dataset=dataset)
         for rate in EQUAL_OPS_RATES
@@ -257,22 +257,22 @@ def compare_matched(dataset: str, ours: Mapping[str, Any], baseline: Mapping[str
     baseline_ops = Transformer(EQUAL_OPS_SHAPE, seed=0).count_multiplications(SEQ_LEN)
     note = f"a transformer with {baseline_ops} multiplications per byte: {small_baseline['loss']}, "
     note += f"the best of {', '.join(runs)}"
-    report.at_most(f"{dataset}.equal_ops.loss", ours["loss"] / small_baseline["loss"], "times", target=1.0, note=note)
+    report.at_most(
+        f"{dataset}.equal_ops.loss", spiking["loss"] / small_baseline["loss"], "times", target=1.0, note=note
+    )
 
 
 def compare_equal_time(
-    model: SpikingSpec, dataset: str, ours: Mapping[str, Any], baseline: Mapping[str, Any], report: Report
+    model: SpikingSpec, dataset: str, spiking: Mapping[str, Any], baseline: Mapping[str, Any], report: Report
 ) -> None:
     """Compare losses after the time that the transformer needs for 1,500 steps, assuming a constant step time."""
-    key, run = (
-        f"{model.preset}.{dataset}.equal_time",
-        Run(model=model, dataset=dataset, num_steps=EQUAL_TIME_STEPS[model.preset]),
-    )
+    key = f"{model.preset}.{dataset}.equal_time"
+    run = Run(model=model, dataset=dataset, num_steps=EQUAL_TIME_STEPS[model.preset])
     result = train_best(model.preset, {f"{model.learning_rate:g}": run}, rerun=report.arguments.rerun)
-    seconds = run.num_steps / SHORT_STEPS * load_step_ratio(ours, baseline, report)["ratio"]
+    time_ratio = run.num_steps / SHORT_STEPS * load_step_ratio(spiking, baseline, report)["ratio"]
     report.at_most(
         f"{key}.time",
-        seconds,
+        time_ratio,
         "times",
         target=1.0,
         note=f"{run.num_steps} steps against the transformer's {SHORT_STEPS}",
@@ -281,7 +281,7 @@ def compare_equal_time(
     report.at_most(f"{key}.loss", result["loss"] / baseline["loss"], "times", target=1.0, note=note)
 
 
-def measure_single_pass(dataset: str, corpus: Corpus, xz: float, report: Report) -> None:
+def measure_single_pass(dataset: str, corpus: Corpus, xz_nats: float, report: Report) -> None:
     """Compare the streaming loss after one epoch with `xz`, with and without the training data as a datastore."""
     run = Run(model=STREAMING, dataset=dataset, num_steps=len(corpus.train_text) // (BATCH_SIZE * SEQ_LEN))
     result = load_or_measure(
@@ -291,7 +291,7 @@ def measure_single_pass(dataset: str, corpus: Corpus, xz: float, report: Report)
         partial(train, run, extra_metrics=evaluate_datastore),
         rerun=report.arguments.rerun,
     )
-    note = f"xz -9e primed with the training data: {xz / math.log(2):.4f}"
+    note = f"xz -9e primed with the training data: {xz_nats / math.log(2):.4f}"
     without_datastore, with_datastore = (
         loss / math.log(2) for loss in (result["without_datastore"], result["with_datastore"])
     )
@@ -299,14 +299,14 @@ def measure_single_pass(dataset: str, corpus: Corpus, xz: float, report: Report)
         f"{dataset}.single_pass.nano.without_datastore",
         without_datastore,
         BITS,
-        target=xz / math.log(2),
+        target=xz_nats / math.log(2),
         note=f"{run.num_steps} steps; {note}",
     )
     report.at_most(
         f"{dataset}.single_pass.nano.with_datastore",
         with_datastore,
         BITS,
-        target=xz / math.log(2),
+        target=xz_nats / math.log(2),
         note=f"the training data as datastore; {note}",
     )
 

@@ -161,9 +161,9 @@ def run_round(swarm: Swarm, index: int, kill_after_s: float | None) -> Round:
     timer = threading.Timer(kill_after_s, victim.kill) if kill_after_s is not None else None
     watchdog = threading.Timer(ROUND_TIMEOUT_S, swarm.kill_all)
     bytes_before, start = read_loopback_bytes(), time.monotonic()
-    for each in (watchdog, timer):
-        if each is not None:
-            each.start()
+    for thread in (watchdog, timer):
+        if thread is not None:
+            thread.start()
     try:
         failed_attempts, is_equal = swarm.synchronize(index), bool(swarm.peers)
     except TimeoutError:
@@ -196,7 +196,7 @@ def measure(report: Report, name: str, swarm: Swarm, num_rounds: int) -> float:
     _report_rounds(
         report, f"{name}.killed", rounds, f"one of {NUM_PEERS} killed in each of {num_rounds} rounds; medians"
     )
-    return statistics.median(each.seconds for each in rounds)
+    return statistics.median(result.seconds for result in rounds)
 
 
 def _report_rounds(report: Report, name: str, rounds: list[Round], note: str) -> None:

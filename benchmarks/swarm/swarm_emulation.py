@@ -187,7 +187,9 @@ def run_mode(
         return run_alone(
             make_trainer(corpus.get_shard(0, NUM_VOLUNTEERS), 0, train_config.replace(swarm_beta1=0.0)), train_config
         )
-    trainers = [make_trainer(own.get_shard(i, NUM_VOLUNTEERS), i, train_config) for i, own in enumerate(corpora)]
+    trainers = [
+        make_trainer(own_corpus.get_shard(i, NUM_VOLUNTEERS), i, train_config) for i, own_corpus in enumerate(corpora)
+    ]
     if mode == "sync":
         return run_sync(trainers, train_config, theta)
     return run_async(trainers, train_config, theta, latency_steps, rates)

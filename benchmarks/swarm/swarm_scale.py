@@ -105,12 +105,12 @@ async def populate_swarm(
             node.peers.add(PeerAddress(id=peer_id(peer_index)))
 
 
-async def time_spread(swarm: Swarm, author: int, among: Collection[int]) -> float:
-    """Publish at a random time within a period. Return the virtual seconds until 99% of `among` have the record."""
-    period_s, required = swarm.gossip.period_s, math.ceil(REACH_FRACTION * len(among))
+async def time_spread(swarm: Swarm, author: int, receivers: Collection[int]) -> float:
+    """Publish at a random time within a period. Return the virtual seconds until 99% of `receivers` have the record."""
+    period_s, required = swarm.gossip.period_s, math.ceil(REACH_FRACTION * len(receivers))
     await swarm.clock.sleep(random.Random(author).uniform(0.0, period_s))
     record_id, start_s = await swarm.publish(author), swarm.clock.monotonic_s()
-    while swarm.count_holders(record_id, author, among) < required:
+    while swarm.count_holders(record_id, author, receivers) < required:
         await swarm.clock.sleep(POLL_S)
         if swarm.clock.monotonic_s() - start_s > MAX_PERIODS * period_s:
             return math.inf

@@ -18,7 +18,7 @@ from benchmarks.common.report import Report
 
 WORKER = Path(__file__).parent / "support" / "memory_worker.py"
 SHAPES = {"1m": (1024, 4096), "10m": (2048, 32768), "75m": (8192, 64384)}
-"""The `d_model` and `d_ff` for each approximate number of trainable parameters, at the demo's density."""
+"""The `d_model` and `d_ff` of a `classic-nano` model for each approximate number of trainable parameters."""
 BYTES_PER_PARAMETER, FIXED_BYTES, MAX_SAVE_BYTES = 60, 400e6, 100e6
 
 

@@ -75,7 +75,7 @@ def test_each_set_has_its_own_results_file(trial: TrialResults) -> None:
         assert lines["ratio"]["target"] == (None if name == "generic" else 2.0)
 
 
-@pytest.mark.skipif(not X86, reason="this processor has one instruction set")
+@pytest.mark.skipif(not X86, reason="this CPU has only one instruction set")
 def test_torch_and_numpy_are_limited(trial: TrialResults) -> None:
     by_set = trial.by_set
     assert by_set["avx2"]["torch"]["value"] == "AVX2" and by_set["generic"]["torch"]["value"] == "DEFAULT"

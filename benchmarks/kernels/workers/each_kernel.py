@@ -1,6 +1,6 @@
-"""Time each kernel in isolation, on one thread and at the demo's shapes.
+"""Time each kernel in isolation, on one thread and at the shapes of a small `classic` model.
 
-Each result is the mean duration of several calls. Inputs spike at a rate of 0.15, like the demo's trained model.
+Each result is the mean duration of several calls. Inputs spike at a rate of 0.15, as in a trained model.
 
 Shapes: L time steps, B batch, N neurons.
 """
@@ -84,7 +84,7 @@ def prepare_currents(rng: np.random.Generator) -> Kernels:
 
 
 def prepare_engine(rng: np.random.Generator) -> Kernels:
-    """Prepare one step of the event engine on the demo's model."""
+    """Prepare one step of the event engine on the default `classic` model."""
     config = ClassicConfig()
     tensors = {name: rng.standard_normal(shape, np.float32) for name, shape in config.graph.tensor_shapes.items()}
     for name, array in tensors.items():
@@ -126,7 +126,7 @@ SHAPES = {
     **dict.fromkeys(("product", "transposed", "gradient"), f"{OUTPUTS:,} x {INPUTS}, {DENSITY:.0%}, {TOKENS:,} tokens"),
     **dict.fromkeys(("lif_forward", "lif_backward"), f"{LENGTH} x {BATCH} x {OUTPUTS:,}"),
     **dict.fromkeys(("currents_forward", "currents_backward"), f"{LENGTH} x {BATCH} x {CHANNELS}, {DELAYS} delays"),
-    "token": "one token of the demo's model",
+    "token": "one token of the default classic model",
     **dict.fromkeys(
         ("select", "quantize", "encode", "accumulate"),
         f"a delta of {COORDINATES:,} parameters, top {TOPK_FRACTION:.0%}",

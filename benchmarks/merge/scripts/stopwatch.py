@@ -22,5 +22,5 @@ class Stopwatch:
 
 def _read_cpu_s() -> float:
     """Return the CPU time of all threads and of finished child processes."""
-    usages = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
+    usages = [resource.getrusage(scope) for scope in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
     return sum(usage.ru_utime + usage.ru_stime for usage in usages)

@@ -26,7 +26,7 @@ TINY_TRAINING = {"train.num_rounds": 2, "train.inner_steps": 2, "train.batch_siz
 
 def create(folder: Path, d_model: int, d_ff: int) -> dict[str, int]:
     shape = {"model.d_model": d_model, "model.d_ff": d_ff}
-    spikemesh.create(folder, overrides=shape | TINY_TRAINING)
+    spikemesh.create(folder, preset="classic-nano", overrides=shape | TINY_TRAINING)
     return {"num_coordinates": RunFolder(folder).read_genesis().num_coordinates}
 
 
@@ -55,7 +55,7 @@ def write(folder: Path) -> dict[str, int]:
     theta = initial_tensors["theta0"]
     return {
         "model": measure_added_bytes(
-            lambda: save_model(folder / "again.safetensors", genesis, initial_tensors, theta, bytes(32))
+            lambda: save_model(folder / "copy.safetensors", genesis, initial_tensors, theta, bytes(32))
         ),
         "state": measure_added_bytes(
             lambda: write_file_atomic(folder / "state.safetensors", iter_tensor_file_parts(trainer.state()))
