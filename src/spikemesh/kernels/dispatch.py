@@ -1,4 +1,4 @@
-"""Choose between the compiled kernels and their NumPy reference implementations.
+"""Choose between the compiled (C++) kernels and their slower NumPy reference implementations.
 
 Importing this module logs a warning if the compiled kernels are missing.
 """
@@ -51,7 +51,10 @@ def implementation(reference: str) -> Any:
 
 
 def flat_view(array: npt.NDArray[Any]) -> npt.NDArray[Any]:
-    """Return a one-dimensional view for a kernel. Reject non-contiguous arrays, since writes would go to a copy."""
+    """Return a one-dimensional view of `array` to pass to a kernel.
+
+    A non-contiguous array is rejected, because flattening would copy it and the kernel's output would be lost.
+    """
     if not array.flags.c_contiguous:
         raise ValueError(f"expected a contiguous array, got shape {array.shape} with strides {array.strides}")
     return array.reshape(-1)

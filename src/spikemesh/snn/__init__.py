@@ -1,6 +1,6 @@
 """Building blocks of spiking neural networks: neurons, sparse linear layers, axonal delays and plasticity.
 
-Exports are loaded lazily, so that code which only needs `connectivity` does not import torch.
+Exports are loaded lazily, so that code can use the torch-free `connectivity` module without importing torch.
 """
 
 import lazy_loader

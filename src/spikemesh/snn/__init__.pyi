@@ -1,8 +1,8 @@
 from .compiled import prefers_sparse
-from .connectivity import compute_fan_in, make_balanced_mask
-from .functional import arctan_surrogate, leaky_integral, lif, lif_step
+from .connectivity import make_balanced_mask
+from .functional import lif, lif_step
 from .modules import LIF, AnyLinear, AxonDelay, FusedProjections, LeakyReadout, MaskedLinear, SparseLinear, Spikes
-from .plasticity import StdpWindow, neuron_drift, stdp_drift
+from .plasticity import StdpWindow, stdp_drift
 
 __all__ = [
     "LIF",
@@ -14,13 +14,9 @@ __all__ = [
     "SparseLinear",
     "Spikes",
     "StdpWindow",
-    "arctan_surrogate",
-    "compute_fan_in",
-    "leaky_integral",
     "lif",
     "lif_step",
     "make_balanced_mask",
-    "neuron_drift",
     "prefers_sparse",
     "stdp_drift",
 ]

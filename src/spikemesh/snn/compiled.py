@@ -1,7 +1,14 @@
-"""Autograd wrappers around the compiled CPU kernels. They take float32 tensors and do not copy activations.
+"""Autograd wrappers around the compiled (C++) CPU kernels.
 
-Shapes: L tokens (time), B batch, N neurons, I input neurons, S synapses (unmasked weights), D model width, K
-convolution size. `memory_format` defines the terms time-major and feature-major.
+The wrappers take float32 tensors and hand them to the kernels as NumPy views, without copying. Activations have the
+axes [L, B, N] and are stored in one of two orders. A *time-major* tensor is contiguous as [L, B, N], and a
+*feature-major* tensor is contiguous as [N, L, B].
+
+Spikes can also be *packed* into bits. Autograd tracks only float tensors, so packed spikes come with a *carrier*: a
+float placeholder that has the shape of the spikes and receives their gradient. Its values are never read.
+
+Shapes: L tokens (time), B batch, N neurons, I input neurons, S synapses (the stored weights of a sparse matrix), D
+model width, K convolution size.
 """
 
 from __future__ import annotations
@@ -15,16 +22,8 @@ import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
-from spikemesh.kernels import (
-    SparsityPattern,
-    copy_head_backward,
-    copy_head_forward,
-    currents_backward,
-    currents_forward,
-    lif_backward,
-    lif_forward,
-    native,
-)
+from spikemesh.kernels import SparsityPattern, currents_backward, currents_forward, lif_backward, lif_forward, native
+from spikemesh.kernels.spiking.copy_head import copy_head_backward, copy_head_forward
 from spikemesh.snn.memory_format import (
     concat_neurons,
     empty_feature_major,
@@ -41,7 +40,10 @@ FloatArray = npt.NDArray[np.float32]
 
 
 def prefers_sparse() -> bool:
-    """Return whether `SparseLinear` is faster than `MaskedLinear` on this CPU, which needs the compiled kernels."""
+    """Return whether a model on the CPU should use `SparseLinear` layers instead of `MaskedLinear` layers.
+
+    `SparseLinear` is the faster layer only if the compiled kernels are available.
+    """
     return native is not None
 
 
@@ -68,6 +70,7 @@ def _match_state_format(v: Tensor | None, x: Tensor) -> Tensor | None:
 
 
 def _empty_state(x: Tensor) -> Tensor:
+    """Allocate uninitialized potentials [B, N] in the memory format of the currents `x` [L, B, N]."""
     _, batch, neurons = x.shape
     if is_feature_major(x):
         return use_huge_pages(x.new_empty(neurons, batch)).T
@@ -75,7 +78,11 @@ def _empty_state(x: Tensor) -> Tensor:
 
 
 class CompiledLif(torch.autograd.Function):
-    """Compiled `functional.lif`. If `threshold` is None, it computes `functional.leaky_integral` instead."""
+    """Leaky integrate-and-fire (LIF) neurons over a sequence. `functional.lif` describes the arguments.
+
+    It returns the spikes [L, B, N] and the final potentials [B, N]. If `threshold` is None, the neurons never fire, and
+    the first output holds their potentials instead of spikes, as in `functional.leaky_integral`.
+    """
 
     @staticmethod
     def forward(
@@ -91,16 +98,8 @@ class CompiledLif(torch.autograd.Function):
         v0, beta = _match_state_format(v0, x), beta.contiguous()
         threshold = None if threshold is None else threshold.contiguous()
         y, v = empty_like(x), _empty_state(x)
-        lif_forward(
-            _as_numpy(x),
-            _maybe_numpy(v0),
-            _as_numpy(beta),
-            _maybe_numpy(threshold),
-            bursts=bursts,
-            y=_as_numpy(y),
-            v=_as_numpy(v),
-            num_threads=torch.get_num_threads(),
-        )
+        inputs = _as_numpy(x), _maybe_numpy(v0), _as_numpy(beta), _maybe_numpy(threshold)
+        lif_forward(*inputs, bursts=bursts, y=_as_numpy(y), v=_as_numpy(v), num_threads=torch.get_num_threads())
         ctx.save_for_backward(x, v0, beta, threshold)
         ctx.set_materialize_grads(False)
         ctx.surrogate_slope, ctx.bursts = surrogate_slope, bursts
@@ -137,7 +136,11 @@ def _compute_lif_gradients(ctx: Any, grad_y: Tensor | None, grad_v: Tensor | Non
 
 
 class PackedLif(torch.autograd.Function):
-    """Compiled `functional.lif` with bit-packed output. Returns (carrier, bits, potentials); see `PackedSpikes`."""
+    """A variant of `CompiledLif` that packs the spikes into bits.
+
+    It returns the carrier [L, B, N] that receives the spikes' gradient, the packed spikes, and the final potentials [B,
+    N].
+    """
 
     @staticmethod
     def forward(
@@ -146,16 +149,8 @@ class PackedLif(torch.autograd.Function):
         x = to_feature_major(x)
         v0, beta, threshold = v0.T.contiguous().T, beta.contiguous(), threshold.contiguous()
         bits, v = empty_bits(get_shape(x), 2 if bursts else 1), torch.empty_like(v0)
-        lif_forward(
-            _as_numpy(x),
-            _as_numpy(v0),
-            _as_numpy(beta),
-            _as_numpy(threshold),
-            bursts=bursts,
-            bits=bits.numpy(),
-            v=_as_numpy(v),
-            num_threads=torch.get_num_threads(),
-        )
+        inputs = _as_numpy(x), _as_numpy(v0), _as_numpy(beta), _as_numpy(threshold)
+        lif_forward(*inputs, bursts=bursts, bits=bits.numpy(), v=_as_numpy(v), num_threads=torch.get_num_threads())
         ctx.save_for_backward(x, v0, beta, threshold)
         ctx.set_materialize_grads(False)
         ctx.surrogate_slope, ctx.bursts = surrogate_slope, bursts
@@ -169,10 +164,14 @@ class PackedLif(torch.autograd.Function):
 
 
 class InputCurrents(torch.autograd.Function):
-    """Embedding lookup fused with a depthwise causal convolution: u[t] = sum_k mix[k] * embedding[token[t - k]].
+    """An embedding lookup fused with a depthwise causal convolution over the last K tokens.
 
-    `history` [K - 1 + L, B] holds the tokens, preceded by K - 1 earlier ones. `extra` [L, B, M] is added to the first M
-    channels. The output u [L, B, D] is feature-major.
+        u[t] = sum over k of mix[k] * embedding[token[t - k]]
+
+    `history` [K - 1 + L, B] holds the L input tokens, preceded by the K - 1 tokens that came before them. `embedding`
+    [vocabulary, D] is the embedding table, and `mix` [K, D] is the convolution kernel. The output u [L, B, D] is
+    feature-major. The optional tensor `extra` [L, B, M], with M <= D, is added to the first M channels of u. The model
+    passes its n-gram embeddings as `extra`.
     """
 
     @staticmethod
@@ -180,9 +179,8 @@ class InputCurrents(torch.autograd.Function):
         history, embedding, mix = history.contiguous(), embedding.contiguous(), mix.contiguous()
         (conv_size, channels), (length, batch) = mix.shape, history.shape
         u = empty_feature_major((length - conv_size + 1, batch, channels), embedding)
-        currents_forward(
-            history.numpy(), _as_numpy(embedding), _as_numpy(mix), u=_as_matrix(u), num_threads=torch.get_num_threads()
-        )
+        inputs = history.numpy(), _as_numpy(embedding), _as_numpy(mix)
+        currents_forward(*inputs, u=_as_matrix(u), num_threads=torch.get_num_threads())
         if extra is not None:
             u[:, :, : extra.shape[2]] += extra
         ctx.save_for_backward(history, embedding, mix)
@@ -194,23 +192,26 @@ class InputCurrents(torch.autograd.Function):
     def backward(ctx: Any, grad_u: Tensor) -> tuple[Tensor | None, ...]:
         history, embedding, mix = ctx.saved_tensors
         grad_embedding, grad_mix = torch.empty_like(embedding), torch.empty_like(mix)
+        inputs = history.numpy(), _as_numpy(embedding), _as_numpy(mix), _as_matrix(to_feature_major(grad_u))
+        threads = torch.get_num_threads()
         currents_backward(
-            history.numpy(),
-            _as_numpy(embedding),
-            _as_numpy(mix),
-            _as_matrix(to_feature_major(grad_u)),
-            grad_embedding=_as_numpy(grad_embedding),
-            grad_mix=_as_numpy(grad_mix),
-            num_threads=torch.get_num_threads(),
+            *inputs, grad_embedding=_as_numpy(grad_embedding), grad_mix=_as_numpy(grad_mix), num_threads=threads
         )
         grad_extra = None if ctx.extra_width is None else grad_u[:, :, : ctx.extra_width].contiguous()
         return None, grad_embedding, grad_mix, grad_extra
 
 
 class CompiledCopyHead(torch.autograd.Function):
-    """Compiled `copy_head.CopyHead`. Returns logits [num_steps, B, 256] for the last `num_steps` of `tokens`.
+    """The copy head, which raises the logits of bytes that followed earlier occurrences of the current context.
 
-    `weight` is indexed by match length and `decay` by distance. `prior` and `gain` have one element each.
+    A *match* is an earlier position in `tokens` where the text ended in the same bytes as it does now. A match that is
+    n bytes long and lies d tokens back has the score `weight[n] * decay[d - 1]`, and it votes for the byte that
+    followed it. The logit of a byte is
+
+        gain * (total score of the matches that vote for the byte) / (prior + total score of all matches)
+
+    `prior` and `gain` are one-element tensors. The output holds the logits [num_steps, B, 256] at the last `num_steps`
+    positions of `tokens`. `copy_head.CopyHead` computes the arguments from its learned parameters.
     """
 
     @staticmethod
@@ -232,11 +233,14 @@ class CompiledCopyHead(torch.autograd.Function):
 
 
 class SparseProduct(torch.autograd.Function):
-    """Sparse matrix product y = W x, where W has the `values` [S] at the positions in `pattern`.
+    """The sparse matrix product y = W x, where W has the `values` [S] at the positions in `pattern`.
 
-    The input x [L, B, I] is the concatenation of `parts`, one per population. If `bits` is given, it holds the packed
-    spikes of all parts, the parts are only their carriers (see `PackedSpikes`), and only the bits are saved for the
-    backward pass. The output y [L, B, N] is feature-major.
+    The input x [L, B, I] is the concatenation of `parts` along the neuron axis. The output y [L, B, N] is
+    feature-major.
+
+    If `bits` is given, it must hold x as packed spikes. The product then reads `bits`, and `parts` serve only to
+    receive the gradient of x, so they may be carriers. The backward pass then stores the small `bits` instead of a
+    float copy of x.
     """
 
     @staticmethod
@@ -274,13 +278,17 @@ class SparseProduct(torch.autograd.Function):
 
 
 def pack_spikes(pattern: SparsityPattern, parts: Sequence[Tensor]) -> Tensor | None:
-    """Pack float spikes into bits. Return None if any value is neither 0 nor 1."""
-    bits, first = pattern.empty_bits(parts[0].shape[0] * parts[0].shape[1]), 0
+    """Concatenate the float spikes in `parts` along the neuron axis, and pack them into bits.
+
+    Returns:
+        The `bits` argument for a `SparseProduct` with this `pattern`, or None if any value is neither 0 nor 1.
+    """
+    bits, first_neuron = pattern.empty_bits(parts[0].shape[0] * parts[0].shape[1]), 0
     for part in parts:
         x = _as_matrix(to_feature_major(part))
-        if not pattern.pack(x, bits, first=first, num_threads=torch.get_num_threads()):
+        if not pattern.pack(x, bits, first=first_neuron, num_threads=torch.get_num_threads()):
             return None
-        first += len(x)
+        first_neuron += len(x)
     return torch.from_numpy(bits)
 
 

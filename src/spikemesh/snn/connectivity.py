@@ -1,7 +1,13 @@
 """Sparsity masks, axonal delay groups and constants of the copy head.
 
-A synapse is an unmasked weight, and a neuron's fan-in is its number of incoming synapses. This module does not import
-torch, because model descriptions and the inference engine use it too.
+A *mask* is a fixed boolean matrix that selects which weights of a layer exist. Each selected weight is a *synapse*, and
+a neuron's *fan-in* is its number of incoming synapses.
+
+The *copy head* (see `copy_head`) searches the earlier text for *matches* of the most recent bytes, and raises the
+logits of the bytes that followed those matches.
+
+This module must not import torch, because the model configuration and the inference engine use it and work without
+torch.
 """
 
 from __future__ import annotations
@@ -15,17 +21,17 @@ import numpy.typing as npt
 from spikemesh.kernels import sample_columns
 
 COPY_GAIN_SCALE = 8.0
-"""Multiplier of the copy head's `gain` parameter, so that it learns as fast as the other parameters."""
+"""Multiplier of the copy head's learned output scale, `gain`, so that `gain` learns as fast as other parameters."""
 COPY_WINDOW = 4096
 """How many tokens back the copy head searches for matches."""
 MAX_MATCH_LOGIT = 40.0
-"""Upper clamp on the log weight of a match. It keeps sums finite, whatever values a merge produces."""
+"""Upper clamp on the learned log weight of a match. It keeps sums finite even if a model merge inflates it."""
 MIN_LOG_PRIOR = -20.0
-"""Lower clamp on the copy head's log prior. It prevents 0 / 0 when there is no match."""
+"""Lower clamp on the log of the constant in the copy head's denominator. It prevents 0 / 0 when there is no match."""
 
 
 def compute_fan_in(num_inputs: int, density: float) -> int:
-    """Return the number of synapses per neuron at the given density, at least 1."""
+    """Return the number of synapses per neuron, at least 1, if a fraction `density` of the inputs is connected."""
     return max(1, round(density * num_inputs))
 
 
@@ -34,11 +40,11 @@ def make_balanced_mask(
 ) -> npt.NDArray[np.bool_]:
     """Sample a boolean mask [num_outputs, num_inputs] with an exact number of ones in each row.
 
-    Neurons with equal fan-in can use the same weight scale, which is why rows are balanced.
+    Fixing the count, instead of sampling each entry independently, lets neurons share one initial weight scale.
 
     Args:
         fan_in: Ones per row, as one number or as an array [num_outputs].
-        seed: The run's mask seed.
+        seed: Random seed. All masks of a model use the same seed.
         name: Name of the weight tensor. Together with `seed` it determines the mask.
     """
     mask = np.zeros((num_outputs, num_inputs), np.bool_)

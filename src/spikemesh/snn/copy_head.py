@@ -1,15 +1,18 @@
 """A copy head: it raises the logits of bytes that followed earlier occurrences of the current context.
 
-The head compares the end of the text with each of the last `COPY_WINDOW` positions. Let n[t, d] be the length of the
-common suffix (at most K bytes) of the text up to token t and the text up to token t - d. Longer matches weigh more, and
-distant matches can weigh less:
+At each token, the head compares the end of the text with the text that ended d tokens earlier, for every distance d up
+to `COPY_WINDOW`. Let n[t, d] be the length of the common suffix (at most K bytes) of the text up to token t and the
+text up to token t - d. If n[t, d] > 0, there is a *match*, which votes for the byte that followed it:
 
     weight[t, d] = exp(agreement[n[t, d]]) * decay**d, or 0 if n[t, d] = 0
     logits[t, x] = gain * (sum of weight[t, d] where token[t - d + 1] == x) / (exp(prior) + sum of weight[t, d])
 
-The output stays between 0 and `gain`, however often the text repeats itself. The head has only K + 3 parameters. It
-plays the role of the induction heads that transformers develop late in training (Olsson et al. 2022), and of the match
-model in a compressor.
+The head learns only K + 3 numbers. `agreement` holds one log weight per match length, `decay` discounts distant
+matches, `prior` damps the output while the matches are weak, and `gain` scales the output. The output stays between 0
+and `gain`, however often the text repeats itself.
+
+The head plays the role of the induction heads that transformers develop late in training (Olsson et al. 2022), and of
+the match model in compressors such as PAQ.
 
 Shapes: T context tokens, B batch, D distances, K maximum match length.
 """
@@ -24,7 +27,7 @@ from spikemesh.snn.connectivity import COPY_GAIN_SCALE, COPY_WINDOW, MAX_MATCH_L
 
 NUM_BYTES = 256
 CHUNK_TOKENS = 256
-"""Tokens per chunk in the torch implementation, whose memory grows with this times `COPY_WINDOW`."""
+"""Tokens that the torch implementation processes at once. Its memory use grows with `CHUNK_TOKENS * COPY_WINDOW`."""
 
 
 class CopyHead(nn.Module):
@@ -37,20 +40,22 @@ class CopyHead(nn.Module):
     def __init__(self, max_match: int) -> None:
         super().__init__()
         self.agreement = nn.Parameter(torch.zeros(max_match))
-        """Log weight of a match of length 1 to K. The attribute name is fixed because it is a tensor name."""
+        """Log weight of a match of length 1 to K. Do not rename this attribute: checkpoints use it as a key."""
         self.decay_logit = nn.Parameter(torch.zeros(1))
         self.prior = nn.Parameter(torch.zeros(1))
-        """Log of the constant in the denominator. Matches have little effect until their total weight exceeds it."""
+        """Log of the denominator's constant. Matches have little effect until their total weight nears exp(prior)."""
         self.gain = nn.Parameter(torch.zeros(1))
 
     def forward(self, tokens: Tensor, num_steps: int, num_generated: int = 0) -> Tensor:
         """Compute the copy logits [num_steps, B, 256] at the last `num_steps` positions.
 
         Args:
-            tokens: The context [T, B]. -1 pads positions before the start of a text.
+            tokens: The context [T, B]. Positions before the start of a text hold -1.
+            num_steps: Number of positions, at the end of `tokens`, that get an output.
             num_generated: How many of the last tokens the model generated itself. A match then counts only if it is
-                longer than every match within those tokens. This stops the model from copying its own output, or from
-                copying the same passage twice.
+                longer than every match found in the generated tokens. This keeps the model from copying its own
+                output. It also keeps the model from copying a passage twice, because the first copy matches just as
+                well as the original.
         """
         distances = torch.arange(1, max(1, min(COPY_WINDOW, len(tokens) - 1)) + 1, device=tokens.device)
         weight = torch.cat([self.agreement.new_zeros(1), torch.exp(self.agreement.clamp_max(MAX_MATCH_LOGIT))])
@@ -71,7 +76,7 @@ class CopyHead(nn.Module):
         first = max(0, len(tokens) - num_steps - max_match + 1)  # a match can start before the first step
         positions = torch.arange(first, len(tokens), device=tokens.device)
         sources = positions.unsqueeze(1) - torch.arange(1, len(decay) + 1, device=tokens.device)
-        source_tokens = tokens[sources.clamp_min(0)]  # [., D, B]
+        source_tokens = tokens[sources.clamp_min(0)]  # [positions, D, B]
         is_equal = (source_tokens == tokens[first:].unsqueeze(1)) & (sources >= 0).unsqueeze(2) & (source_tokens >= 0)
         match_lengths, still_matching = is_equal.long(), is_equal
         for _ in range(1, max_match):

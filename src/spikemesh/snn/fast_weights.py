@@ -1,17 +1,21 @@
 """Fast weights: an associative memory that is updated at every token by the delta rule.
 
-The method follows Schlag, Irie & Schmidhuber 2021, with sparse keys. Each head stores a matrix of 64 rows (one per key)
-and 32 columns. The keys form 8 groups of 8, and at each token the highest-scoring key of each group wins. The current
-value is written to the rows of the previous token's winners, so reading the current winners' rows returns what followed
-them earlier:
+The method follows Schlag, Irie & Schmidhuber 2021, with sparse keys. The memory consists of independent *heads*. Each
+head stores a matrix of 64 rows (one per key) and 32 columns. At each token, a trained linear layer gives the head 97
+inputs: a score for each of the 64 keys, a value vector of 32 numbers, and a gate that controls the write strength.
+
+The keys form 8 groups of 8, and the highest-scoring key of each group *wins*. The current value is written to the rows
+of the previous token's winners. Reading the rows of the current winners therefore returns the values that followed
+these keys earlier in the text:
 
     error[t] = value[t] - mean(rows[winners[t - 1]])
     rows[winners[t - 1]] = 63/64 * rows[winners[t - 1]] + error[t] / (1 + (1 + gate[t])**2)
     y[t] = 2 * mean(rows[winners[t]])
 
-An ordinary trained projection supplies the 97 inputs of a head: 64 key scores, 32 values and 1 gate. The backward pass
-treats winner selection as a softmax over each group (a straight-through estimator). Without the 63/64 decay, rows grow
-in opposite directions on long texts and become less informative.
+The error constrains only the mean of the winning rows. Without the 63/64 decay, individual rows would grow in opposite
+directions on long texts, and reads of other row combinations would become noisy.
+
+The backward pass treats winner selection as a softmax over each group (a straight-through estimator).
 
 Shapes: L tokens (time), B batch, H heads.
 """
@@ -39,7 +43,7 @@ from spikemesh.snn.compiled import has_kernels
 from spikemesh.snn.memory_format import is_feature_major, to_feature_major, to_time_major
 
 CHUNK_TOKENS = 128
-"""Tokens per triangular solve in the torch implementation."""
+"""Number of consecutive tokens that the torch implementation processes in parallel."""
 
 
 def fast_weights(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
@@ -47,7 +51,8 @@ def fast_weights(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
 
     Args:
         x: Key scores, values and gate of each head, [L, B, H * 97].
-        state: The 64 x 32 matrix and the 64 winner flags of each head, [B, H, 2112]. See `initial_state`.
+        state: For each head, its flattened 64 x 32 matrix, followed by 64 flags that are 1 for the previous token's
+            winners. The shape is [B, H, 2112]. `initial_state` creates an empty state.
 
     Returns:
         The output [L, B, H * 32] in the memory format of `x`, and the new state.
@@ -71,7 +76,11 @@ def initial_state(like: Tensor, batch_size: int, num_heads: int) -> Tensor:
 
 
 def _forward_chunk(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
-    """Process a chunk in parallel. Each update depends linearly on earlier ones, which gives a triangular system."""
+    """Process consecutive tokens in parallel, and return their output and the new state.
+
+    The update at each token depends linearly on the updates at earlier tokens, so all updates can be found by solving
+    one triangular system.
+    """
     heads = x.reshape(*x.shape[:2], -1, HEAD_INPUTS).permute(1, 2, 0, 3)  # [B, H, L, 97]
     key_scores, values, gate = torch.split(heads, [NUM_KEYS, HEAD_DIM, 1], 3)
     keys = _select_winners(key_scores)
@@ -110,8 +119,8 @@ class _CompiledFastWeights(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, state_in: Tensor) -> tuple[Tensor, Tensor]:
-        length, batch, currents = x.shape
-        y, state = x.new_empty(length, batch, currents // HEAD_INPUTS * HEAD_DIM), state_in.detach().clone()
+        length, batch, num_inputs = x.shape
+        y, state = x.new_empty(length, batch, num_inputs // HEAD_INPUTS * HEAD_DIM), state_in.detach().clone()
         fast_weights_forward(x.detach().numpy(), state.numpy(), y=y.numpy(), num_threads=torch.get_num_threads())
         ctx.save_for_backward(x, state_in)
         ctx.set_materialize_grads(False)
@@ -125,14 +134,9 @@ class _CompiledFastWeights(torch.autograd.Function):
         if grad_y is None:
             grad_y = x.new_zeros(*x.shape[:2], x.shape[2] // HEAD_INPUTS * HEAD_DIM)
         grad_state = torch.zeros_like(state_in) if grad_state is None else grad_state.clone()
-        fast_weights_backward(
-            x.numpy(),
-            state_in.detach().numpy(),
-            grad_y.contiguous().numpy(),
-            grad_state=grad_state.numpy(),
-            grad_x=grad_x.numpy(),
-            num_threads=torch.get_num_threads(),
-        )
+        inputs, threads = (x.numpy(), state_in.detach().numpy(), grad_y.contiguous().numpy()), torch.get_num_threads()
+        fast_weights_backward(*inputs, grad_state=grad_state.numpy(), grad_x=grad_x.numpy(), num_threads=threads)
+        # The kernel wrote the gradient of the 0/1 winner flags. Pass it back through the softmax to the key scores.
         key_scores, grad_keys = (_split_groups(tensor.view(-1, HEAD_INPUTS)[:, :NUM_KEYS]) for tensor in (x, grad_x))
         soft = torch.softmax(key_scores, -1)
         weighted = soft * grad_keys

@@ -3,11 +3,12 @@
 A neuron adds its input current to its membrane potential, and emits a spike when the potential reaches a threshold.
 `beta` is the fraction of the potential that is retained from one step to the next, as in snnTorch.
 
-The backward loops are written by hand. Autograd over `x[t]` would allocate a full-size gradient at every step, which is
-quadratic in the sequence length. The loops in this module are the reference implementation for the fused kernels in
-`compiled` (CPU) and `triton_lif` (GPU).
+The backward loops are written by hand. If autograd differentiated the indexing `x[t]`, it would allocate a gradient for
+the whole sequence at every step, which takes quadratic time. The loops in this module are the reference implementation
+for the fused kernels in the modules `compiled` (CPU) and `triton_lif` (GPU).
 
-Shapes: L tokens (time), B batch, N neurons. Activations are [L, B, N] in either format of `memory_format`.
+Shapes: L tokens (time), B batch, N neurons. Activations have the axes [L, B, N], and may be stored with either time or
+neurons as the outermost axis (see `memory_format`).
 """
 
 from __future__ import annotations
@@ -61,7 +62,11 @@ def arctan_surrogate(distance: Tensor, surrogate_slope: float) -> Tensor:
 
 
 def _compute_distance(u: Tensor, threshold: Tensor, bursts: bool) -> Tensor:
-    """Return the distance of `u` from the threshold or, with bursts, from the range [1, 3.5] * threshold."""
+    """Return the argument of the surrogate gradient: how far the potential `u` is from the threshold.
+
+    With bursts, it is the distance from the interval [threshold, 3.5 * threshold], within which the spike count grows
+    with `u`. The surrogate gradient is thus constant inside the interval and falls off outside it.
+    """
     if not bursts:
         return u - threshold
     return torch.maximum(threshold - u, u - (MAX_BURST + 0.5) * threshold).clamp_min_(0)
@@ -69,6 +74,8 @@ def _compute_distance(u: Tensor, threshold: Tensor, bursts: bool) -> Tensor:
 
 class _Lif(torch.autograd.Function):
     """Reference implementation of `lif`. The backward pass treats the reset as a constant (Zenke & Vogels 2021).
+
+    In the notation of `lif_step`, with g as the loss gradient of u, and ds, dx, ... as those of s, x, ...:
 
     g[t] = ds[t] * surrogate(u[t] - threshold) + beta * (1 - s[t]) * g[t+1]
     dx[t] = g[t]
@@ -94,9 +101,8 @@ class _Lif(torch.autograd.Function):
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         grad_spikes, grad_v = grads
         potentials, spikes, v0, beta, threshold = ctx.saved_tensors
-        grad_u = arctan_surrogate(_compute_distance(potentials, threshold, ctx.bursts), ctx.surrogate_slope).mul_(
-            grad_spikes
-        )
+        distance = _compute_distance(potentials, threshold, ctx.bursts)
+        grad_u = arctan_surrogate(distance, ctx.surrogate_slope).mul_(grad_spikes)
         grad_threshold = -(grad_u * spikes.clamp_min(1)).sum((0, 1))
         silent = (spikes == 0).to(potentials.dtype)
         carry = grad_v
@@ -172,7 +178,10 @@ def _has_triton() -> bool:
 
 
 class _LeakyIntegral(torch.autograd.Function):
-    """Reference implementation of `leaky_integral`. Its gradient is g[t] = dy[t] + beta * g[t+1]."""
+    """Reference implementation of `leaky_integral`.
+
+    With dx and dy as the loss gradients of x and y, the backward pass computes dx[t] = dy[t] + beta * dx[t+1].
+    """
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, y0: Tensor, beta: Tensor) -> Tensor:

@@ -1,10 +1,11 @@
 """The two memory formats of activations, whose axes are always [L, B, N]: tokens (time), batch, neurons.
 
 - Time-major tensors are contiguous as [L, B, N], so each time step is one block of memory.
-- Feature-major tensors are contiguous as [N, L, B], so each synapse is one vector operation over all tokens.
+- Feature-major tensors are contiguous as [N, L, B], so each neuron's activity is one block of memory. A sparse layer
+  can then apply one weight to all tokens with a single vector operation.
 
-The functions in `functional` accept both formats and preserve them, as does elementwise arithmetic. A model therefore
-chooses a format once, for its input, and never transposes between layers.
+The neuron functions in `snn.functional` accept both formats and preserve them, as does elementwise arithmetic. A model
+therefore chooses a format once, for its input, and never transposes between layers.
 """
 
 from __future__ import annotations
@@ -44,7 +45,11 @@ def to_time_major(x: Tensor) -> Tensor:
 
 
 def _transpose(matrix: Tensor) -> Tensor:
-    """Transpose in 2-D, where torch copies in tiles. With more axes it copies by element, six times slower."""
+    """Return a contiguous transposed copy of a matrix.
+
+    Callers reshape to two axes first, because torch has a cache-friendly copy for 2-D transposes only. Transposing
+    three axes copies element by element and is six times slower.
+    """
     return matrix.t().contiguous()
 
 
@@ -54,7 +59,7 @@ def match_format(x: Tensor, like: Tensor) -> Tensor:
 
 
 def empty_like(x: Tensor) -> Tensor:
-    """Allocate an uninitialized tensor like `x`, in huge pages where possible."""
+    """Allocate an uninitialized tensor like `x`, backed by the operating system's huge pages where possible."""
     return use_huge_pages(torch.empty_like(x))
 
 
@@ -65,7 +70,10 @@ def empty_feature_major(shape: tuple[int, int, int], like: Tensor) -> Tensor:
 
 
 def use_huge_pages(x: Tensor) -> Tensor:
-    """Request huge pages for a newly allocated tensor, and return it. Call this before writing to the tensor."""
+    """Ask the operating system to back a new tensor with huge memory pages, and return the tensor.
+
+    Call this before writing to the tensor, because the first write is what assigns the pages.
+    """
     if x.device.type == "cpu" and not torch.compiler.is_compiling():  # traced tensors have no address
         request_huge_pages(x.data_ptr(), x.nbytes)
     return x

@@ -1,9 +1,11 @@
 """Layers of a spiking network. They hold parameters only: recurrent state is passed to `forward` and returned.
 
-A population is a layer of neurons, and a synapse is an unmasked weight.
+A *population* is a layer of neurons. The linear layers between populations are sparse: a fixed boolean *mask* selects
+the weights that exist, and each selected weight is a *synapse*. Spikes are either float tensors or *packed* into bits,
+which the compiled (C++) kernels process faster.
 
-Shapes: L tokens (time), B batch, N neurons, I inputs, S synapses. Activations are [L, B, N] in either format of
-`memory_format`.
+Shapes: L tokens (time), B batch, N neurons, I inputs, S synapses. Activations have the axes [L, B, N], and may be
+stored with either time or neurons as the outermost axis (see `memory_format`).
 """
 
 from __future__ import annotations
@@ -34,8 +36,8 @@ Spikes = Tensor | PackedSpikes
 class LIF(nn.Module):
     """A population of leaky integrate-and-fire neurons, each with a learnable decay and threshold.
 
-    `functional.lif_step` has the equations. The decay is beta = sigmoid(leak_logit), so it stays in (0, 1) whatever an
-    optimizer or a merge does. The attribute name `leak_logit` is fixed because it is a tensor name.
+    `functional.lif_step` has the equations. The decay is beta = sigmoid(leak_logit), so it stays in (0, 1) for any
+    value of the parameter. Do not rename `leak_logit`, because checkpoints use that name as a key.
 
     Args:
         beta: Initial fraction of the potential that is retained per token, in (0, 1).
@@ -102,7 +104,11 @@ class LeakyReadout(nn.Module):
         return self.bias.new_zeros(batch_size, self.num_neurons)
 
     def forward(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Integrate `x` [L, B, N] from `y` [B, N]. Return potentials + bias [L, B, N] and the final potentials."""
+        """Integrate the currents `x` [L, B, N], starting from the potentials `y` [B, N].
+
+        Returns:
+            The potentials plus the bias [L, B, N], and the final potentials without the bias [B, N].
+        """
         potentials = x.to(y.dtype) if self.leak_logit is None else leaky_integral(x, y, torch.sigmoid(self.leak_logit))
         return potentials + self.bias, potentials[-1]
 
@@ -156,13 +162,15 @@ class MaskedLinear(nn.Module):
 class SparseLinear(nn.Module):
     """A `MaskedLinear` in compressed sparse row format: `weight` [S] holds only the synapses, in row-major order.
 
-    Gradients and optimizer state have the same size, and no time is spent on masked weights. In float32 on a CPU the
-    layer uses the compiled kernels. Otherwise it builds the dense matrix for each call. Under `torch.compile`, exclude
-    the layer with `torch.compiler.disable(layer)`.
+    Gradients and optimizer state also have only S entries, and no time is spent on masked weights. In float32 on a CPU
+    the layer uses the compiled kernels. Otherwise it builds the dense matrix for each call. When you compile a model
+    with `torch.compile`, exclude this layer with `torch.compiler.disable(layer)`.
     """
 
     starts: Tensor
+    """Row offsets [N + 1]: output neuron n has the synapses `starts[n]:starts[n + 1]`."""
     columns: Tensor
+    """The input index of each synapse [S]."""
 
     def __init__(self, mask: npt.NDArray[np.bool_]) -> None:
         super().__init__()
@@ -194,7 +202,7 @@ class SparseLinear(nn.Module):
 
     @property
     def pattern(self) -> SparsityPattern:
-        """The positions of the synapses. It is rebuilt when the buffers change, as in `load_state_dict`."""
+        """The positions of the synapses, rebuilt whenever `starts` or `columns` changes, as in `load_state_dict`."""
         versions, pattern = self._pattern
         if versions != self._get_buffer_versions():
             starts, columns = self.starts.cpu().numpy().copy(), self.columns.cpu().numpy().copy()
@@ -242,13 +250,17 @@ AnyLinear = MaskedLinear | SparseLinear
 
 
 class FusedProjections:
-    """Runs several layers with the same input as one sparse product, which reads the packed spikes only once."""
+    """Runs several linear layers that share an input as one sparse product, so that the input is read only once."""
 
     def __init__(self) -> None:
         self._stacked: tuple[list[SparsityPattern], SparsityPattern] | None = None
 
     def project(self, layers: Sequence[AnyLinear], populations: Sequence[Spikes]) -> Sequence[Tensor]:
-        """Return each layer's output for the concatenated `populations`. Only packed, sparse inputs are fused."""
+        """Return each layer's output for the concatenated spikes of `populations`.
+
+        The layers are fused only if all of them are `SparseLinear` and all spikes are packed. Otherwise they run one by
+        one.
+        """
         packed = [spikes for spikes in populations if isinstance(spikes, PackedSpikes)]
         sparse = [layer for layer in layers if isinstance(layer, SparseLinear)]
         if len(layers) == 1:
@@ -263,7 +275,7 @@ class FusedProjections:
         return parts
 
     def _get_stacked_pattern(self, layers: Sequence[SparseLinear]) -> SparsityPattern:
-        """Return the layers' patterns stacked by rows, cached until one of them changes."""
+        """Return the layers' sparsity patterns stacked by rows. The result is cached until a pattern changes."""
         patterns = [layer.pattern for layer in layers]
         if self._stacked is None or any(a is not b for a, b in zip(patterns, self._stacked[0], strict=True)):
             self._stacked = patterns, SparsityPattern.stack(patterns)
@@ -288,7 +300,10 @@ class AxonDelay(nn.Module):
         return like.new_zeros(self.num_delays - 1, batch_size, self.num_neurons)
 
     def forward(self, spikes: Spikes, buffer: Tensor) -> tuple[Spikes, Tensor]:
-        """Return the delayed `spikes` [L, B, N] and the new `buffer`, which holds the most recent input steps."""
+        """Return the delayed `spikes` [L, B, N] and the `buffer` for the next call.
+
+        `buffer` holds the undelayed spikes of the `num_delays - 1` tokens that came before `spikes`.
+        """
         if self.num_delays == 1:
             return spikes, buffer
         if isinstance(spikes, PackedSpikes):
@@ -301,7 +316,10 @@ class AxonDelay(nn.Module):
 
 
 class _Delay(torch.autograd.Function):
-    """Shifts each delay group in time. Autograd over slices would add up a full-size gradient for every group."""
+    """Shifts each group of neurons in time by its delay.
+
+    The backward pass is written by hand, because autograd would allocate a full-size gradient for every group's slice.
+    """
 
     @staticmethod
     def forward(ctx: Any, spikes: Tensor, buffer: Tensor, bounds: list[int]) -> tuple[Tensor, Tensor]:

@@ -1,4 +1,4 @@
-"""Bit-packed spikes, which the compiled kernels pass between layers. A bit takes 1/32 of the memory of a float.
+"""Spikes packed into bits, which the compiled (C++) kernels pass between layers in place of much larger floats.
 
 Shapes: L tokens (time), B batch, N neurons.
 """
@@ -15,23 +15,27 @@ import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
-from spikemesh.kernels import count_spikes, delay_spikes, join_spikes, num_bit_bytes, unpack_spikes
+from spikemesh.kernels import delay_spikes, join_spikes, num_bit_bytes, unpack_spikes
+from spikemesh.kernels.spiking.spikes import count_spikes
 from spikemesh.snn.memory_format import empty_feature_major, to_feature_major
 
 
 @dataclass(frozen=True, eq=False)
 class PackedSpikes:
-    """The spikes [L, B, N] of one population, packed into bits.
+    """The spikes [L, B, N] of one layer of neurons, packed into bits.
 
     Autograd tracks only float tensors, so the bits come with a `carrier`: a placeholder of shape [L, B, N] that
-    receives the gradient of the spikes. It is a single NaN expanded to that shape, and its values must not be read.
+    receives the gradient of the spikes. The carrier is a single NaN expanded to that shape, so never read its values.
     """
 
     bits: Tensor
-    """uint8 in the layout of `kernels.spiking.spikes`. The token index is step * B + batch row."""
+    """The spikes as a flat uint8 tensor, in the layout that `kernels.spiking.spikes` describes.
+
+    That layout has a single token axis, on which `spikes[step, b]` has the index `step * B + b`.
+    """
     carrier: Tensor
     num_planes: int = 1
-    """Bits per spike count: 2 for bursting neurons, otherwise 1."""
+    """Bits per spike count: 2 for bursting neurons, which emit up to 3 spikes per token, and otherwise 1."""
 
     @property
     def shape(self) -> tuple[int, int, int]:
@@ -44,12 +48,12 @@ class PackedSpikes:
         return count_spikes(self.bits.numpy(), self.num_planes) / max(1, self.carrier.numel())
 
     def unpack_last(self, num_steps: int) -> Tensor:
-        """Return the spike counts of the last steps as feature-major floats [num_steps, B, N]."""
+        """Return the spike counts of the last steps as floats [num_steps, B, N], stored with neurons outermost."""
         spikes: Tensor = _UnpackLast.apply(self.carrier, self.bits, num_steps)  # type: ignore[no-untyped-call]
         return spikes
 
     def unpack(self) -> Tensor:
-        """Return all spike counts as feature-major floats [L, B, N]."""
+        """Return all spike counts as floats [L, B, N], stored with neurons outermost."""
         return self.unpack_last(self.shape[0])
 
     def delay(self, bounds: Sequence[int]) -> PackedSpikes:
@@ -59,7 +63,7 @@ class PackedSpikes:
 
 
 def empty_bits(shape: tuple[int, int, int], num_planes: int) -> Tensor:
-    """Allocate an uninitialized bit buffer for spikes of shape [L, B, N]."""
+    """Allocate an uninitialized buffer for packed spikes [L, B, N] with `num_planes` bits per spike count."""
     length, batch, neurons = shape
     return torch.empty(num_bit_bytes(neurons, length * batch, num_planes), dtype=torch.uint8)
 
@@ -70,7 +74,7 @@ def make_carrier(shape: tuple[int, int, int]) -> Tensor:
 
 
 def concat_bits(populations: Sequence[PackedSpikes]) -> Tensor:
-    """Concatenate the bits of several populations along the neuron axis."""
+    """Concatenate the packed spikes of several layers along the neuron axis, and return the bits."""
     joined = join_spikes(
         [spikes.bits.numpy() for spikes in populations],
         [spikes.shape[2] for spikes in populations],

@@ -1,14 +1,16 @@
 """The expected weight change ("drift") under pair-based spike-timing-dependent plasticity (STDP).
 
-Models are trained by gradient descent. STDP is used only to choose the initial weights (see `models.init`). It
-strengthens a synapse when the presynaptic spike comes first, and weakens it otherwise (Song, Miller & Abbott 2000):
+Models are trained by gradient descent. STDP is used only to choose the initial weights (see `models.init`). STDP
+strengthens a synapse when the presynaptic (pre) spike comes before the postsynaptic (post) spike, and weakens the
+synapse otherwise (Song, Miller & Abbott 2000). The weight change dw, as a function of the time lag d, is called the
+STDP *window*:
 
     dw = +potentiation * exp(-d / potentiation_tau)      for a pre spike d >= 0 tokens before a post spike
     dw = -depression * exp(-(d - 1) / depression_tau)    for a pre spike d >= 1 tokens after a post spike
 
-Summed over all pairs, the drift per token is this window integrated against the cross-correlation of the two spike
-trains (Kempter, Gerstner & van Hemmen 1999, eq. 6). For exponential windows, it can be computed from two running traces
-of the presynaptic spikes s and the postsynaptic spikes S:
+The drift is the sum of dw over all pairs of spikes, divided by the number of tokens (Kempter, Gerstner & van Hemmen
+1999, eq. 6). Because the window is exponential, the sum can be computed from two decaying traces, one of the spikes s
+of presynaptic neuron j and one of the spikes S of postsynaptic neuron i:
 
     drift[i, j] = potentiation * mean S_i[t] * p_j[t]  -  depression * mean s_j[t] * q_i[t-1]
     p_j[t] = exp(-1 / potentiation_tau) * p_j[t-1] + s_j[t]     (presynaptic trace)
@@ -16,7 +18,7 @@ of the presynaptic spikes s and the postsynaptic spikes S:
 
 A presynaptic spike at the same token counts as earlier, because the postsynaptic neuron integrates it in that step.
 
-Shapes: L tokens, B batch, N postsynaptic neurons, I presynaptic neurons (after axonal delays).
+Shapes: L tokens, B batch, N postsynaptic neurons, I presynaptic neurons.
 """
 
 from __future__ import annotations
@@ -59,7 +61,7 @@ class StdpWindow:
 
 
 def _compute_decay(tau: float) -> float:
-    """Return exp(-1 / tau), correctly rounded. `math.exp` can differ between platforms."""
+    """Return exp(-1 / tau). `Decimal` gives the same result on every platform, which `math.exp` does not."""
     return float((-1 / Decimal(tau)).exp())
 
 
@@ -80,21 +82,6 @@ def stdp_drift(pre: Tensor, post: Tensor, window: StdpWindow) -> Tensor:
     causal = post.flatten(0, 1).T @ compute_pre_trace(pre, window).flatten(0, 1)
     anticausal = compute_post_trace(post, window).flatten(0, 1).T @ pre.flatten(0, 1)
     return (window.potentiation * causal - window.depression * anticausal) / num_samples
-
-
-def neuron_drift(pre_sum: Tensor, pre_trace_sum: Tensor, post: Tensor, window: StdpWindow) -> Tensor:
-    """Return each neuron's drift [N] summed over its synapses: the row sums of mask * `stdp_drift`.
-
-    The drift is linear in the presynaptic spikes, so only their sums over each neuron's synapses are needed.
-
-    Args:
-        pre_sum: mask @ presynaptic spikes, [L, B, N].
-        pre_trace_sum: mask @ presynaptic traces, [L, B, N].
-        post: Postsynaptic spikes [L, B, N].
-    """
-    causal = (post * pre_trace_sum).mean((0, 1))
-    anticausal = (compute_post_trace(post, window) * pre_sum).mean((0, 1))
-    return window.potentiation * causal - window.depression * anticausal
 
 
 def _compute_trace(spikes: Tensor, decay: float) -> Tensor:

@@ -1,8 +1,10 @@
-"""Fused Triton kernels for `functional.lif` on a GPU. Currents are read once and potentials stay in registers.
+"""Fused Triton kernels that run leaky integrate-and-fire neurons on a GPU. `functional.lif` describes the arguments.
 
-Instead of saving the potentials, the backward pass recomputes them from the currents. It stores them in the buffer of
-the input gradient, which then overwrites them from the last step to the first. Currents and spikes may be bfloat16 or
-float16. Potentials, parameters and sums are float32.
+The forward pass keeps the membrane potentials in registers and does not save them. The backward pass first recomputes
+the potentials from the input currents. To save memory, it stores them in the buffer of the input gradient if that
+buffer is float32. It then walks from the last step to the first, replacing each potential with its gradient.
+
+Currents and spikes may be bfloat16 or float16. Potentials, parameters and sums are float32.
 
 These kernels have been tested only in Triton's interpreter, never on a GPU.
 
@@ -23,7 +25,7 @@ from torch.autograd.function import once_differentiable
 from spikemesh.kernels import MAX_BURST
 
 BLOCK_SIZE = 128
-"""Lanes per Triton program. It is small so that even a small batch occupies the whole GPU."""
+"""Lanes per Triton program. Small blocks give enough programs to occupy the whole GPU even with a small batch."""
 
 
 @triton.jit  # type: ignore[untyped-decorator]
@@ -40,7 +42,11 @@ def _forward(
     max_spikes: tl.constexpr,
     block_size: tl.constexpr,
 ) -> None:
-    """Run the neurons. `max_spikes` is 1 for binary neurons, 3 for bursts and 0 for a non-spiking integrator."""
+    """Run the neurons, writing their output to `y` and their final potentials to `v_last`.
+
+    `max_spikes` is the most spikes that a neuron emits per step: 1, or 3 for bursting neurons. If it is 0, the neurons
+    never fire and `y` receives their potentials.
+    """
     lane = tl.program_id(0) * block_size + tl.arange(0, block_size)
     in_bounds = lane < num_lanes
     decay = tl.load(beta + lane % num_neurons)
@@ -84,7 +90,11 @@ def _backward(
     max_spikes: tl.constexpr,
     block_size: tl.constexpr,
 ) -> None:
-    """Compute gradients. `grad_beta` and `grad_threshold` are per lane, and `potentials` may alias `grad_x`."""
+    """Compute the gradients. `grad_beta` and `grad_threshold` are per lane, so the caller sums them over the batch.
+
+    `potentials` is scratch space and may be the same buffer as `grad_x`. With `distance` as the potential's distance
+    from the threshold, the surrogate gradient of a spike is `height / (1 + (slope * distance)**2)`.
+    """
     lane = tl.program_id(0) * block_size + tl.arange(0, block_size)
     in_bounds = lane < num_lanes
     decay = tl.load(beta + lane % num_neurons)

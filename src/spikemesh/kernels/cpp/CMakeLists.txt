@@ -1,6 +1,7 @@
 # Builds the kernels, which do not depend on Python, as object libraries and lists them in the variable KERNELS.
 
-# Exact sums require every operation to be rounded as written, so contraction into fused multiply-add is disabled.
+# Exact sums require every operation to be rounded as written. -ffp-contract=off stops the compiler from fusing
+# a multiplication and an addition. The few sources that allow fusing are listed below.
 set(STRICT -O3 -ffp-contract=off -fno-math-errno -fno-trapping-math -Wno-psabi)
 
 # These sources are compiled once per instruction set, into the namespace given by the macro ISA.

@@ -14,8 +14,8 @@
 namespace spikemesh::ISA {
 namespace {
 
-// Size of a SIMD register. Avoid wider vector types: the compiler compares them one element at a time and keeps their
-// sums on the stack.
+// Size of a SIMD register. Avoid vector types that are wider than this. The compiler compares such vectors one element
+// at a time, and keeps their running sums on the stack instead of in registers.
 #if defined(__AVX512F__)
 constexpr int kRegisterBytes = 64;
 #elif defined(__AVX2__)
@@ -24,7 +24,8 @@ constexpr int kRegisterBytes = 32;
 constexpr int kRegisterBytes = 16;
 #endif
 
-// Replacements for std::min and std::max, which cannot be used here (see inline.hpp).
+// Replacements for std::min and std::max. The linker could share one compiled copy of those templates between
+// instruction sets, and that copy might not run on an older CPU (see inline.hpp).
 template <class T>
 INLINE T min(T a, T b) { return b < a ? b : a; }
 template <class T>

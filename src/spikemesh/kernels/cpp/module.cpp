@@ -23,7 +23,7 @@ static void use_instruction_set(const std::string& name) {
 }  // namespace spikemesh
 
 NB_MODULE(_native, m) {
-    spikemesh::nb::set_leak_warnings(false);  // layers that are still referenced at exit are not leaks
+    spikemesh::nb::set_leak_warnings(false);  // nanobind would report objects of models still alive at exit
     m.attr("instruction_sets") = spikemesh::list_supported_sets();
     m.def("use_instruction_set", &spikemesh::use_instruction_set, spikemesh::nb::arg("name"));
     spikemesh::bind_combine(m);

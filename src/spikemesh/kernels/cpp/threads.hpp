@@ -1,4 +1,7 @@
-// Splits work over threads that exist for one call. Do not include this in sources compiled per instruction set.
+// Splits work over threads that are started and joined within one call.
+//
+// Do not include this in sources that are compiled once per instruction set. It uses standard library templates, which
+// the linker could share between instruction sets (see inline.hpp).
 #pragma once
 #include <atomic>
 #include <cstdint>

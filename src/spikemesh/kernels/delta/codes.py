@@ -1,8 +1,12 @@
-"""Convert the 4-bit codes and scale bytes of a delta to fixed-point integers.
+"""Convert the 4-bit codes and scale bytes of a delta (a sparse, quantized weight update) to integers.
 
-A delta sends some of the values in each chunk (block of consecutive parameters). Each sent value equals `level * unit`.
-Its 4-bit code selects the level from a codebook. The unit comes from the scale byte of its *group*, which is up to 64
-consecutive sent values of one chunk.
+The model's parameters are split into *chunks*, which are blocks of consecutive parameters. A delta has values for only
+some parameters of each chunk. These are its *sent* values. The sent values of a chunk are split into *groups* of up to
+64.
+
+Each sent value is the integer `level * unit`. The value's 4-bit code selects the *level* from a codebook of 16
+integers. The scale byte of the value's group encodes the *unit*. The result is a fixed-point number: it counts
+multiples of a small constant, the *fixed-point step*, so that deltas can be summed without rounding.
 
 Shapes: C chunks, K sent values, G groups.
 """
@@ -21,8 +25,8 @@ GROUP_VALUES = 64
 MAX_SCALE = (16 << 3) | 7
 """The largest valid scale byte.
 
-A scale byte with exponent e and 3-bit mantissa m encodes the unit (8 + m) * 2**e. Since |level| < 2**7 and e <= 16,
-every fixed-point value is below 2**27 in magnitude.
+The high five bits of a scale byte are an exponent e, and the low three are a mantissa m. They encode the unit
+(8 + m) * 2**e. Since |level| < 2**7 and e <= 16, every fixed-point value is below 2**27 in magnitude.
 """
 
 SCALE_UNITS: npt.NDArray[np.int32] = np.array([(8 + (b & 7)) << (b >> 3) for b in range(MAX_SCALE + 1)], np.int32)
@@ -33,7 +37,7 @@ Levels = npt.NDArray[np.int32]
 
 
 def num_groups(num_sent: Integers) -> Integers:
-    """Return the number of groups in each chunk [C]."""
+    """Return the number of groups in each chunk [C], given the number of sent values in each chunk [C]."""
     groups: Integers = -(-num_sent // GROUP_VALUES)
     return groups
 

@@ -1,13 +1,19 @@
-"""Select, quantize, encode and accumulate the values of a delta (a sparse 4-bit weight update).
+"""Select, quantize, encode and sum the values of a delta (a sparse 4-bit weight update).
 
-A *coordinate* is an index into the flat parameter vector, and a *chunk* is a block of 65,536 consecutive coordinates.
-An encoded delta has one *section* per chunk, which holds that chunk's codes, positions and scales. See `codes` for the
-quantization scheme and `positions_reference` for the position encodings.
+A *coordinate* is an index into the flat parameter vector, and a *chunk* is a block of 65,536 consecutive coordinates. A
+delta has values for only some coordinates. These are its *sent* values, and a *position* is the index of a sent value
+within its chunk.
 
-The compiled kernels and `delta_reference` give identical results. The compiled ones are faster because they visit each
-chunk once, check that an encoding is canonical without re-encoding it, and update an accumulator while copying it.
+Each sent value is the integer `level * unit`. Its 4-bit *code* selects the level from a codebook. The unit is encoded
+by a *scale byte*, which a *group* of up to 64 sent values shares (see `codes`). An encoded delta has one *section* per
+chunk, which holds that chunk's codes, positions and scale bytes. Of the several ways to encode positions (see
+`positions_reference`), only the shortest is valid. It is called *canonical*.
 
-Shapes: A coordinates, K sent values, C chunks, G scale groups.
+An *accumulator* is an int64 array that holds the exact sum of many deltas for one chunk.
+
+The compiled kernels and the NumPy fallback in `delta_reference` give identical results.
+
+Shapes: A coordinates, K sent values, C chunks, G groups.
 """
 
 from __future__ import annotations
@@ -28,7 +34,7 @@ from spikemesh.kernels.dispatch import implementation
 Floats = npt.NDArray[np.float32]
 
 MAX_SHIFT = 400
-"""Shifts are clamped to this magnitude, at which every nonzero float32 already underflows or overflows."""
+"""Limit on the magnitude of `shift` in `quantize`. At this shift, any nonzero float32 underflows or overflows."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -68,8 +74,8 @@ def quantize(
         values: Finite values [K].
         num_sent: Number of values in each chunk [C].
         levels: Ascending codebook [16].
-        nearest: Lookup table [512]. Entry i is the code nearest to the i-th half-unit cell, starting at -128 units.
-        shift: Binary exponent that converts the values to fixed-point steps.
+        nearest: Lookup table [512] for rounding. A value of x units gets the code `nearest[floor(2 * x) + 256]`.
+        shift: Exponent of the fixed-point format. Each `level * unit` approximates a value times `2**shift`.
 
     Returns:
         The codes [K] and scale bytes [G], or None if a value exceeds the largest scale.
@@ -79,8 +85,8 @@ def quantize(
     codes, scales = np.empty(len(values), np.uint8), np.empty(int(groups.sum()), np.uint8)
     shift = max(-MAX_SHIFT, min(shift, MAX_SHIFT))
     value_start = group_start = 0
-    for chunk_values, chunk_groups in zip(num_sent.tolist(), groups.tolist(), strict=True):
-        part = slice(value_start, value_start + chunk_values)
+    for num_values, chunk_groups in zip(num_sent.tolist(), groups.tolist(), strict=True):
+        part = slice(value_start, value_start + num_values)
         group_part = slice(group_start, group_start + chunk_groups)
         if not _implementation().quantize(values[part], levels, nearest, shift, codes[part], scales[group_part]):
             return None
@@ -95,7 +101,7 @@ def encode_positions(indices: Integers, num_coordinates: int) -> EncodedPosition
         ValueError: If the indices are not strictly ascending or not in `range(num_coordinates)`.
     """
     chunk_count = count_chunks(num_coordinates)
-    capacity = min(-(-num_coordinates // 8), 17 * len(indices) // 8 + chunk_count)  # worst case: bitmaps, or k = 15
+    capacity = min(-(-num_coordinates // 8), 17 * len(indices) // 8 + chunk_count)  # size in the worst case
     table = np.empty(chunk_count, np.uint8), np.empty(chunk_count, np.int64), np.empty(chunk_count, np.int64)
     data = np.empty(capacity, np.uint8)
     num_bytes = _implementation().encode_positions(np.ascontiguousarray(indices), num_coordinates, *table, data)
@@ -121,7 +127,7 @@ def decode_sections(
     positions = np.empty(int(num_sent[num_sent != compute_chunk_sizes(num_coordinates)].sum()), np.uint16)
     arguments = forms, num_sent, num_bytes, sections, num_coordinates, positions
     if not _implementation().decode_sections(*arguments):
-        delta_reference.decode_sections(*arguments)  # raises an error that explains the failure
+        delta_reference.decode_sections(*arguments)  # unlike the compiled kernel, this raises a descriptive error
     return positions
 
 
@@ -136,7 +142,7 @@ def accumulate(
     before: Sequence[Integers],
     after: Sequence[npt.NDArray[np.int64]],
 ) -> None:
-    """Compute `after = before + weight * level * unit` exactly, for each chunk that has sent values.
+    """Add a delta to accumulators: `after = before + weight * level * unit` at each sent value, without rounding.
 
     Args:
         num_sent: Number of sent values in each chunk [C].
@@ -145,9 +151,9 @@ def accumulate(
         positions: Output of `decode_sections`.
         sections: The sections of all chunks, concatenated.
         levels: Codebook [16].
-        weight: Integer weight of the delta.
+        weight: Integer factor by which the delta is multiplied.
         before: One int64 accumulator array per chunk with `num_sent > 0`, in chunk order.
-        after: Output arrays, which may be the same as `before`.
+        after: One output array per array of `before`. Pass `before` again to update in place.
 
     Raises:
         ValueError: If the arguments are inconsistent. The contents of `after` are then undefined.

@@ -1,8 +1,17 @@
-"""NumPy reference implementation of the delta kernels (see `delta`).
+"""NumPy reference implementation of the kernels in `delta`, which process deltas (sparse 4-bit weight updates).
 
-Each function has the same arguments and results as its compiled counterpart.
+Each function has the same arguments and results as its compiled counterpart. The wrappers in `delta` document the
+arguments.
 
-Shapes: A coordinates, K sent values.
+A *coordinate* is an index into the flat parameter vector, and a *chunk* is a block of consecutive coordinates. A delta
+has values for only some coordinates. These are its *sent* values, and a *position* is the index of a sent value within
+its chunk.
+
+Each sent value is the integer `level * unit`. Its 4-bit *code* selects the level from the codebook `levels`. The unit
+is encoded by a *scale* byte, which a *group* of up to 64 sent values shares. An encoded delta has one *section* per
+chunk, which holds that chunk's codes, positions and scales.
+
+Shapes: A coordinates, K sent values, G groups.
 """
 
 from __future__ import annotations
@@ -37,7 +46,7 @@ from spikemesh.kernels.delta.positions_reference import (
 __all__ = ["accumulate", "decode_sections", "encode_positions", "quantize", "select_largest"]
 
 SCALE_CANDIDATES = (0, -1, 1, -2, -3)
-"""Scale bytes to try, as offsets from the smallest scale that covers a group's largest value.
+"""Scale bytes to try, as offsets from the smallest scale that can represent a group's largest value.
 
 The candidate with the lowest squared error wins, and ties go to the earlier one. A smaller scale clips the largest
 value but represents the other 63 more precisely.
@@ -69,7 +78,10 @@ def select_largest(values: Floats, indices: Integers) -> bool:
 
 
 def quantize(values: Floats, levels: Levels, nearest: Bytes, shift: int, codes: Bytes, scales: Bytes) -> bool:
-    """Write the codes and scales of `values` [K] * 2**shift. Return False if a value exceeds the largest scale."""
+    """Quantize `values` [K] * 2**shift into `codes` and `scales`. Return False if a value exceeds the largest scale.
+
+    `nearest` is the lookup table for rounding: a value of x units gets the code `nearest[floor(2 * x) + 256]`.
+    """
     for start in range(0, len(values), _BATCH_VALUES):
         part = values[start : start + _BATCH_VALUES]
         groups = np.pad(part, (0, -len(part) % GROUP_VALUES), "edge").reshape(-1, GROUP_VALUES)
@@ -112,8 +124,9 @@ def _quantize_groups(groups: Floats, covering_scales: Integers, levels: Levels, 
 def _sum_of_squares(differences: Floats) -> Floats:
     """Sum the squares of each group of 64 in a fixed order.
 
-    Float32 sums depend on their order, and so does the choice between two nearly equal scales. The order is that of
-    `einsum` on x86: four partial sums over every fourth square, with each block of 16 visited back to front.
+    A float32 sum depends on the order of its terms. A different order could therefore make another scale win when two
+    scales have nearly equal errors. The fixed order is that of NumPy's `einsum` on x86. It keeps four partial sums,
+    each over every fourth square, and visits each block of 16 squares from back to front.
     """
     squares = (differences * differences).reshape(-1, 4, 4, 4)
     total = np.zeros((len(squares), 4), np.float32)
@@ -142,7 +155,14 @@ def _split_sections(sections: Bytes, num_sent: Integers, num_bytes: Integers) ->
 def decode_sections(
     forms: Bytes, num_sent: Integers, num_bytes: Integers, sections: Bytes, num_coordinates: int, positions: Positions
 ) -> bool:
-    """Write the positions of the chunks that do not send every value. Raise `InvalidData` for a bad section."""
+    """Validate `sections` and write the decoded `positions`.
+
+    For each chunk, `forms` identifies the position encoding, `num_sent` counts the sent values, and `num_bytes` is the
+    size of the encoded positions. Chunks that send every value add nothing to `positions`.
+
+    Raises:
+        InvalidData: If a section is malformed or does not use the shortest encoding.
+    """
     offset = 0
     for form, count, size, (codes, data, scales) in zip(
         forms.tolist(),
@@ -174,7 +194,9 @@ def accumulate(
     before: Sequence[Integers],
     after: Sequence[Integers],
 ) -> bool:
-    """Compute `after = before + weight * level * unit` for each chunk that has sent values.
+    """Add a delta to running sums: `after = before + weight * level * unit` at each sent value.
+
+    `before` and `after` hold one int64 array for each chunk that has sent values.
 
     Returns:
         False if a position or scale is out of range or the positions are not strictly ascending. The contents of

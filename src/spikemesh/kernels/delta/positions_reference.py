@@ -1,14 +1,16 @@
-"""NumPy reference implementation of the position encodings of a delta.
+"""NumPy reference implementation of the position encodings of a delta (a sparse weight update).
 
-Each chunk (block of consecutive parameters) records which of its values are sent, in the shortest of three *forms*:
+The parameters are split into *chunks* of up to 65,536. A delta has values for only some parameters of each chunk. These
+are its *sent* values, and their indices within the chunk are their *positions*. Each chunk stores its positions in
+whichever of three *forms* is shortest:
 
 - `FULL`: every value is sent, so no bytes are needed.
-- `BITMAP`: one bit per position.
-- `RICE + k`: Golomb-Rice coded gaps (Golomb 1966; Rice 1979). A gap is the number of positions skipped before a sent
-  one. Its low k bits are stored verbatim. The remaining high part q is stored in unary, as q zeros and a one.
+- `BITMAP`: one bit per parameter of the chunk.
+- `RICE + k`: Golomb-Rice coded gaps (Golomb 1966; Rice 1979). A gap is the number of parameters skipped before a sent
+  value. The gap's low k bits are stored verbatim. Its high part q = gap >> k is stored in unary, as q zeros and a one.
 
-All low parts come before all unary parts, so both can be decoded without looping over the gaps. Bits fill each byte
-from the least significant one, and unused bits in the last byte are zero.
+The low bits of all gaps come first, followed by all unary parts, so NumPy can decode both without a loop over the gaps.
+Bits fill each byte from the least significant one, and unused bits in the last byte are zero.
 
 Shapes: C chunks.
 """
@@ -41,7 +43,10 @@ Positions = npt.NDArray[np.uint16]
 def encode_positions(
     indices: Integers, num_coordinates: int, forms: Bytes, num_sent: Integers, num_bytes: Integers, positions: Bytes
 ) -> int:
-    """Write the chunk table [C] and the encoded positions.
+    """Encode the parameter `indices` of the sent values, and write the bytes of all chunks to `positions`.
+
+    `num_coordinates` is the total number of parameters. `forms`, `num_sent` and `num_bytes` [C] receive each chunk's
+    form, its number of sent values and the size of its encoded positions.
 
     Returns:
         The number of position bytes written, or -1 if the indices are out of range or not strictly ascending.
@@ -63,7 +68,10 @@ def encode_positions(
 
 
 def encode_chunk(positions: Integers, size: int) -> tuple[int, Bytes]:
-    """Return the form and bytes of the shortest encoding of ascending `positions`. Ties go to the lower form."""
+    """Return the form and bytes of the shortest encoding of one chunk's ascending `positions`.
+
+    `size` is the number of parameters in the chunk. If two forms are equally short, the lower form number is used.
+    """
     if len(positions) == size:
         return FULL, np.empty(0, np.uint8)
     gaps = np.diff(positions, prepend=-1) - 1

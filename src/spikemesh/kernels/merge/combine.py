@@ -1,7 +1,10 @@
 """Merge (`combine`) or inspect (`scan`) one tile of a tensor.
 
-A *tile* is a run of consecutive elements, passed as raw bytes, and a *coordinate* is an index into it. The compiled
-kernels and `combine_reference` give identical results.
+A *tile* is a slice of consecutive tensor elements, passed as raw bytes. A *coordinate* is an index into a tile. The
+*inputs* of a merge are the same tile from several checkpoints, and each input has an integer *weight* (its merge
+coefficient). The optional *base* is that tile from the model that the inputs were fine-tuned from.
+
+The compiled kernels and the NumPy fallback in `combine_reference` give identical results.
 """
 
 from __future__ import annotations
@@ -21,30 +24,30 @@ Bytes = npt.NDArray[np.uint8]
 
 MAX_INPUTS = 256
 MAX_WEIGHT = 1 << 28
-"""Limit on the sum of all weights and the divisor. It keeps `weight * float32` exact in a double."""
+"""Limit on `sum(weights) + divisor` in `combine`. It keeps the product of a weight and a float32 exact in a double."""
 
 
 class Method(IntEnum):
     """A way to merge the values that several inputs have at one coordinate.
 
-    With a base, every method operates on the differences from the base. An input is *active* at a coordinate if its
-    value differs from the base (zero by default) or the mask is set there. A coordinate with no active input keeps the
-    base value.
+    Every method merges the differences between the inputs and the base, and adds the result to the base. If no base is
+    given, it is zero. An input is *active* at a coordinate if it differs from the base there. The `mask` argument of
+    `combine` can mark further coordinates as active. A coordinate with no active input keeps the base value.
     """
 
     ACTIVE_MEAN = 0
     """Weighted mean of the active inputs, so inactive inputs do not dilute the result."""
     MEAN = 1
-    """Weighted mean of all inputs, including zeros."""
+    """Weighted mean of all inputs, including the inactive ones."""
     SUM = 2
     """Weighted sum. With a base, this is task arithmetic (Ilharco et al. 2023)."""
     TRIMMED_MEAN = 3
-    """Active mean without the lowest and highest quarter of the values (Yin et al. 2018).
+    """Weighted mean of the active inputs, without their lowest and highest quarter (Yin et al. 2018).
 
-    It drops at least one value from each end if three or more inputs are active, and none otherwise.
+    With three or more active inputs, at least one is dropped from each end. With fewer, none is dropped.
     """
     SIGN_ELECT = 4
-    """Mean of the active inputs that have the same sign as their weighted sum (TIES, Yadav et al. 2023)."""
+    """Weighted mean of the differences whose sign matches that of their weighted sum (TIES, Yadav et al. 2023)."""
     MAX_MAGNITUDE = 5
     """The active value furthest from the base. Ties go to the larger value, and weights are ignored."""
 
@@ -62,7 +65,7 @@ class CombineStats:
     first_overflow: int
     """First coordinate whose result is outside the range of the output dtype."""
     first_nonfinite: tuple[int, ...]
-    """First NaN or infinite coordinate of each input. Such coordinates are excluded from the fields above."""
+    """First NaN or infinite coordinate of each input. The fields above ignore all such coordinates."""
     first_nonfinite_base: int
     """First NaN or infinite coordinate of the base."""
 

@@ -1,12 +1,17 @@
-"""NumPy reference implementation of `combine` and `scan`. Its results are identical to those of the compiled kernels.
+"""NumPy reference implementation of `combine`, which merges tensors elementwise, and of `scan`, which inspects one.
 
-Dtypes with up to 24 significand bits are vectorized. Their weighted sum is kept as an exact pair of doubles (TwoSum,
-Knuth 1969), and the quotient is rounded by comparing it exactly with the nearest rounding boundary. Float64 inputs, and
-sums that do not fit the pair, are computed one coordinate at a time with fractions.
+The results are identical to those of the compiled kernels: each merged element is the exact result, rounded once.
 
-See `combine.Method` for the merge methods and the meaning of *active*.
+Inputs of float32 or a narrower dtype take a vectorized path. It keeps the weighted sum exactly, as a pair of doubles
+(TwoSum, Knuth 1969). To turn that sum into a correctly rounded mean, it tests on which side of the nearest rounding
+boundary the exact quotient lies. Float64 inputs, and sums that need more than two doubles, are computed one element at
+a time with `Fraction`.
 
-Shapes: I inputs, A coordinates (elements of a tensor).
+A *coordinate* is the index of a tensor element. A *weight* is an input's integer merge coefficient. The *base* is the
+tensor that the inputs were fine-tuned from, or zero. An input is *active* at a coordinate if it differs from the base
+there, or if the caller's `mask` is set there. `combine.Method` describes the merge methods.
+
+Shapes, also used as name suffixes: I inputs, A coordinates.
 """
 
 from __future__ import annotations
@@ -111,7 +116,10 @@ def _two_sum(a: Doubles, b: Doubles) -> tuple[Doubles, Doubles]:
 
 @dataclass(frozen=True)
 class Sum:
-    """The sum `high + low`, which is exact except where `inexact` is set. `high` is the sum rounded to double."""
+    """A sum, held as the two doubles `high + low`. `high` is the sum rounded to double, and `low` is the remainder.
+
+    `inexact` marks the coordinates where two doubles were not enough to hold the sum exactly.
+    """
 
     high: Doubles
     low: Doubles
@@ -129,10 +137,12 @@ def _exact_sum(products: Iterable[Doubles]) -> Sum:
 
 
 def _divide_for_rounding(total: Sum, denominator: Doubles, format: Format) -> Doubles:
-    """Return doubles that round to `format` in the same way as the exact quotients.
+    """Return doubles that round to `format` in the same way as the exact quotients `total / denominator`.
 
-    Rounding the quotient with one extra bit of precision gives the only rounding boundary near it. That boundary times
-    the denominator still fits a double, so the side on which the quotient falls can be computed exactly.
+    A rounding boundary lies halfway between two neighboring values of `format`, so it has one more bit of precision.
+    Rounding the approximate quotient to that precision thus gives the only boundary that can affect the result. The
+    product of this boundary and the denominator is exact in a double. Comparing the product with `total` therefore
+    shows on which side of the boundary the exact quotient lies.
     """
     boundary = round_to(total.high / denominator, replace(format, precision=format.precision + 1))
     remainder = (total.high - boundary * denominator) + total.low
@@ -151,7 +161,6 @@ class Block:
     weights: Sequence[int]
     divisor: int
     base_A: Doubles
-    masked_A: Mask
     active_IA: Mask
 
     @property
@@ -175,7 +184,12 @@ def _trim_extremes(block: Block) -> Mask:
 
 
 def _elect_sign(block: Block) -> tuple[Mask, Mask]:
-    """Return the inputs that agree with the elected sign, and the coordinates where that sign is uncertain."""
+    """Elect the sign of the weighted sum of the differences from the base.
+
+    Returns:
+        The inputs whose difference has that sign [I, A], and the coordinates [A] where the sum was inexact, so that the
+        sign may be wrong.
+    """
     weights_IA = np.where(block.active_IA, block.weights_I1, 0.0)
     total = _exact_sum([*(weights_IA * block.values_IA), -weights_IA.sum(axis=0) * block.base_A])
     sides_IA = np.sign(block.values_IA - block.base_A)
@@ -198,7 +212,12 @@ def _select_max_magnitude(block: Block) -> Doubles:
 
 
 def _merge_vectorized(block: Block, format: Format) -> tuple[Doubles, Mask]:
-    """Return doubles that round to `format` like the exact results, and the coordinates where that is uncertain."""
+    """Merge a block in double precision.
+
+    Returns:
+        Doubles that round to `format` like the exact results, and a mask of the coordinates where this is not
+        guaranteed. The caller must recompute those coordinates with fractions.
+    """
     if block.method == MAX_MAGNITUDE:
         return _select_max_magnitude(block), np.zeros(block.base_A.shape, np.bool_)
     chosen_IA, inexact_A = block.active_IA, np.zeros(block.base_A.shape, np.bool_)
@@ -244,7 +263,11 @@ def _merge_exactly(block: Block, index: int) -> Fraction:
 
 
 def _round_to_odd(exact: Fraction, format: Format) -> float:
-    """Return a double that rounds to `format` like `exact`, by rounding to odd (Boldo & Melquiond 2008)."""
+    """Return a double that rounds to `format` in the same way as `exact`.
+
+    Rounding to the nearest double and then to `format` could give the wrong result. Choosing the neighboring double
+    whose last bit is odd avoids that error ("round to odd", Boldo & Melquiond 2008).
+    """
     try:
         nearest = exact.numerator / exact.denominator
     except OverflowError:
@@ -256,14 +279,13 @@ def _round_to_odd(exact: Fraction, format: Format) -> float:
 
 
 def _merge_block(block: Block, in_format: Format, out_format: Format) -> tuple[Doubles, Mask]:
-    """Return doubles that round to `out_format` like the exact results, and a mask of the exact zeros."""
+    """Return doubles that round to `out_format` like the exact results, and a mask of the exactly zero results."""
     if in_format is F64:
-        # With no active input the result is the base, and with exactly one it is that input's value.
+        # With no active input the result is the base. With one, it is that input's value, except for MEAN and SUM.
         num_active_A = block.active_IA.sum(axis=0)
         first_active_1A = block.active_IA.argmax(axis=0)[None]
-        approx_A = np.where(
-            num_active_A == 0, block.base_A, np.take_along_axis(block.values_IA, first_active_1A, axis=0)[0]
-        )
+        first_values_A = np.take_along_axis(block.values_IA, first_active_1A, axis=0)[0]
+        approx_A = np.where(num_active_A == 0, block.base_A, first_values_A)
         inexact_A = num_active_A > (0 if block.method in (MEAN, SUM) else 1)
     else:
         approx_A, inexact_A = _merge_vectorized(block, out_format)
@@ -293,7 +315,7 @@ def _split_blocks(size: int) -> Iterator[slice]:
 
 
 def _find_first(flags: Mask, start: int, previous: int) -> int:
-    """Return `previous` if it is set, and otherwise `start` plus the index of the first True, if any."""
+    """Return `start` plus the index of the first True, or `NONE`. An index found earlier (`previous`) has priority."""
     return previous if previous != NONE or not flags.any() else start + int(flags.argmax())
 
 
@@ -308,7 +330,7 @@ def combine(
     out_dtype: int,
     out: Bytes,
 ) -> tuple[int, int, int, int, list[int], int]:
-    """Merge the inputs into `out`, and return the fields of `CombineStats` in order."""
+    """Merge the inputs into `out`, and return the fields of `combine.CombineStats` in order."""
     _require(0 <= method <= MAX_MAGNITUDE, "unknown merge method")
     in_format, out_format = _get_format(dtype, "unknown dtype"), _get_format(out_dtype, "unknown dtype")
     _require(1 <= len(inputs) <= 256, "expected 1 to 256 inputs")
@@ -342,7 +364,7 @@ def combine(
         bad_A = bad_IA.any(axis=0) | bad_base_A
         values_IA[:, bad_A] = base_A[bad_A] = masked_A[bad_A] = 0  # keep them out of the other statistics
         active_IA = (values_IA != base_A) | masked_A
-        decoded = Block(method, values_IA, weights, divisor, base_A, masked_A, active_IA)
+        decoded = Block(method, values_IA, weights, divisor, base_A, active_IA)
         approx_A, is_zero_A = _merge_block(decoded, in_format, out_format)
         rounded_A = round_to(approx_A, out_format)
         out[out_bytes] = encode(rounded_A, out_format)
@@ -358,7 +380,7 @@ def combine(
 
 
 def scan(data: Bytes, dtype: int) -> tuple[int, int, float, float]:
-    """Return the fields of `ScanResult` in order."""
+    """Return the numbers of nonzero and of non-finite elements, then the smallest and the largest finite element."""
     message = "expected a whole number of elements of a known dtype"
     format = _get_format(dtype, message)
     _require(data.size % format.size_bytes == 0, message)

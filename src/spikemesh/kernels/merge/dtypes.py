@@ -34,8 +34,8 @@ class DType:
 
 
 ALL_DTYPES: Mapping[str, DType] = {
-    element.name: element
-    for element in (
+    dtype.name: dtype
+    for dtype in (
         DType("F64", 8, "float", "<f8", 0),
         DType("F32", 4, "float", "<f4", 1),
         DType("F16", 2, "float", "<f2", 2),

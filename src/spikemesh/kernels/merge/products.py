@@ -1,9 +1,9 @@
-"""Add low-rank products, such as LoRA adapters, to a matrix with a single rounding.
+"""Add low-rank products, such as LoRA adapters, to a matrix. Each element is summed exactly and rounded only once.
 
-The matrix is processed in *tiles*, which are runs of consecutive elements in row-major order. The compiled kernel and
-`products_reference` write identical bytes.
+The matrix is processed in *tiles*, which are slices of consecutive elements in row-major order. The compiled kernel and
+the NumPy fallback in `products_reference` write identical bytes.
 
-Shapes: M rows, N columns, K rank-one terms.
+Shapes, also used as name suffixes: M rows, N columns, K rank-one terms (the total rank of all adapters).
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ MAX_INTEGER = 1 << 28
 class LowRankFactors:
     """The low-rank update `(left_MK * weights_K * scales_K / divisor) @ right_KN` of a matrix [M, N].
 
-    Both factors must be finite, C-contiguous and of the same dtype (float32 or float64).
+    Each rank-one term has two coefficients. `weights_K / divisor` is the merge weight of the term's adapter, as an
+    exact fraction. `scales_K` is the adapter's own scaling, such as LoRA's alpha / rank.
+
+    `left_MK` and `right_KN` must be finite, C-contiguous and of the same dtype (float32 or float64).
     """
 
     left_MK: FloatArray
@@ -46,9 +49,9 @@ class ProductStats:
     nonzero: int
     """Number of nonzero results."""
     exact_fallbacks: int
-    """Number of results so close to a rounding boundary that they needed big integers. For diagnostics only."""
+    """Number of results that were so close to a rounding boundary that slow exact arithmetic had to decide."""
     first_nonfinite: int
-    """First NaN or infinite element of the base. The results for such elements are undefined."""
+    """First NaN or infinite element of the original tile. The results for such elements are undefined."""
     first_overflow: int
     """First result outside the range of the output dtype."""
 
@@ -65,37 +68,28 @@ def add_products(
 ) -> ProductStats:
     """Add a low-rank update to one tile of a matrix.
 
-    Each result is the exact sum, rounded once to nearest even. If the update is exactly zero and the two dtypes are
-    equal, the element keeps its bits, including the sign of a zero. Any other zero is written as +0.
+    Each result is the exact sum, rounded once to nearest even. Where the update is exactly zero and `out_dtype` equals
+    `dtype`, the element is copied bit for bit, so -0 stays -0. Every other zero result is written as +0.
 
     Args:
-        base: Raw bytes of the tile.
+        base: Raw bytes of the tile before the update.
         factors: The update of the whole matrix.
         dtype: Float dtype of `base` and `predicted`.
         start: Row-major index of the tile's first element.
         out: Raw output bytes.
         out_dtype: Float dtype of `out`.
-        predicted: If given, receives the result of subtracting the update from `out` again. It can differ from `base`
-            because of rounding.
+        predicted: If given, receives `out` minus the update, which is what undoing the merge would produce. Because of
+            rounding, this can differ from `base`.
 
     Raises:
         ValueError: If the sizes do not match or the weights or divisor are out of range.
     """
     backend = implementation("merge.products_reference")
     kernel = backend.add_products_f32 if factors.left_MK.dtype == np.float32 else backend.add_products_f64
+    num_columns = factors.right_KN.shape[1]
+    matrices = factors.left_MK.reshape(-1), factors.right_KN.reshape(-1), factors.right_max_K
+    scaling = factors.weights_K, factors.scales_K, factors.divisor
     stats = kernel(
-        base,
-        dtype.float_code,
-        start,
-        factors.right_KN.shape[1],
-        factors.left_MK.reshape(-1),
-        factors.right_KN.reshape(-1),
-        factors.right_max_K,
-        factors.weights_K,
-        factors.scales_K,
-        factors.divisor,
-        out,
-        out_dtype.float_code,
-        predicted,
+        base, dtype.float_code, start, num_columns, *matrices, *scaling, out, out_dtype.float_code, predicted
     )
     return ProductStats(*stats)

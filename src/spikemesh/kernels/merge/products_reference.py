@@ -1,10 +1,14 @@
-"""NumPy reference implementation of `add_products`. It writes the same bytes as the compiled kernel.
+"""NumPy reference implementation of `products.add_products`, which adds a low-rank (LoRA) update to a matrix.
 
-A matrix product in double precision has an error bound that holds for any summation order (Higham 2002, section 3.1).
-If both ends of the error interval round to the same value, so does the exact sum. The remaining elements are computed
-one at a time with fractions.
+It writes the same bytes as the compiled kernel: each element is the exact sum, rounded once. One call updates one
+*tile*, which is a slice of consecutive matrix elements in row-major order.
 
-Shapes: M rows, N columns, K rank-one terms, A elements of the tile being updated.
+The update is first computed as a matrix product in double precision. Such a product has an error bound that holds for
+any summation order (Higham 2002, section 3.1), so the exact sum lies in a known interval. If both ends of the interval
+round to the same value, so does the exact sum. Elements for which the ends round differently are recomputed one at a
+time with `Fraction`.
+
+Shapes, also used as name suffixes: M rows, N columns, K rank-one terms, A elements of the tile.
 """
 
 from __future__ import annotations
@@ -31,13 +35,15 @@ from spikemesh.kernels.merge.combine_reference import (
 )
 
 MAX_INTEGER = 1 << 28
-SMALLEST = 2.0**-500
+SMALLEST_TERM = 2.0**-500
+"""Terms below this magnitude could underflow and invalidate the error bound, so their rows are computed exactly."""
 LARGEST_BOUND = 2.0**1000
+"""Error bounds above this value are too close to overflow to be trusted, so their elements are computed exactly."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Terms:
-    """The factors, restricted to the rows that the tile touches."""
+    """The update `(left_MK * weights * scales / divisor) @ right_KN`, restricted to the rows that the tile touches."""
 
     left_MK: npt.NDArray[Any]
     right_KN: npt.NDArray[Any]
@@ -46,7 +52,7 @@ class Terms:
     divisor: int
 
     def compute_exactly(self, index: int) -> Fraction:
-        """Return the exact update of one element. `index` counts from the start of the first of these rows."""
+        """Return the exact update of one element. `index` is its row-major index in `left_MK @ right_KN`."""
         row, column = divmod(index, self.right_KN.shape[1])
         lefts, rights = self.left_MK[row].tolist(), self.right_KN[:, column].tolist()
         terms = zip(self.weights, self.scales, lefts, rights, strict=True)
@@ -58,36 +64,43 @@ class Update:
     """The update in double precision, with error bounds. A bound of 0 means that the update is exactly zero."""
 
     terms: Terms
-    first: int
+    first_column: int
+    """Column of the tile's first element. A tile can start in the middle of a row."""
     values_A: Doubles
     bounds_A: Doubles
 
 
 def _compute_update(terms: Terms, right_max_K: Doubles, start: int, size: int) -> Update:
+    """Compute the update of the `size` elements from `start` on. `right_max_K` is the largest |value| per right row."""
     columns = terms.right_KN.shape[1]
     coefficients = np.array(terms.weights, np.float64) * np.array(terms.scales, np.float64) / terms.divisor
-    first = start % columns
+    first_column = start % columns
     with np.errstate(over="ignore", invalid="ignore", under="ignore"):
         left_MK = coefficients * terms.left_MK.astype(np.float64)
         max_terms_MK = np.abs(left_MK) * right_max_K
         contributes_MK = (terms.left_MK != 0) & (coefficients != 0) & (right_max_K != 0)
-        is_tiny_M = (contributes_MK & ((np.abs(left_MK) < SMALLEST) | (max_terms_MK < SMALLEST))).any(axis=1)
+        is_tiny_M = (contributes_MK & ((np.abs(left_MK) < SMALLEST_TERM) | (max_terms_MK < SMALLEST_TERM))).any(axis=1)
         max_sum_M = max_terms_MK.sum(axis=1)
-        unit = (len(terms.weights) + 10) * 2.0**-52
-        bounds_M = np.where(is_tiny_M, np.inf, np.where(max_sum_M == 0, 0.0, max_sum_M * unit + 2.0**-1000))
+        relative_error = (len(terms.weights) + 10) * 2.0**-52
+        bounds_M = np.where(is_tiny_M, np.inf, np.where(max_sum_M == 0, 0.0, max_sum_M * relative_error + 2.0**-1000))
         values = (left_MK @ terms.right_KN.astype(np.float64)).reshape(-1)
     return Update(
         terms=terms,
-        first=first,
-        values_A=values[first : first + size],
-        bounds_A=np.repeat(bounds_M, columns)[first : first + size],
+        first_column=first_column,
+        values_A=values[first_column : first_column + size],
+        bounds_A=np.repeat(bounds_M, columns)[first_column : first_column + size],
     )
 
 
 def _apply_update(
     base: Bytes, in_format: Format, out_format: Format, update: Update, sign: int
 ) -> tuple[Bytes, Doubles, int]:
-    """Round `base + sign * update`. Return the bytes, the values and the number of elements that needed fractions."""
+    """Round `base + sign * update` to `out_format`.
+
+    Returns:
+        The results as raw bytes, the same results as doubles, and the number of elements that were recomputed with
+        `Fraction`.
+    """
     base_A = decode(base, in_format)
     width, is_unchanged_A = out_format.size_bytes, update.bounds_A == 0
     with np.errstate(over="ignore", invalid="ignore"):
@@ -98,7 +111,7 @@ def _apply_update(
     is_certain_A = (low_A == high_A) & (bounds_A <= LARGEST_BOUND)
     uncertain = np.flatnonzero(~is_certain_A & np.isfinite(base_A)).tolist()
     for index in uncertain:
-        increment = sign * update.terms.compute_exactly(update.first + index)
+        increment = sign * update.terms.compute_exactly(update.first_column + index)
         is_unchanged_A[index] = increment == 0
         high_A[index] = float(
             round_to(np.array([_round_to_odd(Fraction(float(base_A[index])) + increment, out_format)]), out_format)[0]
@@ -146,13 +159,8 @@ def _add_products(
     if size == 0:
         return 0, 0, NONE, NONE
     row_range = slice(start // columns, -(-(start + size) // columns))
-    terms = Terms(
-        left_MK=left.reshape(rows, num_terms)[row_range],
-        right_KN=right.reshape(num_terms, columns),
-        weights=weights.tolist(),
-        scales=scales.tolist(),
-        divisor=divisor,
-    )
+    left_MK, right_KN = left.reshape(rows, num_terms)[row_range], right.reshape(num_terms, columns)
+    terms = Terms(left_MK=left_MK, right_KN=right_KN, weights=weights.tolist(), scales=scales.tolist(), divisor=divisor)
     update = _compute_update(terms, right_max, start, size)
     data, rounded_A, exact_fallbacks = _apply_update(base, in_format, out_format, update, 1)
     out[:] = data

@@ -1,13 +1,16 @@
-"""Calibrate the thresholds and weights of a new model's neurons on a sample of input.
+"""Calibrate the thresholds and weights of a new model's leaky integrate-and-fire neurons on a sample of input.
 
-Each neuron gets the threshold at which it fires at a target rate. Its incoming weights get a common offset that cancels
-their *drift*, the total change that spike-timing-dependent plasticity (STDP) would make to them. `models/init.py`
-explains why.
+Each neuron gets the threshold at which it fires at a target rate. In addition, one *offset* is added to all of its
+incoming weights (synapses). The offset is chosen so that spike-timing-dependent plasticity (STDP) would leave the sum
+of those weights unchanged on the sample. The change that STDP would make to the sum is called the *drift*.
+`models/init.py` explains why the initial weights should have no drift.
 
-Every float operation is rounded separately and every sum has a fixed order, so all instruction sets and
-`calibration_reference` give bit-identical results.
+A *population* is a layer of neurons. Spikes are packed into bits, in the layout that the `spikes` module describes.
 
-Shapes: R rows (neurons), K synapses per row, L tokens per sequence, B sequences.
+Every float operation is rounded separately and every sum has a fixed order. The compiled kernel therefore gives
+bit-identical results on all CPUs, as does the NumPy fallback in `calibration_reference`.
+
+Shapes: R neurons (rows of the weight matrix), K synapses per neuron, L tokens per sequence, B sequences.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from spikemesh.kernels.spiking.spikes import BLOCK_BYTES
 from spikemesh.kernels.spiking.spikes_reference import pack_rows
 
 MAX_BURST = 3
-"""The most spikes that a bursting neuron emits per token. It must match kMaxBurst in the compiled kernels."""
+"""The most spikes that a bursting neuron emits per token. It must match `kMaxBurst` in the C++ sources."""
 MIN_THRESHOLD_RATIO = 1 / 32
 """Lower bound on a bursting neuron's threshold, as a fraction of the highest potential it can reach on the sample."""
 
@@ -33,15 +36,17 @@ Bits = npt.NDArray[np.uint8]
 
 @dataclass(frozen=True, kw_only=True)
 class CalibrationConfig:
-    """Calibration parameters. Floats are used as float32, and each leak is the fraction that is kept per token.
+    """Calibration parameters. The floats are rounded to float32 before use.
+
+    Each `leak` is a decay factor: the fraction of a quantity that is kept from one token to the next.
 
     Attributes:
         num_steps: Tokens per sequence, L.
         num_sequences: Sequences in the sample, B.
         max_spikes: Number of spikes that one neuron emits on the whole sample at the target rate.
         leak: Decay factor of the membrane potential.
-        rate_steps: Bisection steps for a threshold.
-        drift_steps: Bisection steps for an offset.
+        rate_steps: Bisection steps in the search for a threshold.
+        drift_steps: Bisection steps in the search for an offset.
         potentiation_leak: Decay factor of the STDP trace that strengthens synapses.
         depression_leak: Decay factor of the STDP trace that weakens synapses.
         potentiation: Amplitude of strengthening.
@@ -67,14 +72,21 @@ class CalibrationConfig:
 
     @property
     def steady_state_gain(self) -> float:
-        """The potential that a constant current of 1 leads to."""
+        """The potential that a neuron approaches if it receives a constant current of 1 and never fires."""
         one = np.float32(1)
         return float(one / (one - np.float32(self.leak)))
 
 
 @dataclass(frozen=True, eq=False)
 class IncomingSynapses:
-    """The input `columns` and `weights` [R, K] of some neurons, and the bit-packed `spikes` of all inputs."""
+    """The synapses of the neurons to calibrate, and the spikes that arrive at them.
+
+    Attributes:
+        columns: Index of the input neuron that each synapse reads [R, K].
+        weights: Weight of each synapse [R, K].
+        spikes: Packed spikes of all input neurons on the sample.
+        num_inputs: Number of input neurons.
+    """
 
     columns: npt.NDArray[np.int32]
     weights: Floats
@@ -96,10 +108,11 @@ def calibrate_neurons(
 
     Args:
         config: Calibration parameters.
-        currents: External input currents [R, L * B]. The synaptic input is added in place.
+        currents: Input currents [R, L * B] that do not come through `incoming`. The currents from `incoming` are added
+            to this array in place.
         incoming: The neurons' synapses, if they have any. The offset is added to their weights in place.
-        spikes: Bit-packed spikes of the whole population (see `spikes`). The rows of these neurons must be zero, and
-            are filled in.
+        spikes: Packed spikes of the whole population. The entries of the R neurons must be zero on entry, and receive
+            their spikes.
         first_neuron: Index of the first of these neurons in the population.
         num_neurons: Size of the population.
 
@@ -112,30 +125,12 @@ def calibrate_neurons(
     if incoming is None:
         empty = np.empty((len(currents), 0))
         incoming = IncomingSynapses(empty.astype(np.int32), empty.astype(np.float32), np.empty(0, np.uint8), 0)
-    implementation("spiking.calibration_reference").calibrate_neurons(
-        currents.reshape(-1),
-        incoming.spikes,
-        incoming.columns.reshape(-1),
-        incoming.weights.reshape(-1),
-        thresholds,
-        spikes,
-        first_neuron,
-        num_neurons,
-        incoming.num_inputs,
-        config.num_steps,
-        config.num_sequences,
-        config.max_spikes,
-        config.leak,
-        config.steady_state_gain,
-        config.rate_steps,
-        config.drift_steps,
-        config.potentiation_leak,
-        config.depression_leak,
-        config.potentiation,
-        config.depression,
-        config.max_offset,
-        num_threads,
-    )
+    inputs = currents.reshape(-1), incoming.spikes, incoming.columns.reshape(-1), incoming.weights.reshape(-1)
+    sizes = first_neuron, num_neurons, incoming.num_inputs, config.num_steps, config.num_sequences
+    search = config.max_spikes, config.leak, config.steady_state_gain, config.rate_steps, config.drift_steps
+    stdp = config.potentiation_leak, config.depression_leak, config.potentiation, config.depression, config.max_offset
+    kernel = implementation("spiking.calibration_reference").calibrate_neurons
+    kernel(*inputs, thresholds, spikes, *sizes, *search, *stdp, num_threads)
     return thresholds
 
 
@@ -150,16 +145,16 @@ def calibrate_bursts(
 ) -> None:
     """Adapt calibrated neurons to bursting and record their spikes on the sample.
 
-    A bursting neuron emits one spike per multiple of its threshold, so a threshold near or below zero would cause three
-    spikes at almost every token. This function raises such thresholds. It has no compiled version, because it is a
-    small part of initialization.
+    A bursting neuron emits one spike per multiple of its threshold, up to three per token. A threshold near or below
+    zero would cause three spikes at almost every token, so this function increases such thresholds. It has no compiled
+    version, because it takes only a small part of the initialization time.
 
     Args:
         config: Calibration parameters.
         currents: The currents [R, L * B] after `calibrate_neurons`.
         thresholds: The result of `calibrate_neurons` [R], updated in place.
-        spikes: Three bit-packed arrays for the whole population. They receive the tokens at which a neuron emits at
-            least one, two and three spikes.
+        spikes: Three arrays of packed spikes for the whole population. `spikes[k]` receives a 1 wherever a neuron emits
+            more than k spikes.
         first_neuron: Index of the first of these neurons in the population.
         num_neurons: Size of the population.
     """

@@ -1,9 +1,14 @@
-"""NumPy reference implementation of `calibration`. It follows `cpp/spiking/calibration.cpp`.
+"""NumPy reference implementation of `calibration`. It does the same arithmetic as `cpp/spiking/calibration.cpp`.
 
-All neurons are processed at once, in arrays of shape [R, L, B]. Scalars are float32, so double precision is used only
-where the code asks for it.
+Calibration initializes leaky integrate-and-fire neurons from a sample of input. It finds two numbers per neuron. The
+*threshold* makes the neuron fire at a target rate. The *offset* is added to all of the neuron's incoming weights, and
+is chosen to bring their drift to zero. The *drift* is the change that spike-timing-dependent plasticity (STDP) would
+make to the sum of those weights.
 
-Shapes: R rows (neurons), L tokens per sequence, B sequences.
+All neurons are processed at once. The arrays `x` (input currents) and `counts` (number of a neuron's inputs that fired)
+have the shape [R, L, B]. Scalars are cast to float32 with `F`, so that NumPy does not promote the arrays to float64.
+
+Shapes: R neurons (rows of the weight matrix), L tokens per sequence, B sequences.
 """
 
 from __future__ import annotations
@@ -62,21 +67,16 @@ def calibrate_neurons(
     max_offset: float,
     _num_threads: int,
 ) -> None:
+    """Write each neuron's threshold and spikes, and update `weights` and `currents` in place.
+
+    All arrays are flat. `columns` holds the input neuron of each weight, and `bits` holds the input neurons' spikes,
+    packed into bits. `calibration.calibrate_neurons` and `calibration.CalibrationConfig` describe the other arguments.
+    """
     num_rows, shape = len(thresholds), (len(thresholds), num_steps, num_sequences)
     if num_rows == 0:
         return
-    config = _Config(
-        max_spikes,
-        F(leak),
-        F(steady_state_gain),
-        rate_steps,
-        drift_steps,
-        F(potentiation_leak),
-        F(depression_leak),
-        F(potentiation),
-        F(depression),
-        F(max_offset),
-    )
+    stdp = F(potentiation_leak), F(depression_leak), F(potentiation), F(depression), F(max_offset)
+    config = _Config(max_spikes, F(leak), F(steady_state_gain), rate_steps, drift_steps, *stdp)
     if len(columns) and not 0 <= columns.min() <= columns.max() < num_inputs:
         raise ValueError("a column index is out of range")
     x = currents.reshape(shape)
@@ -95,7 +95,10 @@ def calibrate_neurons(
 
 
 def _sum_inputs(columns: npt.NDArray[np.int32], weights: Floats, fired: Bools) -> tuple[Floats, Floats]:
-    """Return the summed weight and the number of the inputs that fired, each [R, L * B], adding in synapse order."""
+    """Return the total weight of each neuron's inputs that fired, and the number of those inputs, both [R, L * B].
+
+    The weights are added one at a time, to round exactly like the compiled kernel.
+    """
     sums, counts = (np.zeros((len(columns), fired.shape[1]), np.float32) for _ in range(2))
     for k in range(columns.shape[1]):
         spikes = fired[columns[:, k]].astype(np.float32)
@@ -140,7 +143,10 @@ def _compute_spike_drifts(config: _Config, counts: Floats) -> Floats:
 
 
 def _compute_drift(config: _Config, x: Floats, threshold: Floats, drifts: Floats) -> npt.NDArray[np.float64]:
-    """Return each neuron's drift. It is summed over the tokens in float32, then over the sequences in float64."""
+    """Return each neuron's drift: the sum of `drifts` [R, L, B] over the steps at which the neuron fires.
+
+    To match the compiled kernel, it sums over the tokens in float32, and then over the sequences in float64.
+    """
     sums = np.zeros_like(x[:, 0])
     for t, fired in enumerate(_simulate(config, x, threshold)):
         sums += np.where(fired, drifts[:, t], F(0))
@@ -151,7 +157,11 @@ def _compute_drift(config: _Config, x: Floats, threshold: Floats, drifts: Floats
 
 
 def _find_offset(config: _Config, x: Floats, counts: Floats, rms: Floats) -> Floats:
-    """Find the offset by bisection. The drift jumps whenever a spike moves, so return the trial closest to zero."""
+    """Find by bisection the offset at which each neuron's drift is zero. `rms` is the RMS of each neuron's weights.
+
+    The drift is discontinuous, because it jumps whenever a spike appears or disappears. The last offset tried may
+    therefore not be the best one, so this returns the offset whose drift was closest to zero.
+    """
     drifts = _compute_spike_drifts(config, counts)
     low, high = -config.max_offset * rms, config.max_offset * rms
     best_offset, best_drift = np.zeros_like(rms), np.full(len(rms), np.inf)
@@ -160,10 +170,8 @@ def _find_offset(config: _Config, x: Floats, counts: Floats, rms: Floats) -> Flo
         shifted = x + middle[:, None, None] * counts
         drift = _compute_drift(config, shifted, _find_threshold(config, shifted), drifts)
         is_better, is_positive = np.abs(drift) < best_drift, drift > 0.0
-        best_offset, best_drift = (
-            np.where(is_better, middle, best_offset),
-            np.where(is_better, np.abs(drift), best_drift),
-        )
+        best_offset = np.where(is_better, middle, best_offset)
+        best_drift = np.where(is_better, np.abs(drift), best_drift)
         low, high = np.where(is_positive, low, middle), np.where(is_positive, middle, high)
     return best_offset
 

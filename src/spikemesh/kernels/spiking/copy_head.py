@@ -1,10 +1,14 @@
-"""Forward and backward kernels of the copy head.
+"""Forward and backward kernels of the copy head, a layer that predicts bytes by copying from earlier in the text.
 
-The copy head finds earlier positions that match the most recent bytes, and raises the logits of the bytes that followed
-them. These functions require the compiled kernels. `snn/copy_head.py` has the equations and the torch reference
-implementation.
+A *match* is an earlier position where the text ended in the same bytes as it does now. A match that is n bytes long and
+lies d tokens back has the score `weight[n] * decay[d - 1]`, and it votes for the byte that followed it:
 
-Shapes: T tokens of history, L most recent tokens (which get an output), B batch, K maximum match length, D distances.
+    logit[x] = gain * (total score of the matches that vote for byte x) / (prior + total score of all matches)
+
+These functions require the compiled (C++) kernels. `snn/copy_head.py` has the torch reference implementation.
+
+Shapes: T tokens of history, L most recent tokens (which get an output), B batch, K maximum match length, D maximum
+distance of a match.
 """
 
 from __future__ import annotations
@@ -25,10 +29,10 @@ def copy_head_forward(
 
     Args:
         tokens: Token history [T, B], with -1 as padding before the start of a sequence.
-        weight: Weight of a match by its length [K + 1].
-        decay: Factor on that weight by the match's distance [D].
-        prior: Added to the total weight before normalizing.
-        gain: Scales the normalized weights.
+        weight: Score of a match for each length from 0 to K, shape [K + 1].
+        decay: Factor on that score for each distance from 1 to D, shape [D].
+        prior: Constant in the denominator. It keeps the logits small while the matches are weak.
+        gain: Output scale. No logit exceeds it in magnitude.
         logits: Output [L, B, 256].
     """
     native.copy_head_forward(
@@ -39,7 +43,12 @@ def copy_head_forward(
 def copy_head_backward(
     tokens: Tokens, weight: Floats, decay: Floats, prior: float, gain: float, grad: Floats
 ) -> tuple[Floats, Floats, Floats]:
-    """Given the gradient of the logits, return those of `weight`, `decay` and the pair (prior, gain)."""
+    """Backpropagate `grad` [L, B, 256], the gradient of the logits.
+
+    Returns:
+        The gradient of `weight`, the gradient of `decay`, and a two-element array with the gradients of `prior` and
+        `gain`.
+    """
     gradients = np.empty_like(weight), np.empty_like(decay), np.empty(2, np.float32)
     native.copy_head_backward(
         flat_view(tokens), weight, decay, prior, gain, flat_view(grad), *gradients, tokens.shape[1], grad.shape[0]

@@ -1,11 +1,11 @@
-"""Compute the input currents of the residual stream from the last few tokens.
+"""Compute a spiking model's input currents: an embedding lookup fused with a depthwise causal convolution.
 
     u[t] = sum over k of mix[k] * embedding[token[t-k]]
 
-These functions require the compiled kernels. The torch reference implementation is `SpikingLM.input_currents`, whose
-forward pass is bit-identical. All float arrays are contiguous float32.
+These functions require the compiled (C++) kernels. The torch reference implementation is `SpikingLM.input_currents`,
+whose forward pass gives bit-identical results. All float arrays are contiguous float32.
 
-Shapes: L tokens, B batch, K delays, V vocabulary size, D channels.
+Shapes: L tokens, B batch, K convolution size, V vocabulary size, D channels.
 """
 
 from __future__ import annotations
@@ -23,9 +23,10 @@ def currents_forward(history: Tokens, embedding: Floats, mix: Floats, *, u: Floa
     """Write the input currents to `u` [D, L, B].
 
     Args:
-        history: The tokens, preceded by the K - 1 earlier ones [K - 1 + L, B]. Negative values mean "no token".
+        history: The L input tokens, preceded by the K - 1 tokens that came before them [K - 1 + L, B]. Negative values
+            are padding and contribute nothing.
         embedding: Token embeddings [V, D].
-        mix: Weight of each delay in each channel [K, D].
+        mix: Convolution kernel [K, D]. `mix[k]` multiplies the embedding of the token k steps back.
 
     Raises:
         ValueError: If a token is V or larger, or the shapes do not match.

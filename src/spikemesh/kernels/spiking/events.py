@@ -1,15 +1,24 @@
 """Run a spiking network one token at a time, reading only the synapses of neurons that spiked.
 
-A network consists of *populations* (groups of neurons) and *projections* (weight matrices between them). A *lane* is
-one sequence. There are two modes:
+A network consists of *populations* (layers of leaky integrate-and-fire neurons) and *projections* (sparse weight
+matrices, whose nonzero entries are the *synapses*). One step has four stages:
 
-- Push mode runs one lane. Each spike adds its outgoing synapses to their targets.
+1. The embeddings of the last K tokens are mixed into a vector of currents, the *residual stream*.
+2. The populations fire in order. Each reads the residual stream or the output of one projection. Projections carry
+   the spikes to a later population, back into the residual stream, or to the readout.
+3. The *readout*, a layer of 256 non-spiking neurons, produces the logits of the next byte.
+4. The optional *copy head* searches the earlier text for *matches* of the most recent bytes, and raises the logits of
+   the bytes that followed those matches.
+
+A *lane* holds one sequence of a batch. There are two modes:
+
+- Push mode runs one lane. Each spike adds the weights of its outgoing synapses to their targets.
 - Pull mode runs 32 lanes. Each neuron gathers the input from its incoming synapses for all lanes at once.
 
-The compiled kernels and `events_reference` are bit-identical.
+The compiled kernels and the NumPy fallback in `events_reference` give bit-identical results.
 
-Shapes: D residual stream width, K input delays, A axon delays, N neurons, I inputs, T tokens of history, M maximum
-match length of the copy head, S distances that the copy head searches.
+Shapes: D residual stream width, K tokens mixed into the input, A distinct axon delays, N neurons, I inputs, T tokens of
+history, M maximum match length, S maximum distance of a match.
 """
 
 from __future__ import annotations
@@ -48,6 +57,7 @@ class EventPopulation:
     """A group of LIF neurons, driven either by the residual stream or by a single projection."""
 
     leak: Floats
+    """Fraction of its potential that each neuron keeps per token [N]."""
     threshold: Floats
     reads_stream: bool
     num_axon_delays: int = 1
@@ -55,7 +65,11 @@ class EventPopulation:
     bursts: bool = False
     """Whether a neuron emits one spike per multiple of its threshold, up to three per token."""
     fast_weights: bool = False
-    """Whether the input passes through fast-weight heads first. Its projection then has 97 outputs per head."""
+    """Whether the input first passes through fast weights, an associative memory that is updated at every token.
+
+    The memory consists of *heads* (see `fast_weights`). Each head reads 97 outputs of the projection and drives 32
+    neurons.
+    """
 
     @property
     def num_heads(self) -> int:
@@ -87,10 +101,11 @@ class EventProjection:
 
 @dataclass(frozen=True, eq=False)
 class EventNgrams:
-    """An n-gram embedding table whose rows are added to the residual stream. See `ngrams` for `order`."""
+    """An embedding table. The most recent bytes select one row, which is added to the residual stream."""
 
     order: int
-    first: int
+    """The n of the n-gram whose hash selects the row, or one of the special values `ngrams.WORD` and `ngrams.LINE`."""
+    first_channel: int
     """Index of the first stream channel that the table is added to."""
     rows: Floats
     """The table [rows, channels]."""
@@ -101,12 +116,13 @@ class EventCopyHead:
     """Parameters of the copy head. The equations are in `snn/copy_head.py`."""
 
     weight: Floats
-    """Weight of a match by its length [M + 1]."""
+    """Score of a match for each length from 0 to M, shape [M + 1]."""
     decay: Floats
-    """Factor on that weight by the match's distance [S]."""
+    """Factor on that score for each distance from 1 to S, shape [S]."""
     prior: float
-    """Added to the total weight before normalizing."""
+    """Constant that is added to the total score of all matches before each score is divided by that total."""
     gain: float
+    """Factor that converts the normalized scores to logits."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -118,11 +134,11 @@ class EventNetwork:
     embedding: Floats
     """Token embeddings [256, D]."""
     delay_mix: Floats
-    """Weight of each input delay in each channel [K, D]."""
+    """Convolution kernel of the input [K, D]. Row k multiplies the embedding of the token k steps back."""
     populations: tuple[EventPopulation, ...]
     """The populations in firing order."""
     synapses: tuple[SynapseLists, ...]
-    """The outgoing synapses of each population. They target the concatenated outputs of its projections."""
+    """Each population's outgoing synapses. Their targets index the concatenated outputs of its outgoing projections."""
     outgoing: tuple[tuple[int, ...], ...]
     """The indices of each population's outgoing projections."""
     projections: tuple[EventProjection, ...]
@@ -143,9 +159,7 @@ class EventNetwork:
     def to_pull(self) -> EventNetwork:
         """Return this push-mode network converted to pull mode."""
         sizes = [sum(self.projections[item].size for item in outgoing) for outgoing in self.outgoing]
-        synapses = [
-            group_by_target(item, size, self.weight_dtype) for item, size in zip(self.synapses, sizes, strict=True)
-        ]
+        synapses = [group_by_target(*pair, self.weight_dtype) for pair in zip(self.synapses, sizes, strict=True)]
         return replace(self, pull=True, synapses=copy_to_one_block(synapses))
 
 
@@ -170,14 +184,10 @@ def build_event_network(
         tuple(index for index, matrix in enumerate(matrices) if source in matrix.sources)
         for source in range(len(populations))
     )
-    synapses = []
+    synapses, dtype = [], np.float32 if weight_dtype is WeightDType.FLOAT else np.int8
     for population, projections in enumerate(outgoing):
-        parts = [
-            quantized[index][0][:, _input_columns(populations, matrices[index], population)] for index in projections
-        ]
-        empty = np.zeros(
-            (0, len(populations[population].leak)), np.float32 if weight_dtype is WeightDType.FLOAT else np.int8
-        )
+        parts = [quantized[i][0][:, _input_columns(populations, matrices[i], population)] for i in projections]
+        empty = np.zeros((0, len(populations[population].leak)), dtype)
         synapses.append(group_by_source(np.concatenate([empty, *parts]), weight_dtype))
     return EventNetwork(
         weight_dtype=weight_dtype,
@@ -221,11 +231,14 @@ class EventState:
     spike_counts: npt.NDArray[np.int64]
     """Total number of spikes so far in each population."""
     context: npt.NDArray[np.uint8]
-    """Recent tokens for the copy head [lanes, 2 * S], newest first."""
+    """Recent tokens for the copy head [lanes, 2 * S], newest first.
+
+    The buffer is twice as long as the searched text, so its contents have to be moved only once every S tokens.
+    """
     match_lengths: npt.NDArray[np.uint8]
-    """The copy head's current match length at each distance [lanes, S + 8]."""
+    """The current match length at each distance [lanes, S + 8]. The last 8 entries are padding for wide reads."""
     fast_state: Floats
-    """State of the fast-weight heads of all populations [lanes, heads, 2112]."""
+    """Memory contents of the fast-weight heads of all populations [lanes, heads, `HEAD_STATE_SIZE`]."""
 
     @classmethod
     def initial(cls, network: EventNetwork) -> EventState:
@@ -237,6 +250,7 @@ class EventState:
             if population.num_axon_delays > 1
         )
         span = 0 if network.copy_head is None else len(network.copy_head.decay)
+        num_heads = sum(population.num_heads for population in network.populations)
         return cls(
             np.full((network.history_length, lanes), -1, np.int32),
             np.zeros((sum(sizes) + NUM_READOUTS, lanes), np.float32),
@@ -244,15 +258,13 @@ class EventState:
             np.zeros(len(sizes), np.int64),
             np.zeros((lanes, 2 * span), np.uint8),
             np.zeros((lanes, span + 8 if span else 0), np.uint8),
-            np.zeros(
-                (lanes, sum(population.num_heads for population in network.populations), HEAD_STATE_SIZE), np.float32
-            ),
+            np.zeros((lanes, num_heads, HEAD_STATE_SIZE), np.float32),
         )
 
     def flatten(self) -> tuple[npt.NDArray[Any], ...]:
         """Return one-dimensional views of all arrays, in the order that `Stepper.step` expects."""
-        first = self.tokens.reshape(-1), self.potentials.reshape(-1), self.delay_buffer, self.spike_counts
-        return *first, self.context.reshape(-1), self.match_lengths.reshape(-1), self.fast_state.reshape(-1)
+        core_arrays = self.tokens.reshape(-1), self.potentials.reshape(-1), self.delay_buffer, self.spike_counts
+        return *core_arrays, self.context.reshape(-1), self.match_lengths.reshape(-1), self.fast_state.reshape(-1)
 
 
 class Stepper(Protocol):
@@ -301,11 +313,11 @@ class EventRunner:
             logits: Receives the logits of the next token [lanes, 256].
             num_sequences: Number of lanes in use. The other lanes do not count spikes or run the copy head.
             num_generated: How many of the latest tokens, including this one, the model generated itself. The copy head
-                ignores matches that are no longer than the best match among those tokens.
+                then uses only matches that are longer than every match found in the generated tokens. This keeps the
+                model from repeating its own output.
         """
-        self._stepper.step(
-            position, token, (1 << num_sequences) - 1, num_generated, *state.flatten(), logits.reshape(-1)
-        )
+        active_lanes = (1 << num_sequences) - 1
+        self._stepper.step(position, token, active_lanes, num_generated, *state.flatten(), logits.reshape(-1))
 
 
 class TracingEventRunner(EventRunner):
@@ -325,7 +337,12 @@ class TracingEventRunner(EventRunner):
         return fired
 
     def last_copies(self) -> tuple[npt.NDArray[Any], npt.NDArray[Any]] | None:
-        """Return how many tokens ago each byte copied at the last step occurred, and how much it added to its logit."""
+        """Describe the matches that the copy head used at the last step, or return None if it has not run.
+
+        Returns:
+            Two arrays with one entry per match: how many tokens ago the copied byte occurred, and how much the match
+            added to that byte's logit.
+        """
         copies: tuple[npt.NDArray[Any], npt.NDArray[Any]] | None = self._stepper.copies
         return copies
 
@@ -341,7 +358,7 @@ def _backend_arguments(network: EventNetwork) -> Sequence[Any]:
         [(projection.size, projection.target, projection.scale) for projection in network.projections],
         network.readout_leak,
         network.bias,
-        [(table.order, table.first, table.rows.shape[1], table.rows.reshape(-1)) for table in network.ngrams],
+        [(table.order, table.first_channel, table.rows.shape[1], table.rows.reshape(-1)) for table in network.ngrams],
         copy_head and (copy_head.weight, copy_head.decay, copy_head.prior, copy_head.gain),
     )
 

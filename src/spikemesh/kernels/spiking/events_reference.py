@@ -1,6 +1,14 @@
-"""NumPy reference implementation of the event-driven step (see `events`, which defines the terms and shapes).
+"""NumPy reference implementation of `events`, which runs a spiking network one token at a time.
 
-It adds in the same order as `cpp/spiking/events.cpp`, so the results are bit-identical.
+It adds numbers in the same order as `cpp/spiking/events.cpp`, so the results are bit-identical.
+
+A *population* is a layer of leaky integrate-and-fire neurons. A *projection* is a sparse weight matrix, whose nonzero
+entries are the *synapses*. It carries spikes to a later population, to the residual stream, or to the *readout* layer
+that produces the logits. A *lane* holds one sequence of a batch. There are 32 lanes if `pull` is set, and otherwise
+one. A *bursting* neuron emits up to three spikes per token. `events.EventNetwork` and `events.EventState` describe the
+arrays.
+
+Shapes: D residual stream width, N neurons, H fast-weight heads.
 """
 
 from __future__ import annotations
@@ -22,11 +30,11 @@ TO_STREAM, TO_READOUT = -1, -2
 
 
 class EventRunner:
-    """The reference backend. It takes the arguments of the compiled class, but omits its memory-safety checks."""
+    """The reference backend. It takes the same arguments as the compiled `EventRunner`, but does not validate them."""
 
     def __init__(
         self,
-        weights: int,
+        weight_dtype: int,
         pull: bool,
         embedding: Floats,
         delay_mix: Floats,
@@ -41,7 +49,7 @@ class EventRunner:
         self._embedding = embedding.reshape(256, -1)
         self._delay_mix = delay_mix.reshape(-1, self._embedding.shape[1])
         self._populations, self._projections = populations, projections
-        self._matrices = [_Matrix(synapses, weights, pull) for *_, synapses, _ in populations]
+        self._matrices = [_Matrix(synapses, weight_dtype, pull) for *_, synapses, _ in populations]
         self._readout_leak, self._bias = readout_leak, bias
         self._ngrams = [(order, first, rows.reshape(-1, width)) for order, first, width, rows in ngrams]
         self._copy_head = None if copy_head is None else CopyHead(*copy_head)
@@ -65,6 +73,7 @@ class EventRunner:
         fast_state: Floats,
         logits: Floats,
     ) -> None:
+        """Advance by one token, updating the state arrays and writing `logits`. `active_lanes` is a bit mask."""
         lanes = self._lanes
         heads = fast_state.reshape(lanes, -1, HEAD_STATE_SIZE)
         *v, y = np.split(potentials.reshape(-1, lanes), np.cumsum([len(leak) for leak, *_ in self._populations]))
@@ -132,7 +141,11 @@ class EventRunner:
 
 
 class CopyHead:
-    """The copy head. Its state for one lane is `context` and `match_lengths` (see `EventState`)."""
+    """Raises the logits of the bytes that followed earlier occurrences (*matches*) of the most recent bytes.
+
+    `snn/copy_head.py` has the equations. Each lane's state consists of `context`, which holds the recent tokens, and
+    `match_lengths`, which holds the length of the match at each distance.
+    """
 
     def __init__(self, weight: Floats, decay: Floats, prior: float, gain: float) -> None:
         self._weight, self._decay, self._prior, self._gain = weight, decay, np.float32(prior), np.float32(gain)
@@ -142,11 +155,12 @@ class CopyHead:
     ) -> tuple[Array, Array]:
         """Add the copy head's prediction for the next token to `logits` [256].
 
-        A match counts only if it is longer than every match among the last `num_generated` tokens, which the model
-        generated itself.
+        The model generated the last `num_generated` tokens itself. To keep it from repeating its own output, a match
+        counts only if it is longer than every match found in those tokens.
 
         Returns:
-            How many tokens ago each copied byte occurred, and how much it added to its logit.
+            Two arrays with one entry per match: how many tokens ago the copied byte occurred, and how much the match
+            added to that byte's logit.
         """
         span = len(self._decay)
         phase, num_distances = position % span, min(position, span)
@@ -159,7 +173,7 @@ class CopyHead:
         lengths = match_lengths[:num_distances]
         ages = np.flatnonzero(lengths > lengths[:num_generated].max(initial=0))
         weights = (self._weight[match_lengths[ages]] * self._decay[ages]).astype(np.float64)
-        total = np.add.accumulate(weights)[-1] if len(weights) else 0.0  # sequential, like `bincount`
+        total = np.add.accumulate(weights)[-1] if len(weights) else 0.0  # in order, unlike `np.sum`
         if total == 0:
             return ages, weights
         scale = np.float64(self._gain) / (np.float64(self._prior) + total)
@@ -168,7 +182,11 @@ class CopyHead:
 
 
 def _step_heads(x: Floats, heads: Floats, is_active: npt.NDArray[np.bool_]) -> Floats:
-    """Map `x` [97 * H, lanes] through H heads with states [lanes, H, 2112] to [32 * H, lanes]. Idle lanes get 0."""
+    """Pass the currents `x` through H fast-weight heads, which are associative memories (see `fast_weights`).
+
+    Each head maps 97 rows of `x` to 32 output rows. `heads` [lanes, H, state size] holds the memories and is updated in
+    place. The output of inactive lanes is 0.
+    """
     outputs = np.zeros((len(heads), heads.shape[1] * HEAD_DIM), np.float32)
     state = heads[is_active].reshape(-1, HEAD_STATE_SIZE)
     outputs[is_active] = step_fast_weights(x.T[is_active].reshape(-1, HEAD_INPUTS), state).reshape(-1, outputs.shape[1])
@@ -185,7 +203,11 @@ def fire(x: Floats, v: Floats, leak: Floats, threshold: Floats, bursts: bool) ->
 
 
 def _pack_lanes(spikes: Array, bursts: bool) -> npt.NDArray[np.uint32]:
-    """Pack spike counts [N, lanes] into the format of `EventState.delay_buffer`, as [N, words]."""
+    """Pack spike counts [N, lanes] into 32-bit words [N, words], for the axon delay buffer.
+
+    A single lane stores the counts unchanged. With 32 lanes, each word holds one bit per lane, and bursting neurons get
+    a second word for the high bit of the count.
+    """
     if spikes.shape[1] == 1:
         return spikes.astype(np.uint32)
     lanes = np.arange(spikes.shape[1], dtype=np.uint32)
@@ -212,7 +234,7 @@ def _read_delayed(position: int, delay_buffer: Array) -> Array:
 
 
 class _Matrix:
-    """A population's synapses. Each target receives its inputs in source order."""
+    """A population's outgoing synapses, as parallel arrays of source neurons, targets and weights."""
 
     def __init__(self, synapses: tuple[Array, Array, Array], dtype: int, pull: bool) -> None:
         starts, indices, raw = synapses
@@ -226,7 +248,10 @@ class _Matrix:
         self._values = values if dtype == 0 else values.astype(np.int32)
 
     def propagate(self, spikes: Array, initial: Array) -> Array:
-        """Return `initial` [N, lanes] plus the weights of the sources that spiked. `np.add.at` keeps their order."""
+        """Return `initial` [N, lanes] plus the weights of the synapses whose source neuron spiked, once per spike.
+
+        `np.add.at` adds each target's inputs one at a time in source order, so it rounds like the compiled kernel.
+        """
         sums = initial.astype(self._values.dtype)
         for lane in range(sums.shape[1]):
             counts = spikes[self._sources, lane].astype(sums.dtype)
@@ -238,8 +263,8 @@ class _Matrix:
 def fused_multiply_add(a: Floats, b: Floats, c: Floats) -> Floats:
     """Return a * b + c with a single rounding.
 
-    The product of two floats is exact in a double. The sum is then rounded to odd, which makes the final rounding to
-    float32 correct (Boldo & Melquiond 2008).
+    The product of two float32 values is exact in a double. If the sum is inexact, it is moved to the neighboring double
+    whose last bit is odd. That makes the final rounding to float32 correct ("round to odd", Boldo & Melquiond 2008).
     """
     product, c64 = np.multiply(a, b, dtype=np.float64), c.astype(np.float64)
     total = np.asarray(product + c64)

@@ -1,11 +1,13 @@
 """Kernels for fast weights, an associative memory that is written during the forward pass by the delta rule.
 
-A head has 64 keys in eight groups, and a row of 32 values per key. At each token, the key with the largest input wins
-in each group. The head writes to the rows of the previous winners and reads those of the current ones.
-`snn/fast_weights.py` has the equations and the torch reference implementation.
+The memory consists of independent *heads*. A head has 64 keys in eight groups, and stores a row of 32 values per key.
+At each token it receives 97 inputs: a score for each key, 32 values to store, and a gate that controls the write
+strength. In each group, the key with the highest score *wins*. The head writes to the rows of the previous token's
+winners, and then outputs twice the mean of the current winners' rows. `snn/fast_weights.py` has the equations and the
+torch reference implementation.
 
-`fast_weights_forward` and `fast_weights_backward` require the compiled kernels. `step_fast_weights` computes one token
-in NumPy, with bit-identical results. All arrays are contiguous float32.
+`fast_weights_forward` and `fast_weights_backward` require the compiled (C++) kernels. `step_fast_weights` computes one
+token in NumPy, and matches the compiled forward pass bit for bit. All arrays are contiguous float32.
 
 Shapes: L tokens, B batch, H heads.
 """
@@ -24,7 +26,7 @@ NUM_KEYS = NUM_KEY_GROUPS * KEYS_PER_GROUP
 HEAD_DIM = 32
 """Values per row. Each head drives this many neurons."""
 HEAD_INPUTS = NUM_KEYS + HEAD_DIM + 1
-"""Input currents per head: keys, values and one gate."""
+"""Inputs per head: the key scores, the values and one gate."""
 HEAD_STATE_SIZE = NUM_KEYS * HEAD_DIM + NUM_KEYS
 """Floats of state per head: one row per key, followed by a 0/1 flag per key that marks the last winners."""
 ROW_DECAY = 63 / 64
@@ -41,8 +43,10 @@ def fast_weights_backward(
 ) -> None:
     """Backpropagate `grad_y` and write the input gradient to `grad_x`.
 
-    `grad_state` holds the gradient of the final state on entry, and that of `initial_state` on return. Choosing a
-    winner is not differentiable, so the key entries of `grad_x` are gradients with respect to the 0/1 winner flags.
+    `grad_state` holds the gradient of the final state on entry, and the gradient of `initial_state` on return.
+
+    Choosing a winner is not differentiable. In place of the gradient of a key's score, `grad_x` therefore receives the
+    gradient of the 0/1 flag that marks the key as a winner. The caller converts it with a straight-through estimator.
     """
     arrays = (flat_view(array) for array in (x, initial_state, grad_y, grad_state, grad_x))
     native.fast_weights_backward(*arrays, len(x), num_threads)
@@ -51,10 +55,8 @@ def fast_weights_backward(
 def step_fast_weights(x: Floats, state: Floats) -> Floats:
     """Advance heads by one token: map `x` [heads, 97] to [heads, 32], updating `state` [heads, 2112] in place."""
     heads = np.arange(len(x))[:, None]
-    rows, winner_flags = (
-        state[:, : NUM_KEYS * HEAD_DIM].reshape(-1, NUM_KEYS, HEAD_DIM),
-        state[:, NUM_KEYS * HEAD_DIM :],
-    )
+    rows = state[:, : NUM_KEYS * HEAD_DIM].reshape(-1, NUM_KEYS, HEAD_DIM)
+    winner_flags = state[:, NUM_KEYS * HEAD_DIM :]
     last, current = _find_winners(winner_flags), _find_winners(x[:, :NUM_KEYS])
     gate = np.float32(1) + x[:, NUM_KEYS + HEAD_DIM :]
     error = x[:, NUM_KEYS : NUM_KEYS + HEAD_DIM] - _sum_rows(rows[heads, last]) / np.float32(NUM_KEY_GROUPS)
@@ -68,13 +70,13 @@ def step_fast_weights(x: Floats, state: Floats) -> Floats:
 
 
 def _find_winners(x: Floats) -> npt.NDArray[np.int64]:
-    """Return the index of the largest key in each group, as [heads, 8]."""
+    """Return the index of the highest-scoring key in each group, as [heads, 8]."""
     best: npt.NDArray[np.int64] = x.reshape(len(x), NUM_KEY_GROUPS, KEYS_PER_GROUP).argmax(2)
     return best + np.arange(NUM_KEY_GROUPS) * KEYS_PER_GROUP
 
 
 def _sum_rows(rows: Floats) -> Floats:
-    """Sum over the groups in the same order as the compiled kernel."""
+    """Sum `rows` [heads, 8, 32] over the groups one at a time, to round exactly like the compiled kernel."""
     total = rows[:, 0].copy()
     for row in rows.swapaxes(0, 1)[1:]:
         total += row

@@ -4,11 +4,15 @@
     s[t] = 1 if u[t] >= threshold else 0
     v[t] = 0 if s[t] else u[t]
 
-These functions require the compiled kernels. `snn/functional.py` has the gradient equations and the torch reference
-implementation. Spikes and potentials match it bit for bit when torch and the CPU both use fused multiply-add.
+Here x is the input current, s is the spike, and u and v are the membrane potential before and after the reset.
 
-Arrays are float32 and share one memory layout. In the time-major layout they are stored as [L, B, N] and [B, N]. In the
-feature-major layout they have the same shapes but are stored as [N, L, B] and [N, B].
+These functions require the compiled (C++) kernels. `snn/functional.py` has the gradient equations and the torch
+reference implementation. Spikes and potentials match the reference bit for bit, provided that both implementations use
+the CPU's fused multiply-add instruction.
+
+Arrays are float32 with the axes [L, B, N] or [B, N], and all arrays of a call must have the same memory layout. In the
+*time-major* layout they are C-contiguous. In the *feature-major* layout the neuron axis is outermost in memory, so they
+are stored as [N, L, B] and [N, B].
 
 Shapes: L tokens, B batch, N neurons.
 """
@@ -45,21 +49,13 @@ def lif_forward(
         bursts: Whether to emit one spike per multiple of the threshold, up to 3 per token.
         v: Receives the final potentials [B, N].
         y: Receives the spike counts [L, B, N].
-        bits: Receives bit-packed spikes (see `spikes`). It requires the feature-major layout.
+        bits: Receives the spikes packed into bits, as the `spikes` module describes. To use `bits`, the other arrays
+            must be feature-major.
     """
     layout = _Layout(x, force_feature_major=bits is not None)
-    native.lif_forward(
-        layout.flatten(x),
-        layout.flatten_optional(v0),
-        leak,
-        threshold,
-        bursts,
-        layout.flatten_optional(y),
-        bits,
-        layout.flatten(v),
-        *layout.arguments,
-        num_threads,
-    )
+    inputs = layout.flatten(x), layout.flatten_optional(v0), leak, threshold, bursts
+    outputs = layout.flatten_optional(y), bits, layout.flatten(v)
+    native.lif_forward(*inputs, *outputs, *layout.arguments, num_threads)
 
 
 def lif_backward(
@@ -85,22 +81,10 @@ def lif_backward(
     in an order that does not depend on `num_threads`.
     """
     layout = _Layout(x)
-    native.lif_backward(
-        layout.flatten(x),
-        layout.flatten_optional(v0),
-        leak,
-        threshold,
-        bursts,
-        surrogate_slope,
-        layout.flatten(grad_y),
-        layout.flatten_optional(grad_v),
-        layout.flatten(grad_x),
-        layout.flatten_optional(grad_v0),
-        grad_leak,
-        grad_threshold,
-        *layout.arguments,
-        num_threads,
-    )
+    inputs = layout.flatten(x), layout.flatten_optional(v0), leak, threshold, bursts, surrogate_slope
+    output_grads = layout.flatten(grad_y), layout.flatten_optional(grad_v)
+    input_grads = layout.flatten(grad_x), layout.flatten_optional(grad_v0), grad_leak, grad_threshold
+    native.lif_backward(*inputs, *output_grads, *input_grads, *layout.arguments, num_threads)
 
 
 class _Layout:

@@ -1,8 +1,10 @@
 """Map the most recent bytes of a sequence to a row of an n-gram embedding table.
 
-A table's *order* determines what selects the row: a hash of the last `order` bytes, a hash of the current word
-(`WORD`), or the position in the current line (`LINE`). The functions work on NumPy arrays and torch tensors, and the
-hashes also work on plain integers. `cpp/spiking/event_common.hpp` must compute the same rows.
+A table's *order* determines what selects the row. A positive order selects it by a hash of the last `order` bytes. The
+order `WORD` uses a hash of the current word, and the order `LINE` uses the position in the current line.
+
+The functions accept NumPy arrays and torch tensors. `ngram_rows` and `word_rows` also accept plain integers. The C++
+inference kernels repeat this logic in `cpp/spiking/event_common.hpp`, and must select the same rows.
 
 Shapes: T tokens of history, B batch.
 """
@@ -67,13 +69,13 @@ def word_rows(recent: Sequence[Any], num_rows: int) -> Any:
 
 
 def line_rows(history: Any, context: int) -> Any:
-    """Return the number of bytes since the last newline, for all but the first `context - 1` tokens.
+    """Return each token's position in its line: the number of bytes since the last newline, capped at `context`.
 
-    The result is capped at `context`. Tokens before the first newline also get the cap, because the start of their line
-    is unknown.
+    The first `context - 1` tokens of `history` only provide context and get no result. A token with no newline before
+    it gets the value `context`, because the start of its line is unknown.
     """
     count, window = (history != ord("\n")) * 1, 1
-    while window < context:  # `count` is the result capped at `window`, which doubles each time
+    while window < context:  # `count` looks back `window` tokens so far, and each pass up to doubles `window`
         extension = min(window, context - window)
         count = count[extension:] + (count[extension:] == window) * (count[:-extension] + extension - window)
         window += extension

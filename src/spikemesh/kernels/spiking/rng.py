@@ -1,19 +1,20 @@
-"""Generate the random masks and weights of a new model, identically on every machine.
+"""Generate the random sparsity masks and weights of a new model, identically on every machine.
 
 The generator is Philox4x32-10 (Salmon et al. 2011), which maps a key and a counter to a block of four 32-bit words:
 
     key     = seed
-    counter = (block index, row, CRC-32 of the tensor name, purpose)
+    counter = (block index, matrix row, CRC-32 of the tensor name, purpose)
 
-It keeps no state. Rows can therefore be generated in any order and on any number of threads, and a tensor's values do
-not depend on which other tensors exist.
+The *purpose* is a constant that gives a tensor's mask and its weights separate random streams. The generator keeps no
+state. Rows can therefore be generated in any order and on any number of threads, and a tensor's values do not depend on
+which other tensors exist.
 
-- Columns are chosen by Floyd's sampling algorithm. Each choice scales two consecutive words, read as a 64-bit number,
-  to its range by multiplication.
+- The columns that a mask keeps in each row are chosen by Floyd's sampling algorithm. To draw an integer below n, it
+  reads two consecutive words as a 64-bit number x and computes `x * n >> 64`.
 - Normal values are the inverse normal CDF (algorithm AS 241, PPND7, Wichura 1988) of (word + 1/2) / 2**32.
 
 Only integer operations and correctly rounded IEEE 754 double operations are used, in a fixed order. The compiled
-kernels and `rng_reference` are bit-identical.
+kernels and the NumPy fallback in `rng_reference` therefore give bit-identical results.
 """
 
 from __future__ import annotations
@@ -40,8 +41,8 @@ def sample_columns(
 ) -> Columns:
     """Sample `fan_in` distinct columns for each of `rows` of the tensor named `tensor`.
 
-    All subsets of `range(num_columns)` are equally likely, to within 2**-46. Each thread needs one bit of scratch
-    memory per column.
+    Each row is a uniformly random subset of `range(num_columns)`, apart from a negligible bias (below 2**-46) from
+    scaling 64-bit numbers to a range. Each thread needs one bit of scratch memory per column.
 
     Returns:
         Column indices as int32 [len(rows), fan_in], ascending within each row.
@@ -60,9 +61,8 @@ def sample_normals(seed: int, tensor: str, rows: range, *, count: int, std: floa
         Values with standard deviation `std`, as float32 [len(rows), count].
     """
     values = np.empty(len(rows) * count, np.float32)
-    implementation("spiking.rng_reference").sample_normals(
-        *_stream_arguments(seed, tensor, NORMALS, rows), std, values, num_threads
-    )
+    stream = _stream_arguments(seed, tensor, NORMALS, rows)
+    implementation("spiking.rng_reference").sample_normals(*stream, std, values, num_threads)
     return values.reshape(len(rows), count)
 
 

@@ -1,6 +1,12 @@
-"""NumPy reference implementation of `rng`. It follows `cpp/spiking/rng.cpp` operation by operation.
+"""NumPy reference implementation of `rng`, which generates a new model's random sparsity masks and weights.
 
-Shapes: R rows.
+It follows `cpp/spiking/rng.cpp` operation by operation, so the results are bit-identical.
+
+The generator is Philox4x32-10 (Salmon et al. 2011). It maps the seed and a counter to a *block* of four random 32-bit
+*words*. The counter is (block index, matrix row, `tensor`, `purpose`). `tensor` is a hash of the tensor's name, and
+`purpose` is a constant that gives masks and weights separate random streams.
+
+Shapes: R matrix rows.
 """
 
 from __future__ import annotations
@@ -11,8 +17,8 @@ import numpy.typing as npt
 Words = npt.NDArray[np.uint64]
 Doubles = npt.NDArray[np.float64]
 
-WORD = np.uint64(0xFFFFFFFF)
-HALF = np.uint64(32)
+WORD_MASK = np.uint64(0xFFFFFFFF)
+WORD_BITS = np.uint64(32)
 ROUNDS = 10
 MULTIPLIERS = (np.uint64(0xD2511F53), np.uint64(0xCD9E8D57))
 KEY_STEPS = (0x9E3779B9, 0xBB67AE85)
@@ -28,6 +34,7 @@ def sample_columns(
     out: npt.NDArray[np.int32],
     _num_threads: int,
 ) -> None:
+    """Fill the flat array `out` with an equal number of distinct, ascending columns per row (Floyd's algorithm)."""
     fan_in = len(out) // num_rows if num_rows else 0
     if fan_in > num_columns:
         raise ValueError("fan_in must not exceed num_columns")
@@ -36,7 +43,7 @@ def sample_columns(
         words = _generate_blocks(seed, tensor, purpose, np.array([first_row + row]), -(-fan_in // 2)).reshape(-1, 2)
         bounds = np.arange(num_columns - fan_in + 1, num_columns + 1, dtype=np.uint64)
         low, high = words[:fan_in, 0], words[:fan_in, 1]
-        candidates = (high * bounds + (low * bounds >> HALF)) >> HALF
+        candidates = (high * bounds + (low * bounds >> WORD_BITS)) >> WORD_BITS
         for column, last in zip(candidates.tolist(), range(num_columns - fan_in, num_columns), strict=True):
             taken[last if taken[column] else column] = True
         out[row * fan_in : (row + 1) * fan_in] = taken.nonzero()[0]
@@ -52,6 +59,7 @@ def sample_normals(
     out: npt.NDArray[np.float32],
     _num_threads: int,
 ) -> None:
+    """Fill the flat array `out` with an equal number of normal values per row."""
     if num_rows == 0:
         return
     count = len(out) // num_rows
@@ -74,17 +82,17 @@ def philox(key: int, counter: tuple[Words, Words, Words, Words]) -> Words:
     for _ in range(ROUNDS):
         product0, product1 = MULTIPLIERS[0] * word0, MULTIPLIERS[1] * word2
         word0, word1, word2, word3 = (
-            (product1 >> HALF) ^ word1 ^ np.uint64(key0),
-            product1 & WORD,
-            (product0 >> HALF) ^ word3 ^ np.uint64(key1),
-            product0 & WORD,
+            (product1 >> WORD_BITS) ^ word1 ^ np.uint64(key0),
+            product1 & WORD_MASK,
+            (product0 >> WORD_BITS) ^ word3 ^ np.uint64(key1),
+            product0 & WORD_MASK,
         )
         key0, key1 = (key0 + KEY_STEPS[0]) & 0xFFFFFFFF, (key1 + KEY_STEPS[1]) & 0xFFFFFFFF
     return np.stack([word0, word1, word2, word3], axis=-1)
 
 
 def inverse_normal_cdf(words: Words) -> Doubles:
-    """Return the inverse normal CDF at (word + 1/2) / 2**32."""
+    """Return the inverse normal CDF at (word + 1/2) / 2**32, by algorithm AS 241 (Wichura 1988)."""
     p = (words.astype(np.float64) + 0.5) * 2.0**-32
     q = p - 0.5
     r = 0.180625 - q * q
@@ -99,7 +107,11 @@ def inverse_normal_cdf(words: Words) -> Doubles:
 
 
 def portable_log(x: Doubles) -> Doubles:
-    """Return ln(x) for 0 < x < 1, to 1e-11, from the series of 2 artanh((m - 1) / (m + 1)) for the mantissa m."""
+    """Return ln(x) for 0 < x < 1, with an error below 1e-11.
+
+    Unlike `np.log`, it gives the same bits on every platform. It splits x into `m * 2**exponent`, and sums the power
+    series of ln(m) = 2 artanh((m - 1) / (m + 1)).
+    """
     m, exponent = np.frexp(x)
     small = m < 0.70710678118654752440
     m, exponent = np.where(small, m * 2.0, m), exponent - small

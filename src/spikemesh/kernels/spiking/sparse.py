@@ -1,12 +1,15 @@
 """Multiply by a sparse weight matrix that has a fixed sparsity pattern.
 
-Each stored weight is a *synapse*. Activations are float32 [features, tokens], so a synapse is one vector operation over
-the tokens. Spikes are bit-packed (see `spikes`).
+Each stored weight is a *synapse*. Activations are float32 [features, tokens], so applying one synapse is one vector
+operation over the tokens. The methods whose names end in `_spikes` take their input as spike counts that are packed
+into bits, in the layout that the `spikes` module describes.
 
-The summation order is fixed, because the last bit of a current can decide a spike. Inputs are summed in blocks of 192,
-in synapse order, and the block sums are then added up. Products with spikes are therefore bit-identical in the compiled
-kernels, in `sparse_reference` and in MKL's dense product. The exception is a burst of three spikes, where the last bit
-may differ.
+The summation order is fixed, because a difference in the last bit of an output can decide whether a neuron fires. The
+columns are split into blocks of 192. Each block is summed in column order, and the block sums are then added up.
+
+Products with spikes are therefore bit-identical in the compiled kernels, in the NumPy fallback `sparse_reference`, and
+in the dense product of Intel MKL, which torch uses on x86. The exception is a spike count of 3: multiplying a weight by
+3 needs rounding, so the last bit may differ.
 
 Shapes: R rows (outputs), F columns (input features), T tokens, S synapses.
 """
@@ -29,7 +32,7 @@ Bits = npt.NDArray[np.uint8]
 class SparsityPattern:
     """The positions of the synapses of a matrix [R, F], in compressed sparse row (CSR) format.
 
-    The weights are passed separately to each product, as `values` [S]. Do not modify the arrays after construction.
+    The weights are passed separately to each product, as `values` [S]. Do not modify `starts` or `columns` later.
 
     Args:
         starts: Row offsets as int64 [R + 1]. Row r has the synapses `starts[r]:starts[r + 1]`.
@@ -66,7 +69,7 @@ class SparsityPattern:
 
     @property
     def num_bytes(self) -> int:
-        """Memory use, including the transposed index that is kept for the input gradient."""
+        """Memory use, including a transposed copy of the pattern that `multiply_transposed` needs."""
         return self.starts.nbytes + 8 * (self.num_columns + 1) + 2 * self.columns.nbytes
 
     def __deepcopy__(self, _memo: object) -> SparsityPattern:
@@ -90,7 +93,9 @@ class SparsityPattern:
         return np.empty(num_bit_bytes(self.num_columns, num_tokens), np.uint8)
 
     def pack(self, x: Floats, bits: Bits, *, first: int = 0, num_threads: int = 1) -> bool:
-        """Pack the spikes `x` [features, T] into `bits`, starting at feature `first`.
+        """Pack the spikes `x` [features, T] into `bits`, a buffer from `empty_bits`.
+
+        `x` may cover only some of the F input features. Its first row becomes feature number `first`.
 
         Returns:
             False if `x` contains any value other than 0 and 1. The contents of `bits` are then undefined.
@@ -109,7 +114,10 @@ class SparsityPattern:
         self._kernels.multiply(values, flat_view(x), y.shape[1], flat_view(y), num_threads)
 
     def multiply_transposed(self, values: Floats, x: Floats, y: Floats, *, num_threads: int = 1) -> None:
-        """Write the product of the transposed matrix and `x` [R, T] to `y` [F, T]. This is the input gradient."""
+        """Write the product of the transposed matrix and `x` [R, T] to `y` [F, T].
+
+        If `x` is the gradient of the output of `multiply`, then `y` is the gradient of its input.
+        """
         self._kernels.multiply_transposed(values, flat_view(x), y.shape[1], flat_view(y), num_threads)
 
     def correlate_spikes(self, grad_y: Floats, bits: Bits, grad_values: Floats, *, num_threads: int = 1) -> None:

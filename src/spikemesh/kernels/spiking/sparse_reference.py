@@ -1,7 +1,11 @@
-"""NumPy reference implementation of `sparse`, with the interface of `cpp/spiking/bind_sparse.cpp`.
+"""NumPy reference implementation of `sparse`, which multiplies activations [features, tokens] by a sparse matrix.
 
-To match the compiled summation order, it adds the k-th synapse of every row at once, for k = 0, 1, 2, ... It does so
-for each block of 192 inputs, and then adds up the block sums.
+Each stored weight of the matrix is a *synapse*. The methods whose names end in `_spikes` work on spike counts that are
+packed into bits (see the `spikes` module).
+
+The products must round exactly like the compiled kernels, so they use the same summation order. The inputs are split
+into blocks of 192. Within a block, each row's synapses are added one at a time, in input order. The block sums are then
+added up.
 """
 
 from __future__ import annotations
@@ -23,7 +27,11 @@ SUM_INPUTS = 192
 
 
 class SparsityPattern:
-    """The reference backend of `sparse.SparsityPattern`. Its methods take flat arrays."""
+    """The positions of the synapses, given as `starts` and `columns` in compressed sparse row format.
+
+    The methods have the signatures of `cpp/spiking/bind_sparse.cpp` and take flat arrays. `values` holds one weight per
+    synapse.
+    """
 
     def __init__(self, starts: Ints, columns: npt.NDArray[Any], num_columns: int) -> None:
         num_rows, num_synapses = len(starts) - 1, len(columns)
@@ -40,6 +48,7 @@ class SparsityPattern:
         self.num_rows, self.num_columns = num_rows, num_columns
 
     def pack_spikes(self, x: Floats, num_tokens: int, first: int, bits: Bits, _num_threads: int) -> bool:
+        """Pack `x` into `bits`, starting at input feature `first`. Return whether all values were 0 or 1."""
         spikes = x.reshape(-1, num_tokens)
         if not 0 <= first <= self.num_columns - len(spikes):
             raise ValueError("the feature range is outside the pattern's columns")
@@ -64,6 +73,7 @@ class SparsityPattern:
         self.correlate(grad_y, self._unpack(bits, num_tokens), num_tokens, grad_values, threads)
 
     def correlate(self, grad_y: Floats, x: Floats, num_tokens: int, grad_values: Floats, _num_threads: int) -> None:
+        """Write the weight gradient of `multiply`, which is `grad_y @ x.T` at each synapse, to `grad_values`."""
         gradient, inputs = grad_y.reshape(self.num_rows, num_tokens), x.reshape(self.num_columns, num_tokens)
         for part in np.array_split(np.arange(len(grad_values)), max(1, len(grad_values) * num_tokens >> 20)):
             grad_values[part] = (gradient[self.rows[part]] * inputs[self.columns[part]]).sum(1)
@@ -73,7 +83,11 @@ class SparsityPattern:
 
 
 def _multiply(rows: Ints, inputs: Ints, values: Floats, x: Floats, y: Floats) -> None:
-    """Set y[r] to the sum of value * x[input] over the synapses of row r. `rows` must be sorted."""
+    """Set y[r] to the sum of value * x[input] over the synapses of row r.
+
+    `rows`, `inputs` and `values` have one entry per synapse, and `rows` must be sorted. To vectorize without changing
+    the order of a row's sum, step k adds the k-th synapse of every row at once.
+    """
     y[:] = 0
     for block in range(0, len(x), SUM_INPUTS):
         inside = np.flatnonzero((inputs >= block) & (inputs < block + SUM_INPUTS))

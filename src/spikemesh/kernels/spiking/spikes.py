@@ -1,10 +1,14 @@
-"""Operations on bit-packed spikes, which the LIF kernels write and the sparse products read.
+"""Operations on spikes that are packed into bits. The neuron kernels write this format, and sparse layers read it.
 
-Tokens are split into blocks of 256, and a block holds 32 bytes per neuron: [blocks, N, 32]. The first token of a byte
-is its lowest bit, and bits after the last token are zero. Bursting neurons have two bit *planes*, [blocks, N, 2, 32],
-and their spike count is plane 0 + 2 * plane 1.
+Packed spikes are a flat uint8 array with one bit per neuron and token. The tokens of a whole batch form a single axis,
+on which step t of sequence b has the index `t * batch_size + b`. That axis is split into *blocks* of 256 tokens, which
+take 32 bytes per neuron, so the array is laid out as [blocks, N, 32]. Within a byte, the earliest token is the lowest
+bit. Bits after the last token are zero.
 
-Shapes: N neurons. The token axis covers the whole batch, in the order `step * batch_size + row`.
+Bursting neurons emit 0 to 3 spikes per token, so their spike count needs two bits. The low bits and the high bits are
+stored separately, as two *planes*, in the layout [blocks, N, 2, 32]. The count is plane 0 + 2 * plane 1.
+
+Shapes: N neurons.
 """
 
 from __future__ import annotations
@@ -37,7 +41,13 @@ def count_spikes(bits: Bits, num_planes: int = 1) -> int:
 
 
 def join_spikes(populations: Sequence[Bits], sizes: Sequence[int], num_planes: Sequence[int] = ()) -> Bits:
-    """Concatenate populations along the neuron axis. If any has two planes, the others get a zero second plane."""
+    """Concatenate the packed spikes of several populations (layers of neurons) along the neuron axis.
+
+    Args:
+        sizes: Number of neurons in each population.
+        num_planes: Number of planes of each population, 1 by default. If any population has two planes, the others get
+            a second plane of zeros.
+    """
     if len(populations) == 1:
         return populations[0]
     max_planes, blocks = max(num_planes, default=1), []
@@ -49,10 +59,16 @@ def join_spikes(populations: Sequence[Bits], sizes: Sequence[int], num_planes: S
 
 
 def delay_spikes(bits: Bits, delays: npt.NDArray[np.int64], num_tokens: int, out: Bits) -> None:
-    """Delay each neuron's spikes by `delays` [N] tokens. `out` starts with zeros, and the last spikes are dropped."""
+    """Write the spikes to `out`, with neuron n shifted later by `delays[n]` positions on the token axis.
+
+    The vacated positions at the start become zero. Spikes that are shifted past the last token are dropped.
+    """
     implementation("spiking.spikes_reference").delay_spikes(bits, delays, num_tokens, out)
 
 
-def unpack_spikes(bits: Bits, num_neurons: int, num_tokens: int, first: int, out: Floats) -> None:
-    """Fill `out` [N, ...] with each neuron's spike counts, starting at token `first`."""
-    implementation("spiking.spikes_reference").unpack_spikes(bits, num_neurons, num_tokens, first, flat_view(out))
+def unpack_spikes(bits: Bits, num_neurons: int, num_tokens: int, first_token: int, out: Floats) -> None:
+    """Fill `out` [N, ...] with each neuron's spike counts, from `first_token` on.
+
+    `num_tokens` is the number of tokens in `bits`. The size of `out` determines how many of them are unpacked.
+    """
+    implementation("spiking.spikes_reference").unpack_spikes(bits, num_neurons, num_tokens, first_token, flat_view(out))

@@ -1,4 +1,4 @@
-"""Convert dense weight matrices to the sparse, optionally quantized format of the event-driven kernels.
+"""Convert dense weight matrices to the sparse, optionally quantized format that the inference kernels (`events`) read.
 
 A *synapse* is a nonzero weight, from a source (presynaptic) neuron to a target (postsynaptic) neuron.
 
@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 Floats = npt.NDArray[np.float32]
 
-_LINE_BYTES = 64
+_CACHE_LINE_BYTES = 64
 
 
 class WeightDType(IntEnum):
@@ -26,7 +26,7 @@ class WeightDType(IntEnum):
     FLOAT = 0
     INT8 = 1
     INT4 = 2
-    """Two weights per byte, low nibble first. Each list is padded to an even length."""
+    """Two weights per byte, low nibble first. Each neuron's list of weights is padded to an even length."""
 
     @property
     def max_value(self) -> int:
@@ -38,13 +38,14 @@ class WeightDType(IntEnum):
 class SynapseLists:
     """A compressed sparse matrix with one list of synapses per neuron.
 
-    Push mode has one list per source neuron, and pull mode has one per target neuron (see `events`).
+    The kernels in `events` use two arrangements. To run one sequence, they keep a list of outgoing synapses for each
+    source neuron. To run a batch, they keep a list of incoming synapses for each target neuron.
     """
 
     starts: npt.NDArray[np.uint32]
-    """Offset of each list in synapses, followed by the total number of synapses."""
+    """Neuron n has the synapses `starts[n]:starts[n + 1]`."""
     indices: npt.NDArray[np.uint16]
-    """The neuron at the other end of each synapse [S]. Apart from padding, they ascend within a list."""
+    """The neuron at the other end of each synapse [S]. Within a list the indices ascend, except for padding."""
     weights: npt.NDArray[Any]
     """Weights as float32 or int8 [S], or as pairs of 4-bit weights in uint8 [S / 2]."""
 
@@ -72,16 +73,17 @@ def group_by_target(by_source: SynapseLists, num_targets: int, dtype: WeightDTyp
     return _group_by_owner(targets, sources, weights, num_targets, dtype)
 
 
-def copy_to_one_block(sets: Sequence[SynapseLists]) -> tuple[SynapseLists, ...]:
-    """Copy all arrays into a single allocation.
+def copy_to_one_block(matrices: Sequence[SynapseLists]) -> tuple[SynapseLists, ...]:
+    """Return copies of the synapse lists whose arrays all share a single allocation.
 
-    NumPy requests huge pages for large allocations, which speeds up the random access to the lists.
+    NumPy asks the operating system for huge memory pages only for large allocations. Huge pages speed up the kernels'
+    random access to the lists.
     """
     offset = 0
     offsets: list[int] = []
-    for array in (array for s in sets for array in (s.starts, s.indices, s.weights)):
+    for array in (array for s in matrices for array in (s.starts, s.indices, s.weights)):
         offsets.append(offset)
-        offset += -(-array.nbytes // _LINE_BYTES) * _LINE_BYTES
+        offset += -(-array.nbytes // _CACHE_LINE_BYTES) * _CACHE_LINE_BYTES
     block = np.empty(offset, np.uint8)
     next_offset = iter(offsets)
 
@@ -91,7 +93,7 @@ def copy_to_one_block(sets: Sequence[SynapseLists]) -> tuple[SynapseLists, ...]:
         copy[:] = array
         return copy
 
-    return tuple(SynapseLists(move(s.starts), move(s.indices), move(s.weights)) for s in sets)
+    return tuple(SynapseLists(move(s.starts), move(s.indices), move(s.weights)) for s in matrices)
 
 
 def _group_by_owner(
@@ -101,7 +103,11 @@ def _group_by_owner(
     num_lists: int,
     dtype: WeightDType,
 ) -> SynapseLists:
-    """Group synapses by owner, keeping their order. Lists of 4-bit weights are zero-padded to an even length."""
+    """Build one list per neuron, keeping the order of the synapses within each list.
+
+    For each synapse, `owners` is the neuron whose list holds it, and `others` is the neuron at its other end. Lists of
+    4-bit weights are padded with a zero weight to an even length.
+    """
     order = np.argsort(owners.astype(np.uint16), kind="stable")  # radix sort
     counts = np.bincount(owners, minlength=num_lists)
     others, weights = others[order].astype(np.uint16), weights[order]

@@ -1,7 +1,13 @@
-// Exact integer accumulation of a delta: adds weight * unit * level at each of its positions.
+// Adds a delta (a sparse 4-bit weight update) to an accumulator, the int64 array that holds the exact sum of all
+// deltas.
 //
-// The accumulator is copied block by block just ahead of the additions, so it is read and written only once. A block is
-// long enough for full-speed prefetching and short enough to stay in cache until it has been updated.
+// Parameters are split into *chunks*, and a delta has values for only some parameters of a chunk. Each of these *sent*
+// values is the integer level * unit: a 4-bit code selects the level, and a scale byte, shared by a group of 64 values,
+// selects the unit. The kernel adds weight * level * unit at the value's position. delta.hpp describes the data layout.
+//
+// The kernel reads the accumulator from `before` and writes it to `after`. It copies one block at a time, just ahead of
+// the additions, so that each entry passes through the cache only once. A block is long enough for full-speed
+// prefetching and short enough to stay in cache until it has been updated.
 #include "delta.hpp"
 
 #include <cstring>
@@ -53,7 +59,7 @@ static void scatter_add(int64_t* out, const uint16_t* positions, const int8_t* l
     for (int64_t i = 0; i < num; ++i) out[positions[i]] = wrapping_add(out[positions[i]], levels[i] * factor);
 }
 
-// Accumulates one chunk. A null `positions` means that every coordinate of the chunk is sent.
+// Accumulates one chunk of `size` parameters with `count` sent values. A null `positions` means that all are sent.
 static void accumulate_chunk(const int8_t* codebook, const uint8_t* codes, const uint8_t* scales, int64_t weight,
                              int64_t count, const uint16_t* positions, int64_t size, const int64_t* before, int64_t* after) {
     int64_t num_copied = 0;

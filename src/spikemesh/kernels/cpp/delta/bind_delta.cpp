@@ -1,4 +1,9 @@
-// Python bindings of the delta kernels. They check all array sizes and release the GIL while a kernel runs.
+// Python bindings of the kernels for deltas (sparse 4-bit weight updates). They check all array sizes and release the
+// GIL while a kernel runs.
+//
+// Parameters (*coordinates*) are split into *chunks*, and a delta has values for only some parameters of a chunk, its
+// *sent* values. An encoded delta consists of a *chunk table*, which gives each chunk's sizes and position encoding,
+// and of one *section* of bytes per chunk. delta.hpp describes the format and the kernels.
 #include <nanobind/stl/vector.h>
 
 #include <cmath>
@@ -28,7 +33,8 @@ bool select_largest(In<float> values, Out<int64_t> indices) {
     return finite;
 }
 
-// Converts the lookup table `nearest` to thresholds. A code's threshold is the first half-unit cell that maps to it.
+// Converts the rounding table `nearest` to thresholds. The table divides the range of values into 512 equal cells and
+// holds the nearest 4-bit code for each cell. A code's threshold is the index of the first cell that maps to it.
 Codebook make_codebook(const In<int32_t>& levels, const In<uint8_t>& nearest) {
     require(levels.size() == kNumCodes && nearest.size() == 512, "expected 16 levels and 512 cells");
     Codebook codebook;
@@ -81,7 +87,7 @@ int64_t num_positions(const ChunkTable& chunks) {
     return total;
 }
 
-// Checks that the size of `sections` matches the chunk table, which is untrusted.
+// Checks that the size of `sections` matches the chunk table. Both can come from another machine and are untrusted.
 void check_sections(const ChunkTable& chunks, const In<uint8_t>& sections) {
     int64_t num_bytes = 0;
     for (int64_t i = 0; i < chunks.num_chunks(); ++i) {
@@ -103,7 +109,8 @@ bool decode_sections(In<uint8_t> forms, In<int64_t> num_sent, In<int64_t> num_by
     return canonical;
 }
 
-// before[i] and after[i] are the accumulators of the i-th chunk that has sent values.
+// Adds weight * delta to running sums. before[i] and after[i] are the old and new sums of the i-th chunk that has sent
+// values.
 bool accumulate(In<int64_t> num_sent, In<int64_t> num_bytes, int64_t num_coordinates, In<uint16_t> positions, In<uint8_t> sections,
                 In<int32_t> levels, int64_t weight, const std::vector<In<int64_t>>& before, const std::vector<Out<int64_t>>& after) {
     require(num_sent.size() == num_bytes.size(), "expected one entry per chunk");

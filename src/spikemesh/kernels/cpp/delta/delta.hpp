@@ -2,11 +2,16 @@
 // accumulation. docs/design/wire-format.md specifies the format.
 //
 // A *coordinate* is an index into the flat parameter vector, and a *chunk* is a block of consecutive coordinates. A
-// sent value equals level * unit: its 4-bit code selects the level, and the scale byte of its group selects the unit.
+// delta has values for only some coordinates. These are its *sent* values, and a *position* is the index of a sent
+// value within its chunk.
+//
+// A sent value is the integer level * unit. Its 4-bit code selects the level from a codebook. The unit is encoded by a
+// scale byte, which a *group* of up to 64 sent values shares. Only the shortest encoding of a chunk's positions is
+// valid, and it is called *canonical*.
 //
 // The bindings check array sizes. The kernels validate array contents before using them to address memory.
 //
-// Shapes: A coordinates, K sent values, C chunks.
+// Shapes: K sent values, C chunks.
 #pragma once
 #include <cstdint>
 
@@ -88,9 +93,9 @@ INLINE int64_t select_scratch_size(int64_t size) { return size + 16; }  // vecto
 // decode_sections: Writes the positions of all chunks that do not send every value. Returns false if a section is not a
 // canonical encoding.
 //
-// accumulate: Computes after = before + weight * sent for each chunk that has sent values. `after` may alias `before`.
-// Returns false, leaving `after` undefined, if a position or scale is out of range or the positions are not strictly
-// ascending.
+// accumulate: Adds a delta to running int64 sums: after = before + weight * level * unit at each sent value. `before`
+// and `after` hold one array per chunk that has sent values, and may be the same arrays. Returns false if a position or
+// scale is out of range, or if the positions are not strictly ascending. `after` is then undefined.
 #define SPIKEMESH_DECLARE(isa)                                                                                                               \
     namespace isa {                                                                                                                          \
     bool select_largest(const float* values, int64_t size, int64_t num_sent, int64_t* indices, uint32_t* scratch);                           \

@@ -1,7 +1,12 @@
-// Encoding and decoding of the positions of sent values. positions_reference.py describes the encodings.
+// Encodes and decodes the positions at which a delta (a sparse weight update) has values, its *sent* values.
 //
-// Positions within a chunk fit in 16 bits. So do bit offsets in an encoding, since no encoding is longer than the
-// bitmap. Working in 16 bits keeps the data compact.
+// Parameters are split into *chunks* of up to 65,536. Each chunk stores its positions in one of three *forms*: nothing
+// if all values are sent, a bitmap, or Golomb-Rice coded gaps. A *gap* is the number of parameters skipped before a
+// sent value. Rice coding with parameter k first stores the low k bits of every gap (the *low parts*). It then stores
+// each gap >> k in unary, as that many zeros and a one (the *high* or *unary parts*). See also positions_reference.py.
+//
+// Positions within a chunk fit in 16 bits. Bit offsets in an encoding also fit, since no valid encoding is longer than
+// the bitmap. The code therefore works with 16-bit integers, which keeps the data compact.
 //
 // Only the shortest encoding of a chunk is valid. The decoder recomputes it with choose_encoding and rejects any other.
 #include "delta.hpp"
@@ -94,7 +99,7 @@ struct BitWriter {
     }
 };
 
-// A bitmap equals the Golomb-Rice code with k = 0, padded with zeros.
+// Writes one chunk's positions. A bitmap has the same bits as the Golomb-Rice code with k = 0, padded with zeros.
 static void write_chunk(int form, const uint16_t* positions, int64_t count, uint8_t* out, int64_t num_bytes) {
     if (form == kFull) return;
     if (form == kBitmap) std::memset(out, 0, static_cast<size_t>(num_bytes));
@@ -244,8 +249,9 @@ INLINE Word prefix_sums(Word x) {
     return x + (x << 32);
 }
 
-// Converts the end offsets of unary parts to positions, in place. `indices` holds the index of each gap and `low` the
-// running total of the low parts. The zeros before an end offset add up to the high parts of the gaps so far.
+// Converts the bit offsets `ends`, at which the unary parts end, to positions, in place. `indices` holds the index of
+// each gap, and `low` holds the running total of the low parts. An end offset minus its index counts the zeros before
+// it, which is the running total of the high parts.
 template <class Word>
 INLINE void convert_to_positions(uint16_t* ends, Word indices, int k, Word low) {
     Word x;

@@ -1,4 +1,11 @@
-// 4-bit quantization of a delta's values. It works in float32 and follows delta_reference.py operation by operation.
+// Quantizes the values of a delta (a sparse weight update) to 4 bits.
+//
+// Each value is approximated by level * unit. Its 4-bit *code* selects the level from a codebook of 16 integers. Each
+// *group* of 64 values shares a *scale* byte, which encodes the unit as a tiny float. The quantizer tries a few scales
+// per group and keeps the one with the lowest squared error. To find a value's nearest level, it compares the value's
+// *cell*, 256 + 2 * value / unit, with the codebook's thresholds.
+//
+// The code works in float32 and follows delta_reference.py operation by operation, so the results are identical.
 #include "delta.hpp"
 
 #include <cmath>
@@ -78,9 +85,9 @@ INLINE Floats nearest_level(const LevelSearch& search, Floats cell) {
 
 // ---- quantize -------------------------------------------------------------------------------------------------------
 
-// Adds in the order of NumPy's einsum with 4-float vectors: (s0 + s1) + (s2 + s3), where s_l sums the elements l, l +
-// 4, l + 8, ... and each block of 16 is visited back to front. The reference implementation uses the same order, so
-// both choose the same scale.
+// Sums the squares of a group in a fixed order: (s0 + s1) + (s2 + s3). Partial sum s_i covers every fourth element from
+// index i on, visiting each block of 16 back to front. This is the order of NumPy's einsum on x86. The reference
+// implementation uses the same order, so both get the same rounding errors and choose the same scale.
 INLINE float sum_of_squares(const Floats* differences) {
     Floats4 parts[kGroupSize / 4], total{};
     for (int v = 0; v < kNumVectors; ++v) {
@@ -103,7 +110,7 @@ INLINE float max_magnitude(const Floats* group) {
     return result;
 }
 
-// Quantizes one group, given in fixed-point steps. Returns false if its largest value exceeds the largest scale.
+// Quantizes one group, already multiplied by 2**shift. Returns false if its largest value exceeds the largest scale.
 INLINE bool quantize_group(const LevelSearch& search, const Floats* group, float max_level, uint8_t* codes, uint8_t* scale) {
     const int first = find_scale(max_magnitude(group) / max_level);
     if (first >= kNumScales) return false;

@@ -1,8 +1,9 @@
 // Exact top-k selection by magnitude, without sorting.
 //
-// With its sign bit cleared, a float orders like its bit pattern, so the code works on 31-bit integers. A sample gives
-// two bounds that probably enclose the K-th largest magnitude. One pass collects the few values between the bounds, and
-// a radix select finds the threshold among them. If the bounds were wrong, the pass is repeated without bounds.
+// Non-negative floats sort in the same order as their bit patterns, so the code clears the sign bit and compares 31-bit
+// integers. A sample of the values gives two bounds that probably enclose the k-th largest magnitude. One pass collects
+// the few values between the bounds, and a radix select finds the k-th largest magnitude among them. If it turns out to
+// lie outside the bounds, the pass is repeated and collects all values.
 #include "delta.hpp"
 
 #include <cstring>
@@ -45,8 +46,8 @@ INLINE unsigned to_bitmask(Ints mask) {
 }
 #endif
 
-// Returns the `rank`-th largest value (counting from 1), using digits of 11, 10 and 10 bits. On return, `rank` is its
-// rank among equal values.
+// Returns the `rank`-th largest value (counting from 1), using radix digits of 11, 10 and 10 bits. On return, `rank` is
+// the number of copies of that value that belong to the top `rank` values.
 static uint32_t radix_select(const uint32_t* candidates, int64_t size, int64_t& rank) {
     uint32_t value = 0;
     for (int shift = 20; shift >= 0; shift -= 10) {
@@ -66,8 +67,8 @@ struct Bounds {
     uint32_t low, high;  // both inclusive
 };
 
-// Estimates bounds for the `rank`-th largest magnitude from a sample. The margin on each side is 2% of the values,
-// which is at least three times the sampling error.
+// Estimates bounds for the `rank`-th largest magnitude from a sample. Each bound lies about 2% of the sample away from
+// the estimated rank, which is at least three times the sampling error.
 static Bounds estimate_bounds(const float* values, int64_t size, int64_t rank) {
     const int64_t step = max<int64_t>(1, size / kSampleSize);
     uint32_t sample[2 * kSampleSize];

@@ -1,4 +1,5 @@
-// Python bindings of combine and scan. They take raw bytes, return plain numbers and release the GIL while running.
+// Python bindings of `combine`, which merges tensors elementwise, and `scan`, which computes statistics of one tensor.
+// They take the tensors as raw bytes and release the GIL while running. combine.hpp describes the arguments.
 #include <nanobind/stl/optional.h>
 #include <nanobind/stl/vector.h>
 

@@ -1,5 +1,5 @@
-// Python binding of add_products. It takes raw bytes and factors, returns plain numbers and releases the GIL while
-// running.
+// Python binding of `add_products`, which adds a low-rank (LoRA) update to a tile, or slice of consecutive elements, of
+// a matrix. It takes the tile as raw bytes and releases the GIL while running. products.hpp describes the arguments.
 #include <nanobind/stl/optional.h>
 
 #include <optional>

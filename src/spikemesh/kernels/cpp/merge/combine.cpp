@@ -1,14 +1,23 @@
-// Vectorized implementation of combine and scan (see combine.hpp). It is compiled once per instruction set, without
-// floating-point contraction, because TwoSum depends on every rounding.
+// Vectorized implementation of `combine`, which merges tensors elementwise, and `scan` (see combine.hpp).
+//
+// A *coordinate* is an element index, and a *weight* is an input's integer merge coefficient. The *base* is the tensor
+// that the inputs were fine-tuned from, or zero. An input is *active* at a coordinate if it differs from the base
+// there, or if the caller's mask is set there.
+//
+// The file is compiled once per instruction set. The compiler must not fuse multiplications and additions, because the
+// TwoSum algorithm, which recovers the rounding error of an addition, needs every operation rounded as written.
 //
 // Most means and sums are handled by fast_path.hpp. The rest are processed one vector at a time, in up to three tiers:
-//   1. The sum in one double, as long as it is exact. Almost all coordinates end here.
-//   2. The sum as an exact pair of doubles, with the quotient rounded to odd.
-//   3. Big integers, one coordinate at a time.
+//   1. Sum in one double, as long as that is exact. Almost all coordinates end here.
+//   2. Sum in an exact pair of doubles. The quotient is *rounded to odd* (to the neighboring double whose last bit is
+//      1, unless it is exact), which makes the later rounding to the output dtype correct.
+//   3. Sum in big integers, one coordinate at a time.
 //
-// Tier 1 rounds twice, first to double and then to the output dtype. That could only go wrong if a quotient N / D were
-// rounded onto a nearby midpoint h between two numbers of the output dtype. But h has at most 25 bits and D at most 28,
-// so h * D and N are both doubles, at least one ulp of h * D apart. N / D is therefore more than half an ulp from h.
+// Tier 1 rounds a quotient N / D twice, first to double and then to the output dtype. That could only go wrong if the
+// first rounding moved the quotient onto a midpoint h between two numbers of the output dtype. But h has at most 25
+// bits and D at most 28, so h * D is a double, like N. If the two differ, they are at least one ulp of h * D apart.
+// N / D is therefore more than half an ulp from h, and does not round to h.
+//
 // (If h * D is a power of two, the doubles below it are closer together. But then D is a power of two as well, and the
 // division is exact.)
 #include "combine.hpp"
@@ -65,8 +74,8 @@ INLINE Doubles fused_multiply_add(Doubles a, Doubles b, Doubles c) {
 }
 
 // Tier 2: returns (high + low) / denominator, rounded to odd. After cancellation `low` may be the larger part, so the
-// pair is renormalized first. The first quotient can be off by more than one ulp. The corrected one cannot, and its
-// remainder has the exact sign.
+// pair is renormalized first. The first quotient can be off by more than one ulp, so it is corrected once. The
+// remainder of the corrected quotient then shows reliably on which side the exact quotient lies.
 INLINE Doubles quotient_to_odd(const Sum& sum, Doubles denominator) {
     Doubles high = sum.high;
     const Doubles low = two_sum(high, sum.low);
@@ -116,8 +125,8 @@ static void trim_extremes(Lanes& lanes, const double* weights, int num_inputs) {
         }
 }
 
-// Keeps active only the inputs whose difference from the base has the sign of the weighted sum of all differences. A
-// zero sum keeps none. Returns the lanes where one double is not enough to decide the sign.
+// Keeps active only the inputs whose difference from the base has the same sign as the weighted sum of all differences.
+// If that sum is zero, no input stays active. Returns the lanes where the sum was inexact, so its sign may be wrong.
 static Longs elect_sign(Lanes& lanes, const double* weights, int num_inputs) {
     Sum sum;
     for (int i = 0; i < num_inputs; ++i)
@@ -176,7 +185,7 @@ static void merge_with_big_integers(const CombineJob& job, Lanes& lanes, Longs i
     }
 }
 
-// Tier 2. Falls back to tier 3 where the pair is inexact too, or where the sign election was uncertain.
+// Tier 2. Falls back to tier 3 where the pair is inexact too, and in the lanes that elect_sign marked as `uncertain`.
 static Doubles merge_with_pairs(const CombineJob& job, Lanes& lanes, const double* weights, Longs uncertain) {
     Doubles denominator;
     const Sum sum = sum_selected<2>(job, lanes, weights, job.num_inputs, denominator);
@@ -302,8 +311,8 @@ static void combine_as(const CombineJob& job, CombineStats& stats) {
     while (start < vector_end) {
         const int64_t from = start;
         start = combine_fast<dtype>(job, start, stats);
-        // After a long run on the fast path, this vector is probably an outlier, so retry soon. After a short run, the
-        // next coordinates probably need the general path too.
+        // The fast path stopped at a vector that it cannot handle. After a long run, that vector is probably an
+        // outlier, so return to the fast path right after it. After a short run, stay on the general path for a block.
         const int64_t count = min<int64_t>(vector_end - start, start - from > 2 * kWideFloats ? kWideFloats : kBlockSize);
         locate();
         combine_block<dtype>(job, pointers, start, count, weights, stats);

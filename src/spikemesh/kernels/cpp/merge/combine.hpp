@@ -1,12 +1,14 @@
-// Merges one tile (a run of consecutive elements of a tensor) from several checkpoints. The result is the exact
-// rational value, rounded once.
+// Merges one tile (a slice of consecutive tensor elements) from several checkpoints. Each result is the exact rational
+// value, rounded once.
+//
+// A *coordinate* is an index into the tile, and a *weight* is an input's integer merge coefficient. The *base* is the
+// same tile from the model that the inputs were fine-tuned from, or zero if none is given. An input is *active* at a
+// coordinate if it differs from the base there, or if `mask` is set there.
 //
 // Each merge method reduces to the sum of weight_i * value_i over some of the inputs, divided by an integer. The sum is
-// kept as an exact pair of doubles (TwoSum, Knuth 1969). The quotient is rounded to odd and then to the output dtype,
-// which correctly rounds the exact value (Boldo & Melquiond 2008). Sums that do not fit the pair fall back to
-// exact.hpp.
-//
-// An input is *active* at a coordinate if its value differs from the base (zero by default) or the mask is set there.
+// kept as an exact pair of doubles (TwoSum, Knuth 1969). An inexact quotient is first rounded to the neighboring double
+// whose last bit is 1, and then to the output dtype. This "rounding to odd" gives the same result as a single rounding
+// (Boldo & Melquiond 2008). Sums that need more than two doubles fall back to the big integers of exact.hpp.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -36,8 +38,8 @@ struct CombineJob {
     int64_t size;  // number of coordinates
 };
 
-// A coordinate where an input or the base is NaN or infinite becomes zero. It appears only in the first_nonfinite
-// fields.
+// Where an input or the base is NaN or infinite, the output is zero. Such a coordinate is reported in the
+// first_nonfinite fields and ignored by the other fields.
 struct CombineStats {
     int64_t active = 0;                   // coordinates with at least one active input
     int64_t nonzero = 0;                  // coordinates that are nonzero in `out`

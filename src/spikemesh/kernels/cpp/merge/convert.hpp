@@ -60,8 +60,8 @@ constexpr double decode_f8(int bits, int mantissa_bits, int bias) {
     return bits & 0x80 ? -abs_value : abs_value;
 }
 
-// Lookup tables for the 8-bit floats. They must be built at compile time, because a load-time initializer would run
-// this instruction set's code on every CPU.
+// Lookup tables for the 8-bit floats. They must be built at compile time. An initializer would run when the library is
+// loaded, even on a CPU that lacks the instruction set for which this copy of the code was compiled.
 struct F8Tables {
     double e4m3[256], e5m2[256];
     constexpr F8Tables() : e4m3(), e5m2() {
@@ -123,8 +123,8 @@ static uint8_t encode_f8(double x, int mantissa_bits, int bias) {
     return sign | static_cast<uint8_t>(((exponent + bias) << mantissa_bits) | mantissa);
 }
 
-// Rounds to the format's precision, ties to even, by adding and subtracting a large number. If the exponent of that
-// number wraps around, x is far out of range and stays out of range.
+// Rounds to the format's precision, ties to even, by adding and subtracting a large number. For a huge x, the exponent
+// of that number can overflow. This is harmless, because x is then beyond the format's range, and so is the result.
 INLINE Doubles round_to(Doubles x, const Format& format) {
     const Longs lowest = Longs{} + (static_cast<int64_t>(format.min_exponent + 1023) << 52);
     Longs exponent = (Longs)x & 0x7ff0000000000000;
@@ -133,9 +133,11 @@ INLINE Doubles round_to(Doubles x, const Format& format) {
     return (x + large) - large;
 }
 
-// Rounds x to `dtype`, writes it to `out` and returns the rounded value. x must be prepared so that this one rounding
-// is correct. Zero is always written as +0, even when a tiny negative number rounds to it: round_to ensures that, and
-// the other branches add +0.
+// Rounds x to `dtype`, writes it to `out` and returns the rounded value. If x was already rounded from an exact value,
+// the caller must ensure that rounding twice does no harm.
+//
+// Zero is always written as +0, even when a tiny negative number rounds to it. round_to never returns -0, and the F64
+// and F32 branches add +0 for that purpose.
 INLINE Doubles encode(int dtype, const Format& format, Doubles x, uint8_t* out) {
     if (dtype == F64) {
         x = x + 0.0;

@@ -1,5 +1,5 @@
-// The floating-point dtypes of checkpoint files, and bit casts. A double represents all the smaller dtypes with bits to
-// spare.
+// The floating-point dtypes of checkpoint files, and casts between floats and their bit patterns. The merge kernels
+// compute in double, which represents every value of these dtypes exactly.
 #pragma once
 #include <cstdint>
 #include <cstring>

@@ -1,4 +1,8 @@
-// Computes sums of integer multiples of doubles, divided by an integer, with a single final rounding.
+// Slow but always exact fallback of `combine` (see combine.hpp), which merges one element of several tensors.
+//
+// Each input has a value and an integer *weight*, its merge coefficient. The *base* is the value that the inputs were
+// fine-tuned from. Every merge method reduces to a sum of weight * value terms, divided by an integer. The sum is
+// computed with big integers and rounded only once.
 #include "exact.hpp"
 
 #include <algorithm>
@@ -17,7 +21,7 @@ struct Term {
     double value;
 };
 
-// Returns the exact sum. 38 limbs are enough for 2^31 terms over the whole range of double.
+// Returns the exact sum. Even 2^31 terms over the whole range of double need only 38 of WideSum's 64-bit words.
 WideSum sum_terms(const Term* terms, int count) {
     int low = 1 << 20, high = -(1 << 20);
     for (int i = 0; i < count; ++i) {
@@ -54,8 +58,8 @@ int64_t total_weight(const Term* terms, int count) {
     return total;
 }
 
-// Keeps the terms on the elected side of the base and returns their number. A tie keeps none. `terms` must have space
-// for count + 1 entries.
+// Keeps the terms whose difference from the base has the same sign as the weighted sum of all differences, and returns
+// their number. If that sum is zero, it keeps none. `terms` must have space for count + 1 entries.
 int elect_sign(Term* terms, int count, double base) {
     terms[count] = {-total_weight(terms, count), base};
     const int elected = sum_terms(terms, count + 1).sign();

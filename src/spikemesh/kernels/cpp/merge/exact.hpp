@@ -1,11 +1,14 @@
-// Slow but always exact fallback of `combine`, which computes one coordinate with big integers.
+// Slow but always exact fallback of the tensor merge `combine`. It merges a single element with big integers.
+//
+// `base` is the value that the inputs were fine-tuned from. An input is *active* if its value differs from `base`.
 #pragma once
 #include "combine.hpp"
 
 namespace spikemesh {
 
-// The exact result, rounded to a double. If the output dtype is double, it is rounded to nearest even. Otherwise it is
-// rounded to odd, which makes the later rounding to the output dtype correct (Boldo & Melquiond 2008).
+// The exact result, rounded to a double. If the output dtype is double, it is rounded to nearest even. Otherwise an
+// inexact result becomes the neighboring double whose last bit is 1. This "rounding to odd" makes the later rounding to
+// the output dtype correct (Boldo & Melquiond 2008).
 struct ExactResult {
     double value;
     bool underflowed;  // the exact result is nonzero, but `value` is zero

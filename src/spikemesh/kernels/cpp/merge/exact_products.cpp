@@ -1,4 +1,5 @@
-// Slow but always exact fallback of `add_products`, which computes one element with big integers.
+// Slow but always exact fallback of `add_products`, which adds a low-rank (LoRA) update to a matrix (see products.hpp).
+// It computes one element, base + (sum over k of weight * scale * left * right) / divisor, with big integers.
 #include "products.hpp"
 
 #include <cstdlib>
@@ -6,7 +7,7 @@
 namespace spikemesh {
 namespace {
 
-// The product weight * scale * left * right, stored as a four-limb integer times a power of two.
+// The product weight * scale * left * right, stored as an integer of four 64-bit words (limbs) times a power of two.
 struct Product {
     uint64_t limbs[4] = {0, 0, 0, 0};
     int exponent = 0;

@@ -1,9 +1,13 @@
-// Fast path of `combine` for the common case: means and sums of float32, bfloat16 or float16, one vector of floats at a
-// time. Only combine.cpp includes this file.
+// Fast path of the tensor merge `combine` for the common case: means and sums of float32, bfloat16 or float16. It
+// processes one vector of floats at a time. Only combine.cpp includes this file.
 //
-// The inputs usually have similar magnitudes at a coordinate, so their sum is exact in a double. The exponents show in
-// advance whether it is. The fast path stops at the first vector that fails this test or contains a tiny, huge or
-// non-finite value, and combine.cpp takes over.
+// A *coordinate* is an element index, and a *weight* is an input's integer merge coefficient. The *base* is the tensor
+// that the inputs were fine-tuned from, or zero. An input is *active* at a coordinate if it differs from the base
+// there.
+//
+// The inputs usually have similar magnitudes at a coordinate, so their sum is exact in a double. Comparing their
+// exponents shows whether that is the case. The fast path stops at the first vector that fails this test or contains a
+// tiny, huge or non-finite value. The general path in combine.cpp then takes over.
 #pragma once
 #include <cstring>
 
@@ -66,7 +70,7 @@ INLINE void write_floats(WideFloats x, uint8_t* out, int64_t index) {
     }
 }
 
-// Two separate registers. As one double-width vector, their sums would be kept on the stack.
+// Two registers of doubles. With a single double-width vector, the compiler would keep running sums on the stack.
 struct DoublePair {
     Doubles low, high;
 };
@@ -111,9 +115,11 @@ struct FastResult {
     WideInts active, needs_fallback;
 };
 
-// The mean of two equally weighted inputs that have the output dtype, computed in floats. Halving commutes with
-// rounding unless the half is too small. A sum that was first rounded to more than twice a dtype's precision still
-// rounds correctly to that dtype (Figueroa 1995).
+// The mean of two equally weighted inputs that already have the output dtype, computed in float32.
+//
+// The result is correctly rounded for two reasons. Halving is exact unless the sum is tiny, and tiny sums take the
+// fallback. For 16-bit dtypes, float32 has more than twice the dtype's precision, so rounding the sum to float32 first
+// does not change the final rounding (Figueroa 1995).
 template <int dtype>
 struct MeanOfPair {
     const uint8_t *first, *second;
@@ -132,16 +138,16 @@ struct MeanOfPair {
 };
 
 // A weighted sum of any inputs, computed in doubles. Every term is a multiple of the ulp of the smallest value, and no
-// partial sum exceeds the largest value times the total weight. If these two are within 53 bits of each other, the sum
-// is exact. The division is rounded as in tier 1 of combine.cpp.
+// partial sum exceeds the largest value times the total weight. If that limit is at most 2^53 times that ulp, the sum
+// is exact. The comment at the top of combine.cpp shows why the division is then rounded correctly.
 template <int dtype, int out_dtype>
 struct WeightedSum {
-    static constexpr int kTiny = (127 - 74) << 23;  // from 2^-74 up, one ulp over any divisor is a normal float
+    static constexpr int kTiny = (127 - 74) << 23;  // bits of 2^-74; smaller inputs could give a subnormal quotient
     static constexpr int kFinite = 0x7f7fffff;
 
     const CombineJob job;
     double weights[kMaxInputs], divisor;
-    double base_weight;  // for SIGN_ELECT, it is chosen so that differences from the base are summed
+    double base_weight;  // the base's coefficient, which turns a sum of values into a sum of differences
     int32_t max_spread;  // largest allowed difference between the bit patterns of two magnitudes
 
     explicit WeightedSum(const CombineJob& source_job) : job(source_job) {

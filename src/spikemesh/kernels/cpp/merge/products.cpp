@@ -1,11 +1,19 @@
-// Vectorized implementation of add_products (see products.hpp). It is compiled once per instruction set. Floating-point
-// contraction is allowed, because the error bound holds either way.
+// Vectorized implementation of `add_products`, which adds a low-rank (LoRA) update to a matrix:
 //
-// Error bound: let u = 2^-53, and let l = weight * scale / divisor * left be computed in double with at most four
-// roundings. If no product passes through more than R roundings, fused or not, then the error of the sum is at most (R
-// + 4) u (1 + tiny) sum |l| |right| (Higham 2002, section 4.2). |right| is in turn bounded by the largest magnitude in
-// its row. Adding the sum to the base, and then adding the bound, rounds twice more. Numbers too small for this
-// analysis go to the big-integer fallback.
+//     out[i, j] = base[i, j] + (sum over k of weight[k] * scale[k] * left[i, k] * right[k, j]) / divisor
+//
+// Each element is computed in double, together with an error bound. If the bound leaves the rounded result in doubt,
+// the element is recomputed with big integers. The file is compiled once per instruction set. The compiler may fuse
+// multiplications and additions, because the bound holds either way.
+//
+// For the bound, let u = 2^-53 and l = weight * scale / divisor * left. Computing l takes at most four roundings. If
+// each product l * right passes through at most R further roundings, then (Higham 2002, section 4.2)
+//
+//     error of the sum <= (R + 4) * u * sum(|l| * |right|), up to terms of order u^2.
+//
+// Each |right| is in turn bounded by the largest magnitude in its row. The bound is widened for two more roundings:
+// adding the sum to the base, and adding the bound itself. This analysis ignores underflow, so very small terms always
+// go to the big-integer fallback.
 #include "products.hpp"
 
 #include <new>
@@ -139,7 +147,7 @@ INLINE Doubles round_sum(const RowContext<Real>& context, int from_dtype, const 
     const Doubles lowest = encode(dtype, format, x - bound, low);
     Doubles rounded = encode(dtype, format, x + bound, high);
     std::memcpy(to, high, static_cast<size_t>(kVecSize * format.size));
-    // Out-of-range values all encode to the same bytes, so equal bytes prove nothing for them.
+    // All out-of-range values encode to the same bytes, so for them equal bytes do not prove that both ends agree.
     const Longs out_of_range = ~((bound <= 0x1p1000) & (magnitude(lowest) <= format.largest) & (magnitude(rounded) <= format.largest));
     if (std::memcmp(low, high, static_cast<size_t>(context.count * format.size)) == 0 && !any(out_of_range)) return rounded;
     for (int l = 0; l < context.count; ++l) {

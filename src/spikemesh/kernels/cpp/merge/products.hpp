@@ -2,8 +2,9 @@
 //
 //     out[i, j] = base[i, j] + (sum over k of weight[k] * scale[k] * left[i, k] * right[k, j]) / divisor
 //
-// A double-precision product with an error bound decides almost every element: if both ends of the error interval round
-// to the same value, so does the exact sum. The other elements are computed with big integers.
+// Each element is first computed in double precision, together with an error bound. If both ends of the error interval
+// round to the same value, so does the exact sum. This settles almost every element, and the rest are computed with big
+// integers.
 #pragma once
 #include <cstdint>
 
@@ -25,7 +26,7 @@ struct LowRankFactors {
     int64_t columns;
 };
 
-// The elements [start, start + size) of the row-major matrix.
+// The part of the matrix that one call updates: the elements [start, start + size) in row-major order, as raw bytes.
 struct MatrixTile {
     const uint8_t* base;
     int dtype;
@@ -43,6 +44,8 @@ struct ProductStats {
     int64_t first_overflow = -1;   // first element outside the range of `out_dtype`, relative to `start`
 };
 
+// An element computed with big integers. An inexact `value` is *rounded to odd*: to the neighboring double whose last
+// bit is 1. That makes a later rounding to a narrower dtype correct.
 struct ExactElement {
     double value;  // rounded to odd, or to nearest if the output dtype is double
     bool is_base;  // whether the products sum to exactly zero

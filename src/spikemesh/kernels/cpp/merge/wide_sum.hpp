@@ -5,6 +5,7 @@
 
 namespace spikemesh {
 
+// to_odd rounds an inexact value to the neighbor whose last bit is 1, so that it can safely be rounded again later.
 enum class Rounding { nearest_even, to_odd };
 
 // A finite double, decomposed into its 53-bit significand and the exponent of its last bit.
@@ -21,7 +22,7 @@ struct Significand {
     }
 };
 
-// A two's complement big integer times 2^scale.
+// A two's complement big integer times 2^scale. Its 64-bit words are called limbs and are stored lowest first.
 class WideSum {
   public:
     // All terms must be multiples of 2^low, and their magnitudes must add up to less than 2^high.
@@ -29,7 +30,7 @@ class WideSum {
         for (int i = 0; i < size_; ++i) limbs_[i] = 0;
     }
 
-    // Adds limbs[count] * 2^exponent, or subtracts it if `negative`. `count` must be at most 4.
+    // Adds the integer in the first `count` (at most 4) `limbs`, times 2^exponent. Subtracts it instead if `negative`.
     void add(const uint64_t* limbs, int count, int exponent, bool negative) {
         const int limb = (exponent - scale_) / 64, bit = (exponent - scale_) % 64;
         uint64_t carry = negative, previous_word = 0;
@@ -83,8 +84,8 @@ class WideSum {
         }
     }
 
-    // Rounds limbs[size] * 2^scale, which must be positive. `has_remainder` means that the true value is larger by less
-    // than one unit.
+    // Rounds the positive integer in the first `size` `limbs`, times 2^scale, to a double. `has_remainder` means that
+    // the true value is slightly larger, by less than 2^scale.
     static double round_to_double(const uint64_t* limbs, int size, int scale, bool has_remainder, Rounding rounding) {
         int top = size - 1;
         while (limbs[top] == 0) --top;

@@ -1,4 +1,6 @@
-// Python binding of neuron calibration. Each row of the weight matrix is calibrated independently.
+// Python binding of neuron calibration, which sets a new model's thresholds and shifts its weights, based on a sample
+// of input. Each neuron (row of the weight matrix) is calibrated independently. calibration.hpp describes the
+// arguments.
 #include <algorithm>
 
 #include "../arrays.hpp"

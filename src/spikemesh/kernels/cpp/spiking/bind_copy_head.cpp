@@ -1,4 +1,7 @@
-// Python bindings of the copy head kernels.
+// Python bindings of the copy head, a layer that predicts the next byte from earlier occurrences (matches) of the most
+// recent bytes. copy_head.hpp describes the parameters.
+//
+// Shapes: T tokens of history, L most recent tokens (which get an output), B batch.
 #include <algorithm>
 #include <vector>
 

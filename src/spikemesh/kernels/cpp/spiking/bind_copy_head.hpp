@@ -1,4 +1,5 @@
-// Validates the copy head parameters passed from Python. The training and event bindings both use it.
+// Validates the parameters of the copy head (see copy_head.hpp) that Python passes in. The bindings for training
+// (bind_copy_head.cpp) and for inference (bind_events.cpp) share this function.
 #pragma once
 #include "../arrays.hpp"
 #include "copy_head.hpp"

@@ -1,4 +1,5 @@
-// Python bindings of the input current kernels.
+// Python bindings of the kernels that compute a model's input currents: an embedding lookup fused with a causal
+// convolution. `mix` is the convolution kernel and `num_delays` is its length. See currents.hpp.
 #include <algorithm>
 #include <vector>
 
@@ -13,7 +14,8 @@ namespace {
 
 constexpr int64_t kThreadWork = 1 << 16;  // minimum channels * tokens per thread
 
-// Validates the tokens and converts them to table indices. A negative token means "no token" and maps to num_values.
+// Validates the tokens and converts them to table indices. A negative token is padding. It maps to the index
+// `num_values` (the vocabulary size), where the table holds zeros.
 std::vector<int32_t> to_table_indices(const In<int64_t>& history, int64_t num_values) {
     std::vector<int32_t> result(history.size());
     for (size_t i = 0; i < result.size(); ++i) {

@@ -1,5 +1,9 @@
-// Python binding of the event-driven network. The constructor validates all arrays once, and each step is a single call
-// without the GIL.
+// Python binding of event-driven inference, which advances a spiking network one token at a time. The constructor
+// validates all arrays once, and each step is a single call without the GIL.
+//
+// A *population* is a layer of neurons. A *projection* is a sparse weight matrix, whose stored weights are *synapses*.
+// It leads to a later population, to the residual *stream*, or to the *readout* that produces the logits. A *lane*
+// holds one sequence: *push* mode has one lane, and *pull* mode has 32. events.hpp describes the data structures.
 #include <nanobind/stl/optional.h>
 #include <nanobind/stl/tuple.h>
 #include <nanobind/stl/vector.h>
@@ -165,8 +169,8 @@ class EventRunner {
         network_.copy_head = &copy_head_;
     }
 
-    // Checks that every current is written, and complete, before it is read. Also assigns the offsets of the partial
-    // sums.
+    // Checks that each population and the readout get exactly one input, and that this input is complete before it is
+    // read. Also assigns scratch space for the partial sums of projections that have several source populations.
     void check_data_flow() {
         std::vector<bool> driven(populations_.size());
         bool has_readout = false;

@@ -1,4 +1,5 @@
-// Python bindings of the fast-weight kernels.
+// Python bindings of the fast-weight kernels. Fast weights are an associative memory that is updated at every token and
+// consists of independent *heads*. fast_weights.hpp describes the arrays.
 #include <cstring>
 
 #include "../arrays.hpp"

@@ -1,4 +1,8 @@
-// Python bindings of the LIF kernels. Arrays are flat and use one of the two layouts described in lif.hpp.
+// Python bindings of the leaky integrate-and-fire (LIF) kernels. lif.hpp describes the arguments.
+//
+// Arrays are flat. They are stored either *time-major*, as [L, B, N], or *feature-major*, as [N, L, B], for L tokens, B
+// sequences and N neurons. A *lane* is one neuron in one sequence. The lanes are split into *parts*, which run in
+// parallel.
 #include <nanobind/stl/optional.h>
 
 #include <algorithm>
@@ -39,14 +43,14 @@ LifShape make_shape(int64_t num_steps, int64_t batch_size, const In<float>& leak
     return {num_steps, batch_size, static_cast<int64_t>(leak.size())};
 }
 
-// Returns the number of work items. It depends only on the shape, so the sums do not depend on the number of threads.
+// Returns the number of parts. It depends only on the shape, so gradient sums round alike for any number of threads.
 int64_t num_parts(const LifShape& shape, bool feature_major) {
     const int64_t work = shape.num_steps * shape.batch_size * shape.num_neurons / kPartSteps;
     return std::max<int64_t>(std::min({work, feature_major ? shape.num_neurons : shape.batch_size, kMaxParts}), 1);
 }
 
-// Calls work(part, first, last, scratch) for each part. The range counts neurons in the feature-major layout, and lanes
-// of whole batch rows in the time-major layout.
+// Calls work(part, first, last, scratch) for each part. In the feature-major layout, [first, last) is a range of
+// neurons. In the time-major layout, it is a range of lanes that covers whole sequences.
 template <class Work>
 void for_each_part(const LifShape& shape, bool feature_major, int num_threads, const Work& work) {
     if (shape.batch_size * shape.num_neurons == 0) return;

@@ -1,4 +1,6 @@
-// Python bindings of the random number generator. Each call fills a range of rows of one tensor.
+// Python bindings of the random number generator for a new model's sparsity masks and weights (see rng.hpp). Each call
+// fills a range of rows of one tensor. `tensor` is a hash of the tensor's name, and `purpose` gives masks and weights
+// separate random streams.
 #include <algorithm>
 
 #include "../arrays.hpp"
@@ -11,8 +13,8 @@ namespace {
 
 constexpr int64_t kMaxColumns = int64_t{1} << 31;
 
-// Calls work(row, stream, worker) for `num_rows` rows. `row` counts from `first_row`, and `stream` is that row's random
-// stream.
+// Calls work(row, stream, worker) for `num_rows` rows. `row` starts at 0, and `stream` is the random stream of the
+// tensor row first_row + row.
 template <class Work>
 void for_each_row(uint64_t seed, uint32_t tensor, uint32_t purpose, int64_t first_row, int64_t num_rows,
                   int num_threads, const Work& work) {

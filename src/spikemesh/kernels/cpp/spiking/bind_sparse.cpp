@@ -1,4 +1,7 @@
-// Python bindings of the sparse products. A pattern is validated once, when it is constructed. All arrays are flat.
+// Python bindings of the products of a sparse weight matrix with activations (see sparse.hpp). All arrays are flat.
+//
+// A *synapse* is a stored weight, and a *pattern* holds the positions of all synapses. A pattern is validated once,
+// when it is constructed.
 #include <nanobind/stl/optional.h>
 #include <nanobind/stl/unique_ptr.h>
 
@@ -18,8 +21,8 @@ namespace {
 
 constexpr int64_t kThreadWork = 1 << 18;  // minimum synapses * tokens per thread
 
-// Returns the index of the first synapse of each partial sum (see sparse.hpp), followed by the total number of
-// synapses: num_sums * num_rows + 1 entries.
+// The kernels sum each row in blocks of kSumInputs inputs. Returns the index of the first synapse of each block in each
+// row, followed by the total number of synapses.
 template <class Index>
 std::vector<int32_t> compute_bounds(const int64_t* starts, int64_t num_rows, const Index* inputs, int64_t num_inputs) {
     const int64_t sums = num_sums(num_inputs);
@@ -35,8 +38,8 @@ std::vector<int32_t> compute_bounds(const int64_t* starts, int64_t num_rows, con
     return bounds;
 }
 
-// The positions of the synapses, indexed by row and by column. The row index refers to an array owned by Python. The
-// column index is needed for the input gradient.
+// The positions of the synapses, in two orders. The row-by-row order uses the `columns` array that Python owns. The
+// column-by-column order is built here, because the input gradient multiplies by the transposed matrix.
 class SparsityPattern {
   public:
     virtual ~SparsityPattern() = default;
@@ -159,7 +162,7 @@ bool pack_spikes(const SparsityPattern& pattern, In<float> x, int64_t num_tokens
     return binary;
 }
 
-// Parallelizes over tiles of tokens.
+// Computes a product, giving each thread blocks of kTileTokens tokens.
 void run_multiply(const Synapses& synapses, const Activations& input, float* y, int num_threads) {
     const int64_t num_tiles = (input.num_tokens + kTileTokens - 1) / kTileTokens;
     const int64_t work = synapses.bounds[synapses.num_rows * synapses.num_sums] * input.num_tokens;
@@ -173,7 +176,8 @@ void run_multiply(const Synapses& synapses, const Activations& input, float* y, 
     });
 }
 
-// Parallelizes over rows. Each thread builds its own input tiles.
+// Computes the weight gradient, giving each thread a range of rows. Each thread makes its own scratch copy of the
+// inputs.
 void run_correlate(const Synapses& synapses, const Activations& input, const float* grad_y, float* grad_values, int num_threads) {
     const int64_t work = synapses.bounds[synapses.num_rows * synapses.num_sums] * input.num_tokens;
     num_threads = limit_threads(num_threads, work, synapses.num_rows);

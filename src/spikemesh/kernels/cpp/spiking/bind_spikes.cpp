@@ -1,4 +1,8 @@
-// Delays and unpacks bit-packed spikes (see spikes.hpp). These operations touch few bytes, so they are not vectorized.
+// Delays and unpacks spikes that are packed into bits (see spikes.hpp for the layout). These operations touch few
+// bytes, so they are not vectorized.
+//
+// A *plane* holds one bit of a neuron's spike count for all tokens. Most neurons have one plane, and neurons that can
+// emit up to three spikes per token have two.
 #include <algorithm>
 #include <cstring>
 #include <vector>

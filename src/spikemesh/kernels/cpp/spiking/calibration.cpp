@@ -1,5 +1,11 @@
-// Implements neuron calibration (see calibration.hpp). It is compiled once per instruction set, without fused
-// multiply-add. Each vector lane holds an independent sequence, so results are bit-identical for all vector sizes.
+// Calibrates one neuron of a new model on a sample of input with L tokens per sequence (see calibration.hpp).
+//
+// It finds the threshold at which the neuron fires at a target rate, and an *offset* to add to all of the neuron's
+// weights. The offset is chosen to cancel the *drift*: the change that spike-timing-dependent plasticity (STDP) would
+// make to the sum of those weights.
+//
+// The file is compiled once per instruction set, without fused multiply-add. Each vector lane holds an independent
+// sequence, so results are bit-identical for all vector sizes.
 #include "calibration.hpp"
 
 #include <cmath>
@@ -53,7 +59,8 @@ void sum_inputs(const InputSpikes& inputs, int64_t num_tokens, const int32_t* co
     }
 }
 
-// The shape of the sample, padded to [L, width]. Padding lanes receive the current kSilent, so they never fire.
+// The shape of the sample. `width` is the number of sequences, padded to whole vectors. Padding lanes receive the
+// current kSilent, so they never fire.
 struct Sample {
     static constexpr float kSilent = -std::numeric_limits<float>::infinity();
     int64_t num_steps, num_sequences, width;
@@ -106,8 +113,9 @@ float find_threshold(const CalibrationConfig& config, const Sample& sample, cons
     return (low + high) * 0.5f;
 }
 
-// Computes how much an output spike at each step would change the neuron's total weight under STDP. Earlier input
-// spikes potentiate and later ones depress, so this takes one forward and one backward trace of the input spike counts.
+// Computes how much an output spike at each step would change the neuron's total weight under STDP. Input spikes before
+// the output spike increase the weights, and input spikes after it decrease them. The two effects are computed as
+// decaying sums (traces) of the input spike counts, one running forward in time and one backward.
 void compute_spike_drifts(const CalibrationConfig& config, const Sample& sample, const float* counts, float* drifts) {
     for (int64_t lane = 0; lane < sample.width; lane += kVecSize) {
         Floats trace{};
@@ -153,8 +161,8 @@ float root_mean_square(const float* weights, int64_t fan_in) {
 }
 
 // Finds by bisection the weight offset at which the drift is zero. A larger offset makes the neuron follow its inputs
-// more closely, which increases the drift. The drift jumps whenever a spike moves, so the trial closest to zero is
-// returned.
+// more closely, which increases the drift. The drift is discontinuous, because it jumps whenever a spike appears or
+// disappears. The function therefore returns the offset whose drift was closest to zero, not the last one tried.
 float find_offset(const CalibrationConfig& config, const Sample& sample, float rms, const float* x, const float* counts,
                                    const float* drifts, float* shifted) {
     float low = -config.max_offset * rms, high = config.max_offset * rms, best_offset = 0.0f;

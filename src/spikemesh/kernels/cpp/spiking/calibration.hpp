@@ -1,6 +1,8 @@
-// Calibrates one neuron of a new model on a sample of input. It finds the threshold at which the neuron fires at a
-// target rate, and the weight offset at which spike-timing-dependent plasticity (STDP) would leave its total weight
-// unchanged. models/init.py explains why.
+// Calibrates one neuron of a new model on a sample of input (B sequences of L tokens).
+//
+// It finds the threshold at which the neuron fires at a target rate. It also finds an *offset* to add to all of the
+// neuron's weights, such that spike-timing-dependent plasticity (STDP) would leave the sum of the weights unchanged.
+// models/init.py explains why. The fields of CalibrationConfig are documented in kernels/spiking/calibration.py.
 //
 // Results are bit-reproducible: every float operation is rounded as written, and every sum has a fixed order.
 #pragma once
@@ -14,7 +16,7 @@ namespace spikemesh {
 struct CalibrationConfig {
     int64_t num_steps, num_sequences;  // L and B; tokens are stored as [L, B]
     int64_t max_spikes;                // spikes on the whole sample at the target rate
-    float leak, steady_state_gain;     // 1 / (1 - leak): the potential that a constant current of 1 leads to
+    float leak, steady_state_gain;     // fraction of the potential kept per token, and 1 / (1 - leak)
     int rate_steps, drift_steps;       // bisection steps for the threshold and for the offset
     float potentiation_leak, depression_leak, potentiation, depression;
     float max_offset;  // search range, as a multiple of the RMS of the neuron's weights
@@ -33,9 +35,10 @@ inline int64_t calibration_scratch_size(const CalibrationConfig& config) {
     return 4 * config.num_steps * padded_batch_size(config) + 2 * tokens;
 }
 
-// Returns the neuron's threshold and adds the offset to `weights` [fan_in]. `currents` [L, B] holds the external
-// currents on entry. On return it also includes the synaptic input, computed with the updated weights. The neuron's
-// spikes are written to row `neuron` of `spikes`, which must be zero.
+// Returns the neuron's threshold and adds the offset to `weights` [fan_in]. `columns` [fan_in] gives the input neuron
+// of each weight. On entry, `currents` [L, B] holds the currents that do not come through these weights. On return, it
+// also includes the input through the updated weights. The neuron's spikes are written to row `neuron` of `spikes`, and
+// that row must be zero on entry.
 #define SPIKEMESH_DECLARE(isa)                                                                                                                  \
     namespace isa {                                                                                                                             \
     float calibrate_neuron(const CalibrationConfig& config, const InputSpikes& inputs, const int32_t* columns, float* weights, float* currents, \

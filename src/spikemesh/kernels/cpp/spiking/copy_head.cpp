@@ -1,16 +1,19 @@
 // Training kernels of the copy head (see copy_head.hpp). They are compiled once per instruction set.
+//
+// The copy head finds *matches*: earlier positions where the text ended in the same bytes as it does now. Each match
+// has a weight that depends on its length and distance, and raises the logit of the byte that followed it.
 #include "copy_head_steps.hpp"
 
 namespace spikemesh::ISA {
 namespace {
 
-// Calls visit(step, latest, num_distances) for each of the last num_steps tokens. `num_distances` is the number of
-// distances that stay within the history.
+// Calls visit(step, latest, num_distances) for each of the last num_steps tokens. latest[d] is the token d steps back,
+// and `num_distances` is the largest distance that can be searched.
 template <class Visit>
 INLINE void for_each_step(const CopyHead& copy_head, const TokenHistory& history, uint8_t* match_lengths, const Visit& visit) {
     std::memset(match_lengths, 0, static_cast<size_t>(copy_head.span) + 8);
     const int64_t first = history.length - history.num_steps;
-    // Match lengths are capped at max_match, so that many tokens of warm-up are enough.
+    // Match lengths are capped at max_match, so starting max_match tokens before the first output gives exact lengths.
     for (int64_t t = first > copy_head.max_match ? first - copy_head.max_match : 0; t < history.length; ++t) {
         const uint8_t* latest = history.tokens + (history.length - 1 - t);
         const int64_t num_distances = t < copy_head.span ? t : copy_head.span;
@@ -29,9 +32,9 @@ void copy_head_forward(const CopyHead& copy_head, const TokenHistory& history, f
     });
 }
 
-// The output is r[x] = gain * n[x] / d, where n[x] is the total weight of the matches followed by byte x, and d is the
-// prior plus all weights. Let m be the sum of grad[x] * n[x] / d. The gradient of the weight of a match followed by x
-// is then gain / d * (grad[x] - m).
+// The output is logits[x] = gain * n[x] / d. Here n[x] is the total weight of the matches followed by byte x, and d is
+// the constant `prior` plus the total weight of all matches. Let m be the sum over x of grad[x] * n[x] / d. A match
+// followed by byte x then has the weight gradient gain / d * (grad[x] - m).
 void copy_head_backward(const CopyHead& copy_head, const TokenHistory& history, const float* grad, int64_t stride,
                         CopyHeadGradients& gradients, uint8_t* match_lengths) {
     for_each_step(copy_head, history, match_lengths, [&](int64_t step, const uint8_t* latest, int64_t num_distances) {

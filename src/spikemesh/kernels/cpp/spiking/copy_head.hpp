@@ -1,5 +1,7 @@
-// The copy head finds earlier positions that match the most recent bytes, and raises the logits of the bytes that
-// followed them. The equations are in snn/copy_head.py.
+// The copy head predicts the next byte from *matches*: earlier positions where the text ended in the same bytes as it
+// does now. A match that is n bytes long and lies d tokens back has the score weight[n] * decay[d - 1], and
+//
+//     logit[x] = gain * (total score of the matches followed by byte x) / (prior + total score of all matches)
 //
 // Earlier positions are indexed by their distance from the current token. When a token arrives, the match length at a
 // distance grows by one if the token equals the byte at that distance, and resets to zero otherwise. Each token
@@ -36,8 +38,8 @@ struct CopyHeadGradients {
     double prior, gain;
 };
 
-// copy_head_forward writes the logits `out` [L, 256], with `stride` floats between rows. copy_head_backward reads
-// `grad` in the same layout. `match_lengths` is a scratch buffer of D + 8 bytes.
+// copy_head_forward writes the logits `out` [num_steps, 256], with `stride` floats between rows. copy_head_backward
+// reads `grad` in the same layout. `match_lengths` is a scratch buffer of D + 8 bytes.
 #define SPIKEMESH_DECLARE(isa)                                                                                                                       \
     namespace isa {                                                                                                                                  \
     void copy_head_forward(const CopyHead& copy_head, const TokenHistory& history, float* out, int64_t stride, uint8_t* match_lengths);              \

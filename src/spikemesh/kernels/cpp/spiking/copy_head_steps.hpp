@@ -1,4 +1,7 @@
-// One step of the copy head, shared by training (copy_head.cpp) and inference (events.cpp).
+// One step of the copy head (see copy_head.hpp), shared by training (copy_head.cpp) and inference (events.cpp).
+//
+// The copy head raises the logits of the bytes that followed *matches*: earlier positions where the text ended in the
+// same bytes as it does now. match_lengths[d - 1] is the number of matching bytes at the position d tokens back.
 #pragma once
 #include <cstring>
 

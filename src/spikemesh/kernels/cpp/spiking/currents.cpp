@@ -1,5 +1,8 @@
-// Implements the input current kernels (see currents.hpp). It is compiled once per instruction set, without
-// floating-point contraction, so that each product is rounded before it is added, as in torch.
+// Computes a model's input currents, u[t] = sum over k of mix[k] * embedding[token[t - k]], and their gradients (see
+// currents.hpp).
+//
+// The file is compiled once per instruction set, without fused multiply-add. Each product is thus rounded before it is
+// added, which matches torch bit for bit.
 #include "currents.hpp"
 
 #include <cstring>
@@ -64,7 +67,8 @@ INLINE void transpose(const float (*from)[kChannels], float (*to)[kChannels]) {
         }
 }
 
-// Accessors for one group of channels. k is a delay and v is a token value.
+// Accessors for up to 16 consecutive channels. k counts tokens back in time, and v is a token id. `entry` addresses a
+// scratch table with one entry per (k, v).
 struct ChannelGroup {
     const Currents& currents;
     int64_t channel, count;

@@ -1,10 +1,10 @@
-// Input currents of the residual stream, in the feature-major layout. Each channel mixes the embeddings of the last few
-// tokens (a causal depthwise convolution):
+// Computes a spiking model's input currents u, stored as [channels, tokens]. Each channel mixes the embeddings of the
+// last few tokens (a causal depthwise convolution with the kernel `mix`):
 //
 //     u[t] = sum over k of mix[k] * embedding[token[t - k]]
 //
-// The kernels process 16 channels at a time. They tabulate mix[k] * embedding[v] for every delay k and token value v,
-// so a token costs one lookup per delay.
+// The kernels process 16 channels at a time. They tabulate mix[k] * embedding[v] for every delay k and token id v, so a
+// token costs one lookup per delay. `num_delays` is the convolution size, and `num_values` is the vocabulary size.
 #pragma once
 #include <cstddef>
 #include <cstdint>

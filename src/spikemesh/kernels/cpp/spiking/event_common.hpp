@@ -1,5 +1,8 @@
-// Helpers shared by push and pull mode: weight access, ring buffers, input currents, fast weights and the copy head.
-// Like the other event_*.hpp files, this is part of events.cpp. Multiply-adds are fused only where the code says so.
+// Helpers for event-driven inference (see events.hpp) that push mode (one sequence) and pull mode (32 sequences) share:
+// weight access, ring buffers, input currents, fast weights and the copy head. A *lane* holds one sequence, and a
+// *population* is a layer of neurons.
+//
+// Only events.cpp includes the event_*.hpp files. Multiply-adds are fused only where the code says so.
 #pragma once
 #include "events.hpp"
 
@@ -15,8 +18,9 @@ namespace {
 // Returns leak * v + x with a single rounding, like torch.addcmul.
 INLINE float integrate(float leak, float v, float x) { return __builtin_fmaf(leak, v, x); }
 
-// Per-dtype weight access. `Sum` is the type that weights are summed in, and at() returns weight j + k, where j must be
-// even. Lists of 4-bit weights have even length, so no two lists share a byte.
+// Per-dtype weight access. `Sum` is the type that weights are summed in, and at() returns the weight at index j + k. j
+// must be even, so that a 4-bit weight's half of the byte depends only on k. Every neuron's list of 4-bit weights is
+// padded to an even length, so each list starts at an even index.
 template <WeightDType dtype>
 struct WeightTraits;
 template <>
@@ -121,15 +125,17 @@ INLINE T* take_scratch(uint8_t*& scratch, int64_t count) {
     return data;
 }
 
-// Advances one fast-weight head of one sequence by a token: x [97] -> y [32].
+// Advances one head of the fast-weight memory (see fast_weights.hpp) by a token, from inputs x [97] to outputs y [32].
 INLINE void step_head(const EventNetwork& net, const EventPopulation& p, const EventState& state, int lane, int head, const float* x, float* y) {
     step_fast_weights(x, state.fast_state + (lane * net.num_heads + p.first_head + head) * kHeadStateSize, y);
 }
 
-// Adds the copy head's output to the logits of each active lane. A match counts only if it is longer than every match
-// inside the text that the model generated itself.
+// Adds the copy head's output to the logits of each active lane. The copy head predicts the bytes that followed earlier
+// occurrences (matches) of the latest bytes. To keep the model from repeating its own output, a match counts only if it
+// is longer than every match inside the text that the model generated itself.
 //
-// The context grows toward the front of its buffer. When it reaches the front, it is copied to the back half.
+// `context` holds the recent tokens, newest first, so it grows toward the front of its buffer. When it reaches the
+// front, the front half of the buffer is copied to the back half, which frees the front half again.
 static void step_copy_head(const CopyHead& copy_head, const EventState& state) {
     const int64_t span = copy_head.span, phase = state.position % span, num_distances = state.position < span ? state.position : span;
     for (int lane = 0; lane < state.num_lanes; ++lane) {

@@ -1,5 +1,11 @@
-// Pull mode, for 32 sequences (lanes) at once: each neuron gathers the input from its incoming synapses. See
-// events.hpp.
+// Pull mode of event-driven inference, which advances 32 sequences (*lanes*) by one token. Each neuron gathers the
+// input from its incoming synapses (stored weights) for all lanes at once.
+//
+// A *population* is a layer of neurons, and a *projection* is a sparse weight matrix that reads one or more
+// populations. A neuron's spikes are stored as a 32-bit word with one bit per lane. Neurons with `bursts` emit up to
+// three spikes, and use a second word for the high bit of the count. events.hpp describes the data structures.
+//
+// Shapes: D residual stream width, H heads of the fast-weight memory (see fast_weights.hpp).
 #pragma once
 #include <cstring>
 
@@ -45,7 +51,7 @@ INLINE void add_where(const uint32_t* lanes, int32_t weight, Lanes<int32_t>& sum
     sums.part[1] = (Ints)_mm512_mask_add_epi32((__m512i)sums.part[1], upper_half, (__m512i)sums.part[1], w);
 }
 #else
-// Expands the bits of one part to lane masks, by shifting each bit to the sign position and sign-extending it.
+// Expands the bits for the `part`-th vector of lanes to masks: all ones where the bit is set, and zero elsewhere.
 INLINE Ints expand_mask(uint32_t word, int part) {
     const Ints all = Ints{} + static_cast<int32_t>(word);
 #if defined(__AVX2__)
@@ -73,8 +79,9 @@ INLINE Lanes<float> currents(const Lanes<int32_t>& sums, const float* scale, int
     return x;
 }
 
-// Vectors per memcpy, chosen so that GCC keeps them in registers. With AVX-512 it does so only if the two vectors are
-// copied separately (8% of a step). With AVX2, copying the four vectors separately ties up too many registers (20%).
+// Vectors per memcpy, chosen so that GCC keeps them in registers. With AVX-512, GCC does so only if the two vectors are
+// copied separately, which saves 8% of the step time. With AVX2, copying the four vectors separately ties up too many
+// registers and costs 20%.
 constexpr int kPiece = kParts == 2 ? 1 : kParts;
 
 template <class Sum>
@@ -162,8 +169,8 @@ INLINE void add_synapse(const SynapseLists& synapses, const uint32_t* spikes, ui
     }
 }
 
-// For each postsynaptic neuron n, adds its incoming synapses to init(n) and calls consume(n, sums). Two neurons are
-// interleaved, because each sum is one long dependency chain.
+// For each target neuron n, starts from init(n), adds the weights of the synapses that carry a spike, and calls
+// consume(n, sums). Each addition must wait for the previous one, so two neurons are interleaved to keep the CPU busy.
 template <WeightDType dtype, bool bursts, class Init, class Consume>
 INLINE void pull(const SynapseLists& synapses, const uint32_t* spikes, Init init, Consume consume) {
     using Sums = Lanes<typename WeightTraits<dtype>::Sum>;

@@ -1,5 +1,8 @@
-// Push mode, for a single sequence: each neuron that spiked adds its outgoing synapses to their targets. See
-// events.hpp.
+// Push mode of event-driven inference, which advances a single sequence by one token. Each neuron that spiked adds the
+// weights in its list of outgoing synapses to the sums of their target neurons.
+//
+// A *population* is a layer of neurons, and a *projection* is a sparse weight matrix that reads one or more
+// populations. *Bursting* neurons emit up to three spikes per token. events.hpp describes the data structures.
 #pragma once
 #include <cstring>
 
@@ -65,9 +68,11 @@ INLINE void prefetch(const SynapseLists& synapses, uint32_t j) {
     for (uint32_t k = j; k < j + kPrefetchBlock; k += 512 / WeightTraits<dtype>::bits) __builtin_prefetch(address<dtype>(synapses.weights, k));
 }
 
-// Adds the synapses of all neurons in `events` to `sums`. While one list is added, a later one is prefetched line by
-// line. This works because the lists have similar lengths, whereas prefetching all lines at once would stall. The
-// function is not inlined, so that its loops can use all registers (10 instructions per event).
+// Adds the outgoing weights of all neurons in `events` to `sums`.
+//
+// While one neuron's list is added, a later neuron's list is prefetched at the same pace, one cache line at a time. The
+// lists have similar lengths, so this covers most of the later list. Prefetching a whole list at once would stall the
+// CPU. The function is not inlined, so that its loops can use all registers.
 template <WeightDType dtype, bool bursts>
 __attribute__((noinline)) static void push(const SynapseLists& synapses, const SpikeList& events,
                                            typename WeightTraits<dtype>::Sum* __restrict sums) {
@@ -89,8 +94,8 @@ __attribute__((noinline)) static void push(const SynapseLists& synapses, const S
     }
 }
 
-// Stores the current spikes in the delay buffer and appends the spikes that arrive now, in ascending neuron order.
-// Returns the number of current spikes.
+// For populations whose spikes arrive with a delay: stores this token's spikes in the delay buffer, and appends the
+// spikes that arrive now to `events`, in ascending neuron order. Returns the number of spikes emitted at this token.
 template <bool bursts>
 INLINE int64_t append_delayed(const EventPopulation& p, const EventState& state, const uint8_t* __restrict spiked, SpikeList& events) {
     const int size = p.size;

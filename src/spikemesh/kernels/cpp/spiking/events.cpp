@@ -1,5 +1,8 @@
-// Entry point of the event-driven step (see events.hpp). It is compiled once per instruction set, without
-// floating-point contraction, so multiply-adds are fused only where the code says so.
+// Entry point of event-driven inference, which advances a spiking network by one token (see events.hpp). It selects
+// push mode (one sequence) or pull mode (32 sequences), and the weight dtype.
+//
+// The file is compiled once per instruction set. The compiler may not fuse multiply-adds on its own, so all instruction
+// sets give bit-identical results.
 #include "event_pull.hpp"
 #include "event_push.hpp"
 

@@ -1,18 +1,22 @@
 // Event-driven inference: advances a spiking network by one token and reads only the synapses of neurons that spiked.
 //
-// A *lane* is one sequence. There are two modes:
-// - Push mode runs one lane. Synapses are grouped by presynaptic neuron, and each spike adds its synapses to their
-//   targets.
-// - Pull mode runs 32 lanes. Synapses are grouped by postsynaptic neuron. Its 32 currents stay in registers while each
-//   synapse is added to the lanes in which its source spiked.
+// A *population* is a layer of neurons. A *projection* is a sparse weight matrix, whose stored weights are *synapses*.
+// It carries spikes to a later population, to the residual *stream*, or to the *readout* layer that produces the
+// logits. Two optional parts have their own headers: fast_weights.hpp and copy_head.hpp.
 //
-// Both modes and the reference implementation add a neuron's inputs in source order, so their results are
+// A *lane* holds one sequence. There are two modes:
+// - Push mode runs one lane. Synapses are grouped by source neuron, and each spike adds their weights to their targets.
+// - Pull mode runs 32 lanes. Synapses are grouped by target neuron. A target's 32 currents stay in registers while each
+//   weight is added to the lanes in which its source spiked.
+//
+// Both modes and the NumPy reference implementation add a neuron's inputs in source order, so their results are
 // bit-identical.
 //
-// A burst of n spikes adds n times each weight, rounded once, so its synapses are read only once. In pull mode, a
-// bursting neuron needs two bits per lane.
+// A *bursting* neuron emits up to three spikes per token. A burst of n spikes adds the single product n * weight, so
+// each synapse is read only once. In pull mode, a bursting neuron needs two bits per lane.
 //
-// Shapes: D residual stream width, K input delays, A axon delays of a population, T token history length.
+// Shapes: D residual stream width, K tokens whose embeddings are mixed into the input, A distinct spike delays (axon
+// delays) of a population, T token history length.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -32,7 +36,8 @@ constexpr int kMaxWord = 16;          // only this many trailing characters of a
 constexpr int kLanes = 32;            // sequences in pull mode, so that a neuron's spikes fit in one word
 constexpr int kMaxNeurons = 1 << 16;  // per population, so that neuron indices fit in 16 bits
 
-// A compressed sparse matrix with one list per neuron on one side. `indices` identifies the neurons on the other side.
+// A compressed sparse matrix with one list of synapses per neuron. `indices` holds the neuron at each synapse's other
+// end: its target in push mode, and its source in pull mode.
 struct SynapseLists {
     int num_lists;
     const uint32_t* starts;  // [num_lists + 1], offsets in synapses
@@ -40,8 +45,8 @@ struct SynapseLists {
     const void* weights;
 };
 
-// Special projection targets. Any other target is the index of a population, which fires as soon as the projection is
-// complete.
+// Special projection targets. Any other target is the index of a population. That population is updated as soon as all
+// sources of the projection have been processed.
 constexpr int kToStream = -1, kToReadout = -2;
 
 // A weight matrix. If it has several source populations, its partial sums are kept until the last one has fired.
@@ -123,9 +128,12 @@ struct EventState {
 // bit per lane, and for bursts a second word with the high bit of the count.
 INLINE int words_per_neuron(bool pull, bool bursts) { return pull && bursts ? 2 : 1; }
 
-// Returns the offset of a population's output sums in push mode. The output sums sit just before the partial sums. If
-// the population's last projection owns the first partial sums, the offset makes the two overlap, so that they are
-// updated in place. In most models that projection is the readout, which every block feeds.
+// Returns the offset in push mode's scratch buffer at which a population sums its projections' outputs.
+//
+// In that buffer, the area for these output sums lies just before the saved partial sums of the projections with
+// several sources. If the population's last projection has the first saved partial sums, the offset places that
+// projection's output sums exactly on top of them. They are then updated in place, which avoids copying them. In most
+// models that projection leads to the readout, which every layer feeds.
 INLINE int64_t compute_sum_offset(const EventNetwork& net, int outputs, const EventProjection& last) {
     const bool in_place = last.first != last.last && last.partial_offset == 0;
     return in_place ? net.max_outputs - (outputs - last.size) : 0;

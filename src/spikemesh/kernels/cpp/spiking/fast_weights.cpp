@@ -1,5 +1,11 @@
-// Implements the fast-weight kernels (see fast_weights.hpp). It is compiled once per instruction set, without
-// floating-point contraction, so that it matches the event engine bit for bit.
+// Training kernels of the fast weights, an associative memory that is updated at every token (see fast_weights.hpp).
+//
+// Each *head* of the memory stores one *row* of 32 values for each of 64 keys. At each token, the highest-scoring key
+// in each of eight groups *wins*. The head writes an *error* (the input values minus the mean row) to the rows of the
+// previous token's winners, and reads the rows of the current winners.
+//
+// The file is compiled once per instruction set, without fused multiply-add, so that it matches the inference kernels
+// in events.cpp bit for bit.
 #include "fast_weights_steps.hpp"
 #include "vectors.hpp"
 
@@ -58,8 +64,8 @@ void fast_weights_forward(const FastWeightsShape& shape, int64_t head, const flo
     }
 }
 
-// Replays the forward pass, then visits the tokens in reverse. A key's gradient depends on both reading and writing its
-// row, so it takes dot products with all rows.
+// Replays the forward pass, then visits the tokens in reverse. Every key gets a gradient, even if it did not win. That
+// gradient covers both reading and writing the key's row, so each step takes dot products with all 64 rows.
 void fast_weights_backward(const FastWeightsShape& shape, int64_t head, const float* x, const float* initial_state,
                            const float* grad_y, float* grad_state, float* grad_x, float* scratch) {
     float* rows = scratch;

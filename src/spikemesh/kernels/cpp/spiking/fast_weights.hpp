@@ -1,8 +1,12 @@
 // Fast weights: an associative memory that is written during the forward pass by the delta rule. The equations are in
 // snn/fast_weights.py.
 //
-// A head has 64 keys in groups of eight, and a row of 32 values per key. At each token, one key wins in each group. The
-// *state* of a head is its rows, followed by a 0/1 flag per key that marks the last winners. The initial state is zero.
+// The memory consists of independent *heads*. A head has 64 keys in groups of eight, and stores a row of 32 values per
+// key. At each token it receives 97 inputs: a score per key, 32 values to store, and a gate that controls the write
+// strength. The highest-scoring key of each group *wins*. The head writes to the rows of the previous token's winners
+// and reads the rows of the current winners.
+//
+// The *state* of a head is its rows, followed by a 0/1 flag per key that marks the latest winners. It starts at zero.
 //
 // Shapes: L tokens, B batch, H heads.
 #pragma once
@@ -27,8 +31,8 @@ struct FastWeightsShape {
 // fast_weights_forward: Runs one head over all tokens and updates `state` in place.
 //
 // fast_weights_backward: Backpropagates through one head. `grad_state` holds the gradient of the final state on entry,
-// and that of `initial_state` on return. Choosing a winner is not differentiable, so the key gradients are taken with
-// respect to the 0/1 winner flags.
+// and the gradient of `initial_state` on return. Choosing a winner is not differentiable. In place of the gradient of a
+// key's score, `grad_x` therefore receives the gradient of that key's 0/1 winner flag.
 #define SPIKEMESH_DECLARE(isa)                                                                                                               \
     namespace isa {                                                                                                                          \
     void fast_weights_forward(const FastWeightsShape& shape, int64_t head, const float* x, float* state, float* y);                          \

@@ -1,5 +1,9 @@
-// One step of one fast-weight head. Training (fast_weights.cpp) and inference (events.cpp) share it, so their results
-// are bit-identical.
+// One step of one head of the fast weights, an associative memory (see fast_weights.hpp). Training (fast_weights.cpp)
+// and inference (events.cpp) share this code, so their results are bit-identical.
+//
+// A head stores one row of 32 values for each of 64 keys. Its input x [97] holds a score per key, 32 values and a gate.
+// In each group of eight keys, the highest-scoring key *wins*. A step moves the rows of the previous winners toward the
+// input values, and then reads the rows of the current winners.
 #pragma once
 #include <cstring>
 
@@ -21,7 +25,7 @@ INLINE int argmax8(const float* x) {
     __m256 maximum = _mm256_max_ps(values, _mm256_permute2f128_ps(values, values, 1));
     maximum = _mm256_max_ps(maximum, _mm256_shuffle_ps(maximum, maximum, 0x4E));
     maximum = _mm256_max_ps(maximum, _mm256_shuffle_ps(maximum, maximum, 0xB1));
-    // NaN compares unequal to everything, so bit 7 is set as a fallback.
+    // With a NaN, no lane may equal the maximum. Setting bit 7 keeps the returned index in range in that case.
     return __builtin_ctz(static_cast<unsigned>(_mm256_movemask_ps(_mm256_cmp_ps(values, maximum, _CMP_EQ_OQ))) | 128);
 #else
     int best = 0;
@@ -36,8 +40,8 @@ INLINE Winners find_winners(const float* x) {
     return winners;
 }
 
-// One vector of a row. The types in vectors.hpp cannot be used here, because their names clash with those in
-// event_pull.hpp.
+// The piece of a row that fits in one SIMD register. The types in vectors.hpp cannot be used here, because their names
+// clash with those in event_pull.hpp.
 constexpr int kPart = kRegisterBytes / 4;
 typedef float Part __attribute__((vector_size(kRegisterBytes)));
 INLINE Part load_part(const float* data) {
@@ -54,7 +58,7 @@ INLINE Part sum_rows(const float* rows, const Winners& winners, int v) {
     return sum;
 }
 
-// Returns the fraction of the error that is written.
+// Returns the fraction of the error (see compute_error) that is added to the rows.
 INLINE float write_strength(float gate) { return 1.0f / (1.0f + (1.0f + gate) * (1.0f + gate)); }
 
 // Computes the values in x [97] minus the mean row of the previous winners.

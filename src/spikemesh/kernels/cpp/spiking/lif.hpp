@@ -1,12 +1,14 @@
-// Forward and backward passes of leaky integrate-and-fire (LIF) neurons over a sequence. The equations are in
-// snn/functional.py.
+// Forward and backward passes of leaky integrate-and-fire (LIF) neurons over a sequence. At each step, the potential
+// becomes leak * v + x. If it reaches the threshold, the neuron spikes and resets to zero. snn/functional.py has the
+// gradient equations.
 //
 // A *lane* is one neuron in one batch row. Its steps depend on each other, so the kernels vectorize across lanes. There
 // are two memory layouts:
-// - Time-major, [L, B, N] (lif_time_major.cpp): lane = row * N + neuron, and the lanes of a step are contiguous. A
-//   block of lanes advances through the steps together with its state in L1 cache, so memory is read in long runs.
+// - Time-major, [L, B, N] (lif_time_major.cpp): lane = row * N + neuron, and the lanes of a step are contiguous. The
+//   kernels take one *block* of lanes at a time through all steps. Its state stays in L1 cache, and each step reads one
+//   long run of memory.
 // - Feature-major, [N, L, B] (lif_feature_major.cpp): lane = neuron * B + row, and the steps of a neuron are
-//   contiguous. A few vectors of lanes run through all steps with their state in registers.
+//   contiguous. The kernels take one *tile* (a few vectors of lanes) through all steps, with its state in registers.
 //
 // Shapes: L tokens, B batch, N neurons.
 #pragma once

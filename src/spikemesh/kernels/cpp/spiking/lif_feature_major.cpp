@@ -1,12 +1,18 @@
-// LIF kernels for the feature-major layout (see lif.hpp). They are compiled once per instruction set and, like torch,
-// use fused multiply-add where it is available. This matters because the last bit of a potential can decide a spike.
+// Leaky integrate-and-fire (LIF) kernels for arrays stored as [N neurons, L steps, B batch rows] (see lif.hpp).
+//
+// A *lane* is one neuron in one batch row. The kernels take one *tile* of consecutive lanes at a time through all
+// steps. Spikes can be written as bits (see spikes.hpp). Each bit of the spike count then forms a *plane*: one plane
+// normally, and two for neurons that emit *bursts* of up to three spikes.
+//
+// The file is compiled once per instruction set. Like torch, it uses fused multiply-add where the CPU has it. Rounding
+// like torch matters, because the last bit of a potential can decide whether a neuron fires.
 #include "lif.hpp"
 #include "lif_steps.hpp"
 #include "spikes.hpp"
 
 namespace spikemesh::ISA {
 
-// Vectors per tile. Their dependency chains are interleaved to hide latency.
+// Vectors per tile. Each step must wait for the previous one, so several vectors are interleaved to keep the CPU busy.
 constexpr int kVectors = 4;
 constexpr int64_t kTileLanes = kVectors * kVecSize;
 static_assert(kTileLanes <= kMaxTileLanes && kTileLanes % 8 == 0);

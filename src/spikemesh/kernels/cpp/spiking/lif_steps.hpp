@@ -1,4 +1,5 @@
-// Single LIF steps on one vector of lanes, shared by both layouts (see lif.hpp).
+// Single steps of leaky integrate-and-fire (LIF) neurons on one SIMD vector, shared by the kernels for both memory
+// layouts (see lif.hpp). `u` is the membrane potential before the reset.
 #pragma once
 #include "lif.hpp"
 #include "vectors.hpp"
@@ -44,8 +45,8 @@ INLINE Floats zero_if_fired(Floats x, Floats u, Floats threshold) {
 
 INLINE Floats max(Floats a, Floats b) { return a > b ? a : b; }
 
-// Returns the argument of the surrogate gradient. For bursts it is zero over the whole range in which the spike count
-// changes.
+// Returns the argument of the surrogate gradient, normally u - threshold. For bursts, it is the distance of u from the
+// interval [threshold, 3.5 * threshold], so the gradient is constant over the range in which the spike count grows.
 template <Firing firing>
 INLINE Floats distance_to_threshold(Floats u, Floats threshold) {
     if (firing != Firing::bursts) return u - threshold;
@@ -66,8 +67,9 @@ INLINE Surrogate make_surrogate(float surrogate_slope) {
 // Backpropagates through one token.
 //
 // `grad_y` is the gradient of the spikes, or of u for neurons that never fire. On entry, `grad` is the gradient of the
-// next token's current (of the final potential, if `last`). On return, it is the gradient of this token's current.
-// `sum_leak` and `sum_threshold` accumulate over the tokens.
+// next token's input current. For the `last` token, it is the gradient of the final potential instead. On return,
+// `grad` is the gradient of this token's input current. `sum_leak` and `sum_threshold` accumulate the parameter
+// gradients.
 template <Firing firing, bool last>
 INLINE void backward_step(Floats u, Floats grad_y, Floats leak, Floats threshold, const Surrogate& surrogate,
                           Floats& grad, Floats& sum_leak, Floats& sum_threshold) {

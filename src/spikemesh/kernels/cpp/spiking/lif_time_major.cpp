@@ -1,5 +1,10 @@
-// LIF kernels for the time-major layout (see lif.hpp). They are compiled once per instruction set and, like torch, use
-// fused multiply-add where it is available. This matters because the last bit of a potential can decide a spike.
+// Leaky integrate-and-fire (LIF) kernels for arrays stored as [L steps, B batch rows, N neurons] (see lif.hpp).
+//
+// A *lane* is one neuron in one batch row. The kernels take one *block* of consecutive lanes at a time through all
+// steps.
+//
+// The file is compiled once per instruction set. Like torch, it uses fused multiply-add where the CPU has it. Rounding
+// like torch matters, because the last bit of a potential can decide whether a neuron fires.
 #include "lif.hpp"
 #include "lif_steps.hpp"
 
@@ -15,8 +20,8 @@ struct Block {
         std::memset(zeros, 0, kBlockLanes * sizeof(float));
     }
 
-    // Returns the block's slice of an optional array, or shared zeros if the array is null. Clearing a row for each
-    // block instead would cost 10% of the run time.
+    // Returns the block's slice of an optional array, or a shared array of zeros if `data` is null. Clearing a buffer
+    // for each block instead would cost 10% of the run time.
     INLINE_MEMBER const float* or_zeros(const float* data, int64_t lane) const { return data ? data + lane : zeros; }
 };
 
@@ -66,8 +71,8 @@ INLINE void for_each_step_group(int64_t num_steps, const Visit& visit) {
     if (num_steps & 1) visit(done, IntTag<1>{});
 }
 
-// Prefetches data for later, a few cache lines for each vector processed now. It proceeds one step at a time, because
-// memory delivers a few long runs much faster than many single lines.
+// Prefetches data for later, a few cache lines for each vector processed now. It fetches all lanes of one time step
+// before it moves to the next step, because memory delivers a few long runs much faster than many scattered lines.
 struct Prefetcher {
     const float* address;
     int64_t step, offset = 0;

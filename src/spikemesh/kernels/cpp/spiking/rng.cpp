@@ -1,5 +1,5 @@
-// Implements the random number generator (see rng.hpp). It is compiled without fused multiply-add, so every operation
-// is rounded as written.
+// Generates the random sparsity masks and weights of a new model with Philox4x32-10 (see rng.hpp). The file is compiled
+// without fused multiply-add, so every operation is rounded as written and all machines get the same values.
 #include "rng.hpp"
 
 #include <cmath>
@@ -25,8 +25,8 @@ static uint32_t scale_to_bound(uint32_t low, uint32_t high, uint64_t bound) {
     return static_cast<uint32_t>((high * bound + (low * bound >> 32)) >> 32);
 }
 
-// Floyd's sampling algorithm (Bentley & Floyd 1987). It needs one random number per column and samples an unordered
-// set.
+// Uses Floyd's sampling algorithm (Bentley & Floyd 1987), which needs one random number per sampled column. It marks
+// the columns in the bitmap `taken`, and then lists them in ascending order.
 void sample_columns(const RandomStream& stream, int64_t num_columns, int64_t fan_in, uint64_t* taken, int32_t* columns) {
     Block block{};
     for (int64_t i = 0; i < fan_in; ++i) {
@@ -44,8 +44,8 @@ void sample_columns(const RandomStream& stream, int64_t num_columns, int64_t fan
     }
 }
 
-// Returns ln(x) for 0 < x < 1, accurate to 1e-11. It evaluates the series of 2 artanh((m - 1) / (m + 1)) for the
-// mantissa m.
+// Returns ln(x) for 0 < x < 1, accurate to 1e-11. Unlike std::log, it gives the same bits on every platform. It splits
+// x into m * 2^exponent, and sums the power series of ln(m) = 2 artanh((m - 1) / (m + 1)).
 static double portable_log(double x) {
     int exponent;
     double m = std::frexp(x, &exponent);

@@ -1,14 +1,20 @@
-// Implements the sparse products (see sparse.hpp). It is compiled once per instruction set. Synapses are always summed
-// in the same order, and multiplying by 0 or 1 is exact with or without fused multiply-add. Products with spikes are
-// therefore bit-identical on all instruction sets.
+// Products of a sparse weight matrix with activations [inputs, tokens], and their gradients (see sparse.hpp).
+//
+// A *synapse* is a stored weight. Tokens are processed in *passes* of a few vectors. For each pass, a range of inputs
+// is copied into a contiguous *tile*. Each matrix row is summed in blocks of 192 inputs, which give its *partial sums*.
+// Spikes arrive packed into bits, with one *plane* per bit of the spike count (see spikes.hpp).
+//
+// The file is compiled once per instruction set. Synapses are always summed in the same order, and multiplying by 0 or
+// 1 is exact with or without fused multiply-add. Products with 0/1 spikes are therefore bit-identical on all
+// instruction sets.
 #include "sparse.hpp"
 
 #include "vectors.hpp"
 
 namespace spikemesh::ISA {
 
-// Vectors of tokens summed at a time for one row, leaving enough registers for the rest of the loop. The value for
-// spikes covers whole words of bits.
+// Vectors of tokens that are summed at a time for one row. The counts leave enough registers for the rest of the loop.
+// kSums applies to packed spikes, and is a power of two so that a pass never straddles two blocks of packed spikes.
 constexpr int kSums = kRegisters == 32 && kVecSize == 4 ? 16 : 8;
 constexpr int kSumsOfFloats = kRegisters == 16 ? 12 : kSums;
 constexpr int64_t kPassTokens = kSums * kVecSize;
@@ -46,13 +52,13 @@ INLINE void prefetch_ahead(const T* source) {
     __builtin_prefetch(source + ahead + line);
 }
 
-// Prefetches the first synapses when a row is read in parts.
+// Prefetches the first few synapses at `source`, for kernels that read only one tile's share of each row at a time.
 template <class T>
 INLINE void prefetch_start(const T* source) {
     for (int64_t offset = 0; offset < 64; offset += 64 / sizeof(T)) __builtin_prefetch(source + offset);
 }
 
-// Prefetches a row of tokens. Consecutive rows are pages apart.
+// Prefetches one row of activations. Consecutive rows are memory pages apart, too far for the hardware prefetcher.
 template <int vectors>
 INLINE void prefetch_row(const float* row) {
     for (int offset = 0; offset < vectors * kVecSize; offset += 16) __builtin_prefetch(row + offset);
@@ -64,8 +70,8 @@ INLINE const Index* input_indices(const Synapses& synapses) {
     return static_cast<const Index*>(synapses.inputs);
 }
 
-// Prefetches the current tile's synapses two rows ahead. They are not adjacent to this row's, because the synapses of
-// all other inputs come in between. `values` holds the weights or their gradients.
+// Prefetches the synapses that the current tile needs from the row after next. They do not follow this row's synapses
+// in memory, because the synapses of other tiles lie in between. `values` holds the weights or their gradients.
 template <class Index>
 INLINE void prefetch_synapses(const Synapses& synapses, int64_t row, Range sums, const float* values) {
     if (row + 2 >= synapses.num_rows) return;
@@ -171,8 +177,9 @@ INLINE void add_synapses(const Synapses& synapses, int64_t s, int64_t end, const
     }
 }
 
-// Adds the partial sums `sums` to `previous` for `count` tokens of every row, and stores the result in `to`. `previous`
-// is not read for the first partial sum.
+// For every row, computes the partial sums in the range `sums` for `count` tokens. Adds them to the running total in
+// `previous` and stores the new total in `to`. If the range starts at 0, there is no total yet and `previous` is not
+// read.
 template <class Index, class Inputs>
 static void multiply_part(const Synapses& synapses, const Inputs& inputs, Range sums, int64_t count,
                           Rows<float> previous, Rows<float> to) {

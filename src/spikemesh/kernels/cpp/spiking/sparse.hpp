@@ -1,9 +1,11 @@
-// Products of a sparse weight matrix with activations in the feature-major layout, [features, tokens]. Each synapse
-// (stored weight) is one vector operation over the tokens. Activations are floats or packed spikes (see spikes.hpp).
+// Products of a sparse weight matrix with activations that are stored as [features, tokens]. Applying one *synapse*
+// (stored weight) is one vector operation over the tokens. Activations are floats, or spikes packed into bits (see
+// spikes.hpp).
 //
-// A few tokens of many inputs are first copied into a contiguous *tile*, with spikes expanded to 0.0 and 1.0. The
-// original rows are often a power of two apart, which would cause cache conflicts. The tile stays in L2 cache, and the
-// sums stay in registers while a row's synapses are processed.
+// Tokens are processed in *passes* of up to 128. For each pass, the activations of many inputs are first copied into a
+// contiguous *tile*, with packed spikes expanded to floats. Without this copy, the activation rows would often be a
+// power of two apart in memory and evict each other from the cache. The tile stays in L2 cache, and the sums stay in
+// registers while the synapses of one output are processed.
 //
 // Shapes: R rows (outputs), F features (inputs), T tokens.
 #pragma once
@@ -16,11 +18,11 @@ namespace spikemesh {
 
 constexpr int64_t kTileTokens = 256;     // tokens per call of `multiply`
 constexpr int64_t kMaxPassTokens = 128;  // most tokens in a tile; fewer with narrower registers
-constexpr int64_t kTileInputs = 576;     // 144 KiB with AVX2, which is at most a third of L2 cache
+constexpr int64_t kTileInputs = 576;     // most inputs in a tile: 144 KiB with AVX2, at most a third of L2 cache
 
 // Inputs are summed in blocks of 192, and these *partial sums* are then added up. This has less rounding error than one
-// long sum and matches dense products on common CPUs (MKL's sgemm on AVX2, bit for bit). The order matters because the
-// last bit of a current can decide a spike.
+// long sum. It also matches the dense product of Intel MKL on AVX2 bit for bit. The order matters, because the last bit
+// of an output can decide whether a neuron fires.
 constexpr int64_t kSumInputs = 192;
 static_assert(kTileInputs % kSumInputs == 0);
 
@@ -41,7 +43,8 @@ struct Synapses {
     const float* values;
 };
 
-// The input of a product: packed spikes with `planes` bit planes if `bits` is not null, else x [inputs, tokens].
+// The input of a product. If `bits` is not null, it holds packed spikes with `planes` bits per spike count. Otherwise
+// the input is x [inputs, tokens].
 struct Activations {
     int64_t num_tokens;
     const float* x;
@@ -56,8 +59,8 @@ INLINE int64_t scratch_size(const Synapses& synapses) {
     return tile_size(synapses.num_inputs) + (synapses.num_inputs > kTileInputs ? kMaxPassTokens * synapses.num_rows : 0);
 }
 
-// pack_spikes: Packs the rows `range` of x [., T] into bits [blocks, F, 32], starting at row `feature`. Returns false
-// if x contains any value other than 0 and 1.
+// pack_spikes: Packs the rows `range` of the float spikes x into `bits`, which has room for F features. The first of
+// these rows becomes feature number `feature`. Returns false if x contains any value other than 0 and 1.
 //
 // multiply: Computes y [R, T] = synapses * activations for the range `tokens`, which must start at a multiple of
 // kTileTokens.

@@ -1,9 +1,11 @@
-// The bit-packed spike format.
+// The format of spikes that are packed into bits, with one bit per neuron and token.
 //
-// Tokens are split into blocks of 256, and a block holds 32 bytes per neuron: [blocks, neurons, 32]. A product can
-// therefore keep one block in cache. The first token of a byte is its lowest bit, and bits after the last token are
-// zero. Bursting neurons have two bit *planes*, [blocks, neurons, 2, 32], and their spike count is plane 0 + 2 * plane
-// 1.
+// Tokens are split into *blocks* of 256, which take 32 bytes per neuron, so the layout is [blocks, neurons, 32]. A
+// matrix product can thus keep one block of all neurons in cache. Within a byte, the earliest token is the lowest bit.
+// Bits after the last token are zero.
+//
+// Bursting neurons emit 0 to 3 spikes per token, so their spike count needs two bits. The low bits and the high bits
+// are stored separately, as two *planes*, in the layout [blocks, neurons, 2, 32].
 #pragma once
 #include <cstdint>
 #include <cstring>

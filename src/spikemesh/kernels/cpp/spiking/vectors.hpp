@@ -1,8 +1,8 @@
 // SIMD helpers for float vectors that fill exactly one register.
 //
-// Loops size their tiles by kVecSize (floats per register) and kRegisters (number of registers), so that sums stay in
-// registers. A wider vector type would be split, and its sums would spill to the stack. This header is compiled once
-// per instruction set, so everything is in the ISA namespace.
+// Loops use kVecSize (floats per register) and kRegisters (number of registers) to decide how much they process at
+// once, so that their running sums stay in registers. The compiler would split a wider vector type and keep its sums on
+// the stack. This header is compiled once per instruction set, into the namespace that the macro ISA names.
 #pragma once
 #include <cstdint>
 #include <cstring>
@@ -48,7 +48,8 @@ INLINE void store_partial(float* data, Floats x, int64_t count) {
     std::memcpy(data, &x, static_cast<size_t>(count) * sizeof(float));
 }
 
-// Loads a vector from two half-vector addresses. Assembling it in memory instead would stall on both stores.
+// Loads a vector from two half-vector addresses. It joins the halves in registers, because loading a vector from memory
+// right after storing its two halves stalls the CPU.
 INLINE Floats load_halves(const float* low, const float* high) {
 #if defined(__AVX512F__)
     return (Floats)_mm512_insertf32x8(_mm512_castps256_ps512(_mm256_loadu_ps(low)), _mm256_loadu_ps(high), 1);
