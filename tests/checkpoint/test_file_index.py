@@ -121,7 +121,7 @@ def write_wrong_schema(cache: Path) -> None:
 
 
 def write_invalid_rows(cache: Path) -> None:
-    FileIndex(cache)._connect().close()  # type: ignore[union-attr]
+    FileIndex(cache).find("")  # Any query creates the table.
     with closing(sqlite3.connect(cache / "checkpoints.sqlite")) as database:
         for number, files in enumerate(
             ("[", "7", "[7]", '[["a"]]', '[["a", 1, 2, 3, 4, 5]]', '{"a": 1}', "\ud800" * 0)
