@@ -29,10 +29,9 @@ from spikemesh.codec import (
     encode_ticket,
     read_metadata,
     read_tensor_file,
-    unpack_records,
     write_tensors,
 )
-from spikemesh.codec.records import DOMAIN
+from spikemesh.codec.records import DOMAIN, unpack_records
 from spikemesh.errors import InvalidData, TicketError
 
 

@@ -15,7 +15,6 @@ from safetensors import numpy as safetensors_numpy
 from tests.codec.examples import CHUNK, DELTA, random_delta, random_delta_at
 
 from spikemesh.codec import (
-    CODEBOOKS,
     DENSE,
     TOP_K,
     Codebook,
@@ -25,6 +24,7 @@ from spikemesh.codec import (
     max_delta_bytes,
     read_delta,
 )
+from spikemesh.codec.quantizer import CODEBOOKS
 from spikemesh.coordinates import find_chunk_bounds
 from spikemesh.crdt import Accumulator
 from spikemesh.kernels.delta import positions_reference

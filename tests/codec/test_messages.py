@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from tests.codec.examples import AUTHOR, GENESIS, HELLO, RUN_ID, SYNC
 
 from spikemesh.codec import (
-    MAX_MESSAGE_BYTES,
     MAX_PART_BYTES,
     Attestations,
     BlobPart,
@@ -27,7 +26,6 @@ from spikemesh.codec import (
     PartHashes,
     PeerInfo,
     Refusal,
-    SignedAttestation,
     Snapshot,
     Welcome,
     decode_message,
@@ -36,7 +34,14 @@ from spikemesh.codec import (
     encode_message,
     encode_ticket,
 )
-from spikemesh.codec.messages import MAX_CHUNKS, MAX_PEERS, MAX_SYNC_AUTHORS, _BoundedSyncMessage
+from spikemesh.codec.messages import (
+    MAX_CHUNKS,
+    MAX_MESSAGE_BYTES,
+    MAX_PEERS,
+    MAX_SYNC_AUTHORS,
+    SignedAttestation,
+    _BoundedSyncMessage,
+)
 from spikemesh.codec.ticket import PREFIX, _compute_checksum
 from spikemesh.crdt import ContextEntry, LogSummary, SyncMessage
 from spikemesh.crdt.sync import LEAF_AUTHORS, MAX_BRANCHES, MAX_EXTRAS, MAX_SUMMARIES

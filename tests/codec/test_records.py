@@ -27,14 +27,13 @@ from spikemesh.codec import (
     decode_genesis,
     decode_record,
     encode_genesis,
-    pack_records,
     sign_record,
     truncate_context,
-    unpack_records,
 )
-from spikemesh.codec.records import MAX_EXTRAS, MAX_PAST_AUTHORS
+from spikemesh.codec.records import MAX_EXTRAS, MAX_PAST_AUTHORS, pack_records, unpack_records
 from spikemesh.coordinates import TensorSpec
-from spikemesh.crdt import FORMAT, MAX_SEQ, WEIGHT_ONE, CausalContext, ContextEntry, Genesis, Record
+from spikemesh.crdt import WEIGHT_ONE, CausalContext, ContextEntry, Genesis, Record
+from spikemesh.crdt.records import FORMAT, MAX_SEQ
 from spikemesh.errors import InvalidData, UnsupportedFormat
 
 GOLDEN = Path(__file__).parent / "golden"
@@ -154,12 +153,15 @@ def test_sign_rejects_oversized_record() -> None:
 def test_truncate_context(context: CausalContext, limit: int) -> None:
     """The result is a subset of the context that keeps the authors with the highest sequence numbers."""
     past = truncate_context(context, AUTHOR, limit)
-    assert len(past) == min(limit, len(context.authors()))
+    # An author without a prefix has nothing left to list once the budget for extras is used up.
+    is_full = sum(len(entry.extras) for entry in past) == MAX_EXTRAS
+    listable = {entry.author for entry in context.entries() if entry.prefix or not is_full}
+    assert len(past) <= limit and (is_full or len(past) == min(limit, len(listable)))
     assert [entry.author for entry in past] == sorted(entry.author for entry in past)
     assert sum(len(entry.extras) for entry in past) <= MAX_EXTRAS
     assert CausalContext.from_entries(past) <= context
     included_authors = {entry.author for entry in past}
-    omitted_authors = context.authors() - included_authors
+    omitted_authors = listable - included_authors
     if omitted_authors and included_authors - {AUTHOR}:
         assert min(map(context.last_seq, included_authors - {AUTHOR})) >= max(map(context.last_seq, omitted_authors))
 

@@ -11,14 +11,13 @@ from hypothesis import strategies as st
 from spikemesh.coordinates import (
     CHUNK_COORDINATES,
     TensorSpec,
-    build_merkle_proof,
     compute_chunk_sizes,
     compute_merkle_root,
-    compute_root_from_proof,
     count_chunks,
     find_chunk_bounds,
     get_initial_shapes,
 )
+from spikemesh.coordinates.merkle import build_merkle_proof, compute_root_from_proof
 
 
 def make_hashes(num_hashes: int) -> list[bytes]:

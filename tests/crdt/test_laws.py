@@ -14,17 +14,12 @@ from hypothesis import strategies as st
 
 from spikemesh import crdt
 from spikemesh.coordinates import CHUNK_COORDINATES
-from spikemesh.crdt import (
-    STATE_TYPES,
-    Accumulator,
-    CausalContext,
-    Contribution,
-    RecordSet,
-    Replica,
-    Retraction,
-)
+from spikemesh.crdt import Accumulator, CausalContext, Contribution, RecordSet, Replica, Retraction
 from tests.crdt import laws, oracle
 from tests.crdt.strategies import AUTHORS, CASES, UNKNOWN_ID, Case, Universe, universes
+
+STATE_TYPES = (CausalContext, RecordSet, Replica)
+"""Every type with a `join` method. The CRDT laws are checked for each of them."""
 
 Join = Callable[[Universe, Any, Any], Any]
 

@@ -11,16 +11,8 @@ import pytest
 from spikemesh.demo.baselines import STALL_TIMEOUT_S, track_progress
 from spikemesh.demo.duration import MAX_DURATION_S, MIN_ROUNDS, Workload, choose_length, estimate_duration_s
 from spikemesh.errors import SpikemeshError
-from spikemesh.report.report import (
-    Report,
-    RunLength,
-    format_summary_lines,
-    meets_targets,
-    read_report,
-    run_checks,
-    show_report,
-    write_report,
-)
+from spikemesh.report.report import format_summary_lines, read_report, show_report, write_report
+from spikemesh.report.schema import Report, RunLength, meets_targets, run_checks
 from spikemesh.report.wording import describe_length
 from tests.report.samples import make_report
 

@@ -9,7 +9,7 @@ from rich.console import Console
 
 from spikemesh.demo.live import COMPACT_WIDTH, FULL_WIDTH, EtaEstimator, LiveDisplay, Row, format_log_line, render_table
 from spikemesh.node import NodeStatistics, VolunteerStatistics
-from spikemesh.report.report import Event
+from spikemesh.report.schema import Event
 
 EQUAL, OTHER = "3f9a5b" + "0" * 58, "d41e60" + "0" * 58
 HOSTILE = "[red]x[/red]\x1b[2J\u202e<b>"

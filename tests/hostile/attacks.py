@@ -16,14 +16,13 @@ from spikemesh.codec import (
     Hello,
     Message,
     PeerInfo,
-    SignedAttestation,
     Welcome,
     decode_message,
     encode_message,
     sign_attestation,
     sign_record,
 )
-from spikemesh.codec.messages import MAX_PEERS
+from spikemesh.codec.messages import MAX_PEERS, SignedAttestation
 from spikemesh.crdt import Accumulator, Contribution, Record, Replica, SyncMessage
 from spikemesh.node import Node
 from spikemesh.sim.fixtures import RUN_ID, make_contribution, make_identity

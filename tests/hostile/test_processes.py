@@ -24,8 +24,9 @@ from spikemesh.codec import decode_ticket
 from spikemesh.crdt import Replica
 from spikemesh.crdt.records import MAX_SEQ
 from spikemesh.demo.processes import LocalSwarm
-from spikemesh.node import fetch_blob, to_peer_address
+from spikemesh.node import to_peer_address
 from spikemesh.node.events import PERIOD_S
+from spikemesh.node.transfer import fetch_blob
 from spikemesh.sim.fixtures import make_delta, make_identity
 from spikemesh.store import Store
 from spikemesh.transport import Limits, PeerAddress

@@ -8,8 +8,9 @@ import pytest
 import torch
 
 from spikemesh.models import ModelConfig, SpikingLM
-from spikemesh.snn import LIF, MaskedLinear, leaky_integral, lif
-from spikemesh.train import next_byte_loss
+from spikemesh.snn import LIF, MaskedLinear, lif
+from spikemesh.snn.functional import leaky_integral
+from spikemesh.train.step import next_byte_loss
 
 
 def test_bfloat16_currents_accumulate_in_float32() -> None:

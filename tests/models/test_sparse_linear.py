@@ -26,7 +26,8 @@ from spikemesh.outer import Layout
 from spikemesh.snn import LIF, MaskedLinear, SparseLinear
 from spikemesh.snn.memory_format import is_feature_major, to_feature_major
 from spikemesh.snn.packed import PackedSpikes
-from spikemesh.train import AdamW, TrainConfig, next_byte_loss, sample_batch, train_step
+from spikemesh.train import AdamW, TrainConfig, sample_batch, train_step
+from spikemesh.train.step import next_byte_loss
 
 
 def make_layers(seed: int = 0, rows: int = 40, columns: int = 300) -> tuple[MaskedLinear, SparseLinear]:

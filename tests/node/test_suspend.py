@@ -14,8 +14,9 @@ from typing import Any
 
 import pytest
 
-from spikemesh.node import BucketBackend, BucketClient, BucketConfig, Node, SystemClock, ThroughputMeter, clock
+from spikemesh.node import BucketBackend, BucketClient, BucketConfig, Node, SystemClock, clock
 from spikemesh.node.clock import run_inline
+from spikemesh.node.statistics import ThroughputMeter
 from spikemesh.run.join import _enforce_time_limit, _TimeLimit
 from spikemesh.run.session import NodeSession
 from spikemesh.sim import run_in_virtual_time

@@ -22,9 +22,8 @@ from spikemesh.codec import (
     encode_message,
 )
 from spikemesh.errors import BlobPruned, PeerUnreachable
-from spikemesh.node import MemoryPartCache, fetch_blob
 from spikemesh.node.clock import run_inline
-from spikemesh.node.transfer import GRACE_S, DiskPartCache, PartCache
+from spikemesh.node.transfer import GRACE_S, DiskPartCache, MemoryPartCache, PartCache, fetch_blob
 from spikemesh.sim import run_in_virtual_time
 from spikemesh.sim.fixtures import make_identity
 from spikemesh.store import BlobStore

@@ -14,7 +14,8 @@ import numpy as np
 import pytest
 from blake3 import blake3
 
-from spikemesh.crdt import MAX_SEQ, RecordSet
+from spikemesh.crdt import RecordSet
+from spikemesh.crdt.records import MAX_SEQ
 from spikemesh.node import Node, TrainingPlan, Volunteer, make_low_priority_offload
 from spikemesh.node.clock import NICENESS, run_in_thread
 from spikemesh.node.rounds import estimate_completed_rounds, estimate_participation, never_pause

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from spikemesh.codec import WEIGHT_ONE, decode_delta, read_tensor_file, write_tensors
+from spikemesh.codec import decode_delta, read_tensor_file, write_tensors
+from spikemesh.crdt import WEIGHT_ONE
 from spikemesh.models import SpikingLM
 from spikemesh.models.burst import BurstConfig
 from spikemesh.outer import OuterConfig, OuterOptimizer

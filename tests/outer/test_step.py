@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.outer import OuterConfig, OuterState, compute_contribution_weight
-from spikemesh.outer.step import EmaCoefficients
+from spikemesh.outer import OuterConfig, OuterState
+from spikemesh.outer.step import EmaCoefficients, compute_contribution_weight
 from spikemesh.train import TrainConfig
 
 EXPONENT = -26

@@ -6,16 +6,8 @@ import math
 
 import msgspec
 
-from spikemesh.report.report import (
-    Event,
-    Hardware,
-    HistoryNode,
-    HistoryPoint,
-    LossReport,
-    NodeReport,
-    Report,
-    WireReport,
-)
+from spikemesh.report.schema import Event, HistoryNode, HistoryPoint, LossReport, NodeReport, Report, WireReport
+from spikemesh.run.hardware import Hardware
 
 DIGEST = "3f9a5b0c77e1d24886b1c90afe23d5571b2f0c8de94a6f1733c2905b8ad41e60"
 HOSTILE = (

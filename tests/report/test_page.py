@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from spikemesh.report.plots import compute_traffic, spread_labels
-from spikemesh.report.report import HistoryNode, HistoryPoint, format_summary_lines, write_report
+from spikemesh.report.report import format_summary_lines, write_report
+from spikemesh.report.schema import HistoryNode, HistoryPoint
 from tests.hang import HANG_S
 from tests.machine import skip_unsupported
 from tests.report.samples import DIGEST, make_hostile_report, make_node_report, make_report

@@ -11,15 +11,8 @@ import msgspec
 import pytest
 
 from spikemesh.errors import InvalidData, StoreError
-from spikemesh.report.report import (
-    LossReport,
-    format_summary_lines,
-    meets_targets,
-    read_report,
-    run_checks,
-    show_report,
-    write_report,
-)
+from spikemesh.report.report import format_summary_lines, read_report, show_report, write_report
+from spikemesh.report.schema import LossReport, meets_targets, run_checks
 from tests.report.samples import DIGEST, make_hostile_report, make_node_report, make_report
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from spikemesh.inference import EventEngine
-from spikemesh.kernels import EventState
+from spikemesh.kernels.spiking.events import EventState
 from spikemesh.models import ModelConfig
 from spikemesh.report.formatting import format_count
 from spikemesh.run.config.presets import PRESET_NAMES, load_preset

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from spikemesh.crdt import FORMAT
+from spikemesh.crdt.records import FORMAT
 from tests.cli.conftest import Run, run  # noqa: F401  (pytest fixture)
 
 

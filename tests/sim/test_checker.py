@@ -9,9 +9,10 @@ import pytest
 from spikemesh.crdt import Record, Replica
 from spikemesh.errors import InvariantViolation
 from spikemesh.node import Ledger
-from spikemesh.sim import History, Swarm, run_in_virtual_time, scenarios, simulate
+from spikemesh.sim import Swarm, run_in_virtual_time, scenarios, simulate
 from spikemesh.sim.disk import MemoryStore
 from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution
+from spikemesh.sim.history import History
 from spikemesh.store import RecordRow
 
 

@@ -10,7 +10,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from spikemesh.snn import LIF, SparseLinear, arctan_surrogate, leaky_integral, lif, lif_step
+from spikemesh.snn import LIF, SparseLinear, lif, lif_step
+from spikemesh.snn.functional import arctan_surrogate, leaky_integral
 
 SLOPE = 1.3
 

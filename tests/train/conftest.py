@@ -14,7 +14,8 @@ import torch
 
 from spikemesh.models import ClassicConfig, initialize, to_flat_tensors
 from spikemesh.outer import OuterConfig
-from spikemesh.train import Bytes, TrainConfig, Trainer, sample_batch
+from spikemesh.train import TrainConfig, Trainer, sample_batch
+from spikemesh.train.data.documents import Bytes
 
 Tensors = Mapping[str, npt.NDArray[Any]]
 

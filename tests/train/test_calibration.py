@@ -17,7 +17,8 @@ from torch import Tensor
 from spikemesh.models import ClassicConfig, SpikingLM, measure_spike_rates, model_from_flat_tensors
 from spikemesh.outer import Layout
 from spikemesh.snn import LIF
-from spikemesh.train import Bytes, average_rates, calibrate, take_calibration_tokens
+from spikemesh.train import average_rates, calibrate, take_calibration_tokens
+from spikemesh.train.data.documents import Bytes
 
 POPULATIONS = ["blocks.0.stream", "blocks.0.hidden", "output"]
 TOLERANCE = 5e-3

@@ -16,8 +16,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spikemesh.errors import DataError, StoreError
-from spikemesh.train import Corpus, Document, sample_batch, take_eval_sequences
+from spikemesh.train import Corpus, sample_batch, take_eval_sequences
 from spikemesh.train.data.corpus import MAX_UNSPLIT_BYTES
+from spikemesh.train.data.discovery import Document
 from spikemesh.train.data.documents import ConcatenatedText, FileSlice
 
 

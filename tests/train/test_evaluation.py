@@ -10,9 +10,7 @@ import pytest
 import torch
 
 from spikemesh.train import (
-    Bytes,
     Corpus,
-    Document,
     Trainer,
     bigram_loss,
     evaluate_loss,
@@ -20,6 +18,8 @@ from spikemesh.train import (
     take_eval_sequences,
     unigram_loss,
 )
+from spikemesh.train.data.discovery import Document
+from spikemesh.train.data.documents import Bytes
 
 
 def test_loss_is_the_mean_over_all_bytes(make_trainer: Callable[..., Trainer], text: Bytes) -> None:

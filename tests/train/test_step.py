@@ -9,7 +9,8 @@ import torch
 from spikemesh.models import initialize
 from spikemesh.models.burst import BurstConfig
 from spikemesh.models.graph import READOUT
-from spikemesh.train import AdamW, Bytes, TrainConfig, sample_batch
+from spikemesh.train import AdamW, TrainConfig, sample_batch
+from spikemesh.train.data.documents import Bytes
 from spikemesh.train.step import train_step
 
 

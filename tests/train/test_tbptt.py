@@ -13,8 +13,6 @@ from spikemesh.models import ClassicConfig, ModelConfig, SpikingLM, initialize
 from spikemesh.models.burst import BurstConfig
 from spikemesh.train import (
     AdamW,
-    Bytes,
-    StepStatistics,
     TBPTTRunner,
     TrainConfig,
     Trainer,
@@ -25,8 +23,9 @@ from spikemesh.train import (
     train_step,
 )
 from spikemesh.train.data.corpus import INTERLEAVE_STEPS, TBPTTBatch, sample_tbptt_batch
-from spikemesh.train.data.documents import ConcatenatedText
+from spikemesh.train.data.documents import Bytes, ConcatenatedText
 from spikemesh.train.step import forward_with_resets
+from spikemesh.train.trainer import StepStatistics
 
 SMALL = {"d_model": 48, "d_ff": 64, "density": 0.25}
 CONFIGS = [ClassicConfig(**SMALL), BurstConfig(**SMALL, ngram_rows=64, ngram_dim=16)]

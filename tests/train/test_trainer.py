@@ -12,7 +12,9 @@ from spikemesh.errors import InvalidData
 from spikemesh.models import to_dense_tensors
 from spikemesh.outer import OuterConfig
 from spikemesh.snn import MaskedLinear, SparseLinear, prefers_sparse
-from spikemesh.train import Bytes, StepStatistics, TrainConfig, Trainer, evaluate_loss, take_eval_sequences
+from spikemesh.train import TrainConfig, Trainer, evaluate_loss, take_eval_sequences
+from spikemesh.train.data.documents import Bytes
+from spikemesh.train.trainer import StepStatistics
 
 MakeTrainer = Callable[..., Trainer]
 

@@ -10,8 +10,8 @@ from tests.transport.memory import MemoryNetwork, MemoryTransport
 
 from spikemesh.errors import PeerUnreachable
 from spikemesh.sim import run_in_virtual_time
-from spikemesh.transport import MeteredTransport, PeerStatistics
-from spikemesh.transport.base import HEADER
+from spikemesh.transport import MeteredTransport
+from spikemesh.transport.base import HEADER, PeerStatistics
 
 
 async def echo(_peer, request):

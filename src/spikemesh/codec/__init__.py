@@ -52,6 +52,7 @@ from spikemesh.codec.tensors import (
     write_tensors,
 )
 from spikemesh.codec.ticket import Ticket, decode_ticket, encode_ticket, is_portable_url
+from spikemesh.crdt import WEIGHT_ONE
 
 __all__ = [
     "DENSE",
@@ -59,6 +60,7 @@ __all__ = [
     "MAX_RECORD_BYTES",
     "PART_BYTES",
     "TOP_K",
+    "WEIGHT_ONE",
     "Attestations",
     "BlobPart",
     "Codebook",

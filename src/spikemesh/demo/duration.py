@@ -58,12 +58,9 @@ def choose_length(step_s: float, workload: Workload, *, full: bool = False) -> R
     if full_s > MAX_DURATION_S and not full:
         per_round_s = (full_s - FIXED_S) / workload.num_rounds
         num_rounds = min(num_rounds, max(MIN_ROUNDS, int((MAX_DURATION_S - FIXED_S) / per_round_s)))
+    expected_s = estimate_duration_s(step_s, num_rounds, workload)
     return RunLength(
-        step_s=step_s,
-        num_rounds=num_rounds,
-        full_rounds=workload.num_rounds,
-        expected_s=estimate_duration_s(step_s, num_rounds, workload),
-        full_s=full_s,
+        step_s=step_s, num_rounds=num_rounds, full_rounds=workload.num_rounds, expected_s=expected_s, full_s=full_s
     )
 
 

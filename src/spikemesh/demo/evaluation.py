@@ -15,7 +15,8 @@ from spikemesh.demo.state import DemoState
 from spikemesh.errors import SpikemeshError
 from spikemesh.node import NodeStatistics
 from spikemesh.progress import SILENT, Progress
-from spikemesh.report.report import LossReport, NodeReport, Report, RunLength, WireReport, write_report
+from spikemesh.report.report import write_report
+from spikemesh.report.schema import LossReport, NodeReport, Report, RunLength, WireReport
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.hardware import detect_hardware
 from spikemesh.run.model_file import load_model

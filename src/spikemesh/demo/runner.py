@@ -22,7 +22,8 @@ from spikemesh.demo.state import DemoState
 from spikemesh.errors import SpikemeshError
 from spikemesh.node import NodeStatistics
 from spikemesh.report.progress import show_progress
-from spikemesh.report.report import HistoryNode, HistoryPoint, RunLength, read_report, show_report
+from spikemesh.report.report import read_report, show_report
+from spikemesh.report.schema import HistoryNode, HistoryPoint, RunLength
 from spikemesh.report.wording import describe_length
 from spikemesh.run.config.node_config import NodeConfig, encode_path
 from spikemesh.run.config.presets import load_preset

@@ -8,7 +8,7 @@ import msgspec
 
 from spikemesh.errors import SpikemeshError, StoreCorrupt
 from spikemesh.files import write_file_atomic
-from spikemesh.report.report import Event, HistoryPoint, RunLength
+from spikemesh.report.schema import Event, HistoryPoint, RunLength
 
 
 class DemoState(msgspec.Struct, kw_only=True):

@@ -21,7 +21,7 @@ from typing import Any, Literal, get_args
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.kernels import (
+from spikemesh.kernels.spiking.events import (
     NUM_LANES,
     TO_READOUT,
     TO_STREAM,
@@ -33,9 +33,9 @@ from spikemesh.kernels import (
     EventRunner,
     EventState,
     TracingEventRunner,
-    WeightDType,
     build_event_network,
 )
+from spikemesh.kernels.spiking.synapses import WeightDType
 from spikemesh.models.config import ModelConfig
 from spikemesh.models.graph import READOUT, STREAM, VOCAB_SIZE, Graph, sigmoid
 from spikemesh.progress import SILENT, Progress

@@ -35,16 +35,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.kernels import (
-    MAX_BURST,
+from spikemesh.kernels import MAX_BURST, delay_spikes, join_spikes, num_bit_bytes, unpack_spikes
+from spikemesh.kernels.spiking.calibration import (
     CalibrationConfig,
     IncomingSynapses,
     calibrate_bursts,
     calibrate_neurons,
-    delay_spikes,
-    join_spikes,
-    num_bit_bytes,
-    unpack_spikes,
 )
 from spikemesh.kernels.spiking.fast_weights import HEAD_INPUTS, HEAD_STATE_SIZE, step_fast_weights
 from spikemesh.models.config import ModelConfig
@@ -214,6 +210,7 @@ class _Initializer:
             if currents is not None:
                 x = currents[rows.start : rows.stop]
             incoming = None if source is None else self._sample_synapses(*source, rows)
+            threads = self.writer.num_threads
             thresholds = calibrate_neurons(
                 calibration,
                 x,
@@ -221,7 +218,7 @@ class _Initializer:
                 spikes=spikes[0],
                 first_neuron=rows.start,
                 num_neurons=size,
-                num_threads=self.writer.num_threads,
+                num_threads=threads,
             )
             if population.bursts:
                 calibrate_bursts(calibration, x, thresholds, spikes=spikes, first_neuron=rows.start, num_neurons=size)

@@ -30,9 +30,8 @@ MAX_CONFIG_BYTES = 1 << 16
 
 def build_model_metadata(config: ModelConfig) -> dict[str, str]:
     """Return the safetensors metadata that describes `config`. Equal configs give identical strings."""
-    return {
-        MODEL_KEY: json.dumps({**config.to_dict(), FAMILY_KEY: config.family}, sort_keys=True, separators=(",", ":"))
-    }
+    values = {**config.to_dict(), FAMILY_KEY: config.family}
+    return {MODEL_KEY: json.dumps(values, sort_keys=True, separators=(",", ":"))}
 
 
 def model_from_file(

@@ -17,7 +17,8 @@ import numpy.typing as npt
 
 from spikemesh.coordinates import INITIAL_WEIGHTS_KEY, MASK_PREFIX, get_initial_shapes
 from spikemesh.errors import InvalidData
-from spikemesh.kernels import sample_columns, sample_normals
+from spikemesh.kernels import sample_columns
+from spikemesh.kernels.spiking.rng import sample_normals
 from spikemesh.models.config import ModelConfig
 from spikemesh.models.graph import Graph
 from spikemesh.progress import SILENT, Progress

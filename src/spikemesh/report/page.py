@@ -231,11 +231,8 @@ def _describe_node(node: NodeReport) -> str:
 
 def _render_traffic(report: Report) -> str:
     wire = report.wire
-    fp32, encoded, transport = (
-        wire.fp32_bytes_per_parameter,
-        wire.bytes_per_parameter,
-        wire.transport_bytes_per_parameter,
-    )
+    fp32, encoded = wire.fp32_bytes_per_parameter, wire.bytes_per_parameter
+    transport = wire.transport_bytes_per_parameter
     body = (
         f"<p>A contribution (an update and its signed record) costs <b>{encoded:.3f} bytes</b> per parameter, "
         f"{format_ratio(fp32, encoded)} less than fp32 ({fp32:g} bytes). Including gossip, retransmissions and "

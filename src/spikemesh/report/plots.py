@@ -76,14 +76,8 @@ def plot_spike_rates(report: Report) -> Plot:
     """Plot each layer's spike rate as a bar."""
     rates = ", ".join(f"{name} {format_decimal(rate)}" for name, rate in report.spike_rate.items())
     height = 0.7 + 0.34 * max(1, len(report.spike_rate))
-    return _render_plot(
-        "spikes",
-        f"Spikes per neuron and token by layer: {rates or 'none reported'}.",
-        report,
-        _draw_spikes,
-        (9.2, height),
-        (4.6, height),
-    )
+    alt = f"Spikes per neuron and token by layer: {rates or 'none reported'}."
+    return _render_plot("spikes", alt, report, _draw_spikes, (9.2, height), (4.6, height))
 
 
 def compute_traffic(report: Report) -> tuple[list[float], list[float], list[float]]:

@@ -13,51 +13,9 @@ from rich.text import Text
 from spikemesh.errors import InvalidData, StoreError
 from spikemesh.files import write_file_atomic
 from spikemesh.report.formatting import format_bpb, format_decimal, format_percent, sanitize_line, sanitize_text
-from spikemesh.report.schema import (
-    DIGESTS,
-    ENCODED,
-    GAIN,
-    GAP,
-    MEMORY,
-    MERGED,
-    TIME,
-    TRANSPORT,
-    Check,
-    Event,
-    HistoryNode,
-    HistoryPoint,
-    LossReport,
-    NodeReport,
-    Report,
-    RunLength,
-    WireReport,
-    meets_targets,
-    run_checks,
-)
+from spikemesh.report.schema import DIGESTS, ENCODED, GAIN, GAP, MEMORY, MERGED, TIME, TRANSPORT, Report, run_checks
 from spikemesh.report.wording import describe_shortening, format_check, format_check_suffix, format_gain, format_ratio
-from spikemesh.run.hardware import Hardware
 from spikemesh.units import format_bytes, format_duration
-
-__all__ = [
-    "Check",
-    "Event",
-    "Hardware",
-    "HistoryNode",
-    "HistoryPoint",
-    "LossReport",
-    "NodeReport",
-    "Report",
-    "RunLength",
-    "WireReport",
-    "format_check",
-    "format_summary_lines",
-    "meets_targets",
-    "read_report",
-    "render_summary",
-    "run_checks",
-    "show_report",
-    "write_report",
-]
 
 JSON_NAME = "report.json"
 PAGE_NAME = "report.html"
@@ -75,9 +33,8 @@ def write_report(folder: Path, report: Report) -> tuple[Path, Path]:
     Raises:
         StoreError: If a file cannot be written. A full disk raises its subclass `StoreFull`.
     """
-    report = msgspec.structs.replace(
-        report, sample=_replace_surrogates(report.sample), command=_replace_surrogates(report.command)
-    )
+    sample, command = _replace_surrogates(report.sample), _replace_surrogates(report.command)
+    report = msgspec.structs.replace(report, sample=sample, command=command)
     data = msgspec.json.format(msgspec.json.encode(report), indent=1)
     write_file_atomic(folder / JSON_NAME, data + b"\n")
     from spikemesh.report.page import render_page  # Imported late, because matplotlib takes a second to load.
@@ -188,11 +145,8 @@ def _make_loss_rows(report: Report) -> list[tuple[str, str]]:
 
 def _make_wire_rows(report: Report) -> list[tuple[str, str]]:
     wire = report.wire
-    fp32, encoded, transport = (
-        wire.fp32_bytes_per_parameter,
-        wire.bytes_per_parameter,
-        wire.transport_bytes_per_parameter,
-    )
+    fp32, encoded = wire.fp32_bytes_per_parameter, wire.bytes_per_parameter
+    transport = wire.transport_bytes_per_parameter
     return [
         (
             "update size",

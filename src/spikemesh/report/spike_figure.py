@@ -133,16 +133,8 @@ def _draw_arcs(axes: Axes, trace: SpikeTrace, arcs: Sequence[Arc], y: float, col
         path = Path([(start, y), (start, top), (end, top), (end, y)], [Path.MOVETO, *[Path.CURVE4] * 3])
         is_correct = trace.text[arc.start] == trace.text[arc.end]
         color, alpha = (colors["accent"], 0.9) if is_correct else (colors["muted"], 0.3)
-        axes.add_patch(
-            PathPatch(
-                path,
-                fill=False,
-                edgecolor=color,
-                alpha=alpha,
-                linewidth=0.6 + 3 * arc.weight,
-                zorder=2 if is_correct else 1,
-            )
-        )
+        width, zorder = 0.6 + 3 * arc.weight, 2 if is_correct else 1
+        axes.add_patch(PathPatch(path, fill=False, edgecolor=color, alpha=alpha, linewidth=width, zorder=zorder))
     _draw_label(axes, y - 14, "copy head", "orange: correct copy", colors)
 
 

@@ -19,10 +19,8 @@ def format_check_suffix(report: Report, name: str) -> str:
 
 def describe_length(length: RunLength) -> str:
     """Describe the demo's expected duration, for printing before it starts to train."""
-    step_time, expected = (
-        f"A training step takes {1000 * length.step_s:.0f} ms here",
-        format_duration(length.expected_s),
-    )
+    step_time = f"A training step takes {1000 * length.step_s:.0f} ms here"
+    expected = format_duration(length.expected_s)
     if not length.shortened:
         return f"{step_time}: about {expected} for all {length.full_rounds} rounds and baselines."
     return (

@@ -17,18 +17,11 @@ from spikemesh.codec import Hello, TensorFileLayout, read_tensors
 from spikemesh.coordinates import get_initial_shapes
 from spikemesh.crdt import Genesis
 from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable, StoreCorrupt, TransportError
-from spikemesh.node import (
-    BucketClient,
-    DiskPartCache,
-    EventBus,
-    fetch_blob,
-    fetch_genesis,
-    get_pending_snapshot,
-    greet,
-    run_in_thread,
-    to_peer_address,
-    to_peer_info,
-)
+from spikemesh.node import BucketClient, EventBus, to_peer_address, to_peer_info
+from spikemesh.node.clock import run_in_thread
+from spikemesh.node.rpc import fetch_genesis, greet
+from spikemesh.node.snapshot import get_pending_snapshot
+from spikemesh.node.transfer import DiskPartCache, fetch_blob
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.events import DownloadingInitialWeights
 from spikemesh.store import Store

@@ -81,15 +81,8 @@ def create_run(
         for number in (VOCABULARY_SEQUENCES, CALIBRATION_SEQUENCES)
     )
     config = config.adapt_to_data(vocabulary_sample)
-    _write_run_folder(
-        folder,
-        name,
-        config,
-        train_config,
-        outer_config,
-        partial(store_initial_weights, sample=sample, seed=seed, progress=progress),
-        node_options,
-    )
+    store_weights = partial(store_initial_weights, sample=sample, seed=seed, progress=progress)
+    _write_run_folder(folder, name, config, train_config, outer_config, store_weights, node_options)
     return config
 
 
@@ -151,14 +144,8 @@ def _get_layout_key(config: ModelConfig) -> tuple[object, ...]:
 def create_run_from_model(folder: RunFolder, model: PretrainedModel, *, name: str, progress: Progress = SILENT) -> None:
     """Create a run in `folder` that starts from the weights of `model`. See `create_run`."""
     folder.require_new()
-    _write_run_folder(
-        folder,
-        name,
-        model.config,
-        model.train_config,
-        model.outer_config,
-        partial(_store_pretrained_weights, tensors=model.tensors, progress=progress),
-    )
+    store_weights = partial(_store_pretrained_weights, tensors=model.tensors, progress=progress)
+    _write_run_folder(folder, name, model.config, model.train_config, model.outer_config, store_weights)
 
 
 def _write_run_folder(
@@ -215,9 +202,8 @@ def store_initial_weights(
     Returns:
         The hash of the blob.
     """
-    return _write_weights_blob(
-        store, config, partial(write_initial_weights, config, sample, seed=seed, progress=progress), num_threads
-    )
+    write = partial(write_initial_weights, config, sample, seed=seed, progress=progress)
+    return _write_weights_blob(store, config, write, num_threads)
 
 
 def _store_pretrained_weights(store: Store, config: ModelConfig, *, tensors: Tensors, progress: Progress) -> bytes:

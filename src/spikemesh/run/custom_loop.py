@@ -10,7 +10,8 @@ import asyncio
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
-from spikemesh.node import RoundManager, SystemClock, ThroughputMeter, VolunteerStatistics, make_low_priority_offload
+from spikemesh.node import RoundManager, SystemClock, VolunteerStatistics, make_low_priority_offload
+from spikemesh.node.statistics import ThroughputMeter
 from spikemesh.run.model_file import build_model
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession

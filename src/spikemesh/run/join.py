@@ -89,9 +89,8 @@ def prepare_join(
         require_extras("train")
         if config.data:
             check_separate_folders(run_folder.path, decode_path(config.data))
-        setup = TrainingSetup(
-            config=config, loop=loop, fingerprint=run_folder.read_fingerprint(), is_data_explicit="data" in options
-        )
+        fingerprint = run_folder.read_fingerprint()
+        setup = TrainingSetup(config=config, loop=loop, fingerprint=fingerprint, is_data_explicit="data" in options)
         training = load_dataset(setup, progress)
     return JoinPlan(
         folder=run_folder,

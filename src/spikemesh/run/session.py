@@ -23,7 +23,6 @@ from spikemesh.node import (
     BucketBackend,
     BucketClient,
     BucketConfig,
-    DeferredHandler,
     EventBus,
     Identity,
     Ledger,
@@ -33,6 +32,7 @@ from spikemesh.node import (
     Signer,
     SystemClock,
 )
+from spikemesh.node.service import DeferredHandler
 from spikemesh.run.bootstrap import Contact, Tensors, load_or_fetch_genesis, load_or_fetch_initial_weights
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_duration, quote_path
@@ -204,15 +204,9 @@ async def open_node(
             buckets = [open_bucket(url, expected_run_id, rate_limiter) for url in config.bucket]
             genesis = await load_or_fetch_genesis(folder, transport, buckets, contact)
             initial_weights = await load_or_fetch_initial_weights(store, transport, buckets, genesis, contact, events)
-            retention_bytes = round(config.keep_gb * 1e9)
+            theta0, retention_bytes = initial_weights["theta0"], round(config.keep_gb * 1e9)
             ledger = await asyncio.to_thread(
-                Ledger.open,
-                store,
-                genesis,
-                compute_run_id(genesis),
-                initial_weights["theta0"],
-                retention_bytes,
-                signer.last_record,
+                Ledger.open, store, genesis, compute_run_id(genesis), theta0, retention_bytes, signer.last_record
             )
             node = Node(
                 identity=identity,
@@ -225,14 +219,9 @@ async def open_node(
                 signer=signer,
             )
             for url, client in zip(config.bucket, buckets, strict=True):
-                node.add_bucket(
-                    BucketBackend(
-                        context=node.context,
-                        client=client,
-                        rng=random.Random(identity.id),
-                        config=REMOTE_POLLING if is_portable_url(url) else SHARED_FOLDER_POLLING,
-                    )
-                )
+                polling = REMOTE_POLLING if is_portable_url(url) else SHARED_FOLDER_POLLING
+                rng = random.Random(identity.id)
+                node.add_bucket(BucketBackend(context=node.context, client=client, rng=rng, config=polling))
             gate.bind(node.handler, ledger.is_contributor)
             relay = transport.address.relay_url
             session = NodeSession(

@@ -117,19 +117,17 @@ def count_operations(graph: Graph, rates: Mapping[str, float] | None = None) -> 
         graph: The model's graph.
         rates: Spikes per neuron and token, by population. None uses the rates of a newly initialized model.
     """
-    spike_rates = (
-        {name: population.target_rate for name, population in graph.populations.items()} if rates is None else rates
-    )
-    spikes = {name: spike_rates[name] * population.size for name, population in graph.populations.items()}
+    if rates is None:
+        rates = {name: population.target_rate for name, population in graph.populations.items()}
+    spikes = {name: rates[name] * population.size for name, population in graph.populations.items()}
     synaptic = 0.0
     for projection in graph.projections.values():
         num_inputs = graph.shape(projection)[1]
         synaptic += sum(spikes[name] for name in projection.sources) * _count_synapses(graph, projection) / num_inputs
     currents = graph.conv_size * graph.d_model + sum(table.width for table in graph.ngrams)
     copy_head_events = 0.0 if graph.copy_head is None else COPY_WINDOW * BYTE_MATCH_RATE
-    fast_weight_events = (
-        sum(population.num_heads for population in graph.populations.values()) * ROWS_PER_HEAD * HEAD_DIM
-    )
+    num_heads = sum(population.num_heads for population in graph.populations.values())
+    fast_weight_events = num_heads * ROWS_PER_HEAD * HEAD_DIM
     num_neurons = sum(population.size for population in graph.populations.values())
     return Operations(synaptic, currents + copy_head_events + fast_weight_events, num_neurons + VOCAB_SIZE)
 

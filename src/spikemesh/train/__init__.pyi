@@ -1,25 +1,19 @@
-from .calibration import CalibrationReport, PopulationCalibration, average_rates, calibrate, take_calibration_tokens
+from .calibration import CalibrationReport, average_rates, calibrate, take_calibration_tokens
 from .config import TrainConfig
 from .data.corpus import Corpus, sample_batch, take_eval_sequences, take_eval_spans, take_spaced_sequences
-from .data.discovery import Document
-from .data.documents import Bytes, Text
+from .data.documents import Text
 from .evaluation import EVAL_BYTES, EVAL_SEQ_LEN, evaluate_loss, held_out_loss, streaming_loss
 from .ngram_baseline import bigram_loss, unigram_loss
-from .step import AdamW, StepResult, next_byte_loss, train_step
+from .step import AdamW, train_step
 from .tbptt import TBPTTRunner
-from .trainer import StepStatistics, Trainer
+from .trainer import Trainer
 
 __all__ = [
     "EVAL_BYTES",
     "EVAL_SEQ_LEN",
     "AdamW",
-    "Bytes",
     "CalibrationReport",
     "Corpus",
-    "Document",
-    "PopulationCalibration",
-    "StepResult",
-    "StepStatistics",
     "TBPTTRunner",
     "Text",
     "TrainConfig",
@@ -29,7 +23,6 @@ __all__ = [
     "calibrate",
     "evaluate_loss",
     "held_out_loss",
-    "next_byte_loss",
     "sample_batch",
     "streaming_loss",
     "take_calibration_tokens",

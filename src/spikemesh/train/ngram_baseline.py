@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.models import VOCAB_SIZE
+from spikemesh.models.graph import VOCAB_SIZE
 from spikemesh.train.data.corpus import Corpus
 from spikemesh.train.data.documents import MAX_IN_MEMORY_BYTES, Text
 

@@ -148,13 +148,9 @@ class _FsspecStore:
         """List with S3's `StartAfter`, so that a large folder is not read from the beginning for every page."""
         bucket, _, root = self._root.partition("/")
         prefix = "/".join(part for part in (root, folder) if part) + "/"
+        start = prefix + after if after else ""
         response = self._fs.call_s3(
-            "list_objects_v2",
-            Bucket=bucket,
-            Prefix=prefix,
-            Delimiter="/",
-            StartAfter=prefix + after if after else "",
-            MaxKeys=limit,
+            "list_objects_v2", Bucket=bucket, Prefix=prefix, Delimiter="/", StartAfter=start, MaxKeys=limit
         )
         entries = [(str(item["Key"]), int(item["Size"])) for item in response.get("Contents", ())]
         entries += [(str(item["Prefix"]).rstrip("/"), 0) for item in response.get("CommonPrefixes", ())]

@@ -70,9 +70,8 @@ class ConnectionPool:
 
     def newest(self, peer_id: bytes) -> Connection | None:
         """Return the most recent open connection to a peer, regardless of which side opened it."""
-        return next(
-            (connection for connection in reversed(self._connections.get(peer_id, [])) if connection.is_open), None
-        )
+        connections = reversed(self._connections.get(peer_id, []))
+        return next((connection for connection in connections if connection.is_open), None)
 
     def choose(self, peer_id: bytes) -> Connection | None:
         """Pick the connection for the next request to a peer, or return None if there is none.

@@ -9,7 +9,7 @@ import msgspec
 from tests.codec.examples import AUTHOR, CONTRIBUTION, KEY, RETRACTION
 
 from spikemesh.codec.records import DOMAIN
-from spikemesh.crdt import MAX_SEQ
+from spikemesh.crdt.records import MAX_SEQ
 
 ID_B, ID_C = b"\xb1" * 32, b"\xc1" * 32
 

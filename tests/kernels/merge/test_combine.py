@@ -17,8 +17,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import spikemesh.kernels as kernels
-from spikemesh.kernels import ALL_DTYPES, MAX_INPUTS, MAX_WEIGHT, DType, Method
+from spikemesh.kernels import ALL_DTYPES, MAX_WEIGHT, DType, Method
 from spikemesh.kernels.merge import combine_reference
+from spikemesh.kernels.merge.combine import MAX_INPUTS
 from tests.kernels.implementations import ALL, COMPILED, combine
 from tests.kernels.merge import oracle
 from tests.kernels.merge.oracle import MergeCase, Stats

@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from spikemesh.kernels import ALL_DTYPES, DType, LowRankFactors, ProductStats, add_products
+from spikemesh.kernels import ALL_DTYPES, DType, LowRankFactors, add_products
+from spikemesh.kernels.merge.products import ProductStats
 from tests.kernels.implementations import ALL, using
 from tests.kernels.merge import oracle
 from tests.kernels.merge.strategies import FLOATS
@@ -157,7 +158,7 @@ def test_reports_nonfinite_inputs_and_overflow(name: str) -> None:
     )
     base = np.array([0.0, np.nan, 1.0], np.float32).view(np.uint8)
     _, _, stats = run(name, base, factors, F32, 0, F32)
-    assert (stats.first_nonfinite, stats.first_overflow) == (1, stats.first_overflow)
+    assert stats.first_nonfinite == 1
     _, _, stats = run(name, np.zeros(12, np.uint8), factors, F32, 0, F32)
     assert (stats.first_nonfinite, stats.first_overflow) == (-1, 2)
 

@@ -10,8 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import spikemesh.kernels as kernels
-from spikemesh.kernels import ALL_DTYPES, DType, ScanResult
+from spikemesh.kernels import ALL_DTYPES, DType
 from spikemesh.kernels.merge import combine_reference
+from spikemesh.kernels.merge.combine import ScanResult
 from tests.kernels.implementations import ALL, scan
 from tests.kernels.merge import oracle
 from tests.kernels.merge.strategies import FLOATS, merge_cases

@@ -9,8 +9,10 @@ import numpy as np
 import numpy.typing as npt
 from hypothesis import strategies as st
 
-from spikemesh.kernels import (
+from spikemesh.kernels import native
+from spikemesh.kernels.spiking.events import (
     NUM_LANES,
+    NUM_READOUTS,
     TO_READOUT,
     TO_STREAM,
     EventCopyHead,
@@ -19,14 +21,12 @@ from spikemesh.kernels import (
     EventNgrams,
     EventPopulation,
     EventState,
-    WeightDType,
     build_event_network,
-    native,
 )
-from spikemesh.kernels.spiking.events import NUM_READOUTS
 from spikemesh.kernels.spiking.events_reference import EventRunner as ReferenceRunner
 from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS
 from spikemesh.kernels.spiking.ngrams import LINE, WORD
+from spikemesh.kernels.spiking.synapses import WeightDType
 from tests.kernels.implementations import using
 
 

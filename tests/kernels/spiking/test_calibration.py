@@ -10,7 +10,13 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from spikemesh.kernels import CalibrationConfig, IncomingSynapses, calibrate_bursts, calibrate_neurons, num_bit_bytes
+from spikemesh.kernels import num_bit_bytes
+from spikemesh.kernels.spiking.calibration import (
+    CalibrationConfig,
+    IncomingSynapses,
+    calibrate_bursts,
+    calibrate_neurons,
+)
 from spikemesh.kernels.spiking.spikes_reference import pack_rows, unpack_rows
 from tests.kernels.guards import Floats
 from tests.kernels.implementations import ALL, using

@@ -11,19 +11,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from spikemesh.kernels import (
-    NUM_LANES,
-    TO_READOUT,
-    TO_STREAM,
-    EventNetwork,
-    EventRunner,
-    EventState,
-    WeightDType,
-    native,
-)
+from spikemesh.kernels import native
+from spikemesh.kernels.spiking.events import NUM_LANES, TO_READOUT, TO_STREAM, EventNetwork, EventRunner, EventState
 from spikemesh.kernels.spiking.events_reference import fused_multiply_add
 from spikemesh.kernels.spiking.synapses import (
     SynapseLists,
+    WeightDType,
     group_by_source,
     group_by_target,
     pack_int4,

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.kernels import sample_columns, sample_normals
-from spikemesh.kernels.spiking.rng import MAX_SEED, hash_tensor_name
+from spikemesh.kernels import sample_columns
+from spikemesh.kernels.spiking.rng import MAX_SEED, hash_tensor_name, sample_normals
 from spikemesh.kernels.spiking.rng_reference import inverse_normal_cdf, philox, portable_log
 from spikemesh.models import ClassicConfig
 from tests.kernels.implementations import ALL, using

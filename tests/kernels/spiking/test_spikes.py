@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.kernels import count_spikes, delay_spikes, join_spikes, num_bit_bytes, unpack_spikes
+from spikemesh.kernels import delay_spikes, join_spikes, num_bit_bytes, unpack_spikes
+from spikemesh.kernels.spiking.spikes import count_spikes
 from spikemesh.kernels.spiking.spikes_reference import pack_rows
 from tests.kernels.guards import GuardedArrays
 from tests.kernels.implementations import ALL, using

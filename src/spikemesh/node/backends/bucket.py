@@ -125,8 +125,9 @@ class BucketBackend:
         return str(self._client)
 
     def statistics(self) -> BucketStatistics:
+        url = str(self).removeprefix("bucket ")
         return BucketStatistics(
-            url=str(self), num_uploaded=self.num_uploaded, num_downloaded=self.num_downloaded, error=self.error
+            url=url, num_uploaded=self.num_uploaded, num_downloaded=self.num_downloaded, error=self.error
         )
 
     def announce(self, records: Sequence[Record]) -> None:

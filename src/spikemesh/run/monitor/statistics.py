@@ -108,9 +108,7 @@ def explain_excluded(records: RecordSet, author: bytes) -> Iterator[str]:
     """Yield `"SEQ: reason"` for each contribution by `author` that is excluded from the merged model."""
     for seq, same_seq in sorted(records.logs.get(author, {}).items()):
         excluded = [
-            record.id
-            for record in same_seq
-            if isinstance(record.body, Contribution) and record.id not in records.visible
+            item.id for item in same_seq if isinstance(item.body, Contribution) and item.id not in records.visible
         ]
         if excluded:
             retracted_by = records.retracted_by.get(excluded[0], frozenset())

@@ -5,7 +5,6 @@ The text is streamed into an anonymous temporary file, which is deleted when the
 
 from __future__ import annotations
 
-import errno
 import gzip
 import json
 import os
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import IO, Any, cast
 
 from spikemesh.errors import DataError, MissingPackage, StoreError, StoreFull
+from spikemesh.system import NO_SPACE_ERRNOS
 from spikemesh.train.data.documents import FileSlice
 
 GZIP_MAGIC, ZSTD_MAGIC, PARQUET_MAGIC = b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"PAR1"
@@ -46,7 +46,7 @@ class ScratchFile:
                 while remaining:
                     remaining = remaining[self._file.write(remaining) :]
             except OSError as error:
-                is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+                is_full = error.errno in NO_SPACE_ERRNOS
                 raise (StoreFull if is_full else StoreError)(
                     f"Cannot extract the dataset into {self._folder} ({error.strerror}). Set TMPDIR to another folder, "
                     "or extract the dataset yourself to a disk with enough space."
