@@ -32,7 +32,8 @@ from spikemesh.codec import encode_ticket, write_tensors
 from spikemesh.inference import sample
 from spikemesh.models import ClassicConfig, build_model_metadata, initialize, to_dense_tensors
 from spikemesh.sim.simulate import SimulationResult
-from spikemesh.train import Corpus, Document
+from spikemesh.train import Corpus
+from spikemesh.train.data.discovery import Document
 from spikemesh.transport import PeerAddress
 from tests.checkpoint.adapter_folders import write_adapter, write_base
 from tests.checkpoint.files import f32, write_safetensors

@@ -13,8 +13,8 @@ import pytest
 
 from spikemesh.cli.commands.status import describe_state
 from spikemesh.files.lock import folder_lock
-from spikemesh.node import BucketStatistics, DatasetStatistics, NodeStatistics, PeerStatistics, Regression
-from spikemesh.node.statistics import AuthorStatistics, LossPoint
+from spikemesh.node import DatasetStatistics, NodeStatistics, PeerStatistics
+from spikemesh.node.statistics import AuthorStatistics, BucketStatistics, LossPoint, Regression
 from spikemesh.run.folder import RunFolder
 from tests.cli.conftest import Run
 from tests.demo.test_live import make_statistics

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import math
 import os
 import re
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -65,12 +66,21 @@ class Subcommand(TyperCommand):
         remaining: list[str] = super().parse_args(ctx, args)
         raw_values, _, _ = self.make_parser(ctx).parse_args(args=original_args)
         for parameter in self.params:
-            if parameter.type.name in PATH_TYPES and "" in _iter_values(raw_values.get(parameter.name or "")):
+            if parameter.type.name in PATH_TYPES and "" in _as_sequence(raw_values.get(parameter.name or "")):
                 raise typer.BadParameter(EMPTY_PATH_ERROR, ctx=ctx, param=parameter)
-            for value in _iter_values(ctx.params.get(parameter.name or "")):
+            for value in _as_sequence(ctx.params.get(parameter.name or "")):
                 if problem := find_problem(value, is_path=parameter.type.name in PATH_TYPES):
                     raise typer.BadParameter(problem, ctx=ctx, param=parameter)
         return remaining
+
+
+@contextlib.contextmanager
+def usage_errors(option: str | None = None) -> Iterator[None]:
+    """Report a `ValueError` as a usage error, naming `option` if one is given."""
+    try:
+        yield
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint=option) from error
 
 
 def _simplify(name: str, text: str) -> tuple[str, str]:
@@ -88,11 +98,8 @@ def _write_sections(formatter: Any, rows: Iterable[tuple[str, tuple[str, str]]])
             formatter.write_dl(section)
 
 
-def _iter_values(value: object) -> Iterator[object]:
-    if isinstance(value, list | tuple):
-        yield from value
-    else:
-        yield value
+def _as_sequence(value: object) -> Sequence[object]:
+    return value if isinstance(value, list | tuple) else [value]
 
 
 def find_problem(value: object, *, is_path: bool) -> str | None:

@@ -10,6 +10,7 @@ from typing import Any, Literal, TypeVar
 
 import typer
 
+from spikemesh.cli.arguments import usage_errors
 from spikemesh.errors import CheckpointError
 from spikemesh.run.config import parsing
 from spikemesh.run.config.presets import PRESET_NAMES
@@ -20,10 +21,8 @@ Result = TypeVar("Result")
 
 def parse_option(parse: Callable[[Value], Result], value: Value, option: str | None = None) -> Result:
     """Return `parse(value)`, and report a `ValueError` as a usage error for `option`."""
-    try:
+    with usage_errors(option):
         return parse(value)
-    except ValueError as error:
-        raise typer.BadParameter(str(error), param_hint=option) from error
 
 
 MAX_SEED = (1 << 64) - 1

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 import typer
+from msgspec.structs import asdict
 
 from spikemesh.cli.options import (
     MODEL_ARGUMENT,
@@ -108,31 +109,17 @@ def generate(
     datastore = None if datastore_path is None else _load_datastore(datastore_path, hidden=as_json)
     from spikemesh.inference import sample
 
-    complete = partial(
-        sample,
-        model,
-        num_bytes=length,
-        temperature=get_default_temperature(has_datastore=datastore_path is not None)
-        if temperature is None
-        else temperature,
-        seed=seed,
-        top_k=top_k,
-        top_p=top_p,
-        stop=[text.encode() for text in stop or ()],
-        datastore=datastore,
-    )
+    if temperature is None:
+        temperature = get_default_temperature(has_datastore=datastore is not None)
+    stops = [text.encode() for text in stop or ()]
+    sampler = partial(sample, temperature=temperature, top_k=top_k, top_p=top_p, seed=seed)
+    complete = partial(sampler, model, num_bytes=length, stop=stops, datastore=datastore)
     all_prompts = _read_lines(prompts) if prompts is not None else iter([prompt.encode()])
     if as_json:
-        losses = (
-            {}
-            if text is None
-            else msgspec.structs.asdict(_measure_losses(config, tensors, quantize, text, hidden=True))
-        )
+        losses = {} if text is None else asdict(_measure_losses(config, tensors, quantize, text, hidden=True))
         for prompt_bytes in all_prompts:
-            result = {
-                "prompt": prompt_bytes.decode(errors="replace"),
-                "text": bytes(complete(prompt_bytes)).decode(errors="replace"),
-            }
+            completion = bytes(complete(prompt_bytes)).decode(errors="replace")
+            result = {"prompt": prompt_bytes.decode(errors="replace"), "text": completion}
             print(msgspec.json.encode({**result, **losses}).decode(), flush=True)
         return
     for prompt_bytes in all_prompts:

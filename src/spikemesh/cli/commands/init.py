@@ -78,9 +78,8 @@ def init(
       spikemesh init my-run --preset small --set model.d_model=256
       spikemesh init --show nano > my-preset.toml
     """
-    overrides = parse_option(
-        partial(with_rounds, parse_option(parse_overrides, assignments or (), "--set")), rounds, "--rounds"
-    )
+    set_values = parse_option(parse_overrides, assignments or (), "--set")
+    overrides = parse_option(partial(with_rounds, set_values), rounds, "--rounds")
     if show is not None:
         print(parse_option(partial(format_preset, overrides=overrides), show), end="")
         return
@@ -93,9 +92,8 @@ def init(
     if model is not None:
         _create_from_model(run, model, data, preset=preset, overrides=overrides, name=name)
     else:
-        _create_from_scratch(
-            run, data, column=column, preset=preset or DEFAULT_PRESET, overrides=overrides, name=name, seed=seed
-        )
+        preset = preset or DEFAULT_PRESET
+        _create_from_scratch(run, data, column=column, preset=preset, overrides=overrides, name=name, seed=seed)
     print(f"run {run.read_run_id().hex()} in {folder}")
     print(f"start its first node with: spikemesh join {quote_path(folder)}")
     if buckets:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
-from spikemesh.cli.render.text import encode_json_value, escape_name, format_count
+from spikemesh.cli.render.text import encode_json_value, escape_name, format_count, select_fields
 from spikemesh.report.formatting import format_percent
 from spikemesh.report.progress import show_progress
 from spikemesh.run.config.presets import PRESET_NAMES, load_preset
@@ -67,9 +67,8 @@ def _inspect_preset(preset: str, *, as_json: bool) -> None:
     if as_json:
         print(msgspec.json.encode({"preset": preset, **msgspec.to_builtins(size)}).decode())
         return
-    print(
-        f"{escape_name(preset)}: {size.family}, {format_count(size.num_layers, 'layer')}, {size.num_neurons:,} neurons"
-    )
+    layers = format_count(size.num_layers, "layer")
+    print(f"{escape_name(preset)}: {size.family}, {layers}, {size.num_neurons:,} neurons")
     for name, text in _iter_size_rows(size):
         print(f"  {name:<22}{text}")
 
@@ -98,19 +97,11 @@ def _build_json(report: InspectReport) -> dict[str, object]:
 
     recipe = report.recipe
     return {
-        "path": report.path,
-        "content_hash": report.content_hash,
-        "checksum": report.checksum,
-        "size_bytes": report.size_bytes,
-        "num_elements": report.num_elements,
-        "density": report.density,
+        **select_fields(report, "path", "content_hash", "checksum", "size_bytes", "num_elements", "density"),
         "non_finite": report.num_non_finite,
         "tensors": [
             {
-                "name": tensor.name,
-                "dtype": tensor.dtype,
-                "shape": tensor.shape,
-                "density": tensor.density,
+                **select_fields(tensor, "name", "dtype", "shape", "density"),
                 "non_finite": tensor.num_non_finite,
                 "nan": tensor.num_nan,
                 "infinite": tensor.num_infinite,
@@ -123,10 +114,7 @@ def _build_json(report: InspectReport) -> dict[str, object]:
         "merged": None
         if recipe is None
         else {
-            "method": recipe.method,
-            "dtype": recipe.dtype,
-            "base": recipe.base,
-            "mask": recipe.mask,
+            **select_fields(recipe, "method", "dtype", "base", "mask"),
             **(recipe.get_options() if isinstance(recipe, MergeRecipe) else {}),
             "unchanged": report.unchanged,
             "sources": [
@@ -142,10 +130,8 @@ def _format_table(report: InspectReport) -> Iterator[str]:
     rows = [HEADINGS, *map(_format_row, report.tensors)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        padded = zip(row, widths, strict=True)
-        cells = [
-            cell.ljust(width) if i < NUM_LEFT_ALIGNED else cell.rjust(width) for i, (cell, width) in enumerate(padded)
-        ]
+        columns = enumerate(zip(row, widths, strict=True))
+        cells = [cell.ljust(width) if i < NUM_LEFT_ALIGNED else cell.rjust(width) for i, (cell, width) in columns]
         yield "  ".join(cells).rstrip()
 
 

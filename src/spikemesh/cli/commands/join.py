@@ -144,12 +144,12 @@ def join(
       spikemesh join TICKET --data ./books --data-shard 1/4
       spikemesh join TICKET --hours 22-7 --max-mbit 5
     """
+    if data_shard is not None:
+        parse_option(parse_data_shard, data_shard, "--data-shard")
     options = {
         "data": data and encode_path(data),
         "column": column,
-        "data-shard": None
-        if data_shard is None
-        else parse_option(parse_data_shard, data_shard, "--data-shard") and data_shard,
+        "data-shard": data_shard,
         "seed": seed,
         "train": train,
         "hours": hours and parse_option(parse_hours, hours, "--hours") and hours,
@@ -172,10 +172,4 @@ def join(
     if setup.training is not None:
         keep_freed_memory()  # This must happen before the transport starts its threads.
     listener = context.with_resource(print_events(setup.folder, json_lines=json_lines, verbose=verbose, quiet=quiet))
-    shutdown.run(
-        run_node(
-            setup,
-            until=shutdown.run_until_signal,
-            listeners=[listener],
-        )
-    )
+    shutdown.run(run_node(setup, until=shutdown.run_until_signal, listeners=[listener]))

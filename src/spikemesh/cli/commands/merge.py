@@ -7,20 +7,15 @@ import re
 import signal
 from collections.abc import Mapping
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from spikemesh.cli.arguments import usage_errors
 from spikemesh.cli.render.dry_run import print_dry_run
-from spikemesh.cli.render.lora import (
-    are_adapters,
-    merge_adapters,
-    print_adapter_report,
-    print_stack_report,
-    require_base_for,
-)
+from spikemesh.cli.render.lora import are_adapters, print_adapter_report, print_stack_report, require_base_for
 from spikemesh.cli.render.merge import print_merge_report
 from spikemesh.errors import CheckpointError, require_extras
 from spikemesh.report.progress import show_progress
@@ -217,10 +212,10 @@ def merge(
         return
     if search_dir is not None:
         raise typer.BadParameter("--search-dir requires --recipe or --replay. Otherwise, pass the inputs directly.")
-    from spikemesh.checkpoint import check_destination
+    from spikemesh.checkpoint import check_destination, preview
 
     check_destination(out, force=force or dry_run)
-    if are_adapters(inputs):
+    if has_adapters := are_adapters(inputs):
         reject_options(
             {**options, **other_options, "aux_from": aux_from, "method": None, "dtype": None, "dry_run": None},
             "not supported for adapters, which accept --base, --weight, --method, --dtype, --shard-size and "
@@ -228,35 +223,35 @@ def merge(
         )
         if base is None:
             require_base_for({"keep_residual": keep_residual, "dtype": dtype, "shard_size": shard_bytes})
-        if dry_run:
-            print_dry_run(inputs, out, base, None, weight, None, options, as_json=as_json)
-            return
-        merge_adapters(
-            inputs,
-            out,
-            base=base,
-            weights=weight,
-            method=method,
-            dtype=dtype,
-            shard_bytes=shard_bytes,
-            keep_residual=keep_residual,
-            force=force,
-            as_json=as_json,
-        )
-        return
-    if keep_residual:
+    elif keep_residual:
         raise typer.BadParameter(
             "--keep-residual applies only to adapters. To remove an input from a full merge, merge the others again."
         )
-    is_sum = method in ("sum", "task-arithmetic")
-    if len(inputs) == 1 and base is not None and not is_sum and any(text.strip() != "1" for text in weight or ()):
+    is_scaled = len(inputs) == 1 and base is not None and any(text.strip() != "1" for text in weight or ())
+    if is_scaled and not has_adapters and method not in ("sum", "task-arithmetic"):
         raise typer.BadParameter(
             "weights are relative for this method, so weighting a single input has no effect. To scale its difference "
             "from --base, use --method sum.",
             param_hint="--weight",
         )
     if dry_run:
-        print_dry_run(inputs, out, base, mask_from, weight, aux_from, options, as_json=as_json)
+        with usage_errors():
+            plan = preview(
+                inputs, out=out, base=base, mask_from=mask_from, weights=weight, aux_from=aux_from, **options
+            )
+        print_dry_run(plan, as_json=as_json)
+        return
+    if has_adapters:
+        from spikemesh.checkpoint.lora import merge_adapters, stack_adapters
+
+        return_freed_memory()
+        with show_progress(hidden=as_json) as progress, usage_errors():
+            common: dict[str, Any] = {"out": out, "weights": weight, "method": method or "sum", "force": force}
+            if base is None:
+                print_stack_report(stack_adapters(inputs, progress=progress, **common), as_json=as_json)
+            else:
+                common |= {"dtype": dtype or "keep", "shard_bytes": shard_bytes, "keep_residual": keep_residual}
+                print_adapter_report(merge_adapters(inputs, base=base, progress=progress, **common), as_json=as_json)
         return
     from spikemesh.checkpoint import merge as run
 
@@ -264,22 +259,19 @@ def merge(
         check_calibration(inputs, out, calibrate, dtype)
     # The uncalibrated merge goes to a temporary file, so that only the finished model appears at `out`.
     target = out if calibrate is None else out.with_name(f"{out.stem}.{os.getpid()}.uncalibrated.safetensors")
-    with show_progress(hidden=as_json) as progress:
-        try:
-            report = run(
-                inputs,
-                out=target,
-                base=base,
-                mask_from=mask_from,
-                weights=weight,
-                aux_from=aux_from,
-                shard_bytes=shard_bytes,
-                force=force,
-                progress=progress,
-                **options,
-            )
-        except ValueError as error:
-            raise typer.BadParameter(str(error)) from error
+    with show_progress(hidden=as_json) as progress, usage_errors():
+        report = run(
+            inputs,
+            out=target,
+            base=base,
+            mask_from=mask_from,
+            weights=weight,
+            aux_from=aux_from,
+            shard_bytes=shard_bytes,
+            force=force,
+            progress=progress,
+            **options,
+        )
     calibration = None
     if calibrate is not None:
         from spikemesh.run.model_file import calibrate_model_file
@@ -334,20 +326,9 @@ def replay_merge(
         return_freed_memory()
     if isinstance(recipe, StackRecipe):
         require_base_for({"shard_size": spec.shard_bytes})
-    with show_progress(hidden=as_json) as progress:
-        try:
-            report = replay(
-                recipe,
-                inputs,
-                out=spec.out,
-                search_dirs=[] if search_dir is None else [search_dir],
-                aux_from=spec.aux_from,
-                shard_bytes=spec.shard_bytes,
-                force=spec.force,
-                progress=progress,
-            )
-        except ValueError as error:
-            raise typer.BadParameter(str(error)) from error
+    with show_progress(hidden=as_json) as progress, usage_errors():
+        search_dirs = [] if search_dir is None else [search_dir]
+        report = replay(recipe, inputs, search_dirs=search_dirs, progress=progress, **asdict(spec))
     if isinstance(report, MergeReport):
         print_merge_report(report, as_json=as_json)
     elif isinstance(report, StackReport):
@@ -379,6 +360,6 @@ def check_calibration(inputs: list[Path], out: Path, data: Path, dtype: str | No
                 raise CheckpointError(
                     f"{path} is not a spikemesh model, so it cannot be calibrated. Remove --calibrate."
                 )
-            dtypes = {t.element.name.lower() for t in checkpoint.tensors.values() if t.element.kind == "float"}
+            dtypes = {t.dtype.name.lower() for t in checkpoint.tensors.values() if t.dtype.kind == "float"}
             if (dtypes if dtype in (None, "keep") else {dtype}) != {"f32"}:
                 raise typer.BadParameter("thresholds are calibrated in float32, so --calibrate needs --dtype f32")

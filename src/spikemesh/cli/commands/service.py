@@ -46,15 +46,9 @@ def service(folder: Annotated[Path, FOLDER_ARGUMENT]) -> None:
       spikemesh service my-run > ~/.config/systemd/user/spikemesh.service
     """
     path = RunFolder.open_existing(folder).path.absolute()
-    permanent_codes = sorted(code for code, kind, _ in EXIT_CODES if kind not in TRANSIENT_ERRORS)
-    print(
-        UNIT_TEMPLATE.format(
-            program=_quote_for_systemd(sys.executable),
-            folder=_quote_for_systemd(str(path)),
-            permanent_codes=" ".join(map(str, permanent_codes)),
-        ),
-        end="",
-    )
+    codes = " ".join(map(str, sorted(code for code, kind, _ in EXIT_CODES if kind not in TRANSIENT_ERRORS)))
+    program, quoted_path = _quote_for_systemd(sys.executable), _quote_for_systemd(str(path))
+    print(UNIT_TEMPLATE.format(program=program, folder=quoted_path, permanent_codes=codes), end="")
 
 
 def _quote_for_systemd(word: str) -> str:

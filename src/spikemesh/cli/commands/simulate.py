@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import re
 from collections.abc import Iterator
 from typing import Annotated
 
@@ -12,6 +13,7 @@ import typer
 from rich import print as show
 from rich.table import Table
 
+from spikemesh.cli.arguments import usage_errors
 from spikemesh.cli.options import JSON_OPTION, MAX_SEED
 from spikemesh.report.progress import show_progress
 
@@ -46,12 +48,9 @@ def simulate(
     if as_list:
         _print_scenarios({name: (entry.num_nodes, entry.description) for name, entry in SCENARIOS.items()}, as_json)
         return
-    try:
-        with _suppress_warnings(), show_progress(hidden=as_json) as progress:
-            progress.begin(f"simulating {scenario}", 0)
-            outcome = run(scenario, num_nodes=nodes, seed=seed)
-    except ValueError as error:
-        raise typer.BadParameter(str(error)) from error
+    with usage_errors(), _suppress_warnings(), show_progress(hidden=as_json) as progress:
+        progress.begin(f"simulating {scenario}", 0)
+        outcome = run(scenario, num_nodes=nodes, seed=seed)
     summary = msgspec.to_builtins(outcome)
     if as_json:
         print(msgspec.json.encode(summary).decode())
@@ -61,7 +60,8 @@ def simulate(
     table.add_column(no_wrap=True)
     table.add_column(overflow="fold")
     for name, value in {**summary, **details}.items():
-        table.add_row(name.replace("_", " "), f"{value:.1f}" if isinstance(value, float) else str(value))
+        label = re.sub(r"_s$", " time (s)", name.removeprefix("num_")).replace("_", " ")
+        table.add_row(label, f"{value:.1f}" if isinstance(value, float) else str(value))
     show(table)
     print("All live nodes have the same digest and hold every acknowledged contribution exactly once.")
 

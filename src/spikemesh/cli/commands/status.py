@@ -93,9 +93,8 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     origin = "; the earliest came from another node's snapshot" if stats.has_unverified_snapshot else ""
     yield "contributions", f"{stats.num_contributions} by {num_authors}, {stats.num_own_contributions} yours{origin}"
     if stats.authors:
-        shares = {
-            author.id: format_percent(author.num_contributions / stats.num_contributions, 0) for author in stats.authors
-        }
+        total = stats.num_contributions
+        shares = {author.id: format_percent(author.num_contributions / total, 0) for author in stats.authors}
         yield "", ", ".join(f"{names.get(id, id[:10])} {share}" for id, share in islice(shares.items(), MAX_AUTHORS))
     yield "peers", f"{stats.num_peers} reachable, {stats.num_diverged} diverged, {stats.num_rejected} records rejected"
     for peer in stats.peers[:MAX_PEERS]:

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from spikemesh.cli.arguments import usage_errors
 from spikemesh.cli.commands.merge import parse_size, treat_termination_as_interrupt
 from spikemesh.cli.render.lora import print_adapter_report
 from spikemesh.report.progress import show_progress
@@ -45,18 +46,15 @@ def unmerge(
     from spikemesh.checkpoint.lora import unmerge as run
 
     return_freed_memory()
-    with show_progress(hidden=as_json) as progress:
-        try:
-            report = run(
-                merged,
-                adapters,
-                out=out,
-                base=base,
-                residual=residual,
-                shard_bytes=shard_bytes,
-                force=force,
-                progress=progress,
-            )
-        except ValueError as error:
-            raise typer.BadParameter(str(error)) from error
+    with show_progress(hidden=as_json) as progress, usage_errors():
+        report = run(
+            merged,
+            adapters,
+            out=out,
+            base=base,
+            residual=residual,
+            shard_bytes=shard_bytes,
+            force=force,
+            progress=progress,
+        )
     print_adapter_report(report, as_json=as_json)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import shutil
-from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from spikemesh.cli.arguments import usage_errors
 from spikemesh.cli.options import (
     FORCE_OPTION,
     MODEL_ARGUMENT,
@@ -17,7 +17,6 @@ from spikemesh.cli.options import (
     SEED_OPTION,
     TEMPERATURE_OPTION,
     Quantization,
-    parse_option,
     require_new_file,
 )
 from spikemesh.cli.streams import can_print
@@ -66,18 +65,18 @@ def watch(
         require_new_file(out, force=force)
         require_extras("report", what="saving an image")
     config, tensors = read_model(source)
-    with show_progress() as progress:
-        record = partial(
-            run,
+    text, weights = prompt.encode(), quantize.weight_format
+    with show_progress() as progress, usage_errors():
+        recording = run(
             config,
             tensors,
+            text,
             num_bytes=length,
             temperature=temperature,
             seed=seed,
-            weights=quantize.weight_format,
+            weights=weights,
             progress=progress,
         )
-        recording = parse_option(record, prompt.encode())
     if out is not None:
         from spikemesh.report.spike_figure import render_spike_figure
 

@@ -6,11 +6,9 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from fractions import Fraction
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
-import typer
 
 from spikemesh.cli.render.auxiliary_files import build_aux_json, print_aux_files
 from spikemesh.cli.render.lora import print_stack_aux_files
@@ -26,35 +24,11 @@ from spikemesh.cli.render.vocabulary import describe_alignment, describe_conflic
 from spikemesh.units import format_bytes
 
 if TYPE_CHECKING:
-    from spikemesh.checkpoint import MergeKwargs, PlannedTensor, Preview
+    from spikemesh.checkpoint import PlannedTensor, Preview
 
 
-def print_dry_run(
-    inputs: list[Path],
-    out: Path,
-    base: Path | None,
-    mask_from: Path | None,
-    weights: list[str] | None,
-    aux_from: Path | None,
-    options: MergeKwargs,
-    *,
-    as_json: bool,
-) -> None:
-    """Print the plan for merging checkpoints or adapters, or raise any error that their headers already reveal."""
-    from spikemesh.checkpoint import preview
-
-    try:
-        plan = preview(
-            inputs,
-            out=out,
-            base=base,
-            mask_from=mask_from,
-            weights=weights,
-            aux_from=aux_from,
-            **options,
-        )
-    except ValueError as error:
-        raise typer.BadParameter(str(error)) from error
+def print_dry_run(plan: Preview, *, as_json: bool) -> None:
+    """Print what a merge would do."""
     if as_json:
         result = {field.name: getattr(plan, field.name) for field in fields(plan)} | build_aux_json(plan.aux_files)
         print(msgspec.json.encode(result, enc_hook=encode_json_value).decode())

@@ -1,4 +1,4 @@
-"""Run adapter merges for `spikemesh merge`, and print the reports of adapter merges and `spikemesh unmerge`."""
+"""Check adapter inputs for `spikemesh merge`, and print the reports of adapter merges and `spikemesh unmerge`."""
 
 from __future__ import annotations
 
@@ -10,11 +10,9 @@ import msgspec
 import typer
 
 from spikemesh.cli.render.auxiliary_files import build_aux_json, print_aux_files
-from spikemesh.cli.render.text import describe_copy, encode_json_value, escape_name, format_count
+from spikemesh.cli.render.text import describe_copy, encode_json_value, escape_name, format_count, select_fields
 from spikemesh.errors import CheckpointError
 from spikemesh.files.hub import resolve_model_path
-from spikemesh.report.progress import show_progress
-from spikemesh.system import return_freed_memory
 from spikemesh.units import format_bytes
 
 if TYPE_CHECKING:
@@ -48,61 +46,13 @@ def require_base_for(options: Mapping[str, object]) -> None:
         raise typer.BadParameter("--dtype, --shard-size and --keep-residual need --base when the inputs are adapters")
 
 
-def merge_adapters(
-    inputs: list[Path],
-    out: Path,
-    *,
-    base: Path | None,
-    weights: list[str] | None,
-    method: str | None,
-    dtype: str | None,
-    shard_bytes: int | None,
-    keep_residual: bool,
-    force: bool,
-    as_json: bool,
-) -> None:
-    """Merge adapters into `base`, or into a single adapter if `base` is None, and print the report."""
-    from spikemesh.checkpoint.lora import merge_adapters as onto_base
-    from spikemesh.checkpoint.lora import stack_adapters
-
-    return_freed_memory()
-    with show_progress(hidden=as_json) as progress:
-        try:
-            if base is not None:
-                print_adapter_report(
-                    onto_base(
-                        inputs,
-                        base=base,
-                        out=out,
-                        weights=weights,
-                        method=method or "sum",
-                        dtype=dtype or "keep",
-                        shard_bytes=shard_bytes,
-                        keep_residual=keep_residual,
-                        force=force,
-                        progress=progress,
-                    ),
-                    as_json=as_json,
-                )
-            else:
-                print_stack_report(
-                    stack_adapters(
-                        inputs, out=out, weights=weights, method=method or "sum", force=force, progress=progress
-                    ),
-                    as_json=as_json,
-                )
-        except ValueError as error:
-            raise typer.BadParameter(str(error)) from error
-
-
 def print_adapter_report(report: AdapterReport, *, as_json: bool) -> None:
     """Print the report of merging adapters into a base model, or of removing them from it."""
     recipe = report.recipe
     sources = [] if recipe is None else sorted(recipe.sources)
     if as_json:
         result = {
-            "out": report.out,
-            "checksum": report.checksum,
+            **select_fields(report, "out", "checksum"),
             "base": None if recipe is None else recipe.base,
             "dtype": None if recipe is None else recipe.dtype,
             "adapters": [
@@ -111,15 +61,8 @@ def print_adapter_report(report: AdapterReport, *, as_json: bool) -> None:
             ],
             "copies": report.copies,
             **build_aux_json(report.aux_files, report.config_changes),
-            "residual": report.residual,
-            "residual_bytes": report.residual_bytes,
-            "num_tensors": report.num_tensors,
-            "num_changed": report.num_changed,
-            "num_elements": report.num_elements,
-            "num_exact_fallbacks": report.num_exact_fallbacks,
-            "bytes_read": report.bytes_read,
-            "bytes_written": report.bytes_written,
-            "seconds": report.seconds,
+            **select_fields(report, "residual", "residual_bytes", "num_tensors", "num_changed", "num_elements"),
+            **select_fields(report, "num_exact_fallbacks", "bytes_read", "bytes_written", "seconds"),
         }
         print(msgspec.json.encode(result, enc_hook=encode_json_value).decode())
         return

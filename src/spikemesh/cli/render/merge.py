@@ -17,6 +17,7 @@ from spikemesh.cli.render.text import (
     escape_name,
     format_count,
     format_names,
+    select_fields,
 )
 from spikemesh.cli.render.vocabulary import describe_alignment, describe_conflicts
 from spikemesh.units import format_bytes
@@ -36,37 +37,18 @@ def print_merge_report(report: MergeReport, calibration: CalibrationReport | Non
 
 def _build_json(report: MergeReport, calibration: CalibrationReport | None) -> dict[str, object]:
     return {
-        "out": report.out,
-        "checksum": report.checksum,
-        "method": report.recipe.method,
-        "base": report.recipe.base,
-        "mask": report.recipe.mask,
-        "dtype": report.recipe.dtype,
+        **select_fields(report, "out", "checksum"),
+        **select_fields(report.recipe, "method", "base", "mask", "dtype"),
         "sources": [
             {"content_hash": source.content_hash, "weight": source.weight, "path": report.sources[source.content_hash]}
             for source in sorted(report.recipe.sources)
         ],
         **report.recipe.get_options(),
-        "alignment": report.alignment,
-        "token_conflicts": report.token_conflicts,
-        "weights_rounded": report.weights_rounded,
-        "copies": report.copies,
-        "renamed": report.renamed,
-        "num_tensors": report.num_tensors,
-        "density": report.density,
-        "partial_tensors": report.partial_tensors,
-        "from_base": report.from_base,
-        "missing_from_base": report.missing_from_base,
-        "pruned": report.pruned,
-        "excluded": report.excluded,
-        "integer_conflicts": report.integer_conflicts,
-        "non_finite": report.non_finite,
-        "ignored": report.ignored,
-        "underflows": report.underflows,
+        **select_fields(report, "alignment", "token_conflicts", "weights_rounded", "copies", "renamed"),
+        **select_fields(report, "num_tensors", "density", "partial_tensors", "from_base", "missing_from_base"),
+        **select_fields(report, "pruned", "excluded", "integer_conflicts", "non_finite", "ignored", "underflows"),
         **build_aux_json(report.aux_files, report.config_changes),
-        "bytes_read": report.bytes_read,
-        "bytes_written": report.bytes_written,
-        "seconds": report.seconds,
+        **select_fields(report, "bytes_read", "bytes_written", "seconds"),
         "calibration": None if calibration is None else [asdict(refit) for refit in calibration.populations],
     }
 

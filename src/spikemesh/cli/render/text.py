@@ -49,6 +49,11 @@ def format_count(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
+def select_fields(report: object, *names: str) -> dict[str, object]:
+    """Return the named attributes of a report as a dict, for JSON output."""
+    return {name: getattr(report, name) for name in names}
+
+
 def encode_json_value(value: object) -> str:
     """Convert a path or fraction to a JSON string. Bytes that are not valid UTF-8 become U+FFFD."""
     return str(value).encode(errors="surrogateescape").decode(errors="replace")

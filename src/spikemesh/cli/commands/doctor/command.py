@@ -81,14 +81,8 @@ def _run_checks(run: str | None, folder: Path | None, bind: str | None) -> Itera
         yield from machine.check_dataset(run_folder)
     yield machine.check_memory(available_memory_bytes(), num_coordinates)
     yield from machine.check_disk(run_folder.path, num_coordinates)
-    yield from asyncio.run(
-        check_network(
-            bind or run_folder.read_config().bind,
-            contacts,
-            last_port=run_folder.read_port(),
-            is_running=run_folder.is_running,
-        )
-    )
+    bind, last_port = bind or run_folder.read_config().bind, run_folder.read_port()
+    yield from asyncio.run(check_network(bind, contacts, last_port=last_port, is_running=run_folder.is_running))
     jumped_s = (time.time() - wall_s) - (time.monotonic() - monotonic_s)
     yield machine.check_clock(run_folder.path, time.time(), jumped_s)
 
@@ -133,7 +127,6 @@ def _print_findings(findings: list[Finding]) -> None:
     table.add_column(overflow="fold")
     for finding in findings:
         text = escape_name(finding.message) + (f"\n{escape_name(finding.advice)}" if finding.advice else "")
-        table.add_row(
-            Text(finding.state, style=STATE_COLORS[finding.state]), Text(escape_name(finding.name)), Text(text)
-        )
+        state = Text(finding.state, style=STATE_COLORS[finding.state])
+        table.add_row(state, Text(escape_name(finding.name)), Text(text))
     Console().print(table)
