@@ -91,9 +91,9 @@ def to_torch_tensors(tensors: Tensors) -> dict[str, object]:
     """Convert to torch tensors in nested dictionaries, with one level for each component of a dotted name."""
     import torch
 
-    from spikemesh.checkpoint.io.torch_file import TYPES
+    from spikemesh.checkpoint.io.torch_file import DTYPE_NAMES
 
-    types = {name: getattr(torch, key.removeprefix("torch.")) for key, name in TYPES.items()}
+    types = {name: getattr(torch, key.removeprefix("torch.")) for key, name in DTYPE_NAMES.items()}
     nested: dict[str, object] = {}
     for name, raw in tensors.items():
         *parents, leaf = name.split(".")

@@ -12,8 +12,8 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from spikemesh.checkpoint import METHODS, MergeReport, merge
-from spikemesh.checkpoint.recipe import DTYPES
+from spikemesh.checkpoint import MergeReport, merge
+from spikemesh.checkpoint.recipe import DTYPES, METHODS
 from spikemesh.kernels import ALL_DTYPES
 from tests.checkpoint.files import Raw, Tensors, write_safetensors
 from tests.checkpoint.reference import FORMATS

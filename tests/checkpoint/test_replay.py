@@ -11,7 +11,6 @@ import pytest
 
 from spikemesh.checkpoint import (
     MergeRecipe,
-    Source,
     find_source_names,
     load_recipe,
     merge,
@@ -23,7 +22,9 @@ from spikemesh.checkpoint import (
     verify,
 )
 from spikemesh.checkpoint.file_index import CACHE_VARIABLE, FileIndex
-from spikemesh.checkpoint.lora import AdapterRecipe, AdapterSource, StackRecipe, merge_adapters, stack_adapters
+from spikemesh.checkpoint.lora import StackRecipe, merge_adapters, stack_adapters
+from spikemesh.checkpoint.lora.recipe import AdapterRecipe, AdapterSource
+from spikemesh.checkpoint.recipe import Source
 from spikemesh.errors import CheckpointError, InvalidData
 from tests.checkpoint.adapter_folders import write_adapter, write_base
 from tests.checkpoint.files import f32, i64, read_safetensors, write_safetensors

@@ -11,10 +11,11 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 
-from spikemesh.checkpoint import METADATA_PREFIX, VerifyReport, inspect, merge, open_checkpoint, verify
+from spikemesh.checkpoint import VerifyReport, inspect, merge, open_checkpoint, verify
 from spikemesh.checkpoint.file_index import CACHE_VARIABLE, FileIndex
 from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY, METADATA_KEY
+from spikemesh.checkpoint.verify import METADATA_PREFIX
 from spikemesh.errors import CheckpointError, InvalidData
 from tests.checkpoint.conftest import temp_folder
 from tests.checkpoint.files import (

@@ -1,7 +1,7 @@
 """Merge, verify and inspect checkpoint files of any model.
 
-Tensors are streamed from disk, so memory use does not depend on the size of the model. Safetensors files do not need
-torch.
+Tensors are streamed from disk, so memory use does not depend on the size of the model. Safetensors files can be merged
+without PyTorch installed.
 """
 
 from spikemesh.checkpoint.dry_run import preview
@@ -10,19 +10,15 @@ from spikemesh.checkpoint.full.options import MergeKwargs
 from spikemesh.checkpoint.inspect import InspectReport, TensorReport, inspect
 from spikemesh.checkpoint.io.destination import check_destination
 from spikemesh.checkpoint.io.loader import open_checkpoint
-from spikemesh.checkpoint.io.source import Checkpoint, Tensor
+from spikemesh.checkpoint.io.source import Checkpoint
 from spikemesh.checkpoint.job import PlannedTensor, Preview
 from spikemesh.checkpoint.lora.unmerge import unmerge
-from spikemesh.checkpoint.recipe import METHODS, MergeRecipe, Source, read_recipe
+from spikemesh.checkpoint.recipe import MergeRecipe
 from spikemesh.checkpoint.recipe_file import read_recipe_file, to_toml
 from spikemesh.checkpoint.replay import find_source_names, load_recipe, replay
-from spikemesh.checkpoint.verify import METADATA_PREFIX, Difference, VerifyReport, verify
-from spikemesh.progress import SILENT, Progress
+from spikemesh.checkpoint.verify import Difference, VerifyReport, verify
 
 __all__ = [
-    "METADATA_PREFIX",
-    "METHODS",
-    "SILENT",
     "Checkpoint",
     "Difference",
     "InspectReport",
@@ -31,9 +27,6 @@ __all__ = [
     "MergeReport",
     "PlannedTensor",
     "Preview",
-    "Progress",
-    "Source",
-    "Tensor",
     "TensorReport",
     "VerifyReport",
     "check_destination",
@@ -43,7 +36,6 @@ __all__ = [
     "merge",
     "open_checkpoint",
     "preview",
-    "read_recipe",
     "read_recipe_file",
     "replay",
     "to_toml",

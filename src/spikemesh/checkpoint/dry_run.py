@@ -28,11 +28,14 @@ def preview(
 ) -> Preview:
     """Describe what a merge with the same arguments would do. Nothing is written.
 
-    The arguments are those of `merge`. If all inputs are LoRA adapters, this previews `merge_adapters`, or
-    `stack_adapters` if there is no `base`. `out` only determines whether the output is a single file or a folder.
+    The arguments are those of `spikemesh.merge`. `out` only determines whether the output is a single file or a folder.
+
+    If all inputs are LoRA adapters and `base` is given, this function previews `merge_adapters`, which adds the
+    adapters to the base model. Without `base`, it previews `stack_adapters`, which combines the adapters into one
+    adapter.
 
     A dry run raises the same errors as the merge, except those that depend on tensor values. For example, it cannot
-    detect NaN, or check that a stacked adapter is exact.
+    detect NaN, or check that adapters can be combined without rounding.
     """
     check_is_list(inputs, "inputs")
     spec = OutputSpec(out=Path(out), aux_from=aux_from)

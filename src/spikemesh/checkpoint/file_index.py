@@ -1,9 +1,11 @@
-"""Find checkpoints by their content hash.
+"""Find checkpoints on this machine by their content hash, which is a hash of their tensors.
 
-The file index is a small SQLite database in the user's cache folder. It maps the path of each checkpoint that this
-machine has hashed to that hash, so that a recipe's source files can be found again. The index is only a cache and may
-be deleted at any time. An entry is valid only while the file's size and timestamps are unchanged, and a merge hashes
-every file again as it reads it.
+A merged file stores a *recipe*, which describes the merge and names the original checkpoints only by content hash. To
+repeat or verify the merge, those hashes must be turned back into paths. The *file index* does that. It is a small
+SQLite database in the user's cache folder, with the path and hash of each checkpoint that this machine has hashed.
+
+The index is only a cache and may be deleted at any time. An entry is valid only while the file's size and timestamps
+are unchanged. As a further check, a merge hashes each model again while reading its tensors.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ import os
 import sqlite3
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from spikemesh.checkpoint.io.filenames import STANDARD_STEM, is_index, parse_stem
 from spikemesh.checkpoint.io.hashing import CONTENT, HashKind
@@ -24,11 +27,15 @@ from spikemesh.errors import CheckpointError, InvalidData, MissingPackage
 CACHE_VARIABLE = "SPIKEMESH_CACHE"
 LOCK_TIMEOUT_S = 2.0
 """How long to wait for another process that is writing to the index."""
+SCHEMA = (
+    "CREATE TABLE IF NOT EXISTS hashes (path BLOB NOT NULL, kind TEXT NOT NULL, files TEXT NOT NULL, "
+    "hash TEXT NOT NULL, PRIMARY KEY (path, kind))"
+)
 MAX_LISTED = 3
 CHECKPOINT_SUFFIXES = frozenset((".safetensors", ".pt", ".pth", ".bin", ".ckpt"))
 
 FileKey = tuple[str, ...]
-"""Identifies a file in a recipe: `(content hash,)` for a checkpoint, `(content hash, config hash)` for an adapter."""
+"""Identifies a file in a recipe: `(content hash,)` for a checkpoint, `(content hash, config hash)` for LoRA."""
 
 
 def get_cache_folder() -> Path | None:
@@ -50,64 +57,37 @@ class FileIndex:
         self._folder = folder or get_cache_folder()
 
     def record(self, checkpoint: Checkpoint, digest: str, kind: HashKind = CONTENT) -> None:
-        """Store the hash of a checkpoint, together with the size and timestamps that its files had when opened."""
-        if not checkpoint.files:  # an in-memory state dict
-            return
-        with self._open() as database:
-            if database is not None:
-                row = (_encode_path(checkpoint.path), kind.name, _encode_stamps(checkpoint.files), digest)
-                database.execute("INSERT OR REPLACE INTO hashes VALUES (?, ?, ?, ?)", row)
+        """Store the hash of a checkpoint, with the size and timestamps that its files had when they were opened."""
+        if checkpoint.files:  # An in-memory state dict has none.
+            row = (_encode_path(checkpoint.path), kind.name, _encode_stamps(checkpoint.files), digest)
+            self._execute("INSERT OR REPLACE INTO hashes VALUES (?, ?, ?, ?)", *row)
 
     def get_hash(self, checkpoint: Checkpoint, kind: HashKind = CONTENT) -> str | None:
-        """Return the stored hash of a checkpoint, or None if there is none or its files have changed."""
-        row = None
+        """Return the stored hash of a checkpoint, or None if no hash is stored or the files have changed since."""
         if not checkpoint.files:
             return None
-        with self._open() as database:
-            if database is not None:
-                row = database.execute(
-                    "SELECT files, hash FROM hashes WHERE path = ? AND kind = ?",
-                    (_encode_path(checkpoint.path), kind.name),
-                ).fetchone()
-        return row[1] if row is not None and row[0] == _encode_stamps(checkpoint.files) else None
+        query = "SELECT files, hash FROM hashes WHERE path = ? AND kind = ?"
+        rows = self._execute(query, _encode_path(checkpoint.path), kind.name)
+        return next((digest for files, digest in rows if files == _encode_stamps(checkpoint.files)), None)
 
     def find(self, content_hash: str) -> Path | None:
         """Return the path of an unchanged checkpoint with this content hash, or None."""
-        rows: list[tuple[bytes, str]] = []
-        with self._open() as database:
-            if database is not None:
-                rows = database.execute(
-                    "SELECT path, files FROM hashes WHERE hash = ? AND kind = ? ORDER BY path",
-                    (content_hash, CONTENT.name),
-                ).fetchall()
+        query = "SELECT path, files FROM hashes WHERE hash = ? AND kind = ? ORDER BY path"
+        rows = self._execute(query, content_hash, CONTENT.name)
         return next((Path(os.fsdecode(path)) for path, files in rows if _are_unchanged(files)), None)
 
-    @contextlib.contextmanager
-    def _open(self) -> Iterator[sqlite3.Connection | None]:
-        database = self._connect()
-        if database is None:
-            yield None
-            return
-        with contextlib.closing(database), contextlib.suppress(sqlite3.Error), database:
-            yield database
-
-    def _connect(self) -> sqlite3.Connection | None:
+    def _execute(self, statement: str, *parameters: object) -> list[Any]:
+        """Run one SQL statement and return its rows, or no rows if the index cannot be used."""
         if self._folder is None:
-            return None
+            return []
         try:
             self._folder.mkdir(parents=True, exist_ok=True)
             database = sqlite3.connect(self._folder / "checkpoints.sqlite", timeout=LOCK_TIMEOUT_S)
+            with contextlib.closing(database), database:
+                database.execute(SCHEMA)
+                return database.execute(statement, parameters).fetchall()
         except (OSError, sqlite3.Error):
-            return None
-        try:
-            database.execute(
-                "CREATE TABLE IF NOT EXISTS hashes (path BLOB NOT NULL, kind TEXT NOT NULL, files TEXT NOT NULL, "
-                "hash TEXT NOT NULL, PRIMARY KEY (path, kind))"
-            )
-        except sqlite3.Error:
-            database.close()
-            return None
-        return database
+            return []
 
 
 def _encode_path(path: Path) -> bytes:
@@ -120,6 +100,7 @@ def _encode_stamps(files: tuple[FileStamp, ...]) -> str:
 
 
 def _are_unchanged(text: str) -> bool:
+    """Return whether the files that `_encode_stamps` described in `text` still have the same size and timestamps."""
     try:
         return all(FileStamp(Path(path), *stamp).is_unchanged for path, *stamp in json.loads(text))
     except (ValueError, TypeError):  # the row is corrupt or was written by another program
@@ -140,7 +121,8 @@ def locate_files(
         compute_key: Hashes the file at a path.
 
     Returns:
-        The path for each key. A key is omitted if only the file index has a path for it.
+        The path for each key that was found among `inputs` or in `search_dirs`. The other keys are omitted, and the
+        caller can look them up with `file_index.find`.
 
     Raises:
         CheckpointError: If a file cannot be found anywhere, or if one of `inputs` is not in `keys`.
@@ -195,7 +177,10 @@ def _iter_checkpoints(folder: Path) -> Iterator[Path]:
 
 
 def _prefer_model_folder(path: Path) -> Path:
-    """Return the parent folder if `path` holds the weights of a model folder, so that its config is found too."""
+    """Return the parent folder if `path` is that folder's main weight file, and otherwise `path` itself.
+
+    A merge copies config and tokenizer files only from inputs that are given as folders.
+    """
     if STANDARD_STEM.fullmatch(parse_stem(path.name)):
         try:
             with contextlib.closing(open_checkpoint(path.parent)) as model:

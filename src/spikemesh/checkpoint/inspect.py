@@ -1,4 +1,7 @@
-"""Compute per-tensor statistics of a checkpoint in a single pass and in bounded memory."""
+"""Compute per-tensor statistics of a checkpoint in a single pass and in bounded memory.
+
+Tensors are read in *tiles*, which are contiguous ranges of bytes.
+"""
 
 from __future__ import annotations
 
@@ -51,20 +54,23 @@ class InspectReport:
 
     path: Path
     content_hash: str
+    """A cryptographic hash of the tensors, which identifies the checkpoint in any file format."""
     checksum: str
+    """A faster, non-cryptographic hash of the tensors. A merge stores it in the output's metadata."""
     size_bytes: int
     tensors: tuple[TensorReport, ...]
     ignored: tuple[str, ...]
-    """Names of the entries in the file that are not tensors of the model."""
+    """Names of the entries in the file that were skipped, such as values that are not tensors."""
     recipe: AnyRecipe | None
+    """The stored description of the merge that produced this checkpoint, or None if there is none."""
     unchanged: bool
     """Whether this is a merged checkpoint whose tensors still match the checksum in its metadata."""
     source_paths: dict[str, Path | None]
-    """The last known path of each source in the recipe, by content hash."""
+    """For each of `sources`, by content hash, the path where this machine last read it, if any."""
 
     @property
     def sources(self) -> list[Source | AdapterSource]:
-        """The sources in the recipe, sorted by content hash."""
+        """The checkpoints or LoRA adapters that this checkpoint was merged from, sorted by content hash."""
         sources: list[Source | AdapterSource] = [] if self.recipe is None else [*self.recipe.sources]
         return sorted(sources, key=lambda source: (source.content_hash, source.weight))
 
@@ -131,27 +137,20 @@ def inspect(path: str | Path, *, progress: Progress = SILENT, num_threads: int |
 
         progress.begin(f"reading {checkpoint.path.name}", checkpoint.size_bytes)
         tensors = checkpoint.tensors.values()
-        parallel_for_each(
-            ((t, s) for t in tensors for s in iter_tiles(t.size_bytes, CHUNK_BYTES)),
-            process_tile,
-            num_threads=num_threads,
-        )
+        tiles = ((tensor, tile) for tensor in tensors for tile in iter_tiles(tensor.size_bytes, CHUNK_BYTES))
+        parallel_for_each(tiles, process_tile, num_threads=num_threads)
         return _build_report(checkpoint, stats, content_hash.hexdigest(), checksum.hexdigest(), file_index)
 
 
 def _scan_tile(tensor: Tensor, data: np.ndarray) -> tuple[int, int, int, tuple[float, float] | None]:
     """Count the nonzero, NaN and infinite elements, and find the (min, max) of the finite ones, if any."""
-    if tensor.element.kind == "float":
-        counts = scan(data, tensor.element)
-        finite = len(data) // tensor.element.size_bytes - counts.non_finite
-        infinite = count_infinite(data, tensor.element) if counts.non_finite else 0
-        return (
-            counts.nonzero,
-            counts.non_finite - infinite,
-            infinite,
-            (counts.smallest, counts.largest) if finite else None,
-        )
-    values = data.view("u1" if tensor.element.kind == "bool" else tensor.element.numpy)
+    if tensor.dtype.kind == "float":
+        counts = scan(data, tensor.dtype)
+        finite = len(data) // tensor.dtype.size_bytes - counts.non_finite
+        infinite = count_infinite(data, tensor.dtype) if counts.non_finite else 0
+        bounds = (counts.smallest, counts.largest) if finite else None
+        return counts.nonzero, counts.non_finite - infinite, infinite, bounds
+    values = data.view("u1" if tensor.dtype.kind == "bool" else tensor.dtype.numpy)
     return int(np.count_nonzero(values)), 0, 0, (float(values.min()), float(values.max())) if len(values) else None
 
 
@@ -166,7 +165,7 @@ def _build_report(
         reports.append(
             TensorReport(
                 name=name,
-                dtype=tensor.element.name,
+                dtype=tensor.dtype.name,
                 shape=tensor.shape,
                 num_elements=tensor.num_elements,
                 num_nonzero=stats[name].nonzero,
@@ -176,6 +175,7 @@ def _build_report(
                 largest=high,
             )
         )
+    sources = recipe.sources if recipe else ()
     return InspectReport(
         path=checkpoint.path,
         content_hash=content_hash,
@@ -185,7 +185,5 @@ def _build_report(
         ignored=checkpoint.ignored,
         recipe=recipe,
         unchanged=recipe is not None and checkpoint.metadata.get(CHECKSUM_KEY) == checksum,
-        source_paths={source.content_hash: file_index.find(source.content_hash) for source in recipe.sources}
-        if recipe
-        else {},
+        source_paths={source.content_hash: file_index.find(source.content_hash) for source in sources},
     )

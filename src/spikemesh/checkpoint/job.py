@@ -1,8 +1,12 @@
 """The interface that the three kinds of merge have in common.
 
-A job is a merge whose inputs have been opened and checked. `FullMergeJob` merges full checkpoints, `AdapterMergeJob`
-adds LoRA adapters to a base model, and `StackJob` combines LoRA adapters into one adapter. Dry runs, replay and
-verification are written once, against the `Job` protocol.
+A *job* is a merge whose inputs have been opened and checked:
+
+- `FullMergeJob` merges full checkpoints.
+- `AdapterMergeJob` adds LoRA adapters to a base model.
+- `StackJob` *stacks* LoRA adapters, which means that it combines them into one adapter.
+
+The code that previews, repeats or verifies a merge uses only the `Job` protocol, so it works for all three kinds.
 """
 
 from __future__ import annotations
@@ -52,18 +56,23 @@ class Sink(Protocol):
     """A receiver of output bytes. Worker threads call it concurrently and in any order."""
 
     def get_page_offset(self, name: str, start: int) -> int:
-        """Return the offset within a memory page at which a buffer for `write` must start to avoid a copy."""
+        """Return how far past a memory page boundary the buffer for `write(name, start, ...)` should begin.
+
+        A file sink can write such a buffer with direct I/O, which avoids a copy. Other sinks return 0.
+        """
 
     def write(self, name: str, start: int, data: Bytes) -> None:
         """Receive the bytes of tensor `name` from byte offset `start`. `data` is valid only during the call."""
 
 
 class JobContext(ExitStack):
-    """The open files, file index and run-time settings of one job. Leaving the `with` block closes the files.
+    """The open files and run-time settings of one job. Leaving the `with` block closes the files.
+
+    The context also holds the *file index*, a local cache of the paths and hashes of checkpoints.
 
     Args:
-        num_threads: Number of worker threads. None lets the engine choose.
-        dry_run: Never read a whole file to hash it. Hash a small sample of it instead.
+        num_threads: Number of worker threads. None chooses a number based on the available cores.
+        dry_run: If true, a checkpoint whose hash is not cached is identified by a small sample, not read in full.
     """
 
     def __init__(self, progress: Progress = SILENT, num_threads: int | None = None, *, dry_run: bool = False) -> None:
@@ -89,7 +98,11 @@ class JobContext(ExitStack):
         return digest
 
     def require_hash(self, checkpoint: Checkpoint, expected: str | None, actual: str) -> None:
-        """Raise `InvalidData` and correct the file index if the content hash differs from `expected` (unless None)."""
+        """Check that the tensors that were just read (hash `actual`) are the expected ones. None accepts any hash.
+
+        A mismatch means that the hash in the file index was out of date. The index is corrected, so that a second
+        attempt starts from the right hash, and `InvalidData` is raised.
+        """
         if expected not in (None, actual):
             self.file_index.record(checkpoint, actual)
             raise InvalidData(
@@ -97,7 +110,10 @@ class JobContext(ExitStack):
             )
 
     def record_output(self, out: Path, checksum: str) -> None:
-        """Add a finished output to the file index, so that a later merge need not read it to check its checksum."""
+        """Store the checksum of a finished output in the file index.
+
+        If the output is merged again later, it can then be confirmed as unmodified without being read.
+        """
         with closing(open_checkpoint(out)) as merged:
             self.file_index.record(merged, checksum, CHECKSUM)
 
@@ -139,9 +155,12 @@ class Preview:
     dtype: str = "keep"
     base: Path | None = None
     weights: Mapping[str, Fraction]
-    """The merge weight of each source, by path."""
+    """The merge coefficient of each checkpoint or adapter, by path."""
     copies: Mapping[str, str]
-    """Inputs that look like duplicates. Only a sample is compared, so the real merge may find that they differ."""
+    """Maps the path of each input that looks like a duplicate to the path of the input that it duplicates.
+
+    A dry run compares only samples, so the real merge may find that the two differ.
+    """
     aux_files: AuxSelection
     tensors: Sequence[PlannedTensor] = ()
     """The output tensors. Empty when stacking."""

@@ -1,10 +1,11 @@
 """The merge recipe: a record of everything that determines the output of a merge.
 
-A recipe lists the sources, their weights, the merge method and the options. A source is an original checkpoint,
-identified by the hash of its tensors (its content hash). Every merged file stores its recipe in its metadata.
+A recipe lists the sources, their merge weights, the merge method and the options. A *source* is an original checkpoint,
+identified by the hash of its tensors (its *content hash*). A recipe can also name a *base*, the model that the sources
+were fine-tuned from. Every merged file stores its recipe in its metadata.
 
-When a merged file is merged again, it is expanded into its sources, and the recipes are joined by set union, as in an
-OR-Set. Any order, repetition or grouping of the same files therefore gives the same recipe and the same output bytes.
+When a merged file is merged again, it is replaced by its sources, and the new recipe lists the union of all sources. As
+in a set CRDT, any order, repetition or grouping of the same files therefore gives the same recipe and the same output.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ from spikemesh.kernels import MAX_WEIGHT, Method
 METADATA_KEY = "spikemesh.merge"
 """The metadata key that holds the recipe of a merge of full checkpoints."""
 CHECKSUM_KEY = "spikemesh.checksum"
-"""The metadata key that holds the checksum of the merged tensors. It reveals later changes to the file."""
+"""The metadata key that holds the checksum of the merged tensors, which reveals later changes to them."""
 ADAPTERS_KEY = "spikemesh.adapters"
 """The metadata key that holds the recipe of a model that LoRA adapters were merged into."""
 STACK_KEY = "spikemesh.stack"
-"""The metadata key that holds the recipe of a stacked adapter."""
+"""The metadata key that holds the recipe of a LoRA adapter that was made by combining several adapters."""
 FORMAT = 1
 """The version of the recipe format. Recipes with any other version are rejected."""
 DTYPES: Mapping[str, str] = {"bf16": "BF16", "f16": "F16", "f32": "F32"}
@@ -36,6 +37,7 @@ DTYPES: Mapping[str, str] = {"bf16": "BF16", "f16": "F16", "f32": "F32"}
 METHODS: Mapping[str, Method] = {method.name.lower().replace("_", "-"): method for method in Method}
 """The merge methods whose result does not depend on the order, repetition or grouping of the inputs."""
 SLERP, PASSTHROUGH = "slerp", "passthrough"
+"""Two further methods: spherical interpolation, and copying each tensor from the only input that has it."""
 METHOD_NAMES = (*METHODS, SLERP, PASSTHROUGH)
 TASK_ARITHMETIC = "task-arithmetic"
 """An alias for the method "sum" with a base. Recipes record it as "sum"."""
@@ -57,11 +59,11 @@ INTEGER_POLICIES = ("counters", "max", "first", "refuse")
 VOCAB_MODES = ("base", "union")
 """The ways to choose the output vocabulary when embedding rows are aligned by token (see `hf.vocab_alignment`).
 
-- base: use the tokens of the base, or of a reference input if there is no base.
-- union: use those tokens, followed by the additional tokens of all other inputs.
+- base: use the tokens of the base. Without a base, use the tokens of the input whose vocabulary has the smallest hash.
+- union: like "base", but also keep the tokens that only the other inputs have.
 """
 BASE = "base"
-"""Refers to the base model in a field that otherwise holds the content hash of a source."""
+"""The value that stands for the base model in a field that otherwise holds the content hash of a source."""
 
 
 @dataclass(frozen=True, order=True)
@@ -79,7 +81,10 @@ class Source:
 
 @dataclass(frozen=True)
 class Take:
-    """A rule that takes the tensors matching `pattern` only from the listed sources, or copies them from `BASE`."""
+    """A rule that restricts the tensors whose names match `pattern` to the listed sources.
+
+    If `content_hashes` is `(BASE,)`, the tensors are copied from the base.
+    """
 
     pattern: str
     content_hashes: tuple[str, ...]
@@ -87,7 +92,10 @@ class Take:
 
 @dataclass(frozen=True)
 class TensorWeight:
-    """A rule that overrides one source's weight in the tensors matching `pattern`. Weight 0 excludes the source."""
+    """A rule that overrides one source's weight in the tensors whose names match `pattern`.
+
+    A weight of 0 leaves the source out of those tensors.
+    """
 
     pattern: str
     content_hash: str
@@ -96,7 +104,10 @@ class TensorWeight:
 
 @dataclass(frozen=True, order=True)
 class VocabHash:
-    """The hash of the vocabulary (token strings and ids) that was used to align one source, or `BASE`."""
+    """Records which tokenizer a source had, so that a repeated merge can detect a different one.
+
+    `content_hash` identifies the source, or is `BASE`. `digest` is the hash of its token strings and ids.
+    """
 
     content_hash: str
     digest: str
@@ -111,7 +122,7 @@ class MergeRecipe:
     base: str | None = None
     """Content hash of the base model, if any."""
     mask: str | None = None
-    """Content hash of the mask file, if any."""
+    """Content hash of the mask file (`--mask-from`), which marks elements that count in every source."""
     dtype: str = "keep"
     exclude: tuple[str, ...] = ()
     take: tuple[Take, ...] = ()
@@ -143,44 +154,36 @@ class MergeRecipe:
         )
 
     def normalize(self) -> MergeRecipe:
-        """Rescale the source weights to average 1, except in a sum.
+        """Rescale the source weights so that their average is 1. With the method "sum", leave them unchanged.
 
-        A merged input that is given no weight of its own then counts as much as its sources would have separately.
+        A file that was merged from n sources then has a total weight of n in a new merge, as the n sources would have.
         """
         return self if self.method == "sum" else self.distribute(Fraction(len(self.sources)))
 
     def distribute(self, weight: Fraction) -> MergeRecipe:
-        """Split `weight` among the sources in proportion to their weights. In a sum, multiply them by it instead."""
+        """Split `weight` among the sources in proportion to their current weights.
+
+        With the method "sum", multiply each source's weight by `weight` instead.
+        """
         total = Fraction(1) if self.method == "sum" else sum((source.weight for source in self.sources), Fraction())
         return self.scale(weight / total)
 
     def scale(self, factor: Fraction) -> MergeRecipe:
         """Multiply every weight, including per-tensor weights, by `factor`."""
-        return replace(
-            self,
-            sources=frozenset(Source(source.content_hash, source.weight * factor) for source in self.sources),
-            tensor_weights=tuple(
-                replace(override, weight=override.weight * factor) for override in self.tensor_weights
-            ),
-        )
+        sources = frozenset(Source(source.content_hash, source.weight * factor) for source in self.sources)
+        overrides = tuple(replace(override, weight=override.weight * factor) for override in self.tensor_weights)
+        return replace(self, sources=sources, tensor_weights=overrides)
 
     def to_metadata(self) -> str:
-        """Serialize to canonical JSON. The length does not depend on the hashes, so space can be reserved for it."""
-        sources = [
-            {"content_hash": source.content_hash, "weight": str(source.weight)} for source in sorted(self.sources)
-        ]
-        value: dict[str, object] = {
-            "format": FORMAT,
-            "method": self.method,
-            "base": self.base,
-            "mask": self.mask,
-            "dtype": self.dtype,
-            "sources": sources,
-        }
-        value |= {
-            name: option for name, option in self.get_options().items() if option != getattr(DEFAULT_RECIPE, name)
-        }
-        return msgspec.json.encode(value, enc_hook=str).decode()
+        """Serialize to canonical JSON.
+
+        All hashes have the same length, so a writer can reserve header space with dummy hashes before the real ones are
+        known.
+        """
+        sources = [{"content_hash": item.content_hash, "weight": str(item.weight)} for item in sorted(self.sources)]
+        fields = {"format": FORMAT, "method": self.method, "base": self.base, "mask": self.mask, "dtype": self.dtype}
+        options = {name: value for name, value in self.get_options().items() if value != getattr(DEFAULT_RECIPE, name)}
+        return msgspec.json.encode({**fields, "sources": sources, **options}, enc_hook=str).decode()
 
     def get_options(self) -> dict[str, object]:
         """Return the values of `OPTION_FIELDS` by name."""
@@ -212,20 +215,10 @@ class _RawSource(msgspec.Struct):
     weight: str
 
 
-class _RawTake(msgspec.Struct):
-    pattern: str
-    content_hashes: list[str]
-
-
 class _RawTensorWeight(msgspec.Struct):
     pattern: str
     content_hash: str
     weight: str
-
-
-class _RawVocabHash(msgspec.Struct):
-    content_hash: str
-    digest: str
 
 
 class _RawRecipe(msgspec.Struct):
@@ -236,13 +229,13 @@ class _RawRecipe(msgspec.Struct):
     mask: str | None = None
     dtype: str = "keep"
     exclude: list[str] = []
-    take: list[_RawTake] = []
+    take: list[Take] = []
     tensor_weights: list[_RawTensorWeight] = []
     integers: str = "counters"
     allow_non_finite: bool = False
     disjoint: bool = False
     vocab: str | None = None
-    vocab_hashes: list[_RawVocabHash] = []
+    vocab_hashes: list[VocabHash] = []
 
 
 def read_recipe(metadata: Mapping[str, str], *, path: Path | str = "this file") -> MergeRecipe | None:

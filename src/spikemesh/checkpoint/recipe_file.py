@@ -1,7 +1,8 @@
-"""Read recipes of any kind, and convert them to and from TOML.
+"""Read merge recipes, and convert them to and from TOML.
 
-A recipe file can be published, because it identifies files by content hash and never contains a path. The `name` keys
-are only for human readers.
+A *recipe* describes a merge completely: its options, the checkpoints that were merged (`sources`), and the model that
+they were fine-tuned from (`base`). A recipe file is safe to publish, because it never contains a local path. It
+identifies each checkpoint by the hash of its tensors (`content_hash`). The `name` keys are only for human readers.
 
     format = 1
     method = "active-mean"
@@ -17,8 +18,8 @@ are only for human readers.
     name = "base.safetensors"
     content_hash = "…"
 
-A LoRA recipe has `[[adapters]]` tables instead of `[[sources]]`, each with an additional `config_hash`. If it has no
-`[base]`, the adapters are stacked into one adapter.
+A LoRA recipe has `[[adapters]]` tables instead of `[[sources]]`, each with an additional `config_hash`. A LoRA recipe
+without `[base]` combines the adapters into one adapter instead of merging them into a model.
 """
 
 from __future__ import annotations
@@ -58,11 +59,8 @@ ALLOWED_KEYS = {
 
 def read_any_recipe(metadata: Mapping[str, str], *, path: Path) -> AnyRecipe | None:
     """Return the recipe in a checkpoint's metadata, or None if there is none. Raise `InvalidData` if it is corrupt."""
-    return (
-        read_recipe(metadata, path=path)
-        or read_adapter_recipe(metadata, path=path)
-        or read_stack_recipe(metadata, path=path)
-    )
+    recipe = read_recipe(metadata, path=path) or read_adapter_recipe(metadata, path=path)
+    return recipe or read_stack_recipe(metadata, path=path)
 
 
 def to_toml(recipe: AnyRecipe, names: Mapping[str, str]) -> str:

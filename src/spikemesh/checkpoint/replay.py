@@ -1,4 +1,9 @@
-"""Repeat a merge from its recipe, finding the input files by their content hashes."""
+"""Repeat a merge from its recipe.
+
+A *recipe* is the description of a merge that is stored in the output's metadata. It identifies each file by the hash of
+its tensors (its *content hash*). The *file index* is a local cache that maps content hashes to the paths where this
+machine last read the files.
+"""
 
 from __future__ import annotations
 
@@ -41,16 +46,17 @@ def replay(
 ) -> AnyReport:
     """Repeat the merge that a recipe describes.
 
-    The sources, the base and the mask are looked up by content hash: first among `inputs`, then in `search_dirs`, and
-    finally in the file index. An adapter must also have the recorded config hash. Auxiliary files are chosen in the
-    same way as in the original merge. The arguments that are not listed below are those of `merge`.
+    Each file in the recipe is looked up by content hash: first among `inputs`, then in `search_dirs`, and finally in
+    the file index. A LoRA adapter must also have the config that it had in the original merge. Config and tokenizer
+    files are chosen by the same rules as in the original merge. The arguments that are not listed below are those of
+    `spikemesh.merge`.
 
     Args:
         recipe: A recipe from `load_recipe` or `read_recipe_file`.
         inputs: Paths of files that the recipe uses, in any order.
         search_dirs: Folders to search recursively.
-        aux_from: Applies to full checkpoints only.
-        shard_bytes: Does not apply to stacked adapters.
+        aux_from: The folder to copy the config and tokenizer from. Ignored for LoRA merges.
+        shard_bytes: Maximum size of each output shard. Ignored if the output is a LoRA adapter.
 
     Returns:
         The same kind of report as the original merge returned.
@@ -74,7 +80,7 @@ def replay(
 def open_recorded_job(
     context: JobContext, recipe: AnyRecipe, inputs: Sequence[Path], base: Path | None, mask: Path | None
 ) -> Job[AnyReport]:
-    """Open the job that a recipe describes. Files that are not passed in are looked up in the file index."""
+    """Open and check the files of a recipe. Files that are not passed in are looked up in the file index."""
     if isinstance(recipe, MergeRecipe):
         prepared = InputResolver(context).resolve_recorded(recipe, inputs, base=base, mask=mask)
         return FullMergeJob(context, prepared, recipe)
@@ -111,7 +117,11 @@ def find_source_names(recipe: AnyRecipe) -> dict[str, str]:
 
 
 def _get_display_name(path: Path) -> str:
-    """Name an adapter by its folder and a downloaded model by its repository, since their own names are generic."""
+    """Return a readable name for a checkpoint.
+
+    An adapter is named after its folder, because all adapters use the same file name. A model in the Hugging Face cache
+    is named after its repository, because its folder name is a commit hash.
+    """
     path = path.parent if path.name in WEIGHT_NAMES else path
     short_name = shorten_cache_paths(str(path))
     return path.name if short_name == str(path) else short_name

@@ -1,4 +1,7 @@
-"""Verify a merged checkpoint by recomputing it from its sources and comparing every bit."""
+"""Verify a merged checkpoint by repeating the merge and comparing every bit.
+
+The checkpoint's metadata holds its *recipe*, which lists the merge options and identifies the merged files by hash.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +28,7 @@ from spikemesh.errors import CheckpointError, check_is_list
 from spikemesh.progress import SILENT, Progress
 
 METADATA_PREFIX = "__metadata__."
+"""Marks a `Difference` as being in the metadata rather than in a tensor."""
 
 
 @dataclass(frozen=True)
@@ -62,11 +66,14 @@ def verify(
 ) -> VerifyReport:
     """Recompute a merge from the recipe in its metadata and compare the result with the file, bit for bit.
 
-    Nothing is written. Any source, base or mask that is not passed in is looked up at its last known path.
+    Nothing is written. A file that the recipe needs but that is not passed in must still be where it was when this
+    machine last read it.
 
     Args:
-        merged: A merged checkpoint or a stacked adapter.
-        inputs: The checkpoints or adapters that it was merged from, in any order. May be empty.
+        merged: A merged checkpoint, or a LoRA adapter that `stack_adapters` combined from several adapters.
+        inputs: The checkpoints or adapters that `merged` was made from, in any order. May be empty.
+        base: The base model of the original merge, if it had one.
+        mask_from: The mask file of the original merge, if it had one.
 
     Raises:
         CheckpointError: If `merged` has no recipe, a file is missing, or an input is not part of the recipe.
@@ -103,7 +110,7 @@ def verify(
 
 
 class _ComparingSink:
-    """A `Sink` that compares the recomputed bytes with a checkpoint and keeps the first mismatch of each tensor."""
+    """Receives the recomputed bytes, compares them with a checkpoint, and keeps each tensor's first mismatch."""
 
     def __init__(self, merged: Checkpoint) -> None:
         self._merged = merged
@@ -119,10 +126,10 @@ class _ComparingSink:
         tensor.read(start, actual.data)
         if np.array_equal(actual, data):
             return
-        width = tensor.element.size_bytes
-        offset = int(np.flatnonzero(actual != data)[0]) // width
-        byte_range = slice(offset * width, (offset + 1) * width)
-        element = start // width + offset
+        element_bytes = tensor.dtype.size_bytes
+        offset = int(np.flatnonzero(actual != data)[0]) // element_bytes
+        byte_range = slice(offset * element_bytes, (offset + 1) * element_bytes)
+        element = start // element_bytes + offset
         difference = Difference(name, element, bytes(data[byte_range]).hex(), bytes(actual[byte_range]).hex())
         with self._lock:
             if name not in self.differences or element < self.differences[name].element:
@@ -155,7 +162,7 @@ def _compare_metadata(merged: Checkpoint, expected: Mapping[str, str]) -> Iterat
 
 
 def _compare_scales(adapter: Adapter, job: StackJob) -> Iterator[Difference]:
-    """Yield the modules for which the config of a stacked adapter gives the wrong scale."""
+    """Yield a difference for each module whose LoRA scale in the adapter's config is not the recomputed one."""
     for target, module in job.modules.items():
         actual = adapter.pairs[target].scale
         if actual != module.scale:

@@ -16,8 +16,8 @@ import pytest
 from hypothesis import HealthCheck, Phase, event, find, given, settings
 from hypothesis import strategies as st
 
-from spikemesh.checkpoint import METHODS, MergeReport
-from spikemesh.checkpoint.recipe import DTYPES
+from spikemesh.checkpoint import MergeReport
+from spikemesh.checkpoint.recipe import DTYPES, METHODS
 from spikemesh.errors import CheckpointError
 from spikemesh.kernels import ALL_DTYPES, DType, Method, combine
 from tests.checkpoint import reference

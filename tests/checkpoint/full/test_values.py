@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 from hypothesis import event, given, settings
 
-from spikemesh.checkpoint import METHODS, MergeReport, merge, verify
+from spikemesh.checkpoint import MergeReport, merge, verify
 from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
-from spikemesh.checkpoint.recipe import DTYPES
+from spikemesh.checkpoint.recipe import DTYPES, METHODS
 from spikemesh.errors import CheckpointError
 from spikemesh.kernels import ALL_DTYPES
 from tests.checkpoint import reference

@@ -37,7 +37,7 @@ def read_all(path: Path) -> Tensors:
     for name, tensor in checkpoint.tensors.items():
         data = bytearray(tensor.size_bytes)
         tensor.read(0, memoryview(data))
-        result[name] = Raw(tensor.element.name, tensor.shape, bytes(data))
+        result[name] = Raw(tensor.dtype.name, tensor.shape, bytes(data))
     checkpoint.close()
     return result
 

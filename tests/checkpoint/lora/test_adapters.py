@@ -126,7 +126,7 @@ def test_unmerging_all_adapters_restores_base(adapters: list[Path], dtype: str, 
         data, restored = bytearray(tensor.size_bytes), bytearray(tensor.size_bytes)
         tensor.read(0, memoryview(data))
         back.tensors[name].read(0, memoryview(restored))
-        assert (back.tensors[name].element, restored) == (tensor.element, data), name
+        assert (back.tensors[name].dtype, restored) == (tensor.dtype, data), name
 
 
 def test_output_can_be_verified_and_inspected(adapters: list[Path]) -> None:

@@ -1,6 +1,8 @@
 """Choose the folder that a merge copies its auxiliary files (config, tokenizer and so on) from.
 
-The config must describe all layers of the output, and the tokenizer must match the rows of its embeddings.
+The candidates are the folders of the *sources* (the distinct checkpoints being merged) and of the *base* (the model
+that they were fine-tuned from). The chosen config must describe all layers of the output. The chosen tokenizer must
+match the rows of the output's embeddings.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ def choose_aux_files(prepared: PreparedMerge, spec: OutputSpec) -> AuxSelection:
     candidates = _list_candidates(prepared.sources)
     base, alignment = prepared.engine_inputs.base, prepared.options.alignment
     base_files = None if base is None else find_aux_files(base)
-    preferred = select_aux_files(_list_candidates(_find_describing_sources(prepared))).source or base_files
+    preferred = select_aux_files(_list_candidates(_find_config_sources(prepared))).source or base_files
     if aux_from is not None and not aux_from.is_dir():
         raise CheckpointError(f"{aux_from} is not a folder. --aux-from needs the folder with the config and tokenizer.")
     if alignment is not None and not is_single_file(spec.out):
@@ -47,43 +49,48 @@ def choose_aux_files(prepared: PreparedMerge, spec: OutputSpec) -> AuxSelection:
 
 
 def _list_candidates(sources: Iterable[SourceCheckpoint]) -> list[tuple[Fraction, AuxFolder]]:
+    """Return (merge weight, auxiliary files) for each input folder that holds one of these sources."""
     copies = [(source.weight, copy) for source in sources for copy in (source.checkpoint, *source.aliases)]
     return [(weight, aux_folder) for weight, copy in copies if (aux_folder := find_aux_files(copy)) is not None]
 
 
-def _find_describing_sources(prepared: PreparedMerge) -> list[SourceCheckpoint]:
-    """Return the sources whose config should describe every output layer, or an empty list if the base's does.
+def _find_config_sources(prepared: PreparedMerge) -> list[SourceCheckpoint]:
+    """Return the sources whose config is likely to describe every layer of the output.
 
-    Sources that add a head and define its class labels come first. Failing that, choose the sources that add any tensor
-    to the base or, if there is no base, the sources with the most layers.
+    Sources that add a classifier head and define its labels are preferred. If there are none, the result is the sources
+    that add any tensor to the base. An empty list therefore means that the base's config should be used. In a merge
+    without a base, the fallback is the sources that have the most tensors.
     """
     base = prepared.plan.base
     common_names = (
         set.intersection(*(set(table.tensors) for table in prepared.plan.inputs)) if base is None else base.tensors
     )
-    layer_counts, with_new_layers = Counter[int](), set[int]()
+    tensor_counts, with_new_tensors = Counter[int](), set[int]()
     for tensor in prepared.plan.tensors:
-        indices = [index for index, _ in tensor.sources if tensor.element.kind == "float" and index != BASE_INDEX]
-        layer_counts.update(indices)
-        with_new_layers.update(indices if tensor.name not in common_names else ())
+        indices = [index for index, _ in tensor.sources if tensor.dtype.kind == "float" and index != BASE_INDEX]
+        tensor_counts.update(indices)
+        with_new_tensors.update(indices if tensor.name not in common_names else ())
     sources = dict(enumerate(prepared.sources))
     with_labels = [
         sources[i]
-        for i in sorted(with_new_layers)
+        for i in sorted(with_new_tensors)
         if any(has_labels(aux_folder.files) for _, aux_folder in _list_candidates([sources[i]]))
     ]
-    max_layers = max(layer_counts.values(), default=0)
+    max_tensors = max(tensor_counts.values(), default=0)
     return with_labels or [
         source
         for i, source in sources.items()
-        if (i in with_new_layers if base is not None else layer_counts[i] == max_layers)
+        if (i in with_new_tensors if base is not None else tensor_counts[i] == max_tensors)
     ]
 
 
 def _find_reference_aux_files(
     prepared: PreparedMerge, alignment: VocabAlignment, aux_from: Path | None
 ) -> AuxFolder | None:
-    """Find the auxiliary files that belong to the output's tokenizer. Reject an `aux_from` with another vocabulary."""
+    """Find the auxiliary files of the model whose vocabulary the output uses (`alignment.reference`).
+
+    If the user chose a folder with `aux_from`, use that folder, but only if it has the same vocabulary.
+    """
     if aux_from is not None:
         vocabulary = read_vocabulary(aux_from)
         if vocabulary is None or not vocabulary.is_equivalent(alignment.reference):
@@ -97,9 +104,8 @@ def _find_reference_aux_files(
     folders = [(Fraction(1), alignment.reference.path.parent)] if alignment.reference is alignment.base else candidates
     files = [file.path for c in (*engine_inputs.inputs, *engine_inputs.extras) for file in c.files]
     weight_files = {folder: [path.name for path in files if path.parent == folder] for _, folder in folders}
-    selected = select_aux_files(
-        [(weight, scan_folder(folder, weight_files[folder])) for weight, folder in folders]
-    ).source
+    weighted = [(weight, scan_folder(folder, weight_files[folder])) for weight, folder in folders]
+    selected = select_aux_files(weighted).source
     if selected is None:
         raise CheckpointError(
             f"cannot copy the tokenizer, because {alignment.reference.path} is not in a model folder. Put the model's "

@@ -1,7 +1,12 @@
 """The merge engine: read each input tensor once, hash it, combine it with the others, and send the result to a sink.
 
-Tensors are processed in tiles, which are contiguous ranges of elements. Each worker thread holds one tile per input, so
-memory use does not depend on the size of the model.
+A *sink* receives the output bytes, for example to write them to a file. Besides its inputs, a merge can read a *base*
+(the model that the inputs were fine-tuned from) and a *mask* file (which marks elements that count in every input, even
+where they are zero). The engine computes a *content hash* of the tensors in each file, by which the output later
+identifies that file.
+
+Tensors are processed in *tiles*, which are contiguous ranges of elements. Each worker thread holds one tile per input,
+so memory use does not depend on the size of the model.
 """
 
 from __future__ import annotations
@@ -31,7 +36,8 @@ from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorView
 from spikemesh.checkpoint.io.tiles import Buffers, Bytes, Tile, iter_tiles, parallel_for_each
 from spikemesh.checkpoint.job import Sink
 from spikemesh.errors import CheckpointError, InvalidData
-from spikemesh.kernels import CombineStats, DType, Method, combine, scan
+from spikemesh.kernels import DType, Method, combine, scan
+from spikemesh.kernels.merge.combine import CombineStats
 from spikemesh.progress import SILENT, Progress
 
 
@@ -67,7 +73,7 @@ class EngineInputs:
 
     @property
     def extras(self) -> Sequence[Checkpoint]:
-        """The base and the mask, if present."""
+        """The checkpoints that are read in addition to the inputs: the base and the mask, if present."""
         return [checkpoint for checkpoint in (self.base, self.mask) if checkpoint is not None]
 
 
@@ -87,13 +93,13 @@ class Engine:
         self.checksum = TreeHash({tensor.name: tensor.result for tensor in engine_inputs.tensors}, CHECKSUM)
 
     def run(self, num_threads: int | None = None) -> None:
-        """Merge all tensors. Call this once. A worker's `InvalidData` or `CheckpointError` is raised here."""
+        """Merge all tensors. Call this only once. An error in a worker thread is re-raised in the calling thread."""
         self._slerp_weights = compute_slerp_weights(self._inputs.tensors, num_threads)
         parallel_for_each(self._iter_tasks(), lambda task, buffers: task(buffers), num_threads=num_threads)
 
     def _iter_tasks(self) -> Iterator[Callable[[Buffers], None]]:
-        """Yield one task per tile. Integer tensors come first: they are small, so conflicts are found early."""
-        for tensor in sorted(self._inputs.tensors, key=lambda tensor: tensor.element.kind == "float"):
+        """Yield one task per tile. Integer tensors are small and go first, so a mismatch in one fails early."""
+        for tensor in sorted(self._inputs.tensors, key=lambda tensor: tensor.dtype.kind == "float"):
             for tile in iter_tiles(tensor.result.num_elements, CHUNK_BYTES // tensor.smallest_element_bytes):
                 yield partial(self._merge_tile, tensor, tile)
         used = {id(source) for tensor in self._inputs.tensors for source in _list_input_tensors(tensor)}
@@ -105,10 +111,7 @@ class Engine:
     def iter_hashes(self) -> Iterator[tuple[Checkpoint, TreeHash]]:
         """Yield the inputs, the base and the mask, each with its content hash."""
         yield from zip(self._inputs.inputs, self.input_hashes, strict=True)
-        for checkpoint, hasher in (
-            (self._inputs.base, self.base_hash),
-            (self._inputs.mask, self.mask_hash),
-        ):
+        for checkpoint, hasher in ((self._inputs.base, self.base_hash), (self._inputs.mask, self.mask_hash)):
             if checkpoint is not None and hasher is not None:
                 yield checkpoint, hasher
 
@@ -118,7 +121,7 @@ class Engine:
     def _read(self, tensor: Tensor, start: int, size: int, hasher: TreeHash, buffer: Bytes) -> Bytes:
         """Read `size` bytes from byte offset `start` into `buffer`, and add them to the content hash."""
         tensor.read(start, buffer.data)
-        if not isinstance(tensor, TensorView):  # for a view, a separate task hashes the tensor as it is stored
+        if not isinstance(tensor, TensorView):  # A view alters the data, so `_hash_only` hashes the stored bytes.
             hasher.add(tensor.name, start, buffer)
             self._progress.advance(size)
         return buffer
@@ -128,12 +131,12 @@ class Engine:
             self._read_tile(source, tile, self._get_hash(index), buffers, slot)
             for slot, (index, source) in enumerate(tensor.sources)
         ]
-        width = tensor.result.element.size_bytes
-        out_start = tile.start * width
-        out = buffers(-1, tile.count * width, page_offset=self._sink.get_page_offset(tensor.name, out_start))
+        element_bytes = tensor.result.dtype.size_bytes
+        out_start = tile.start * element_bytes
+        out = buffers(-1, tile.count * element_bytes, page_offset=self._sink.get_page_offset(tensor.name, out_start))
         if tensor.copied:
             self._copy(tensor, tile, values[0], out)
-        elif tensor.element.kind == "float":
+        elif tensor.dtype.kind == "float":
             self._merge_floats(tensor, tile, values, out, buffers)
         else:
             out[:] = self._merge_integers(tensor, tile, values)
@@ -146,22 +149,23 @@ class Engine:
         return hasher
 
     def _read_tile(self, source: Tensor, tile: Tile, hasher: TreeHash, buffers: Buffers, slot: int) -> Bytes:
-        width = source.element.size_bytes
-        length = tile.count * width
-        return self._read(source, tile.start * width, length, hasher, buffers(slot, length))
+        """Read one tile of `source`. `slot` selects which of the thread's reusable buffers receives it."""
+        element_bytes = source.dtype.size_bytes
+        length = tile.count * element_bytes
+        return self._read(source, tile.start * element_bytes, length, hasher, buffers(slot, length))
 
     def _copy(self, tensor: MergedTensor, tile: Tile, data: Bytes, out: Bytes) -> None:
         """Copy a tile, including NaN and infinity, and cast it to the output dtype if necessary."""
-        element, out_element = tensor.element, tensor.result.element
-        if element == out_element:
+        dtype, out_dtype = tensor.dtype, tensor.result.dtype
+        if dtype == out_dtype:
             out[:] = data
         else:
-            counts = combine(Method.MEAN, [data], dtype=element, out=out, out_dtype=out_element, weights=[1])
+            counts = combine(Method.MEAN, [data], dtype=dtype, out=out, out_dtype=out_dtype, weights=[1])
             self._require_in_range(tensor, tile, counts)
             self._count_per_tensor(self.stats.underflows, tensor, counts.underflowed)
-            merge_non_finite([data], element, out, out_element, propagate=False)
-        if element.kind == "float":
-            scanned = scan(out, out_element)
+            merge_non_finite([data], dtype, out, out_dtype, propagate=False)
+        if dtype.kind == "float":
+            scanned = scan(out, out_dtype)
             self._count(num_floats=tile.count, nonzero=scanned.nonzero)
             self._count_per_tensor(self.stats.non_finite, tensor, scanned.non_finite)
 
@@ -171,14 +175,12 @@ class Engine:
         base = mask = None
         if tensor.base is not None and self.base_hash is not None:
             base = self._read_tile(tensor.base, tile, self.base_hash, buffers, -2)
-            base = upcast(base, tensor.base.element, tensor.element)
+            base = upcast(base, tensor.base.dtype, tensor.dtype)
         if tensor.mask is not None and self.mask_hash is not None:
             mask = self._read_tile(tensor.mask, tile, self.mask_hash, buffers, -3)
-            mask = to_byte_mask(mask, tensor.mask.element)
-        values = [
-            upcast(data, source.element, tensor.element)
-            for data, (_, source) in zip(values, tensor.sources, strict=True)
-        ]
+            mask = to_byte_mask(mask, tensor.mask.dtype)
+        dtypes = [source.dtype for _, source in tensor.sources]
+        values = [upcast(data, dtype, tensor.dtype) for data, dtype in zip(values, dtypes, strict=True)]
         if tensor.rows is None:
             self._run_kernel(tensor, tile, values, base, mask, out)
             return
@@ -186,23 +188,30 @@ class Engine:
             self._merge_row_run(tensor, run, tile.start, values, base, out)
 
     def _merge_row_run(
-        self, tensor: MergedTensor, run: RowRun, start: int, values: Sequence[Bytes], base: Bytes | None, out: Bytes
+        self,
+        tensor: MergedTensor,
+        run: RowRun,
+        tile_start: int,
+        values: Sequence[Bytes],
+        base: Bytes | None,
+        out: Bytes,
     ) -> None:
-        """Merge a run of consecutive embedding rows, using only the inputs that have those rows."""
+        """Merge consecutive embedding rows, using only the inputs that have those rows.
 
-        def slice_run(data: Bytes, element: DType) -> Bytes:
-            first = (run.tile.start - start) * element.size_bytes
-            return data[first : first + run.tile.count * element.size_bytes]
+        Inputs with different vocabularies lack the rows of each other's tokens. `values`, `base` and `out` cover the
+        whole tile, which begins at element `tile_start`.
+        """
 
-        result = slice_run(out, tensor.result.element)
-        run_base = slice_run(base, tensor.element) if base is not None and run.has_base else None
+        def slice_run(data: Bytes, dtype: DType) -> Bytes:
+            first = (run.tile.start - tile_start) * dtype.size_bytes
+            return data[first : first + run.tile.count * dtype.size_bytes]
+
+        result = slice_run(out, tensor.result.dtype)
+        run_base = slice_run(base, tensor.dtype) if base is not None and run.has_base else None
         if run.sources:
-            run_tensor = replace(
-                tensor,
-                sources=tuple(tensor.sources[i] for i in run.sources),
-                weights=[tensor.weights[i] for i in run.sources],
-            )
-            run_values = [slice_run(values[i], tensor.element) for i in run.sources]
+            sources, weights = tuple(tensor.sources[i] for i in run.sources), [tensor.weights[i] for i in run.sources]
+            run_tensor = replace(tensor, sources=sources, weights=weights)
+            run_values = [slice_run(values[i], tensor.dtype) for i in run.sources]
             self._run_kernel(run_tensor, run.tile, run_values, run_base, None, result)
         elif run_base is not None:
             self._copy(tensor, run.tile, run_base, result)
@@ -211,27 +220,19 @@ class Engine:
             self._count(num_floats=run.tile.count, nonzero=0)
 
     def _run_kernel(
-        self,
-        tensor: MergedTensor,
-        tile: Tile,
-        values: Sequence[Bytes],
-        base: Bytes | None,
-        mask: Bytes | None,
-        out: Bytes,
+        self, tensor: MergedTensor, tile: Tile, values: list[Bytes], base: Bytes | None, mask: Bytes | None, out: Bytes
     ) -> None:
         weights, divisor = self._slerp_weights.get(tensor.name, (tensor.weights, tensor.divisor))
         operands = [*values, *([base] if base is not None else [])]
-        terms = (
-            Terms(values, weights, base)
-            if min(weights) > 0
-            else make_weights_positive(values, weights, divisor, base, tensor.element)
-        )
+        terms = Terms(values, weights, base)
+        if min(weights) <= 0:
+            terms = make_weights_positive(values, weights, divisor, base, tensor.dtype)
         counts = combine(
             tensor.method,
             terms.values,
-            dtype=tensor.element,
+            dtype=tensor.dtype,
             out=out,
-            out_dtype=tensor.result.element,
+            out_dtype=tensor.result.dtype,
             weights=terms.weights,
             divisor=divisor,
             base=terms.base,
@@ -245,15 +246,19 @@ class Engine:
         self._count_per_tensor(self.stats.underflows, tensor, counts.underflowed)
 
     def _handle_non_finite(self, tensor: MergedTensor, tile: Tile, values: Sequence[Bytes], out: Bytes) -> None:
-        """Keep a NaN or infinity that is identical in all inputs. Otherwise propagate it if allowed, or raise."""
-        element, allowed = tensor.result.element, self._inputs.allow_non_finite
-        overflowed = is_not_finite(out, element)
+        """Fill in the elements of `out` for which some input is NaN or infinite.
+
+        A value that is identical in all inputs is kept. Where the inputs differ, raise `InvalidData`, unless
+        `allow_non_finite` is set, in which case the output is NaN or infinite too.
+        """
+        out_dtype, allowed = tensor.result.dtype, self._inputs.allow_non_finite
+        overflowed = is_not_finite(out, out_dtype)
         if overflowed.any():
             self._raise_overflow(tensor, tile.start + int(overflowed.argmax()))
-        conflicts = merge_non_finite(values, tensor.element, out, element, propagate=allowed)
+        conflicts = merge_non_finite(values, tensor.dtype, out, out_dtype, propagate=allowed)
         if conflicts.any():
             self._raise_not_finite(tensor, tile, values, conflicts)
-        count = int(np.count_nonzero(is_not_finite(out, element)))
+        count = int(np.count_nonzero(is_not_finite(out, out_dtype)))
         self._count(nonzero=count)
         self._count_per_tensor(self.stats.non_finite, tensor, count)
 
@@ -274,8 +279,8 @@ class Engine:
         if len(values) > len(paths) and self._inputs.base is not None:
             paths.append(self._inputs.base.path)
         offset = int(conflicts.argmax())
-        byte_range = slice(offset * tensor.element.size_bytes, (offset + 1) * tensor.element.size_bytes)
-        path = next(p for p, v in zip(paths, values, strict=True) if is_not_finite(v[byte_range], tensor.element)[0])
+        byte_range = slice(offset * tensor.dtype.size_bytes, (offset + 1) * tensor.dtype.size_bytes)
+        path = next(p for p, v in zip(paths, values, strict=True) if is_not_finite(v[byte_range], tensor.dtype)[0])
         raise InvalidData(
             f"{path} has NaN or infinity in tensor {tensor.name[:200]!r} at element {tile.start + offset}, and the "
             f"inputs differ there. Run `spikemesh inspect {path}` to count such values. Exclude the tensor "
@@ -286,16 +291,16 @@ class Engine:
         if counts.first_overflow >= 0 and max(*counts.first_nonfinite, counts.first_nonfinite_base) < 0:
             self._raise_overflow(tensor, tile.start + counts.first_overflow)
 
-    def _raise_overflow(self, tensor: MergedTensor, element: int) -> None:
+    def _raise_overflow(self, tensor: MergedTensor, element_index: int) -> None:
         raise CheckpointError(
-            f"the result overflows {tensor.result.element.name} in tensor {tensor.name[:200]!r} at element {element}. "
-            "Choose a wider dtype, such as --dtype f32."
+            f"the result overflows {tensor.result.dtype.name} in tensor {tensor.name[:200]!r} at element "
+            f"{element_index}. Choose a wider dtype, such as --dtype f32."
         )
 
     def _merge_integers(self, tensor: MergedTensor, tile: Tile, values: Sequence[Bytes]) -> Bytes:
-        """Return the common values of integer or boolean tiles, or apply the tensor's policy if they differ."""
+        """Merge integer or boolean tiles. If the inputs differ, `tensor.integers` decides what happens."""
         inputs, indices = self._inputs.inputs, [index for index, _ in tensor.sources]
-        if tensor.element.kind == "bool":
+        if tensor.dtype.kind == "bool":
             for index, data in zip(indices, values, strict=True):
                 if (data > 1).any():
                     path = inputs[index].path
@@ -304,16 +309,16 @@ class Engine:
             return values[0]
         if tensor.integers == "refuse":
             self._raise_integer_conflict(tensor, tile, values)
-        maximum, num_differing = compute_maximum(values, tensor.element)
+        maximum, num_differing = compute_maximum(values, tensor.dtype)
         self._count_per_tensor(self.stats.integer_conflicts, tensor, num_differing)
         return values[indices.index(tensor.integers)] if isinstance(tensor.integers, int) else maximum
 
     def _raise_integer_conflict(self, tensor: MergedTensor, tile: Tile, values: Sequence[Bytes]) -> None:
         inputs, indices = self._inputs.inputs, [index for index, _ in tensor.sources]
         position = next(i for i, other in enumerate(values) if not np.array_equal(values[0], other))
-        offset = int(np.flatnonzero(values[0] != values[position])[0]) // tensor.element.size_bytes
+        offset = int(np.flatnonzero(values[0] != values[position])[0]) // tensor.dtype.size_bytes
         raise CheckpointError(
-            f"the {tensor.element.name} tensor {tensor.name[:200]!r} differs between {inputs[indices[0]].path} and "
+            f"the {tensor.dtype.name} tensor {tensor.name[:200]!r} differs between {inputs[indices[0]].path} and "
             f"{inputs[indices[position]].path}, first at element {tile.start + offset}. Integers cannot be averaged. "
             "Choose a policy (--integers max or first), take the tensor from one input (--take), or exclude it "
             "(--exclude)."

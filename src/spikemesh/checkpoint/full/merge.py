@@ -1,4 +1,10 @@
-"""Merge full checkpoints. Any order, repetition or grouping of the same files gives the same output bytes."""
+"""Merge full checkpoints, as opposed to LoRA adapters.
+
+Any order, repetition or grouping of the same files gives the same output bytes. This works because every output stores
+a *recipe* in its metadata. The recipe lists the options and the *sources*, which are the original checkpoints, each
+identified by the hash of its tensors (its *content hash*). When an output is merged again, it is replaced by its
+sources.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +65,7 @@ class MergeReport:
     checksum: str
     """Checksum of the output tensors, which is also stored in the file. Identical merges have the same checksum."""
     sources: Mapping[str, Path]
-    """The path of each source by content hash, after duplicates are removed and merged inputs are expanded."""
+    """The path of each original checkpoint that was merged, by content hash."""
     num_tensors: int
     num_floats: int
     """Total number of floating-point elements in the output."""
@@ -71,7 +77,7 @@ class MergeReport:
     partial_tensors: Mapping[str, tuple[str, ...]]
     """Maps each tensor that only some inputs have to the paths of those inputs."""
     from_base: tuple[str, ...] = ()
-    """Tensors that were copied from the base, because no input has them or because of a take rule."""
+    """Tensors that were copied from the base, because no input has them or the `take` option asked for it."""
     missing_from_base: tuple[str, ...] = ()
     """Tensors that the base lacks. Their values were merged directly, not as differences from the base."""
     pruned: tuple[str, ...] = ()
@@ -79,19 +85,19 @@ class MergeReport:
     excluded: tuple[str, ...] = ()
     """Tensors that were omitted because of the `exclude` option."""
     ignored: Mapping[str, tuple[str, ...]]
-    """Names of the entries in each input that are not tensors of the model, by path."""
+    """For each input path, the names of its entries that were skipped, such as values that are not tensors."""
     underflows: Mapping[str, int]
     """Per tensor, the number of values that rounded to zero in the output dtype."""
     non_finite: Mapping[str, int] = field(default_factory=dict)
     """Per tensor, the number of NaN and infinite values in the output."""
     integer_conflicts: Mapping[str, int] = field(default_factory=dict)
-    """Per integer or boolean tensor, the number of differing elements that the `integers` policy resolved."""
+    """Per integer or boolean tensor, the number of elements that differed between the inputs."""
     alignment: AlignmentReport | None = None
     """How the rows of embeddings and output heads were aligned, if `vocab` was set."""
     token_conflicts: TokenConflicts | None = None
-    """Rows that were merged by index although they belong to different tokens in different inputs."""
+    """Embedding rows that were merged by row number although the inputs use them for different tokens."""
     weights_rounded: bool = False
-    """Whether the merge weights were rounded to fit the kernel. `recipe` has the weights that were used."""
+    """Whether the merge weights had too many digits and were rounded. `recipe` has the rounded weights."""
     aux_files: AuxSelection | None = None
     """The auxiliary files (config, tokenizer and so on) that were copied or skipped. None for a merge in memory."""
     config_changes: tuple[model_config.ConfigChange, ...] = ()
@@ -125,20 +131,23 @@ def merge(
     The default method, "active-mean", averages each element over the inputs in which it is active. An element is active
     if it is nonzero or, when there is a base, if it differs from the base.
 
-    An input that was itself produced by `merge` is expanded into its source checkpoints, and its weight is split among
-    them. The sources are found among `inputs` or at their last known paths. If the merge fails, `out` is left
-    unchanged.
+    An input that was itself produced by `merge` is replaced by its sources, and its weight is split among them. The
+    sources must be among `inputs`, or still be where they were when this machine last read them. If the merge fails,
+    `out` is left unchanged.
 
     Args:
         inputs: Checkpoint paths, or state dicts of NumPy arrays or torch tensors.
         out: A file if it ends in .safetensors, and a folder otherwise. None returns the tensors in the report, as torch
             tensors if any input has them, or else as NumPy arrays.
-        base: The model that the inputs were fine-tuned from. Their differences from it are merged.
-        mask_from: A checkpoint of masks. Where a mask is nonzero, the element is active in every input.
-        weights: One weight per input. Weights are relative, except with "sum", where they are used as given and may be
-            negative. Duplicate inputs count once without weights; with weights, their weights add up.
-        aux_from: The folder to copy the config, tokenizer and other auxiliary files from. The default is the base, or
-            the input that has all layers of the output.
+        base: The model that the inputs were fine-tuned from. If given, the inputs' differences from the base are
+            merged and added to the base.
+        mask_from: A checkpoint with a mask for each tensor. Where a mask is nonzero, the element counts as active in
+            every input.
+        weights: One merge weight per input. Only their ratio matters, except with the method "sum", which uses them as
+            given and allows negative weights. If `weights` is given, the weights of duplicate inputs add up.
+            Otherwise duplicate inputs count once.
+        aux_from: The folder to copy the config, tokenizer and other auxiliary files from. The default is the base's
+            folder, or the folder of the input that has all layers of the output.
         shard_bytes: Maximum size of each output shard.
         force: Overwrite `out` if it exists.
         **options: The fields of `MergeOptions`, such as `method="mean"` or `dtype="bf16"`.
@@ -179,7 +188,7 @@ def open_full_job(
 ) -> FullMergeJob:
     """Open and check the inputs of a new merge."""
     check_is_list(inputs, "inputs")
-    signed = options.method in ("sum", TASK_ARITHMETIC, None)  # None may inherit "sum" from a merged input
+    signed = options.method in ("sum", TASK_ARITHMETIC, None)  # With None, an input's recipe may select "sum".
     prepared = InputResolver(context).resolve(
         [_to_input(item, f"state dict {number}") for number, item in enumerate(inputs, 1)],
         base=None if base is None else _to_input(base, "base"),
@@ -200,7 +209,7 @@ def _has_torch_tensors(value: Input | None) -> bool:
 
 @dataclass(frozen=True)
 class FullMergeJob:
-    """The `Job` that merges full checkpoints."""
+    """A merge of full checkpoints whose inputs are open and checked. It implements the `Job` protocol."""
 
     context: JobContext
     prepared: PreparedMerge
@@ -209,8 +218,8 @@ class FullMergeJob:
 
     @property
     def outputs(self) -> list[TensorInfo]:
-        """The output tensors, widest dtype first, so that every tensor is aligned in the file."""
-        return sorted((t.result for t in self.prepared.plan.tensors), key=lambda t: (-t.element.size_bytes, t.name))
+        """The output tensors, widest dtype first, so that each file offset is a multiple of the element size."""
+        return sorted((t.result for t in self.prepared.plan.tensors), key=lambda t: (-t.dtype.size_bytes, t.name))
 
     def preview(self, spec: OutputSpec) -> Preview:
         prepared, plan = self.prepared, self.prepared.plan
@@ -245,30 +254,25 @@ class FullMergeJob:
         return replace(self._build_report(engine, recipe, None), tensors=sink.state_dict(as_torch=as_torch))
 
     def write(self, spec: OutputSpec) -> MergeReport:
-        prepared, results = self.prepared, self.outputs
+        prepared, outputs = self.prepared, self.outputs
         aux_files = choose_aux_files(prepared, spec)
         tokenizer = _build_tokenizer_files(prepared.options.alignment, aux_files, spec.out)
         common = find_common_metadata(prepared.sources)
-        check_space(spec.out.parent, sum(result.size_bytes for result in results) + aux_files.size_bytes)
+        check_space(spec.out.parent, sum(result.size_bytes for result in outputs) + aux_files.size_bytes)
+        inputs = prepared.engine_inputs.inputs
+        stem = choose_output_stem((c.files[0].path.name, c.path.is_dir()) for c in inputs if c.files)
+        header, files = build_metadata(common, _make_placeholder_recipe(prepared), "0" * 32), aux_files.files
         writer = CheckpointWriter(
-            spec.out,
-            results,
-            build_metadata(common, _make_placeholder_recipe(prepared), "0" * 32),
-            shard_bytes=spec.shard_bytes,
-            stem=choose_output_stem(
-                (c.files[0].path.name, c.path.is_dir()) for c in prepared.engine_inputs.inputs if c.files
-            ),
-            aux_files=aux_files.files,
-            force=spec.force,
+            spec.out, outputs, header, shard_bytes=spec.shard_bytes, stem=stem, aux_files=files, force=spec.force
         )
         try:
-            _ = prepared.token_conflicts  # cache this now, because the output may overwrite an input's tokenizer
+            _ = prepared.token_conflicts  # Read the tokenizers now, because the output may overwrite an input's.
             engine, recipe = self._run(writer, "merging")
-            config, config_changes = _update_config(aux_files, results, engine, prepared.plan)
+            config, config_changes = _update_config(aux_files, outputs, engine, prepared.plan)
             writer.finish(build_metadata(common, recipe, engine.checksum.hexdigest()), {**config, **tokenizer})
         finally:
             writer.discard()
-        # Index the inputs so that `verify`, or a later merge of the output, can find them.
+        # Remember the path of each input by hash, so that `verify` or a later merge of the output can find it.
         for checkpoint, hasher in engine.iter_hashes():
             self.context.file_index.record(checkpoint, hasher.hexdigest())
         report = self._build_report(engine, recipe, spec.out)
@@ -301,9 +305,7 @@ class FullMergeJob:
             out=out,
             recipe=recipe,
             checksum=engine.checksum.hexdigest(),
-            sources={
-                content_hash: checkpoint.path for content_hash, checkpoint in zip(content_hashes, inputs, strict=True)
-            },
+            sources=dict(zip(content_hashes, (checkpoint.path for checkpoint in inputs), strict=True)),
             num_tensors=len(prepared.plan.tensors),
             num_floats=stats.num_floats,
             num_nonzero=stats.nonzero,
@@ -332,7 +334,7 @@ def _preview_tensor(tensor: MergedTensor, plan: Plan) -> PlannedTensor:
     tables = [plan.base if index == BASE_INDEX else plan.inputs[index] for index, _ in tensor.sources]
     return PlannedTensor(
         name=tensor.name,
-        dtype=tensor.result.element.name,
+        dtype=tensor.result.dtype.name,
         shape=tensor.result.shape,
         action="kept from the base" if is_base else "copied" if tensor.copied else "merged",
         sources=tuple(str(table.checkpoint.path) for table in tables if table is not None),
@@ -341,10 +343,8 @@ def _preview_tensor(tensor: MergedTensor, plan: Plan) -> PlannedTensor:
 
 def _make_placeholder_recipe(prepared: PreparedMerge) -> MergeRecipe:
     """Build a recipe with dummy hashes, to reserve header space before the real hashes are known."""
-    extras = [
-        None if extra is None else PLACEHOLDER_HASH
-        for extra in (prepared.engine_inputs.base, prepared.engine_inputs.mask)
-    ]
+    inputs = prepared.engine_inputs
+    extras = [None if extra is None else PLACEHOLDER_HASH for extra in (inputs.base, inputs.mask)]
     return prepared.build_recipe([f"{number:064x}" for number in range(len(prepared.sources))], *extras)
 
 
@@ -355,13 +355,13 @@ def build_metadata(common: Mapping[str, str], recipe: MergeRecipe, checksum: str
 
 def find_common_metadata(sources: Sequence[SourceCheckpoint]) -> dict[str, str]:
     """Return the metadata on which all sources agree, plus the `format` entry that model loaders require."""
-    per_source = [_unite_metadata([source.checkpoint, *source.aliases]) for source in sources]
+    per_source = [_combine_metadata([source.checkpoint, *source.aliases]) for source in sources]
     common = {key: text for key, text in per_source[0].items() if all(other.get(key) == text for other in per_source)}
     return {"format": "pt", **common}
 
 
-def _unite_metadata(copies: Sequence[Checkpoint]) -> dict[str, str]:
-    """Combine the metadata of all files that represent one source, dropping keys whose values conflict."""
+def _combine_metadata(copies: Sequence[Checkpoint]) -> dict[str, str]:
+    """Combine the metadata of all inputs that hold one source, dropping keys whose values conflict."""
     texts: dict[str, set[str]] = {}
     for key, text in (item for copy in copies for item in copy.metadata.items()):
         if key not in (METADATA_KEY, CHECKSUM_KEY, ADAPTERS_KEY, STACK_KEY):
@@ -370,7 +370,7 @@ def _unite_metadata(copies: Sequence[Checkpoint]) -> dict[str, str]:
 
 
 def _build_tokenizer_files(alignment: VocabAlignment | None, aux_files: AuxSelection, out: Path) -> Mapping[str, bytes]:
-    """Build the files of an extended tokenizer, if a vocabulary union has added tokens."""
+    """Build the files of an extended tokenizer if `--vocab union` has added tokens, or else return no files."""
     if alignment is None or not alignment.has_new_tokens:
         return {}
     if is_single_file(out):
@@ -381,13 +381,17 @@ def _build_tokenizer_files(alignment: VocabAlignment | None, aux_files: AuxSelec
 
 
 def _update_config(
-    aux_files: AuxSelection, results: Sequence[TensorInfo], engine: Engine, plan: Plan
+    aux_files: AuxSelection, outputs: Sequence[TensorInfo], engine: Engine, plan: Plan
 ) -> tuple[dict[str, bytes], tuple[model_config.ConfigChange, ...]]:
-    """Update config.json to match the output tensors. Return the new file, if it changed, and the changes."""
+    """Update config.json to match the output tensors.
+
+    Returns:
+        The new contents by file name (empty if nothing changed), and the list of changes.
+    """
     text = model_config.read_config(aux_files.files)
     if text is None:
         return {}, ()
     others = [model_config.read_config(folder.files) for folder in aux_files.inputs]
     num_rows = None if plan.alignment is None else plan.alignment.num_rows
-    text, changes = model_config.update_config(text, results, engine.checksum.is_same, others, num_rows, plan.excluded)
+    text, changes = model_config.update_config(text, outputs, engine.checksum.is_same, others, num_rows, plan.excluded)
     return ({model_config.NAME: text} if changes else {}), changes

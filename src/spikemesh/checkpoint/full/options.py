@@ -1,4 +1,8 @@
-"""The options of a merge of full checkpoints, and the parser for `--take` and `--tensor-weight` rules."""
+"""The options for merging full checkpoints, and the parser for `--take` and `--tensor-weight` rules.
+
+The *base* is the model that the inputs were fine-tuned from. A *merged input* is an input that is itself the output of
+an earlier merge. By default it is replaced by its *sources*, the original checkpoints that it was merged from.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ class MergeKwargs(TypedDict, total=False):
 class MergeOptions:
     """Options for merging full checkpoints. Invalid values raise `ValueError`.
 
-    An option that is None is inherited from the recipes of merged inputs, or else takes its default. In `take` and
+    An option that is None takes the value that the merged inputs were made with, or else its default. In `take` and
     `tensor_weights`, INPUT is an input's path, its file or folder name, or its position counting from 1.
     """
 
@@ -53,23 +57,29 @@ class MergeOptions:
     dtype: str | None = None
     """The dtype of floating-point outputs: "keep" (the default), "f32", "f16" or "bf16"."""
     no_expand: bool = False
-    """Treat merged inputs as plain checkpoints instead of expanding them into their sources."""
+    """Treat merged inputs as plain checkpoints instead of replacing them with their sources."""
     weight_per_source: bool = False
-    """Give each source of a merged input that input's weight (on average) instead of splitting it among them."""
+    """Apply a merged input's weight to each of its sources, instead of splitting the weight among them.
+
+    The sources keep their proportions. With weight 2 and three sources, their weights add up to 6 instead of 2.
+    """
     exclude: Patterns = ()
     """Tensors to omit from the output."""
     take: Patterns = ()
     """Rules of the form PATTERN=INPUT that take matching tensors from one input only. INPUT may be "base"."""
     tensor_weights: Patterns = ()
-    """Rules of the form INPUT:PATTERN=WEIGHT that override an input's weight in matching tensors. 0 excludes it."""
+    """Rules of the form INPUT:PATTERN=WEIGHT that set an input's merge weight in the matching tensors.
+
+    A weight of 0 leaves the input out of those tensors.
+    """
     integers: str | None = None
     """How to handle integer tensors that differ between the inputs. See `recipe.INTEGER_POLICIES`."""
     allow_non_finite: bool = False
-    """Propagate NaN and infinity even where the inputs disagree, instead of raising an error."""
+    """If only some inputs have NaN or infinity at an element, write it to the output instead of failing."""
     disjoint: bool = False
     """Accept an input, base or mask file that shares no tensor names with the other inputs."""
     vocab: str | None = None
-    """Align the rows of embeddings and output heads by token instead of by index. See `recipe.VOCAB_MODES`."""
+    """Match the rows of embeddings and output heads by token, not by row number. See `recipe.VOCAB_MODES`."""
 
     def __post_init__(self) -> None:
         for name in ("exclude", "take", "tensor_weights"):
@@ -95,11 +105,18 @@ class TensorSelection:
 
 
 def parse_selection(options: MergeOptions, paths: Sequence[Path], *, has_base: bool, signed: bool) -> TensorSelection:
-    """Parse the per-tensor rules. Raise `ValueError` if a rule is malformed or does not identify exactly one input."""
+    """Parse the `take` and `tensor_weights` rules.
+
+    Args:
+        paths: The paths of the inputs, which the rules refer to.
+        signed: Whether negative weights are allowed.
+
+    Raises:
+        ValueError: If a rule is malformed or does not identify exactly one input.
+    """
     take = [_parse_take(text, paths, has_base) for text in options.take]
-    return TensorSelection(
-        take=take, tensor_weights=[_parse_tensor_weight(text, paths, signed) for text in options.tensor_weights]
-    )
+    tensor_weights = [_parse_tensor_weight(text, paths, signed) for text in options.tensor_weights]
+    return TensorSelection(take=take, tensor_weights=tensor_weights)
 
 
 def _parse_take(text: str, paths: Sequence[Path], has_base: bool) -> tuple[str, int | None]:

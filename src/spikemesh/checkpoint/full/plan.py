@@ -1,6 +1,12 @@
-"""Plan a merge: decide how to produce each output tensor, using only the names, dtypes and shapes of the inputs.
+"""Plan a merge: decide how to produce each output tensor from the names, dtypes and shapes of the inputs.
 
-In this module, "inputs" are the source checkpoints, after duplicates are removed and merged files are expanded.
+In this module, the *inputs* are the distinct original checkpoints. Duplicates have already been removed, and outputs of
+earlier merges have been replaced by the checkpoints that they were merged from. The *base* is the model that the inputs
+were fine-tuned from. The *mask* file marks elements that count in every input, even where they are zero.
+
+A *table* holds one checkpoint's tensors under names that match across all checkpoints. A *take rule* (`--take`)
+restricts the tensors that match a pattern to certain inputs. A *weight* is always a merge coefficient here, never a
+model parameter.
 """
 
 from __future__ import annotations
@@ -52,11 +58,11 @@ class ResolvedOptions:
     tensor_weights: Sequence[WeightOverride] = ()
     integers: str = "counters"
     ranks: Sequence[int] = ()
-    """The rank of each input in content hash order, which the integer policy "first" uses."""
+    """Each input's position when the inputs are sorted by hash. `integers="first"` picks the lowest one."""
     allow_non_finite: bool = False
     disjoint: bool = False
     alignment: VocabAlignment | None = None
-    """How to align the rows of embeddings and output heads by token. None merges rows by index."""
+    """How to match the rows of embeddings and output heads by token. None matches them by row number."""
 
     @cached_property
     def _exclude_regex(self) -> re.Pattern[str]:
@@ -82,7 +88,10 @@ class ResolvedOptions:
         return next((indices for pattern, indices in reversed(self._take_regexes) if pattern.match(name)), None)
 
     def get_tensor_weights(self, name: str, indices: Sequence[int]) -> tuple[list[int], int]:
-        """Return the weights of these inputs in one tensor, as integers and their divisor. 0 excludes an input."""
+        """Return the weights of the inputs at `indices` for tensor `name`, as integers and a common divisor.
+
+        An input with weight 0 does not contribute to the tensor.
+        """
         overrides = {index: weight for pattern, index, weight in self._weight_regexes if pattern.match(name)}
         if not overrides:
             integers, divisor = self.integer_weights
@@ -95,22 +104,23 @@ class MergedTensor:
     """The plan for one output tensor."""
 
     result: TensorInfo
-    element: DType
-    """The dtype to merge in: that of the inputs, or a wider one that represents all of them exactly."""
+    """The name, dtype and shape of the output tensor."""
+    dtype: DType
+    """The dtype to merge in. If the inputs have different dtypes, this one represents all of them exactly."""
     sources: tuple[tuple[int, Tensor], ...]
-    """(input index, tensor) for each input that contributes. There is exactly one if `copied` is set."""
+    """(input index, tensor) for each input that contributes. A copied tensor has exactly one entry."""
     weights: Sequence[int] = ()
-    """The integer weight of each source. The actual weight is this value divided by `divisor`."""
+    """The weight of each entry of `sources`, multiplied by `divisor` to make it an integer."""
     divisor: int = 1
     method: Method = Method.ACTIVE_MEAN
     base: Tensor | None = None
     mask: Tensor | None = None
     rows: RowCoverage | None = None
-    """Which inputs have which rows, if their vocabularies differ."""
+    """Which inputs have which embedding rows, if their vocabularies differ."""
     copied: bool = False
     """Whether the tensor is copied from one input or from the base, instead of being merged."""
     slerp: bool = False
-    """Whether the final weights depend on the angle between the two sources (see the `slerp` module)."""
+    """Whether to interpolate spherically, in which case the `slerp` module computes the final weights."""
     integers: str | int = "refuse"
     """How to resolve differing integers or booleans: "max", "refuse", or the index of the input to use."""
 
@@ -122,21 +132,22 @@ class MergedTensor:
     def smallest_element_bytes(self) -> int:
         """The smallest element size among everything that is read or written for this tensor.
 
-        A tile that covers whole hash chunks in the smallest dtype also covers whole chunks in all the others.
+        Data is hashed in chunks of a fixed byte size, so each range of elements that the engine processes must cover
+        whole chunks. A range that does so in the smallest dtype also does so in every wider dtype.
         """
         extras = (tensor for tensor in (self.base, self.mask) if tensor is not None)
-        elements = (
-            self.element,
-            self.result.element,
-            *(t.element for _, t in self.sources),
-            *(t.element for t in extras),
+        dtypes = (
+            self.dtype,
+            self.result.dtype,
+            *(t.dtype for _, t in self.sources),
+            *(t.dtype for t in extras),
         )
-        return min(int(element.size_bytes) for element in elements)
+        return min(int(dtype.size_bytes) for dtype in dtypes)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """The plans for all output tensors, sorted by name. `MergeReport` describes the fields that are reported."""
+    """The plans for all output tensors, sorted by name. Fields that `MergeReport` also has are described there."""
 
     tensors: Sequence[MergedTensor]
     inputs: Sequence[TensorTable]
@@ -153,7 +164,7 @@ class Plan:
     @property
     def missing_from_base(self) -> tuple[str, ...]:
         """The merged tensors that the base lacks. Empty if there is no base."""
-        merged = (t for t in self.tensors if t.element.kind == "float" and not t.copied)
+        merged = (t for t in self.tensors if t.dtype.kind == "float" and not t.copied)
         return () if self.base is None else tuple(t.name for t in merged if t.name not in self.base.tensors)
 
     @property
@@ -190,16 +201,16 @@ def plan_merge(
         tables, base_table, alignment_report = options.alignment.align(tables, base_table, options.is_excluded)
     planner = _Planner(tables, base_table, mask_table, options)
     masks = {name + MASK_SUFFIX for name in pruned}
-    merged = [_make_mask_union(tensor) if tensor.name in masks else tensor for tensor in planner.plan_tensors()]
+    planned = [_make_mask_union(tensor) if tensor.name in masks else tensor for tensor in planner.plan_tensors()]
     used_tables = [table for table in (*tables, base_table, mask_table) if table is not None]
     return Plan(
-        tensors=merged,
+        tensors=planned,
         inputs=tables,
         base=base_table,
         mask=mask_table,
         excluded=tuple(planner.excluded),
-        from_base=tuple(t.name for t in merged if t.sources[0][0] == BASE_INDEX),
-        taken=frozenset(t.name for t in merged if options.get_allowed_sources(t.name) is not None),
+        from_base=tuple(t.name for t in planned if t.sources[0][0] == BASE_INDEX),
+        taken=frozenset(t.name for t in planned if options.get_allowed_sources(t.name) is not None),
         renamed={str(table.checkpoint.path): table.renaming for table in used_tables if table.renaming},
         alignment=alignment_report,
         pruned=tuple(sorted(pruned)),
@@ -217,7 +228,10 @@ def _build_tables(inputs: Sequence[Checkpoint], base: Checkpoint | None, options
 
 
 def _make_mask_union(mask: MergedTensor) -> MergedTensor:
-    """Plan a pruning mask as the union of the inputs' masks, regardless of the merge method."""
+    """Plan a pruning mask (such as `weight_mask`) as the union of the inputs' masks, regardless of the merge method.
+
+    The masks hold only 0 and 1, so their union is their maximum.
+    """
     ones = [1] * len(mask.sources)
     return replace(mask, method=Method.MAX_MAGNITUDE, weights=ones, divisor=1, base=None, slerp=False, integers="max")
 
@@ -246,11 +260,13 @@ class _Planner:
         if self._base is not None:
             names |= self._base.tensors.keys()
         _require_patterns_match(self._options, names)
-        merged = [tensor for name in sorted(names) for tensor in self._plan_tensor(name)]
+        planned = [tensor for name in sorted(names) for tensor in self._plan_tensor(name)]
         self._raise_conflicts()
-        if not merged:
-            raise CheckpointError("there are no tensors to merge.")
-        return merged
+        if not planned:
+            raise CheckpointError(
+                "there are no tensors to merge. The inputs are empty, or --exclude matches everything."
+            )
+        return planned
 
     def _plan_tensor(self, name: str) -> Iterator[MergedTensor]:
         """Yield the plan for one tensor, or nothing if it is excluded or has a conflict."""
@@ -282,7 +298,10 @@ class _Planner:
             yield self._plan_combination(name, sources, base_tensor, weights, divisor)
 
     def _lacks_rows(self, name: str, sources: Sequence[tuple[int, Tensor]], base_tensor: Tensor | None) -> bool:
-        """Record a conflict if no source has a row for some output token. Padding rows may be missing."""
+        """Return whether none of these tensors has a row for some output token, and record a conflict if so.
+
+        Padding rows belong to no token, so they may be missing.
+        """
         alignment = self._options.alignment
         coverage = None if alignment is None else compute_row_coverage([tensor for _, tensor in sources], base_tensor)
         missing = [] if alignment is None or coverage is None else alignment.get_tokens(coverage.uncovered)
@@ -292,8 +311,8 @@ class _Planner:
         return bool(missing)
 
     def _plan_copy(self, name: str, index: int, tensor: Tensor) -> MergedTensor:
-        result = TensorInfo(name=name, element=self._get_output_element(tensor.element), shape=tensor.shape)
-        return MergedTensor(result=result, element=tensor.element, sources=((index, tensor),), copied=True)
+        result = TensorInfo(name=name, dtype=self._get_output_dtype(tensor.dtype), shape=tensor.shape)
+        return MergedTensor(result=result, dtype=tensor.dtype, sources=((index, tensor),), copied=True)
 
     def _plan_combination(
         self,
@@ -304,14 +323,16 @@ class _Planner:
         divisor: int,
     ) -> MergedTensor:
         options, first = self._options, sources[0][1]
-        is_float = first.element.kind == "float"
+        is_float = first.dtype.kind == "float"
         bases = (base_tensor,) if base_tensor is not None and is_float else ()
-        element = _promote_elements([*(tensor.element for _, tensor in sources), *(tensor.element for tensor in bases)])
-        merge_element = element if is_float else first.element
+        promoted_dtype = _promote_dtypes(
+            [*(tensor.dtype for _, tensor in sources), *(tensor.dtype for tensor in bases)]
+        )
+        merge_dtype = promoted_dtype if is_float else first.dtype
         is_slerp = options.method == SLERP and is_float and len(sources) == 2
         return MergedTensor(
-            result=TensorInfo(name=name, element=self._get_output_element(merge_element), shape=first.shape),
-            element=merge_element,
+            result=TensorInfo(name=name, dtype=self._get_output_dtype(merge_dtype), shape=first.shape),
+            dtype=merge_dtype,
             sources=tuple(sources),
             weights=weights,
             divisor=divisor,
@@ -323,12 +344,15 @@ class _Planner:
             integers=self._choose_integer_policy(first, sources),
         )
 
-    def _get_output_element(self, element: DType) -> DType:
-        dtype = self._options.dtype
-        return ALL_DTYPES[DTYPES[dtype]] if element.kind == "float" and dtype != "keep" else element
+    def _get_output_dtype(self, input_dtype: DType) -> DType:
+        option = self._options.dtype
+        return ALL_DTYPES[DTYPES[option]] if input_dtype.kind == "float" and option != "keep" else input_dtype
 
     def _choose_integer_policy(self, tensor: Tensor, sources: Sequence[tuple[int, Tensor]]) -> str | int:
-        """Resolve the policy for one tensor. Under "counters", a single-element tensor is taken to be a counter."""
+        """Return the value of `MergedTensor.integers` for one tensor.
+
+        The option "counters" assumes that a tensor with a single element is a counter, and takes its maximum.
+        """
         options = self._options
         if options.integers == "counters":
             return "max" if tensor.num_elements == 1 else "refuse"
@@ -344,7 +368,7 @@ class _Planner:
         if len({tensor.describe() for _, tensor in operands}) == 1:
             return True
         same_shape = len({tensor.shape for _, tensor in operands}) == 1
-        if same_shape and all(tensor.element.kind == "float" for _, tensor in operands):
+        if same_shape and all(tensor.dtype.kind == "float" for _, tensor in operands):
             if self._options.dtype != "keep":
                 return True
             self._needs_dtype = True
@@ -379,20 +403,16 @@ class _Planner:
         )
 
 
-def _promote_elements(elements: Sequence[DType]) -> DType:
+def _promote_dtypes(dtypes: Sequence[DType]) -> DType:
     """Return a floating-point dtype that represents every value of the given dtypes exactly."""
-    if len(set(elements)) == 1:
-        return elements[0]
-    return ALL_DTYPES["F64" if any(element.name == "F64" for element in elements) else "F32"]
+    if len(set(dtypes)) == 1:
+        return dtypes[0]
+    return ALL_DTYPES["F64" if any(dtype.name == "F64" for dtype in dtypes) else "F32"]
 
 
 def _require_patterns_match(options: ResolvedOptions, names: set[str]) -> None:
     """Reject a pattern that matches no tensor name, because it is probably a typo."""
-    patterns = [
-        *options.exclude,
-        *(take[0] for take in options.take),
-        *(weight[0] for weight in options.tensor_weights),
-    ]
+    patterns = [*options.exclude, *(rule[0] for rule in options.take), *(rule[0] for rule in options.tensor_weights)]
     for pattern in dict.fromkeys(patterns):
         match = compile_patterns([pattern]).match
         if not any(map(match, names)):

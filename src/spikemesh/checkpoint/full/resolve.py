@@ -1,8 +1,12 @@
-"""Resolve merge options into weights and tensor filters for each source checkpoint.
+"""Translate merge options that refer to inputs into merge weights and tensor filters for each source.
 
-Options refer to inputs, which are the files that the user passed. The engine works on sources. A plain input is one
-source, a merged input expands into several, and duplicate inputs share one. A "position" identifies an input, and an
-"index" identifies a source.
+An *input* is a file that the user passed, and is identified by its *position*. A *source* is a distinct original
+checkpoint, and is identified by its *index* or by the hash of its tensors (its *content hash*). A plain input is one
+source, and duplicate inputs share one source. A *merged input* is the output of an earlier merge. It stands for the
+sources in its *recipe*, the stored description of that merge.
+
+A *take rule* (`--take`) restricts the tensors that match a pattern to certain sources, or to the *base* (the model that
+the sources were fine-tuned from).
 """
 
 from __future__ import annotations
@@ -30,16 +34,13 @@ def resolve_recipe(options: MergeOptions, input_recipes: Sequence[MergeRecipe]) 
     """Build the recipe of the new merge, without its sources and weights.
 
     Each setting comes from `options`, or else from the recipes of the merged inputs, or else from the defaults. If the
-    user gives new `exclude` or `take` rules, the recorded rules are kept only where all merged inputs agree.
+    user gives new `exclude` or `take` rules, rules from those recipes are kept only if all merged inputs agree on them.
     """
     template = input_recipes[0] if input_recipes else DEFAULT_RECIPE
     exclude = template.exclude
     if options.exclude and input_recipes:
-        exclude = tuple(
-            pattern
-            for pattern in min(item.exclude for item in input_recipes)
-            if all(pattern in item.exclude for item in input_recipes)
-        )
+        candidates = min(item.exclude for item in input_recipes)
+        exclude = tuple(pattern for pattern in candidates if all(pattern in item.exclude for item in input_recipes))
     take = template.take if not options.take or all(item.take == template.take for item in input_recipes) else ()
     return replace(
         template,
@@ -57,14 +58,21 @@ def resolve_recipe(options: MergeOptions, input_recipes: Sequence[MergeRecipe]) 
     )
 
 
-def get_explicit_overrides(target: MergeRecipe, options: MergeOptions) -> dict[str, Any]:
-    """Return the fields in which merged inputs may differ: per-tensor weights and options that the user has set."""
+def get_explicit_overrides(new_recipe: MergeRecipe, options: MergeOptions) -> dict[str, Any]:
+    """Return the values from `new_recipe` that overwrite the corresponding fields in the recipes of merged inputs.
+
+    Recipes can be combined only if their options are equal. Overwriting removes differences in the options that the
+    user has set explicitly, and in the per-tensor weights, which `TensorWeightResolver` combines separately.
+    """
     names = [name for name in ("exclude", "take", "integers", "vocab") if getattr(options, name)]
-    return {name: getattr(target, name) for name in (*names, "tensor_weights")}
+    return {name: getattr(new_recipe, name) for name in (*names, "tensor_weights")}
 
 
 def apply_weight(recipe: MergeRecipe, weight: Fraction | None, weight_per_source: bool) -> MergeRecipe:
-    """Rescale the source weights of one input according to the weight that the user gave it, if any."""
+    """Rescale the source weights in one input's recipe by the `weight` that the user gave that input, if any.
+
+    The weight is split among the sources, or applied to each of them if `weight_per_source` is set.
+    """
     if weight is None:
         return recipe.normalize()
     return recipe.normalize().scale(weight) if weight_per_source else recipe.distribute(weight)
@@ -76,22 +84,25 @@ TensorRules = tuple[TakeRules, Sequence[WeightOverride]]
 
 
 def get_provisional_rules(selection: TensorSelection) -> TensorRules:
-    """Return rules for an early check that treats each input as one source and each nonzero weight as 1."""
+    """Return approximate rules, so that a merge can be checked before its inputs have been hashed.
+
+    The rules treat each input as one source, and each nonzero weight as 1.
+    """
     take = [(pattern, frozenset({BASE_INDEX if i is None else i})) for pattern, i in selection.take]
     return take, binarize_overrides(selection.tensor_weights)
 
 
 def resolve_take_rules(
-    sources: Sequence[SourceCheckpoint], target: MergeRecipe, selection: TensorSelection
+    sources: Sequence[SourceCheckpoint], new_recipe: MergeRecipe, selection: TensorSelection
 ) -> TakeRules:
-    """Return the inherited take rules followed by the new ones, with each input replaced by its sources."""
+    """Return the take rules from merged inputs and then the user's new rules, all in terms of source indices."""
 
     def get_indices(position: int | None) -> list[int]:
         if position is None:
             return [BASE_INDEX]
         return [i for i, source in enumerate(sources) if position in source.positions]
 
-    recorded, _ = get_recorded_rules(target, {str(source.content_hash): i for i, source in enumerate(sources)})
+    recorded, _ = get_recorded_rules(new_recipe, {str(source.content_hash): i for i, source in enumerate(sources)})
     explicit = [(pattern, frozenset(get_indices(position))) for pattern, position in selection.take]
     new_patterns = {pattern for pattern, *_ in (*selection.take, *selection.tensor_weights)}
     return [*(take for take in recorded if take[0] not in new_patterns), *explicit]
@@ -101,64 +112,60 @@ def get_recorded_rules(recipe: MergeRecipe, indices: Mapping[str, int]) -> Tenso
     """Translate a recipe's rules from content hashes to source indices."""
     require_known_sources(recipe, indices)
     indices = {**indices, BASE: BASE_INDEX}
-    take = [
-        (take.pattern, frozenset(indices[content_hash] for content_hash in take.content_hashes)) for take in recipe.take
-    ]
+    take = [(rule.pattern, frozenset(indices[key] for key in rule.content_hashes)) for rule in recipe.take]
     return take, [(weight.pattern, indices[weight.content_hash], weight.weight) for weight in recipe.tensor_weights]
 
 
 def require_known_sources(recipe: MergeRecipe, content_hashes: Collection[str]) -> None:
     """Raise `CheckpointError` if a rule in the recipe refers to a hash that is not in `content_hashes`."""
     taken = [content_hash for take in recipe.take for content_hash in take.content_hashes if content_hash != BASE]
-    if unknown := [
-        item for item in (*taken, *(w.content_hash for w in recipe.tensor_weights)) if item not in content_hashes
-    ]:
+    referenced = [*taken, *(override.content_hash for override in recipe.tensor_weights)]
+    if unknown := [content_hash for content_hash in referenced if content_hash not in content_hashes]:
         raise CheckpointError(
-            f"a rule in the recipe refers to content hash {unknown[0]}, which is not one of its sources."
+            f"a rule in the recipe refers to content hash {unknown[0]}, which is not one of its sources. The recipe "
+            "was probably edited. Remove the rule, or add that source."
         )
 
 
 def build_resolved_options(
-    target: MergeRecipe, weights: Sequence[Fraction], rules: TensorRules, sources: Sequence[SourceCheckpoint] = ()
+    new_recipe: MergeRecipe, weights: Sequence[Fraction], rules: TensorRules, sources: Sequence[SourceCheckpoint] = ()
 ) -> ResolvedOptions:
     """Combine a recipe's settings with the weights and rules for each source."""
     content_hashes = sorted(source.content_hash or "" for source in sources)
     return ResolvedOptions(
-        method=target.method,
-        dtype=target.dtype,
+        method=new_recipe.method,
+        dtype=new_recipe.dtype,
         weights=weights,
-        exclude=target.exclude,
+        exclude=new_recipe.exclude,
         take=rules[0],
         tensor_weights=rules[1],
-        integers=target.integers,
+        integers=new_recipe.integers,
         ranks=[content_hashes.index(source.content_hash or "") for source in sources] or range(len(weights)),
-        allow_non_finite=target.allow_non_finite,
-        disjoint=target.disjoint,
+        allow_non_finite=new_recipe.allow_non_finite,
+        disjoint=new_recipe.disjoint,
     )
 
 
 def build_vocab_alignment(
-    target: MergeRecipe, sources: Sequence[SourceCheckpoint], base: Checkpoint | None
+    new_recipe: MergeRecipe, sources: Sequence[SourceCheckpoint], base: Checkpoint | None
 ) -> VocabAlignment | None:
     """Load the vocabularies of the sources and the base, or return None if rows are not aligned by token.
 
     Raises:
         CheckpointError: If the vocabularies are incompatible, or differ from those recorded in `target`.
     """
-    if target.vocab is None:
+    if new_recipe.vocab is None:
         return None
     alignment = VocabAlignment(
-        mode=target.vocab,
+        mode=new_recipe.vocab,
         inputs=[load_vocabulary([source.checkpoint, *source.copies]) for source in sources],
         base=None if base is None else load_vocabulary([base]),
     )
     alignment.require_compatible()
-    recorded = {entry.content_hash: entry.digest for entry in target.vocab_hashes}
+    recorded = {entry.content_hash: entry.digest for entry in new_recipe.vocab_hashes}
     bases = [] if alignment.base is None else [(BASE, alignment.base)]
-    for content_hash, vocabulary in [
-        *((source.content_hash, v) for source, v in zip(sources, alignment.inputs, strict=True)),
-        *bases,
-    ]:
+    inputs = zip((source.content_hash for source in sources), alignment.inputs, strict=True)
+    for content_hash, vocabulary in [*inputs, *bases]:
         if recorded and recorded.get(content_hash or "") != vocabulary.digest:
             raise CheckpointError(
                 f"vocabulary mismatch: {vocabulary.path} differs from the one recorded in the recipe. Restore the "
@@ -171,21 +178,26 @@ def build_vocab_alignment(
 class TensorWeightResolver:
     """Translates per-tensor weights of inputs into per-tensor weights of sources.
 
-    Per-tensor weights come from `--tensor-weight` and from the recipes of merged inputs. In each tensor, an input's
-    weight is split among its sources in proportion to their weights in that tensor. The result is a list of pattern
-    rules in which the last match applies. If overlapping patterns cannot express the weights of a tensor, a rule for
-    its exact name is added.
+    Per-tensor weights come from `--tensor-weight` and from the recipes of merged inputs. For each tensor, an input's
+    weight is split among its sources, in proportion to the weights that the input's recipe gives them for that tensor.
+
+    The result is a list of (pattern, source index, weight) rules, in which the last match applies. A tensor that
+    matches several patterns may need a weight that none of those rules gives. Such a tensor gets an additional rule for
+    its exact name.
     """
 
     sources: Sequence[SourceCheckpoint]
     recipes: Sequence[MergeRecipe | None]
     """The recipe of each input, or None for a plain checkpoint."""
     weights: Sequence[Fraction] | None
-    """The weight of each input. A source in several inputs gets their sum, or counts once if this is None."""
+    """The weight of each input, or None if the user gave no weights.
+
+    With weights, a source that occurs in several inputs gets the sum of its shares. Without, it counts once.
+    """
     explicit: Sequence[WeightOverride]
     """The user's `--tensor-weight` rules, which refer to input positions."""
-    divided: bool
-    """Whether an input's weight is split among its sources. Otherwise it multiplies the weight of each."""
+    split_weights: bool
+    """Whether an input's weight is split among its sources. If not, each source's weight is multiplied by it."""
 
     def resolve(self, names: Iterable[str] = ()) -> list[WeightOverride]:
         """Return the per-source rules.
@@ -196,22 +208,21 @@ class TensorWeightResolver:
             CheckpointError: If no weights were given and two merged inputs recorded different weights for one source.
         """
         weights_in = cache(self._compute_weights)
-        overrides = [
-            (pattern, index, weights_in(frozenset({pattern}))[index]) for pattern, index in self._iter_affected()
-        ]
+        overrides = [(pattern, i, weights_in(frozenset({pattern}))[i]) for pattern, i in self._iter_affected()]
         defaults, by_name = weights_in(frozenset()), list[WeightOverride]()
         for name, patterns in match_patterns(names, overrides).items():
             from_patterns = defaults | select_overrides(overrides, patterns)
-            by_name += [
-                (glob.escape(name), i, weight)
-                for i, weight in weights_in(patterns).items()
-                if weight != from_patterns[i]
-            ]
+            weights = weights_in(patterns)
+            by_name += [(glob.escape(name), i, weight) for i, weight in weights.items() if weight != from_patterns[i]]
         last = {entry[:2]: order for order, entry in enumerate(overrides + by_name)}
         return [entry for order, entry in enumerate(overrides + by_name) if last[entry[:2]] == order]
 
     def require_reproducible_take(self, pattern: str, position: int, names: Iterable[str]) -> None:
-        """Reject a take rule for a merged input if merging its sources would not reproduce the matching tensors."""
+        """Reject a take rule that names a merged input if the output would not get that input's values.
+
+        The rule is carried out by merging the input's sources again. That can give other values if the new merge
+        changes the weights of those sources, or if the input was made with a take rule for the same tensors.
+        """
         if (recipe := self.recipes[position]) is None:
             return
         input_sources = [source for source in self.sources if position in source.positions]
@@ -221,24 +232,27 @@ class TensorWeightResolver:
         if is_reweighted or any(requested.match(name) and taken.match(name) for name in names):
             raise CheckpointError(
                 f"input {position + 1} is expanded into its sources, which would not reproduce its values for "
-                f"{pattern[:200]!r}. Take these tensors from one of its sources, or use --no-expand."
+                f"{pattern[:200]!r}. Take these tensors from one of its sources, or use --no-expand to use the input's "
+                "own tensors."
             )
 
     def _iter_affected(self) -> Iterator[tuple[str, int]]:
-        """Yield (pattern, source index) for each weight that a pattern affects, regardless of the input order."""
+        """Yield (pattern, source index) for each source weight that a pattern changes.
+
+        Merged inputs are visited in sorted order, so that the order of the inputs does not affect the order of the
+        rules.
+        """
         merged = sorted((recipe.to_metadata(), position) for position, recipe in enumerate(self.recipes) if recipe)
         for _, position in merged:
-            defaults, recorded = self._get_inner_weights(position)
+            defaults, recorded = self._get_weights_within_input(position)
             for pattern, index, _ in recorded:
-                yield from ((pattern, i) for i in (defaults if self.weights and self.divided else [index]))
+                yield from ((pattern, i) for i in (defaults if self.weights and self.split_weights else [index]))
         for pattern, position, _ in self.explicit:
-            yield from ((pattern, index) for index in self._get_inner_weights(position)[0])
+            yield from ((pattern, index) for index in self._get_weights_within_input(position)[0])
 
-    def _get_inner_weights(self, position: int) -> tuple[dict[int, Fraction], list[WeightOverride]]:
+    def _get_weights_within_input(self, position: int) -> tuple[dict[int, Fraction], list[WeightOverride]]:
         """Return the default weights and the per-tensor rules that apply to the sources within one input."""
-        indices = {
-            source.content_hash: index for index, source in enumerate(self.sources) if position in source.positions
-        }
+        indices = {source.content_hash: i for i, source in enumerate(self.sources) if position in source.positions}
         if (recipe := self.recipes[position]) is None:
             return dict.fromkeys(indices.values(), Fraction(1)), []
         normalized = recipe.normalize()
@@ -259,7 +273,7 @@ class TensorWeightResolver:
         for pattern, position, weight in self.explicit:
             explicit |= self._distribute(position, weight, patterns) if pattern in patterns else {}
         for position in range(len(self.recipes)):
-            for index, weight in select_overrides(self._get_inner_weights(position)[1], patterns).items():
+            for index, weight in select_overrides(self._get_weights_within_input(position)[1], patterns).items():
                 if recorded.setdefault(index, weight) != weight and index not in explicit:
                     raise CheckpointError(
                         f"{self.sources[index].checkpoint.path} was merged with conflicting weights {recorded[index]} "
@@ -270,13 +284,10 @@ class TensorWeightResolver:
 
     def _distribute(self, position: int, weight: Fraction, patterns: Set[str]) -> Mapping[int, Fraction]:
         """Return each source's part of one input's weight, in a tensor that matches exactly these patterns."""
-        defaults, recorded = self._get_inner_weights(position)
+        defaults, recorded = self._get_weights_within_input(position)
         inner = defaults | select_overrides(recorded, patterns)
-        total = sum(inner.values()) if self.divided else 1
-        return {
-            index: weight * inner_weight / total if inner_weight else inner_weight
-            for index, inner_weight in inner.items()
-        }
+        total = sum(inner.values()) if self.split_weights else 1
+        return {index: weight * share / total if share else share for index, share in inner.items()}
 
 
 def match_patterns(names: Iterable[str], overrides: Iterable[WeightOverride]) -> dict[str, frozenset[str]]:

@@ -4,9 +4,12 @@ Let w be the angle between the flattened tensors x and y, and t the relative wei
 
     sin((1 - t) w) / sin(w) * x + sin(t w) / sin(w) * y.
 
-The result is bit-identical on every machine. Dot products use float64 operations in a fixed order, angles use 40-digit
-decimals, and the two coefficients are rounded to 26 fractional bits, with which the kernel sums exactly. Unlike the
-other methods, SLERP takes only two inputs and is not associative, so its merges cannot be regrouped.
+This module computes only the two coefficients, which the merge engine then uses in an exact weighted sum. They are
+bit-identical on every machine: dot products use float64 operations in a fixed order, angles use 40-digit decimals, and
+the coefficients are rounded to multiples of 2**-26. Dot products are computed in *tiles*, which are contiguous ranges
+of elements.
+
+Unlike the other merge methods, SLERP takes only two inputs and is not associative.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ DotProducts = tuple[float, float, float]
 DIVISOR = 1 << 26
 DIGITS = 40
 MAX_COSINE = Decimal("0.9995")
-"""Above this absolute cosine, linear interpolation is used instead, as in other implementations."""
+"""If |cos(w)| exceeds this value, sin(w) is nearly 0, so linear interpolation is used, as is customary."""
 
 
 def compute_slerp_weights(tensors: Sequence[MergedTensor], num_threads: int | None = None) -> SlerpWeights:
@@ -68,17 +71,18 @@ def _compute_dots(tensor: MergedTensor, tile: Tile, buffers: Buffers) -> DotProd
 
 
 def _read_float64(tensor: MergedTensor, slot: int, tile: Tile, buffers: Buffers) -> npt.NDArray[np.float64]:
+    """Read one tile of x (`slot` 0) or y (`slot` 1) as float64, with NaN and infinity replaced by 0."""
     source = tensor.sources[slot][1]
-    width = source.element.size_bytes
-    data = buffers(slot, tile.count * width)
-    source.read(tile.start * width, data.data)
-    values = upcast(upcast(data, source.element, tensor.element), tensor.element, ALL_DTYPES["F64"]).view("<f8").copy()
-    values[is_not_finite(values.view(np.uint8), ALL_DTYPES["F64"])] = 0.0  # the engine handles these later
+    element_bytes = source.dtype.size_bytes
+    data = buffers(slot, tile.count * element_bytes)
+    source.read(tile.start * element_bytes, data.data)
+    values = upcast(upcast(data, source.dtype, tensor.dtype), tensor.dtype, ALL_DTYPES["F64"]).view("<f8").copy()
+    values[is_not_finite(values.view(np.uint8), ALL_DTYPES["F64"])] = 0.0  # The engine reports them when it merges.
     return values
 
 
 def _sum_pairwise(values: npt.NDArray[np.float64]) -> float:
-    """Sum by repeatedly adding the second half to the first, because NumPy's order varies between machines."""
+    """Sum in a fixed order, by repeatedly adding the second half to the first. `np.sum` varies by machine."""
     while len(values) > 1:
         half = len(values) // 2
         rest = values[2 * half :]
@@ -88,28 +92,28 @@ def _sum_pairwise(values: npt.NDArray[np.float64]) -> float:
 
 def _sum_tiles(parts: Mapping[int, DotProducts]) -> DotProducts:
     """Add up the dot products of the tiles in a fixed order."""
-    x = y = z = 0.0
+    xy = xx = yy = 0.0
     for start in sorted(parts):
-        x, y, z = x + parts[start][0], y + parts[start][1], z + parts[start][2]
-    return x, y, z
+        xy, xx, yy = xy + parts[start][0], xx + parts[start][1], yy + parts[start][2]
+    return xy, xx, yy
 
 
 def _compute_coefficients(dots: DotProducts, weights: Sequence[int]) -> Sequence[int]:
     """Return both coefficients times `DIVISOR`. Interpolate linearly if the angle is near 0 or pi, or undefined."""
     fractions = [Fraction(weight, sum(weights)) for weight in weights]
     linear = [max(1, round(fraction * DIVISOR)) for fraction in fractions]
-    product, first, second = (Decimal(value) for value in dots)
-    if not all(value.is_finite() for value in (product, first, second)) or not first or not second:
+    xy, xx, yy = (Decimal(value) for value in dots)
+    if not all(value.is_finite() for value in (xy, xx, yy)) or not xx or not yy:
         return linear
     with localcontext() as context:
         context.prec = DIGITS
-        cosine = product / (first.sqrt() * second.sqrt())
+        cosine = xy / (xx.sqrt() * yy.sqrt())
         if abs(cosine) > MAX_COSINE:
             return linear
         angle = _arc_cosine(cosine)
         sine = _sine(angle)
-        parts = [_sine(angle * fraction.numerator / fraction.denominator) / sine for fraction in fractions]
-    return [max(1, round(Fraction(part) * DIVISOR)) for part in parts]
+        coefficients = [_sine(angle * fraction.numerator / fraction.denominator) / sine for fraction in fractions]
+    return [max(1, round(Fraction(part) * DIVISOR)) for part in coefficients]
 
 
 def _sine(x: Decimal) -> Decimal:

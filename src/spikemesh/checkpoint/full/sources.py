@@ -1,4 +1,9 @@
-"""The opened source checkpoints of a merge, and how they relate to the inputs that the user passed."""
+"""The opened sources of a merge, and how they relate to the inputs that the user passed.
+
+A *source* is a distinct original checkpoint, identified by the hash of its tensors (its *content hash*). Duplicate
+inputs share one source. A *merged input* is the output of an earlier merge, and stands for the sources in its *recipe*,
+the stored description of that merge. The *base* is the model that the sources were fine-tuned from.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +35,11 @@ class SourceCheckpoint:
     merges: tuple[Checkpoint, ...] = ()
     """Merged inputs that include this source."""
     positions: frozenset[int] = frozenset()
-    """Positions of the inputs that are this source, a copy of it, or a merge that includes it."""
+    """The positions, in the user's list, of the inputs that are this source, copy it or include it."""
 
     @property
     def aliases(self) -> tuple[Checkpoint, ...]:
-        """The other inputs that represent this source."""
+        """The other inputs that hold this source: its duplicates, and the merged inputs that include it."""
         return self.copies + self.merges
 
 
@@ -47,7 +52,7 @@ class PreparedMerge:
     plan: Plan
     options: ResolvedOptions
     weights_rounded: bool = False
-    """Whether the weights were rounded to fit the kernel. The recipe records the rounded weights."""
+    """Whether the merge weights had too many digits and were rounded. The recipe has the rounded weights."""
 
     @property
     def copies(self) -> Mapping[str, str]:
@@ -56,25 +61,27 @@ class PreparedMerge:
 
     @property
     def ignored(self) -> Mapping[str, tuple[str, ...]]:
-        """Names of the entries in each source that are not tensors of the model, by path."""
+        """For each source path, the names of its entries that are skipped, such as values that are not tensors."""
         return {str(source.path): source.ignored for source in self.engine_inputs.inputs if source.ignored}
 
     @cached_property
     def token_conflicts(self) -> TokenConflicts | None:
-        """Rows that are merged by index although they belong to different tokens. None if rows are aligned."""
+        """Embedding rows that are merged by row number although the sources use them for different tokens.
+
+        None if there are no such rows, or if `--vocab` matches the rows by token.
+        """
         if self.options.alignment is not None:
             return None
         tensors = [t for t in self.plan.tensors if HEADS.fullmatch(t.name) or EMBEDDINGS.fullmatch(t.name)]
         merged = [tensor for tensor in tensors if not tensor.copied]
         indices = sorted({index for tensor in merged for index, _ in tensor.sources})
         base = self.engine_inputs.base if any(tensor.base is not None for tensor in merged) else None
-        return find_token_conflicts(
-            [*(self.sources[index].checkpoint for index in indices), *([] if base is None else [base])]
-        )
+        checkpoints = [self.sources[index].checkpoint for index in indices]
+        return find_token_conflicts(checkpoints if base is None else [*checkpoints, base])
 
     def build_recipe(self, content_hashes: Sequence[str], base: str | None, mask: str | None) -> MergeRecipe:
-        """Build the recipe from the content hashes of the sources, the base and the mask."""
-        options = self.options
+        """Build the recipe from the content hashes of the sources, the base and the `--mask-from` file."""
+        options, alignment = self.options, self.options.alignment
         return MergeRecipe(
             method=options.method,
             sources=frozenset(map(Source, content_hashes, options.weights)),
@@ -92,10 +99,8 @@ class PreparedMerge:
             integers=options.integers,
             allow_non_finite=options.allow_non_finite,
             disjoint=options.disjoint,
-            vocab=None if options.alignment is None else options.alignment.mode,
-            vocab_hashes=()
-            if options.alignment is None
-            else tuple(sorted(_iter_vocab_hashes(options.alignment, content_hashes))),
+            vocab=None if alignment is None else alignment.mode,
+            vocab_hashes=() if alignment is None else tuple(sorted(_iter_vocab_hashes(alignment, content_hashes))),
         )
 
 
@@ -121,10 +126,14 @@ def require_same_weight(first: SourceCheckpoint, second: SourceCheckpoint) -> No
 
 
 def drop_canceled(sources: Sequence[SourceCheckpoint], *, has_patterns: bool) -> list[SourceCheckpoint]:
-    """Remove the sources whose weights add up to 0 in a sum.
+    """Remove each source whose total weight is 0, as when the method "sum" adds a checkpoint and subtracts it again.
+
+    Args:
+        has_patterns: Whether the merge has `--take` or `--tensor-weight` rules.
 
     Raises:
-        CheckpointError: If no source remains, or if per-tensor rules might keep a removed source in some tensors.
+        CheckpointError: If no source remains. Also raised if a source would be removed although `has_patterns` is set,
+            because a rule might still need that source for some tensors.
     """
     remaining = [source for source in sources if source.weight]
     if not remaining or (has_patterns and len(remaining) < len(sources)):
@@ -136,17 +145,15 @@ def drop_canceled(sources: Sequence[SourceCheckpoint], *, has_patterns: bool) ->
 def require_inputs_used(
     prepared: PreparedMerge, inputs: Sequence[Checkpoint], *, canceled: Sequence[SourceCheckpoint]
 ) -> None:
-    """Raise `CheckpointError` if an input has no effect on the output. Canceling a source counts as an effect."""
+    """Raise `CheckpointError` if an input has no effect on the output.
+
+    `canceled` lists the sources whose weights add up to 0. An input that holds one of them does have an effect, because
+    it cancels the contribution of another input.
+    """
     used = {index for tensor in prepared.plan.tensors for index, _ in tensor.sources}
-    used_positions = {
-        position for index in used if index != BASE_INDEX for position in prepared.sources[index].positions
-    }
+    used_positions = {position for index in used - {BASE_INDEX} for position in prepared.sources[index].positions}
     used_positions.update(position for source in canceled for position in source.positions)
-    unused = [
-        checkpoint.path
-        for position, checkpoint in enumerate(inputs)
-        if checkpoint.tensors and position not in used_positions
-    ]
+    unused = [item.path for position, item in enumerate(inputs) if item.tensors and position not in used_positions]
     if unused:
         raise CheckpointError(
             f"{unused[0]} would not contribute to the output: all of its tensors are excluded, taken from other "

@@ -1,6 +1,7 @@
-"""Convert merge weights to the form that the kernel needs: integers over a common divisor.
+"""Convert merge weights (the coefficients of the input checkpoints) to integers over a common divisor.
 
-The integers and the divisor must add up to at most `MAX_WEIGHT` (28 bits). Weights that need more bits are rounded.
+The merge kernel, which combines the tensor values, needs this form to compute exactly. The sum of the integers and the
+divisor must be at most `MAX_WEIGHT` (28 bits). Weights that need more bits are rounded.
 """
 
 from __future__ import annotations
@@ -11,16 +12,20 @@ from fractions import Fraction
 
 from spikemesh.checkpoint.recipe import WEIGHT_PATTERN, parse_weight
 from spikemesh.errors import CheckpointError
-from spikemesh.kernels import MAX_INPUTS, MAX_WEIGHT
+from spikemesh.kernels import MAX_WEIGHT
+from spikemesh.kernels.merge.combine import MAX_INPUTS
 
 Weight = str | float | Fraction
 WeightOverride = tuple[str, int, Fraction]
-"""(pattern, input or source index, weight): the weight to use in matching tensors. 0 excludes the input."""
+"""(pattern, checkpoint index, weight): the weight of one checkpoint in the tensors whose names match the pattern.
+
+A weight of 0 leaves the checkpoint out of those tensors.
+"""
 
 MAX_SIMPLE_DENOMINATOR = 10_000
 """A float is interpreted as a simple fraction if it is very close to one with at most this denominator."""
 FLOAT_TOLERANCE = Fraction(1, 1 << 50)
-"""The relative error that is allowed between a float and that fraction, so that 0.1 + 0.2 becomes 3/10."""
+"""The largest relative error between a float and its simple fraction. It lets 0.1 + 0.2 become 3/10."""
 
 
 def to_fraction(weight: Weight, *, signed: bool = False, allow_zero: bool = False) -> Fraction:
@@ -76,23 +81,27 @@ def _to_common_divisor(weights: Sequence[Fraction]) -> tuple[list[int], int]:
 
 
 def _fits_kernel(integers: Sequence[int], divisor: int) -> bool:
-    """Check the kernel's limit. Negative weights need twice the range, because the base becomes another input."""
+    """Return whether the weights are within the kernel's limit.
+
+    The kernel accepts only positive weights. A sum with negative weights is therefore rewritten, with the base model as
+    an extra input. That input's weight can be as large as all others together, so the range is doubled.
+    """
     size = sum(map(abs, integers)) + divisor
     return size * (2 if min(integers, default=1) < 0 else 1) <= MAX_WEIGHT
 
 
 def reduce_ratio(weights: Sequence[Fraction]) -> list[Fraction]:
-    """Reduce weights to the smallest integers with the same ratio, so that equal ratios give equal recipes."""
+    """Reduce weights to the smallest integers with the same ratio, so that 2:4 and 1:2 give identical outputs."""
     integers, _ = _to_common_divisor(weights)
     common = math.gcd(*integers)
     return [Fraction(weight // common) for weight in integers] if common else list(weights)
 
 
 def fit_weights(weights: Sequence[Fraction], *, absolute: bool) -> tuple[list[Fraction], bool]:
-    """Return weights that fit the kernel, and whether they had to be rounded. All are rounded to the same precision.
+    """Return weights that fit the kernel, and whether they had to be rounded.
 
     Args:
-        absolute: Preserve the values, as a sum requires. Otherwise only their ratio is preserved.
+        absolute: Whether the values themselves matter, as with the method "sum". Otherwise only their ratio is kept.
 
     Raises:
         ValueError: If a weight would round to zero.
@@ -118,8 +127,8 @@ def fit_weights_with_overrides(
     """Apply `fit_weights`, and rescale the per-tensor overrides by the same factor.
 
     Args:
-        pattern_sets: For each tensor, the override patterns that match it. Weights need to fit together only if they
-            occur in the same tensor.
+        pattern_sets: For each tensor, the override patterns that match it. The kernel merges one tensor at a time, so
+            its limit applies to the weights of each tensor separately.
 
     Returns:
         The default weights, the overrides, and whether any of them were rounded.
@@ -141,10 +150,13 @@ def fit_weights_with_overrides(
 
 
 def select_overrides(overrides: Iterable[WeightOverride], patterns: Set[str]) -> dict[int, Fraction]:
-    """Return the overridden weights, by index, in a tensor that matches `patterns`. The last override applies."""
+    """Return the overridden weights, by checkpoint index, for a tensor that matches `patterns`.
+
+    If several overrides apply to one checkpoint, the last one wins.
+    """
     return {index: weight for pattern, index, weight in overrides if pattern in patterns}
 
 
 def binarize_overrides(overrides: Iterable[WeightOverride]) -> list[WeightOverride]:
-    """Replace each nonzero weight with 1. That is enough to find the output tensors and check their shapes."""
+    """Replace each nonzero weight with 1, for a first pass that only needs to know which inputs take part."""
     return [(pattern, index, Fraction(weight != 0)) for pattern, index, weight in overrides]

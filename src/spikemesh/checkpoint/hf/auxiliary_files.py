@@ -1,10 +1,13 @@
 """Find the auxiliary files of a checkpoint and choose which ones to copy into a merged model.
 
-*Auxiliary files* are the files next to the weights: config, tokenizer, chat templates, remote code and licenses. They
-are all copied from one checkpoint, so that they are consistent with each other. That checkpoint is the base, unless the
-inputs have layers that the base lacks. Otherwise it is the input with the most layers, with ties broken by the largest
-merge weight and then by the smallest hash. The choice does not depend on the order of the inputs. Every file that is
-not copied is reported with a reason.
+*Auxiliary files* are the files next to the weights: config, tokenizer, chat templates, custom code and licenses. They
+are all copied from one folder, so that they are consistent with each other. Every file that is not copied is reported
+with a reason.
+
+Normally the files come from the *base*, the model that the inputs were fine-tuned from. If an input adds layers to the
+base, they come from that input. Without a base, they come from the input with the most layers. Ties go to the input
+with the largest merge coefficient, and then to the one whose files have the smallest hash. The choice therefore does
+not depend on the order of the inputs.
 
 A malicious folder could try to leak a private file into the output or to fill the disk. Therefore:
 
@@ -48,7 +51,10 @@ LICENSES = re.compile(r"(licen[cs]e|notice|copying|use_policy)([._-].*)?", re.IG
 TOKENIZERS = re.compile(r".*\.model\.v[0-9a-z]+", re.IGNORECASE)
 """Versioned tokenizer files, such as `tokenizer.model.v3`."""
 MODEL_CONFIG = re.compile(r".*config.*\.json|params\.json")
-"""Marks a folder as a published model. Without such a file, its text files could be private notes."""
+"""Matches the config files that mark a folder as a published model.
+
+Nothing is copied from a folder without such a file, because its text files could be private notes.
+"""
 README = re.compile(r"(readme|model_?card)(\..*)?", re.IGNORECASE)
 TRAINING_STATE = re.compile(
     r"trainer_state\.json|training_args\..*|(.*_)?results\.json|optimizer\..*|scheduler\.pt|rng_state.*"
@@ -68,8 +74,8 @@ SPECIAL_FILE = "not a regular file or a folder"
 EXTERNAL_LINK = "symlink that points outside the folder"
 BROKEN_LINK = "broken symlink"
 FOLDER_LINK = "symlink to a folder"
-TOO_LARGE = f"larger than {MAX_FILE_BYTES >> 20} MB"
-OVER_TOTAL_LIMIT = f"over the limit of {MAX_FILES} files or {MAX_BYTES >> 20} MB"
+TOO_LARGE = f"larger than {MAX_FILE_BYTES >> 20} MiB"
+OVER_TOTAL_LIMIT = f"over the limit of {MAX_FILES} files or {MAX_BYTES >> 20} MiB"
 TOO_DEEP = f"nested more than {MAX_DEPTH} folders deep"
 UNREADABLE = "cannot be read"
 TOO_MANY_ENTRIES = f"not scanned: more than {MAX_ENTRIES} entries"
@@ -176,9 +182,10 @@ def select_aux_files(
     """Choose the folder from which the output gets its auxiliary files.
 
     Args:
-        candidates: The merge weight and auxiliary files of each input. The largest weight wins, then the smallest hash.
+        candidates: The merge coefficient and auxiliary files of each input. The input with the largest coefficient is
+            chosen. Ties go to the smallest `AuxFolder.digest`.
         preferred: A folder that takes precedence over the candidates, unless it has no files to copy.
-        base: The base model's files. They are only reported as skipped, unless the base is also `preferred`.
+        base: The base model's files, so that they can be reported as skipped. To copy them, pass them as `preferred`.
         single_file: Whether the output is a single file, in which case nothing is copied.
     """
     ranked = [(-weight, aux.digest, os.fsencode(aux.folder), aux) for weight, aux in candidates if aux.files]
@@ -194,9 +201,7 @@ def select_aux_files(
 def build_selection(source: AuxFolder | None, folders: Sequence[AuxFolder], *, single_file: bool) -> AuxSelection:
     """Select the files of `source`, and list the files in `folders` that differ from them or are not copied."""
     files = {} if source is None else source.files
-    differing = {
-        name for other in folders for name, file in other.files.items() if name in files and file != files[name]
-    }
+    differing = {name for other in folders for name, file in other.files.items() if files.get(name, file) != file}
     skipped = {other.folder: _list_skipped(other, source, single_file) for other in folders}
     return AuxSelection(
         source=source,
@@ -239,7 +244,8 @@ def find_aux_files(checkpoint: Checkpoint) -> AuxFolder | None:
     """Scan a checkpoint's folder for auxiliary files.
 
     Returns:
-        None if the checkpoint was given as a file, because its neighbors could be unrelated private files.
+        The scan result, or None if the checkpoint was given as a single file. The other files in that file's folder
+        could be unrelated and private.
     """
     if not checkpoint.path.is_dir():
         return None
@@ -348,8 +354,9 @@ class _Scanner:
 def _find_cache_blobs(root: Path) -> list[Path]:
     """Return the `blobs` folder if `root` is a snapshot in the Hugging Face cache, or else an empty list.
 
-    Files in `models--*/snapshots/*` are symlinks into `models--*/blobs`. The returned path is deliberately not
-    resolved, so that a `blobs` folder that is itself a symlink counts as outside the cache.
+    Files in `models--*/snapshots/*` are symlinks into `models--*/blobs`, so links into that folder must be allowed. The
+    returned path is deliberately not resolved. If `blobs` is itself a symlink to another folder, link targets resolve
+    to that other folder, do not match the returned path, and are rejected.
     """
     return [
         folder.parent / "blobs"

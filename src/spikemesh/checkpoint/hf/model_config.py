@@ -1,8 +1,8 @@
 """Update a Hugging Face `config.json` so that it matches the merged tensors.
 
-Loaders trust the config. With a stale `dtype`, transformers rounds float32 weights to bfloat16. With a stale
-`tie_word_embeddings`, it replaces a separately merged LM head with the embedding. The affected values are edited in
-place with regular expressions, so every other byte of the file is preserved.
+Model loaders trust the config. If `dtype` still says bfloat16, transformers rounds float32 weights to bfloat16. If
+`tie_word_embeddings` is wrongly true, transformers replaces the merged LM head with the embedding. The affected values
+are edited in place with regular expressions, so every other byte of the file is preserved.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ HEAD = re.compile(r"(.*\.)?lm_head\.weight", re.DOTALL)
 CLASSIFIER = re.compile(r"(classifier(\.out_proj)?|score)\.weight")
 NUM_LABELS = re.compile(rb'("num_labels"\s*:\s*)[0-9]+\b')
 ADDED_LABELS = re.compile(rb'\A(\s*\{\s*)"num_labels": [0-9]+, ')
+"""Matches a `num_labels` key that `_set_num_labels` inserted at the start of the file in an earlier merge."""
 DEFAULT_NUM_LABELS = 2
 """The number of labels that transformers assumes if the config does not specify one."""
 EMBEDDING = re.compile(r"(.*\.)?(embed_tokens|wte|embed_in|word_embeddings|shared)\.weight", re.DOTALL)
@@ -69,15 +70,15 @@ def update_config(
 ) -> tuple[bytes, tuple[ConfigChange, ...]]:
     """Correct `dtype`, `tie_word_embeddings`, `vocab_size` and `num_labels` in a config.
 
-    A dtype that no tensor has is replaced by the dtype that accounts for the most bytes. `num_labels` is updated only
-    if a classifier was added or removed.
+    If the config names a dtype that no tensor has, it is replaced by the dtype that accounts for the most bytes.
+    `num_labels` is updated only if a classifier was added or removed.
 
     Args:
         text: The contents of `config.json`.
         tensors: The tensors of the merged model.
         are_same: Returns whether the two merged tensors with these names are bit-identical.
         input_configs: The configs of the inputs, with None for an input that has none.
-        num_rows: The new vocabulary size, if embedding rows were aligned by token.
+        num_rows: The new vocabulary size, or None if the merge did not match embedding rows by token.
         added_or_removed: Names of the tensors that the merge added or removed.
 
     Returns:
@@ -92,14 +93,15 @@ def update_config(
 
     sizes: Counter[bytes] = Counter()
     for tensor in tensors:
-        if tensor.element.name in DTYPES:
-            sizes[DTYPES[tensor.element.name]] += max(1, tensor.size_bytes)
+        if tensor.dtype.name in DTYPES:
+            sizes[DTYPES[tensor.dtype.name]] += max(1, tensor.size_bytes)
     if sizes:
         dominant = min(sizes, key=lambda name: (-sizes[name], name))
         text = DTYPE.sub(lambda m: change("dtype", m, m[2] if m[2] in sizes else dominant), text)
     tied = _infer_tied([tensor.name for tensor in tensors], are_same, input_configs, added_or_removed)
     if tied is not None:
-        # The default differs between architectures, so insert a missing key. The next step flips and reports it.
+        # The key's default differs between architectures, so a missing key must be added. It is inserted with the
+        # opposite value, so that the substitution below corrects it and records a change.
         if any(map(HEAD.fullmatch, added_or_removed)) and TIED.search(text) is None:
             opposite = b"false" if tied == b"true" else b"true"
             text = OBJECT_START.sub(rb'\1"tie_word_embeddings": ' + opposite + b", ", text)
@@ -120,7 +122,10 @@ def _read_num_labels(text: bytes) -> str:
 
 
 def _set_num_labels(text: bytes, tensors: Sequence[TensorInfo]) -> bytes:
-    """Set `num_labels` to the classifier's row count. Without a classifier, undo an earlier insertion of the key."""
+    """Set `num_labels` to the number of rows of the classifier.
+
+    If there is no classifier, remove the `num_labels` key that an earlier merge inserted, if any.
+    """
     text = ADDED_LABELS.sub(rb"\1", text)
     rows = next((t.shape[0] for t in tensors if CLASSIFIER.fullmatch(t.name) and t.shape), None)
     if rows is None or str(rows) == _read_num_labels(text):
@@ -138,8 +143,8 @@ def _infer_tied(
 ) -> bytes | None:
     """Return the correct JSON value of `tie_word_embeddings`, or None if it cannot be determined.
 
-    It is false if the LM head differs from the embedding. It is true if the head was removed, because a loader would
-    otherwise initialize one at random. In other cases it is the value on which the input configs agree.
+    The value is false if the LM head differs from the embedding. It is true if the merge removed the head, because a
+    loader would otherwise initialize a head at random. In other cases it is the value that all input configs agree on.
     """
     heads = [name for name in names if HEAD.fullmatch(name)]
     embeddings = [name for name in names if EMBEDDING.fullmatch(name)]

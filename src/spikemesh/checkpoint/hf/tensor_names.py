@@ -1,11 +1,13 @@
 """Rename tensors so that checkpoints of the same model use the same names.
 
-The names of one model can differ in three ways:
+Two checkpoints of one model can name the same tensor differently in three ways:
 
 - A *wrapper* adds a prefix. `DataParallel` adds `module.`, `torch.compile` adds `_orig_mod.`, and trainers nest the
   model under keys such as `state_dict`. See `align_prefixes` and `strip_nested_wrappers`.
 - A model with a task head puts a prefix such as `bert.` before the names of its backbone. See `unify_names`.
 - Old files use legacy suffixes, such as `LayerNorm.gamma` for `LayerNorm.weight`. See `unify_names`.
+
+The functions return *tables* (`TensorTable`), which hold a checkpoint's tensors under their new names.
 """
 
 from __future__ import annotations
@@ -24,9 +26,12 @@ WRAPPER_PREFIXES = ("module.", "_orig_mod.", "state_dict.", "model_state_dict.",
 AMBIGUOUS_PREFIXES = ("model.", "net.", "network.")
 """Prefixes that may come from a trainer or from the model itself."""
 COMPILE_MARKER = "_orig_mod."
-"""Appears in the middle of a name if only a submodule was compiled."""
+"""The prefix that `torch.compile` adds. It appears in the middle of a name if only a submodule was compiled."""
 MAX_WRAPPERS, MAX_PARTS = 4, 16
-"""Limits on the wrapper prefixes of one name, and on the separately wrapped parts of one checkpoint."""
+"""Limits on the number of wrapper prefixes in one name, and on the number of parts renamed in one checkpoint.
+
+A *part* is a group of tensors with a common prefix, such as `model.` or `ema.` in a training checkpoint.
+"""
 LEGACY_SUFFIXES = (
     (".LayerNorm.gamma", ".LayerNorm.weight"),
     (".LayerNorm.beta", ".LayerNorm.bias"),
@@ -81,7 +86,11 @@ def make_table(checkpoint: Checkpoint) -> TensorTable:
 
 
 def align_prefixes(checkpoints: Sequence[Checkpoint]) -> list[TensorTable]:
-    """Give all checkpoints the prefix of the least-wrapped one, wherever that makes more names match."""
+    """Rename the tensors of all checkpoints to use the wrapper prefix of one reference checkpoint.
+
+    The reference is preferably a checkpoint without wrappers. A checkpoint is renamed only if that makes more of its
+    names match those of the reference.
+    """
     names = [checkpoint.tensors.keys() for checkpoint in checkpoints]
     if all(other == names[0] for other in names[1:]):
         return [make_table(checkpoint) for checkpoint in checkpoints]
@@ -99,12 +108,12 @@ def rename_to_match(checkpoint: Checkpoint, known: Collection[str], suffixes: Se
     """
     table = make_table(checkpoint)
     stems = {name: _strip_suffix(name, suffixes) for name in table.tensors}
-    cores = {_strip_wrappers(name): name for name in known}
-    matching = [stem for stem in stems.values() if _strip_wrappers(stem) in cores]
+    known_by_bare_name = {_strip_wrappers(name): name for name in known}
+    matching = [stem for stem in stems.values() if _strip_wrappers(stem) in known_by_bare_name]
     if not matching or sum(stem in known for stem in stems.values()) >= len(matching):
         return table
     old = _find_most_common(map(_get_wrapper_prefix, matching))
-    new = _find_most_common(_get_wrapper_prefix(cores[_strip_wrappers(stem)]) for stem in matching)
+    new = _find_most_common(_get_wrapper_prefix(known_by_bare_name[_strip_wrappers(stem)]) for stem in matching)
     new_names = {name: _replace_prefix(name, old, new, known) for name in table.tensors}
     num_matches = sum(_strip_suffix(name, suffixes) in known for name in new_names.values())
     if len(set(new_names.values())) < len(new_names) or num_matches <= sum(stem in known for stem in stems.values()):
@@ -114,44 +123,51 @@ def rename_to_match(checkpoint: Checkpoint, known: Collection[str], suffixes: Se
 
 
 def strip_nested_wrappers(tables: Sequence[TensorTable], references: Sequence[TensorTable]) -> list[TensorTable]:
-    """Remove wrappers that remain inside names, by giving each tensor its shortest name in `references`.
+    """Remove wrappers from the middle of names.
 
-    One prefix per file is not always enough, because each part of a training checkpoint can have its own wrappers:
-    `model.module.w`, `ema.w`, `optimizer.state.0`.
+    Replacing one prefix per file is not always enough, because each part of a training checkpoint can have its own
+    wrappers. For example, one file may contain `model.module.w` and `ema.w`, and another `model.w` and `ema.w`. Each
+    tensor gets the shortest name in `references` that differs from its own name only by wrappers.
     """
     if all(table.tensors.keys() == references[0].tensors.keys() for table in tables):
         return [*tables]
     names = sorted({name for table in references for name in table.tensors}, key=lambda name: (-len(name), name))
-    ambiguous = {
-        bare for table in tables for bare, num in Counter(map(_strip_all_wrappers, table.tensors)).items() if num > 1
-    }
+    counts = [Counter(map(_strip_all_wrappers, table.tensors)) for table in tables]
+    ambiguous = {bare for counter in counts for bare, count in counter.items() if count > 1}
     shortest = {bare: name for name in names if (bare := _strip_all_wrappers(name)) not in ambiguous}
     name_maps = [{name: _shorten(name, shortest) for name in table.tensors} for table in tables]
     # For each table, count how often each (old prefix, new prefix) replacement occurs.
-    changes = [
+    all_replacements = [
         Counter(_strip_common_suffix(*pair) for pair in name_map.items() if pair[0] != pair[1])
         for name_map in name_maps
     ]
-    # A tensor without a counterpart takes the new prefix of its part, but only if all tables agree on the result.
+    # A tensor that was not renamed above follows the other tensors in its part, such as `model.module.` to `model.`.
+    # If the tables would give it different names in this way, it keeps its name.
     proposals: dict[str, set[str]] = {}
-    for name_map, changed in zip(name_maps, changes, strict=True):
-        parts = [part for part, _ in changed.most_common(MAX_PARTS) if part[0]]
+    for name_map, replacements in zip(name_maps, all_replacements, strict=True):
+        parts = [part for part, _ in replacements.most_common(MAX_PARTS) if part[0]]
         for name, other in name_map.items():
             candidates = (new + name.removeprefix(old) for old, new in parts if name == other and name.startswith(old))
             proposals.setdefault(other, set()).add(next(candidates, other))
-    final_names = {name: options.pop() if len(options) == 1 else name for name, options in proposals.items()}
+    final_names = {
+        name: candidates_by_table.pop() if len(candidates_by_table) == 1 else name
+        for name, candidates_by_table in proposals.items()
+    }
 
-    def rename(table: TensorTable, name_map: Mapping[str, str], changed: Counter[tuple[str, str]]) -> TensorTable:
+    def rename(table: TensorTable, name_map: Mapping[str, str], replacements: Counter[tuple[str, str]]) -> TensorTable:
         tensors = {final_names[name_map[name]]: tensor for name, tensor in table.tensors.items()}
-        if not changed or len(tensors) < len(name_map):
+        if not replacements or len(tensors) < len(name_map):
             return table
-        return TensorTable(table.checkpoint, tensors, table.renaming or Renaming(*changed.most_common(1)[0][0]))
+        return TensorTable(table.checkpoint, tensors, table.renaming or Renaming(*replacements.most_common(1)[0][0]))
 
-    return [*map(rename, tables, name_maps, changes)]
+    return [*map(rename, tables, name_maps, all_replacements)]
 
 
 def _shorten(name: str, shortest: Mapping[str, str]) -> str:
-    """Return the shortest equivalent name. `net.w` is not shortened to `w`, because `net` may be a real submodule."""
+    """Return the shortest name that differs from `name` only by wrappers. `shortest` is keyed by unwrapped name.
+
+    `net.w` is not shortened to `w`, because `net` may be a real submodule.
+    """
     other = shortest.get(_strip_all_wrappers(name), name)
     return name if "".join(_strip_common_suffix(name, other)) in AMBIGUOUS_PREFIXES else other
 
@@ -162,7 +178,7 @@ def _strip_all_wrappers(name: str) -> str:
 
 
 def _strip_common_suffix(one: str, other: str) -> tuple[str, str]:
-    """Return the prefixes that remain after removing the dotted components with which both names end."""
+    """Drop the trailing components that two names share: `a.x.w` and `b.x.w` give `a.` and `b.`."""
     left, right = one.split("."), other.split(".")
     while left and right and left[-1] == right[-1]:
         del left[-1], right[-1]
@@ -184,7 +200,10 @@ def unify_names(tables: Sequence[TensorTable], *, disjoint: bool = False) -> lis
 
 
 def _add_backbone_prefix(tables: Sequence[TensorTable]) -> Sequence[TensorTable]:
-    """Use the names of the largest table that contains others under a prefix. The input order does not matter."""
+    """Add a prefix such as `bert.` to the tables that hold only the backbone of a model in another table.
+
+    Larger tables are tried first as the complete model, so the result does not depend on the order of the tables.
+    """
     name_sets = sorted({frozenset(table.tensors) for table in tables}, key=lambda names: (-len(names), sorted(names)))
     for whole in name_sets:
         prefixes = {part: _find_backbone_prefix(whole, part) for part in name_sets}
@@ -194,7 +213,10 @@ def _add_backbone_prefix(tables: Sequence[TensorTable]) -> Sequence[TensorTable]
 
 
 def _find_backbone_prefix(whole: frozenset[str], part: frozenset[str]) -> str:
-    """Return the prefix under which `whole` has most names of `part`, or "" if none is needed or none is unique."""
+    """Return the prefix that turns most of the names in `part` into names in `whole`.
+
+    Return "" if most names match without a prefix, or if no single prefix is best.
+    """
     if 2 * len(whole & part) > len(part):
         return ""
     counts: Counter[str] = Counter()
@@ -272,6 +294,7 @@ def _strip_wrappers(name: str) -> str:
 
 
 def _replace_prefix(name: str, old: str, new: str, known: Collection[str]) -> str:
+    """Replace the prefix `old` with `new`. Also drop `COMPILE_MARKER`, unless the name is `known` with it."""
     if not name.startswith(old) or (not old and name in known):
         return name
     rest = name[len(old) :]

@@ -1,7 +1,10 @@
-"""Normalize tied and pruned weights, which PyTorch saves as several tensors.
+"""Give tied and pruned weights the same form in all inputs of a merge.
 
-A tied weight is saved once under each of its names. A pruned weight is saved as its values and a mask. Both cases are
-detected from tensor names and data, never from the file format, so equal contents always merge to equal results.
+A *tied* weight has several names, as when an LM head shares the embedding matrix. `torch.save` stores it under each
+name, but safetensors files store it under only one. A *pruned* weight is stored as two tensors, its values and a mask.
+
+Both cases are detected from tensor names and data, never from the file format, so that the format of an input cannot
+affect the result. The functions work on *tables*, each of which holds the tensors of one checkpoint by name.
 """
 
 from __future__ import annotations
@@ -22,11 +25,14 @@ from spikemesh.kernels import upcast
 VALUES_SUFFIX, MASK_SUFFIX = "_orig", "_mask"
 """The suffixes that `torch.nn.utils.prune` appends to a weight's name. The weight is the product of the two tensors."""
 MAX_TIEABLE = 32
-"""Candidates are compared pairwise. If more tensors than this have such names, they are ordinary layers."""
+"""The largest number of tensors with embedding or head names for which ties are detected.
+
+Detection compares every pair, which would be slow for more. So many matches also suggest that they are ordinary layers.
+"""
 
 
 def add_tied_aliases(tables: Sequence[TensorTable]) -> list[TensorTable]:
-    """Add the missing names of tied weights to each table. `torch.save` writes all names, but safetensors only one."""
+    """If one table has a tied weight under several names, add the missing names to the other tables."""
     names = {name for table in tables for name in table.tensors}
     tieable = sorted(name for name in names if EMBEDDINGS.fullmatch(name) or HEADS.fullmatch(bias_to_weight_name(name)))
 
@@ -46,7 +52,11 @@ def add_tied_aliases(tables: Sequence[TensorTable]) -> list[TensorTable]:
 
 
 def _has_submodel(table: TensorTable, name: str) -> bool:
-    """Return whether the table has the submodel containing `name`, so a teacher is never tied to its student."""
+    """Return whether the table has any tensor of the submodel that `name` belongs to.
+
+    For `teacher.lm_head.weight`, the submodel is `teacher.`. Without this check, a checkpoint that holds only a student
+    model could get a teacher's head as an alias of the student's embedding.
+    """
     prefix = ".".join([*name.split(".")[:-2], ""])
     return any(other.startswith(prefix) for other in table.tensors)
 
@@ -63,15 +73,19 @@ def find_pruned(table: TensorTable) -> list[str]:
 
 
 def _is_binary(mask: Tensor) -> bool:
-    """Return whether the mask's first chunk has only zeros and ones. Other masks are learned, and merged normally."""
+    """Return whether the first `CHUNK_BYTES` of the mask hold only zeros and ones.
+
+    A mask with other values is a learned parameter rather than a pruning mask, and is merged like any other tensor.
+    """
     first = _read_bytes(mask, 0, min(mask.size_bytes, CHUNK_BYTES))
-    return bool(np.isin(upcast(first, mask.element) if mask.element.kind == "float" else first, (0, 1)).all())
+    return bool(np.isin(upcast(first, mask.dtype) if mask.dtype.kind == "float" else first, (0, 1)).all())
 
 
 def apply_pruning_masks(tables: Sequence[TensorTable]) -> list[TensorTable]:
     """Replace the pruned entries of each pruned weight with zeros.
 
-    If any table stores the weight under its plain name, all tables use that name and drop the mask.
+    If any table stores the weight without a suffix (`weight`, not `weight_orig`), all tables use that name and drop
+    their masks.
     """
     names = {name for table in tables for name in table.tensors}
 
@@ -80,7 +94,7 @@ def apply_pruning_masks(tables: Sequence[TensorTable]) -> list[TensorTable]:
         for name in find_pruned(table):
             values, mask = tensors.pop(name + VALUES_SUFFIX), tensors.pop(name + MASK_SUFFIX)
             read = partial(_read_masked, values, mask)
-            weight = TensorView(name=values.name, element=values.element, shape=values.shape, read=read)
+            weight = TensorView(name=values.name, dtype=values.dtype, shape=values.shape, read=read)
             tensors |= {name: weight} if name in names else {name + VALUES_SUFFIX: weight, name + MASK_SUFFIX: mask}
         return replace(table, tensors=tensors)
 
@@ -89,9 +103,11 @@ def apply_pruning_masks(tables: Sequence[TensorTable]) -> list[TensorTable]:
 
 def _read_masked(values: Tensor, mask: Tensor, start: int, out: memoryview) -> None:
     values.read(start, out)
-    width, mask_width = values.element.size_bytes, mask.element.size_bytes
-    keep = to_byte_mask(_read_bytes(mask, start // width * mask_width, len(out) // width * mask_width), mask.element)
-    np.frombuffer(out, f"u{width}")[keep == 0] = 0
+    value_bytes, mask_bytes = values.dtype.size_bytes, mask.dtype.size_bytes
+    keep = to_byte_mask(
+        _read_bytes(mask, start // value_bytes * mask_bytes, len(out) // value_bytes * mask_bytes), mask.dtype
+    )
+    np.frombuffer(out, f"u{value_bytes}")[keep == 0] = 0
 
 
 def _is_same(one: Tensor, other: Tensor) -> bool:

@@ -1,11 +1,15 @@
 """Align the rows of embeddings and LM heads by token, for merging models with different vocabularies.
 
-The output uses the token ids of one *reference* vocabulary. This is the base's vocabulary or, without a base, the input
-vocabulary with the smallest hash, so that the input order does not matter. In `union` mode, the other inputs' new
-tokens are appended. A checkpoint that lacks a token does not contribute to that token's row.
+The output uses the token ids of one *reference* vocabulary. Normally this is the vocabulary of the *base*, the model
+that the inputs were fine-tuned from. Without a base, it is the input vocabulary with the smallest hash, so that the
+input order does not matter. In `union` mode, the tokens that only other inputs have are appended. A checkpoint that
+lacks a token does not contribute to that token's row.
 
-Rows beyond the last token id are padding. Checkpoints with the reference vocabulary contribute their padding by row
-index, and the padding of the others is dropped. Rows are reordered as they are read, so no tensor is copied in full.
+Rows beyond the last token id are padding. The padding rows of checkpoints that have the reference vocabulary are merged
+by row number. The padding rows of all other checkpoints are dropped.
+
+The functions work on *tables*, each of which holds the tensors of one checkpoint by name. Rows are reordered as they
+are read, one *tile* (a contiguous range of elements) at a time, so no tensor is copied in full.
 """
 
 from __future__ import annotations
@@ -44,11 +48,11 @@ class AlignedTensor(TensorView):
 
 @dataclass(frozen=True)
 class RowRun:
-    """A range of consecutive elements whose rows are all present in the same source checkpoints."""
+    """A range of consecutive elements within which every row is present in the same set of inputs."""
 
     tile: Tile
     sources: tuple[int, ...]
-    """The indices of those source checkpoints, in ascending order."""
+    """The indices of the inputs that have these rows, in ascending order."""
     has_base: bool
 
 
@@ -86,7 +90,11 @@ class VocabAlignment:
 
     @cached_property
     def reference(self) -> Vocabulary:
-        """The reference vocabulary. A union prefers one with all tokens, to keep its ids, template and EOS token."""
+        """The vocabulary whose token ids the output uses.
+
+        In `union` mode, a vocabulary that already has all tokens is preferred. Its tokenizer can then be used
+        unchanged, with its own ids, chat template and EOS token.
+        """
         inputs = sorted(self.inputs, key=lambda vocabulary: (vocabulary.digest, str(vocabulary.path)))
         ranked = inputs if self.base is None else [self.base, *inputs]
         if self.mode != "union":
@@ -109,7 +117,10 @@ class VocabAlignment:
             )
 
     def build_tokenizer_files(self, aux_files: Mapping[str, AuxFile]) -> Mapping[str, bytes]:
-        """Return the contents of the reference's tokenizer files (`aux_files`) with the new tokens added, by name."""
+        """Add the new tokens to the reference tokenizer, and return the new contents of its files by name.
+
+        `aux_files` are the config and tokenizer files of the model that has the reference vocabulary.
+        """
         new = {token: token_id for token, token_id in self.tokens.items() if token not in self.reference.tokens}
         return extend_tokenizer(aux_files, new, self.inputs)
 
@@ -171,9 +182,9 @@ class VocabAlignment:
         return [token for token, token_id in self.tokens.items() if rows[token_id]] if rows.any() else []
 
     def _count_rows(self, pairs: Sequence[tuple[TensorTable, Vocabulary]], names: set[str]) -> int:
-        """Return the reference's row count including padding, or more if the new tokens do not fit."""
+        """Return the number of output rows: as many as the reference model has, or more if new tokens need them."""
         sizes = [
-            _get_height(table.tensors[name])
+            _get_num_rows(table.tensors[name])
             for table, vocabulary in pairs
             for name in names & table.tensors.keys()
             if vocabulary.digest == self.reference.digest
@@ -185,7 +196,7 @@ class VocabAlignment:
         tensors = dict(table.tensors)
         for name in names & table.tensors.keys():
             _require_rows(table, vocabulary, tensors[name])
-            rows = self._build_row_map(vocabulary, _get_height(tensors[name]), num_rows)
+            rows = self._build_row_map(vocabulary, _get_num_rows(tensors[name]), num_rows)
             tensors[name] = _reorder_rows(tensors[name], rows)
         return replace(table, tensors=tensors)
 
@@ -204,11 +215,14 @@ class VocabAlignment:
 def _find_token_tensors(
     table: TensorTable, vocabulary: Vocabulary, is_excluded: Callable[[str], bool]
 ) -> Iterator[str]:
-    """Yield the names of embeddings and LM heads. A name like `output.weight` counts only if it has enough rows."""
+    """Yield the names of embeddings and LM heads.
+
+    Names such as `output.weight` are also used for other layers, so a head must have a row for every token id.
+    """
     for name, tensor in table.tensors.items():
-        if tensor.element.kind != "float" or not tensor.shape or is_excluded(name):
+        if tensor.dtype.kind != "float" or not tensor.shape or is_excluded(name):
             continue
-        is_large = _get_height(tensor) >= vocabulary.num_ids
+        is_large = _get_num_rows(tensor) >= vocabulary.num_ids
         if EMBEDDINGS.fullmatch(name) or (is_large and HEADS.fullmatch(bias_to_weight_name(name))):
             _require_rows(table, vocabulary, tensor)
             yield name
@@ -216,13 +230,15 @@ def _find_token_tensors(
 
 def _find_vocab_sized(table: TensorTable, vocabulary: Vocabulary, known: set[str]) -> list[str]:
     """Return the names of tensors with as many rows as an embedding or LM head, such as their biases."""
-    floats = {name: t for name, t in table.tensors.items() if t.element.kind == "float" and t.shape}
+    floats = {name: t for name, t in table.tensors.items() if t.dtype.kind == "float" and t.shape}
     matrices = [t for name, t in floats.items() if name in known or name.endswith(".embeddings.weight")]
     heights = {t.shape[0] for t in matrices if t.shape[0] >= vocabulary.num_ids}
-    # A size that is also the width of some layer could be a hidden size rather than a vocabulary size.
+    # If a row count also occurs as the column count of some layer, it could be a hidden size, so it is not used.
     heights -= {width for t in floats.values() if not _is_row_vector(t) for width in t.shape[1:]}
     return [
-        name for name, tensor in floats.items() if _get_height(tensor) in heights and not LAYER_OR_POSITION.search(name)
+        name
+        for name, tensor in floats.items()
+        if _get_num_rows(tensor) in heights and not LAYER_OR_POSITION.search(name)
     ]
 
 
@@ -231,51 +247,55 @@ def _is_row_vector(tensor: Tensor) -> bool:
     return tensor.name.endswith("_bias") and tensor.shape[:-1] == (1,)
 
 
-def _get_height(tensor: Tensor) -> int:
+def _get_num_rows(tensor: Tensor) -> int:
     """Return the size of the dimension that is indexed by token id."""
     return tensor.shape[-1 if _is_row_vector(tensor) else 0]
 
 
 def _require_rows(table: TensorTable, vocabulary: Vocabulary, tensor: Tensor) -> None:
-    if tensor.element.kind != "float" or not tensor.shape or _get_height(tensor) < vocabulary.num_ids:
+    if tensor.dtype.kind != "float" or not tensor.shape or _get_num_rows(tensor) < vocabulary.num_ids:
         raise CheckpointError(
             f"{tensor.name[:200]!r} in {table.checkpoint.path} is {tensor.describe()}, but {vocabulary.path} has token "
-            f"ids up to {vocabulary.num_ids - 1}. The tokenizer does not belong to this model."
+            f"ids up to {vocabulary.num_ids - 1}. The tokenizer does not belong to this model. Replace it with the "
+            "tokenizer that the model was trained with."
         )
 
 
 def _reorder_rows(tensor: Tensor, rows: RowMap) -> Tensor:
-    if len(rows) == _get_height(tensor) and np.array_equal(rows, np.arange(len(rows))):
+    if len(rows) == _get_num_rows(tensor) and np.array_equal(rows, np.arange(len(rows))):
         return tensor
-    width = tensor.size_bytes // _get_height(tensor) if _get_height(tensor) else 0
+    row_bytes = tensor.size_bytes // _get_num_rows(tensor) if _get_num_rows(tensor) else 0
     return AlignedTensor(
         name=tensor.name,
-        element=tensor.element,
+        dtype=tensor.dtype,
         shape=(1, len(rows)) if _is_row_vector(tensor) else (len(rows), *tensor.shape[1:]),
-        read=partial(_read, tensor, rows, width),
+        read=partial(_read_reordered, tensor, rows, row_bytes),
         has_row=rows != MISSING,
     )
 
 
-def _read(tensor: Tensor, rows: RowMap, width: int, start: int, out: memoryview) -> None:
-    """Read reordered rows of `width` bytes each, with one call per run of rows that are adjacent in the file."""
+def _read_reordered(tensor: Tensor, rows: RowMap, row_bytes: int, start: int, out: memoryview) -> None:
+    """Fill `out` with the bytes of the reordered tensor, beginning at byte `start`.
+
+    Rows that are adjacent in the file are read with a single call. Missing rows are filled with zeros.
+    """
     end = start + len(out)
-    first, last = start // width, -(-end // width)
+    first, last = start // row_bytes, -(-end // row_bytes)
     chosen = rows[first:last]
     is_contiguous = np.where(chosen[:-1] == MISSING, chosen[1:] == MISSING, chosen[1:] == chosen[:-1] + 1)
     bounds = [0, *(np.flatnonzero(~is_contiguous) + 1).tolist(), last - first]
     for begin, stop in pairwise(bounds):
-        low, high = max(start, (first + begin) * width), min(end, (first + stop) * width)
+        low, high = max(start, (first + begin) * row_bytes), min(end, (first + stop) * row_bytes)
         part = out[low - start : high - start]
         if chosen[begin] == MISSING:
             part[:] = bytes(len(part))
         else:
-            tensor.read(int(chosen[begin]) * width + low - (first + begin) * width, part)
+            tensor.read(int(chosen[begin]) * row_bytes + low - (first + begin) * row_bytes, part)
 
 
 @dataclass(frozen=True)
 class RowCoverage:
-    """Which rows of one output tensor are present in each source checkpoint and in the base, as boolean masks."""
+    """Boolean masks that show which rows of one output tensor are present in each input and in the base."""
 
     sources: Sequence[npt.NDArray[np.bool_]]
     base: npt.NDArray[np.bool_] | None
@@ -314,9 +334,9 @@ def compute_row_coverage(sources: Sequence[Tensor], base: Tensor | None) -> RowC
     return RowCoverage(
         [_get_row_mask(tensor) for tensor in sources],
         None if base is None else _get_row_mask(base),
-        first.num_elements // _get_height(first),
+        first.num_elements // _get_num_rows(first),
     )
 
 
 def _get_row_mask(tensor: Tensor) -> npt.NDArray[np.bool_]:
-    return tensor.has_row if isinstance(tensor, AlignedTensor) else np.ones(_get_height(tensor), np.bool_)
+    return tensor.has_row if isinstance(tensor, AlignedTensor) else np.ones(_get_num_rows(tensor), np.bool_)

@@ -26,6 +26,7 @@ VOCAB_TXT = "vocab.txt"
 """The BERT format: one token per line, starting at id 0."""
 VOCAB_FILES = (TOKENIZER_JSON, VOCAB_JSON, ADDED_TOKENS_JSON, VOCAB_TXT)
 NO_FILES_HASH = (blake3(b"").digest(),) * len(VOCAB_FILES)
+"""What `_hash_vocab_files` returns for a folder that has no tokenizer files."""
 TOKENIZER_CONFIG = "tokenizer_config.json"
 PIPELINE_KEYS = ("normalizer", "pre_tokenizer", "model", "decoder")
 """The sections of `tokenizer.json` that determine how text is split into tokens."""
@@ -44,7 +45,7 @@ class Vocabulary:
     """Whether token strings encode bytes, as in GPT-2. None if the file format does not record this."""
 
     pipeline_hash: str | None = None
-    """A hash of the tokenization pipeline, excluding added tokens. None if the file format does not record it."""
+    """A hash of the `PIPELINE_KEYS` sections of `tokenizer.json`. None for the other file formats."""
     added: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     """The `added_tokens` entries of `tokenizer.json`, by token string."""
 
@@ -88,12 +89,12 @@ def load_vocabulary(copies: Sequence[Checkpoint]) -> Vocabulary:
 
 @dataclass(frozen=True, kw_only=True)
 class TokenConflicts:
-    """Embedding rows that were merged by index although they represent different tokens in different inputs."""
+    """Embedding rows that were merged by row number although the inputs use them for different tokens."""
 
     num_rows: int
     first_row: int
     tokens: Mapping[str, str]
-    """The token of `first_row` in each checkpoint, by path."""
+    """The token that each checkpoint has in the first conflicting row, by checkpoint path."""
 
 
 def find_token_conflicts(checkpoints: Sequence[Checkpoint]) -> TokenConflicts | None:
@@ -109,11 +110,9 @@ def find_token_conflicts(checkpoints: Sequence[Checkpoint]) -> TokenConflicts | 
                 for token, token_id in vocabulary.tokens.items():
                     tokens_by_id.setdefault(token_id, {})[str(checkpoint.path)] = token
     conflicts = sorted(token_id for token_id, tokens in tokens_by_id.items() if len(set(tokens.values())) > 1)
-    return (
-        TokenConflicts(num_rows=len(conflicts), first_row=conflicts[0], tokens=tokens_by_id[conflicts[0]])
-        if conflicts
-        else None
-    )
+    if not conflicts:
+        return None
+    return TokenConflicts(num_rows=len(conflicts), first_row=conflicts[0], tokens=tokens_by_id[conflicts[0]])
 
 
 def _hash_vocab_files(folder: Path) -> tuple[bytes, ...]:
@@ -134,9 +133,10 @@ def extend_tokenizer(
     """Add tokens to a tokenizer's JSON files.
 
     Args:
-        aux_files: The output's auxiliary files, which must include `tokenizer.json`.
-        new_tokens: The ids of the tokens to add.
-        vocabularies: Where the new tokens are defined. If several define one, the smallest hash wins.
+        aux_files: The config and tokenizer files that the merge copies, by name. They must include `tokenizer.json`.
+        new_tokens: Maps each token to add to its new id.
+        vocabularies: The input vocabularies, from which each new token's settings (such as `special`) are copied. If
+            several have the token, the vocabulary with the smallest `digest` is used.
 
     Returns:
         The new contents of the tokenizer files, by name.
@@ -153,9 +153,8 @@ def extend_tokenizer(
         raise CheckpointError(
             f"--vocab union needs a {TOKENIZER_JSON} to extend, but there is none to copy. Use --vocab base."
         )
-    entries = _build_added_entries(
-        new_tokens, vocabularies, dict(_parse_model_tokens(documents[TOKENIZER_JSON]["model"]))
-    )
+    model_tokens = dict(_parse_model_tokens(documents[TOKENIZER_JSON]["model"]))
+    entries = _build_added_entries(new_tokens, vocabularies, model_tokens)
     documents[TOKENIZER_JSON]["added_tokens"] = [*(documents[TOKENIZER_JSON].get("added_tokens") or ()), *entries]
     decoder = documents.get(TOKENIZER_CONFIG, {}).get("added_tokens_decoder")
     if isinstance(decoder, dict):
@@ -167,6 +166,7 @@ def extend_tokenizer(
 def _build_added_entries(
     new_tokens: Mapping[str, int], vocabularies: Sequence[Vocabulary], model: Mapping[str, int]
 ) -> Sequence[Mapping[str, Any]]:
+    """Build the `added_tokens` entries for `new_tokens`. `model` holds the tokenizer's regular tokens."""
     definitions: dict[str, Mapping[str, Any]] = {}
     for vocabulary in sorted(vocabularies, key=lambda vocabulary: vocabulary.digest, reverse=True):
         definitions.update(vocabulary.added)
@@ -195,9 +195,8 @@ def read_vocabulary(folder: Path) -> Vocabulary | None:
         path = folder / VOCAB_JSON
         document = _read_json(path)
         if document is not None:
-            return Vocabulary(
-                path, _combine_tokens(document.items(), (_read_json(folder / ADDED_TOKENS_JSON) or {}).items())
-            )
+            added = _read_json(folder / ADDED_TOKENS_JSON) or {}
+            return Vocabulary(path, _combine_tokens(document.items(), added.items()))
         path = folder / VOCAB_TXT
         text = _read_bytes(path)
         if text is not None:
@@ -245,7 +244,10 @@ def _is_byte_level(document: Mapping[str, Any]) -> bool:
 
 
 def _combine_tokens(model: Iterable[tuple[str, int]], added: Iterable[tuple[str, int]]) -> dict[str, int]:
-    """Combine model tokens and added tokens one-to-one with ids. An added token replaces a token with the same id."""
+    """Combine a tokenizer's regular tokens (`model`) and its added tokens into one mapping from token to id.
+
+    An added token replaces a regular token that has the same id.
+    """
     tokens = _validate_tokens(model)
     ids = {token_id: token for token, token_id in tokens.items()}
     for token, token_id in _validate_tokens(added).items():

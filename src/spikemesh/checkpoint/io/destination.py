@@ -1,4 +1,8 @@
-"""Check that writing a merged checkpoint will not destroy other files or fill the disk."""
+"""Check that writing a merged checkpoint will not destroy other files or fill the disk.
+
+The *stem* of a weight file is its name without the suffix and the shard number, such as `model`. An *index* is the JSON
+file that lists the shards of a checkpoint. An *adapter* is a LoRA adapter.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ SAME_MODEL_STEMS = re.compile(
 )
 """Stems of weight files that can share one model's folder: other dtypes, other formats and extra heads."""
 SPARE_BYTES = 16 << 20
-"""Disk space that must remain free after writing. A smaller output only needs a margin of its own size."""
+"""Disk space that must remain free after writing. For an output smaller than this, the margin is the output's size."""
 
 
 def check_destination(out: Path, *, force: bool, shard_bytes: int | None = None) -> None:
@@ -74,11 +78,11 @@ def check_destination(out: Path, *, force: bool, shard_bytes: int | None = None)
 def check_replaceable(out: Path, new_names: Collection[str] | None) -> None:
     """Check that replacing the folder `out` would delete nothing but a single checkpoint.
 
-    A typo can point `--force` at any folder. Weights, config files and tokenizer files may be deleted. Code, subfolders
-    and other files may be deleted only if the output has a file of the same name.
+    With `--force`, a mistyped output path could delete an unrelated folder. Therefore only weights, config files and
+    tokenizer files may be deleted. Code, subfolders and other files must have a same-named replacement in the output.
 
     Args:
-        out: The output path. Anything other than a real folder passes the check.
+        out: The output path. The check passes if this path is missing, a file or a symlink.
         new_names: Relative paths of the output's files, or None if they are not known yet.
 
     Raises:
@@ -94,11 +98,8 @@ def check_replaceable(out: Path, new_names: Collection[str] | None) -> None:
             "--force would delete them all. Choose another name."
         )
     protected = [name for name in names if not _can_remove(name, new_names)]
-    if (
-        protected
-        or len(names) == MAX_ENTRIES
-        or (names and not any(Path(name).suffix in REPLACEABLE_WEIGHT_SUFFIXES for name in names))
-    ):
+    has_weights = any(map(_has_weight_suffix, names))
+    if protected or len(names) == MAX_ENTRIES or (names and not has_weights):
         raise CheckpointError(
             f"{out} contains files that are not part of a checkpoint, such as {(protected or names)[0]}, and "
             "--force would delete them. Choose another name, or delete the folder yourself."
@@ -111,13 +112,16 @@ def _require_same_kind(out: Path, names: Collection[str], new_names: Collection[
     """Refuse to replace a full model with an adapter, or an adapter with a full model."""
     is_adapter = any(map(_is_adapter_file, new_names))
     for name in names:
-        if Path(name).suffix in REPLACEABLE_WEIGHT_SUFFIXES and _is_adapter_file(name) != is_adapter:
+        if _has_weight_suffix(name) and _is_adapter_file(name) != is_adapter:
             kind = "an adapter, because no --base was given" if is_adapter else "a full model"
             raise CheckpointError(f"--force would replace {out / name} with {kind}. Choose another name.")
 
 
 def _walk_names(folder: Path, prefix: str = "") -> Iterator[str]:
-    """Yield every relative path under `folder`. Empty folders and (unfollowed) links to folders end in a slash."""
+    """Yield the relative path of every file under `folder`.
+
+    Empty folders and symlinks to folders are yielded with a trailing slash. Symlinks are not followed.
+    """
     with os.scandir(folder) as entries:
         for entry in sorted(islice(entries, MAX_ENTRIES), key=lambda entry: entry.name):
             if not entry.is_dir():
@@ -132,9 +136,7 @@ def _walk_names(folder: Path, prefix: str = "") -> Iterator[str]:
 
 def _find_distinct_checkpoints(names: Collection[str]) -> list[str]:
     """Return one weight file per model if `names` appears to contain several models, or else an empty list."""
-    weights = sorted(
-        name for name in names if _is_checkpoint_file(name) and Path(name).suffix in REPLACEABLE_WEIGHT_SUFFIXES
-    )
+    weights = [name for name in sorted(filter(_is_checkpoint_file, names)) if _has_weight_suffix(name)]
     standard = [name for name in weights if SAME_MODEL_STEMS.fullmatch(parse_stem(name))]
     custom = {(parse_stem(name), Path(name).suffix): name for name in reversed(weights) if name not in standard}
     distinct = sorted(custom.values()) + (standard[:1] if custom else [])
@@ -142,10 +144,18 @@ def _find_distinct_checkpoints(names: Collection[str]) -> list[str]:
 
 
 def _can_remove(name: str, new_names: Collection[str] | None) -> bool:
+    """Return whether `--force` may delete the existing file `name`.
+
+    While the output's files are not known (`new_names` is None), accept any file that the output might replace.
+    """
     basename = name.rsplit("/", 1)[-1]
     if new_names is None:
         return bool(basename) and (is_aux_file(basename) or _is_checkpoint_file(name))
     return name in new_names or _is_checkpoint_file(name)
+
+
+def _has_weight_suffix(name: str) -> bool:
+    return Path(name).suffix in REPLACEABLE_WEIGHT_SUFFIXES
 
 
 def _is_adapter_file(name: str) -> bool:
@@ -157,7 +167,7 @@ def _is_checkpoint_file(name: str) -> bool:
     if "/" in name or TRAINING_STATE.fullmatch(name):
         return False
     is_text = REPLACEABLE_TEXT_FILES.fullmatch(name) or LICENSES.fullmatch(name)
-    return is_index(name) or Path(name).suffix in REPLACEABLE_WEIGHT_SUFFIXES or is_text is not None
+    return is_index(name) or _has_weight_suffix(name) or is_text is not None
 
 
 def _require_no_conflicts(out: Path) -> None:

@@ -32,7 +32,7 @@ def is_index(name: str) -> bool:
 
 
 def rank_index(name: str) -> tuple[int, bool, bool, str]:
-    """Return a sort key that prefers standard stems, then indexes without a variant, then safetensors."""
+    """Return a sort key for shard index names. It prefers standard stems, then no variant, then safetensors."""
     match = INDEX.fullmatch(name)
     stem = match["stem"] if match is not None else None
     rank = STEMS.index(stem) if stem in STEMS else len(STEMS)
@@ -67,8 +67,8 @@ def parse_stem(name: str) -> str:
 def choose_output_stem(names: Iterable[tuple[str, bool]]) -> str:
     """Choose the stem for the output's files.
 
-    The inputs' stem is reused if they all have the same one, and either loaders recognize it or all inputs are folders.
-    Otherwise the stem is `model`.
+    If the inputs have different stems, the output uses `model`. If they share a stem, the output keeps it, provided
+    that it is a standard stem or that all inputs were given as folders.
 
     Args:
         names: For each input, the name of its weight file or index, and whether the input was given as a folder.

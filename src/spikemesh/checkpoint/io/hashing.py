@@ -16,16 +16,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 import msgspec
-import numpy as np
-import numpy.typing as npt
 from blake3 import blake3
 from xxhash import xxh3_128_digest
 
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorInfo
-from spikemesh.checkpoint.io.tiles import Buffers, Tile, iter_tiles, parallel_for_each
+from spikemesh.checkpoint.io.tiles import Buffers, Bytes, Tile, iter_tiles, parallel_for_each
 from spikemesh.progress import SILENT, Progress
-
-Bytes = npt.NDArray[np.uint8]
 
 CHUNK_BYTES = 1 << 20
 
@@ -46,8 +42,8 @@ CONTENT = HashKind("content", lambda data: blake3(data).digest())
 CHECKSUM = HashKind("checksum", xxh3_128_digest)
 """The checksum, which detects whether a merged file has changed since it was written.
 
-It costs a tenth as much as BLAKE3. It need not be cryptographic, because an attacker who can edit the tensors can also
-edit the stored recipe.
+It takes a tenth of the time of BLAKE3. A cryptographic hash would add no protection here. The checksum is stored in
+the file's own metadata, so an attacker who can edit the tensors can replace the checksum too.
 """
 
 
@@ -58,9 +54,7 @@ class TreeHash:
         self._tensors = tensors
         self._digest = kind.digest
         self._digest_size = len(kind.digest(b""))
-        self._chunk_hashes = {
-            name: bytearray(self._digest_size * count_chunks(tensor)) for name, tensor in tensors.items()
-        }
+        self._chunk_hashes = {name: bytearray(self._digest_size * count_chunks(tensors[name])) for name in tensors}
 
     def add(self, name: str, start: int, data: Bytes) -> None:
         """Hash part of a tensor.
@@ -86,7 +80,7 @@ class TreeHash:
 
     def _hash_tensor(self, name: str) -> bytes:
         tensor = self._tensors[name]
-        header = msgspec.json.encode([name, tensor.element.name, list(tensor.shape)])
+        header = msgspec.json.encode([name, tensor.dtype.name, list(tensor.shape)])
         return self._digest(header + self._chunk_hashes[name])
 
 
@@ -116,12 +110,12 @@ SAMPLE_BYTES = 4096
 
 
 def hash_sample(checkpoint: Checkpoint) -> bytes:
-    """Hash the tensor headers and a few kilobytes from the middle of the largest tensors.
+    """Hash the names, dtypes and shapes of all tensors, and a few kilobytes from the middle of the largest tensors.
 
-    This costs only a few seeks. Different sample hashes prove that two checkpoints differ, but equal ones do not prove
-    that they are the same.
+    This costs only a few disk seeks. Different sample hashes prove that two checkpoints differ. Equal sample hashes do
+    not prove that they are the same.
     """
-    header = [[name, tensor.element.name, list(tensor.shape)] for name, tensor in checkpoint.tensors.items()]
+    header = [[name, tensor.dtype.name, list(tensor.shape)] for name, tensor in checkpoint.tensors.items()]
     hasher = blake3(msgspec.json.encode(header))
     largest = sorted(checkpoint.tensors.values(), key=lambda tensor: (-tensor.size_bytes, tensor.name))
     for tensor in largest[:NUM_SAMPLED_TENSORS]:

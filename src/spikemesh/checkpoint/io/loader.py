@@ -27,7 +27,7 @@ from spikemesh.files.os_errors import os_errors
 
 MAX_INDEX_BYTES = 64 << 20
 PREFERRED_NAMES, FALLBACK_NAMES = list_single_file_names(STEMS[:2]), list_single_file_names(STEMS[2:])
-"""Unsharded weight files to look for in a folder. The preferred names win over a shard index; the fallbacks do not."""
+"""Unsharded weight files. A folder is searched for the preferred names, then a shard index, then the fallbacks."""
 ZIP_MAGIC = b"PK\x03\x04"
 LEGACY_MAGIC = b"\x80\x02\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19."
 """The first bytes of a file saved by PyTorch before version 1.6."""
@@ -115,7 +115,11 @@ def _require_file(path: Path) -> None:
 
 
 def _is_pickle(head: bytes) -> bool:
-    """Detect a pickle. A safetensors header length can look like one, but is followed by `{` at byte 8."""
+    """Return whether a file that starts with `head` is a pickle.
+
+    A safetensors file starts with an 8-byte length, which can look like the start of a pickle by chance. The `{` that
+    follows the length distinguishes the two.
+    """
     return head[:1] == b"\x80" and head[1:2] in PICKLE_PROTOCOLS and head[8:9] != b"{"
 
 
@@ -125,9 +129,8 @@ def _open_folder(folder: Path) -> Checkpoint:
     single = next((folder / name for name in PREFERRED_NAMES if name in names), None)
     indexes = sorted(filter(is_index, names), key=rank_index)
     if single is None and not indexes:
-        single = next((folder / name for name in FALLBACK_NAMES if name in names), None) or _find_only_safetensors_file(
-            folder, names
-        )
+        single = next((folder / name for name in FALLBACK_NAMES if name in names), None)
+        single = single or _find_only_safetensors_file(folder, names)
     checkpoint = _open_file(single) if single is not None else _open_shards(folder / indexes[0])
     return replace(checkpoint, path=folder)
 
@@ -159,20 +162,14 @@ def _open_shards(index_path: Path) -> Checkpoint:
         weight_map = msgspec.json.decode(text, type=ShardIndex).weight_map
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise InvalidData(f"{index_path} is not a valid shard index ({error!s:.200}).") from error
-    folder, resources = index_path.parent, ExitStack()
     shards: dict[str, Checkpoint] = {}
-    try:
+    with ExitStack() as stack:
         for name in sorted(set(weight_map.values())):
-            shards[name] = _open_shard(index_path, folder, name)
-            resources.callback(shards[name].close)
+            shards[name] = _open_shard(index_path, index_path.parent, name)
+            stack.callback(shards[name].close)
         tensors = {name: _get_tensor(index_path, shards[file], name) for name, file in sorted(weight_map.items())}
-    except BaseException:
-        resources.close()
-        raise
-    listed = {(file, name) for name, file in weight_map.items()}
-    unlisted = [
-        f"{file}: {name}" for file, shard in shards.items() for name in shard.tensors if (file, name) not in listed
-    ]
+        resources = stack.pop_all()
+    unlisted = [f"{file}: {name}" for file in shards for name in shards[file].tensors if weight_map.get(name) != file]
     return Checkpoint(
         path=index_path,
         tensors=tensors,

@@ -18,21 +18,18 @@ from spikemesh.files.os_errors import os_errors
 from spikemesh.kernels import ALL_DTYPES
 
 LENGTH_BYTES = 8
+"""The size of the integer at the start of the file that holds the length of the JSON header."""
 
 
 def open_safetensors(path: Path) -> Checkpoint:
     """Open a safetensors file. Raise `InvalidData` if it is truncated, corrupt or has an unsupported dtype."""
-    resources = ExitStack()
     stamp = FileStamp.read(path)
     with os_errors("opening", path):
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    resources.callback(os.close, fd)
-    try:
+    with ExitStack() as stack:
+        stack.callback(os.close, fd)
         tensors, metadata = _read_header(path, fd)
-    except BaseException:
-        resources.close()
-        raise
-    return Checkpoint(path=path, tensors=tensors, metadata=metadata, files=(stamp,), resources=resources)
+        return Checkpoint(path=path, tensors=tensors, metadata=metadata, files=(stamp,), resources=stack.pop_all())
 
 
 def _read_header(path: Path, fd: int) -> tuple[dict[str, Tensor], dict[str, str]]:
@@ -54,14 +51,17 @@ def _read_header(path: Path, fd: int) -> tuple[dict[str, Tensor], dict[str, str]
                 f"{path}: tensor {name[:200]!r} has the unsupported dtype {dtype}. Supported: {', '.join(ALL_DTYPES)}."
             )
         tensors[name] = Tensor(
-            name=name, element=ALL_DTYPES[dtype], shape=shape, read=partial(read_exactly, path, fd, offset)
+            name=name, dtype=ALL_DTYPES[dtype], shape=shape, read=partial(read_exactly, path, fd, offset)
         )
         offset += tensors[name].size_bytes
     return dict(sorted(tensors.items())), metadata
 
 
 def read_exactly(path: Path, fd: int, offset: int, start: int, out: memoryview) -> None:
-    """Fill `out` with the file's bytes starting at `offset + start`. Raise `InvalidData` if the file ends first."""
+    """Fill `out` with a tensor's bytes. Raise `InvalidData` if the file ends first.
+
+    `offset` is where the tensor begins in the file, and `start` is the first byte to read within the tensor.
+    """
     done = 0
     with os_errors("reading", path):
         while done < len(out):

@@ -22,10 +22,10 @@ Reader = Callable[[int, memoryview], None]
 
 @dataclass(frozen=True, kw_only=True)
 class TensorInfo:
-    """The name, dtype (`element`) and shape of a tensor. Its data is always little-endian and row-major."""
+    """The name, dtype and shape of a tensor. Its data is always little-endian and row-major."""
 
     name: str
-    element: DType
+    dtype: DType
     shape: tuple[int, ...]
 
     @property
@@ -34,11 +34,11 @@ class TensorInfo:
 
     @property
     def size_bytes(self) -> int:
-        return self.num_elements * self.element.size_bytes
+        return self.num_elements * self.dtype.size_bytes
 
     def describe(self) -> str:
         """Format the dtype and shape for a message, such as `F32 [2, 3]`."""
-        return f"{self.element.name} {list(self.shape)}"
+        return f"{self.dtype.name} {list(self.shape)}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,7 +52,7 @@ class Tensor(TensorInfo):
 class TensorView(Tensor):
     """A tensor that is transformed as it is read, for example by applying a pruning mask or reordering its rows.
 
-    Content hashes cover the stored tensor, never the view.
+    The hash that identifies a checkpoint is always computed from the stored tensor, not from the transformed one.
     """
 
 
@@ -91,11 +91,11 @@ class Checkpoint:
     """The tensors, sorted by name."""
     metadata: Mapping[str, str] = field(default_factory=dict)
     ignored: tuple[str, ...] = ()
-    """Names of ignored entries: values that are not tensors, and tensors that the shard index does not list."""
+    """Names of skipped entries: values that are not tensors, and tensors missing from a sharded model's index."""
     containers: tuple[str, ...] = ()
     """Name prefixes, such as `model.`, that come from nested dictionaries in a PyTorch file."""
     files: tuple[FileStamp, ...]
-    """The shard index (if any) and the weight files, as they were just before being opened."""
+    """Stamps of the weight files and of the JSON index of shards (if any), taken just before opening them."""
     resources: ExitStack = field(default_factory=ExitStack, compare=False, repr=False)
 
     @property

@@ -19,7 +19,7 @@ from spikemesh.kernels import ALL_DTYPES
 StateDict = Mapping[str, Any]
 """Maps each name to a `numpy.ndarray` or a `torch.Tensor`."""
 
-FROM_NUMPY = {element.numpy: element for element in ALL_DTYPES.values() if element.numpy}
+FROM_NUMPY = {dtype.numpy: dtype for dtype in ALL_DTYPES.values() if dtype.numpy}
 
 
 def is_torch_tensor(value: object) -> bool:
@@ -47,11 +47,11 @@ def _wrap_value(key: str, value: Any, name: str) -> Tensor:
         return wrap_torch_tensor(Path(name), key, value if value.is_meta else value.cpu(), sys.maxsize)
     array = np.asarray(value)
     little_endian = array.astype(array.dtype.newbyteorder("<"), copy=False)
-    element = FROM_NUMPY.get(little_endian.dtype.str)
-    if element is None:
+    dtype = FROM_NUMPY.get(little_endian.dtype.str)
+    if dtype is None:
         raise ValueError(f"expected an array with a supported numeric dtype in {key[:200]!r}, got {array.dtype}")
     data = np.ascontiguousarray(little_endian).reshape(-1).view(np.uint8)
-    return Tensor(name=key, element=element, shape=array.shape, read=partial(_copy, data))
+    return Tensor(name=key, dtype=dtype, shape=array.shape, read=partial(_copy, data))
 
 
 def _copy(data: Bytes, start: int, out: memoryview) -> None:
@@ -61,11 +61,12 @@ def _copy(data: Bytes, start: int, out: memoryview) -> None:
 class MemorySink:
     """Collect the output of a merge in memory. This is the counterpart of `CheckpointWriter` for state dicts."""
 
-    def __init__(self, results: Sequence[TensorInfo]) -> None:
-        self._tensors = results
-        self._data = {result.name: np.empty(result.size_bytes, np.uint8) for result in results}
+    def __init__(self, outputs: Sequence[TensorInfo]) -> None:
+        self._tensors = outputs
+        self._data = {result.name: np.empty(result.size_bytes, np.uint8) for result in outputs}
 
     def get_page_offset(self, name: str, start: int) -> int:
+        """Return 0. Buffers need a particular alignment only when they are written to disk."""
         return 0
 
     def write(self, name: str, start: int, data: Bytes) -> None:
@@ -77,24 +78,24 @@ class MemorySink:
         return {result.name: make(result) for result in sorted(self._tensors, key=lambda result: result.name)}
 
     def _as_numpy(self, result: TensorInfo) -> Any:
-        return self._data[result.name].view(result.element.numpy).reshape(result.shape)
+        return self._data[result.name].view(result.dtype.numpy).reshape(result.shape)
 
     def _as_torch(self, result: TensorInfo) -> Any:
         import torch
 
-        from spikemesh.checkpoint.io.torch_file import TYPES
+        from spikemesh.checkpoint.io.torch_file import DTYPE_NAMES
 
-        dtype = next(name for name, element in TYPES.items() if element == result.element.name)
+        dtype = next(name for name, safetensors_name in DTYPE_NAMES.items() if safetensors_name == result.dtype.name)
         flat = torch.empty(result.num_elements, dtype=getattr(torch, dtype.removeprefix("torch.")))
         flat.view(torch.uint8).numpy()[:] = self._data[result.name]
         return flat.reshape(result.shape)
 
 
-def require_numpy_dtypes(results: Sequence[TensorInfo]) -> None:
+def require_numpy_dtypes(outputs: Sequence[TensorInfo]) -> None:
     """Raise `CheckpointError` if an output tensor has a dtype that NumPy lacks, such as bfloat16."""
-    for result in results:
-        if not result.element.numpy:
+    for result in outputs:
+        if not result.dtype.numpy:
             raise CheckpointError(
-                f"{result.name[:200]!r} has dtype {result.element.name}, which NumPy does not support. Choose another "
+                f"{result.name[:200]!r} has dtype {result.dtype.name}, which NumPy does not support. Choose another "
                 'dtype, such as dtype="f32", pass torch tensors, or write the output to a file.'
             )

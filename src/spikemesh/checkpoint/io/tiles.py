@@ -41,13 +41,20 @@ PAGE_BYTES = 4096
 
 
 class Buffers:
-    """Reusable scratch memory for one worker. A buffer stays valid until its slot is requested again."""
+    """Reusable scratch memory for one worker thread.
+
+    Each buffer has a *slot*, an arbitrary integer that the caller chooses. Requesting the same slot again reuses the
+    memory, so buffers that are needed at the same time must have different slots.
+    """
 
     def __init__(self) -> None:
         self._slots: dict[int, Bytes] = {}
 
     def __call__(self, slot: int, size: int, *, page_offset: int = 0) -> Bytes:
-        """Return `size` bytes that start `page_offset` bytes after a page boundary, as direct I/O requires."""
+        """Return a buffer of `size` bytes that starts `page_offset` bytes after a memory page boundary.
+
+        Direct I/O works only if the data has the same offset within a page in memory as in the file.
+        """
         buffer = self._slots.get(slot)
         if buffer is None or len(buffer) < size + 2 * PAGE_BYTES:
             buffer = self._slots[slot] = np.empty(size + 2 * PAGE_BYTES, np.uint8)

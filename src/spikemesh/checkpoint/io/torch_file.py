@@ -23,7 +23,7 @@ from spikemesh.kernels import ALL_DTYPES
 TorchTensor = Any
 """Stands for `torch.Tensor` in annotations, so that torch is imported only when a file needs it."""
 
-TYPES = {
+DTYPE_NAMES = {
     "torch.float64": "F64",
     "torch.float32": "F32",
     "torch.float16": "F16",
@@ -51,8 +51,8 @@ def open_torch(path: Path) -> Checkpoint:
     if path.suffix == ".safetensors":  # torch.load would choose its reader by the suffix.
         raise InvalidData(f"{path} is a PyTorch file with a .safetensors suffix. Rename it to end in .pt.")
     stamp = FileStamp.read(path)
-    record_sizes = _read_record_sizes(path, stamp.size)
-    return _build_checkpoint(path, stamp, _load(path, mmap=True), record_sizes)
+    entry_sizes = _read_zip_entry_sizes(path, stamp.size)
+    return _build_checkpoint(path, stamp, _load(path, mmap=True), entry_sizes)
 
 
 def open_legacy_torch(path: Path) -> Checkpoint:
@@ -89,8 +89,11 @@ def _summarize_error(error: Exception) -> str:
     return f"{(rest if marker else text).strip().partition(chr(10))[0] or type(error).__name__:.200}"
 
 
-def _build_checkpoint(path: Path, stamp: FileStamp, loaded: Any, record_sizes: frozenset[int] | None) -> Checkpoint:
-    """Collect the tensors in `loaded`. `record_sizes` is None unless the file is a memory-mapped ZIP archive."""
+def _build_checkpoint(path: Path, stamp: FileStamp, loaded: Any, entry_sizes: frozenset[int] | None) -> Checkpoint:
+    """Collect the tensors in `loaded`, the object that `torch.load` returned.
+
+    `entry_sizes` holds the sizes of the file's ZIP entries. It is None for the legacy format, which is not a ZIP file.
+    """
     import torch
 
     tensors: dict[str, Tensor] = {}
@@ -104,8 +107,8 @@ def _build_checkpoint(path: Path, stamp: FileStamp, loaded: Any, record_sizes: f
             raise InvalidData(f"{path} has two tensors named {name[:200]!r} after nested keys are joined with dots.")
         else:
             tensors[name] = wrap_torch_tensor(path, name, value, stamp.size)
-            # A storage that is larger than its ZIP record would expose the bytes that follow the record.
-            if record_sizes is not None and value.untyped_storage().nbytes() not in record_sizes:
+            # The file is memory-mapped, so a storage that is larger than its ZIP entry would read past that entry.
+            if entry_sizes is not None and value.untyped_storage().nbytes() not in entry_sizes:
                 raise InvalidData(f"{path} contains only part of tensor {name[:200]!r}. Download or copy it again.")
     return Checkpoint(
         path=path,
@@ -122,24 +125,24 @@ def _find_containers(loaded: Any) -> tuple[str, ...]:
     return tuple(f"{key}." for key, value in items if isinstance(value, Mapping))
 
 
-def _read_record_sizes(path: Path, size: int) -> frozenset[int]:
-    """Return the sizes of the ZIP records. The archive has one record for each tensor storage.
+def _read_zip_entry_sizes(path: Path, size: int) -> frozenset[int]:
+    """Return the sizes of the entries in a PyTorch file, which is a ZIP archive with one entry per tensor storage.
 
-    `torch.save` never compresses, so compressed records are rejected as possible ZIP bombs.
+    `torch.save` never compresses, so compressed entries are rejected as possible ZIP bombs.
     """
     try:
         with zipfile.ZipFile(path) as archive:
-            records = archive.infolist()
+            entries = archive.infolist()
     except (OSError, ValueError, NotImplementedError, zipfile.BadZipFile) as error:
         raise InvalidData(f"{path} is not a valid PyTorch file ({error!s:.200}). Download or copy it again.") from error
-    for record in records:
-        if record.compress_type != zipfile.ZIP_STORED or record.file_size > size:
+    for entry in entries:
+        if entry.compress_type != zipfile.ZIP_STORED or entry.file_size > size:
             raise InvalidData(
-                f"{path}: expected uncompressed records as written by torch.save, but {record.filename[:200]!r} "
-                f"expands from {record.compress_size} to {record.file_size} bytes. If this is a ZIP archive of "
+                f"{path}: expected uncompressed records as written by torch.save, but {entry.filename[:200]!r} "
+                f"expands from {entry.compress_size} to {entry.file_size} bytes. If this is a ZIP archive of "
                 "checkpoints, extract it first."
             )
-    return frozenset(record.file_size for record in records) | {0}
+    return frozenset(entry.file_size for entry in entries) | {0}
 
 
 def _flatten(value: Any, path: Path, names: tuple[str, ...] = ()) -> Iterator[tuple[str, Any]]:
@@ -164,7 +167,8 @@ def wrap_torch_tensor(path: Path, name: str, tensor: TorchTensor, max_bytes: int
         path: The source file, for error messages.
         name: The tensor's name in the checkpoint.
         tensor: A dense CPU tensor. It does not have to be contiguous.
-        max_bytes: Size limit. It stops a small file from expanding into a huge tensor through zero strides.
+        max_bytes: The largest size that the tensor may have. An expanded tensor (with a stride of 0) can be huge even
+            though its file is small.
 
     Raises:
         InvalidData: If the tensor is too large, or cannot be stored in a safetensors file.
@@ -172,15 +176,17 @@ def wrap_torch_tensor(path: Path, name: str, tensor: TorchTensor, max_bytes: int
     import torch
 
     dtype = str(tensor.dtype)
-    if dtype not in TYPES or tensor.layout != torch.strided or tensor.device.type != "cpu":
+    if dtype not in DTYPE_NAMES or tensor.layout != torch.strided or tensor.device.type != "cpu":
         raise InvalidData(
             f"{path}: tensor {name[:200]!r} is unsupported ({dtype}, {tensor.layout}, {tensor.device}). Remove it, or "
-            f"convert it to a dense CPU tensor with one of these dtypes: {', '.join(TYPES)}."
+            f"convert it to a dense CPU tensor with one of these dtypes: {', '.join(DTYPE_NAMES)}."
         )
     if name == RESERVED_NAME or not _is_valid_utf8(name):
         raise InvalidData(f"{path}: {name[:200]!r} is not a valid tensor name in a safetensors file. Rename it.")
     plain = tensor.detach().resolve_conj().resolve_neg()
-    wrapped = Tensor(name=name, element=ALL_DTYPES[TYPES[dtype]], shape=tuple(plain.shape), read=partial(_read, plain))
+    wrapped = Tensor(
+        name=name, dtype=ALL_DTYPES[DTYPE_NAMES[dtype]], shape=tuple(plain.shape), read=partial(_read, plain)
+    )
     if wrapped.size_bytes > max_bytes:
         raise InvalidData(
             f"{path} has {max_bytes} bytes, but its tensor {name[:200]!r} expands to {wrapped.size_bytes} bytes. Save "
@@ -226,12 +232,9 @@ def _iter_flat_slices(tensor: TorchTensor, start: int, count: int) -> Iterator[T
     if first > last:  # The range lies within one row.
         yield from _iter_flat_slices(tensor[last], start - last * row_size, count)
         return
-    yield from (
-        _iter_flat_slices(tensor[first - 1], start - (first - 1) * row_size, first * row_size - start)
-        if first * row_size > start
-        else ()
-    )
-    yield from (tensor[first:last].reshape(-1),) if last > first else ()
-    yield from (
-        _iter_flat_slices(tensor[last], 0, start + count - last * row_size) if start + count > last * row_size else ()
-    )
+    if first * row_size > start:
+        yield from _iter_flat_slices(tensor[first - 1], start - (first - 1) * row_size, first * row_size - start)
+    if last > first:
+        yield tensor[first:last].reshape(-1)
+    if start + count > last * row_size:
+        yield from _iter_flat_slices(tensor[last], 0, start + count - last * row_size)

@@ -1,10 +1,12 @@
-"""Write a checkpoint atomically, either as one safetensors file or as a folder of shards and auxiliary files.
+"""Write a checkpoint atomically, either as one safetensors file or as a folder with shards, config and tokenizer.
 
 Everything is written under a name that ends in `.unfinished`, and renamed when it is complete.
 
-An output that fits comfortably in RAM goes through the page cache, as with `cp`, so it loads quickly afterwards. It is
-flushed before the rename only if it replaces an existing checkpoint. A larger output would evict everything else from
-the cache, so it uses direct I/O where the file system supports that, and is always flushed before the rename.
+An output that fits comfortably in RAM is written through the page cache, so that it loads quickly afterwards. Such an
+output is flushed to disk before the rename only if it replaces an existing checkpoint.
+
+A larger output would evict everything else from the page cache, so it uses direct I/O if the file system supports that.
+A larger output is always flushed before the rename.
 """
 
 from __future__ import annotations
@@ -50,7 +52,8 @@ class OutputFile:
         except BaseException:
             os.close(self._fd)
             raise
-        # The kernel serializes buffered writes to a file and makes waiting threads spin. On this lock they sleep.
+        # The OS allows only one buffered write to a file at a time, and the waiting threads burn CPU by spinning.
+        # Threads that wait on this lock sleep instead.
         self._write_lock = threading.Lock()
         self._direct_fd = open_direct(path) if direct else None
         self._retired_fd: int | None = None
@@ -76,7 +79,9 @@ class OutputFile:
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise
-            self._direct_fd = None  # The file system needs another alignment. `close` closes the descriptor later.
+            # The file system rejected our alignment, so stop using direct I/O. Other threads may still be using the
+            # descriptor, so it stays open until `close`.
+            self._direct_fd = None
             self._retired_fd = fd
             _write_all(self._fd, offset, pages)
 
@@ -112,13 +117,14 @@ class CheckpointWriter:
     temporary files.
 
     Args:
-        out: A single file if it ends in `.safetensors`, otherwise a folder. Only folders get shards and auxiliary
-            files.
+        out: A single file if it ends in `.safetensors`, otherwise a folder. Only a folder can hold shards and
+            `aux_files`.
         tensors: The tensors to write, in file order.
-        placeholder: Metadata with exactly the same encoded size as the metadata later passed to `finish`.
+        placeholder: Dummy metadata that reserves space in the header. Its encoded size must equal that of the
+            metadata that is later passed to `finish`.
         shard_bytes: Maximum size of a shard, or None for a single weight file.
-        stem: The base name of the weight files in a folder.
-        aux_files: Config and tokenizer files by relative path. They are copied immediately.
+        stem: The start of the weight file names in a folder, such as `model` in `model.safetensors`.
+        aux_files: Auxiliary files, such as the config and tokenizer, by relative path. They are copied immediately.
         force: Replace an existing checkpoint at `out`.
     """
 
@@ -166,7 +172,7 @@ class CheckpointWriter:
             raise
 
     def _create_file(self, path: Path, group: Sequence[TensorInfo], placeholder: Mapping[str, str]) -> None:
-        entries: list[Entry] = [(t.name, t.element.name, t.shape, t.size_bytes) for t in group]
+        entries: list[Entry] = [(t.name, t.dtype.name, t.shape, t.size_bytes) for t in group]
         offset = len(pack_header(entries, placeholder, alignment=PAGE_BYTES))
         size = offset + sum(tensor.size_bytes for tensor in group)
         file = OutputFile(path, size, direct=self._direct)
@@ -185,10 +191,11 @@ class CheckpointWriter:
         with os_errors("writing", location.file.path):
             location.file.write(location.offset + start, data)
 
-    def finish(self, metadata: Mapping[str, str], changed: Mapping[str, bytes] | None = None) -> None:
+    def finish(self, metadata: Mapping[str, str], aux_updates: Mapping[str, bytes] | None = None) -> None:
         """Write the headers and the shard index, and rename the output to its final path.
 
-        Replacing a checkpoint destroys it, so the new files are first flushed to disk and checked to be readable.
+        If an existing checkpoint is replaced, the new files are first flushed to disk, so that a crash cannot lose
+        both versions. The new files are always checked to be readable before the rename.
 
         Args:
             metadata: The safetensors metadata for each weight file.
@@ -210,7 +217,7 @@ class CheckpointWriter:
                     file.sync()
                 _require_readable(file.path, entries, metadata)
             if not self._is_file:
-                self._finish_folder({} if changed is None else changed, durable)
+                self._finish_folder({} if aux_updates is None else aux_updates, durable)
             self._rename()
             fsync_path(self.out.parent)
         self._close()
@@ -224,10 +231,10 @@ class CheckpointWriter:
                 for chunk in aux_file.iter_chunks():
                     file.write(chunk)
 
-    def _finish_folder(self, changed: Mapping[str, bytes], durable: bool) -> None:
-        for name, text in changed.items():
+    def _finish_folder(self, aux_updates: Mapping[str, bytes], durable: bool) -> None:
+        for name, text in aux_updates.items():
             (self._temporary / name).write_bytes(text)
-        written = list({**self._aux_files, **changed})
+        written = list({**self._aux_files, **aux_updates})
         if len(self._files) > 1:
             index = {"metadata": {"total_size": self.num_bytes}, "weight_map": dict(sorted(self._weight_map.items()))}
             text = msgspec.json.format(msgspec.json.encode(index), indent=2)
@@ -242,8 +249,8 @@ class CheckpointWriter:
     def _rename(self) -> None:
         """Move the output to its final path, replacing whatever is there.
 
-        A rename cannot overwrite a folder, so the two paths are swapped atomically. If the file system cannot swap
-        them, the old output is moved aside first.
+        A rename cannot overwrite a folder, so the temporary path and the final path are swapped atomically instead.
+        If the file system cannot swap paths, the old output is moved aside first.
         """
         if self._is_file and not self.out.is_dir():
             self._temporary.replace(self.out)
@@ -276,8 +283,8 @@ def _require_readable(path: Path, entries: Sequence[Entry], metadata: Mapping[st
     """Reopen a written file, and raise `StoreError` unless it has the expected tensors and metadata."""
     try:
         with contextlib.closing(open_safetensors(path)) as checkpoint:
-            actual = {name: (t.element.name, t.shape) for name, t in checkpoint.tensors.items()}
-            same = actual == {name: (element, shape) for name, element, shape, _ in entries}
+            actual = {name: (t.dtype.name, t.shape) for name, t in checkpoint.tensors.items()}
+            same = actual == {name: (dtype, shape) for name, dtype, shape, _ in entries}
             if same and dict(checkpoint.metadata) == dict(metadata):
                 return
             reason = "its header differs from what was written"

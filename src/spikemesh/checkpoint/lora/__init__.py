@@ -1,20 +1,18 @@
-"""Merge LoRA adapters into a base model, stack them into one adapter, or unmerge them. All three are exact."""
+"""Merge LoRA adapters into a base model, remove them again (unmerge), or combine them into one adapter (stack).
 
-from spikemesh.checkpoint.lora.adapter import is_adapter
+Merging computes the sum exactly and rounds it once. Unmerging and stacking introduce no rounding error.
+"""
+
 from spikemesh.checkpoint.lora.merge import AdapterReport, merge_adapters
-from spikemesh.checkpoint.lora.recipe import AdapterRecipe, AdapterSource, StackRecipe, read_adapter_recipe
+from spikemesh.checkpoint.lora.recipe import StackRecipe
 from spikemesh.checkpoint.lora.stack import StackReport, stack_adapters
 from spikemesh.checkpoint.lora.unmerge import unmerge
 
 __all__ = [
-    "AdapterRecipe",
     "AdapterReport",
-    "AdapterSource",
     "StackRecipe",
     "StackReport",
-    "is_adapter",
     "merge_adapters",
-    "read_adapter_recipe",
     "stack_adapters",
     "unmerge",
 ]

@@ -1,8 +1,10 @@
 """Open a LoRA adapter in PEFT's format and classify its tensors.
 
 LoRA (Hu et al., 2021) changes a weight matrix of shape [out, in] by adding `scale * B @ A`, where the factor A has
-shape [r, in], the factor B has shape [out, r], and r is the rank. An adapter can also contain fully trained tensors,
-which PEFT lists in `modules_to_save` and this package calls "saved".
+shape [r, in], the factor B has shape [out, r], and r is the rank. The *base* is the model that the adapter applies to.
+
+An adapter can also contain *fully trained* tensors, which replace the base's tensors instead of adding to them. PEFT
+lists their modules in `modules_to_save`.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from spikemesh.kernels import FloatArray, upcast
 WEIGHT_NAMES = ("adapter_model.safetensors", "adapter_model.bin")
 PEFT_PREFIX = "base_model.model."
 FACTOR_NAME = re.compile(r"(?P<module>.+)\.lora_(?P<kind>embedding_)?(?P<side>[AB])(\.default)?(\.weight)?")
-SAVED_NAME = re.compile(r"(?P<module>.+?)(\.modules_to_save)?(\.default)?\.(?P<parameter>[^.]+)")
+FULLY_TRAINED_NAME = re.compile(r"(?P<module>.+?)(\.modules_to_save)?(\.default)?\.(?P<parameter>[^.]+)")
 BASE_LAYER_NAME = re.compile(r"(?P<module>.+)\.base_layer(\.weight)?")
 """Matches the unchanged copy of a base embedding that PEFT saves when LoRA targets that embedding."""
 PEFT_WRAPPER = re.compile(r"\.(base_layer|original_module|modules_to_save|lora_\w+)\b")
@@ -53,7 +55,10 @@ class FactorPair:
         return self.a.shape[0]
 
     def is_transposed(self, shape: tuple[int, ...], *, fan_in_fan_out: bool) -> bool | None:
-        """Return whether a target of this shape is stored as [in, out], or None if the factors do not fit it."""
+        """Return whether a base tensor of this shape is stored as [in, out], or None if the factors do not fit it.
+
+        A square shape fits both layouts, so PEFT's config flag `fan_in_fan_out` decides in that case.
+        """
         out_in, in_out = (self.b.shape[0], self.a.shape[1]), (self.a.shape[1], self.b.shape[0])
         if self.kind == "embedding":
             return True if shape == in_out else None
@@ -72,26 +77,29 @@ class Adapter:
     config_text: bytes
     pairs: Mapping[str, FactorPair] = field(default_factory=dict)
     """The LoRA factors, by the name of the base tensor that they change."""
-    saved: Mapping[str, Tensor] = field(default_factory=dict)
+    fully_trained: Mapping[str, Tensor] = field(default_factory=dict)
     """The fully trained tensors, by the name of the base tensor that they replace."""
     base_copies: Mapping[str, Tensor] = field(default_factory=dict)
     """Unchanged copies of base tensors, by their name in the base."""
 
     @property
     def config_hash(self) -> str:
-        """A hash of the config values that affect the merge. With the content hash, it identifies the adapter."""
+        """A hash of the config values that affect the merge.
+
+        Two adapters are the same if both this hash and the hash of their tensors are equal.
+        """
         scales = [[pair.target, pair.scale.hex(), self.config.fan_in_fan_out] for _, pair in sorted(self.pairs.items())]
-        return blake3(msgspec.json.encode([scales, sorted(self.saved)])).hexdigest()
+        return blake3(msgspec.json.encode([scales, sorted(self.fully_trained)])).hexdigest()
 
     @property
     def targets(self) -> Iterator[str]:
         """The names of all tensors that the adapter changes or adds."""
         yield from self.pairs
-        yield from self.saved
+        yield from self.fully_trained
 
     @property
     def aux_files(self) -> AuxFolder:
-        """The other files in the adapter's folder."""
+        """The files in the adapter's folder other than its weights, such as its config and tokenizer."""
         return scan_folder(self.path, [file.path.name for file in self.checkpoint.files])
 
     def close(self) -> None:
@@ -110,7 +118,7 @@ def open_adapter(path: Path, stack: ExitStack | None = None) -> Adapter:
     """Open an adapter from its folder or its weight file.
 
     Args:
-        stack: If given, the adapter is closed when this stack exits.
+        stack: If given, the adapter is closed when this `ExitStack` exits.
 
     Raises:
         CheckpointError: If the adapter cannot be merged exactly.
@@ -133,9 +141,12 @@ def open_adapter(path: Path, stack: ExitStack | None = None) -> Adapter:
 
 
 def build_adapter(path: Path, checkpoint: Checkpoint, config: AdapterConfig, text: bytes) -> Adapter:
-    """Classify each tensor as a factor, a fully trained tensor or a base copy. Any other tensor is an error."""
+    """Classify each tensor as a LoRA factor, a fully trained tensor or an unchanged copy of a base tensor.
+
+    `text` is the raw contents of the config file. A tensor of any other kind raises `CheckpointError`.
+    """
     factors: dict[tuple[str, str], dict[str, Tensor]] = {}
-    saved: dict[str, Tensor] = {}
+    fully_trained: dict[str, Tensor] = {}
     base_copies: dict[str, Tensor] = {}
     unknown: list[str] = []
     for name, tensor in checkpoint.tensors.items():
@@ -144,8 +155,10 @@ def build_adapter(path: Path, checkpoint: Checkpoint, config: AdapterConfig, tex
             key = (factor["module"], "embedding" if factor["kind"] else "linear")
             if factors.setdefault(key, {}).setdefault(factor["side"], tensor) is not tensor:
                 raise InvalidData(f"{path} has two {factor['side']} factors for {factor['module'][:200]!r}.")
-        elif (match := SAVED_NAME.fullmatch(short_name)) is not None and is_saved(match["module"], config):
-            saved[f"{match['module']}.{match['parameter']}"] = tensor
+        elif (match := FULLY_TRAINED_NAME.fullmatch(short_name)) is not None and is_fully_trained(
+            match["module"], config
+        ):
+            fully_trained[f"{match['module']}.{match['parameter']}"] = tensor
         elif (base_layer := BASE_LAYER_NAME.fullmatch(short_name)) is not None:
             base_copies[f"{base_layer['module']}.weight"] = tensor
         else:
@@ -157,7 +170,7 @@ def build_adapter(path: Path, checkpoint: Checkpoint, config: AdapterConfig, tex
             "adapter with PEFT's merge_and_unload."
         )
     pairs = [_build_pair(path, module, kind, sides, config) for (module, kind), sides in sorted(factors.items())]
-    if not pairs and not saved:
+    if not pairs and not fully_trained:
         raise CheckpointError(f"{path} has no LoRA factors (lora_A and lora_B).")
     return Adapter(
         path=path,
@@ -165,12 +178,12 @@ def build_adapter(path: Path, checkpoint: Checkpoint, config: AdapterConfig, tex
         config=config,
         config_text=text,
         pairs={pair.target: pair for pair in pairs},
-        saved=dict(sorted(saved.items())),
+        fully_trained=dict(sorted(fully_trained.items())),
         base_copies=base_copies,
     )
 
 
-def is_saved(module: str, config: AdapterConfig) -> bool:
+def is_fully_trained(module: str, config: AdapterConfig) -> bool:
     """Return whether a module, or one of its parents, is listed in `modules_to_save`.
 
     Names are matched by suffix, as in PEFT, so `classifier` also matches `pre_classifier`.
@@ -183,7 +196,7 @@ def _build_pair(path: Path, module: str, kind: str, sides: Mapping[str, Tensor],
         raise InvalidData(f"{path} has only one of the two factors of {module[:200]!r}. Download or copy it again.")
     a, b, rank = sides["A"], sides["B"], config.get_rank(module)
     for tensor in (a, b):
-        if tensor.element.kind != "float" or len(tensor.shape) != 2:
+        if tensor.dtype.kind != "float" or len(tensor.shape) != 2:
             raise CheckpointError(
                 f"{path}: expected {tensor.name[:200]!r} to be a float matrix, got {tensor.describe()}. Only linear "
                 "layers and embeddings can be merged exactly; use PEFT's merge_and_unload for others."
@@ -193,20 +206,15 @@ def _build_pair(path: Path, module: str, kind: str, sides: Mapping[str, Tensor],
             f"{path}: {CONFIG_NAME} specifies rank {rank} for {module[:200]!r}, but its factors are {a.describe()} and "
             f"{b.describe()}. The scale depends on the rank, so correct the config."
         )
-    return FactorPair(
-        target=f"{module}.weight",
-        a=a,
-        b=b,
-        scale=config.get_scale(module),
-        kind="embedding" if kind == "embedding" else "linear",
-    )
+    target, scale = f"{module}.weight", config.get_scale(module)
+    return FactorPair(target=target, a=a, b=b, scale=scale, kind="embedding" if kind == "embedding" else "linear")
 
 
 def read_matrix(tensor: Tensor, path: Path) -> FloatArray:
     """Read a tensor exactly, as float64 if it is F64 and otherwise as float32. Reject NaN and infinity."""
     raw = np.empty(tensor.size_bytes, np.uint8)
     tensor.read(0, raw.data)
-    values = upcast(raw, tensor.element).reshape(tensor.shape)
+    values = upcast(raw, tensor.dtype).reshape(tensor.shape)
     if not np.isfinite(values).all():
         raise InvalidData(f"{path} has NaN or infinity in tensor {tensor.name[:200]!r}, so it cannot be merged.")
     return values

@@ -1,6 +1,9 @@
 """Reject LoRA merges whose output would behave differently from the base model with the adapters loaded.
 
-These checks run when a merge is first made. Replaying, verifying and unmerging do not repeat them.
+Adapters are either merged into a base model or *stacked*, which means combined into one adapter. Besides LoRA factors,
+an adapter can hold *fully trained* tensors (PEFT's `modules_to_save`) and unchanged copies of base tensors.
+
+These checks run only for a new merge. They do not run when a merge is repeated, verified or undone.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from spikemesh.checkpoint.full.checks import find_scales, is_tied
 from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
 from spikemesh.checkpoint.io.tiles import Bytes
-from spikemesh.checkpoint.lora.adapter import Adapter, is_saved
+from spikemesh.checkpoint.lora.adapter import Adapter, is_fully_trained
 from spikemesh.checkpoint.lora.engine import cast_elements
 from spikemesh.checkpoint.lora.inputs import AdapterSet
 from spikemesh.checkpoint.lora.plan import align_names
@@ -27,10 +30,10 @@ def check_adapters(adapter_set: AdapterSet, base: Checkpoint | None, *, has_weig
     """Raise `CheckpointError` if the adapters should not be merged into `base`, or stacked if `base` is None.
 
     Args:
-        has_weights: Whether the user gave explicit weights, which permits adding the same adapter twice.
+        has_weights: Whether the user gave explicit merge weights. If so, the same adapter may be added twice.
     """
     for adapter in adapter_set.adapters:
-        if not adapter.saved and not any(pair.scale for pair in adapter.pairs.values()):
+        if not adapter.fully_trained and not any(pair.scale for pair in adapter.pairs.values()):
             raise CheckpointError(
                 f"{adapter.path} has a lora_alpha of 0, so it has no effect. Remove it from the inputs."
             )
@@ -44,7 +47,7 @@ def check_adapters(adapter_set: AdapterSet, base: Checkpoint | None, *, has_weig
 
 
 def _reject_duplicates(adapter_set: AdapterSet, base: Checkpoint | None) -> None:
-    """Reject an adapter that is already contained in the base or in a stacked adapter."""
+    """Reject an adapter that was already merged into the base, or stacked into another input."""
     owners = {source.key: a.path for source, a in zip(adapter_set.sources, adapter_set.adapters, strict=True)}
     stacks = [(a.path, read_stack_recipe(a.checkpoint.metadata, path=a.path)) for a in adapter_set.adapters]
     models = [] if base is None else [(base.path, read_adapter_recipe(base.metadata, path=base.path))]
@@ -52,17 +55,23 @@ def _reject_duplicates(adapter_set: AdapterSet, base: Checkpoint | None) -> None
         for source in () if recipe is None else sorted(recipe.sources):
             if owners.setdefault(source.key, path) != path:
                 raise CheckpointError(
-                    f"{path} already contains all or part of {owners[source.key]}, which would count twice. Remove it "
-                    "from the inputs or, if this is intended, give every adapter a --weight."
+                    f"{path} already contains all or part of {owners[source.key]}, which would count twice. Remove one "
+                    "of them from the inputs or, if this is intended, give every adapter a --weight."
                 )
 
 
 def _require_stackable(adapters: Sequence[Adapter]) -> None:
-    """Check that one PEFT adapter can hold them all: no module is both saved and LoRA, and base copies agree."""
+    """Check that the adapters can be combined into one PEFT adapter.
+
+    No module may be fully trained in one adapter and have LoRA factors in another. If several adapters hold a copy of
+    the same base tensor, the copies must be equal.
+    """
     copies: dict[str, Adapter] = {}
     for adapter in adapters:
         for other in (other for other in adapters if other is not adapter):
-            if conflicts := [name for name in adapter.pairs if is_saved(name.removesuffix(".weight"), other.config)]:
+            if conflicts := [
+                name for name in adapter.pairs if is_fully_trained(name.removesuffix(".weight"), other.config)
+            ]:
                 raise CheckpointError(
                     f"{conflicts[0][:200]!r} is fully trained in {other.path} but has LoRA factors in {adapter.path}. "
                     "Merge only one of the two."
@@ -77,7 +86,10 @@ def _require_stackable(adapters: Sequence[Adapter]) -> None:
 
 
 def _reject_scaled_fp8(base: Checkpoint, adapters: Sequence[Adapter]) -> None:
-    """Reject scaled FP8 targets, because the scale would also multiply whatever the adapter adds."""
+    """Reject adapters that change an FP8 tensor which has a separate scale tensor.
+
+    Loaders multiply the stored values by that scale, so they would also multiply whatever the adapter added.
+    """
     targets = {name for adapter in adapters for name in align_names(base.tensors.keys(), adapter).targets}
     for name in sorted(targets & base.tensors.keys()):
         if scales := find_scales(name, base.tensors):
@@ -90,21 +102,22 @@ def _reject_scaled_fp8(base: Checkpoint, adapters: Sequence[Adapter]) -> None:
 def _require_matching_base(base: Checkpoint, adapters: Sequence[Adapter]) -> None:
     """Check that each adapter's copies of base tensors match `base`, and that no adapter changes a tied embedding.
 
-    Merging into a tied embedding would also change the output head, whereas loading the adapter in PEFT does not.
+    A tied embedding shares its matrix with the output head. Merging into it would therefore also change the head,
+    whereas loading the adapter in PEFT does not.
     """
     for adapter in adapters:
         aligned = align_names(base.tensors.keys(), adapter)
         for name, copy in aligned.base_copies.items():
             if name not in base.tensors or not _have_same_values(base.tensors[name], copy):
                 raise CheckpointError(
-                    f"{adapter.path} has a copy of {name[:200]!r} that differs from the base. Use the base that it was "
-                    "trained on, with the same embeddings."
+                    f"{adapter.path} has a copy of {name[:200]!r} that differs from the base. Use the base that the "
+                    "adapter was trained on, including any tokens that were added to its embeddings."
                 )
-        changed = next((name for name in aligned.targets if EMBEDDINGS.fullmatch(name)), None)
-        has_head = any(map(HEADS.fullmatch, (*base.tensors, *aligned.saved)))
-        if changed is not None and not has_head and not adapter.config.ensure_weight_tying and is_tied(base):
+        embedding = next((name for name in aligned.targets if EMBEDDINGS.fullmatch(name)), None)
+        has_head = any(map(HEADS.fullmatch, (*base.tensors, *aligned.fully_trained)))
+        if embedding is not None and not has_head and not adapter.config.ensure_weight_tying and is_tied(base):
             raise CheckpointError(
-                f"{adapter.path} changes {changed[:200]!r}, to which the head of {base.path} is tied. Merging would "
+                f"{adapter.path} changes {embedding[:200]!r}, to which the head of {base.path} is tied. Merging would "
                 "also change the head, although loading the adapter does not. Save the base with a separate head "
                 "(set tie_word_embeddings to false and copy the embedding to lm_head.weight)."
             )
@@ -112,25 +125,21 @@ def _require_matching_base(base: Checkpoint, adapters: Sequence[Adapter]) -> Non
 
 def _have_same_values(reference: Tensor, other: Tensor) -> bool:
     """Return whether two float tensors are equal, up to rounding to the narrower dtype."""
-    if reference.shape != other.shape or not reference.element.kind == other.element.kind == "float":
+    if reference.shape != other.shape or not reference.dtype.kind == other.dtype.kind == "float":
         return False
     for start in range(0, reference.num_elements, COPY_BYTES):
         parts = []
         for tensor in (reference, other):
-            size = tensor.element.size_bytes
+            size = tensor.dtype.size_bytes
             raw = np.empty(min(COPY_BYTES, reference.num_elements - start) * size, np.uint8)
             tensor.read(start * size, raw.data)
             parts.append(raw)
-        (data, other_data), (element, other_element) = parts, (reference.element, other.element)
-        if not (
-            _rounds_to(data, element, other_data, other_element) or _rounds_to(other_data, other_element, data, element)
-        ):
+        (data, other_data), (dtype, other_dtype) = parts, (reference.dtype, other.dtype)
+        if not (_rounds_to(data, dtype, other_data, other_dtype) or _rounds_to(other_data, other_dtype, data, dtype)):
             return False
     return True
 
 
-def _rounds_to(values: Bytes, element: DType, others: Bytes, other_element: DType) -> bool:
+def _rounds_to(values: Bytes, dtype: DType, others: Bytes, other_dtype: DType) -> bool:
     """Return whether casting `values` to `other_element` gives `others`."""
-    return np.array_equal(
-        upcast(cast_elements(values, element, other_element), other_element), upcast(others, other_element)
-    )
+    return np.array_equal(upcast(cast_elements(values, dtype, other_dtype), other_dtype), upcast(others, other_dtype))

@@ -1,4 +1,7 @@
-"""Parse PEFT's `adapter_config.json`, and reject the LoRA variants that cannot be merged exactly."""
+"""Parse PEFT's `adapter_config.json`, and reject the LoRA variants that cannot be merged exactly.
+
+Plain LoRA adds `scale * B @ A` to a weight matrix of the base model, where A and B are matrices of rank r.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,10 @@ MAX_CONFIG_BYTES = 1 << 20
 MAX_PATTERN_LENGTH = 200
 
 SUPPORTED_INITS = (True, False, "gaussian", "eva", "orthogonal")
-"""Values of `init_lora_weights` that leave the base unchanged. The others need a modified base."""
+"""The values of `init_lora_weights` that leave the base model unchanged.
+
+Other initializations, such as PiSSA, modify the base before training, so their adapters do not fit the original base.
+"""
 UNSUPPORTED: Mapping[str, str] = {
     "use_dora": "DoRA, which divides by the norm of every row",
     "use_qalora": "QALoRA, which pools its inputs",
@@ -60,7 +66,10 @@ class AdapterConfig:
     alpha: float
     use_rslora: bool
     fan_in_fan_out: bool
-    """Whether square weights are stored as [in, out]. For other weights, the shape shows the layout."""
+    """Whether the base model stores square weight matrices as [in, out] rather than [out, in].
+
+    The flag is not needed for other matrices, because their shape reveals the layout.
+    """
     ranks: Mapping[str, int] = field(default_factory=dict)
     """PEFT's `rank_pattern`: overrides of `rank`, by module name pattern."""
     alphas: Mapping[str, float] = field(default_factory=dict)
@@ -80,7 +89,10 @@ class AdapterConfig:
 
 
 def _match_pattern(patterns: Mapping[str, Value], module: str, default: Value) -> Value:
-    """Return the value of the first pattern that matches the module's whole name, or its end after a dot."""
+    """Return the value of the first pattern that matches the module name, or else `default`.
+
+    As in PEFT, a pattern must match either the whole name or its last components, such as `q_proj` in `attn.q_proj`.
+    """
     return next((v for p, v in patterns.items() if re.match(rf"(.*\.)?({p})$", module)), default)
 
 
@@ -136,16 +148,20 @@ def _require_supported(raw: _RawConfig, fields: Mapping[str, object], path: Path
         feature = f"an initialization that modifies the base (init_lora_weights={raw.init_lora_weights!r:.50})"
     if feature is not None:
         raise CheckpointError(
-            f"{path} uses {feature}. Only plain LoRA adapters can be merged exactly. Save a PiSSA, OLoRA or CorDA "
-            "adapter with path_initial_model_for_weight_conversion; for others, use PEFT's merge_and_unload."
+            f"{path} uses {feature}. Only plain LoRA adapters can be merged exactly. Convert a PiSSA, OLoRA or CorDA "
+            "adapter to plain LoRA with PEFT's save_pretrained(path_initial_model_for_weight_conversion=...). Merge "
+            "other adapters with PEFT's merge_and_unload."
         )
 
 
 def _is_safe_pattern(pattern: str) -> bool:
-    """Accept only regular expressions that cannot backtrack for long: few quantifiers, and none on a group."""
-    is_short = (
-        0 < len(pattern) <= MAX_PATTERN_LENGTH and len(re.findall(r"[*+{?]", pattern)) <= 2 and pattern.count("(") <= 2
-    )
+    """Return whether a regular expression from an untrusted config is safe to run.
+
+    A crafted pattern could backtrack almost forever. A safe one is short and has at most two quantifiers, none on a
+    group.
+    """
+    num_repeats = len(re.findall(r"[*+{?]", pattern))
+    is_short = 0 < len(pattern) <= MAX_PATTERN_LENGTH and num_repeats <= 2 and pattern.count("(") <= 2
     if not is_short or re.search(r"\)[*+?{]|\(\?|\\[0-9]", pattern):
         return False
     try:

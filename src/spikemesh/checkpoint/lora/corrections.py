@@ -1,15 +1,21 @@
-"""Encode the rounding error of a merge compactly, so that the base can be restored exactly.
+"""Encode the rounding error of a LoRA merge compactly, so that the base model can be restored exactly.
 
-Subtracting the adapters from a merged tile gives a prediction of the base tile. A correction is the distance from the
-predicted value to the true one in units in the last place (ULPs). ULPs are counted over all bit patterns in numeric
-order, so any value can be restored, including -0.0 and NaN. A prediction is wrong where the sum has a larger exponent
-than the base value, which is rare and gives small corrections.
+Subtracting the adapters from the merged values gives a *prediction* of the base values. A prediction can be wrong if
+the merged value has a larger exponent than the base value, because the merge then rounded off low bits of the base
+value. Such cases are rare, and their errors are small.
 
-The corrections for one tile form a chunk:
+A *correction* is the distance from the predicted value to the true value, in units in the last place (ULPs). The
+distance is measured by sorting all bit patterns of the dtype in numeric order, so that any value can be restored,
+including -0.0 and NaN. Corrections are zigzag-encoded (0, -1, 1, -2 become 0, 1, 2, 3), so their high bytes are mostly
+zero.
 
-    chunk = part lengths (u32 each) | bitmap of the wrong predictions | one part per byte plane of the corrections
+The corrections for one range of a tensor are stored as a *chunk*, which consists of several *parts*:
 
-Corrections are zigzag-encoded. Each part is Huffman-coded with zlib, and a part of length 0 is all zeros.
+    chunk = length of each part (u32) | bitmap part | one part per byte of the dtype
+
+The bitmap has one bit per element, which is set if the prediction is wrong. The next part holds the lowest byte of each
+nonzero correction, the part after that the second byte, and so on. Each part is Huffman-coded with zlib. A part that is
+all zeros is stored with length 0. Chunks are kept in the *residual file* next to the merged model.
 """
 
 from __future__ import annotations
@@ -28,24 +34,24 @@ from spikemesh.kernels import DType
 Bits = npt.NDArray[np.unsignedinteger]
 
 
-def encode_corrections(values: Bytes, predicted: Bytes, element: DType) -> bytes:
+def encode_corrections(values: Bytes, predicted: Bytes, dtype: DType) -> bytes:
     """Return the chunk that turns `predicted` into `values`. It is empty if they are equal."""
-    steps = _to_ordinals(values, element) - _to_ordinals(predicted, element)
-    codes = (steps << 1) ^ (np.zeros_like(steps) - (steps >> _get_sign_bit(element)))
+    corrections = _to_ordinals(values, dtype) - _to_ordinals(predicted, dtype)
+    codes = (corrections << 1) ^ (np.zeros_like(corrections) - (corrections >> _get_sign_bit(dtype)))
     differs = codes != 0
     if not differs.any():
         return b""
-    planes = np.ascontiguousarray(codes[differs].view(np.uint8).reshape(-1, element.size_bytes).T)
+    planes = np.ascontiguousarray(codes[differs].view(np.uint8).reshape(-1, dtype.size_bytes).T)
     parts = [_compress(np.packbits(differs)), *map(_compress, planes)]
     return struct.pack(f"<{len(parts)}I", *map(len, parts)) + b"".join(parts)
 
 
-def apply_corrections(predicted: Bytes, chunk: bytes, element: DType) -> Bytes:
-    """Restore the values from their prediction. Raise `InvalidData` if the chunk is corrupt or of another size."""
+def apply_corrections(predicted: Bytes, chunk: bytes, dtype: DType) -> Bytes:
+    """Restore the true values. Raise `InvalidData` if the chunk is corrupt or does not fit `predicted`."""
     if not chunk:
         return predicted
-    count = len(predicted) // element.size_bytes
-    lengths = struct.Struct(f"<{1 + element.size_bytes}I")
+    count = len(predicted) // dtype.size_bytes
+    lengths = struct.Struct(f"<{1 + dtype.size_bytes}I")
     if len(chunk) < lengths.size or lengths.size + sum(sizes := lengths.unpack_from(chunk)) != len(chunk):
         raise InvalidData("the residual file is corrupt: a chunk does not have its declared length.")
     ends = np.cumsum((lengths.size, *sizes)).tolist()
@@ -53,10 +59,10 @@ def apply_corrections(predicted: Bytes, chunk: bytes, element: DType) -> Bytes:
     differs = np.unpackbits(_decompress(parts[0], -(-count // 8)), count=count).view(np.bool_)
     num_differing = int(np.count_nonzero(differs))
     planes = np.stack([_decompress(part, num_differing) for part in parts[1:]], axis=1)
-    codes = planes.reshape(-1).view(f"<u{element.size_bytes}")
-    ordinals = _to_ordinals(predicted, element)
+    codes = planes.reshape(-1).view(f"<u{dtype.size_bytes}")
+    ordinals = _to_ordinals(predicted, dtype)
     ordinals[differs] += (codes >> 1) ^ (np.zeros_like(codes) - (codes & 1))
-    return _from_ordinals(ordinals, element)
+    return _from_ordinals(ordinals, dtype)
 
 
 def _compress(data: Bytes) -> bytes:
@@ -79,17 +85,17 @@ def _decompress(data: bytes, size: int) -> Bytes:
     return np.frombuffer(result, np.uint8)
 
 
-def _get_sign_bit(element: DType) -> int:
-    return 8 * element.size_bytes - 1
+def _get_sign_bit(dtype: DType) -> int:
+    return 8 * dtype.size_bytes - 1
 
 
-def _to_ordinals(data: Bytes, element: DType) -> Bits:
+def _to_ordinals(data: Bytes, dtype: DType) -> Bits:
     """Map float bit patterns to unsigned integers that increase with the float's value."""
-    bits: Bits = data.view(f"<u{element.size_bytes}")
-    sign = bits.dtype.type(1 << _get_sign_bit(element))
+    bits: Bits = data.view(f"<u{dtype.size_bytes}")
+    sign = bits.dtype.type(1 << _get_sign_bit(dtype))
     return np.where(bits & sign, ~bits, bits | sign)
 
 
-def _from_ordinals(ordinals: Bits, element: DType) -> Bytes:
-    sign = ordinals.dtype.type(1 << _get_sign_bit(element))
+def _from_ordinals(ordinals: Bits, dtype: DType) -> Bytes:
+    sign = ordinals.dtype.type(1 << _get_sign_bit(dtype))
     return np.where(ordinals & sign, ordinals ^ sign, ~ordinals).view(np.uint8)

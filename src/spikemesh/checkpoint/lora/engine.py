@@ -1,7 +1,12 @@
-"""The LoRA engine: read each base tensor once, add the adapters' products, and send the result to a sink.
+"""The LoRA engine: read each tensor of the base model once, add the adapters, and send the result to a sink.
 
-Tensors are processed in tiles, which are contiguous ranges of elements. Memory holds a few tiles and the factors of one
-or two tensors, so it does not depend on the size of the model.
+An adapter adds `weight * scale * B @ A` to a tensor, where A and B are its *factors* and `weight` is its merge
+coefficient. It can also hold *fully trained* tensors (PEFT's `modules_to_save`). A *sink* receives the output bytes,
+for example to write them to a file. The engine can also supply the data for a *residual file*, which stores the merge's
+rounding errors so that the base can be restored from the output.
+
+Tensors are processed in *tiles*, which are contiguous ranges of elements. Only a few tiles and the factors of one or
+two tensors are in memory at a time, so memory use does not depend on the size of the model.
 """
 
 from __future__ import annotations
@@ -22,16 +27,24 @@ from spikemesh.checkpoint.job import Sink
 from spikemesh.checkpoint.lora.factors import LazyFactors, WeightedAdapters
 from spikemesh.checkpoint.lora.plan import OutputTensor
 from spikemesh.errors import CheckpointError, InvalidData
-from spikemesh.kernels import ALL_DTYPES, DType, LowRankFactors, Method, ProductStats, add_products, combine, upcast
+from spikemesh.kernels import ALL_DTYPES, DType, LowRankFactors, Method, add_products, combine, upcast
 from spikemesh.progress import SILENT, Progress
 from spikemesh.system import usable_cores
 
 TILE_ELEMENTS = 1 << 20
-"""Elements per tile: enough to amortize preparing the factors, and a whole number of hash chunks in any dtype."""
+"""The number of elements per tile.
+
+It is large enough that the per-tile cost of preparing the factors is small. In every dtype, a tile is also a multiple
+of `hashing.CHUNK_BYTES`, as hashing requires.
+"""
 
 
 class ResidualSink(Protocol):
-    """Receives each base tile and its prediction from the merged tile, in order to store the difference."""
+    """Receives the data for a residual file.
+
+    `base` is a tile of the base model. `predicted` is the estimate of that tile that results from subtracting the
+    adapters from the rounded output. The residual file stores the difference between the two.
+    """
 
     def add(self, tensor: OutputTensor, tile: Tile, base: Bytes, predicted: Bytes) -> None: ...
 
@@ -57,7 +70,7 @@ class CheckpointBase:
         return self.checkpoint.path
 
     def read(self, tensor: OutputTensor, tile: Tile, buffers: Buffers) -> Bytes:
-        size = tensor.base.element.size_bytes
+        size = tensor.base.dtype.size_bytes
         data = buffers(0, tile.count * size)
         self.checkpoint.tensors[tensor.name].read(tile.start * size, data.data)
         return data
@@ -70,13 +83,16 @@ class AdapterStats:
     num_elements: int = 0
     """Number of elements in the tensors that adapters change."""
     exact_fallbacks: int = 0
-    """Number of elements so close to a rounding boundary that they needed exact wide-integer arithmetic."""
+    """Number of elements that lay so close to a rounding boundary that slower integer arithmetic was used."""
 
 
 def require_unit_weight_for_new(tensors: Sequence[OutputTensor], weighted: WeightedAdapters) -> None:
-    """Reject a weight other than 1 for a tensor that the base lacks, since there is no difference to scale."""
+    """Reject a merge weight other than 1 for an adapter that adds a tensor which the base lacks.
+
+    A merge weight scales a tensor's difference from the base, and a new tensor has no such difference.
+    """
     for tensor in tensors:
-        index = tensor.saved[0][0] if tensor.is_new else None
+        index = tensor.fully_trained[0][0] if tensor.is_new else None
         if index is not None and weighted.integers[index] != weighted.divisor:
             raise CheckpointError(
                 f"the base has no {tensor.name[:200]!r}, so that tensor of {weighted.adapters[index].path} cannot be "
@@ -103,7 +119,7 @@ class AdapterEngine:
         self.checksum = TreeHash({tensor.name: tensor.result for tensor in self.tensors}, CHECKSUM)
 
     def run(self, num_threads: int | None = None) -> None:
-        """Merge all tensors. Call this once. A worker's `InvalidData` or `CheckpointError` is raised here."""
+        """Merge all tensors. Call this only once. An error in a worker thread is re-raised in the calling thread."""
         count = num_threads or usable_cores()  # the work is compute-bound, so more threads than cores do not help
         parallel_for_each(self._iter_tasks(), lambda task, buffers: task(buffers), num_threads=count)
 
@@ -115,111 +131,100 @@ class AdapterEngine:
 
     def _merge_tile(self, tensor: OutputTensor, factors: LazyFactors, tile: Tile, buffers: Buffers) -> None:
         if tensor.is_new:
-            data = cast_elements(self._read_saved(*tensor.saved[0], tile), tensor.base.element, tensor.result.element)
+            data = cast_elements(
+                self._read_fully_trained(*tensor.fully_trained[0], tile), tensor.base.dtype, tensor.result.dtype
+            )
             self._emit(tensor, tile, data)
             return
         base = self.base.read(tensor, tile, buffers)
-        self.base_hash.add(tensor.name, tile.start * tensor.base.element.size_bytes, base)
-        start, size = (n * tensor.result.element.size_bytes for n in (tile.start, tile.count))
+        self.base_hash.add(tensor.name, tile.start * tensor.base.dtype.size_bytes, base)
+        start, size = (n * tensor.result.dtype.size_bytes for n in (tile.start, tile.count))
         out = buffers(-1, size, page_offset=self.sink.get_page_offset(tensor.name, start))
         if tensor.is_copy:
             out[:] = base
-        elif tensor.saved:
-            self._merge_saved(tensor, tile, base, out)
+        elif tensor.fully_trained:
+            self._merge_fully_trained(tensor, tile, base, out)
         else:
             predicted = None if self.residual is None else buffers(-2, len(base))
             self._add_products(tensor, factors, tile, base, out, predicted)
             if self.residual is not None and predicted is not None:
                 self.residual.add(tensor, tile, base, predicted)
-        if tensor.saved and self.residual is not None:
-            guess = cast_elements(out, tensor.result.element, tensor.base.element)
+        if tensor.fully_trained and self.residual is not None:
+            guess = cast_elements(out, tensor.result.dtype, tensor.base.dtype)
             self.residual.add(tensor, tile, base, guess)
         self._emit(tensor, tile, out)
 
     def _emit(self, tensor: OutputTensor, tile: Tile, out: Bytes) -> None:
-        start = tile.start * tensor.result.element.size_bytes
+        start = tile.start * tensor.result.dtype.size_bytes
         self.checksum.add(tensor.name, start, out)
         self.sink.write(tensor.name, start, out)
-        self.progress.advance(tile.count * tensor.base.element.size_bytes)
+        self.progress.advance(tile.count * tensor.base.dtype.size_bytes)
 
-    def _read_saved(self, index: int, saved: Tensor, tile: Tile) -> Bytes:
+    def _read_fully_trained(self, index: int, trained: Tensor, tile: Tile) -> Bytes:
         """Read a tile of a fully trained tensor. Raise `InvalidData` if it contains NaN or infinity."""
-        raw = np.empty(tile.count * saved.element.size_bytes, np.uint8)
-        saved.read(tile.start * saved.element.size_bytes, raw.data)
-        if saved.element.kind == "float" and not np.isfinite(upcast(raw, saved.element)).all():
-            raise InvalidData(f"{self.weighted.adapters[index].path} has NaN or infinity in {saved.name[:200]!r}.")
+        raw = np.empty(tile.count * trained.dtype.size_bytes, np.uint8)
+        trained.read(tile.start * trained.dtype.size_bytes, raw.data)
+        if trained.dtype.kind == "float" and not np.isfinite(upcast(raw, trained.dtype)).all():
+            raise InvalidData(f"{self.weighted.adapters[index].path} has NaN or infinity in {trained.name[:200]!r}.")
         return raw
 
     def _add_products(
         self, tensor: OutputTensor, factors: LazyFactors, tile: Tile, base: Bytes, out: Bytes, predicted: Bytes | None
     ) -> None:
+        """Write `base` plus the adapters' B @ A products to `out`. Fill `predicted` (see `ResidualSink`) if given."""
+        dtype, out_dtype = tensor.base.dtype, tensor.result.dtype
         counts = add_products(
-            base,
-            factors.load(),
-            dtype=tensor.base.element,
-            start=tile.start,
-            out=out,
-            out_dtype=tensor.result.element,
-            predicted=predicted,
+            base, factors.load(), dtype=dtype, start=tile.start, out=out, out_dtype=out_dtype, predicted=predicted
         )
-        self._check_counts(tensor, tile, counts)
+        self._require_finite(tensor, tile, counts.first_nonfinite, counts.first_overflow)
         with self._lock:
             self.stats.num_elements += tile.count
             self.stats.exact_fallbacks += counts.exact_fallbacks
 
-    def _merge_saved(self, tensor: OutputTensor, tile: Tile, base: Bytes, out: Bytes) -> None:
-        """Compute `base + sum(weight * (saved - base))` for a fully trained tensor, with the full-merge kernel."""
-        elements = [tensor.base.element, *(saved.element for _, saved in tensor.saved)]
-        common = ALL_DTYPES["F64" if any(e.name == "F64" for e in elements) else "F32"]
-        values = [cast_elements(base, tensor.base.element, common)]
-        for index, saved in tensor.saved:
-            values.append(cast_elements(self._read_saved(index, saved, tile), saved.element, common))
-        weights = [self.weighted.integers[index] for index, _ in tensor.saved]
+    def _merge_fully_trained(self, tensor: OutputTensor, tile: Tile, base: Bytes, out: Bytes) -> None:
+        """Compute `base + sum(weight * (trained - base))` over the fully trained versions of a tensor."""
+        dtypes = [tensor.base.dtype, *(trained.dtype for _, trained in tensor.fully_trained)]
+        merge_dtype = ALL_DTYPES["F64" if any(e.name == "F64" for e in dtypes) else "F32"]
+        values = [cast_elements(base, tensor.base.dtype, merge_dtype)]
+        for index, trained in tensor.fully_trained:
+            values.append(cast_elements(self._read_fully_trained(index, trained, tile), trained.dtype, merge_dtype))
+        weights = [self.weighted.integers[index] for index, _ in tensor.fully_trained]
         if min(weights) <= 0 or sum(weights) + self.weighted.divisor > 1 << 28:
             raise CheckpointError(
                 f"{tensor.name[:200]!r} is fully trained in an adapter, so that adapter needs a positive weight with "
-                "few digits."
+                "few digits, such as 0.5 or 2."
             )
         counts = combine(
             Method.SUM,
             values[1:],
-            dtype=common,
+            dtype=merge_dtype,
             out=out,
-            out_dtype=tensor.result.element,
+            out_dtype=tensor.result.dtype,
             weights=weights,
             divisor=self.weighted.divisor,
             base=values[0],
         )
-        self._check_counts(
-            tensor,
-            tile,
-            ProductStats(
-                nonzero=0,
-                exact_fallbacks=0,
-                first_nonfinite=counts.first_nonfinite_base,
-                first_overflow=counts.first_overflow,
-            ),
-        )
+        self._require_finite(tensor, tile, counts.first_nonfinite_base, counts.first_overflow)
 
-    def _check_counts(self, tensor: OutputTensor, tile: Tile, counts: ProductStats) -> None:
-        if counts.first_nonfinite >= 0:
+    def _require_finite(self, tensor: OutputTensor, tile: Tile, first_nonfinite: int, first_overflow: int) -> None:
+        if first_nonfinite >= 0:
             raise InvalidData(
                 f"{self.base.path} has NaN or infinity in tensor {tensor.name[:200]!r} at element "
-                f"{tile.start + counts.first_nonfinite}, so adapters cannot be added to that tensor."
+                f"{tile.start + first_nonfinite}, so adapters cannot be added to that tensor."
             )
-        if counts.first_overflow >= 0:
+        if first_overflow >= 0:
             raise CheckpointError(
-                f"the result overflows {tensor.result.element.name} in tensor {tensor.name[:200]!r} at element "
-                f"{tile.start + counts.first_overflow}. Choose a wider dtype, such as --dtype f32."
+                f"the result overflows {tensor.result.dtype.name} in tensor {tensor.name[:200]!r} at element "
+                f"{tile.start + first_overflow}. Choose a wider dtype, such as --dtype f32."
             )
 
 
 EMPTY = np.zeros(0, np.float32)
 
 
-def cast_elements(data: Bytes, element: DType, out_element: DType) -> Bytes:
+def cast_elements(data: Bytes, dtype: DType, out_dtype: DType) -> Bytes:
     """Cast raw elements to another floating-point dtype, rounding once to nearest even."""
-    if element == out_element:
+    if dtype == out_dtype:
         return data
     no_factors = LowRankFactors(
         left_MK=EMPTY.reshape(0, 0),
@@ -229,6 +234,6 @@ def cast_elements(data: Bytes, element: DType, out_element: DType) -> Bytes:
         divisor=1,
         right_max_K=np.zeros(0),
     )
-    out = np.empty(len(data) // element.size_bytes * out_element.size_bytes, np.uint8)
-    add_products(data, no_factors, dtype=element, start=0, out=out, out_dtype=out_element)
+    out = np.empty(len(data) // dtype.size_bytes * out_dtype.size_bytes, np.uint8)
+    add_products(data, no_factors, dtype=dtype, start=0, out=out, out_dtype=out_dtype)
     return out

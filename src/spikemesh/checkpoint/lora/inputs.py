@@ -1,4 +1,10 @@
-"""Open and hash LoRA adapters, combine duplicates, and find the adapters and the base of a recipe."""
+"""Open the LoRA adapters and the base model of a merge.
+
+A merged file stores a *recipe*, which names the base and the adapters by the hashes of their tensors (their *content
+hashes*) and gives each adapter's merge weight. The *file index* is a local cache that maps content hashes to the paths
+where this machine last read the files. A *residual file* is an optional output of a merge, from which the base and the
+adapters can be restored.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +55,8 @@ def load_adapter(context: JobContext, path: Path) -> tuple[Adapter, AdapterSourc
         problem = "is not an adapter" if path.exists() else "does not exist"
         raise CheckpointError(f"{path} {problem}. Expected a folder that contains adapter_config.json.")
     adapter = open_adapter(path, context)
-    # A dry run samples every adapter, even those in the file index, so that duplicates get equal hashes.
+    # A dry run identifies adapters by a hash of a small sample. It does so even if the full hash is cached, because
+    # otherwise a cached adapter and its uncached duplicate would get different hashes.
     digest = hash_sample(adapter.checkpoint).hex() if context.dry_run else context.compute_hash(adapter.checkpoint)
     return adapter, AdapterSource(digest, adapter.config_hash)
 
@@ -59,8 +66,8 @@ def load_adapters(
 ) -> AdapterSet:
     """Open the adapters of a new merge.
 
-    Duplicates count once, or add up their weights if `weights` is given. The method "mean" then divides all weights by
-    their sum.
+    If `weights` is given, the weights of duplicate adapters add up. Otherwise duplicates count once. The method "mean"
+    then divides all weights by their sum.
     """
     sources: dict[tuple[str, str], AdapterSource] = {}
     adapters: dict[tuple[str, str], Adapter] = {}

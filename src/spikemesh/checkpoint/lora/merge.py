@@ -1,4 +1,10 @@
-"""Merge LoRA adapters into a base model. The sum is exact and rounded once, so their order does not matter."""
+"""Merge LoRA adapters into a base model.
+
+The sum is computed exactly and rounded once, so the order of the adapters does not matter. The output stores a *recipe*
+in its metadata, which names the base and the adapters by the hashes of their tensors (their *content hashes*). A merge
+can also write a *residual file*, which holds the adapters and the rounding errors. With that file, `unmerge` can remove
+adapters again without the base model.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +33,7 @@ from spikemesh.checkpoint.lora.plan import OutputTensor, plan_adapters
 from spikemesh.checkpoint.lora.recipe import AdapterRecipe, build_metadata, validate_options
 from spikemesh.checkpoint.lora.residual import (
     ResidualWriter,
+    build_residual_header,
     check_residual_destination,
     get_residual_path,
     require_base_recoverable,
@@ -41,7 +48,7 @@ class AdapterReport:
 
     out: Path
     recipe: AdapterRecipe | None
-    """None if all adapters were unmerged, so that the output is the base."""
+    """The recipe of the output. None if `unmerge` removed all adapters, so that the output is the base."""
     checksum: str
     adapters: Mapping[str, Path] = field(default_factory=dict)
     """The path of each adapter in the output, by content hash."""
@@ -58,9 +65,9 @@ class AdapterReport:
     num_changed: int
     """Number of tensors that at least one adapter changes."""
     num_elements: int
-    """Number of elements in those tensors."""
+    """Number of elements in the tensors that adapters change with LoRA factors."""
     num_exact_fallbacks: int
-    """Number of elements so close to a rounding boundary that they needed exact wide-integer arithmetic."""
+    """Number of elements that lay so close to a rounding boundary that slower integer arithmetic was used."""
     bytes_read: int
     bytes_written: int
     seconds: float
@@ -82,8 +89,9 @@ def merge_adapters(
 ) -> AdapterReport:
     """Compute `base + sum(weight * scale * B @ A)` over LoRA adapters exactly, and round it once to `dtype`.
 
-    A fully trained tensor (PEFT's `modules_to_save`) contributes its difference from the base. If the merge fails,
-    `out` is left unchanged. The arguments that are not listed below are those of `merge`.
+    A and B are an adapter's LoRA factors, and `scale` comes from its config. An adapter can also hold a complete,
+    fully trained tensor (PEFT's `modules_to_save`), which contributes `weight * (tensor - base)`. If the merge fails,
+    `out` is left unchanged. The arguments that are not listed below are those of `spikemesh.merge`.
 
     Args:
         inputs: Adapter folders as saved by PEFT.
@@ -123,7 +131,7 @@ def open_adapter_job(
 
 @dataclass(frozen=True)
 class AdapterMergeJob:
-    """The `Job` that adds LoRA adapters to a base model."""
+    """A merge of LoRA adapters into a base model, with open and checked inputs. It implements `Job`."""
 
     context: JobContext
     base: Checkpoint
@@ -179,16 +187,9 @@ class AdapterMergeJob:
             recipe, checksum = self._check_hashes(engine), engine.checksum.hexdigest()
             if residual is not None:
                 residual_path = get_residual_path(spec.out)
-                residual_bytes = residual.finish(
-                    residual_path,
-                    self.adapter_set.adapters,
-                    checksum=checksum,
-                    recipe=recipe.to_metadata(),
-                    base=self.base,
-                    dtype=self.dtype,
-                    new=output_plan.new_names,
-                    force=spec.force,
-                )
+                adapters = self.adapter_set.adapters
+                header = build_residual_header(self.base, adapters, recipe, checksum, output_plan.new_names)
+                residual_bytes = residual.finish(residual_path, adapters, header, force=spec.force)
             config, changes = output_plan.update_config(engine)
             writer.finish(build_metadata(self.base.metadata, recipe, checksum), config)
         finally:
@@ -208,12 +209,15 @@ class AdapterMergeJob:
         return self._build_recipe(base_hash)
 
     def _preview_tensor(self, tensor: OutputTensor) -> PlannedTensor:
-        indices = {*(product.adapter for product in tensor.products), *(index for index, _ in tensor.saved)}
+        indices = {
+            *(product.adapter_index for product in tensor.products),
+            *(index for index, _ in tensor.fully_trained),
+        }
         paths = sorted(str(self.adapter_set.adapters[index].path) for index in indices)
         action = "kept from the base" if tensor.is_copy else "summed" if paths else "cast to the output dtype"
         return PlannedTensor(
             name=tensor.name,
-            dtype=tensor.result.element.name,
+            dtype=tensor.result.dtype.name,
             shape=tensor.result.shape,
             action="new" if tensor.is_new else action,
             sources=tuple(paths) if tensor.is_new else (str(self.base.path), *paths),
@@ -221,13 +225,15 @@ class AdapterMergeJob:
 
 
 def choose_aux_files(model: Checkpoint, adapters: Sequence[Adapter], out: Path) -> AuxSelection:
-    """Select the auxiliary files of `model`. Those of the adapters, such as tokenizers, are reported as skipped."""
+    """Select the auxiliary files (config, tokenizer and so on) of `model` for copying to the output.
+
+    The adapters' own auxiliary files are not copied. They are only reported as skipped.
+    """
     model_files = find_aux_files(model)
     source = model_files if model_files is not None and model_files.files and not is_single_file(out) else None
     others = [adapter.aux_files.without(CONFIG_NAME) for adapter in adapters if adapter.path.is_dir()]
-    return build_selection(
-        source, [*([] if model_files is None else [model_files]), *others], single_file=is_single_file(out)
-    )
+    folders = others if model_files is None else [model_files, *others]
+    return build_selection(source, folders, single_file=is_single_file(out))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -237,13 +243,13 @@ class OutputPlan:
     base: BaseReader
     base_metadata: Mapping[str, str]
     name_template: Checkpoint
-    """The checkpoint whose file names the output imitates."""
+    """The checkpoint whose weight files the output's weight files are named after."""
     aux_files: AuxSelection
     adapter_set: AdapterSet
     tensors: Sequence[OutputTensor]
     spec: OutputSpec
     removed: Sequence[str] = ()
-    """Tensors that the config still describes but that unmerging has removed."""
+    """Tensors that unmerging removes, such as an adapter's classifier. config.json is updated to match."""
 
     @property
     def new_names(self) -> list[str]:
@@ -258,22 +264,17 @@ class OutputPlan:
         self, context: JobContext, recipe: AdapterRecipe | None, residual: ResidualWriter | None
     ) -> tuple[CheckpointWriter, AdapterEngine]:
         """Write the tensor data. The caller must then call `finish` or `discard` on the returned writer."""
-        out = self.spec.out
-        results = sorted((t.result for t in self.tensors), key=lambda t: (-t.element.size_bytes, t.name))
-        check_space(out.parent, self.num_bytes)
+        spec, template = self.spec, self.name_template
+        results = sorted((t.result for t in self.tensors), key=lambda t: (-t.dtype.size_bytes, t.name))
+        check_space(spec.out.parent, self.num_bytes)
+        header, files = build_metadata(self.base_metadata, recipe, "0" * 32), self.aux_files.files
+        stem = choose_output_stem([(template.files[0].path.name, template.path.is_dir())])
         writer = CheckpointWriter(
-            out,
-            results,
-            build_metadata(self.base_metadata, recipe, "0" * 32),
-            shard_bytes=self.spec.shard_bytes,
-            stem=choose_output_stem([(self.name_template.files[0].path.name, self.name_template.path.is_dir())]),
-            aux_files=self.aux_files.files,
-            force=self.spec.force,
+            spec.out, results, header, shard_bytes=spec.shard_bytes, stem=stem, aux_files=files, force=spec.force
         )
         try:
-            engine = AdapterEngine(
-                self.base, self.adapter_set.weighted, self.tensors, writer, context.progress, residual
-            )
+            weighted = self.adapter_set.weighted
+            engine = AdapterEngine(self.base, weighted, self.tensors, writer, context.progress, residual)
             context.progress.begin("merging adapters", sum(tensor.base.size_bytes for tensor in self.tensors))
             engine.run(context.num_threads)
         except BaseException:
@@ -282,7 +283,11 @@ class OutputPlan:
         return writer, engine
 
     def update_config(self, engine: AdapterEngine) -> tuple[dict[str, bytes], tuple[model_config.ConfigChange, ...]]:
-        """Update config.json to match the output tensors. Return the new file, if it changed, and the changes."""
+        """Update config.json to match the output tensors.
+
+        Returns:
+            The new contents by file name (empty if nothing changed), and the list of changes.
+        """
         text = model_config.read_config(self.aux_files.files)
         if text is None:
             return {}, ()
@@ -296,7 +301,7 @@ class OutputPlan:
 def build_report(
     context: JobContext, output_plan: OutputPlan, engine: AdapterEngine, recipe: AdapterRecipe | None
 ) -> AdapterReport:
-    """Add a finished output to the file index and build its report."""
+    """Cache the checksum of a finished output for later merges, and build the report."""
     checksum, adapter_set = engine.checksum.hexdigest(), output_plan.adapter_set
     context.record_output(output_plan.spec.out, checksum)
     adapter_bytes = sum(adapter.checkpoint.size_bytes for adapter in adapter_set.adapters)
@@ -310,7 +315,7 @@ def build_report(
         copies=adapter_set.copies,
         aux_files=output_plan.aux_files,
         num_tensors=len(output_plan.tensors),
-        num_changed=sum(1 for tensor in output_plan.tensors if tensor.products or tensor.saved),
+        num_changed=sum(1 for tensor in output_plan.tensors if tensor.products or tensor.fully_trained),
         num_elements=engine.stats.num_elements,
         num_exact_fallbacks=engine.stats.exact_fallbacks,
         bytes_read=adapter_bytes + sum(tensor.base.size_bytes for tensor in output_plan.tensors),

@@ -1,7 +1,10 @@
 """Recipes for LoRA merges.
 
+A *recipe* describes a merge completely, so that the merge can be repeated or verified. It is stored in the output's
+metadata, and identifies each file by the hash of its tensors.
+
 An `AdapterRecipe` describes adapters that were merged into a base model. A `StackRecipe` describes adapters that were
-combined into one adapter. Like a `MergeRecipe`, each is stored in the output's metadata and identifies files by hash.
+*stacked*, which means combined into one adapter. The third kind, `MergeRecipe`, describes a merge of full checkpoints.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from spikemesh.checkpoint.recipe import (
     parse_weight,
 )
 from spikemesh.errors import CheckpointError, InvalidData
-from spikemesh.kernels import MAX_INTEGER
+from spikemesh.kernels.merge.products import MAX_INTEGER
 
 METHODS = ("sum", "mean")
 RESERVED_KEYS = (ADAPTERS_KEY, STACK_KEY, METADATA_KEY, CHECKSUM_KEY)
@@ -36,7 +39,7 @@ RESERVED_KEYS = (ADAPTERS_KEY, STACK_KEY, METADATA_KEY, CHECKSUM_KEY)
 
 @dataclass(frozen=True, order=True)
 class AdapterSource:
-    """One adapter in a recipe: the hash of its tensors, its `Adapter.config_hash`, and its merge weight."""
+    """One adapter in a recipe: the hash of its tensors, the hash of its config, and its merge coefficient."""
 
     content_hash: str
     config_hash: str
@@ -53,9 +56,10 @@ class AdapterRecipe:
     """Everything that determines the bytes of a base model plus adapters, except for sharding."""
 
     base: str
+    """The hash of the base model's tensors."""
     sources: frozenset[AdapterSource]
     dtype: str = "keep"
-    # These constants let code that displays recipes treat all three kinds in the same way.
+    # `MergeRecipe` has these fields too. Defining them here lets one function display any kind of recipe.
     method: ClassVar[str] = "sum of adapters"
     mask: ClassVar[None] = None
 
@@ -64,7 +68,11 @@ class AdapterRecipe:
         return replace(self, sources=frozenset(source for source in self.sources if source.key not in keys))
 
     def to_metadata(self) -> str:
-        """Serialize to canonical JSON. The length does not depend on the hashes, so space can be reserved for it."""
+        """Serialize to canonical JSON.
+
+        All hashes have the same length, so a writer can reserve header space with dummy hashes before the real ones are
+        known.
+        """
         value = {"format": FORMAT, "base": self.base, "dtype": self.dtype, "adapters": _encode_sources(self.sources)}
         return msgspec.json.encode(value).decode()
 
@@ -140,10 +148,8 @@ def read_stack_recipe(metadata: Mapping[str, str], *, path: Path) -> StackRecipe
 
 def _parse_sources(raw: _RawStackRecipe) -> frozenset[AdapterSource]:
     return frozenset(
-        AdapterSource(
-            parse_hash(source.content_hash), parse_hash(source.config_hash), parse_signed_weight(source.weight)
-        )
-        for source in raw.adapters
+        AdapterSource(parse_hash(item.content_hash), parse_hash(item.config_hash), parse_signed_weight(item.weight))
+        for item in raw.adapters
     )
 
 
@@ -170,7 +176,11 @@ def parse_weights(weights: Sequence[Weight] | None, count: int) -> list[Fraction
 
 
 def to_common_divisor(weights: Sequence[Fraction]) -> tuple[list[int], int]:
-    """Express weights as integers over a common divisor. Raise `CheckpointError` if they exceed the kernel's range."""
+    """Express weights as integers over a common divisor. For example, 0.7 and 0.3 become ([7, 3], 10).
+
+    Raises:
+        CheckpointError: If the integers are too large for the merge to be computed exactly.
+    """
     divisor = math.lcm(*(weight.denominator for weight in weights))
     integers = [int(weight * divisor) for weight in weights]
     if max(divisor, *map(abs, integers), 1) > MAX_INTEGER:
@@ -180,9 +190,9 @@ def to_common_divisor(weights: Sequence[Fraction]) -> tuple[list[int], int]:
     return integers, divisor
 
 
-def build_metadata(base: Mapping[str, str], recipe: AdapterRecipe | None, checksum: str) -> dict[str, str]:
+def build_metadata(base_metadata: Mapping[str, str], recipe: AdapterRecipe | None, checksum: str) -> dict[str, str]:
     """Add the recipe and the checksum to the base's metadata. Without a recipe, return that metadata unchanged."""
     if recipe is None:
-        return dict(base)
-    inherited = {key: text for key, text in base.items() if key not in RESERVED_KEYS}
+        return dict(base_metadata)
+    inherited = {key: text for key, text in base_metadata.items() if key not in RESERVED_KEYS}
     return {"format": "pt", **inherited, ADAPTERS_KEY: recipe.to_metadata(), CHECKSUM_KEY: checksum}

@@ -1,11 +1,16 @@
-"""The residual file, which lets `unmerge` work without the base model or the other adapters.
+"""Write and read the residual file, which lets `unmerge` remove LoRA adapters without the original base model.
 
-To restore the base, all adapters are subtracted from the merged model exactly, the result is rounded, and the stored
-corrections are applied. The file is a safetensors file next to the merged model, with these entries:
+Subtracting the adapters from a merged model gives only an estimate of the base, because the merge rounded its result.
+The residual file stores the *corrections* that turn this estimate into the exact base. It also stores a copy of every
+adapter, in the order of the *recipe* (the description of the merge in the merged model's metadata).
 
-    codes/<tensor>      u8: one chunk of corrections per tile, concatenated (see the `corrections` module)
+Tensors are processed in *tiles*, which are contiguous ranges of elements. The encoded corrections for one tile are a
+*chunk* (see the `corrections` module). The residual file is a safetensors file next to the merged model, with these
+entries:
+
+    codes/<tensor>      u8: the chunks of all tiles of the tensor, concatenated
     sizes/<tensor>      i64: the length of each chunk in bytes
-    adapter/<n>/<name>  the tensors of the n-th adapter in the recipe
+    adapter/<n>/<name>  the tensors of the n-th adapter
     metadata            the merge's checksum and recipe, the base's metadata and dtypes, and the adapters' configs
 """
 
@@ -13,7 +18,7 @@ from __future__ import annotations
 
 import tempfile
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -35,7 +40,7 @@ from spikemesh.checkpoint.lora.corrections import apply_corrections, encode_corr
 from spikemesh.checkpoint.lora.engine import TILE_ELEMENTS, cast_elements
 from spikemesh.checkpoint.lora.factors import LazyFactors, WeightedAdapters
 from spikemesh.checkpoint.lora.plan import OutputTensor
-from spikemesh.checkpoint.lora.recipe import read_adapter_recipe
+from spikemesh.checkpoint.lora.recipe import AdapterRecipe, read_adapter_recipe
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.files.os_errors import os_errors
@@ -45,7 +50,7 @@ RESIDUAL_KEY = "spikemesh.residual"
 FORMAT = 1
 COPY_BYTES = 1 << 20
 MAX_CHUNK_BYTES = 10 * TILE_ELEMENTS
-"""An upper bound for a valid chunk, which needs a bitmap plus at most eight bytes per element."""
+"""A size that no valid chunk exceeds. A chunk needs at most one bit plus eight bytes per element."""
 
 
 def get_residual_path(out: Path) -> Path:
@@ -53,19 +58,38 @@ def get_residual_path(out: Path) -> Path:
     return out.with_name(f"{out.name.removesuffix('.safetensors')}.residual.safetensors")
 
 
-class _Header(msgspec.Struct):
+class ResidualHeader(msgspec.Struct):
+    """The file's metadata. `Residual` has `base`, `types` and `new` as `base_metadata`, `base_dtypes`, `new_names`."""
+
     format: int
     checksum: str
+    """The checksum of the merged model that this file belongs to."""
     recipe: str
     base: dict[str, str]
+    """The metadata of the base."""
     types: dict[str, str]
+    """The dtype of each base tensor. Empty if the merged model has the same dtypes as the base."""
     configs: list[str]
     new: list[str]
+    """Tensors of the merged model that the base does not have."""
+
+
+def build_residual_header(
+    base: Checkpoint, adapters: Sequence[Adapter], recipe: AdapterRecipe, checksum: str, new_names: list[str]
+) -> ResidualHeader:
+    """Build the residual file's header for the merged model with the given checksum."""
+    types = {name: tensor.dtype.name for name, tensor in base.tensors.items() if recipe.dtype != "keep"}
+    configs = [adapter.config_text.decode() for adapter in adapters]
+    return ResidualHeader(FORMAT, checksum, recipe.to_metadata(), dict(base.metadata), types, configs, new_names)
 
 
 @dataclass
 class ResidualWriter:
-    """Collects chunks from any thread and in any order. It spools them to a temporary file until all are known."""
+    """Collects chunks from any thread and in any order, and then writes the residual file.
+
+    The file's layout depends on the sizes of all chunks, so they are kept in a temporary file in `folder` until
+    `finish`.
+    """
 
     folder: Path
     _lock: threading.Lock = field(default_factory=threading.Lock)
@@ -78,34 +102,23 @@ class ResidualWriter:
         self._end = 0
 
     def add(self, tensor: OutputTensor, tile: Tile, base: Bytes, predicted: Bytes) -> None:
-        chunk = encode_corrections(base, predicted, tensor.base.element)
+        """Store the corrections that turn `predicted`, the estimate of one tile, into the true tile `base`."""
+        chunk = encode_corrections(base, predicted, tensor.base.dtype)
         with self._lock, os_errors("writing", self.folder):
             self._spans.setdefault(tensor.name, {})[tile.start] = (self._end, len(chunk))
             self._spool.write(chunk)
             self._end += len(chunk)
 
-    def finish(
-        self,
-        path: Path,
-        adapters: Sequence[Adapter],
-        *,
-        checksum: str,
-        recipe: str,
-        base: Checkpoint,
-        dtype: str,
-        new: Sequence[str],
-        force: bool,
-    ) -> int:
-        """Write the residual file and return its size in bytes. `adapters` must be in recipe order."""
-        header = _Header(
-            format=FORMAT,
-            checksum=checksum,
-            recipe=recipe,
-            base=dict(base.metadata),
-            types={name: t.element.name for name, t in base.tensors.items() if dtype != "keep"},
-            configs=[adapter.config_text.decode() for adapter in adapters],
-            new=[*new],
-        )
+    def finish(self, path: Path, adapters: Sequence[Adapter], header: ResidualHeader, *, force: bool) -> int:
+        """Write the residual file and return its size in bytes.
+
+        Args:
+            adapters: All merged adapters, in recipe order.
+            checksum: The checksum of the merged model.
+            recipe: The recipe of the merged model, as JSON.
+            dtype: The merge's output dtype option. Unless it is "keep", the base's dtypes are stored too.
+            new_names: The tensors of the merged model that the base does not have.
+        """
         metadata = {RESIDUAL_KEY: msgspec.json.encode(header).decode()}
         writer = CheckpointWriter(path, self._list_tensors(adapters), metadata, force=force)
         try:
@@ -122,12 +135,12 @@ class ResidualWriter:
         total = {name: sum(size for _, size in self._spans[name].values()) for name in names}
         codes = [(f"codes/{name}", ALL_DTYPES["U8"], (total[name],)) for name in names]
         factors = [
-            (f"adapter/{index}/{tensor.name}", tensor.element, tensor.shape)
+            (f"adapter/{index}/{tensor.name}", tensor.dtype, tensor.shape)
             for index, adapter in enumerate(adapters)
             for tensor in adapter.checkpoint.tensors.values()
         ]
-        table = [TensorInfo(name=name, element=e, shape=shape) for name, e, shape in (*sizes, *factors, *codes)]
-        return sorted(table, key=lambda tensor: -tensor.element.size_bytes)
+        table = [TensorInfo(name=name, dtype=e, shape=shape) for name, e, shape in (*sizes, *factors, *codes)]
+        return sorted(table, key=lambda tensor: -tensor.dtype.size_bytes)
 
     def _write(self, writer: CheckpointWriter, adapters: Sequence[Adapter]) -> None:
         for name, spans in self._spans.items():
@@ -156,49 +169,37 @@ class Residual:
     """An opened residual file."""
 
     checkpoint: Checkpoint
-    checksum: str
-    """The checksum of the merged model that this file belongs to."""
-    recipe: str
-    base_metadata: Mapping[str, str]
-    types: Mapping[str, str]
-    """The dtype of each base tensor. Empty if the merge kept the dtypes."""
-    new_names: Sequence[str]
-    """Tensors of the merged model that the base does not have."""
+    header: ResidualHeader
     adapters: Sequence[Adapter]
     """All merged adapters, in recipe order."""
 
 
 def open_residual(path: Path, stack: ExitStack) -> Residual:
-    """Open a residual file until `stack` exits. Raise `InvalidData` if it is not a valid one."""
+    """Open a residual file, and keep it open until `stack` exits. Raise `InvalidData` if the file is invalid."""
     checkpoint = open_checkpoint(path)
     stack.callback(checkpoint.close)
     try:
-        header = msgspec.json.decode(checkpoint.metadata.get(RESIDUAL_KEY, ""), type=_Header)
+        header = msgspec.json.decode(checkpoint.metadata.get(RESIDUAL_KEY, ""), type=ResidualHeader)
     except (msgspec.DecodeError, RecursionError) as error:
         raise InvalidData(f"{path} is not a valid residual file ({error!s:.200}).") from error
     if header.format != FORMAT:
         raise InvalidData(f"{path} has residual format {header.format}, but this version reads only format {FORMAT}.")
     adapters = [_extract_adapter(checkpoint, index, text.encode()) for index, text in enumerate(header.configs)]
-    return Residual(
-        checkpoint=checkpoint,
-        checksum=header.checksum,
-        recipe=header.recipe,
-        base_metadata=header.base,
-        types=header.types,
-        new_names=header.new,
-        adapters=adapters,
-    )
+    return Residual(checkpoint=checkpoint, header=header, adapters=adapters)
 
 
 def find_residual(merged: Checkpoint, stack: ExitStack) -> Residual | None:
     """Open the residual file next to `merged`. Return None if it is missing or left over from another merge."""
     path = get_residual_path(merged.path if merged.path.name not in ("", "..") else merged.path.resolve())
     residual = open_residual(path, stack) if path.is_file() else None
-    return residual if residual is not None and residual.checksum == merged.metadata.get(CHECKSUM_KEY) else None
+    return residual if residual is not None and residual.header.checksum == merged.metadata.get(CHECKSUM_KEY) else None
 
 
 def require_base_recoverable(merged: Checkpoint, out: Path, file_index: FileIndex) -> None:
-    """Refuse to overwrite `merged` if it and its residual file are the only way to recover the base."""
+    """Refuse to overwrite `merged` with the output `out` if that would destroy the last way to recover the base.
+
+    This is the case if no copy of the base is known on this machine, and `merged` has a residual file.
+    """
     recipe = read_adapter_recipe(merged.metadata, path=merged.path)
     is_replaced = any(file.path.resolve().is_relative_to(out.resolve()) for file in merged.files)
     if recipe is None or not is_replaced or file_index.find(recipe.base) is not None:
@@ -214,7 +215,8 @@ def require_base_recoverable(merged: Checkpoint, out: Path, file_index: FileInde
 def check_residual_destination(out: Path, *, force: bool) -> None:
     """Check that the residual file for `out` may be written.
 
-    The folder `m` and the file `m.safetensors` map to the same residual path, so one must not overwrite the other's.
+    The outputs `m` (a folder) and `m.safetensors` both use the residual file `m.residual.safetensors`. Writing one of
+    them must not overwrite a residual file that belongs to the other.
     """
     path = get_residual_path(out)
     check_destination(path, force=force)
@@ -235,7 +237,7 @@ def _extract_adapter(checkpoint: Checkpoint, index: int, text: bytes) -> Adapter
 
 
 class RestoredBase:
-    """A `BaseReader` that restores the base by subtracting the adapters and applying the stored corrections."""
+    """Reads tiles of the base, by subtracting the adapters from the merged model and applying the corrections."""
 
     def __init__(
         self, merged: Checkpoint, residual: Residual, weighted: WeightedAdapters, tensors: Sequence[OutputTensor]
@@ -247,7 +249,7 @@ class RestoredBase:
         self._weighted = weighted.negated
         self._lock = threading.Lock()
         self._current: LazyFactors | None = None
-        self._ends: dict[str, list[int]] = {}
+        self._offsets: dict[str, list[int]] = {}
 
     @property
     def path(self) -> Path:
@@ -255,27 +257,25 @@ class RestoredBase:
 
     def read(self, tensor: OutputTensor, tile: Tile, buffers: Buffers) -> Bytes:
         original = self._tensors[tensor.name]
-        width = original.result.element.size_bytes
-        merged = buffers(-3, tile.count * width)
-        self._merged.tensors[tensor.name].read(tile.start * width, merged.data)
+        element_bytes = original.result.dtype.size_bytes
+        merged = buffers(-3, tile.count * element_bytes)
+        self._merged.tensors[tensor.name].read(tile.start * element_bytes, merged.data)
         if original.is_copy:
             return merged
-        if original.saved:
-            predicted = cast_elements(merged, original.result.element, original.base.element)
+        if original.fully_trained:
+            predicted = cast_elements(merged, original.result.dtype, original.base.dtype)
         else:
-            predicted = buffers(-4, tile.count * original.base.element.size_bytes)
-            add_products(
-                merged,
-                self._get_factors(original).load(),
-                dtype=original.result.element,
-                start=tile.start,
-                out=predicted,
-                out_dtype=original.base.element,
-            )
-        return apply_corrections(predicted, self._read_chunk(tensor.name, tile), original.base.element)
+            predicted = buffers(-4, tile.count * original.base.dtype.size_bytes)
+            factors = self._get_factors(original).load()
+            dtype, out_dtype = original.result.dtype, original.base.dtype
+            add_products(merged, factors, dtype=dtype, start=tile.start, out=predicted, out_dtype=out_dtype)
+        return apply_corrections(predicted, self._read_chunk(tensor.name, tile), original.base.dtype)
 
     def _get_factors(self, tensor: OutputTensor) -> LazyFactors:
-        """Share one tensor's factors between the threads, and release them when the next tensor starts."""
+        """Return the LoRA matrices of all adapters for one tensor.
+
+        Only the most recent tensor's matrices are cached, so that threads share them but memory use stays bounded.
+        """
         with self._lock:
             if self._current is None or self._current.tensor is not tensor:
                 self._current = LazyFactors(tensor, self._weighted)
@@ -284,24 +284,25 @@ class RestoredBase:
     def _read_chunk(self, name: str, tile: Tile) -> bytes:
         codes = self._get_tensor(f"codes/{name}")
         with self._lock:
-            if name not in self._ends:
-                self._ends[name] = self._read_ends(name, codes.size_bytes)
-            ends = self._ends[name]
+            if name not in self._offsets:
+                self._offsets[name] = self._read_offsets(name, codes.size_bytes)
+            offsets = self._offsets[name]
         index = tile.start // TILE_ELEMENTS
-        if index + 1 >= len(ends):
+        if index + 1 >= len(offsets):
             raise InvalidData(f"{self._residual.checkpoint.path} is corrupt: a chunk of {name[:200]!r} is missing.")
-        size = ends[index + 1] - ends[index]
+        size = offsets[index + 1] - offsets[index]
         if size > MAX_CHUNK_BYTES:
             raise InvalidData(f"{self._residual.checkpoint.path} is corrupt: a chunk of {name[:200]!r} is too long.")
         chunk = bytearray(size)
-        codes.read(ends[index], memoryview(chunk))
+        codes.read(offsets[index], memoryview(chunk))
         return bytes(chunk)
 
-    def _read_ends(self, name: str, num_bytes: int) -> list[int]:
+    def _read_offsets(self, name: str, num_bytes: int) -> list[int]:
+        """Return the offset of each chunk in `codes/<name>`, followed by the total size `num_bytes`."""
         sizes = self._get_tensor(f"sizes/{name}")
         raw = np.empty(sizes.size_bytes, np.uint8)
         sizes.read(0, raw.data)
-        values = raw.view("<i8").tolist() if sizes.element.name == "I64" else [-1]
+        values = raw.view("<i8").tolist() if sizes.dtype.name == "I64" else [-1]
         if min(values, default=0) < 0 or sum(values) != num_bytes:
             raise InvalidData(f"{self._residual.checkpoint.path} is corrupt: invalid chunk sizes for {name[:200]!r}.")
         return [0, *np.cumsum(values).tolist()]
@@ -310,6 +311,7 @@ class RestoredBase:
         tensor = self._residual.checkpoint.tensors.get(name)
         if tensor is None:
             raise CheckpointError(
-                f"{self._residual.checkpoint.path} has no {name[:200]!r}, so it belongs to another merge."
+                f"{self._residual.checkpoint.path} has no {name[:200]!r}, so it belongs to another merge. Pass the "
+                "residual file that was written with this model."
             )
         return tensor

@@ -1,9 +1,14 @@
-"""Combine LoRA adapters into one adapter by concatenating their factors along the rank dimension.
+"""Stack LoRA adapters: combine them into one adapter by concatenating their factors along the rank dimension.
 
-The product of the concatenated factors is the sum of the adapters' products. PEFT allows only one scale per module, so
-each adapter's coefficient (weight * scale), divided by that common scale, is multiplied into its B factor. This
-multiplication must be exact. It is exact for a sum of a few powers of two, such as 0.5, but not for a ratio such as
-1/3.
+For each module, an adapter contributes `weight * scale * B @ A`. A and B are its *factors*, `weight` is the user's
+merge weight, and `scale` is normally `lora_alpha / rank`. The product `weight * scale` is the adapter's *coefficient*.
+Concatenating the factors adds the products: [B1 B2] @ [A1; A2] = B1 @ A1 + B2 @ A2.
+
+The new adapter can have only one scale per module. Each B is therefore multiplied by its coefficient divided by that
+common scale. This multiplication must not round, or stacking fails. A multiplier such as 0.5 is exact, but 1/3 is not.
+
+*Fully trained* tensors (PEFT's `modules_to_save`) are copied unchanged. *Auxiliary files* are the other files in an
+adapter's folder, such as a tokenizer.
 """
 
 from __future__ import annotations
@@ -39,7 +44,11 @@ from spikemesh.progress import SILENT, Progress
 BASE_LAYER_SUFFIX = ".base_layer.weight"
 """The suffix under which PEFT saves an unchanged copy of a base embedding."""
 MODULE_FILTER_KEYS = ("exclude_modules", "layers_to_transform", "layers_pattern")
-"""Config keys that restrict an adapter to some modules. They must be cleared, since other adapters target more."""
+"""Config keys that restrict an adapter to some modules.
+
+The new config is copied from one input. These keys are cleared in it, or they would disable modules of the other
+inputs.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,11 +105,11 @@ def stack_adapters(
     """Write one adapter that is exactly the weighted sum of the `inputs` to the folder `out`.
 
     Auxiliary files are copied from the adapter with the largest weight. If stacking fails, `out` is left unchanged. The
-    arguments are those of `merge_adapters`.
+    arguments have the same meaning as in `merge_adapters`.
 
     Raises:
-        CheckpointError: If the sum cannot be represented exactly, or if fully trained tensors would have to be
-            combined.
+        CheckpointError: If the sum cannot be represented exactly. Also raised if a fully trained tensor occurs in
+            several adapters, or in an adapter whose weight is not 1.
     """
     check_destination(Path(out), force=force)
     with JobContext(progress) as context:
@@ -110,7 +119,7 @@ def stack_adapters(
 def open_stack_job(
     context: JobContext, inputs: Sequence[PathLike], weights: Sequence[Weight] | None, method: str
 ) -> StackJob:
-    """Open and check the adapters of a new stack."""
+    """Open the adapters and check that they can be stacked."""
     validate_options(method)
     adapter_set = load_adapters(context, inputs, weights, method)
     check_adapters(adapter_set, None, has_weights=weights is not None)
@@ -119,7 +128,7 @@ def open_stack_job(
 
 @dataclass(frozen=True)
 class StackJob:
-    """The `Job` that combines LoRA adapters into one adapter."""
+    """A set of open and checked adapters that are ready to be stacked. It implements the `Job` protocol."""
 
     context: JobContext
     adapter_set: AdapterSet
@@ -132,7 +141,7 @@ class StackJob:
     @property
     def outputs(self) -> list[TensorInfo]:
         tensors = (info for info, _ in iter_tensors(self.modules, self.adapter_set))
-        return sorted(tensors, key=lambda info: (-info.element.size_bytes, info.name))
+        return sorted(tensors, key=lambda info: (-info.dtype.size_bytes, info.name))
 
     @property
     def _recipe(self) -> StackRecipe:
@@ -214,7 +223,7 @@ def collect_terms(adapter_set: AdapterSet) -> dict[str, list[Term]]:
             raise CheckpointError(
                 f"the adapters have different shapes for {target[:200]!r}, so they belong to different models."
             )
-    collect_saved(adapter_set)  # called only for its checks
+    collect_fully_trained(adapter_set)  # called only for its checks
     return dict(sorted(terms.items()))
 
 
@@ -224,9 +233,8 @@ def _stack_module(target: str, terms: Sequence[Term]) -> StackedModule:
     b = [read_matrix(term.pair.b, term.adapter.path) for term in terms]
     rank = sum(term.pair.rank for term in terms)
     scale, alpha = _find_common_scale([term.coefficient for term in terms if term.coefficient] or [Fraction(1)], rank)
-    scaled = [
-        _multiply_exactly(matrix, term.coefficient / Fraction(scale)) for matrix, term in zip(b, terms, strict=True)
-    ]
+    factors = [term.coefficient / Fraction(scale) for term in terms]
+    scaled = list(map(_multiply_exactly, b, factors))
     exact = [matrix for matrix in scaled if matrix is not None]
     if len(exact) < len(scaled):
         coefficients = " and ".join(f"{float(term.coefficient):.6g}" for term in terms)
@@ -235,15 +243,15 @@ def _stack_module(target: str, terms: Sequence[Term]) -> StackedModule:
             "adapter cannot represent exactly. Merge into the base model with --base, which is exact for any weights. "
             "Or choose weights that make the coefficients equal or differ by a power of two."
         )
-    return StackedModule(
-        a=np.concatenate(a), b=np.concatenate(exact, axis=1), scale=scale, alpha=alpha, kind=terms[0].pair.kind
-    )
+    stacked_a, stacked_b = np.concatenate(a), np.concatenate(exact, axis=1)
+    return StackedModule(a=stacked_a, b=stacked_b, scale=scale, alpha=alpha, kind=terms[0].pair.kind)
 
 
 def _find_common_scale(coefficients: Sequence[Fraction], rank: int) -> tuple[float, float]:
-    """Return a scale and the alpha from which PEFT computes exactly that scale.
+    """Return a scale for the new module, and the `lora_alpha` from which PEFT computes exactly that scale.
 
-    If possible, the scale is chosen so that each coefficient divided by it is a binary fraction with few bits.
+    If possible, the scale is chosen so that each coefficient divided by the scale is a small integer over a power of
+    two. Multiplying B by such a number has the best chance of being exact.
     """
     first = abs(coefficients[0])
     ratios = [abs(c) / first for c in coefficients]
@@ -251,14 +259,8 @@ def _find_common_scale(coefficients: Sequence[Fraction], rank: int) -> tuple[flo
     denominator = lcm(*(ratio.denominator for ratio in ratios))
     candidates += [float(first / denominator), 1.0]
     for scale in candidates:
-        alpha = next(
-            (
-                x
-                for x in (scale * rank, nextafter(scale * rank, 0), nextafter(scale * rank, np.inf))
-                if x / rank == scale
-            ),
-            None,
-        )
+        nearby = (scale * rank, nextafter(scale * rank, 0), nextafter(scale * rank, np.inf))
+        alpha = next((x for x in nearby if x / rank == scale), None)
         if alpha is not None and all((c / Fraction(scale)).denominator.bit_count() == 1 for c in coefficients):
             return scale, alpha
     return 1.0, float(rank)
@@ -268,40 +270,40 @@ def _is_power_of_two(x: Fraction) -> bool:
     return x.numerator.bit_count() == x.denominator.bit_count() == 1
 
 
-def _multiply_exactly(matrix: FloatArray, factor: Fraction) -> FloatArray | None:
-    """Return `matrix * factor` in the matrix's dtype, or None if that would lose any bits."""
-    if factor == 1:
+def _multiply_exactly(matrix: FloatArray, multiplier: Fraction) -> FloatArray | None:
+    """Return `matrix * multiplier` in the matrix's dtype, or None if that would lose any bits."""
+    if multiplier == 1:
         return matrix
-    exact = factor.denominator.bit_count() == 1 and abs(factor.numerator) < 1 << 53
-    product = matrix.astype(np.float64) * float(factor) if exact else matrix
-    return product.astype(matrix.dtype) if exact and _is_exact(matrix, factor, product) else None
+    exact = multiplier.denominator.bit_count() == 1 and abs(multiplier.numerator) < 1 << 53
+    product = matrix.astype(np.float64) * float(multiplier) if exact else matrix
+    return product.astype(matrix.dtype) if exact and _is_exact(matrix, multiplier, product) else None
 
 
-def _is_exact(matrix: FloatArray, factor: Fraction, product: FloatArray) -> bool:
-    """Check that the float64 `product` is exactly `matrix * factor` and fits the matrix's dtype."""
+def _is_exact(matrix: FloatArray, multiplier: Fraction, product: FloatArray) -> bool:
+    """Return whether the float64 `product` is exactly `matrix * multiplier` and fits the matrix's dtype."""
     narrow = product.astype(matrix.dtype).astype(np.float64)
     if not np.array_equal(narrow, product) or not np.isfinite(narrow).all():
         return False
-    if _is_power_of_two(abs(factor)):  # only underflow can have lost bits
+    if _is_power_of_two(abs(multiplier)):  # only underflow can have lost bits
         with np.errstate(divide="ignore", invalid="ignore"):
-            return np.array_equal(narrow / float(factor), matrix)
+            return np.array_equal(narrow / float(multiplier), matrix)
     significands = np.frexp(matrix.astype(np.float64))[0]
-    bits = 53 - factor.numerator.bit_length()
+    bits = 53 - multiplier.numerator.bit_length()
     return bool((np.ldexp(significands, bits) % 1 == 0).all())
 
 
-def collect_saved(adapter_set: AdapterSet) -> dict[str, Tensor]:
+def collect_fully_trained(adapter_set: AdapterSet) -> dict[str, Tensor]:
     """Collect the fully trained tensors. Each must occur in only one adapter, and that adapter must have weight 1."""
-    saved: dict[str, Tensor] = {}
+    fully_trained: dict[str, Tensor] = {}
     for source, adapter in zip(adapter_set.sources, adapter_set.adapters, strict=True):
-        for name, tensor in adapter.saved.items():
-            if name in saved or source.weight != 1:
+        for name, tensor in adapter.fully_trained.items():
+            if name in fully_trained or source.weight != 1:
                 raise CheckpointError(
                     f"{name[:200]!r} is fully trained in {adapter.path}, so weighting it or adding it to another "
                     "adapter's version requires the base model. Merge with --base."
                 )
-            saved[name] = tensor
-    return saved
+            fully_trained[name] = tensor
+    return fully_trained
 
 
 def iter_tensors(
@@ -314,15 +316,12 @@ def iter_tensors(
         name = prefix + target.removesuffix(".weight")
         for side, matrix in (("A", module.a), ("B", module.b)):
             full_name = f"{name}.lora_embedding_{side}" if module.kind == "embedding" else f"{name}.lora_{side}.weight"
-            element = ALL_DTYPES["F64" if matrix.dtype == np.float64 else "F32"]
-            yield TensorInfo(name=full_name, element=element, shape=matrix.shape), partial(_to_bytes, matrix)
-    copies = {
-        name.removesuffix(".weight") + BASE_LAYER_SUFFIX: t
-        for a in adapter_set.adapters
-        for name, t in a.base_copies.items()
-    }
-    for name, tensor in (collect_saved(adapter_set) | copies).items():
-        yield TensorInfo(name=prefix + name, element=tensor.element, shape=tensor.shape), partial(_read, tensor)
+            dtype = ALL_DTYPES["F64" if matrix.dtype == np.float64 else "F32"]
+            yield TensorInfo(name=full_name, dtype=dtype, shape=matrix.shape), partial(_to_bytes, matrix)
+    base_copies = (item for adapter in adapter_set.adapters for item in adapter.base_copies.items())
+    copies = {name.removesuffix(".weight") + BASE_LAYER_SUFFIX: tensor for name, tensor in base_copies}
+    for name, tensor in (collect_fully_trained(adapter_set) | copies).items():
+        yield TensorInfo(name=prefix + name, dtype=tensor.dtype, shape=tensor.shape), partial(_read, tensor)
 
 
 def _to_bytes(matrix: FloatArray) -> Bytes:
@@ -336,7 +335,7 @@ def _read(tensor: Tensor) -> Bytes:
 
 
 def choose_stack_aux_files(adapter_set: AdapterSet) -> AuxSelection:
-    """Select the auxiliary files of the adapter with the largest weight, except for its config, which is rebuilt."""
+    """Select the auxiliary files of the adapter with the largest weight. `_build_config` replaces its config."""
     pairs = zip(adapter_set.sources, adapter_set.adapters, strict=True)
     selection = select_aux_files([(source.weight, a.aux_files) for source, a in pairs])
     return replace(
@@ -356,7 +355,7 @@ def _build_config(
     ranks = {target.removesuffix(".weight"): module.rank for target, module in modules.items()}
     alphas = {target.removesuffix(".weight"): _simplify_number(module.alpha) for target, module in modules.items()}
     rank, alpha = max(ranks.values(), default=1), max(alphas.values(), default=1)
-    saved = sorted({name for adapter in adapter_set.adapters for name in adapter.config.modules_to_save})
+    modules_to_save = sorted({name for adapter in adapter_set.adapters for name in adapter.config.modules_to_save})
     config |= {name: None for name in MODULE_FILTER_KEYS if name in config}
     config |= {
         "peft_type": "LORA",
@@ -366,7 +365,7 @@ def _build_config(
         "rank_pattern": {_escape_dots(name): value for name, value in ranks.items() if value != rank},
         "alpha_pattern": {_escape_dots(name): value for name, value in alphas.items() if value != alpha},
         "target_modules": sorted(ranks),
-        "modules_to_save": saved or None,
+        "modules_to_save": modules_to_save or None,
         "inference_mode": True,
         "init_lora_weights": True,
     }

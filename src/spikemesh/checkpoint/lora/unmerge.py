@@ -1,7 +1,11 @@
 """Remove LoRA adapters from a merged model, bit for bit.
 
 Subtracting an adapter would not be exact, because the merge rounded its result. Instead, the remaining adapters are
-merged into the base again. The base is either read from its original file or restored from the residual file.
+merged into the base model again. The merged model's *recipe*, stored in its metadata, identifies the base and the
+adapters by hash.
+
+The base is either read from its original file or restored with the *residual file*. That file is written by
+`merge_adapters(keep_residual=True)`, and holds the adapters and the rounding errors of the merge.
 """
 
 from __future__ import annotations
@@ -46,17 +50,18 @@ def unmerge(
     """Remove adapters from a merged model.
 
     The output is bit-identical to a merge of the remaining adapters, or to the base if none remain. The remaining
-    adapters keep their recorded weights, even if the method "mean" had normalized them. If unmerging fails, `out` is
-    left unchanged.
+    adapters keep the merge weights that they had. For example, after removing one of two adapters that were merged with
+    the method "mean", the other still has weight 1/2. If unmerging fails, `out` is left unchanged.
 
-    With a residual file, neither the base nor the remaining adapters are needed. Without one, they are looked up at
-    their last known paths.
+    With a residual file, the files of the base and of the remaining adapters are not needed. Without a residual file,
+    those files must still be where they were when this machine last read them.
 
     Args:
         merged: The output of `merge_adapters`.
         removed: Folders of the adapters to remove.
         base: The path of the base model, if it has moved.
-        residual: The residual file of the merge. By default, the one next to `merged` is used unless `base` is given.
+        residual: The residual file of the merge. If neither `residual` nor `base` is given, the residual file next to
+            `merged` is used, if there is one.
 
     Raises:
         CheckpointError: If `merged` does not contain these adapters, or if a required file cannot be found.
@@ -92,7 +97,7 @@ def unmerge(
             if engine.base_hash.hexdigest() != recipe.base:
                 raise InvalidData(
                     f"cannot restore the base of {merged} (content hash {recipe.base}): {merged} or "
-                    f"{residual_path or output_plan.base.path} has changed since the merge."
+                    f"{residual_path or output_plan.base.path} has changed since the merge. Restore the originals."
                 )
             config, changes = output_plan.update_config(engine)
             writer.finish(build_metadata(output_plan.base_metadata, new_recipe, engine.checksum.hexdigest()), config)
@@ -103,7 +108,7 @@ def unmerge(
 
 
 def _find_keys(context: JobContext, recipe: AdapterRecipe, paths: Sequence[Path]) -> set[tuple[str, str]]:
-    """Return the recipe keys of the adapters to remove. Raise `CheckpointError` if one is not in the recipe."""
+    """Return the hashes of the adapters at `paths`. Raise `CheckpointError` if an adapter is not in the recipe."""
     keys = set()
     for path in paths:
         _, source = load_adapter(context, path)
@@ -138,8 +143,11 @@ def _plan_from_sources(
 def _plan_from_residual(
     merged: Checkpoint, recipe: AdapterRecipe, remaining: AdapterRecipe, residual: Residual, spec: OutputSpec
 ) -> OutputPlan:
-    """Plan a merge of the remaining adapters, taking them and the base from `merged` and its residual file."""
-    if residual.checksum != merged.metadata.get(CHECKSUM_KEY):
+    """Plan a merge of the remaining adapters without their original files.
+
+    The adapters are read from the residual file. The base is restored from `merged` and the residual file.
+    """
+    if residual.header.checksum != merged.metadata.get(CHECKSUM_KEY):
         raise CheckpointError(
             f"{residual.checkpoint.path} belongs to a different merge than {merged.path}. Pass the residual file that "
             "was written with it, or omit --residual to use the base and the remaining adapters instead."
@@ -148,9 +156,9 @@ def _plan_from_residual(
     if [adapter.config_hash for adapter in residual.adapters] != [source.config_hash for source in sources]:
         raise InvalidData(f"the adapters in {residual.checkpoint.path} do not match the merge recipe.")
     base_tensors = [
-        TensorInfo(name=name, shape=t.shape, element=ALL_DTYPES.get(residual.types.get(name, ""), t.element))
+        TensorInfo(name=name, shape=t.shape, dtype=ALL_DTYPES.get(residual.header.types.get(name, ""), t.dtype))
         for name, t in merged.tensors.items()
-        if name not in residual.new_names
+        if name not in residual.header.new
     ]
     all_adapters = AdapterSet(sources=sources, adapters=residual.adapters)
     original_plan = plan_adapters(base_tensors, residual.adapters, recipe.dtype)
@@ -159,11 +167,11 @@ def _plan_from_residual(
     tensors = plan_adapters(base_tensors, adapter_set.adapters, remaining.dtype if remaining.sources else "keep")
     return OutputPlan(
         base=RestoredBase(merged, residual, all_adapters.weighted, original_plan),
-        base_metadata=residual.base_metadata,
+        base_metadata=residual.header.base,
         name_template=merged,
         aux_files=choose_aux_files(merged, (), spec.out),
         adapter_set=adapter_set,
         tensors=tensors,
         spec=spec,
-        removed=[name for name in residual.new_names if name not in {tensor.name for tensor in tensors}],
+        removed=[name for name in residual.header.new if name not in {tensor.name for tensor in tensors}],
     )
