@@ -39,6 +39,7 @@ def test_two_nodes_converge_through_bucket(
         assert statistics is not None
         assert statistics.num_peers == 0 and statistics.num_authors == 2
         assert statistics.buckets[0].error is None and statistics.buckets[0].num_downloaded > 0
+        assert statistics.buckets[0].url.startswith(bucket)
     assert bucket not in ticket and RunFolder(tmp_path / "two").read_config().bucket == (bucket,)
 
 

@@ -28,7 +28,7 @@ def test_results_are_printed_as_text_and_json() -> None:
     summary = json.loads(run(*arguments, "--json"))
     assert (summary["num_nodes"], summary["seed"], summary["num_acknowledged"]) == (3, 4, 8)
     output = run(*arguments)
-    assert summary["trace"] in output and "convergence s" in output and "{" not in output
+    assert summary["trace"] in output and "convergence time (s)" in output and "{" not in output
     assert summary["set_digest"] in "".join(output.split())
 
 

@@ -146,7 +146,7 @@ def to_nir_core(config: ModelConfig, tensors: Tensors, *, dt: float = DEFAULT_DT
         _add_node(nodes, edges, "currents", nir.Linear(weight=selection), "input")
         sources = {STREAM: ["currents"]}
     outputs: dict[str, list[str]] = {}
-    first = graph.d_model
+    input_offset = graph.d_model
     for part in graph.parts:
         name = to_node_name(part.name)
         if isinstance(part, Population):
@@ -155,10 +155,10 @@ def to_nir_core(config: ModelConfig, tensors: Tensors, *, dt: float = DEFAULT_DT
             if part.num_axon_delays > 1:
                 undelayed = np.diag(part.delays() == 0).astype(np.float32)
                 _add_node(nodes, edges, f"{name}_at_once", nir.Linear(weight=undelayed), name)
-                delayed = _make_selection_matrix(range(first, first + part.size), num_inputs)
+                delayed = _make_selection_matrix(range(input_offset, input_offset + part.size), num_inputs)
                 _add_node(nodes, edges, f"{name}_late", nir.Linear(weight=delayed), "input")
                 outputs[part.name] = [f"{name}_at_once", f"{name}_late"]
-                first += part.size
+                input_offset += part.size
         elif part.target != READOUT:
             for source, weight in _split_by_source(graph, part, tensors):
                 node_id = name if len(part.sources) == 1 else f"{name}_of_{to_node_name(source)}"
@@ -180,8 +180,8 @@ def _check_supported(graph: Graph) -> None:
     unsupported = [part for part, present in parts.items() if present]
     if unsupported:
         raise SpikemeshError(
-            f"this model has {' and '.join(unsupported)}, which NIR cannot express. Export it as safetensors, or "
-            "train a model without them (see docs/concepts/models.md)"
+            f"this model has parts which NIR cannot express: {', '.join(unsupported)}. Export it as safetensors, or "
+            "train a model without them (see docs/how-to/run-a-model.md)"
         )
 
 
@@ -221,12 +221,12 @@ def _add_embedding(graph: Graph, tensors: Tensors, timing: Timing, nodes: Nodes,
     """Add one Linear node per tap of the input convolution, and return their names."""
     nir, names = _import_nir(), []
     for k in range(graph.conv_size):
-        last = "input"
+        tap_input = "input"
         if k:
             _add_node(nodes, edges, f"delay_{k}", nir.Delay(delay=np.full(VOCAB_SIZE, k * timing.token_s)), "input")
-            last = f"delay_{k}"
+            tap_input = f"delay_{k}"
         weight = tensors["delay_mix"][k][:, None] * tensors[graph.embedding_name].T
-        _add_node(nodes, edges, f"embedding_{k}", nir.Linear(weight=np.ascontiguousarray(weight)), last)
+        _add_node(nodes, edges, f"embedding_{k}", nir.Linear(weight=np.ascontiguousarray(weight)), tap_input)
         names.append(f"embedding_{k}")
     return names
 
