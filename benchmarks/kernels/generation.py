@@ -197,7 +197,7 @@ def measure_speed(report: Report, config: ClassicConfig, corpus: Corpus, num_rou
     num_synapses = sum(int(np.count_nonzero(array)) for name, array in tensors.items() if name.endswith(".weight"))
     small = scale_to_equal_size(config, num_synapses)
     small_tensors = sample_tensors(small)
-    engines = {kind: EventEngine(config, tensors, weights=kind) for kind in FORMATS}
+    engines = {kind: EventEngine(config, tensors, weight_format=kind) for kind in FORMATS}
     report.record("preset.weights", config.graph.num_weights, "dense-equivalent weights", note="")
     report.record(
         "preset.synapses", num_synapses, "weights", note=f"{num_synapses / config.graph.num_weights:.1%} of all weights"
@@ -307,7 +307,7 @@ def measure_quantization(report: Report, corpus: Corpus, num_steps: int) -> Spik
     sequences = take_eval_sequences(corpus.held_out_text, num_bytes=LOSS_BYTES, seq_len=1024)
     losses = {}
     for kind in FORMATS:
-        losses[kind] = compute_engine_loss(EventEngine(config, to_dense_tensors(model), weights=kind), sequences)
+        losses[kind] = compute_engine_loss(EventEngine(config, to_dense_tensors(model), weight_format=kind), sequences)
         note = f"{losses[kind] - losses['float']:+.4f} relative to float"
         report.record(f"classic-nano.loss.{kind}", losses[kind], "nats per held-out byte", note=note)
     session = EventEngine(config, to_dense_tensors(model)).new_session(32)

@@ -216,7 +216,7 @@ def evaluate_quantized(model: SpikingLM, corpus: Corpus) -> dict[str, float]:
     """Return the event engine's held-out loss for each weight format."""
     sequences = take_eval_sequences(corpus.held_out_text, num_bytes=STREAMED_BYTES, seq_len=SEQ_LEN)
     tensors = to_dense_tensors(model)
-    engines = {kind: EventEngine(model.config, tensors, weights=kind) for kind in get_args(WeightFormat)}
+    engines = {kind: EventEngine(model.config, tensors, weight_format=kind) for kind in get_args(WeightFormat)}
     return {kind: round(compute_engine_loss(engine, sequences), 4) for kind, engine in engines.items()}
 
 

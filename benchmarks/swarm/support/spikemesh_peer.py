@@ -19,6 +19,7 @@ from blake3 import blake3
 from spikemesh.codec import TOP_K, QuantizedDelta, decode_ticket, encode_delta, select_top_k, sign_record
 from spikemesh.crdt import Contribution
 from spikemesh.node.peers import to_peer_address
+from spikemesh.run.bootstrap import Contact
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import NodeSession, connect_to_run, open_node
@@ -76,7 +77,7 @@ async def serve(folder: Path, seed: int, ticket: str | None) -> None:
     contact = None
     if ticket is not None:
         decoded = decode_ticket(ticket)
-        contact = decoded.run_id, to_peer_address(decoded.peer)
+        contact = Contact(decoded.run_id, to_peer_address(decoded.peer))
     async with (
         open_node(RunFolder(folder), NodeConfig(bind="127.0.0.1:0"), contact=contact) as session,
         asyncio.TaskGroup() as group,
