@@ -1,4 +1,4 @@
-"""Train one sparse spiking language model together, without a cluster or a server.
+"""Train one sparse spiking language model together with other people, without a cluster or a server.
 
 - Train with others: `create`, `join`, `open` and `Run`.
 - Run a model: `generate`.

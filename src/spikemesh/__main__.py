@@ -6,7 +6,7 @@ from spikemesh.errors import UnsupportedPlatform
 
 
 def main() -> None:
-    """Run the command line, or exit with one sentence on an unsupported operating system."""
+    """Run the command line. On an unsupported operating system, exit with a short message instead of a traceback."""
     try:
         import spikemesh.system  # noqa: F401
     except UnsupportedPlatform as error:

@@ -1,7 +1,7 @@
 """Base class of the model, training and outer-optimizer configs.
 
-Configs arrive from untrusted sources (a genesis, a model file, a preset) and decide how much memory is allocated.
-Every field is therefore a scalar that is validated against its annotation when the config is constructed.
+Configs come from untrusted sources, such as a peer or a downloaded model file, and they decide how much memory is
+allocated. Every field is therefore a scalar that is validated against its annotation when the config is constructed.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class BaseConfig(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     def __post_init__(self) -> None:
-        # msgspec checks annotations only when it decodes, so the constructor has to ask for the check.
+        # msgspec checks annotations only when decoding, not in the constructor, so convert each field to check it.
         for field in msgspec.structs.fields(self):
             value = getattr(self, field.name)
             try:

@@ -1,16 +1,20 @@
 """The exceptions that spikemesh raises, and checks for optional dependencies.
 
-A class exists only if some caller handles it differently. Misuse of the Python API raises `ValueError`.
+An error has its own class only if some caller handles it separately. Misuse of the Python API raises `ValueError`.
+
+A *run* is a shared training job, and a *ticket* is the string with which a node joins one. A *contribution* is a weight
+update that a node has published. A *blob* is a file identified by its hash, such as an encoded update. An *extra* is a
+group of optional dependencies, as in `pip install ".[train]"`.
 
     SpikemeshError
     ├── InvalidData            untrusted bytes failed validation
     │   └── UnsupportedFormat  the data was written by another version of spikemesh
-    ├── Divergence             the same inputs produced a different result
+    ├── Divergence             repeating a checkpoint merge produced a different file
     ├── AccumulatorFull        the run has reached its maximum number of contributions
-    ├── InvariantViolation     a simulated swarm violated an invariant
+    ├── InvariantViolation     a simulated network of nodes behaved incorrectly
     ├── MissingPackage         an optional dependency is not installed (also an ImportError)
     ├── UnsupportedPlatform    the operating system is not supported (also an ImportError)
-    ├── TicketError            a ticket, run folder or genesis is not usable
+    ├── TicketError            a ticket or a run's folder is not usable
     ├── DataError              a dataset cannot be read
     ├── CheckpointError        checkpoints are incompatible or missing
     ├── StoreError             a local file operation failed
@@ -48,11 +52,11 @@ class Divergence(SpikemeshError):
 
 
 class AccumulatorFull(SpikemeshError):
-    """The accumulator holds the maximum number of contributions for which it cannot overflow."""
+    """The integer sum of all weight updates (the accumulator) could overflow if another contribution were added."""
 
 
 class InvariantViolation(SpikemeshError):
-    """In a simulation, an acknowledged update was lost or counted twice, or replicas did not converge."""
+    """In a simulation, an update was lost or counted twice, or the nodes ended up with different weights."""
 
 
 class MissingPackage(SpikemeshError, ImportError):
@@ -78,7 +82,7 @@ class UnsupportedPlatform(SpikemeshError, ImportError):
 
 
 class TicketError(SpikemeshError):
-    """A ticket, run folder or genesis does not identify a run that this node can join."""
+    """A ticket or a folder does not identify a run that this node can join."""
 
 
 class DataError(SpikemeshError):
@@ -94,7 +98,7 @@ class StoreError(SpikemeshError):
 
 
 class StoreFull(StoreError):
-    """The disk is full. No acknowledged data has been lost."""
+    """The disk is full. The current write failed, but everything that was saved earlier is intact."""
 
 
 class StoreCorrupt(StoreError):
@@ -126,7 +130,7 @@ class PeerRefused(PeerUnreachable):
 
 
 class BlobPruned(PeerUnreachable):
-    """The peer has a record but no longer has its delta, so the caller must download a snapshot instead."""
+    """The peer has deleted this old update to save space. The caller must download the sum of all updates instead."""
 
 
 def check_is_list(value: object, what: str) -> None:
@@ -137,7 +141,10 @@ def check_is_list(value: object, what: str) -> None:
 
 
 def first_expected_error(error: BaseException) -> BaseException | None:
-    """Return the first error with a message meant for users, searching exception groups. Return None for a bug."""
+    """Return the first error that has a message meant for users, looking inside exception groups too.
+
+    Return None if there is no such error, which means that `error` is a bug and deserves a traceback.
+    """
     if isinstance(error, BaseExceptionGroup):
         return next((known for inner in error.exceptions if (known := first_expected_error(inner)) is not None), None)
     if isinstance(error, ModuleNotFoundError) and (extra := _extra_by_package().get(error.name or "")):

@@ -81,8 +81,8 @@ def swap_paths(first: Path, second: Path) -> bool:
 
 
 def preallocate(fd: int, num_bytes: int) -> None:
-    """Set the size of an empty file and, if possible, reserve its blocks, which shortens writing it by a third."""
-    # os.posix_fallocate would write the whole file on file systems that cannot reserve blocks.
+    """Set the size of an empty file and, if possible, reserve its disk blocks. That cuts the write time by a third."""
+    # Avoid os.posix_fallocate: where blocks cannot be reserved, it falls back to slowly writing the whole file.
     if (fallocate := _libc_function("fallocate")) is not None and num_bytes:
         if fallocate(fd, 0, ctypes.c_int64(0), ctypes.c_int64(num_bytes)) == 0:
             return
@@ -102,10 +102,13 @@ def open_direct(path: Path) -> int | None:
 def keep_freed_memory() -> bool:
     """Make the allocator reuse the memory of freed tensors. Return False if the C library is not glibc.
 
-    By default glibc unmaps every freed block above 32 MB, so each training step page-faults on its activations again,
-    which can nearly double the step time. A thread with its own arena does the same above 64 MB whatever the settings,
-    so this also limits the process to one arena (decision 013). It asks torch for huge pages too, because a neuron's
-    activations are kilobytes apart and would each cause a TLB miss.
+    By default glibc returns every freed block above 32 MB to the OS. Each training step then page-faults on its
+    activations again, which can nearly double the step time. Threads that have their own heap (arena) return blocks
+    above 64 MB regardless of the settings, so this function also limits the process to one arena. See decision 013 in
+    docs/decisions.
+
+    The function also makes torch use huge pages. One neuron's activations at successive time steps lie kilobytes apart,
+    so with 4 KiB pages each access would miss the CPU's address translation cache (TLB).
 
     Call this before starting any thread and before torch allocates a large tensor.
     """
@@ -120,7 +123,8 @@ def keep_freed_memory() -> bool:
 def return_freed_memory() -> bool:
     """Make the allocator unmap freed blocks above 128 KiB at once. Return False if the C library is not glibc.
 
-    By default glibc raises this threshold as blocks are freed, and every thread then keeps its freed memory.
+    This lowers peak memory use. By default glibc raises the 128 KiB threshold whenever a larger block is freed, and
+    each thread then holds on to the memory that it has freed.
     """
     mallopt = _libc_function("mallopt")
     return mallopt is not None and bool(mallopt(_M_MMAP_THRESHOLD, 1 << 17))
@@ -129,7 +133,8 @@ def return_freed_memory() -> bool:
 def request_huge_pages(address: int, num_bytes: int) -> None:
     """Ask Linux to back the aligned 2 MiB pages within an untouched buffer with huge pages.
 
-    With 4 KiB pages, the page fault on first write costs more than the neuron kernels' work on that page.
+    Call this before the first write to the buffer. The first write to each page causes a page fault. With 4 KiB pages,
+    these faults take longer than the computation that fills the pages.
     """
     first = -(-address // _HUGE_PAGE_BYTES) * _HUGE_PAGE_BYTES
     size = (address + num_bytes) // _HUGE_PAGE_BYTES * _HUGE_PAGE_BYTES - first
@@ -146,7 +151,8 @@ def peak_rss_bytes() -> int:
 def available_memory_bytes(root: Path = Path("/")) -> int:
     """Return how much more memory can be allocated, within the container's limit if there is one.
 
-    Without `/proc`, this is the machine's total memory. Tests pass another file system `root`.
+    On a system without `/proc`, return the machine's total memory. `root` is the folder that contains `proc` and `sys`,
+    which tests replace.
     """
     limits = []
     try:

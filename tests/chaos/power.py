@@ -69,7 +69,7 @@ class PowerCutSimulation:
         self.members = [Member(RunFolder(root / f"v{number}"), set()) for number in range(NUM_VOLUNTEERS)]
         with in_virtual_time(self.rng):
             founder = create_fake_run(self.members[0].folder.path)
-        self.contact: Contact = founder.read_run_id(), get_address(Identity.load_or_create(founder.path))
+        self.contact = Contact(founder.read_run_id(), get_address(Identity.load_or_create(founder.path)))
         self.disk = Folder.read(root)
 
     def run_traced_session(self, trace: int) -> list[Announcement]:

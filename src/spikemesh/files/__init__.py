@@ -1,4 +1,4 @@
-"""File utilities: atomic writes, folder locks, readable I/O errors, safetensors headers and the Hub cache."""
+"""File utilities: atomic writes, locks, readable I/O errors, safetensors headers and the Hugging Face cache."""
 
 from spikemesh.files.atomic import write_file_atomic
 

@@ -17,7 +17,7 @@ TEMP_SUFFIX = ".unfinished"
 """Suffix of a file that is still being written. It identifies leftovers after a crash."""
 
 MIN_ABANDONED_AGE_S = 60.0
-"""A temporary file younger than this is never removed, because its writer may not have locked it yet."""
+"""`remove_abandoned` keeps unlocked files younger than this, because their writer may be about to lock them."""
 
 
 Data = bytes | Iterable[bytes | memoryview]
@@ -63,7 +63,10 @@ def temp_path(path: Path) -> Path:
 
 
 def remove_abandoned(path: Path) -> None:
-    """Remove the temporary files and folders that killed writers of `path` left behind."""
+    """Remove the temporary files and folders that processes left behind when they were killed while writing `path`.
+
+    A process that is still writing holds a lock on its temporary file (see `mark_in_use`), so that file is kept.
+    """
     pattern = re.compile(re.escape(path.name) + r"\.[0-9a-f]{8}" + re.escape(TEMP_SUFFIX))
     with contextlib.suppress(OSError):
         for candidate in [entry for entry in path.parent.iterdir() if pattern.fullmatch(entry.name)]:
@@ -107,7 +110,7 @@ def make_folder(folder: Path) -> None:
 
 
 def remove_temp_files(folder: Path) -> None:
-    """Remove all temporary files in `folder`. The caller must hold the folder's lock."""
+    """Remove all temporary files in `folder`. The caller must ensure that no other process is writing there."""
     with os.scandir(folder) as entries:
         for entry in entries:
             if entry.name.endswith(TEMP_SUFFIX) and entry.is_file(follow_symlinks=False):

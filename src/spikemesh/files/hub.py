@@ -1,4 +1,7 @@
-"""Find models in the local Hugging Face Hub cache by repository id, such as `distilbert/distilgpt2`."""
+"""Find models in the local Hugging Face Hub cache by repository id, such as `distilbert/distilgpt2`.
+
+The cache keeps the files of each downloaded commit in a *snapshot* folder, `models--OWNER--NAME/snapshots/COMMIT`.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ SNAPSHOT = re.compile(
     r"(?:(?:[\w.~][\w.~+-]{0,254})?(?:/[^/\s]{1,255}){0,64}/)?"
     r"models--([^/\s]{1,96}?)--([^/\s]{1,96})/snapshots/[0-9a-f]{40}"
 )
-"""Matches a path into the cache within any text. All repetitions are bounded, because the text may be untrusted."""
+"""Matches a snapshot folder's path within text. Repetitions are bounded, so crafted text cannot make matching slow."""
 
 
 def resolve_model_path(path: Path) -> Path:

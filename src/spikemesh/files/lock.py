@@ -33,10 +33,10 @@ UNRELIABLE_LOCK_FILESYSTEMS = frozenset(
 
 @contextlib.contextmanager
 def folder_lock(folder: Path) -> Iterator[None]:
-    """Hold an exclusive lock on `<folder>/lock`, against both other processes and this one.
+    """Hold an exclusive lock on `<folder>/lock`. A second attempt to lock it fails, even within this process.
 
-    The kernel releases the lock when the process ends, so it cannot become stale. On a network file system it also
-    excludes other machines, unless `find_unsafe_filesystem` reports otherwise.
+    The kernel releases the lock when the process ends, so it cannot become stale. On a network file system, the lock
+    also keeps out other machines, except on the file systems that `find_unsafe_filesystem` detects.
 
     Raises:
         StoreBusy: The folder is already locked.
@@ -78,7 +78,8 @@ def mark_in_use(path: Path) -> Iterator[None]:
     """Lock a temporary file or folder during a long write, so that it is not removed as abandoned."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        with contextlib.suppress(OSError):  # Without lock support, `is_unused` is always False, which is safe.
+        # If the file system has no locks, `is_unused` always returns False, so the file is not removed either.
+        with contextlib.suppress(OSError):
             lock_file(fd)
         yield
     finally:
@@ -106,13 +107,16 @@ def _can_lock(path: Path, *, shared: bool) -> bool:
 
 
 def find_unsafe_filesystem(folder: Path) -> str | None:
-    """Return the type of the folder's file system if other machines could use it without seeing its locks."""
+    """Return the type of the folder's file system if its locks may be invisible to other machines, else None."""
     device = folder.stat().st_dev
     return parse_unsafe_filesystem(read_proc("self/mountinfo"), os.major(device), os.minor(device))
 
 
 def parse_unsafe_filesystem(mounts: str, major: int, minor: int) -> str | None:
-    """Find a device in the text of `/proc/self/mountinfo`, and return its file system type if locks are unsafe."""
+    """Return the file system type of a device if its locks may be invisible to other machines, else None.
+
+    `mounts` is the text of `/proc/self/mountinfo`, and `major` and `minor` are the device's numbers.
+    """
     for line in mounts.splitlines():
         mount, _, filesystem = line.partition(" - ")
         if mount.split()[2] == f"{major}:{minor}":

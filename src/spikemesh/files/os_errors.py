@@ -19,7 +19,11 @@ BAD_PATH_ERRNOS = frozenset(
 PROBE_BYTES = 64 * 1024
 
 REBUILD_ADVICE = "Move it elsewhere and restart this node, which will download its records from a peer."
-"""Advice for a damaged database. It is safe because the sequence numbers already signed are logged next to the key."""
+"""Advice for a damaged node database, whose contents (the signed weight updates) other nodes have too.
+
+A node must never give two of its updates the same sequence number. Removing the database does not risk that, because
+the numbers already used are logged in a separate file.
+"""
 
 
 @contextlib.contextmanager
@@ -84,7 +88,10 @@ def corruption_error(path: Path, detail: str) -> StoreCorrupt:
 
 
 def _probe(database: Path) -> OSError | None:
-    """Find the cause of an SQLite I/O error by repeating a similar write, since SQLite hides errno except ENOSPC."""
+    """Find the cause of an SQLite I/O error by making a similar write to a scratch file next to the database.
+
+    SQLite reports a full disk, but hides other causes such as an exceeded quota. Return None if the write succeeds.
+    """
     probe = database.with_name(database.name + ".probe")
     log = database.with_name(database.name + "-wal")
     try:

@@ -68,7 +68,7 @@ CONFLICT_MESSAGE = (
 
 
 class CatchUp:
-    """Chooses a trustworthy snapshot and adopts it, at startup and whenever the node falls behind."""
+    """Adopts a snapshot that passes `is_trusted`, at startup and whenever the node falls behind."""
 
     def __init__(self, context: NodeContext, transport: Transport, peers: PeerTable) -> None:
         self._context, self._transport, self._peers = context, transport, peers
@@ -118,7 +118,7 @@ class CatchUp:
             pause_s = min(2 * pause_s, MAX_CATCH_UP_PAUSE_S)
 
     async def _adopt(self, peer: PeerAddress) -> None:
-        """Download the peer's snapshot and merge it into this node, if trusted nodes attest to it."""
+        """Download the peer's snapshot and merge it into this node, if its attestations satisfy `is_trusted`."""
         ledger, offload = self._context.ledger, self._context.offload
         others = self._rank_by_trust(address for address in self._peers.addresses() if address.id != peer.id)
         if not is_trusted(ledger, self._own_id, Votes(frozenset(p.id for p in (peer, *others[:MAX_ATTESTERS])))):

@@ -11,6 +11,9 @@ Two things trigger a recompute:
   snapshot included an invalid record. Honest peers will then never have the same records as this node, so the first
   trigger cannot detect the forgery.
 
+A recompute repairs a forgery only if one of these triggers fires and every delta is still available. A forgery that all
+peers have adopted goes unnoticed.
+
 Nodes delete old deltas to save space. These are downloaded again only to check an accumulator that came from a
 snapshot, and only up to the ledger's `retention_bytes`. An attacker who reports false mismatches to any other node
 causes no downloads. At worst, that node rereads its stored deltas once per day.

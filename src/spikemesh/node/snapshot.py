@@ -10,6 +10,9 @@ Without the deltas, a node cannot verify that the accumulator is their sum. It t
 then downloads the pieces from all peers that make the same offer, and verifies the signature of every record.
 Afterwards, it keeps comparing its accumulator with those of its peers during normal syncing.
 
+These checks do not stop an attacker. Keys cost nothing to create, so anyone who can join the run can supply enough
+attestations to get a forged accumulator adopted. See SECURITY.md.
+
 Each piece is written to disk when it arrives, so an interrupted download can resume.
 """
 
@@ -179,7 +182,10 @@ def is_trusted(ledger: Ledger, own_id: bytes, votes: Votes) -> bool:
     votes are ignored in both cases.
 
     A node without any contributions cannot weigh the votes in this way, and has no state to lose. It trusts any offer
-    that is not contradicted. See docs/design/threat-model.md.
+    that is not contradicted.
+
+    This rule does not stop an attacker, who can gain the majority by publishing many near-zero updates. See
+    docs/design/threat-model.md.
     """
     num_visible, attesters = ledger.replica.records.num_visible, votes.agreeing - {own_id}
     num_total = sum(num_visible.values()) - num_visible.get(own_id, 0)

@@ -1,9 +1,12 @@
 """Assembles storage, networking and training into a working node. `api` is the public interface.
 
+A *run* is one model that several people train together. Each of them starts a *node*, a process that trains locally
+and exchanges weight updates with other nodes. The *merged model* combines the updates of all nodes.
+
 Creating and joining a run:
     api: The functions that `import spikemesh` exports.
-    create: Writes the genesis and the initial weights of a new run.
-    join: Resolves a ticket or a folder, then runs a node until it stops.
+    create: Writes a new run's immutable description (its *genesis*) and its initial weights.
+    join: Runs a node, given its existing folder or a *ticket* (a string that says how to reach a run).
     session: Opens and closes the components of one running node.
     bootstrap: Downloads the genesis and the initial weights for a joining node.
 

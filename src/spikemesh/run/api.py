@@ -1,8 +1,11 @@
 """The Python API for collaborative training and text generation, available as `import spikemesh`.
 
-A *run* is one model that several volunteers train together. Each volunteer runs a *node*, which trains locally,
-publishes its update after every *round* of steps, and merges the updates of the other nodes. A node keeps all its state
-in one folder. Others join with a *ticket*, a string that identifies the run and says how to reach it.
+A *run* is one model that several volunteers train together. Each volunteer runs a *node*, which trains locally and
+publishes its weight update (a *contribution*) after every *round* of steps. The *merged model* combines the updates of
+all nodes. A node keeps all its state in one folder.
+
+Others join with a *ticket*, a string that identifies the run and says how to reach it. Nodes exchange updates directly
+or through a *bucket*, which is a shared folder or an object store such as S3. The *founder* is whoever created the run.
 
 - `create` starts a new run in a folder.
 - `join` starts a node, from a ticket or from an existing folder.
@@ -59,12 +62,12 @@ class Run:
 
     @property
     def path(self) -> Path:
-        """The node's folder, which holds its identity, the run's records and the merged model."""
+        """The node's folder, which holds its secret key, the run's updates and the merged model."""
         return self._folder.path
 
     @property
     def id(self) -> str:
-        """The run's unique ID: the hash of its genesis (its immutable description), as 64 hex digits."""
+        """The run's unique ID: the hash of the run's immutable description, as 64 hex digits."""
         return self._folder.read_run_id().hex()
 
     @property
@@ -74,11 +77,11 @@ class Run:
 
     @property
     def ticket(self) -> str:
-        """The ticket that other volunteers pass to `join`.
+        """The ticket that other volunteers pass to `join`. Share it only with people you trust (see SECURITY.md).
 
         Raises:
-            TicketError: If no node is running in this folder and the run has no bucket, so the ticket would lead
-                nowhere.
+            TicketError: If no node is running in this folder and the run has no bucket. A joining node would then have
+                nowhere to download the run from.
         """
         from spikemesh.run.session import get_current_ticket
 
@@ -164,12 +167,13 @@ def create(
 
     Args:
         folder: The folder for the founder's node. It is created if necessary.
-        data: A text file or a folder of text. It calibrates the initial weights, and your node trains on it when you
-            `join`. None uses the source code of Python's standard library.
+        data: A text file or a folder of text. The new model is calibrated so that its neurons fire at their target
+            rate on this text. Your node also trains on it when you `join`. None uses the source code of Python's
+            standard library.
         column: The field that holds the text in `.jsonl` and `.parquet` files.
         name: A human-readable name for the run.
-        init_from: A run or a model file to continue from. The new run starts with its weights and model config. A run
-            also supplies its training config, unless `preset` is given. This cannot be combined with `data`.
+        init_from: An earlier run or a model file, whose weights and model config the new run starts with. An earlier
+            run also supplies its training config, unless `preset` is given. This cannot be combined with `data`.
         preset: The model and training config, as the name of a built-in preset or the path of a TOML file. The default
             is `"nano"`.
         overrides: Config values that replace the preset's, such as `{"model.d_model": 256}`.
@@ -262,8 +266,8 @@ def join(
     Options are saved in the folder's `config.toml`. An argument that is None keeps its saved value, or the default
     given below if none was saved.
 
-    A node that trains configures the process's memory allocator to reuse freed memory, so call `join` before starting
-    other threads.
+    If the node trains, this call configures the process's memory allocator to reuse freed memory, which is faster. The
+    setting does not fully apply to threads that already exist, so call `join` before starting other threads.
 
     Args:
         run: A ticket, or a run that you created or joined before (its `Run` or its folder).
@@ -279,13 +283,14 @@ def join(
         threads: The number of CPU threads for training. The default, 0, lets torch decide.
         device: `"cpu"` (the default) or `"cuda"`.
         bind: The `ip:port` to listen on. Port 0 picks a free port. The default is `"0.0.0.0:0"`.
-        buckets: Shared folders or object storage URLs to exchange updates through. They are added to the saved ones.
+        buckets: Shared folders or object storage URLs to exchange updates through, in addition to the saved buckets.
         relay: The URL of a relay server, for peers that cannot connect directly. The default is the ticket's relay.
         name: The name that other volunteers see for this node.
-        keep_bytes: The amount of recent updates to keep on disk for peers that fell behind. The default is 4 GB.
+        keep_bytes: The disk space for recent updates, which are kept for peers that fell behind. The default is 4 GB.
         options: Any other option, under the name that `spikemesh config` shows, such as `{"hours": "22-7"}`.
-        give_up_founder: Whether to continue under a new identity if this node has the founder's key and can no longer
-            sign with it. This gives up the founder's rights for good.
+        give_up_founder: Whether a founder's node may switch to a new key if its signing log is lost. That log lists
+            what the key has signed, and a key cannot sign without it. Only the founder's key can remove other
+            volunteers' contributions, so nobody can do that after the switch. If False, the node refuses to start.
         on_event: A function that receives each event as it happens. It is called in the node's threads, so it must be
             quick and must not raise. `str(event)` is the log line, and the event's class gives its type. The same
             events are written to `events.jsonl` in the folder.
@@ -295,7 +300,7 @@ def join(
 
     Raises:
         TicketError: If `run` is neither a valid ticket nor a run's folder.
-        DataError: If the dataset is missing or too small, or if a saved path now holds a different dataset.
+        DataError: If the dataset is missing or too small, or if the saved `data` path now holds a different dataset.
         StoreBusy: If a node is already running in the folder.
         PeerUnreachable: If the run cannot be downloaded from the ticket's peer or buckets.
         ValueError: If an option is unknown or invalid.
@@ -360,12 +365,12 @@ def generate(
         temperature: The sampling temperature, where 0 is greedy decoding. The default is 0.7, or 0.2 with a datastore.
         top_k: Sample only from the `top_k` most likely bytes. 0 allows all bytes.
         top_p: Of those bytes, sample only from the smallest set whose total probability reaches `top_p`.
-        stop: One or more strings. The output ends before the first one that is generated.
+        stop: One or more strings that end generation. The string that ended it is not included in the output.
         seed: The random seed. The same seed gives the same text.
         quantize: `"int8"` or `"int4"` to round the weights to 8 or 4 bits. None keeps them in float32.
-        datastore: A text file or a folder of text to retrieve from. Where it contains the most recent bytes, what
-            follows them there becomes more likely. Indexing it takes a while, so for repeated calls build a
-            `spikemesh.inference.Datastore(text_bytes)` once and pass that.
+        datastore: A text file or a folder of text to retrieve from. The latest generated bytes are looked up in this
+            text, and the bytes that follow each match become more likely. Indexing the text takes a while, so for
+            repeated calls build a `spikemesh.inference.Datastore(text_bytes)` once and pass that.
 
     Returns:
         The generated text, without the prompt. Invalid UTF-8 is replaced with U+FFFD.
@@ -436,7 +441,7 @@ class _NodeThread:
         except BaseException as caught:  # noqa: BLE001 - passed on to the waiting threads below
             error = caught
             while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
-                error = error.exceptions[0]  # Unwrap it, so that callers can catch errors from their own loop.
+                error = error.exceptions[0]  # Unwrap the group, so that users can catch their training loop's errors.
             error = first_expected_error(error) or error
         for future in (self._started, self.done):
             if not future.done():

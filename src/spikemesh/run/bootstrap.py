@@ -1,7 +1,10 @@
 """Load or download the two things that a node needs before it can start: the genesis and the initial weights.
 
-The *genesis* is the run's immutable description. The run's ID is its hash, and it contains the hash of the initial
-weights, so both can be verified regardless of their source.
+The *genesis* is the run's immutable description. The run's ID is the hash of the genesis, and the genesis contains the
+hash of the initial weights. Both downloads can therefore be verified, whoever supplies them.
+
+They come from a peer or from a *bucket* (a shared folder or object store). The first peer to ask is named in the
+*ticket*, the string with which a user joins a run. A *blob* is a file that is identified by its hash.
 """
 
 from __future__ import annotations
@@ -9,7 +12,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy.typing as npt
 
@@ -29,8 +32,13 @@ from spikemesh.transport import PeerAddress, Transport
 
 Tensors = Mapping[str, npt.NDArray[Any]]
 
-Contact = tuple[bytes, PeerAddress]
-"""The run ID and the peer address from a ticket."""
+
+class Contact(NamedTuple):
+    """The run ID from a ticket, and the address of the peer to download the run from."""
+
+    run_id: bytes
+    peer: PeerAddress
+
 
 T = TypeVar("T")
 
@@ -38,7 +46,7 @@ T = TypeVar("T")
 async def load_or_fetch_genesis(
     folder: RunFolder, transport: Transport, buckets: Sequence[BucketClient], contact: Contact | None
 ) -> Genesis:
-    """Return the folder's genesis. If there is none, download it from a bucket or the contact and save it."""
+    """Return the folder's genesis. If there is none, download it from a bucket or the ticket's peer and save it."""
     if folder.has_genesis or contact is None:
         return folder.read_genesis()
     run_id, peer = contact
@@ -73,8 +81,8 @@ async def load_or_fetch_initial_weights(
     """Return the run's initial weights, first downloading them from a bucket or from peers if the store lacks them.
 
     Raises:
-        InvalidData: If the size that the genesis declares for the weights does not match its own tensor shapes.
-        StoreCorrupt: If the weights are missing and there is neither a bucket nor a contact.
+        InvalidData: If the genesis declares a size for the weights that contradicts the tensor shapes in the genesis.
+        StoreCorrupt: If the weights are missing and there is neither a bucket nor a ticket's peer to ask.
         TransportError: If the download fails.
     """
     expected_bytes = TensorFileLayout.from_shapes(get_initial_shapes(genesis.tensors)).num_bytes
@@ -95,8 +103,8 @@ async def load_or_fetch_initial_weights(
             )
         events.emit(DownloadingInitialWeights(num_bytes=genesis.init_bytes))
         await run_in_thread(store.blobs.put_verified, genesis.init_hash, await _try_in_order(*sources))
-    if not get_pending_snapshot(store):
-        await parts.keep_only()
+    if not get_pending_snapshot(store):  # An interrupted download of a peer's state uses the same cache.
+        await parts.keep_only()  # With no arguments, this empties the cache.
     data = await run_in_thread(store.blobs.get, genesis.init_hash)
     return read_tensors(data, expected=get_initial_shapes(genesis.tensors))
 
@@ -104,7 +112,10 @@ async def load_or_fetch_initial_weights(
 async def _fetch_weights_from_peers(
     transport: Transport, contact: Contact, digest: bytes, num_bytes: int, parts: DiskPartCache
 ) -> bytes:
-    """Download the blob in parts from the contact and its peers. `parts` lets a download resume."""
+    """Download the initial weights from the ticket's peer and the peers that it knows.
+
+    `parts` caches each downloaded part on disk, so that an interrupted download can resume.
+    """
     run_id, peer = contact
     others: list[PeerAddress] = []
     with contextlib.suppress(PeerUnreachable, InvalidData):

@@ -1,7 +1,11 @@
-"""Create a new run: build its initial weights and write the folder of its founder's node.
+"""Create a new training run: build its initial weights and write the folder of its first node.
 
-The *genesis* is the run's immutable description: the model config, the training config, the founder's public key and
-the hash of the initial weights.
+The *founder* is whoever creates the run. The *genesis* is the run's immutable description: the model config, the
+training config, the founder's public key and the hash of the initial weights. The weights are stored as a *blob*, a
+file that is named by its hash.
+
+New weights are *calibrated*: each neuron's firing threshold is set to give the target spike rate on a sample of the
+dataset.
 """
 
 from __future__ import annotations
@@ -88,7 +92,7 @@ def create_run(
 
 @dataclass(frozen=True)
 class PretrainedModel:
-    """The trained weights that a new run starts from, with the model and training configs of that run."""
+    """The trained weights that a new run starts from, and the configs that the new run will use."""
 
     config: ModelConfig
     train_config: TrainConfig
@@ -103,8 +107,8 @@ class PretrainedModel:
 
         Args:
             source: A run's folder or a model file.
-            preset: The preset that supplies the training config. None uses the source run's config, or the default one
-                if `source` is a file.
+            preset: The preset that supplies the training config. With None, a run's folder supplies its own training
+                config, and a model file gets the default one.
             overrides: Config values to replace. They must not change the model's tensor layout.
 
         Raises:
@@ -119,7 +123,7 @@ class PretrainedModel:
             source_values |= flatten_sections({"train": genesis.train, "outer": genesis.outer})
         else:
             base = load_preset(DEFAULT_PRESET if preset is None else preset)
-            # The default preset's hyperparameters suit only its own family. Other families get the config defaults.
+            # The default preset is tuned for one architecture (family). Others get the config classes' defaults.
             if preset is not None or base.model.family == config.family:
                 source_values |= flatten_sections({"train": base.train.to_dict(), "outer": base.outer.to_dict()})
         new_config, train_config, outer_config = build_preset({**source_values, **overrides})
@@ -157,10 +161,11 @@ def _write_run_folder(
     store_weights: Callable[[Store, ModelConfig], bytes],
     node_options: Mapping[str, object] = {},
 ) -> None:
-    """Write the identity, weights and options, and the genesis last, because it marks the run as complete."""
+    """Write the node's key, the weights, the options and the genesis. The genesis marks success, so it comes last."""
     with FolderCleanup(folder), Store.open(folder.path) as store:
         identity = Identity.load_or_create(folder.path)
-        Signer.create(folder.path, identity)  # Even an imported key has signed nothing in a run that is new.
+        # Start an empty log of what the key has signed. Even an imported key has signed nothing in this new run.
+        Signer.create(folder.path, identity)
         init_hash = store_weights(store, config)
         folder.write_config(folder.read_config().with_options(node_options))
         folder.write_genesis(
@@ -228,11 +233,16 @@ class _BlobSink:
     offsets: Mapping[str, int]
 
     def put(self, name: str, first: int, values: npt.NDArray[Any]) -> None:
+        """Write `values` into the tensor `name`, starting at index `first` of the flattened tensor."""
         self.blob.write(self.offsets[name] + first * values.itemsize, values.data)
 
 
 def upload_to_buckets(folder: RunFolder, buckets: Sequence[str]) -> str:
-    """Upload the genesis and the initial weights, and return a ticket that works with no node running."""
+    """Upload the genesis and the initial weights to `buckets` (shared folders or object storage URLs).
+
+    Returns:
+        A ticket, the string with which others join the run. It works even while no node is running.
+    """
     folder.write_config(folder.read_config().with_options({"bucket": [*buckets]}))
     return asyncio.run(_upload_to_buckets(folder))
 

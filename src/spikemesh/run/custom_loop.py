@@ -1,7 +1,8 @@
 """Support for `spikemesh.join(train=function)`, which replaces the built-in training loop with the user's.
 
-The user's loop supplies the optimizer and the data. The node supplies the model, and publishes an update after each
-round. See `examples/custom_loop.py`.
+The user's loop supplies the optimizer and the data. The node supplies the model. After each *round* of local steps, the
+node publishes the change in the weights to its peers. The *merged weights* combine the published updates of all nodes.
+See `examples/custom_loop.py`.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class TrainingContext:
 
     @property
     def model(self) -> SpikingLM:
-        """The torch module to train. It maps tokens [batch, length] to (logits [batch, length, 256], state)."""
+        """The torch module. It maps tokens [batch, length] to logits [batch, length, 256] and its recurrent state."""
         return self._model
 
     def rounds(self) -> Iterator[float]:

@@ -1,7 +1,8 @@
 """Recognize a dataset across restarts, although it may grow, change or disappear while the node is stopped.
 
-A fingerprint stores hashes of the first bytes of some documents. A document counts as unchanged while its beginning is
-the same, because people append to their files and correct them.
+A *fingerprint* stores hashes of the first bytes of some of the dataset's documents. People append to their files and
+correct them, and such edits should not make it a different dataset. A document therefore counts as unchanged as long as
+its beginning is the same.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class DatasetFingerprint(msgspec.Struct, frozen=True):
 
 
 def _index_documents(corpus: Corpus) -> dict[str, Source]:
-    """Map document names to their text. A document split for the held-out set maps to its first part."""
+    """Map document names to their text. If a document's end was split off as held-out data, use only its start."""
     return {sanitize_name(document.name): document.text for document in (*corpus.held_out, *corpus.train)}
 
 

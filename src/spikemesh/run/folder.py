@@ -1,20 +1,22 @@
 """Read and write the files in a node's folder.
 
-genesis.msgpack     The run's immutable description. Its hash is the run's ID.
+A *node* is one participant in a shared training run. Its folder contains:
+
+genesis.msgpack     The run's immutable description (its *genesis*). The hash of this file is the run's ID.
 config.toml         The node's saved options, which users may edit.
 identity.key        The node's secret signing key.
-identity-*.signed   The signing log of each key. A key without its log can no longer sign.
-identity-*.key      Retired keys.
-node.sqlite blobs/  The store (see `spikemesh.store`).
-optimizer/          The local training state, saved with each published round.
-dataset.json        The fingerprint of the dataset that the node last trained on.
+identity-*.signed   For each key, a log of what it has signed. The node does not sign with a key whose log is lost.
+identity-*.key      Keys that have been replaced.
+node.sqlite blobs/  The weight updates of all nodes and their sum (see `spikemesh.store`).
+optimizer/          The local training state, saved each time the node publishes an update.
+dataset.json        Hashes that identify the dataset that the node last trained on (its *fingerprint*).
 peers.json          The last known addresses of other nodes.
 port                The port that the node last listened on.
-pause.json          Exists while a pause has been requested.
-ticket              The node's ticket. Exists while the node is running.
+pause.json          Exists while the user has paused training.
+ticket              The string with which others join the run through this node. Exists while the node is running.
 status.json         The node's statistics, updated twice a second.
 events.jsonl        The event log, rotated to events.older.jsonl at 8 MiB.
-model.safetensors   The merged model, refreshed every minute and at shutdown.
+model.safetensors   The model with all nodes' updates merged in, refreshed every minute and at shutdown.
 """
 
 from __future__ import annotations
@@ -184,8 +186,8 @@ class RunFolder:
 class FolderCleanup:
     """A context manager that undoes a failed attempt to create or join a run.
 
-    If the folder was empty or missing when this object was created, and has no genesis on exit, it is restored to that
-    state.
+    The attempt has failed if the folder has no genesis when the block ends. Everything that the attempt created is then
+    deleted. Nothing is deleted from a folder that already had files when this object was created.
     """
 
     def __init__(self, folder: RunFolder) -> None:

@@ -1,7 +1,11 @@
 """Load a node's signing key, and replace it when it can no longer be used safely.
 
-Each key has a *signing log* of the sequence numbers that it has used. Without the log, the node could sign a number
-twice, which excludes both contributions from the model. A key whose log is lost is therefore retired.
+A node signs each weight update (*contribution*) that it publishes, and numbers these consecutively. The key's *signing
+log* lists the numbers already used. Without the log, the node could give two contributions the same number, and all
+nodes would then exclude both from the model. A key whose log is lost is therefore replaced.
+
+The *founder* is the key that created the run. It has rights that a new key cannot inherit, so it is replaced only if
+the user passes `give_up_founder`.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ FOUNDER_WARNING = (
     "is replaced, nobody in this run can do either. Pass --give-up-founder to continue as a new volunteer; the old key "
     "file is kept next to the new one."
 )
+"""A snapshot is a copy of a node's state, which other nodes download to catch up. To retract means to remove."""
 
 
 class IdentityRenewed(Event, frozen=True):

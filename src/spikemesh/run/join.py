@@ -1,4 +1,8 @@
-"""Join a run in two steps: `prepare_join` validates the inputs, then `run_node` runs the node until it stops."""
+"""Join a run in two steps: `prepare_join` validates the inputs, then `run_node` runs the node until it stops.
+
+A new node joins with a *ticket*, a string that holds the run's ID and says where to download the run. The source is a
+peer or a *bucket* (a shared folder or object store). A node that has joined before needs only its folder.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +37,9 @@ class JoinPlan:
     training: TrainingSetup | None
     """None if the node does not train."""
     give_up_founder: bool = False
-    """Whether the founder's key may be replaced if it can no longer sign."""
+    """Whether the key that created the run may be replaced if its signing log is lost. See `run.identity`."""
     cleanup: FolderCleanup | None = None
-    """Removes the files of a joining node if the run cannot be found."""
+    """Deletes the new node's files if the node stops before it has downloaded the run's description."""
 
 
 def prepare_join(
@@ -52,10 +56,11 @@ def prepare_join(
     Args:
         run: A ticket, or the folder of a run that was created or joined before.
         folder: The node's folder when `run` is a ticket. None means `runs/` plus the start of the run's ID.
-        options: Values by their name in `config.toml`. They take precedence over the ticket's relay, which takes
-            precedence over the saved options.
+        options: Values by their name in `config.toml`. They replace the options saved in the folder. A relay server
+            named in the ticket replaces the saved relay too, unless `options` sets one.
         loop: A custom training loop to use instead of the built-in one.
-        give_up_founder: Whether the founder's key may be replaced if it can no longer sign.
+        give_up_founder: Whether the key that created the run (the founder's key) may be replaced by an ordinary one.
+            A key must be replaced when the log of what it has signed is lost. If False, the node fails to start then.
         progress: Receives the progress of loading the dataset.
 
     Raises:
@@ -63,7 +68,8 @@ def prepare_join(
         DataError: If the dataset cannot be used.
     """
     if missing_packages("node"):
-        # The saved options cannot be read without these packages, so list every extra that might be needed.
+        # Reading the saved options needs the "node" extra, so it is unknown whether they turn training off. Ask for
+        # the "train" extra as well, unless `options` turns training off.
         require_extras("node", *(["train"] if options.get("train", True) else []))
     contact = cleanup = None
     if (path := find_folder(run)) is not None:
@@ -71,7 +77,8 @@ def prepare_join(
         config = run_folder.read_config()
     else:
         run_id, peer, ticket_buckets = decode_ticket(str(check_ticket_prefix(run)))
-        contact, run_folder = (run_id, to_peer_address(peer)), RunFolder(folder or Path("runs") / run_id.hex()[:12])
+        contact = Contact(run_id, to_peer_address(peer))
+        run_folder = RunFolder(folder or Path("runs") / run_id.hex()[:12])
         if run_folder.has_genesis and run_folder.read_run_id() != run_id:
             raise TicketError(f"{run_folder.path} holds a different run than the ticket's. Choose another --folder.")
         relay = check_relay(peer.relay_url)
@@ -79,7 +86,7 @@ def prepare_join(
         config = run_folder.read_config().with_options(ticket_options)
         cleanup = FolderCleanup(run_folder)
     config = config.with_options(options)
-    if contact is not None and not (contact[1].addresses or config.relay or config.bucket):
+    if contact is not None and not (contact.peer.addresses or config.relay or config.bucket):
         raise TicketError(
             "this ticket contains no address: its run is in a bucket whose path differs between machines, such as a "
             "folder on a shared disk. Ask where the bucket is, and pass its path or URL with --bucket."
@@ -108,9 +115,9 @@ async def run_node(
     until: Callable[[Coroutine[None, None, None]], Awaitable[None]],
     listeners: Sequence[Listener] = (),
 ) -> None:
-    """Run a node until it is stopped, then export the merged model if it trained, and shut down cleanly.
+    """Run a node until it is stopped, then shut it down cleanly. A node that trains also writes its model file.
 
-    A disk error stops the node and is raised. Nothing that a peer does can stop it.
+    A disk error stops the node and is raised. A failed connection or an invalid message from a peer does not stop it.
 
     Args:
         plan: The result of `prepare_join`.
@@ -162,7 +169,7 @@ async def _run_tasks(session: NodeSession, contact: Contact | None, training: Tr
                 group.create_task(training_side.export_forever(session))
                 await volunteer.run()
                 await asyncio.to_thread(training_side.export_model, session)
-                if session.signer.foreign_seq is None:
+                if session.signer.foreign_seq is None:  # Otherwise training stopped because another node uses this key.
                     folder, num_own = str(session.folder.path), session.statistics().num_own_contributions
                     session.node.events.emit(TrainingFinished(folder=folder, num_own_contributions=num_own))
             await asyncio.Event().wait()  # Keep serving peers until canceled.

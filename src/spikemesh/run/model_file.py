@@ -1,7 +1,12 @@
-"""Save and load the merged model as a plain safetensors file.
+"""Save and load a run's model, with the updates of all nodes merged in, as a plain safetensors file.
 
-Weight matrices are stored densely, with zeros where the sparsity mask removes a weight. The metadata contains the
-model's config, so the file can be loaded without the run's folder, even after merging it with other such files.
+Each sparse weight matrix has a fixed *mask* that says which of its entries exist. The file stores matrices densely,
+with zeros for the other entries. Its metadata contains the model's config, so it can be loaded without the run's
+folder. So can the result of merging several such files.
+
+The *genesis* is the run's immutable description, which includes the model config and the list of tensors. The
+*accumulator* is the exact sum of all weight updates, so its digest (hash) identifies one version of the weights. A
+*population* is a layer of spiking neurons.
 """
 
 from __future__ import annotations
@@ -44,7 +49,7 @@ Tensors = Mapping[str, npt.NDArray[Any]]
 DIGEST_KEY = "digest"
 NOT_EXPORTED_YET = "does not exist yet. It appears within a minute after a node starts training in this folder."
 CALIBRATED_KEY = "spikemesh.calibrated"
-"""The metadata key for a JSON object with the factor that calibration applied to each population's thresholds."""
+"""The metadata key under which `calibrate_model_file` stores the factor applied to each population's thresholds."""
 
 
 def read_model_config(genesis: Genesis) -> ModelConfig:
@@ -136,7 +141,11 @@ def read_model(source: Path) -> tuple[ModelConfig, Tensors]:
 def make_inference_model(
     config: ModelConfig, tensors: Tensors, weights: Literal["float", "int8", "int4"] = "float"
 ) -> SpikingLM | EventEngine:
-    """Return the event-driven engine, or the torch module for float weights without compiled kernels."""
+    """Return a model for generating text, with its weights in the number format `weights`.
+
+    This is normally the event-driven engine. If the compiled kernels are not installed and `weights` is "float", it is
+    the torch module instead.
+    """
     from spikemesh.kernels import native
 
     if native is None and weights == "float":
@@ -146,16 +155,22 @@ def make_inference_model(
         return model_from_dense_tensors(config, tensors)
     from spikemesh.inference import EventEngine
 
-    return EventEngine(config, tensors, weights=weights)
+    return EventEngine(config, tensors, weight_format=weights)
 
 
 def get_default_temperature(*, has_datastore: bool) -> float:
-    """Return the default sampling temperature. Retrieved text prevails only at a low temperature."""
+    """Return the default sampling temperature.
+
+    A datastore is a text from which continuations are retrieved during generation. Sampling follows those continuations
+    reliably only at a low temperature.
+    """
     return 0.2 if has_datastore else 0.7
 
 
 def build_datastore(corpus: Corpus, progress: Progress = SILENT) -> Datastore:
-    """Index a whole dataset for retrieval during generation. Line endings are normalized to LF, which models generate.
+    """Index a whole dataset, so that continuations can be retrieved from it during generation.
+
+    CRLF line endings are converted to LF, because models generate LF and would otherwise not match the indexed text.
 
     Raises:
         DataError: If the index would not fit in the available memory.
@@ -202,8 +217,10 @@ def calibrate_model_file(
 
     Args:
         path: The merged model file, which is replaced atomically.
-        parents: The merge weight of each source model file. The target rates are the weighted mean of their rates.
-        data: The dataset on whose training part the rates are measured. None uses Python's standard library.
+        parents: The source model files, each with its coefficient in the merge. The target spike rates are the mean
+            of the source models' rates, weighted by these coefficients.
+        data: The dataset on which spike rates are measured, without its held-out part. None uses Python's standard
+            library.
         progress: Receives progress updates.
 
     Raises:

@@ -33,7 +33,11 @@ class Pause(msgspec.Struct, frozen=True):
     for_s: Annotated[float, Meta(gt=0, le=MAX_DURATION_S)] | None = None
 
     def is_expired(self, now_s: float) -> bool:
-        """Return whether the pause is over. Setting the clock far back also ends it, instead of prolonging it."""
+        """Return whether the pause is over.
+
+        A pause also ends if the system clock is set to `for_s` or more before its start. Otherwise, setting the clock
+        back by a year would prolong the pause by a year.
+        """
         return self.for_s is not None and abs(now_s - self.since_s) >= self.for_s
 
     def describe(self, now_s: float) -> str:
@@ -61,7 +65,7 @@ def write_pause(folder: Path, pause: Pause | None) -> None:
 
 
 class PausePolicy:
-    """Combines the three reasons for pausing a node's training."""
+    """Pauses training on the user's request, outside `hours` (such as "22-7"), or while `idle` reports other load."""
 
     def __init__(
         self, folder: Path, hours: str = "", idle: IdleDetector | None = None, now_s: Callable[[], float] = time.time

@@ -1,4 +1,12 @@
-"""Open a node from its folder: set up its store, identity, transport and ledger, and close them in order."""
+"""Open a node from its folder: set up its storage, signing key and network connections, and close them in order.
+
+A *node* is one participant in a shared training run. It exchanges signed *records*, which add or remove weight updates,
+and keeps them in its *ledger*. Records travel directly between peers or through a *bucket* (a shared folder or object
+store).
+
+A new node joins with a *ticket*, a string that holds the run's ID, a peer's address and any bucket URLs. It first
+downloads the run's immutable description (the *genesis*) and the initial weights.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +70,7 @@ BUCKET_THREADS = 4
 
 SHARED_FOLDER_POLLING = BucketConfig(period_s=1.0, max_period_s=5.0)
 REMOTE_POLLING = BucketConfig(period_s=5.0, max_period_s=60.0)
-"""Remote buckets are polled less often because requests cost money: a poll lists each author's folder."""
+"""Cloud storage is polled less often, because it charges per request and each poll makes one request per trainer."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,11 +83,12 @@ class NodeSession:
     node: Node
     initial_weights: Tensors
     totals: LifetimeTotals
+    """Counters, such as bytes sent, that carry over from the node's earlier starts."""
     relay: RelayMonitor
     deadline_s: float | None
     """The time at which the node stops, on the scale of `Clock.boottime_s`. None means no time limit."""
     export_lock: threading.Lock = field(default_factory=threading.Lock)
-    """Held while exporting the merged model, so that a slow export cannot overwrite a newer one."""
+    """Held while writing `model.safetensors`, so that a slow write of old weights cannot replace newer ones."""
 
     @property
     def ticket(self) -> str:
@@ -99,7 +108,10 @@ class NodeSession:
         return None if self.deadline_s is None else max(0.0, self.deadline_s - self.node.clock.boottime_s())
 
     async def write_status_forever(self, volunteer: VolunteerLike | None) -> None:
-        """Call `write_status` periodically and once more on exit, and emit any new alerts."""
+        """Call `write_status` periodically and once more on exit, and emit alerts such as low disk space.
+
+        `volunteer` is the part of the node that trains, or None if the node does not train.
+        """
         alerts = AlertMonitor(self.folder.path)
         try:
             while True:
@@ -160,15 +172,17 @@ async def open_node(
 ) -> AsyncIterator[NodeSession]:
     """Open the node in `folder` for the duration of an `async with` block.
 
-    On exit, the accumulator (the sum of all updates) is saved, so that the next start does not have to recompute it.
+    On exit, the sum of all weight updates is saved, so that the next start does not have to add them up again.
 
     Args:
         folder: The node's folder, which is locked while the node is open.
         config: The node's options. They are saved in the folder once the node is listening.
-        contact: Where to download the genesis and the initial weights if the folder lacks them.
+        contact: The run ID and the peer from the ticket, or None if the node is restarted without a ticket. If the
+            folder lacks the genesis or the initial weights, they are downloaded from a bucket or from this peer.
         listeners: Callbacks that receive the node's events, in addition to the folder's event log.
-        give_up_founder: Whether the founder's key may be replaced if it can no longer sign.
-        cleanup: Restores the folder to its earlier state if the run cannot be found.
+        give_up_founder: Whether the key that created the run (the founder's key) may be replaced by an ordinary one.
+            A key must be replaced when the log of what it has signed is lost. If False, `StoreError` is raised instead.
+        cleanup: Deletes the files that this call created if it fails before the genesis has been downloaded.
     """
     from spikemesh.transport.p2p import P2PTransport
 
@@ -182,31 +196,39 @@ async def open_node(
         if (filesystem := find_unsafe_filesystem(folder.path)) is not None:
             events.emit(UnreliableLocks(filesystem=filesystem))
         if contact is not None and not folder.has_genesis:
-            has_address = contact[1].addresses or contact[1].relay_url
-            events.emit(RequestingRun(peer=", ".join((*config.bucket, *([str(contact[1])] if has_address else [])))))
+            has_address = contact.peer.addresses or contact.peer.relay_url
+            events.emit(RequestingRun(peer=", ".join((*config.bucket, *([str(contact.peer)] if has_address else [])))))
         signer = open_signer(folder, events, give_up_founder=give_up_founder)
         identity = signer.identity
-        gate, rate_limiter = DeferredHandler(), RateLimiter.from_mbit(config.max_mbit)
+        # The transport must start first, to download the genesis that the node is built from. `deferred_handler` stands
+        # in for the node's request handler until `bind` is called below.
+        deferred_handler, rate_limiter = DeferredHandler(), RateLimiter.from_mbit(config.max_mbit)
         network = P2PTransport(
             secret_key=identity.secret,
             bind=config.bind,
             last_port=folder.read_port(),
             relay_url=config.relay or None,
-            is_contributor=lambda peer: gate.is_contributor(peer),
+            is_contributor=lambda peer: deferred_handler.is_contributor(peer),
             limiter=rate_limiter,
         )
         transport = MeteredTransport(network)
-        await transport.start(gate)
+        await transport.start(deferred_handler)
         folder.write_config(config)  # Saved only now, so that an unusable --bind address is not remembered.
         folder.write_port(transport.address)
         try:
-            expected_run_id = folder.read_run_id() if contact is None else contact[0]
+            expected_run_id = folder.read_run_id() if contact is None else contact.run_id
             buckets = [open_bucket(url, expected_run_id, rate_limiter) for url in config.bucket]
             genesis = await load_or_fetch_genesis(folder, transport, buckets, contact)
             initial_weights = await load_or_fetch_initial_weights(store, transport, buckets, genesis, contact, events)
-            theta0, retention_bytes = initial_weights["theta0"], round(config.keep_gb * 1e9)
+            initial_parameters, retention_bytes = initial_weights["theta0"], round(config.keep_gb * 1e9)
             ledger = await asyncio.to_thread(
-                Ledger.open, store, genesis, compute_run_id(genesis), theta0, retention_bytes, signer.last_record
+                Ledger.open,
+                store,
+                genesis,
+                compute_run_id(genesis),
+                initial_parameters,
+                retention_bytes,
+                signer.last_record,
             )
             node = Node(
                 identity=identity,
@@ -222,7 +244,7 @@ async def open_node(
                 polling = REMOTE_POLLING if is_portable_url(url) else SHARED_FOLDER_POLLING
                 rng = random.Random(identity.id)
                 node.add_bucket(BucketBackend(context=node.context, client=client, rng=rng, config=polling))
-            gate.bind(node.handler, ledger.is_contributor)
+            deferred_handler.bind(node.handler, ledger.is_contributor)
             relay = transport.address.relay_url
             session = NodeSession(
                 folder=folder,
@@ -249,19 +271,19 @@ async def open_node(
 
 
 async def connect_to_run(session: NodeSession, contact: Contact | None) -> int:
-    """Connect to the contact and to all previously known peers, and return how many responded.
+    """Connect to the ticket's peer and to all previously known peers, and return how many responded.
 
     Raises:
-        PeerUnreachable: If a joining node has no records yet and nothing responds.
+        PeerUnreachable: If the node joins with a ticket, has no records yet, and reaches neither a peer nor a bucket.
     """
-    contacts = {peer.id: peer for peer in session.folder.read_peers()}
+    peers = {peer.id: peer for peer in session.folder.read_peers()}
     if contact is not None:
-        contacts[contact[1].id] = contact[1]
-    session.folder.write_peers(tuple(contacts.values()))  # Save the contact first, in case connecting fails.
-    num_reached = await session.node.bootstrap(tuple(contacts.values()))
+        peers[contact.peer.id] = contact.peer
+    session.folder.write_peers(tuple(peers.values()))  # If connecting fails, a restart can retry without the ticket.
+    num_reached = await session.node.bootstrap(tuple(peers.values()))
     if contact is not None and not num_reached and not len(session.node.ledger.replica.records):
         raise PeerUnreachable(
-            f"none of the {len(contacts)} known peers responded, and no bucket is reachable. Ask for a fresh ticket "
+            f"none of the {len(peers)} known peers responded, and no bucket is reachable. Ask for a fresh ticket "
             "from a running node, or pass a bucket with --bucket."
         )
     return num_reached

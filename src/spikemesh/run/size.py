@@ -1,7 +1,14 @@
 """Estimate a model's parameter count, memory use, compute and network traffic without building it.
 
-Everything is derived from the model's graph and the training config, so it is fast for presets of any size. A *synapse*
-is an entry of a weight matrix that the sparsity mask keeps. A token is one byte.
+Everything is derived from the training config and the model's *graph*, which lists its layers of neurons
+(*populations*) and the weight matrices between them (*projections*). No weights are allocated, so this is fast for any
+model size.
+
+Weight matrices are sparse: a fixed *mask* selects the entries that exist, and each such entry is a *synapse*. A token
+is one byte. A *volunteer* is a machine that takes part in training.
+
+Some models have two more components. *Fast weights* are small key-value memories, one per head, that are rewritten at
+every token. The *copy head* finds earlier occurrences of the latest bytes and predicts what followed them.
 """
 
 from __future__ import annotations
@@ -28,17 +35,23 @@ if TYPE_CHECKING:
 FLOAT_BYTES, SYNAPSE_BYTES = 4, 6
 """The inference engine stores each synapse as a float32 weight and a 16-bit neuron index."""
 SAMPLE_CHUNKS = 16
+"""Updates are encoded in fixed-size slices (chunks). This many are encoded to estimate an update's size."""
 BYTE_MATCH_RATE = 1 / 16
-"""The approximate fraction of earlier bytes that equal the latest byte.
+"""The approximate fraction of earlier bytes that equal the latest byte. Each such match costs the copy head work.
 
-It is 0.06 in the text of Debian's `anarchism` package and 0.10 in Python's standard library.
+The measured fraction is 0.06 in English prose (Debian's `anarchism` package) and 0.10 in Python's standard library.
 """
 ROWS_PER_HEAD = 3 * NUM_KEY_GROUPS
-"""Per token, a fast-weight head reads the rows of its active keys, and reads and writes the previous ones."""
+"""The number of memory rows that one fast-weight head accesses per token.
+
+A key selects `NUM_KEY_GROUPS` rows. The head reads the rows of the current token's key, and both reads and writes the
+rows of the previous token's key.
+"""
 BASE_BYTES, BYTES_PER_PARAMETER, BYTES_PER_ACTIVATION = 330_000_000, 40, 35
 """Measured coefficients of a volunteer's peak memory (see docs/findings.md).
 
-They are a fixed cost, a cost per trainable parameter, and a cost per input current and token of a batch.
+They are a fixed cost, a cost per trainable parameter, and a cost per activation. An activation is one neuron input or
+one logit, for one token of a batch.
 """
 
 
@@ -52,7 +65,7 @@ class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
     """The number of entries in all weight matrices, including those that the masks remove."""
     num_synapses: int
     num_other_parameters: int
-    """Trainable parameters other than synapses: embedding tables, thresholds and leaks."""
+    """Trainable parameters other than synapses: embedding tables, firing thresholds and membrane decay factors."""
     num_parameters: int
     """All trainable parameters, which is the sum of the two counts above."""
     file_bytes: int
@@ -62,7 +75,7 @@ class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
     train_bytes: int
     """The peak memory of a volunteer that trains on a CPU."""
     synaptic_events: int
-    """Synaptic events per token, at the initial spike rates."""
+    """The number of times per token that a spike crosses a synapse, at a new model's spike rates."""
     operations: int
     """All operations per token, including synaptic events. See `Operations`."""
     contribution_bytes: int
@@ -73,9 +86,9 @@ def estimate_size(config: ModelConfig, train_config: TrainConfig, outer_config: 
     """Estimate the size and cost of a model from its config."""
 
     graph = config.graph
-    table = graph.tensor_specs()
-    num_synapses = sum(tensor.num_coordinates for tensor in table if tensor.masked)
-    num_parameters = sum(tensor.num_coordinates for tensor in table)
+    specs = graph.tensor_specs()
+    num_synapses = sum(tensor.num_coordinates for tensor in specs if tensor.masked)
+    num_parameters = sum(tensor.num_coordinates for tensor in specs)
     num_neurons = sum(population.size for population in graph.populations.values())
     num_currents = sum(graph.num_channels(population.current) for population in graph.populations.values())
     operations = count_operations(graph)
@@ -103,7 +116,7 @@ class Operations(NamedTuple):
     """
 
     synaptic_events: float
-    """One addition per spike and outgoing synapse. Each spike of a burst counts separately."""
+    """One addition per spike and outgoing synapse. If a neuron emits several spikes at once, each one counts."""
     other_events: float
     """Additions for embedding rows, fast-weight rows and the copy head's matching positions."""
     updates: float
@@ -124,12 +137,12 @@ def count_operations(graph: Graph, rates: Mapping[str, float] | None = None) -> 
     for projection in graph.projections.values():
         num_inputs = graph.shape(projection)[1]
         synaptic += sum(spikes[name] for name in projection.sources) * _count_synapses(graph, projection) / num_inputs
-    currents = graph.conv_size * graph.d_model + sum(table.width for table in graph.ngrams)
+    embedding_events = graph.conv_size * graph.d_model + sum(table.width for table in graph.ngrams)
     copy_head_events = 0.0 if graph.copy_head is None else COPY_WINDOW * BYTE_MATCH_RATE
     num_heads = sum(population.num_heads for population in graph.populations.values())
     fast_weight_events = num_heads * ROWS_PER_HEAD * HEAD_DIM
     num_neurons = sum(population.size for population in graph.populations.values())
-    return Operations(synaptic, currents + copy_head_events + fast_weight_events, num_neurons + VOCAB_SIZE)
+    return Operations(synaptic, embedding_events + copy_head_events + fast_weight_events, num_neurons + VOCAB_SIZE)
 
 
 def _count_synapses(graph: Graph, projection: Projection) -> int:
@@ -142,7 +155,7 @@ def _estimate_train_bytes(num_parameters: int, num_tokens: int, num_currents: in
 
 
 def _estimate_inference_bytes(graph: Graph) -> int:
-    """Add up the sparse matrices, the other tensors (dense) and the state of one sequence."""
+    """Add up the sparse weight matrices, all other tensors (stored densely) and the state of one sequence."""
     matrices = {name: math.prod(graph.tensor_shapes[name]) for name in graph.projections}
     synapses = sum(_count_synapses(graph, projection) for projection in graph.projections.values())
     copy_head_bytes = 0 if graph.copy_head is None else 3 * COPY_WINDOW

@@ -1,6 +1,8 @@
 """Set up the training side of a node: load the dataset, build the trainer, and export the merged model.
 
-A *volunteer* is a node that trains. Importing this module does not import torch.
+A *volunteer* is a node that trains. The *merged model* combines the weight updates of all nodes. A dataset's
+*fingerprint* is a set of hashes by which a restarted node recognizes the dataset. Importing this module does not import
+torch.
 """
 
 from __future__ import annotations
@@ -47,7 +49,10 @@ class TrainingSetup:
     fingerprint: DatasetFingerprint | None = None
     """The fingerprint of the dataset that this node last trained on."""
     is_data_explicit: bool = True
-    """Whether the path was given at this start. A saved path must still hold the same dataset."""
+    """Whether the user passed the dataset's path at this start, as opposed to it being read from the saved options.
+
+    A saved path must still hold the same dataset, so that the node never trains on other files unnoticed.
+    """
 
     @property
     def data(self) -> Path | None:
@@ -145,7 +150,7 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer |
 
 
 def _find_duplicate_shards(session: NodeSession, fingerprint: DatasetFingerprint, data_shard: str) -> Iterator[Path]:
-    """Yield the sibling folders whose nodes are training this run on the same shard of the same data."""
+    """Yield the folders next to this node's folder whose nodes train this run on the same shard of the same data."""
     here, run_id = session.folder.path.absolute(), session.node.ledger.run_id.hex()
     for path in here.parent.glob("*/dataset.json"):
         other = RunFolder(path.parent)

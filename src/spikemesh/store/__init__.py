@@ -1,4 +1,7 @@
-"""A node's durable storage: content-addressed blobs, signed records, and the saved accumulator.
+"""A node's durable storage for weight updates.
+
+It holds *blobs* (large files named by their hash, such as the updates), *records* (signed statements that add an update
+to the model or remove one) and the *accumulator* (the exact sum of the updates).
 
 The store treats all of these as opaque bytes. `docs/design/store.md` lists its invariants and the order of writes that
 keeps them true across a crash.

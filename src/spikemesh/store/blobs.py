@@ -39,7 +39,8 @@ class BlobStore:
             make_folder(folder)
             remove_temp_files(folder)
             self._subfolders = {path.name for path in folder.iterdir() if _is_hex(path.name, 2) and path.is_dir()}
-            self._unsynced = self._subfolders.copy()  # An earlier process may have been killed before its fsync.
+            # Subfolders that need an fsync. At first all do, because an earlier process may have died before its fsync.
+            self._unsynced = self._subfolders.copy()
             for subfolder in self._subfolders:
                 remove_temp_files(folder / subfolder)
                 self._total_bytes += sum(entry.stat().st_size for entry in _scan_blobs(folder / subfolder))
@@ -87,8 +88,8 @@ class BlobStore:
 
         Raises:
             BlobMissing: If the blob is not in the store.
-            StoreCorrupt: If the file is damaged. It is moved to the corrupt folder, so that the blob can be stored
-                again.
+            StoreCorrupt: If the file is damaged. The file is moved to `corrupt_folder`, so that an intact copy can be
+                stored in its place.
         """
         path = self._path(digest)
         with _reading(path, digest):
@@ -117,7 +118,7 @@ class BlobStore:
             return file.read(length)
 
     def delete(self, digest: bytes) -> None:
-        """Delete a blob if it exists. The caller must ensure that no record still needs it."""
+        """Delete a blob if it exists. The caller must ensure that the blob is no longer needed."""
         path = self._path(digest)
         with os_errors("deleting", path), self._lock, contextlib.suppress(FileNotFoundError):
             num_bytes = path.stat().st_size
@@ -184,7 +185,10 @@ class BlobStore:
         self._sync_subfolder(path.parent)
 
     def _reread_or_quarantine(self, digest: bytes) -> bytes:
-        """Retry under the lock, in case another thread repaired the blob. Else move it away."""
+        """Handle a blob whose hash did not match. Move it to `corrupt_folder` and raise `StoreCorrupt`.
+
+        Another thread may have repaired the file in the meantime, so first read it again and return it if it is intact.
+        """
         path = self._path(digest)
         with self._lock, _reading(path, digest):
             data = path.read_bytes()

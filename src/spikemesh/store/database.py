@@ -1,6 +1,10 @@
 """The store's SQLite database. All threads share one connection, guarded by one lock.
 
 SQLite does not detect damage inside a value, so each row carries a BLAKE3 hash that is verified when it is read.
+
+The `record` table holds signed statements that add a weight update to the model (*contributions*) or remove one. Its
+columns are the signer's key (`author`), the signer's sequence number (`seq`) and the encoded statement (`wire`). The
+*accumulator* is the exact sum of the updates, stored in fixed-size slices (*chunks*). `value` is a key-value table.
 """
 
 from __future__ import annotations
@@ -58,7 +62,9 @@ class Database:
         wal_path = path.with_name(path.name + "-wal")
         with os_errors("opening", path):
             if wal_path.exists():
-                fsync_path(wal_path)  # SQLite treats a killed process's commits as durable, even if never synced.
+                # A killed process may have left commits in the write-ahead log that never reached the disk. SQLite
+                # would read them as committed, and a power failure could then undo them.
+                fsync_path(wal_path)
         with sqlite_errors("opening", path):
             self._connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=0)
             try:
@@ -69,7 +75,8 @@ class Database:
 
     def _prepare(self) -> None:
         connection = self._connection
-        connection.text_factory = bytes  # Damage can turn a BLOB into TEXT. Let the checksum catch it, not a decoder.
+        # Damage can turn a BLOB into TEXT. Reading TEXT as bytes gives a checksum error instead of a decoding error.
+        connection.text_factory = bytes
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # With this, WAL mode needs no shared-memory file.
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("PRAGMA synchronous = FULL")
@@ -135,8 +142,8 @@ def _read_schema(connection: sqlite3.Connection) -> list[tuple[bytes, bytes, byt
 def _build_expected_schema() -> list[tuple[bytes, bytes, bytes]]:
     """Return the schema as SQLite stores it in a new database.
 
-    One damaged letter in a stored CREATE TABLE can make SQLite read the wrong column, and its integrity check does not
-    notice.
+    The stored schema is compared with this one, because one damaged letter in a stored CREATE TABLE can make SQLite
+    read the wrong column. SQLite's own integrity check does not notice such damage.
     """
     with contextlib.closing(sqlite3.connect(":memory:")) as connection:
         connection.text_factory = bytes

@@ -2,8 +2,8 @@
 
 - *Blobs* are large immutable byte strings named by their hash, such as weight updates.
 - *Records* are the signed statements that add an update to the model (contributions) or remove one.
-- The *accumulator* is the exact sum of the updates. It is saved in chunks, together with the IDs of the contributions
-  that it includes.
+- The *accumulator* is the exact sum of the updates. It is saved in fixed-size slices (*chunks*), together with the IDs
+  of the contributions that it includes.
 - *Values* are small byte strings stored under a key.
 """
 
@@ -34,7 +34,7 @@ PAGE_ROWS = 1024
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RecordRow:
-    """A stored record: its ID, its author's key, its sequence number, and its encoded bytes (`wire`)."""
+    """A stored record: its ID, the key that signed it, its position among that key's records, and its encoded bytes."""
 
     id: bytes
     author: bytes
@@ -75,7 +75,8 @@ class Store:
     ) -> None:
         self.folder, self.blobs, self.pieces = folder, blobs, pieces
         self._database, self._resources = database, resources
-        self._verified_ids: frozenset[bytes] = frozenset()  # IDs whose records the last save found to exist.
+        # The last save checked that these records exist, so the next save can skip them.
+        self._verified_ids: frozenset[bytes] = frozenset()
 
     @classmethod
     def open(cls, folder: Path, *, create: bool = True) -> Store:
@@ -125,7 +126,8 @@ class Store:
     def add_records(self, rows: Iterable[RecordRow]) -> None:
         """Store all `rows` in one transaction, skipping those whose ID is already stored.
 
-        The blobs that the records refer to must be stored first, unless the saved accumulator already includes them.
+        Store the update (blob) of each contribution first, so that a crash cannot leave a record without its update.
+        This is unnecessary for contributions that the saved accumulator already includes.
         """
         rows = list(rows)
         with self._database.transaction("adding records to") as connection:

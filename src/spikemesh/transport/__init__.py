@@ -1,7 +1,7 @@
 """Network transports, which carry opaque bytes between nodes.
 
-`base` defines the `Transport` protocol and `p2p` implements it over QUIC. `bucket` gives access to shared object
-storage. `MeteredTransport` adds traffic counters to any transport, and `RateLimiter` caps the upload rate.
+`base` defines the `Transport` protocol and `p2p` implements it over QUIC. `bucket` gives access to a shared folder or
+object store. `MeteredTransport` adds traffic counters to any transport, and `RateLimiter` caps the upload rate.
 """
 
 from spikemesh.transport.base import (

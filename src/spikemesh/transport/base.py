@@ -3,8 +3,10 @@
 A transport sends one request and receives one reply. Nodes are identified by their Ed25519 public key, and messages are
 opaque bytes. Any failure to get a reply, whether local, remote or in the network, raises `PeerUnreachable`.
 
-A request may be delivered more than once, because it is retried when a connection goes stale. Handlers must therefore
-be idempotent, as CRDT operations are.
+Each message travels as one *frame*, a header followed by the message's bytes.
+
+A request may be delivered more than once, because it is sent again if its connection stops responding. Handlers must
+therefore be idempotent, as CRDT operations are.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ ID_BYTES = 32
 MAX_FRAME_BYTES = 2**32 - 1
 
 SMALL_MESSAGE_BYTES = 64 << 10
-"""Messages up to this size never queue behind large ones: they skip the read slots and the send lock."""
+"""Messages up to this size bypass the queues in which larger messages wait to be sent or read."""
 
 VERSION_MISMATCH = "uses an incompatible version of the spikemesh protocol"
 """Part of the `PeerUnreachable` message when a peer responds but shares no protocol version with this node."""
@@ -32,7 +34,10 @@ Handler = Callable[[bytes, bytes], Awaitable[bytes]]
 
 
 ContributorCheck = Callable[[bytes], bool]
-"""Return whether a peer ID belongs to a contributor to the run. Contributors get reserved slots and connections."""
+"""Return whether a peer ID belongs to a *contributor*, a peer that has published an update that is part of the model.
+
+A share of a node's connections and request capacity is reserved for contributors.
+"""
 
 
 def no_contributors(_peer_id: bytes) -> bool:
@@ -47,7 +52,7 @@ class PeerAddress:
     Attributes:
         id: The 32-byte Ed25519 public key.
         addresses: Direct addresses as `ip:port` strings.
-        relay_url: The relay that the peer uses, if any.
+        relay_url: The server that forwards traffic to the peer when no direct connection is possible, if any.
     """
 
     id: bytes
@@ -64,10 +69,10 @@ class PeerAddress:
 
 @dataclass(frozen=True, kw_only=True)
 class Limits:
-    """Upper bounds on the resources that peers can consume on this node, however they behave.
+    """Upper bounds on the connections, concurrent requests and time that peers can take up on this node.
 
-    Worst-case memory use is `max_requests * max_request_bytes` for large requests, plus 64 KiB for each small request
-    (by default eight per connection), plus this node's own replies.
+    Large requests use at most `max_requests * max_request_bytes` of memory in total. Small requests use up to 64 KiB
+    each, and a connection carries at most `max_requests_per_peer` at once. This node's replies use memory on top.
     """
 
     max_request_bytes: int = 16 << 20
@@ -149,7 +154,11 @@ class Transport(Protocol):
 
 
 class FrameKind(IntEnum):
-    """The first byte of a frame. In a `TOO_LARGE` frame, the length field holds the receiver's request size limit."""
+    """The first byte of a frame.
+
+    `FAILED` and `TOO_LARGE` are error replies without a body. `FAILED` means that the handler failed. `TOO_LARGE`
+    rejects an oversized request, and its length field holds the largest request size that the replying node accepts.
+    """
 
     REQUEST = 0
     REPLY = 1
@@ -160,8 +169,8 @@ class FrameKind(IntEnum):
 HEADER = struct.Struct(">BI")
 """The frame header: the `FrameKind` and the length of the body that follows.
 
-The length lets the receiver reject an oversized body before reading it. It also reveals truncation, because a QUIC
-stream that is dropped halfway looks complete.
+The length lets the receiver reject an oversized body before reading it. It also reveals truncation: if the sender
+discards a QUIC stream halfway, the receiver sees a normal end of stream, and only the length reveals the loss.
 """
 
 

@@ -1,4 +1,4 @@
-"""A speed patch for the generated Python binding of iroh (the QUIC library), and the exceptions that it raises.
+"""Speed up the generated Python binding of iroh (the QUIC library), and list the exceptions that iroh raises.
 
 The binding's `_UniffiRustBufferBuilder.write` copies bytes one at a time in Python. `speed_up_writes` replaces it with
 a single `memmove`, after checking that the binding has the expected structure and that both versions write the same
@@ -18,7 +18,7 @@ from iroh import iroh_ffi
 from iroh.iroh_ffi import InternalError, IrohError
 
 # If RUST_BACKTRACE is set, as it often is for Rust developers, iroh captures a backtrace in every error. That would
-# block the event loop for 0.3 s whenever a peer abandons a connection attempt.
+# block the event loop for 0.3 s whenever a peer abandons a connection attempt, so turn these backtraces off.
 os.environ.setdefault("RUST_LIB_BACKTRACE", "0")
 
 IROH_ERRORS = (IrohError, InternalError)

@@ -1,8 +1,8 @@
-"""Access to a bucket: storage that all volunteers of a run can reach.
+"""Access to a bucket: storage through which the nodes of a training run can exchange data without connecting.
 
 A bucket can be a folder on a shared disk or anything that fsspec opens, such as S3, Hugging Face or Google Drive. Locks
-and conditional writes are not used, because not every store supports them. They are also unnecessary: objects are
-immutable and content-addressed, so two writers of the same name write the same bytes.
+and conditional writes are not used, because not every store supports them. Honest nodes do not need them either: an
+object's name is derived from its content, so two nodes that write the same name write the same bytes.
 
 Bucket contents are untrusted. This module bounds the size of what it reads, and the caller must validate the bytes.
 
@@ -39,7 +39,7 @@ class Bucket:
         options: Extra keyword arguments for the fsspec file system.
 
     Raises:
-        ValueError: If the URL contains credentials, chains several file systems or is too long.
+        ValueError: If the URL may contain credentials, chains file systems with fsspec's `::`, or is too long.
     """
 
     def __init__(self, url: str, options: Mapping[str, Any] | None = None) -> None:
@@ -113,7 +113,7 @@ class Bucket:
 
 
 class _FsspecStore:
-    """The interface of `FolderStore`, implemented with an fsspec file system."""
+    """An object store on any fsspec file system. It has the same methods as `FolderStore`."""
 
     def __init__(self, file_system: Any, root: str) -> None:
         self._fs, self._root = file_system, root

@@ -1,7 +1,10 @@
-"""One QUIC connection to a peer, which carries requests in both directions.
+"""One QUIC connection to a peer, made with the iroh library. It carries requests in both directions.
 
-Each request uses its own bidirectional stream, with one request frame and one reply frame. A side that gives up early
-resets the stream explicitly, because a stream that is merely dropped looks complete to the other side.
+Each request uses its own bidirectional stream, with one request frame and one reply frame. A *frame* is a header (kind
+and length) followed by the message. A side that gives up early resets the stream explicitly. If it only discarded the
+stream object, the other side would see a normal end of stream.
+
+The number of concurrent requests is limited. A request waits until one of a fixed number of *slots* is free.
 """
 
 from __future__ import annotations
@@ -25,12 +28,12 @@ MAX_IO_BYTES = 4 << 20
 RECEIVE_WINDOW_BYTES = 16 << 20
 """The maximum number of unread bytes that iroh buffers per connection.
 
-It exceeds the combined windows of eight streams (1.25 MB each), so requests that wait for a slot cannot starve the one
-being read.
+A connection has up to eight streams by default, and each buffers up to 1.25 MB. This limit exceeds their sum. Otherwise
+the unread requests that wait for a slot could fill the buffer and block the request that is being read.
 """
 
 MAX_DIALED_ADDRESSES = 16
-"""The maximum number of addresses tried per peer. Addresses are untrusted, and this node sends packets to each one."""
+"""The maximum number of addresses tried per peer, so that a forged list cannot make this node flood other hosts."""
 
 STREAM_ABORTED = 1
 """The QUIC error code with which a stream is aborted."""
@@ -92,12 +95,16 @@ class Connection:
         return stats.udp_tx_bytes, stats.udp_rx_bytes
 
     def num_datagrams_received(self) -> int:
-        """Return the datagram count. A live peer raises it within one round trip of any send, even when it is busy."""
+        """Return the number of UDP datagrams received on this connection.
+
+        The count shows whether the peer is alive. The peer's QUIC stack acknowledges whatever this node sends within
+        one round trip, even while the peer's Python code is busy.
+        """
         return int(self._quic.stats().udp_rx_datagrams)
 
     def ping(self) -> None:
         """Send an empty datagram, which the peer's QUIC stack acknowledges on its own. It costs 30 bytes each way."""
-        with suppress(*IROH_ERRORS):  # The pending request reports a closed connection.
+        with suppress(*IROH_ERRORS):  # If the connection is closed, the pending request fails and reports it.
             self._quic.send_datagram(b"")
 
     def round_trip_s(self) -> float:

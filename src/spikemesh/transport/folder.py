@@ -37,7 +37,10 @@ class FolderStore:
         self._root = root
 
     def list_page(self, folder: str, after: str, limit: int) -> Iterator[tuple[str, int]]:
-        """Yield up to `limit` sorted `(name, size)` pairs after `after`, or nothing if `folder` is a file or a link."""
+        """Yield `(name, size in bytes)` for the first `limit` entries of `folder` whose names sort after `after`.
+
+        Yield nothing if `folder` is a file or a symbolic link.
+        """
         try:
             with self._open_folder(folder) as dir_fd:
                 with os.scandir(dir_fd) as entries:
@@ -56,7 +59,8 @@ class FolderStore:
         folder, _, file_name = name.rpartition("/")
         with self._open_folder(folder) as dir_fd:
             if not stat.S_ISREG(os.stat(file_name, dir_fd=dir_fd, follow_symlinks=False).st_mode):
-                raise InvalidData(f"{name} in {self._root} is not a regular file")  # Reading a pipe could hang.
+                # It could be a named pipe, and opening one would block until a writer appears.
+                raise InvalidData(f"{name} in {self._root} is not a regular file")
             flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
             with os.fdopen(os.open(file_name, flags, dir_fd=dir_fd), "rb") as file:
                 return file.read(max_bytes)

@@ -1,10 +1,11 @@
 """The peer-to-peer transport: QUIC connections made with the iroh library and addressed by public key.
 
-A transport has one endpoint. It keeps one connection per peer and uses it in both directions.
+A transport has one iroh *endpoint*, the object that owns its UDP sockets. It normally keeps one connection per peer and
+uses it in both directions. A *relay* is a server that forwards traffic between peers that cannot connect directly.
 
-When a peer is killed, its connection still looks open for 30 s. The transport detects this sooner: if nothing arrives
-during a request, not even an acknowledgment, the connection is stale and the request is retried on a new one. While a
-slow reply is pending, an empty datagram is sent every second to trigger such acknowledgments.
+When a peer is killed, its connection still looks open for 30 s. The transport detects this sooner. If nothing arrives
+during a request, not even an acknowledgment, the connection counts as *stale* and the request is retried on a new one.
+While a slow reply is pending, an empty datagram is sent every second, so that a live peer has something to acknowledge.
 """
 
 from __future__ import annotations
@@ -57,7 +58,8 @@ class P2PTransport:
             advertise. By default only the peers' own addresses are contacted.
         dial_timeout_s: The time allowed for establishing a connection.
         limits: Bounds on the resources that peers can consume.
-        is_contributor: Identifies the peers for which slots and connections are reserved.
+        is_contributor: Returns whether a peer has contributed to the model. Part of the capacity in `limits` is
+            reserved for such peers.
         limiter: Caps the upload rate. The default is unlimited.
     """
 
@@ -183,7 +185,10 @@ class P2PTransport:
             raise PeerUnreachable(f"peer {peer} closed the connection") from error
 
     def _drop_dead(self, connection: Connection) -> None:
-        """Close a dead connection. Unless the peer has a newer one, close all of its connections."""
+        """Close a dead connection.
+
+        If it is the peer's newest connection, the peer has probably stopped, so close its older connections too.
+        """
         if self._pool.newest(connection.peer_id) in (connection, None):
             self._pool.remove_peer(connection.peer_id, b"stale")
         else:
@@ -234,8 +239,8 @@ class P2PTransport:
     def statistics(self) -> TransportStatistics:
         """Return a snapshot of the counters.
 
-        Wire bytes are the larger of the endpoint's UDP counters and the sum over all connections. The endpoint's
-        counters include refused and failed handshakes, but they saturate at 4 GiB.
+        Two sources count the bytes on the network, and the larger count is reported. The endpoint's counters include
+        refused and failed handshakes, but stop at 4 GiB. The connections' counters omit those handshakes, but go on.
         """
         counts = [self._wire_bytes, self._pool.wire_bytes()]
         if self._endpoint is not None:
@@ -263,7 +268,8 @@ class P2PTransport:
         self._closed = True
         await self._requests.close()
         self._pool.close()
-        # Peers are notified immediately. After that, iroh would only be waiting for dials to dead peers.
+        # Closing notifies connected peers at once. iroh then waits for connection attempts to unreachable peers, which
+        # serves no purpose, so the wait is cut short.
         with suppress(TimeoutError, *IROH_ERRORS):
             await asyncio.wait_for(self._endpoint.close(), CLOSE_WAIT_S)
         for task in [*self._tasks]:
@@ -310,7 +316,7 @@ def _parse_relay(url: str | None) -> tuple[Any, str | None]:
 
 
 def _select_advertised(addresses: list[str]) -> tuple[str, ...]:
-    """Keep only as many addresses as peers will dial, preferring public addresses over private ones."""
+    """Choose the addresses to give to peers, preferring public ones. Peers try at most `MAX_DIALED_ADDRESSES`."""
     best = sorted(addresses, key=lambda address: not _parse_host(address).is_global)[:MAX_DIALED_ADDRESSES]
     return tuple(address for address in addresses if address in best)
 
@@ -326,10 +332,10 @@ def _list_bind_candidates(bind: str, last_port: int) -> list[list[str]]:
     """
     host, _, port = bind.rpartition(":")
     try:
-        ip, number = _parse_host(bind), int(port)
+        ip, port_number = _parse_host(bind), int(port)
     except ValueError:
         raise ValueError(f"bind must be ip:port, such as 127.0.0.1:0, got {bind!r}") from None
-    primaries = [f"{host}:{port}" for port in dict.fromkeys([number or last_port, number])]
+    primaries = [f"{host}:{port}" for port in dict.fromkeys([port_number or last_port, port_number])]
     other_family = ("127.0.0.1:0" if ip.is_loopback else "0.0.0.0:0") if ip.version == 6 else "[::1]:0"
     if ip.version == 4 and not ip.is_loopback:
         return [[first] for first in primaries]

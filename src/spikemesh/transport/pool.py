@@ -1,4 +1,8 @@
-"""The pool of a node's open connections and of its connection attempts (dials) in progress."""
+"""The pool of a node's open connections and of its connection attempts (dials) in progress.
+
+Connections use QUIC through the iroh library. A peer's ID is its public key. A *contributor* is a peer that has
+published a weight update that is part of the model.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ from spikemesh.transport.inflight import retrieve_exception
 from spikemesh.transport.rate_limit import RateLimiter
 
 ALPN = b"spikemesh/3"
+"""The protocol name and version that both sides must agree on in the QUIC handshake."""
 NO_COMMON_PROTOCOL = "peer doesn't support any known protocol"
 
 
@@ -76,9 +81,9 @@ class ConnectionPool:
     def choose(self, peer_id: bytes) -> Connection | None:
         """Pick the connection for the next request to a peer, or return None if there is none.
 
-        This is normally the newest connection. If an older one has received a request since the newest was opened,
-        several copies of the node are running with the same key. Each copy may hold data that the others lack, so their
-        connections are used in turn.
+        This is normally the newest connection, because a peer that reconnects stops using its older connections. If the
+        peer still sends requests on an older one, several processes must be running with that peer's key. Each process
+        may hold data that the others lack, so their connections are used in turn.
         """
         if (newest := self.newest(peer_id)) is None:
             return None
@@ -92,7 +97,7 @@ class ConnectionPool:
         return chosen
 
     def add(self, connection: Connection) -> None:
-        """Add a connection. If the peer now has too many, close its oldest, which are dead or redundant."""
+        """Add a connection. If the peer now has too many connections, close the oldest ones."""
         connections = self._connections.setdefault(connection.peer_id, [])
         connections.append(connection)
         self.num_opened += 1
@@ -102,8 +107,9 @@ class ConnectionPool:
     def evict_excess(self, is_contributor: ContributorCheck) -> None:
         """Close the oldest connections until the pool is within its limit.
 
-        Non-contributors are evicted first, as long as they hold more than a third of the connections. This way,
-        existing peers cannot lock out new ones, and new peers cannot push out contributors.
+        While non-contributors hold more than a third of the connections, only theirs are closed. A flood of new peers
+        therefore cannot push out all contributors. Otherwise the oldest connection of any peer is closed, so that
+        contributors cannot lock out new peers.
         """
         while len(self) > self._limits.max_connections:
             connections = sorted(self.all(), key=lambda connection: connection.opened_s)
@@ -126,7 +132,8 @@ class ConnectionPool:
     def remove_peer(self, peer_id: bytes, reason: bytes) -> None:
         """Close all connections to a peer.
 
-        While a dead connection is open, iroh keeps trying its address for 30 s instead of dialing the peer's new one.
+        This is needed after a peer has restarted at a new address. As long as any connection to the old address is
+        open, iroh keeps trying that address for 30 s instead of dialing the new one.
         """
         for connection in [*self._connections.get(peer_id, [])]:
             self.remove(connection, reason)

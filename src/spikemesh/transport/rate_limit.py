@@ -1,4 +1,4 @@
-"""Upload rate limiting with a token bucket, shared by peer connections and bucket uploads."""
+"""Limit a node's upload rate with the token bucket algorithm. One limit covers both peers and shared storage."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from spikemesh.transport.base import SMALL_MESSAGE_BYTES
 
 MIN_MBIT = 0.5
-"""The lowest allowed limit in Mbit/s. Below it, peers time out while downloading a 1 MiB part of an update."""
+"""The lowest allowed limit in Mbit/s. Peers download weight updates in 1 MiB parts, and time out at lower rates."""
 
 STEP_BYTES = 16 << 10
 """Bytes sent at a time under a rate limit. At 1 Mbit/s, one step occupies the link for 0.13 s."""
@@ -47,8 +47,8 @@ class RateLimiter:
     def lock_for(self, num_bytes: int) -> AbstractAsyncContextManager[None]:
         """Return a context manager to hold while sending a message of `num_bytes`.
 
-        Under a rate limit, large messages are sent one at a time. If they shared the bandwidth, all of them could time
-        out.
+        Under a rate limit, large messages are sent one at a time. If they shared the bandwidth, each would take longer,
+        and all of them could time out. For small messages, or without a limit, the context manager does nothing.
         """
         return self._large_message_lock if self.is_limited and num_bytes > SMALL_MESSAGE_BYTES else nullcontext()
 
@@ -60,6 +60,9 @@ class RateLimiter:
             await asyncio.sleep(self._ready_at_s - now_s)
 
     async def acquire_in_steps(self, num_bytes: int) -> None:
-        """Wait until a large single-call upload may be sent. Waiting in small steps lets other senders interleave."""
+        """Wait until `num_bytes` may be sent, for a large upload that cannot be split, such as one to object storage.
+
+        The bandwidth is reserved in small steps, so that other senders do not have to wait for the whole amount.
+        """
         for start in range(0, num_bytes if self.is_limited else 0, STEP_BYTES):
             await self.acquire(min(STEP_BYTES, num_bytes - start))

@@ -15,7 +15,11 @@ log = logging.getLogger("spikemesh.transport")
 
 
 class PeerSlots:
-    """Limits concurrent work both in total and per peer. Each unit of work holds one slot."""
+    """Limits concurrent work both in total and per peer. Each unit of work holds one slot.
+
+    Some slots are reserved for peers that have contributed to the model, as decided by `is_contributor`. See
+    `FairSlots`.
+    """
 
     def __init__(self, max_total: int, max_per_peer: int, is_contributor: ContributorCheck) -> None:
         self._slots, self._max_per_peer, self._is_contributor = FairSlots(max_total), max_per_peer, is_contributor
@@ -25,7 +29,11 @@ class PeerSlots:
 
     @asynccontextmanager
     async def slot(self, peer: bytes) -> AsyncIterator[None]:
-        """Wait for a slot and hold it. The per-peer limit applies first, so a busy peer queues behind itself."""
+        """Wait for a slot and hold it.
+
+        The per-peer limit is applied first, so that one peer's excess requests do not fill the queue that all peers
+        share.
+        """
         peer_semaphore = self._per_peer.setdefault(peer, asyncio.Semaphore(self._max_per_peer))
         self._num_users[peer] += 1
         try:
@@ -44,8 +52,9 @@ class PeerSlots:
 class Dispatcher:
     """Passes incoming requests to the handler and holds the slots that limit their concurrency.
 
-    A request takes one of the `handler_slots` only after it has been read completely. A large request takes one of the
-    `read_slots` before that. A peer that uploads slowly therefore cannot delay small requests.
+    A large request holds one of the `read_slots` while it is received and handled. A small request needs none. Either
+    kind takes one of the `handler_slots` only after it has been received completely. A peer that uploads slowly
+    therefore occupies no handler slot and cannot delay small requests.
     """
 
     def __init__(self, handler: Handler, limits: Limits, is_contributor: ContributorCheck = no_contributors) -> None:
@@ -55,7 +64,7 @@ class Dispatcher:
         )
 
     async def dispatch(self, peer: bytes, request: bytes) -> tuple[FrameKind, bytes]:
-        """Return the handler's reply, or an empty `FAILED` frame if it fails. The cause is only logged locally."""
+        """Return `(REPLY, reply)`, or `(FAILED, b"")` if the handler fails. The error is only logged locally."""
         try:
             async with asyncio.timeout(self._limits.handler_timeout_s):
                 reply = await self._handler(peer, request)

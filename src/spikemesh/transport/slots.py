@@ -1,4 +1,7 @@
-"""A semaphore that shares its capacity fairly between contributors to a run and all other peers."""
+"""A semaphore that shares its capacity fairly between contributors and all other peers.
+
+A *contributor* is a peer that has published a weight update that is part of the shared model.
+"""
 
 from __future__ import annotations
 
@@ -11,18 +14,18 @@ from contextlib import asynccontextmanager
 class FairSlots:
     """Limits concurrent work done for peers to `num_slots`, so that neither group of peers can starve the other.
 
-    A third of the slots is reserved for contributors, because an attacker can create any number of new keys. Another
-    third is reserved for non-contributors, because every honest volunteer starts as one. The rest are first come, first
-    served.
+    A third of the slots is reserved for contributors. Otherwise an attacker could take every slot by connecting under
+    many new peer IDs. Another third is reserved for non-contributors, because a new peer must download the model before
+    it can contribute. The remaining slots are first come, first served.
     """
 
     def __init__(self, num_slots: int) -> None:
         self._num_slots, self._num_reserved = num_slots, num_slots // 3
-        self._num_taken = {True: 0, False: 0}
+        self._num_taken = {True: 0, False: 0}  # This and `_waiting` are keyed by `is_contributor`.
         self._waiting: dict[bool, deque[asyncio.Future[None]]] = {True: deque(), False: deque()}
 
     def is_available(self, *, is_contributor: bool) -> bool:
-        """Return whether a peer of this group can take a slot now."""
+        """Return whether a contributor, or a non-contributor if `is_contributor` is false, can take a slot now."""
         reserved_for_others = max(0, self._num_reserved - self._num_taken[not is_contributor])
         return sum(self._num_taken.values()) + reserved_for_others < self._num_slots
 
@@ -31,7 +34,7 @@ class FairSlots:
         self._num_taken[is_contributor] += 1
 
     def release(self, *, is_contributor: bool) -> None:
-        """Release a slot and wake the waiters that now fit."""
+        """Release a slot, and hand the free slots to waiting tasks."""
         self._num_taken[is_contributor] -= 1
         for group, waiting in self._waiting.items():
             while waiting and self.is_available(is_contributor=group):

@@ -16,9 +16,12 @@ The run's folder in the bucket has this layout:
     attestations/<set digest>/<author>   one attestation for the set of records with that digest
     wanted/<hash>                        a request to upload a missing blob again
 
-Each object's name is determined by its content, so objects never change. A blob is uploaded before the record that
-refers to it. The bucket is untrusted, so its records pass the same validation as records from a peer. An attacker with
-write access can fill or empty the bucket, which slows nodes down but cannot corrupt their state.
+Each object's name is determined by its content, so honest nodes never change one. A blob is uploaded before the
+record that refers to it.
+
+Records from the bucket pass the same format and signature checks as records from a peer. These checks do not protect
+the model, because any key may sign records. Anyone who can write to the bucket can publish a harmful update, make nodes
+adopt a forged snapshot, or delete the bucket's contents. See SECURITY.md.
 
 A *poll* is one pass that downloads the bucket's new records and uploads the records that the bucket lacks.
 """

@@ -2,6 +2,8 @@
 
 Each field of `NodeConfig` corresponds to the `spikemesh join` flag of the same name. A value stays in effect until it
 is changed or reset. Options that have their default value appear in the file as comments.
+
+A *bucket* is a shared folder or object store through which nodes exchange weight updates.
 """
 
 from __future__ import annotations
@@ -88,7 +90,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
             name: An option's name, or `bucket=URL` to remove a single bucket.
 
         Raises:
-            ValueError: If that option or value is not set.
+            ValueError: If the option already has its default value, or does not contain the value after `=`.
         """
         name, _, value = name.partition("=")
         values = msgspec.to_builtins(self)
@@ -158,8 +160,8 @@ def encode_path(path: Path) -> str:
 
 
 def make_dataset_options(data: Path | None, column: str) -> Mapping[str, object]:
-    """Return the options that make the founder's node train on the dataset used to create the run."""
-    if data is None or data.absolute().is_relative_to("/dev"):  # A pipe can be read only once.
+    """Return the options that make a new run's first node train on the dataset that the run was created with."""
+    if data is None or data.absolute().is_relative_to("/dev"):  # A pipe such as /dev/stdin cannot be read again.
         return {}
     return {"data": encode_path(data), "column": column}
 
@@ -205,7 +207,7 @@ def read_node_config(folder: Path) -> NodeConfig:
 
 
 def write_node_config(folder: Path, config: NodeConfig) -> None:
-    """Write `config.toml`, unless it already has these values. This preserves the user's own comments."""
+    """Write `config.toml`. If it already has these values, leave it alone, which preserves the user's comments."""
     path = folder / FILE_NAME
     if path.exists() and read_node_config(folder) == config:
         return

@@ -1,7 +1,10 @@
 """Parse and validate the values that users type: folders, tickets, addresses, names, data shards and times.
 
-The `check_*` functions for option values return their argument unchanged. They and the `parse_*` functions raise
-`ValueError` with the expected format, unless their docstring names another error.
+A *ticket* is the string with which a user joins a training run. A *bucket* is a shared folder or object store through
+which nodes exchange updates. A *relay* is a server that forwards traffic between peers that cannot connect directly.
+
+The `check_*` functions for option values return their argument unchanged. For invalid input, the `check_*` and
+`parse_*` functions raise a `ValueError` that shows the expected format, unless their docstring names another error.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ MAX_QUOTED_CHARS = 200
 """The maximum length of an invalid ticket or folder name that an error message quotes."""
 
 MAX_RELAY_CHARS = 200
-"""Leaves room for iroh to normalize the URL, which must then fit the 256 characters of a ticket field."""
+"""A ticket holds relay URLs of up to 256 characters. The networking library (iroh) may lengthen a URL slightly."""
 
 SECONDS_PER_UNIT = {"d": 86_400, "h": 3600, "m": 60}
 MAX_DURATION_S = 366 * 86_400
@@ -36,7 +39,7 @@ Hours = Sequence[tuple[int, int]]
 
 
 def find_folder(run: str | Path) -> Path | None:
-    """Return `run` as a path if it is an existing folder, else None (even if it is too long for a file name)."""
+    """Return `run` as a path if it is an existing folder, else None. A ticket too long for a file name gives None."""
     with contextlib.suppress(OSError, ValueError):
         return Path(run) if Path(run).is_dir() else None
     return None
@@ -60,13 +63,13 @@ def check_separate_folders(folder: Path, dataset_path: Path) -> None:
     """Raise `DataError` if the node's folder is the dataset's folder."""
     if dataset_path.is_dir() and folder.resolve() == dataset_path.resolve():
         raise DataError(
-            f"{folder} is the dataset's folder, and a folder that contains a node's secret key is never used as "
+            f"{folder} is the dataset's folder. A node's folder holds a secret key, which must not end up in the "
             f"training data. Choose another folder for the node, such as {folder / 'run'}."
         )
 
 
 def check_ticket_prefix(run: str | Path) -> str | Path:
-    """Check that `run` starts like a ticket. Otherwise raise `TicketError` about a missing folder."""
+    """Check that `run` starts like a ticket. Otherwise it is probably a mistyped folder, so raise `TicketError`."""
     if not "".join(str(run)[:MAX_QUOTED_CHARS].split()).lower().startswith("spikemesh"):
         raise TicketError(
             f"there is no folder {str(run)[:MAX_QUOTED_CHARS]!r} here{suggest_run_folder(Path(run))}, and it is not a "
@@ -137,7 +140,7 @@ def normalize_bucket_urls(locations: Sequence[str | Path]) -> tuple[str, ...]:
 
     urls = tuple(str(url) if "://" in str(url) else str(Path(url).absolute()) for url in locations)
     for url in urls:
-        Bucket(url)
+        Bucket(url)  # The constructor rejects invalid URLs.
     return urls
 
 

@@ -1,4 +1,8 @@
-"""Turn changes in a node's statistics into events: warnings, pauses and a periodic progress line."""
+"""Turn changes in a node's statistics into events: warnings, pauses and a periodic progress line.
+
+A *contribution* is a weight update that a node has signed and published. Each node gives its contributions consecutive
+*sequence numbers*. `str(event)` is the log line, and events with `is_important` are shown to the user by default.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from spikemesh.run.pause import read_pause
 from spikemesh.units import format_bytes, format_duration, nats_to_bits
 
 MIN_SPIKE_RATE = 0.01
-"""In spikes per neuron and token. A new model fires at 0.2, and nearly silent neurons barely learn."""
+"""Warn below this many spikes per neuron and token, because silent neurons do not learn. A new model has 0.2."""
 
 MIN_FREE_BYTES = 1_000_000_000
 
@@ -41,7 +45,7 @@ class TrainingPaused(Event, frozen=True):
     is_important: ClassVar[bool] = True
     reason: str
     folder: str
-    """The node's folder if the user requested the pause. Empty if training resumes automatically."""
+    """The node's folder, for the `spikemesh resume` hint. Empty if the pause ends without the user's action."""
 
     def __str__(self) -> str:
         hint = f"; run `spikemesh resume {quote_path(self.folder)}` to continue" if self.folder else ""
@@ -62,6 +66,7 @@ class ContributionExcluded(Event, frozen=True):
 
     is_important: ClassVar[bool] = True
     description: str
+    """The contribution's sequence number and the reason, as `"SEQ: reason"`."""
 
     def __str__(self) -> str:
         seq, _, reason = self.description.partition(": ")
@@ -69,7 +74,7 @@ class ContributionExcluded(Event, frozen=True):
 
 
 class EquivocationDetected(Event, frozen=True):
-    """An author signed two different contributions with the same sequence number."""
+    """The node `peer` signed two different contributions with the same sequence number (it equivocated)."""
 
     is_important: ClassVar[bool] = True
 

@@ -1,6 +1,10 @@
 """Lifecycle events of a node, from startup to shutdown, and the log file that stores all events.
 
-These events share one stream with the network events of `spikemesh.node.events`. `str(event)` is the log line.
+These events go to the same listeners as the network events of `spikemesh.node.events`. `str(event)` is the log line,
+and events with `is_important` are shown to the user by default.
+
+A *ticket* is the string with which a node joins a run. A *contribution* is the weight update that a node signs, numbers
+and publishes after each *round* of training steps.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ MAX_LOG_BYTES = 8 << 20
 
 
 class RequestingRun(Event, frozen=True):
-    """A joining node is requesting the run's genesis from the ticket's peer or buckets."""
+    """A joining node is requesting the run's description from the peer or shared storage named in its ticket."""
 
     is_important: ClassVar[bool] = True
 
@@ -103,7 +107,7 @@ class DatasetLoaded(Event, frozen=True):
     num_documents: int
     num_skipped: int
     skipped: Mapping[str, Sequence[str]]
-    """Examples of skipped files, grouped by reason. Both the reasons and the files are truncated."""
+    """The names of skipped files, by reason. At most `MAX_LISTED` reasons are listed, each with that many files."""
 
     @classmethod
     def from_corpus(cls, corpus: Corpus) -> DatasetLoaded:
@@ -137,11 +141,12 @@ class TrainingStarted(Event, frozen=True):
     """The dataset's path. Empty for Python's standard library."""
     data_shard: str
     num_bytes: int
+    """The size of this node's shard."""
     num_dataset_bytes: int
     num_new_bytes: int
     """The growth of the dataset since the node last trained on it."""
     changed_documents: Sequence[str]
-    """Examples of documents that were removed since then, or whose beginning changed."""
+    """Examples of documents that were removed, or whose beginning changed, since the node last trained on them."""
 
     @classmethod
     def from_corpus(
@@ -183,7 +188,7 @@ class DuplicateDataShard(Event, frozen=True):
 
 
 class UnreliableLocks(Event, frozen=True):
-    """The folder is on a file system whose locks may not keep out a node on another machine."""
+    """The folder is on a file system whose locks may not stop a node on another machine from using it too."""
 
     is_important: ClassVar[bool] = True
     filesystem: str
@@ -237,6 +242,7 @@ class NodeStopped(Event, frozen=True):
     is_important: ClassVar[bool] = True
     num_contributions: int
     digest: str
+    """The hash of the sum of all contributions. Nodes with the same digest have the same merged weights."""
 
     def __str__(self) -> str:
         return f"stopped with {self.num_contributions} contributions, digest {self.digest}"

@@ -1,4 +1,8 @@
-"""Report when the node's relay server is unreachable. The iroh library itself retries silently."""
+"""Report when the node's relay server is unreachable.
+
+A relay forwards traffic between peers that cannot connect directly. The networking library, iroh, retries a lost relay
+without reporting it, so the user would otherwise not notice.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from spikemesh.node import Clock, Event, EventBus
 
 PERIOD_S = 30.0
 TIMEOUT_S = 10.0
-"""Must exceed the 3 s that iroh spends probing the network at startup."""
+"""The time allowed for reaching the relay. It must exceed the 3 s that iroh spends probing the network at startup."""
 
 
 class RelayUnreachable(Event, frozen=True):
@@ -34,7 +38,7 @@ class RelayReconnected(Event, frozen=True):
 
 
 class RelayProbe(Protocol):
-    """The signature of `P2PTransport.is_relayed`."""
+    """A function that returns whether the relay accepts this node within `timeout_s`: `P2PTransport.is_relayed`."""
 
     def __call__(self, *, timeout_s: float) -> Awaitable[bool]: ...
 

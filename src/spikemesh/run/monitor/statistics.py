@@ -1,4 +1,10 @@
-"""Collect the statistics of a running node, including totals that carry over from earlier starts."""
+"""Collect the statistics of a running node, including totals that carry over from earlier starts.
+
+Nodes exchange signed *records*. A record is either a *contribution*, which adds a weight update to the model, or a
+*retraction*, which removes contributions. Its *author* is the key that signed it, and each author gives its records
+consecutive *sequence numbers*. A contribution is *visible* if it counts toward the model. The *founder* is the key that
+created the run, and may retract anyone's contributions. `NodeStatistics` documents the individual fields.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +26,11 @@ MAX_LISTED = 16
 """The maximum number of peers, and of authors, that are listed individually."""
 
 MAX_PROBLEMS = 64
-"""The maximum length of each list of problems, so that peers cannot make the statistics grow unboundedly."""
+"""The maximum length of the lists of faulty authors and excluded contributions, which peers could otherwise inflate."""
 
 
 class VolunteerLike(Protocol):
-    """The interface shared by the built-in volunteer and the one that runs a custom loop."""
+    """The part of a node that trains, with either the built-in training loop or the user's own."""
 
     def statistics(self) -> VolunteerStatistics: ...
     @property

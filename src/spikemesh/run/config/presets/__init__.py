@@ -1,8 +1,9 @@
 """Load presets and apply overrides to them.
 
-A preset is a TOML file with the sections `[model]`, `[train]` and `[outer]`, each listing the values that differ from
-the defaults. The built-in presets are the files in this folder, and users can pass a path to their own. An override
-replaces one value and is addressed by a dotted key, such as `model.d_model`.
+A preset is a TOML file with the sections `[model]` (architecture), `[train]` (local training) and `[outer]` (the outer
+optimizer, as in DiLoCo). Each section lists the values that differ from the defaults. The built-in presets are the
+files in this folder, and users can pass a path to their own. An override replaces one value and is addressed by a
+dotted key, such as `model.d_model`.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ PRESET_NAMES = tuple(sorted(_FILES))
 DEFAULT_PRESET = "nano"
 """The preset that new runs and the demo use unless another one is given."""
 DEFAULT_FAMILY = "classic"
-"""The model family of a preset that does not set `model.family`."""
+"""The architecture (model family) of a preset that does not set `model.family`."""
 
 ROUNDS_KEY = "train.num_rounds"
 FAMILY_KEY = "model.family"
