@@ -228,4 +228,5 @@ def test_missing_folder_is_not_reported_as_disk_failure(tmp_path: Path) -> None:
 def test_help_groups_subcommands_and_options(run: Run) -> None:
     top_level, join = run("--help")[1], run("join", "--help")[1]
     assert "Train together:\n  demo " in top_level and "Merge checkpoints:\n  merge " in top_level
-    assert "Arguments:\n  run " in join and "Network:\n  --bind " in join and "Options:\n  --help " in join
+    assert "join [OPTIONS] RUN\n" in join
+    assert "Arguments:\n  RUN " in join and "Network:\n  --bind " in join and "Options:\n  --help " in join

@@ -162,7 +162,7 @@ def test_reports_vocabulary_alignment(run: Run, files: Path) -> None:
         "Aligned embed_tokens.weight by token to base/tokenizer.json: 3 rows, including 1 of padding.",
         "Dropped 1 token of x that the output vocabulary lacks: new.",
         "Config and tokenizer files come from base: config.json, tokenizer.json.",
-        "Another input has different versions of: tokenizer.json. Choose with --aux-from.",
+        "Another input has different versions of: tokenizer.json. Choose which versions to copy with --aux-from.",
     ]
     code, stdout, _ = run(*arguments, "--dry-run")
     assert code == 0 and stdout.splitlines()[-4:] == expected

@@ -31,7 +31,7 @@ SECTIONS = {
     "Merge checkpoints": ("merge", "unmerge", "verify", "inspect"),
     "Diagnose": ("doctor", "simulate"),
 }
-"""The subcommands by help section. Subcommand `name` is the function `name` in the module `commands.name`."""
+"""The subcommands under each heading of `--help`. For example, `join` is the function `join` in `commands/join.py`."""
 
 SUBCOMMANDS = {name: section for section, names in SECTIONS.items() for name in names}
 """The help section of each subcommand."""
@@ -46,7 +46,9 @@ def build_app(subcommand: str | None = None) -> typer.Typer:
         name="spikemesh",
         cls=SectionedGroup,
         help="Train a sparse spiking language model together, peer to peer, without a cluster or a server.\n\n"
-        "Start with `spikemesh demo`. Run `spikemesh COMMAND --help` for the options of a command.",
+        "Start with `spikemesh demo`. To train with others, create a run (a shared training job) with `init`. Each "
+        "participant then starts a node (a process with its own folder) with `join`.\n\n"
+        "Run `spikemesh COMMAND --help` for the options of a command.",
         epilog=EXIT_CODES_HELP,
         no_args_is_help=True,
         add_completion=False,
@@ -71,13 +73,17 @@ def _global_options(
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
-    """Declare the options before the subcommand. Without a callback, Typer would make a lone subcommand the app."""
+    """Declare the options that come before the subcommand.
+
+    This callback is also needed when only one subcommand is loaded. Without it, Typer would treat that subcommand as
+    the whole program and would not accept the subcommand's name as an argument.
+    """
 
 
 def main() -> None:
     """Run the command line. An expected error prints a message to stderr and exits with its code from `EXIT_CODES`."""
     prepare_streams()
-    atexit.register(gc.freeze)  # The final garbage collection takes half a second once torch is loaded.
+    atexit.register(gc.freeze)  # Skip the garbage collection at exit, which takes 0.5 s once torch is loaded.
     subcommand = sys.argv[1] if len(sys.argv) > 1 else None
     if subcommand in NO_BLAS_SUBCOMMANDS:
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
@@ -92,8 +98,9 @@ def main() -> None:
         if expected is None:
             raise
         if str(expected):
-            text = "\n".join(map(escape_name, str(expected).split("\n")))  # It may quote untrusted files.
-            with contextlib.suppress(OSError):  # If stderr is full too, only the exit code remains.
+            # Escape control characters, because the message may quote untrusted files.
+            text = "\n".join(map(escape_name, str(expected).split("\n")))
+            with contextlib.suppress(OSError):  # If stderr cannot be written, the exit code still reports the error.
                 print(f"spikemesh: {text}", file=sys.stderr)
         sys.exit(get_exit_code(expected))
 

@@ -24,7 +24,11 @@ EMPTY_PATH_ERROR = "expected a file or a folder, got an empty string. Is a shell
 """An empty path is rejected because it would select the whole current directory."""
 
 DESCRIPTOR_PATHS = ("/dev/stdin", "/dev/fd/", "/proc/self/fd/")
-"""Paths that a shell passes for `<(command)` and the like. They are already open, so reading needs no new writer."""
+"""Prefixes of the paths that a shell passes for standard input and for `<(command)`.
+
+Other pipes are rejected, because opening a named pipe blocks until a writer appears. These paths are allowed, because
+the shell has already connected a writer to them.
+"""
 
 SPECIAL_FILE_TYPES = {
     stat.S_IFIFO: "a named pipe",
@@ -50,8 +54,12 @@ class SectionedGroup(TyperGroup):
 class Subcommand(TyperCommand):
     """A subcommand that validates its arguments and lists each option under its `rich_help_panel` heading.
 
-    It rejects non-finite numbers, invalid UTF-8, empty paths, unreadable paths and special files.
+    It rejects non-finite numbers, invalid UTF-8, empty or unreadable paths, and named pipes, sockets and devices.
     """
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        """Show a required argument as `RUN` in the usage line, where Typer would print `{RUN}`."""
+        return [piece.strip("{}") for piece in super().collect_usage_pieces(ctx)]
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         rows = [

@@ -17,19 +17,19 @@ from spikemesh.errors import (
 
 EXIT_CODES: tuple[tuple[int, type[BaseException], str], ...] = (
     (130, KeyboardInterrupt, "interrupted; run the same command to resume"),
-    (3, TicketError, "the ticket or folder does not identify a run"),
+    (3, TicketError, "the given ticket or folder does not lead to a training run"),
     (4, TransportError, "no peer could be reached"),
     (5, StoreFull, "the disk is full"),
     (6, StoreCorrupt, "stored data is corrupt"),
-    (7, StoreError, "the folder cannot be used"),
+    (7, StoreError, "a folder cannot be used, for example because it is locked or read-only"),
     (8, DataError, "the dataset cannot be used"),
-    (9, Divergence, "the same inputs gave a different result"),
+    (9, Divergence, "`verify` found that a merged checkpoint does not match its inputs"),
     (10, InvalidData, "a file or a peer's data is invalid"),
     (11, CheckpointError, "checkpoints are incompatible or missing"),
     (1, SpikemeshError, "other error"),
     (2, ValueError, "invalid arguments"),
 )
-"""Rows of (exit code, exception type, description). The first matching type applies."""
+"""Rows of (exit code, exception type, description). An error gets the code of the first row whose type it matches."""
 
 # The leading \b stops Click from rewrapping the lines.
 EXIT_CODES_HELP = "\b\nExit codes:\n    0  success" + "".join(

@@ -28,14 +28,14 @@ def parse_option(parse: Callable[[Value], Result], value: Value, option: str | N
 MAX_SEED = (1 << 64) - 1
 
 
-def check_threads(number: int | None) -> int | None:
+def check_threads(num_threads: int | None) -> int | None:
     """Reject more threads than CPU cores. Extra threads only slow training down, and huge counts hang the machine."""
     num_cores = os.cpu_count() or 1
-    if number is not None and not 0 <= number <= num_cores:
+    if num_threads is not None and not 0 <= num_threads <= num_cores:
         raise typer.BadParameter(
-            f"expected 1 to {num_cores} (the number of CPU cores), or 0 to let torch decide, got {number}"
+            f"expected 1 to {num_cores} (the number of CPU cores), or 0 to let torch decide, got {num_threads}"
         )
-    return number
+    return num_threads
 
 
 DATA_HELP = (
@@ -45,8 +45,12 @@ DATA_HELP = (
 
 COLUMN_HELP = "Column that holds the text in .jsonl and .parquet files."
 
-FOLDER_ARGUMENT: Any = typer.Argument(help="The node's folder.")
-MODEL_ARGUMENT: Any = typer.Argument(help="A node's folder (to use the run's merged model) or a model file.")
+FOLDER_ARGUMENT: Any = typer.Argument(
+    metavar="FOLDER", help="The node's folder, created by `spikemesh init` or `spikemesh join`."
+)
+MODEL_ARGUMENT: Any = typer.Argument(
+    metavar="MODEL", help="A spikemesh model file, or a node's folder to use the latest model that the node saved."
+)
 JSON_OPTION = typer.Option("--json", help="Print the result as JSON.")
 PROMPT_OPTION = typer.Option(help='Text for the model to continue. Default: "def ".', show_default=False)
 TEMPERATURE_HELP = "Sampling temperature. 0 always picks the most likely byte."
@@ -78,11 +82,16 @@ def require_new_file(out: Path, *, force: bool) -> None:
         raise CheckpointError(f"{out} already exists. Choose another name, or use --force to overwrite a file.")
 
 
-PRESET_HELP = f"Model and training configuration: {', '.join(PRESET_NAMES)}, or the path of a TOML file."
+PRESET_HELP = (
+    f"Preset, which sets the model size and the training hyperparameters: {', '.join(PRESET_NAMES)}, or the path of a "
+    "TOML file. `tiny` is a test that trains in seconds. `nano`, `small` and `base` have about 0.25, 1 and 10 million "
+    "trainable parameters. The `classic` presets use a simpler architecture. `140m`, `618m` and `1b` are only for size "
+    "estimates."
+)
 
 BUCKET_HELP = (
-    "Shared storage through which nodes exchange updates: a path on a shared disk, or a URL such as "
-    "s3://name/folder. Can be repeated."
+    "A bucket is shared storage through which nodes exchange weight updates. Give a path on a shared disk, or a URL "
+    "such as s3://name/folder. Can be repeated."
 )
 
 

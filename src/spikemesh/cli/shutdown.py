@@ -1,8 +1,8 @@
 """Graceful shutdown of a node on Ctrl-C, SIGTERM, a closed terminal (SIGHUP) or, optionally, the end of stdin.
 
-The first signal is acknowledged immediately, even during a slow import or connection attempt, and starts a graceful
-shutdown. A second signal ends the process at once. This is safe because everything that peers have acknowledged is
-already on disk.
+The first signal prints a message at once, even during a slow import or connection attempt, and starts a graceful
+shutdown. A second signal ends the process immediately. That is safe, because a node writes data to disk before it
+confirms or publishes the data to its peers.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class GracefulShutdown:
         self._stop: Callable[[], object] = _exit_now
         self._terminals = [fd for fd in (1, 2) if os.isatty(fd)]
 
-    def handle_signal(self, number: int, _frame: FrameType | None) -> None:
+    def handle_signal(self, signal_number: int, _frame: FrameType | None) -> None:
         """Start the shutdown on the first signal, and exit immediately on a repeated one."""
         if not self.is_requested:
             self.is_requested, self._requested_s = True, time.monotonic()
@@ -47,20 +47,20 @@ class GracefulShutdown:
             with contextlib.suppress(OSError):  # Use os.write because the signal may have interrupted a print call.
                 os.write(2, message.encode(sys.stderr.encoding or "ascii", "replace"))
             self._stop()
-        elif number in STOP_SIGNALS and time.monotonic() >= self._requested_s + DEBOUNCE_S:
+        elif signal_number in STOP_SIGNALS and time.monotonic() >= self._requested_s + DEBOUNCE_S:
             os._exit(INTERRUPTED_EXIT_CODE)
 
     def run(self, node: Coroutine[None, None, None]) -> None:
         """Run `node` with `asyncio.run`. After a shutdown signal, this exits the process instead of returning.
 
-        The signal cancels `node`. If `node` is inside `run_until_signal` at that moment, only that inner work is
-        canceled.
+        A signal normally cancels all of `node`. But if `node` is awaiting `run_until_signal(work)`, the signal cancels
+        only `work`, and `node` continues with its cleanup.
         """
         asyncio.run(self._run(node))
 
     async def _run(self, node: Coroutine[None, None, None]) -> None:
         await self.run_until_signal(node)
-        if self.is_requested:  # Do not wait for threads, which may be importing torch or stuck on a bucket.
+        if self.is_requested:  # Exit without joining threads, which may be importing torch or stuck in network I/O.
             with contextlib.suppress(OSError):
                 sys.stdout.flush()
             os._exit(0)
@@ -88,23 +88,23 @@ def graceful_shutdown(*, on_eof: bool) -> Iterator[GracefulShutdown]:
     signals = [*STOP_SIGNALS, EOF_SIGNAL]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
         signals.append(signal.SIGHUP)
-    old_handlers = {number: signal.signal(number, shutdown.handle_signal) for number in signals}
+    old_handlers = {signal_number: signal.signal(signal_number, shutdown.handle_signal) for signal_number in signals}
     if on_eof:
         threading.Thread(target=_signal_on_eof, name="standard input", daemon=True).start()
     try:
         yield shutdown
     finally:
-        for number, handler in old_handlers.items():
-            signal.signal(number, handler)
+        for signal_number, handler in old_handlers.items():
+            signal.signal(signal_number, handler)
 
 
 def _exit_now() -> None:
-    """Exit directly. This is the stop action before the node has started."""
+    """Exit the process. A signal triggers this if it arrives before the node has started."""
     sys.exit(0)
 
 
 def _do_nothing() -> None:
-    """Let the cleanup finish. This is the stop action after the work has ended."""
+    """Let the node finish its cleanup. A signal triggers this if it arrives after the node's work has ended."""
 
 
 def _signal_on_eof() -> None:

@@ -1,4 +1,4 @@
-"""Handling of standard streams that are closed, full, piped to an exited reader or limited in their encoding."""
+"""Handle standard streams that are closed, on a full disk, piped to a program that has exited, or not in UTF-8."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class _Stdout(io.TextIOWrapper):
     """
 
     def write(self, text: str) -> int:
-        if text == "":  # Click probes the stream with an empty write and would swallow the error.
+        if text == "":  # Click tests the stream with an empty write and ignores errors, which would hide ours.
             return 0
         with self._fail_once():
             return super().write(text)
@@ -44,8 +44,9 @@ class _Stdout(io.TextIOWrapper):
 def prepare_streams() -> None:
     """Make it safe to print any text, even if a standard stream is closed or cannot encode the text.
 
-    A closed stream is reopened on /dev/null so that training continues. This also occupies its file descriptor, which
-    would otherwise go to the next opened file, such as the node's database.
+    A closed stream is reopened on /dev/null so that training continues. Reopening also occupies the stream's file
+    descriptor. Otherwise, the next file to be opened, such as the node's database, would get that descriptor and could
+    be overwritten by printed output.
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:

@@ -1,6 +1,8 @@
 """The two baselines with which the demo compares its merged model.
 
-Both use the run's initial weights, number of steps and learning rate schedule.
+The merged model is the one that the demo's volunteers train together. Both baselines use the same initial weights,
+number of steps and learning rate schedule as the volunteers. They read these from the genesis, which is the run's
+immutable description.
 
 - The single-worker baseline is one volunteer that trains alone on its data shard.
 - The centralized baseline trains on all data with the combined batch size of all volunteers, as a cluster would.
@@ -35,7 +37,10 @@ StepCounts: TypeAlias = MutableSequence[int]
 BASELINE_SEED = 7_777
 POLL_S = 0.5
 STALL_TIMEOUT_S = 1800.0
-"""Time without a training step after which a worker is presumed dead. A killed pool worker never reports back."""
+"""The time without a training step after which a worker process is presumed dead.
+
+`multiprocessing.Pool` does not report a killed worker, so without this timeout the demo would wait forever.
+"""
 
 _steps: StepCounts
 """The step count of each baseline, in memory shared with the parent. It is set only in worker processes."""
@@ -58,7 +63,11 @@ class Baselines(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def train_baselines(folder: Path, founder: RunFolder, data: Path | None, *, seed: int, num_shards: int) -> Baselines:
-    """Train both baselines in parallel processes. The result is cached in `baselines.json` in `folder`."""
+    """Train both baselines in parallel processes. The result is cached in `baselines.json` in `folder`.
+
+    `founder` is the folder of the volunteer that created the run. `num_shards` is the number of parts into which the
+    volunteers split the dataset.
+    """
     from spikemesh.train import TrainConfig
 
     path = folder / "baselines.json"
@@ -88,7 +97,10 @@ def track_progress(
     wait: Callable[[], bool],
     clock: Callable[[], float] = time.monotonic,
 ) -> None:
-    """Report the progress of the slower baseline until `wait`, which blocks briefly, returns True.
+    """Report the progress of the slower baseline until training ends.
+
+    `num_done` returns that baseline's number of finished steps. `wait` blocks briefly and returns whether training has
+    ended.
 
     Raises:
         SpikemeshError: If no step completes for `STALL_TIMEOUT_S`.
@@ -119,10 +131,10 @@ def _poll(results: Sequence[AsyncResult[Baseline]]) -> bool:
 
 
 def _init_worker(steps: StepCounts) -> None:
-    """Set up a worker process. It ignores Ctrl-C, because the parent handles that by terminating the pool.
+    """Set up a worker process. The worker ignores Ctrl-C, because the parent handles Ctrl-C by terminating the pool.
 
-    Idle OpenMP threads are made to sleep instead of spinning on cores that the other baseline needs, which saves a
-    quarter of the time. This must be set before torch is imported.
+    `OMP_WAIT_POLICY` makes idle OpenMP threads sleep instead of spinning on cores that the other baseline needs. This
+    saves a quarter of the training time. The variable must be set before torch is imported.
     """
     global _steps
     _steps = steps
@@ -140,7 +152,10 @@ def _train(
     batch_factor: int,
     threads: int,
 ) -> Baseline:
-    """Train one baseline without an outer optimizer, and report its progress in `_steps[index]`."""
+    """Train one baseline with plain AdamW, and report its progress in `_steps[index]`.
+
+    `data_shard=(i, n)` selects part i of n of the dataset. The run's batch size is multiplied by `batch_factor`.
+    """
     import torch
 
     from spikemesh.run.model_file import build_model
@@ -152,13 +167,13 @@ def _train(
     model = build_model(genesis, read_tensor_file(initial_weights))
     train_config, corpus = TrainConfig.from_dict(genesis.train), Corpus.load(data)
     train_config = train_config.replace(batch_size=train_config.batch_size * batch_factor)
-    reader, optimizer = (
+    runner, optimizer = (
         TBPTTRunner(corpus.get_shard(*data_shard), train_config, seed=BASELINE_SEED + seed),
         AdamW(model, train_config),
     )
     start_s, num_tokens = time.monotonic(), 0
     for step in range(train_config.num_steps):
-        num_tokens += reader.train_step(
+        num_tokens += runner.train_step(
             model, optimizer, step, train_config.lr_at(step / train_config.num_steps)
         ).num_tokens
         _steps[index] = step + 1

@@ -1,4 +1,9 @@
-"""Estimation of the demo's running time from one measured training step, and the choice of how many rounds to run."""
+"""Estimate the demo's running time from the time of a training step, and choose how many rounds to run.
+
+The demo first trains a swarm of volunteer processes, in rounds of `inner_steps` steps. It then trains two baselines: a
+single worker, and a centralized one with four times the batch size. The cost of each phase is given below as a multiple
+of the cost of one volunteer's training.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +25,14 @@ MAX_DURATION_S = 20 * 60.0
 MIN_ROUNDS = 5
 """The fewest rounds that leave time to kill one volunteer and add another partway through."""
 
-SWARM_STEPS = 4.4
-"""The swarm's work relative to one volunteer's: four full runs, plus 0.4 for the volunteer that joins late."""
+SWARM_COST = 4.4
+"""The cost of the swarm: four volunteers that train throughout, plus 0.4 for the volunteer that joins late."""
 
-BASELINE_STEPS, CENTRALIZED_STEPS, CENTRALIZED_THREADS = 5.0, 4.0, 2
-"""The relative work of both baselines, the relative work of the centralized one, and the latter's thread count."""
+BASELINES_COST = 5.0
+"""The cost of both baselines together."""
+
+CENTRALIZED_COST, CENTRALIZED_THREADS = 4.0, 2
+"""The cost of the centralized baseline alone, and the number of threads that it uses."""
 
 OVERHEAD = 1.25
 """Total time divided by pure training time, measured on two AVX2 cores. It covers cache contention, sync and I/O."""
@@ -46,8 +54,8 @@ class Workload:
 
 def estimate_duration_s(step_s: float, num_rounds: int, workload: Workload) -> float:
     """Estimate the demo's total time if one training step takes `step_s` seconds on one core."""
-    swarm = SWARM_STEPS / min(workload.num_cores, 4)
-    baselines = max(BASELINE_STEPS / workload.num_cores, CENTRALIZED_STEPS / CENTRALIZED_THREADS)
+    swarm = SWARM_COST / min(workload.num_cores, 4)
+    baselines = max(BASELINES_COST / workload.num_cores, CENTRALIZED_COST / CENTRALIZED_THREADS)
     return FIXED_S + OVERHEAD * step_s * num_rounds * workload.inner_steps * (swarm + baselines)
 
 

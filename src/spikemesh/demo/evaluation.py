@@ -1,4 +1,8 @@
-"""Evaluation of a finished demo. Every number in the report is measured from the nodes' folders."""
+"""Evaluate a finished demo from the files in the volunteers' folders, and write its report.
+
+The merged model is the one that the volunteers trained together. A contribution is one volunteer's published weight
+update from one round. It consists of a small signed record and the encoded update itself, called the delta.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +89,10 @@ def make_report(
 
 
 def make_node_report(name: str, statistics: NodeStatistics | None, *, killed: bool, late: bool) -> NodeReport:
-    """Build one volunteer's row of the report from its final statistics."""
+    """Build one volunteer's row of the report from its final statistics.
+
+    `killed` marks the volunteer that the demo killed and restarted. `late` marks the one that joined partway through.
+    """
     if statistics is None or statistics.volunteer is None:
         raise SpikemeshError(f"{name} saved no statistics, so the report cannot be written. Run the demo again.")
     return NodeReport(
@@ -129,7 +136,7 @@ def _measure_losses(
 
 
 def _measure_spike_rates(model: SpikingLM, corpus: Corpus, seq_len: int) -> dict[str, float]:
-    """Return the spike rate of each population on the held-out text."""
+    """Return the spike rate of each layer of neurons on the held-out text."""
     import torch
 
     from spikemesh.models import measure_spike_rates

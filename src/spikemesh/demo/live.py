@@ -1,6 +1,9 @@
 """The demo's progress display: a live table on a terminal, or occasional plain lines in a log.
 
 `render_table` and `format_log_line` are pure functions of the polled statistics. `LiveDisplay` prints their results.
+
+Each volunteer's row shows its digest, which is a hash of its merged weights. Equal digests get the same color, so it is
+easy to see when the volunteers agree. A volunteer in the state "gossip" only forwards updates and does not train.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from spikemesh.report.schema import Event
 from spikemesh.units import format_bytes, format_duration, nats_to_bits
 
 Row: TypeAlias = tuple[str, NodeStatistics | None, str]
-"""A volunteer's name, its latest statistics, and a note that, if not empty, is shown instead of its state."""
+"""A volunteer's name, its latest statistics (None if it is down), and a note. A non-empty note replaces the state."""
 
 LINE_PERIOD_S = 10.0
 NUM_EVENTS = 4
@@ -60,7 +63,7 @@ class EtaEstimator:
     """Estimates each volunteer's remaining time from its progress since it was first observed."""
 
     def __init__(self) -> None:
-        self._first: dict[str, tuple[float, float]] = {}
+        self._first_seen: dict[str, tuple[float, float]] = {}
 
     def observe(self, rows: Sequence[Row], elapsed_s: float) -> dict[str, float]:
         """Record the current progress and return the remaining seconds by name, for volunteers with an estimate."""
@@ -69,11 +72,11 @@ class EtaEstimator:
             if statistics is None or statistics.volunteer is None:
                 continue
             progress = statistics.volunteer.progress
-            start_s, start = self._first.setdefault(name, (elapsed_s, progress))
+            start_s, start_progress = self._first_seen.setdefault(name, (elapsed_s, progress))
             if progress >= 1.0:
                 left_s[name] = 0.0
-            elif progress - start >= MIN_PROGRESS:
-                left_s[name] = (elapsed_s - start_s) * (1.0 - progress) / (progress - start)
+            elif progress - start_progress >= MIN_PROGRESS:
+                left_s[name] = (elapsed_s - start_s) * (1.0 - progress) / (progress - start_progress)
         return left_s
 
 
@@ -129,7 +132,7 @@ class LiveDisplay:
 
 
 def format_log_line(rows: Sequence[Row], elapsed_s: float, *, left_s: Mapping[str, float] | None = None) -> str:
-    """Summarize the whole swarm in one line."""
+    """Summarize all volunteers in one line. `left_s` maps volunteer names to their estimated remaining seconds."""
     nodes = [statistics for _, statistics, _ in rows if statistics is not None]
     training = [statistics.volunteer for statistics in nodes if statistics.volunteer is not None]
     losses = [volunteer.loss_nats for volunteer in training if volunteer.loss_nats is not None]
@@ -179,7 +182,11 @@ def render_table(
     left_s: Mapping[str, float] | None = None,
     width: int = FULL_WIDTH,
 ) -> RenderableType:
-    """Render the swarm in at most `width` characters. Narrow layouts shorten the cells, then drop columns."""
+    """Render the volunteers as a table that is at most `width` characters wide.
+
+    Below `FULL_WIDTH`, the cells are shortened. Below `COMPACT_WIDTH`, some columns are also dropped. `left_s` maps
+    volunteer names to their estimated remaining seconds.
+    """
     full, small = width >= FULL_WIDTH, width < COMPACT_WIDTH
     colors = assign_digest_colors(statistics.digest for _, statistics, _ in rows if statistics is not None)
     table = Table(box=None, padding=(0, 2 if full else 1, 0, 0), pad_edge=False, header_style="dim")

@@ -39,10 +39,11 @@ class VolunteerProcess:
         return self.folder.path.with_suffix(".log")
 
     def start(self, run: str) -> None:
-        """Start the process. `run` is a ticket or the path of this volunteer's own folder.
+        """Start the process. `run` is a ticket (another node's invitation) or this volunteer's own folder.
 
-        The process gets its own session, so that Ctrl-C reaches only the demo. Its stdin is an unused pipe, which
-        closes however the parent exits and then makes the volunteer shut down.
+        The process gets its own session, so that Ctrl-C reaches only the demo. Its stdin is a pipe that the demo never
+        writes to. The pipe closes when the demo exits, even after a crash, and `--exit-on-eof` then stops the
+        volunteer.
         """
         self.folder.ticket_path.unlink(missing_ok=True)
         command = [*self._program, "join", run, "--exit-on-eof", *self._options]
@@ -123,7 +124,7 @@ class LocalSwarm:
 
 
 def have_converged(statistics: list[NodeStatistics | None]) -> bool:
-    """Return whether all volunteers have finished training and hold the same records and accumulator."""
+    """Return whether all volunteers have finished training, received the same updates and computed the same weights."""
     known = [s for s in statistics if s is not None]
     done = all(s.volunteer is not None and s.volunteer.state == "done" for s in known)
     return len(known) == len(statistics) and done and len({(s.set_digest, s.digest) for s in known}) == 1

@@ -2,6 +2,10 @@
 
 Four volunteers train one model. Partway through, one is killed and restarted, and a fifth joins. Progress is saved in
 the demo's folder, so an interrupted demo can resume.
+
+The founder is the first volunteer, which creates the run and its genesis (the run's immutable description). The others
+join with a ticket, which is an invitation string from a running volunteer. A digest is a hash of a volunteer's merged
+weights, so equal digests mean that the volunteers agree.
 """
 
 from __future__ import annotations
@@ -71,9 +75,12 @@ def run_demo(folder: Path, *, data: Path | None, seed: int, preset: str, fresh: 
         load_dataset(TrainingSetup(config=NodeConfig(data=encode_path(data), data_shard=f"0/{NUM_VOLUNTEERS}")))
     folder.mkdir(parents=True, exist_ok=True)
     state.save(folder)
-    for number in (signal.SIGTERM, signal.SIGHUP):  # Treat these like Ctrl-C, so that no volunteer is left running.
-        if signal.getsignal(number) is signal.SIG_DFL:
-            signal.signal(number, signal.default_int_handler)
+    for signal_number in (
+        signal.SIGTERM,
+        signal.SIGHUP,
+    ):  # Treat these like Ctrl-C, so that no volunteer is left running.
+        if signal.getsignal(signal_number) is signal.SIG_DFL:
+            signal.signal(signal_number, signal.default_int_handler)
     try:
         _train_and_report(folder, state, data, preset, full=full)
     except KeyboardInterrupt:
@@ -97,7 +104,7 @@ def _train_and_report(folder: Path, state: DemoState, data: Path | None, preset:
         state.length = _choose_length(founder, preset, full=full)
         state.save(folder)
     print(describe_length(state.length), flush=True)
-    volunteers = [_make_volunteer(folder, number, data, state.seed) for number in range(NUM_VOLUNTEERS + 1)]
+    volunteers = [_make_volunteer(folder, index, data, state.seed) for index in range(NUM_VOLUNTEERS + 1)]
     if not state.trained:
         with LocalSwarm(volunteers) as swarm:
             _train_swarm(swarm, folder, state)
@@ -106,8 +113,8 @@ def _train_and_report(folder: Path, state: DemoState, data: Path | None, preset:
     print("Training the baselines: a single worker, and centralized with four times the batch size ...", flush=True)
     baselines = train_baselines(folder, founder, data, seed=state.seed, num_shards=NUM_VOLUNTEERS)
     nodes = [
-        make_node_report(v.name, v.statistics(), killed=number == KILLED_INDEX, late=number == LATE_INDEX)
-        for number, v in enumerate(volunteers)
+        make_node_report(v.name, v.statistics(), killed=index == KILLED_INDEX, late=index == LATE_INDEX)
+        for index, v in enumerate(volunteers)
     ]
     with show_progress() as progress:
         report = make_report(folder, state, nodes, founder, baselines, data, progress)
@@ -115,7 +122,11 @@ def _train_and_report(folder: Path, state: DemoState, data: Path | None, preset:
 
 
 def _choose_length(founder: RunFolder, preset: str, *, full: bool) -> RunLength:
-    """Time a training step and shorten the run if needed. The genesis can still change, since no peer has it yet."""
+    """Time a training step and reduce the number of rounds if the demo would take too long.
+
+    The number of rounds is part of the genesis. Rewriting the genesis is safe here, because no volunteer has started
+    yet.
+    """
     genesis = founder.read_genesis()
     with show_progress() as progress:
         progress.begin("measuring a training step", 0)
@@ -131,7 +142,7 @@ def _choose_length(founder: RunFolder, preset: str, *, full: bool) -> RunLength:
 
 
 def _make_volunteer(folder: Path, index: int, data: Path | None, seed: int) -> VolunteerProcess:
-    """Configure volunteer `index`, counted from 0. The late one reuses the first one's shard with another seed."""
+    """Configure volunteer `index`, counted from 0. The late volunteer shares the data shard of volunteer 0."""
     shard = f"{index % NUM_VOLUNTEERS}/{NUM_VOLUNTEERS}"
     options = ["--data-shard", shard, "--seed", str(seed * 1000 + index), "--bind", "127.0.0.1:0", "--threads", "1"]
     if data is not None:
@@ -188,7 +199,7 @@ def _start_all(swarm: LocalSwarm, state: DemoState, clock: _Stopwatch) -> None:
 
 
 def _inject_churn(swarm: LocalSwarm, state: DemoState, progress: float) -> None:
-    """When they are due, kill and restart one volunteer, and let the late volunteer join from a peer's snapshot."""
+    """Kill and restart one volunteer once `progress` reaches `KILL_AT`, and start the late volunteer at `LATE_AT`."""
     if not state.killed and progress >= KILL_AT:
         victim = swarm.volunteers[KILLED_INDEX]
         victim.kill()

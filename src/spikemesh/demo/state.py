@@ -12,10 +12,17 @@ from spikemesh.report.schema import Event, HistoryPoint, RunLength
 
 
 class DemoState(msgspec.Struct, kw_only=True):
-    """How far a demo has come. Times are seconds of running time, summed over all resumptions.
+    """How far a demo has come. Times count only the seconds during which the demo ran, across all restarts.
 
-    `killed`, `late` and `trained` record that a volunteer has been killed, that the late volunteer has joined, and that
-    the swarm has finished.
+    Attributes:
+        swarm_seconds: How long the volunteers have been running.
+        train_start_s: When the first training step finished.
+        train_end_s: When the last volunteer finished training.
+        killed: Whether the demo has already killed and restarted one volunteer, which it does once on purpose.
+        late: Whether the extra volunteer that joins partway through has been started.
+        trained: Whether all volunteers have finished and agree on the weights.
+        length: The number of rounds chosen for this machine, or None if it has not been chosen yet.
+        history: Periodic samples of the volunteers' statistics, for the report's plots.
     """
 
     seed: int

@@ -1,6 +1,7 @@
 """Render matplotlib figures as SVG that follows the page's light or dark theme (see `style.py`).
 
-Figures are drawn with the placeholder colors below, which are then replaced with CSS variables in the SVG text.
+Matplotlib does not accept CSS variables as colors. Figures are therefore drawn with the placeholder colors below, which
+are then replaced with CSS variables in the SVG text.
 """
 
 from __future__ import annotations
@@ -61,6 +62,6 @@ def render_inline_svg(figure: Figure, key: str) -> str:
     svg = re.sub(r'( id="|url\(#|href="#)', rf"\g<1>{key}-", svg)
     for name, color in COLORS.items():
         svg = svg.replace(color, f"var(--{name})")
-    for number, color in enumerate(SERIES):
-        svg = svg.replace(color, f"var(--series-{number})")
+    for index, color in enumerate(SERIES):
+        svg = svg.replace(color, f"var(--series-{index})")
     return svg.replace("<svg ", '<svg aria-hidden="true" focusable="false" ', 1)

@@ -77,9 +77,10 @@ def _is_harmless(char: str) -> bool:
 
 
 def assign_digest_colors(digests: Iterable[str]) -> dict[str, int]:
-    """Assign each digest a color index below `NUM_COLORS`. Indices are distinct as long as there are enough of them.
+    """Assign a color index below `NUM_COLORS` to each digest (a hash of a node's weights).
 
-    The index is derived from the digest, so it is stable across calls unless two digests collide.
+    The index is derived from the digest, so a digest normally keeps its color between calls. If two digests would get
+    the same index, one of them moves to the next free index. Colors repeat only if there are more digests than colors.
     """
     colors: dict[str, int] = {}
     for digest in sorted(set(digests)):

@@ -1,5 +1,10 @@
 """Render the demo's `report.html`: one self-contained page, with no scripts and no external resources.
 
+The page compares the merged model, which the volunteers trained together, with two baselines (see `schema.py`). A
+digest is a hash of a volunteer's weights. A contribution is one volunteer's published weight update from one round. A
+snapshot is a copy of a peer's merged state, from which a late volunteer starts. Other peers attest a snapshot by
+confirming that it is correct.
+
 All untrusted text is escaped. It passes through `_escape_line`, or through `_escape(sanitize_text(...))` for the
 multi-line sample.
 """
@@ -109,6 +114,7 @@ def _describe_run(report: Report) -> str:
 
 
 def _render_tiles(report: Report) -> str:
+    """Render the grid of headline numbers at the top of the page."""
     loss, wire, nodes = report.loss, report.wire, report.nodes
     letters = list(assign_group_letters({node.name: node.digest for node in nodes}).values())
     rates = list(report.spike_rate.values())
@@ -317,6 +323,7 @@ def _render_row_header(name: str) -> str:
 
 
 def _render_cell(label: str, content: str, kind: str) -> str:
+    """Render a table cell with the CSS class `kind`. On a phone, `label` is shown in place of the column header."""
     return f'<td class="{kind}" data-label="{label}">{content}</td>'
 
 

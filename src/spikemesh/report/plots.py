@@ -1,6 +1,11 @@
 """The plots of the demo's report page. Each is drawn as SVG twice, for a wide and for a narrow screen.
 
-The only untrusted text in the plots is layer names, which are reduced to ASCII and never parsed as math.
+The merged model is the one that the volunteers trained together. It is compared with two baselines: a single worker
+that trains alone, and centralized training on all data. The *gap* is the difference between the losses of these
+baselines.
+
+Layer names are the only text in the plots that could come from an untrusted source. They are reduced to ASCII, and
+matplotlib's `$...$` math syntax is turned off.
 """
 
 from __future__ import annotations
@@ -154,10 +159,10 @@ def _draw_gap(axes: Axes, report: Report, narrow: bool) -> None:
 
 def _draw_loss(axes: Axes, report: Report, narrow: bool) -> None:
     axes.set_ylabel("bits per byte")
-    for number, name in enumerate(list_series_names(report)):
+    for index, name in enumerate(list_series_names(report)):
         late = any(node.late for node in report.nodes if node.name == name)
         times, losses = _get_loss_series(report, name)
-        axes.plot(times, losses, color=SERIES[number % len(SERIES)], linestyle=(0, (4, 1.5)) if late else "-")
+        axes.plot(times, losses, color=SERIES[index % len(SERIES)], linestyle=(0, (4, 1.5)) if late else "-")
     low, high = _compute_loss_limits(report)
     axes.set_ylim(low, high)
     _draw_time_axis(axes, report)
@@ -222,10 +227,10 @@ def _draw_event_marks(axes: Axes, report: Report) -> None:
     end = max(1.0, _get_end_s(report))
     events = report.events[:MAX_EVENTS]
     positions = spread_labels([min(max(event.t_s, 0.0), end) for event in events], 0.05 * end)
-    for number, (event, position) in enumerate(zip(events, positions, strict=True), 1):
+    for index, (event, position) in enumerate(zip(events, positions, strict=True), 1):
         axes.axvline(event.t_s, color=COLORS["muted"], linewidth=0.8, linestyle=(0, (1, 2)), zorder=1)
         axes.annotate(
-            str(number),
+            str(index),
             (position, 1.0),
             xycoords=("data", "axes fraction"),
             xytext=(0, 3),
@@ -268,7 +273,7 @@ def _get_last_loss(report: Report, name: str) -> float | None:
 
 
 def _compute_loss_limits(report: Report) -> tuple[float, float]:
-    """Return the y range, leaving out the high losses of the first steps, which would flatten the rest."""
+    """Return the y range. It excludes the high initial losses, which would make the later curves look flat."""
     final_losses = _keep_finite(_get_final_losses(report).values()) or [nats_to_bits(2.0)]
     curves = [value for name in list_series_names(report) for value in _keep_finite(_get_loss_series(report, name)[1])]
     ceiling = 1.5 * max(final_losses)

@@ -140,7 +140,8 @@ def show_progress_bars(console: Console, clock: Clock = time.monotonic) -> Itera
         rich_bars.TextColumn("left"),
         rich_bars.TimeRemainingColumn(table_column=Column(min_width=7)),
     )
-    redirect = sys.stdout.isatty()  # Piped output must stay in its pipe instead of appearing above the bar.
+    # Rich can reroute stdout to print above the bar. If stdout is piped, that would take the output out of the pipe.
+    redirect = sys.stdout.isatty()
     display = rich_bars.Progress(*columns, console=console, transient=True, redirect_stdout=redirect, get_time=clock)
     with display:
         yield BarProgress(display)

@@ -1,7 +1,8 @@
 """Draw a spike raster in the terminal for `spikemesh watch`.
 
-Each line is one byte of text. It shows the spikes of each population (layer of neurons) and, for models with a copy
-head, the earlier position that the head copied from most.
+Each line is one byte of text and shows the spikes of each population (layer of neurons). Some models have a copy head,
+which predicts the next byte by attending to earlier bytes and copying them. For these models, the line also shows the
+*copy source*, which is the earlier byte that got the most attention.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ BLOCKS, ASCII = " ░▓█", " .o#"
 
 LABEL_COLUMNS = 5
 MIN_COLUMNS = 4
-"""The minimum width of a population. If not all fit, those closest to the output are shown."""
+"""The minimum width of a population, in characters. If not all populations fit, only the last ones are shown."""
 CONTEXT_BEFORE, CONTEXT_AFTER = 7, 4
 """The number of bytes shown before and after a copied byte."""
 COPY_COLUMNS = 10 + CONTEXT_BEFORE + CONTEXT_AFTER + 3
@@ -57,7 +58,10 @@ def _render_population(trace: SpikeTrace, name: str, columns: int, glyphs: str) 
 
 
 def _format_copy_source(trace: SpikeTrace, position: int) -> str:
-    """Format the copy head's strongest source as weight, position and context: `12 %  31 elf.na[m]e =`."""
+    """Format the copy source of the byte at `position`, or return "" if there is none.
+
+    In `12 %  31 elf.na[m]e =`, the source is the `m` at position 31, and it got 12 % of the attention.
+    """
     for source, weight in trace.top_copy_sources(position, 1):
         before = "".join(map(_to_char, trace.text[max(0, source - CONTEXT_BEFORE) : source]))
         after = "".join(map(_to_char, trace.text[source + 1 : min(position, source + 1 + CONTEXT_AFTER)]))

@@ -1,4 +1,8 @@
-"""Write the demo's report as `report.json` and `report.html`, and print its summary in the terminal."""
+"""Write the demo's report as `report.json` and `report.html`, and print its summary in the terminal.
+
+`schema.py` defines the report's fields and the targets, which are the limits that the measured values should meet. A
+digest is a hash of a volunteer's weights. A contribution is one volunteer's published weight update from one round.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ SAMPLE_PREFIX = "│ "
 def write_report(folder: Path, report: Report) -> tuple[Path, Path]:
     """Write `report.json` and then `report.html` into `folder`, each atomically, and return both paths.
 
-    Unpaired surrogates in the sample and the command are replaced, because they cannot be encoded as UTF-8.
+    Unpaired Unicode surrogates in `report.sample` and `report.command` are replaced, because UTF-8 cannot encode them.
 
     Raises:
         StoreError: If a file cannot be written. A full disk raises its subclass `StoreFull`.
@@ -144,6 +148,7 @@ def _make_loss_rows(report: Report) -> list[tuple[str, str]]:
 
 
 def _make_wire_rows(report: Report) -> list[tuple[str, str]]:
+    """Return the rows about network traffic."""
     wire = report.wire
     fp32, encoded = wire.fp32_bytes_per_parameter, wire.bytes_per_parameter
     transport = wire.transport_bytes_per_parameter
@@ -167,7 +172,7 @@ def _make_spike_rows(report: Report) -> list[tuple[str, str]]:
     rates = [(sanitize_line(name, 32), format_decimal(rate)) for name, rate in report.spike_rate.items()]
     width = max((len(name) for name, _ in rates), default=0)
     lines = [f"{name:<{width}}  {rate} spikes per neuron and token" for name, rate in rates]
-    return [("spike rate" if number == 0 else "", line) for number, line in enumerate(lines)]
+    return [("spike rate" if index == 0 else "", line) for index, line in enumerate(lines)]
 
 
 def _make_cost_rows(report: Report) -> list[tuple[str, str]]:
@@ -188,4 +193,4 @@ def _make_sample_rows(sample: str) -> list[tuple[str, str]]:
     for line in sanitize_text(sample).strip("\n").expandtabs(4).split("\n"):
         lines += textwrap.wrap(line, SAMPLE_WIDTH, drop_whitespace=False, replace_whitespace=False) or [""]
     visible = [*lines[:MAX_SAMPLE_LINES], "…"] if len(lines) > MAX_SAMPLE_LINES else lines
-    return [("text sample" if number == 0 else "", f"{SAMPLE_PREFIX}{line}") for number, line in enumerate(visible)]
+    return [("text sample" if index == 0 else "", f"{SAMPLE_PREFIX}{line}") for index, line in enumerate(visible)]

@@ -3,6 +3,9 @@
 The demo trains a model with several volunteers and compares it with two baselines. The *single-worker* baseline is one
 volunteer that trains alone for the same number of steps. The *centralized* baseline is one process with four times the
 batch size. Losses are stored in nats per byte and shown in bits per byte (bpb).
+
+The *merged* model is the one that the volunteers train together. After each round, a volunteer publishes a
+*contribution*, which consists of an encoded weight update (a *delta*) and a small signed *record* that describes it.
 """
 
 from __future__ import annotations
@@ -29,14 +32,15 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     """One volunteer's totals at the end of the demo, over all its starts. Traffic includes all protocol overhead.
 
     Attributes:
-        digest: The hash of its accumulator (the sum of all updates). Equal digests mean identical models.
-        set_digest: The hash of its set of records.
+        digest: The hash of the sum of all updates that the volunteer has merged. Equal digests mean identical models.
+        set_digest: The hash of the set of records that the volunteer holds.
         num_contributions: The number of updates that it published.
         num_tokens: The number of tokens that it trained on.
         num_deltas_fetched: The number of updates that it downloaded from others.
         killed: Whether the demo killed and restarted it.
         late: Whether it joined after training had begun.
-        num_attestations: The number of peers that confirmed the snapshot it started from.
+        started_from_snapshot: Whether it began by downloading a peer's sum of updates instead of every single update.
+        num_attestations: The number of peers that confirmed that this downloaded sum is correct.
     """
 
     name: str
@@ -61,7 +65,8 @@ class LossReport(msgspec.Struct, frozen=True, kw_only=True):
     """The held-out losses of the merged model, the two baselines and two n-gram models.
 
     `gap_closed` is (single-worker - merged) / (single-worker - centralized). It exceeds 1 if the merged model beats the
-    centralized baseline. It is None for a shortened run, because it is meaningful only for a full one.
+    centralized baseline. It is None if the demo trained fewer rounds than the preset specifies, because the ratio is
+    meaningful only after full training.
     """
 
     merged_nats: float
@@ -82,7 +87,8 @@ class WireReport(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         bytes_per_parameter: The size of an encoded update and its signed record, per trainable parameter.
-        transport_bytes_per_parameter: All transport traffic, per trainable parameter, contribution and receiver.
+        transport_bytes_per_parameter: The bytes that one volunteer receives per downloaded update and trainable
+            parameter, including all protocol overhead.
         total_bytes: The bytes received by all volunteers together.
     """
 
@@ -172,7 +178,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         spikemesh: The package version.
-        density: The fraction of weights that the sparsity masks keep.
+        density: The fraction of the entries of the sparse weight matrices that are trainable. The others are always 0.
         spike_rate: Spikes per neuron and token, by layer.
         train_seconds: All training time, including the baselines.
         swarm_seconds: The time that the volunteers ran, including startup, the restart and the late join.
@@ -210,7 +216,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def shortened(self) -> bool:
-        """Whether the demo ran fewer rounds on a slow machine. Full-run targets are then omitted."""
+        """Whether the demo trained fewer rounds on a slow machine. The loss and time targets are then skipped."""
         return self.length is not None and self.length.shortened
 
 
@@ -283,5 +289,5 @@ def assign_group_letters(digests: Mapping[str, str]) -> dict[str, str]:
     return {name: _to_letter(ordered.index(digest)) for name, digest in digests.items()}
 
 
-def _to_letter(number: int) -> str:
-    return chr(ord("A") + number) if number < 26 else f"#{number}"
+def _to_letter(index: int) -> str:
+    return chr(ord("A") + index) if index < 26 else f"#{index}"

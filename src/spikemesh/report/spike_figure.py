@@ -1,7 +1,10 @@
 """Draw the figure of `spikemesh watch` as SVG or PNG.
 
-The text runs from left to right. Arcs above it show which earlier byte the copy head copied from. Below it is a spike
-raster for each population (layer of neurons). All lengths are in points, measured from the top left corner.
+The text runs from left to right. Below the text is a spike raster for each population (layer of neurons). Some models
+have a copy head, which predicts the next byte by attending to earlier bytes and copying them. For these models, an arc
+above the text links each byte to its *source*, which is the earlier byte that got the most attention.
+
+All lengths are in points, measured from the top left corner.
 """
 
 from __future__ import annotations
@@ -33,9 +36,9 @@ GAP = 17.0
 MAX_ARC_HEIGHT, MIN_ARC_AREA_HEIGHT = 110.0, 26.0
 """The height of an arc that spans the whole text, and the room that the arcs' two-line label needs."""
 MIN_ARC_WEIGHT = 0.05
-"""Sources with a smaller fraction of the copy head's weight get no arc."""
+"""The minimum share of the copy head's attention for which a source gets an arc."""
 SHADES = (0.35, 0.65, 1.0)
-"""The opacity for one, two and three spikes of a burst neuron."""
+"""The opacity of the mark for a neuron that fires one, two or three spikes on one byte."""
 TITLE = "The spikes of a spiking language model as it reads a prompt and continues it"
 WHITESPACE_GLYPHS = {" ": "·", "\n": "↵"}
 
@@ -43,7 +46,7 @@ Colors = Mapping[str, str]
 
 
 class Arc(NamedTuple):
-    """An arc from the position that was copied to the position that it predicted."""
+    """An arc from the source at `start` to the predicted byte at `end`. `weight` is the share of attention."""
 
     start: int
     end: int
@@ -56,7 +59,8 @@ def render_spike_figure(trace: SpikeTrace, suffix: str) -> bytes:
     with matplotlib.rc_context(make_figure_style("spikes")):
         if suffix == ".svg":
             return _render_standalone_svg(_build_figure(trace, COLORS)).encode()
-        light = dict(reversed(re.findall(r"--([\w-]+): (#\w+)", THEME)))  # The light colors come first and win.
+        # THEME lists the light colors first. Reversing the list lets them overwrite the dark ones in the dict.
+        light = dict(reversed(re.findall(r"--([\w-]+): (#\w+)", THEME)))
         data = io.BytesIO()
         _build_figure(trace, light).savefig(data, format="png", dpi=200, facecolor=light["paper"])
         return data.getvalue()
@@ -119,7 +123,7 @@ def _draw_text(axes: Axes, trace: SpikeTrace, y: float, colors: Colors) -> None:
 
 
 def _find_arcs(trace: SpikeTrace) -> Iterator[Arc]:
-    """Yield an arc to each position from the copy head's strongest source, if that is strong enough."""
+    """Yield an arc to each position from its source, unless the source got too little attention."""
     for position in range(len(trace.text)):
         for source, weight in trace.top_copy_sources(position, 1):
             if weight >= MIN_ARC_WEIGHT:
@@ -139,6 +143,7 @@ def _draw_arcs(axes: Axes, trace: SpikeTrace, arcs: Sequence[Arc], y: float, col
 
 
 def _draw_spikes(axes: Axes, trace: SpikeTrace, name: str, step: int, top: float, colors: Colors) -> None:
+    """Draw the raster of the population `name`, showing every `step`-th neuron, downward from the y position `top`."""
     spikes = trace.spikes[name][:, ::step]
     max_count = int(trace.spikes[name].max())
     for count in range(1, max_count + 1):

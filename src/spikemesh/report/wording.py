@@ -1,4 +1,8 @@
-"""Phrases about targets and comparisons that the demo's terminal summary and its HTML report share."""
+"""Phrases that the demo's terminal summary and its HTML report share.
+
+A check compares a measured value with its target, such as an upper limit on the loss. The baselines are the ordinary
+training runs with which the demo compares the volunteers' model.
+"""
 
 from __future__ import annotations
 
@@ -68,4 +72,5 @@ def format_gain(gain_nats: float) -> str:
 
 
 def format_ratio(fp32: float, value: float) -> str:
+    """Format how many times smaller `value` is than the uncompressed size `fp32`, such as `16.7 times`."""
     return f"{fp32 / value:.1f} times" if value > 0 else "∞ times"

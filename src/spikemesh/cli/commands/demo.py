@@ -18,7 +18,7 @@ def demo(
         Path | None,
         typer.Option(
             file_okay=False,
-            help="Folder for the nodes and the report. Default: runs/demo, or runs/demo-SEED if the seed is not 0.",
+            help="Folder for the volunteers and the report. Default: runs/demo, or runs/demo-SEED for a nonzero seed.",
         ),
     ] = None,
     data: Annotated[Path | None, typer.Option(help=f"Dataset to train on. {DATA_HELP}")] = None,
@@ -28,14 +28,16 @@ def demo(
     preset: Annotated[str, typer.Option(help=PRESET_HELP)] = DEFAULT_PRESET,
     fresh: Annotated[bool, typer.Option("--fresh", help="Delete the demo in the folder and start over.")] = False,
     full: Annotated[
-        bool, typer.Option("--full", help="Train all rounds. By default, the demo is shortened to about 20 minutes.")
+        bool, typer.Option("--full", help="Train for the preset's full length, even if that takes over 20 minutes.")
     ] = False,
 ) -> None:
     """Train a model with four volunteers on this machine.
 
-    Each volunteer is a separate process that trains on a quarter of the dataset. Partway through, one is killed and
-    restarted, and a fifth joins. The demo then checks that all of them have the same weights, compares the model with a
-    single-worker and a centralized baseline, and writes report.html.
+    Each volunteer is a separate process that trains on a quarter of the dataset. Partway through, one volunteer is
+    killed and restarted, and a fifth joins. At the end, the demo checks that all volunteers have the same weights.
+
+    It then compares their model with two baselines: one volunteer training alone, and one process training on all the
+    data. The results are written to report.html.
 
     Press Ctrl-C to stop. Run the same command again to resume.
 

@@ -29,12 +29,13 @@ CONTENTS = {
     Format.SAFETENSORS: "dense weights, with zeros where there is no synapse. The metadata holds the model config",
     Format.NIR: (
         "the whole model. The input is one byte, as a spike on one of 256 channels, and the output is the logits of "
-        "the next byte. With burst neurons, each byte is followed by one step without input. The surrogate gradient "
+        "the next byte. If neurons can spike several times per byte, each byte is followed by one step without "
+        "input. The surrogate gradient "
         "is omitted, because only training needs it and NIR cannot express it"
     ),
     Format.NIR_CORE: (
         "the spiking core, from input currents to spikes. The embedding, delays and readout are omitted because most "
-        "importers do not support them. Export them as safetensors"
+        "importers do not support them. To get those weights, export with --format safetensors"
     ),
 }
 """What each format contains, printed after the export."""
@@ -47,8 +48,9 @@ def export(
         Format,
         typer.Option(
             "--format",
-            help="safetensors: dense tensors. nir: the whole model as a NIR graph. nir-core: only the spiking core, "
-            "using the basic node types that all NIR importers support, including SpikingJelly's.",
+            help="safetensors: dense weight tensors. nir: the whole model as a NIR graph. nir-core: a graph of only "
+            "the spiking layers, without the embedding and the output layer. nir-core uses only basic NIR operations, "
+            "which all importers support, including SpikingJelly.",
         ),
     ] = Format.SAFETENSORS,
     force: Annotated[bool, FORCE_OPTION] = False,
@@ -79,7 +81,7 @@ def _serialize(file_format: Format, config: ModelConfig, tensors: Tensors) -> by
     from spikemesh.models.nir import to_nir_core, to_nir_graph
 
     graph = (to_nir_core if file_format is Format.NIR_CORE else to_nir_graph)(config, tensors)
-    import nir  # Building the graph has already checked that the package is installed.
+    import nir  # Safe to import: building the graph above fails with a clear error if `nir` is not installed.
 
     data = io.BytesIO()
     nir.write(data, graph)

@@ -1,4 +1,4 @@
-"""`spikemesh generate`: sample text from a run's merged model or from a model file."""
+"""`spikemesh generate`: sample text from a model file, or from the latest model in a node's folder."""
 
 from __future__ import annotations
 
@@ -80,23 +80,23 @@ def generate(
         Path | None,
         typer.Option(
             "--datastore",
-            help="Text file or folder to retrieve from. Wherever it matches the recent output, the bytes that follow "
-            "there become more likely.",
+            help="Text file or folder to use as a reference while generating. The most recent bytes are looked up in "
+            "this text, and the bytes that follow each match become more likely to be generated next.",
         ),
     ] = None,
     quantize: Annotated[Quantization, QUANTIZE_OPTION] = Quantization.NONE,
     eval_data: Annotated[
         Path | None,
         typer.Option(
-            help="Also report the loss, in bits per byte, on the held-out part of this file or folder. The datastore "
-            "is not used for this.",
+            help="Also report the model's loss, in bits per byte, on the validation split of this text file or folder. "
+            "--datastore does not affect this loss.",
         ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per prompt.")] = False,
 ) -> None:
     """Generate text with a trained model.
 
-    The model generates one byte at a time. Its state has a fixed size, so memory use does not grow with the length.
+    The model generates one byte at a time. It is recurrent, so memory use does not grow with the length of the text.
 
     \b
     Examples:
@@ -130,7 +130,10 @@ def generate(
 
 
 def _load_datastore(path: Path, *, hidden: bool) -> Datastore:
-    """Build a datastore from all text under `path`, and report skipped files on stderr."""
+    """Index all text under `path`, so that sampling can favor continuations that occur in that text.
+
+    Skipped files are reported on stderr. `hidden` hides the progress bar.
+    """
     from spikemesh.run.monitor.events import DatasetLoaded
     from spikemesh.train import Corpus
 
@@ -168,18 +171,21 @@ def _load_held_out(data: Path) -> Text:
 def _measure_losses(
     config: ModelConfig, tensors: Tensors, quantize: Quantization, text: Text, *, hidden: bool
 ) -> Losses:
+    """Measure the loss on `text` with float weights and, if requested, with quantized weights."""
     from spikemesh.inference import EventEngine, compute_engine_loss
     from spikemesh.train import EVAL_BYTES, EVAL_SEQ_LEN, take_eval_sequences
 
-    windows = take_eval_sequences(text, num_bytes=EVAL_BYTES, seq_len=EVAL_SEQ_LEN)
+    sequences = take_eval_sequences(text, num_bytes=EVAL_BYTES, seq_len=EVAL_SEQ_LEN)
     formats = dict.fromkeys([Quantization.NONE, quantize])
     with show_progress(hidden=hidden) as progress:
-        measured = {
-            kind: compute_engine_loss(EventEngine(config, tensors, weights=kind.weight_format), windows, progress)
+        losses_nats = {
+            kind: compute_engine_loss(
+                EventEngine(config, tensors, weight_format=kind.weight_format), sequences, progress
+            )
             for kind in formats
         }
-    quantized = None if quantize is Quantization.NONE else nats_to_bits(measured[quantize])
-    return Losses(loss_bpb=nats_to_bits(measured[Quantization.NONE]), quantized_loss_bpb=quantized)
+    quantized = None if quantize is Quantization.NONE else nats_to_bits(losses_nats[quantize])
+    return Losses(loss_bpb=nats_to_bits(losses_nats[Quantization.NONE]), quantized_loss_bpb=quantized)
 
 
 def _print_losses(losses: Losses, quantize: Quantization) -> None:

@@ -22,13 +22,19 @@ def identity(
     action: Annotated[Action, typer.Argument(metavar="new", help="The action. `new` is the only one.")],
     folder: Annotated[Path, FOLDER_ARGUMENT],
     give_up_founder: Annotated[
-        bool, typer.Option("--give-up-founder", help="Replace the key even if it is the one that created the run.")
+        bool,
+        typer.Option(
+            "--give-up-founder",
+            help="Replace the key even if it created the run. Only that key, the founder's, can remove other "
+            "volunteers' updates from the model, and the run loses this ability for good.",
+        ),
     ] = False,
 ) -> None:
     """Give a node a new signing key.
 
-    Use this after copying a node's folder or restoring it from a backup, because two nodes must not share a key. The
-    node continues as a new volunteer. Its earlier contributions still count, and the old key is kept in the folder.
+    A node signs its weight updates with its key, and two nodes must not share a key. Use this command after copying a
+    node's folder or restoring it from a backup. The node continues as a new volunteer. Its earlier updates stay in the
+    model, and the old key is kept in the folder.
 
     \b
     Example:

@@ -35,7 +35,10 @@ def init(
     ] = None,
     data: Annotated[
         Path | None,
-        typer.Option(help=f"Dataset for calibrating the initial weights and for training on this node. {DATA_HELP}"),
+        typer.Option(
+            help="Dataset that this node will train on. A sample of it is also used to tune the initial model, so that "
+            f"its neurons start at a useful firing rate. {DATA_HELP}"
+        ),
     ] = None,
     column: Annotated[str, typer.Option(help=COLUMN_HELP)] = "text",
     name: Annotated[str, typer.Option(help="Display name of the run.")] = "spikemesh",
@@ -43,8 +46,9 @@ def init(
         Path | None,
         typer.Option(
             "--from",
-            help="Start from a trained model: another run's folder or a model file. The model's architecture is kept. "
-            "So is a run's training configuration, unless you pass --preset.",
+            help="Start from a trained model: another run's folder or a model file. The new run keeps the model's "
+            "architecture. If you give a run's folder and no --preset, it also keeps that run's training "
+            "hyperparameters.",
         ),
     ] = None,
     preset: Annotated[str | None, typer.Option(help=f"{PRESET_HELP} Default: {DEFAULT_PRESET}.")] = None,
@@ -58,19 +62,23 @@ def init(
         str | None,
         typer.Option("--show", metavar="PRESET", help="Print all values of a preset as TOML and exit."),
     ] = None,
-    seed: Annotated[int, typer.Option(min=0, max=MAX_SEED, help="Seed for the initial weights and the masks.")] = 0,
+    seed: Annotated[
+        int, typer.Option(min=0, max=MAX_SEED, help="Seed for the initial weights and for which neurons are connected.")
+    ] = 0,
     rounds: Annotated[
         int | None,
         typer.Option(
-            help="Length of the run, in rounds per volunteer. Same as --set train.num_rounds=N. Default: the preset's."
+            help="Number of rounds that each volunteer trains. A round is a fixed number of optimizer steps, after "
+            "which the volunteer shares its weight update. Same as --set train.num_rounds=N. Default: the preset's."
         ),
     ] = None,
     bucket: Annotated[list[str] | None, typer.Option(metavar="URL", help=BUCKET_HELP)] = None,
 ) -> None:
     """Create a new training run.
 
-    This fixes the model architecture, the training configuration and the initial weights, which all volunteers share.
-    It does not start training. Run `spikemesh join FOLDER` next to start the first node.
+    A run is one model that volunteers train together, each on their own node. This command sets the architecture, the
+    training hyperparameters and the initial weights, which cannot be changed later. It does not start training. Run
+    `spikemesh join FOLDER` next to start the first node.
 
     \b
     Examples:
@@ -106,7 +114,10 @@ def _create_from_model(
     run: RunFolder, source: Path, data: Path | None, *, preset: str | None, overrides: Mapping[str, object], name: str
 ) -> None:
     if data is not None:
-        raise typer.BadParameter("--data cannot be used with --from, because a trained model needs no calibration")
+        raise typer.BadParameter(
+            "--data cannot be used with --from, because a trained model needs no calibration of its firing rates. "
+            "Pass --data to `spikemesh join` instead."
+        )
     from spikemesh.run.create import PretrainedModel, create_run_from_model
 
     model = parse_option(partial(PretrainedModel.read, preset=preset, overrides=overrides), source)
@@ -131,7 +142,7 @@ def _create_from_scratch(
     if data is not None:
         print("\n".join(map(escape_name, str(DatasetLoaded.from_corpus(corpus)).split("\n"))))
     config = parse_option(partial(load_preset, overrides=overrides), preset).model
-    from spikemesh.run.create import create_run  # This loads torch, so it comes after validation.
+    from spikemesh.run.create import create_run  # Importing torch is slow, so invalid options are rejected first.
 
     with show_progress() as progress:
         actual_config = create_run(
@@ -146,7 +157,7 @@ def _create_from_scratch(
         )
     if actual_config != config:
         actual, expected = (
-            sum(one.num_coordinates for one in each.graph.tensor_specs()) for each in (actual_config, config)
+            sum(spec.num_coordinates for spec in variant.graph.tensor_specs()) for variant in (actual_config, config)
         )
         print(
             f"the dataset is not ASCII, so all 256 byte values get synapses: {actual:,} trainable parameters instead "

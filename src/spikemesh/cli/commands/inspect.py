@@ -25,21 +25,31 @@ NUM_LEFT_ALIGNED = 3
 
 def inspect(
     path: Annotated[
-        Path | None, typer.Argument(help="A checkpoint: .safetensors, .pt, .bin, a shard index or a folder.")
+        Path | None,
+        typer.Argument(
+            metavar="PATH", help="A checkpoint: a .safetensors, .pt or .bin file, an .index.json file or a folder."
+        ),
     ] = None,
     recipe: Annotated[
-        bool, typer.Option("--recipe", help="Print a merged checkpoint's recipe as TOML, for `merge --recipe`.")
+        bool,
+        typer.Option(
+            "--recipe",
+            help="Print a merged checkpoint's recipe (its inputs and merge options) as TOML, for `merge --recipe`.",
+        ),
     ] = False,
     preset: Annotated[
         str | None,
-        typer.Option(help=f"Estimate the size of a preset's model instead: {', '.join(PRESET_NAMES)}, or a TOML file."),
+        typer.Option(
+            help="Instead of reading a checkpoint, estimate the model size and memory use of this `spikemesh init` "
+            f"preset: {', '.join(PRESET_NAMES)}, or a TOML file."
+        ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the report as JSON.")] = False,
 ) -> None:
     """Describe a checkpoint, or estimate a preset's size.
 
-    Lists each tensor's dtype, shape, density, value range and non-finite values. For a merged checkpoint, also lists
-    its sources.
+    This lists each tensor's dtype, shape, fraction of nonzero values, range, and number of NaN and infinite values. For
+    the output of `spikemesh merge`, it also lists the checkpoints that were merged.
     """
     if (path is None) == (preset is None) or (recipe and path is None):
         raise typer.BadParameter("expected either a checkpoint or --preset. --recipe requires a checkpoint.")
@@ -60,7 +70,7 @@ def inspect(
 
 
 def _inspect_preset(preset: str, *, as_json: bool) -> None:
-    from spikemesh.cli.options import parse_option  # These imports are too heavy for inspecting a file.
+    from spikemesh.cli.options import parse_option  # Imported late, so that inspecting a file starts faster.
     from spikemesh.run.size import estimate_size
 
     size = estimate_size(*parse_option(load_preset, preset))

@@ -47,7 +47,10 @@ class Device(StrEnum):
 
 
 def _check_stdin_pollable(requested: bool) -> bool:
-    """Reject `--exit-on-eof` if stdin is a regular file or /dev/null, whose end is not a request to exit."""
+    """Reject `--exit-on-eof` if stdin is a regular file or /dev/null.
+
+    Such an input reaches its end right away, so the node would exit although nobody asked it to.
+    """
     if requested:
         try:
             with selectors.DefaultSelector() as selector:
@@ -65,11 +68,23 @@ def _option(section: str, help: str, *names: str, **kwargs: Any) -> Any:
 
 def join(
     context: typer.Context,
-    run: Annotated[str, typer.Argument(help="A ticket, or the folder of a node that you created or ran before.")],
+    run: Annotated[
+        str,
+        typer.Argument(
+            metavar="RUN",
+            help="A ticket (the invitation that a participant prints with `spikemesh ticket`), or the folder of a node "
+            "that you created or ran before.",
+        ),
+    ],
     data: Annotated[Path | None, _option(DATA, f"Dataset to train on. {DATA_HELP}")] = None,
     column: Annotated[str | None, _option(DATA, f"{COLUMN_HELP} Default: text.")] = None,
     data_shard: Annotated[
-        str | None, _option(DATA, "Train on shard I of N, counting from 0. Default: 0/1 (all data).", metavar="I/N")
+        str | None,
+        _option(
+            DATA,
+            "Split the dataset into N parts and train on part I, counting from 0. Default: 0/1 (all data).",
+            metavar="I/N",
+        ),
     ] = None,
     seed: Annotated[int | None, _option(DATA, "Seed for the batch order. Default: 0.", min=0, max=MAX_SEED)] = None,
     device: Annotated[Device | None, _option(COMPUTE, "Device to train on. Default: cpu.")] = None,
@@ -100,7 +115,12 @@ def join(
     ] = None,
     relay: Annotated[
         str | None,
-        _option(NETWORK, "Relay server for peers that cannot connect directly. Default: the ticket's.", metavar="URL"),
+        _option(
+            NETWORK,
+            "Server that forwards traffic between peers that cannot connect directly. Default: the relay named in the "
+            "ticket, if any.",
+            metavar="URL",
+        ),
     ] = None,
     bucket: Annotated[list[str] | None, _option(NETWORK, BUCKET_HELP, metavar="URL")] = None,
     max_mbit: Annotated[float | None, _option(NETWORK, "Upload limit in Mbit/s. Default: 0 (no limit).", min=0)] = None,
@@ -112,13 +132,21 @@ def join(
         float | None,
         _option(
             NODE,
-            "GB of recent updates to keep for peers. Disk use can be twice this. Default: 4.",
+            "Gigabytes of recent weight updates to keep, so that peers can download them. The updates can take up to "
+            "twice this much disk space. Default: 4.",
             min=0,
             max=MAX_KEEP_GB,
         ),
     ] = None,
     give_up_founder: Annotated[
-        bool, _option(NODE, "Switch to a new key if the founder's key can no longer sign.", "--give-up-founder")
+        bool,
+        _option(
+            NODE,
+            "Needed only if this node created the run and has lost the log of what its key has signed. The node then "
+            "continues with a new key. Only the old key, the founder's, can remove other volunteers' updates from the "
+            "model, so the run loses this ability for good.",
+            "--give-up-founder",
+        ),
     ] = False,
     exit_on_eof: Annotated[
         bool,
@@ -132,8 +160,9 @@ def join(
 ) -> None:
     """Join a run and train with other volunteers.
 
-    The node trains on your data in rounds. After each round, it sends its update to its peers and merges theirs. Press
-    Ctrl-C to stop, and run `spikemesh join FOLDER` to resume.
+    This starts a node, which trains on your data in rounds of a fixed number of steps. After each round, the node sends
+    its weight update to the other nodes (its peers) and merges their updates into its model. Press Ctrl-C to stop, and
+    run `spikemesh join FOLDER` to resume.
 
     Options for data, compute, schedule and network are saved in the node's folder and reused on later starts. Use
     `spikemesh config FOLDER` to show or reset them.
@@ -170,6 +199,6 @@ def join(
     with show_progress(hidden=json_lines) as progress:
         setup = prepare_join(run, folder, options, give_up_founder=give_up_founder, progress=progress)
     if setup.training is not None:
-        keep_freed_memory()  # This must happen before the transport starts its threads.
+        keep_freed_memory()  # This tunes malloc for training, which must be done before the network threads start.
     listener = context.with_resource(print_events(setup.folder, json_lines=json_lines, verbose=verbose, quiet=quiet))
     shutdown.run(run_node(setup, until=shutdown.run_until_signal, listeners=[listener]))

@@ -1,4 +1,9 @@
-"""`spikemesh merge`: merge checkpoints or LoRA adapters into one."""
+"""`spikemesh merge`: merge checkpoints or LoRA adapters into one.
+
+In this module, a *weight* is an input's merge coefficient, not a model parameter. A *recipe* lists a merge's inputs and
+options, and is stored in the output so that the merge can be repeated. *Calibration* adjusts the neuron thresholds of a
+merged spiking model until its firing rates match the mean rates of the inputs.
+"""
 
 from __future__ import annotations
 
@@ -48,14 +53,19 @@ def _option(section: str, text: str, *flags: str) -> Any:
 def merge(
     inputs: Annotated[
         list[Path] | None,
-        typer.Argument(help="Checkpoints (.safetensors, .pt, .bin, a shard index or a folder), or LoRA adapters."),
+        typer.Argument(
+            metavar="INPUTS...",
+            help="Checkpoints (.safetensors, .pt, .bin or .index.json files, or folders), or LoRA adapter folders.",
+        ),
     ] = None,
     *,
     out: Annotated[
         Path,
         _option(OUTPUT, "Where to write: a single file if it ends in .safetensors, otherwise a folder.", "--out", "-o"),
     ],
-    dtype: Annotated[str | None, _option(OUTPUT, "Output dtype: keep (default), bf16, f16 or f32.")] = None,
+    dtype: Annotated[
+        str | None, _option(OUTPUT, "Output dtype: `keep` (default; same as the inputs), `bf16`, `f16` or `f32`.")
+    ] = None,
     shard_size: Annotated[
         str | None, _option(OUTPUT, "Split the output into shards of at most this size, such as 5GB.")
     ] = None,
@@ -63,15 +73,16 @@ def merge(
         Path | None,
         _option(
             OUTPUT,
-            "Copy the config and tokenizer from this folder. By default they come from the base, or from the input "
-            "with the most layers.",
+            "Copy the config and tokenizer files from this folder. By default they come from --base or, without it, "
+            "from the input with the most layers.",
         ),
     ] = None,
     keep_residual: Annotated[
         bool,
         _option(
             OUTPUT,
-            "LoRA only: save the rounding residual, so that `unmerge` works without the base model.",
+            "LoRA only: also save the rounding residual, a file that records what was lost by rounding the output. "
+            "With this file, `unmerge` works without the base model.",
             "--keep-residual",
         ),
     ] = False,
@@ -82,31 +93,45 @@ def merge(
         str | None,
         _option(
             METHOD,
-            "active-mean (default; the mean of the nonzero values), mean, sum, task-arithmetic (sum with --base), "
-            "trimmed-mean, sign-elect, max-magnitude, slerp or passthrough. For adapters: sum (default) or mean.",
+            "How to combine the inputs' values of each parameter. `active-mean` (default): the mean of the nonzero "
+            "values. `mean`: the mean, including zeros. `sum`: the sum. `task-arithmetic`: another name for `sum` with "
+            "--base. `trimmed-mean`: like `active-mean`, without the lowest and highest quarter of the values. "
+            "`sign-elect`: the mean of the values that have the same sign as the sum, as in TIES. `max-magnitude`: the "
+            "value farthest from zero. `slerp`: spherical interpolation of two inputs. `passthrough`: copy each tensor "
+            "from the only input that has it. LoRA adapters support only `sum` (their default) and `mean`.",
         ),
     ] = None,
     base: Annotated[
         Path | None,
-        _option(METHOD, "The model that all inputs were fine-tuned from. Their differences from it are merged."),
+        _option(
+            METHOD,
+            "The model that all inputs were fine-tuned from. The inputs' differences from this model are merged, and "
+            "the result is added to it.",
+        ),
     ] = None,
     weight: Annotated[
         list[str] | None,
         _option(
             METHOD,
-            "Weight of an input, such as 0.7. Repeat it for each input, in order. Weights are relative, except with "
-            "sum.",
+            "Merge coefficient of an input, such as 0.7. Pass it once per input, in the order of the inputs. With "
+            "--method sum, each input is multiplied by its coefficient. With other methods, only the ratios between "
+            "the coefficients matter.",
         ),
     ] = None,
     mask_from: Annotated[
         Path | None,
-        _option(METHOD, "A checkpoint of sparsity masks. Where a mask is nonzero, zeros count as real values."),
+        _option(
+            METHOD,
+            "A checkpoint of sparsity masks, which are nonzero where a parameter exists. At those positions, a zero in "
+            "an input is merged as a real value instead of being ignored.",
+        ),
     ] = None,
     calibrate: Annotated[
         Path | None,
         _option(
             METHOD,
-            "spikemesh models only: refit the neuron thresholds on this text to match the inputs' mean firing rates.",
+            "spikemesh models only: after merging, adjust the neuron thresholds until the firing rates on this text "
+            "file or folder match the mean firing rates of the inputs.",
         ),
     ] = None,
     exclude: Annotated[
@@ -114,30 +139,43 @@ def merge(
     ] = None,
     take: Annotated[
         list[str] | None,
-        _option(TENSORS, "PATTERN=INPUT: copy the matching tensors unchanged from one input, or from `base`."),
+        _option(
+            TENSORS,
+            "PATTERN=INPUT: copy the tensors whose names match PATTERN from one input instead of merging them. INPUT "
+            "is that input's path, or the word `base` for the --base model.",
+        ),
     ] = None,
     tensor_weight: Annotated[
-        list[str] | None, _option(TENSORS, "INPUT:PATTERN=0.7: override one input's weight for the matching tensors.")
+        list[str] | None,
+        _option(
+            TENSORS, "INPUT:PATTERN=0.7: give one input a different --weight in the tensors whose names match PATTERN."
+        ),
     ] = None,
     vocab: Annotated[
         str | None,
         _option(
             TENSORS,
-            "Align embedding rows by token if the tokenizers differ: base keeps the base's tokens, union keeps all.",
+            "If the inputs have different tokenizers, match their embedding rows by token. `base` keeps only the "
+            "tokens of the base model. `union` keeps the tokens of all inputs.",
         ),
     ] = None,
     integers: Annotated[
         str | None,
         _option(
             TENSORS,
-            "What to do with integer tensors that differ: counters (default; use the maximum for scalars and fail "
-            "otherwise), max, first (use the input with the smallest content hash) or refuse.",
+            "What to do with integer tensors that differ between the inputs. `counters` (default): take the maximum of "
+            "single-element tensors, such as step counters, and fail on larger ones. `max`: take the elementwise "
+            "maximum. `first`: copy from the input whose content hash sorts first, regardless of the argument order. "
+            "`refuse`: always fail.",
         ),
     ] = None,
     allow_non_finite: Annotated[
         bool,
         _option(
-            TENSORS, "Propagate NaN or infinity instead of failing if only some inputs have it.", "--allow-non-finite"
+            TENSORS,
+            "By default, the merge fails if a value is NaN or infinite in some inputs but not in the others. With this "
+            "flag, the merge continues and the output can contain such values.",
+            "--allow-non-finite",
         ),
     ] = False,
     disjoint: Annotated[
@@ -147,7 +185,8 @@ def merge(
         bool,
         _option(
             REPLAY,
-            "Treat a previously merged input as one checkpoint. By default it is replaced by its source checkpoints.",
+            "Treat an input that is itself the output of a merge as an ordinary checkpoint. By default, such an input "
+            "is replaced by the original checkpoints that it was merged from.",
             "--no-expand",
         ),
     ] = False,
@@ -155,12 +194,16 @@ def merge(
         bool,
         _option(
             REPLAY,
-            "Apply a merged input's weight to each of its source checkpoints instead of dividing it among them.",
+            "If an input is itself the output of a merge, apply its --weight to each of the original checkpoints that "
+            "it was merged from. By default, the --weight is divided among them.",
             "--weight-per-source",
         ),
     ] = False,
     recipe: Annotated[
-        Path | None, _option(REPLAY, "Run the merge described by a TOML recipe, as printed by `inspect --recipe`.")
+        Path | None,
+        _option(
+            REPLAY, "Run the merge described by this TOML file of inputs and options. `inspect --recipe` prints one."
+        ),
     ] = None,
     replay: Annotated[Path | None, _option(REPLAY, "Repeat the merge that produced this checkpoint.")] = None,
     search_dir: Annotated[
@@ -168,17 +211,18 @@ def merge(
         typer.Option(
             file_okay=False,
             rich_help_panel=REPLAY,
-            help="Search this folder for the inputs of --recipe or --replay. They are identified by content hash.",
+            help="Search this folder for the inputs that --recipe or --replay needs. Inputs are recognized by a hash "
+            "of their tensors, so they may have been renamed.",
         ),
     ] = None,
 ) -> None:
     """Merge checkpoints or LoRA adapters.
 
-    The output is byte-identical for any order, repetition or grouping of the same inputs. The default method ignores
-    zeros, so a weight that is nonzero in only one input keeps its value. Inputs are streamed in one pass, in bounded
-    memory.
+    The output is byte-identical if you reorder the inputs, list one twice, or merge some of them first and add the rest
+    later. The default method ignores zeros, so a parameter that is nonzero in only one input keeps its value. The
+    inputs are read piece by piece, so they do not have to fit in memory.
 
-    LoRA adapters are merged into --base. Without --base, they are combined into a single adapter.
+    LoRA adapters are merged into the model given by --base. Without --base, they are combined into a single adapter.
     """
     treat_termination_as_interrupt()
     shard_bytes = None if shard_size is None else parse_size(shard_size)
@@ -258,11 +302,11 @@ def merge(
     if calibrate is not None:
         check_calibration(inputs, out, calibrate, dtype)
     # The uncalibrated merge goes to a temporary file, so that only the finished model appears at `out`.
-    target = out if calibrate is None else out.with_name(f"{out.stem}.{os.getpid()}.uncalibrated.safetensors")
+    merge_path = out if calibrate is None else out.with_name(f"{out.stem}.{os.getpid()}.uncalibrated.safetensors")
     with show_progress(hidden=as_json) as progress, usage_errors():
         report = run(
             inputs,
-            out=target,
+            out=merge_path,
             base=base,
             mask_from=mask_from,
             weights=weight,
@@ -281,17 +325,17 @@ def merge(
             if min(weights.values()) < 0:
                 raise typer.BadParameter("firing rates cannot be averaged with negative weights. Remove --calibrate.")
             with show_progress(hidden=as_json) as progress:
-                calibration = calibrate_model_file(target, weights, calibrate, progress)
-            target.replace(out)
+                calibration = calibrate_model_file(merge_path, weights, calibrate, progress)
+            merge_path.replace(out)
         finally:
-            target.unlink(missing_ok=True)
+            merge_path.unlink(missing_ok=True)
         report = replace(report, out=out)
     print_merge_report(report, calibration, as_json=as_json)
 
 
 def reject_options(options: Mapping[str, object], reason: str) -> None:
     """Raise a usage error that names every option in `options` that is set, so that none is silently ignored."""
-    # The keys are Python keywords. Only `tensor_weights` differs from its flag, which is singular.
+    # Each key is the flag's name with underscores, except `tensor_weights`, whose flag is `--tensor-weight`.
     flags = [f"--{name.replace('_', '-').replace('-weights', '-weight')}" for name, value in options.items() if value]
     if flags:
         raise typer.BadParameter(f"{', '.join(flags)}: {reason}")
@@ -306,7 +350,11 @@ def replay_merge(
     *,
     as_json: bool,
 ) -> None:
-    """Repeat the merge that a recipe file or a merged checkpoint describes, and print the report."""
+    """Repeat a merge and print its report.
+
+    The recipe comes from the checkpoint `merged` if that is given, and otherwise from the TOML file `recipe_file`. The
+    recipe's inputs are looked for in `inputs` and `search_dir`. `spec` says where and how to write the output.
+    """
     from spikemesh.checkpoint import MergeRecipe, MergeReport, load_recipe, read_recipe_file, replay
     from spikemesh.checkpoint.lora import StackRecipe, StackReport
     from spikemesh.run.model_file import read_calibrated_names
@@ -320,8 +368,8 @@ def replay_merge(
     if not isinstance(recipe, MergeRecipe):
         reject_options(
             {"aux_from": spec.aux_from},
-            "not supported for adapters. Their auxiliary files come from the base, or from the adapter with the "
-            "largest weight.",
+            "not supported for adapters. The config and tokenizer files come from the base model, or from the adapter "
+            "with the largest --weight.",
         )
         return_freed_memory()
     if isinstance(recipe, StackRecipe):
@@ -339,9 +387,9 @@ def replay_merge(
 
 def treat_termination_as_interrupt() -> None:
     """Handle SIGTERM and SIGHUP like Ctrl-C, so that partial output is cleaned up."""
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is signal.SIG_DFL:
-            signal.signal(number, signal.default_int_handler)
+    for signal_number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(signal_number) is signal.SIG_DFL:
+            signal.signal(signal_number, signal.default_int_handler)
 
 
 def check_calibration(inputs: list[Path], out: Path, data: Path, dtype: str | None) -> None:

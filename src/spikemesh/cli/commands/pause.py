@@ -24,7 +24,7 @@ def pause(
         ),
     ] = None,
 ) -> None:
-    """Pause training while the node keeps serving its peers.
+    """Pause training. The node keeps exchanging updates with its peers.
 
     The pause stays in effect if the node restarts. End it with `spikemesh resume`.
 

@@ -39,7 +39,7 @@ WantedBy=default.target
 def service(folder: Annotated[Path, FOLDER_ARGUMENT]) -> None:
     """Print a systemd unit that starts the node at boot.
 
-    The comment at the top of the unit explains how to enable it.
+    The comment at the top of the output explains how to install and enable the unit.
 
     \b
     Example:

@@ -18,7 +18,10 @@ from spikemesh.cli.options import JSON_OPTION, MAX_SEED
 from spikemesh.report.progress import show_progress
 
 MAX_NODES = 100_000
-"""Ten times the largest simulation in decision 011. More nodes would take days or run out of memory."""
+"""The limit for `--nodes`. More nodes would take days or run out of memory.
+
+It is ten times the largest simulation that has been measured (see decision 011 in docs/decisions).
+"""
 
 
 def simulate(
@@ -32,10 +35,11 @@ def simulate(
     as_json: Annotated[bool, JSON_OPTION] = False,
     as_list: Annotated[bool, typer.Option("--list", help="List the scenarios and exit.")] = False,
 ) -> None:
-    """Simulate a swarm under crashes and network faults.
+    """Simulate many nodes under crashes and network faults.
 
     This runs the real node code, for up to thousands of nodes, on a virtual clock and a simulated network. It checks
-    that every acknowledged contribution is applied exactly once and that all live nodes end in the same state.
+    that every weight update whose receipt was confirmed is applied exactly once. It also checks that all surviving
+    nodes end in the same state.
 
     \b
     Examples:

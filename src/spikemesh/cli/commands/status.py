@@ -1,7 +1,11 @@
 """`spikemesh status`: show whether a node is running and the statistics that it last saved.
 
-A contribution is the signed update from one round of training, and its author is the key that signed it. The digest is
-a hash of the node's merged state, so nodes with equal digests have identical weights.
+Nodes exchange signed records. Most records are contributions, each of which publishes the weight update from one round
+of training. The key that signed a record is its author. Equivocation means that an author signed two different records
+with the same sequence number.
+
+The digest is a hash of the sum of all updates, so nodes with equal digests have identical weights. A snapshot is a copy
+of that sum, which a new node can download instead of every past update. A bucket is shared storage for updates.
 """
 
 from __future__ import annotations
@@ -35,7 +39,7 @@ STALE_AFTER_S = 60.0
 """The age at which statistics count as stale. A running node saves them twice per second."""
 
 MAX_AUTHORS, MAX_PEERS = 5, 8
-"""The number of rows in the text output. The JSON output has more."""
+"""The maximum numbers of authors and of peers that the text output lists. The JSON output lists more."""
 
 
 def status(
@@ -49,7 +53,7 @@ def status(
     """
     statistics, is_running = read_statistics(folder), is_locked(folder)
     if statistics is None:
-        from spikemesh.run.folder import RunFolder  # Slow to import, but it diagnoses an invalid folder.
+        from spikemesh.run.folder import RunFolder  # Slow to import, so it is loaded only to explain the error.
 
         RunFolder.open_existing(folder)
         if is_running:
@@ -66,7 +70,7 @@ def status(
 
 
 def describe_state(*, is_running: bool, age_s: float) -> str:
-    """Describe whether the node is running, given its folder lock and the age of its statistics."""
+    """Describe whether the node is running. `age_s` is the time since the node last saved its statistics."""
     if age_s < -STALE_AFTER_S:
         when = f"{format_duration(-age_s)} in the future (check this machine's clock)"
     else:
@@ -177,6 +181,7 @@ def _build_problem_rows(folder: Path, stats: NodeStatistics) -> Iterator[tuple[s
 
 
 def _describe_regression(regression: Regression) -> str:
+    """Describe a rise in the held-out loss, and name the contributions that were merged just before it."""
     positions = (position.split(":") for position in regression.contributions)
     names = format_names([f"#{seq} by {author[:10]}" for author, seq in positions])
     count = format_count(regression.num_contributions, "new contribution")

@@ -12,8 +12,9 @@ from spikemesh.run.folder import RunFolder
 def ticket(folder: Annotated[Path, FOLDER_ARGUMENT]) -> None:
     """Print the ticket that lets others join your run.
 
-    A ticket is a string that holds the run's ID, this node's address and any buckets. Others pass it to
-    `spikemesh join`. The node must be running, unless the run uses a bucket that others can reach.
+    A ticket is an invitation string that others pass to `spikemesh join`. It holds the run's ID, this node's address
+    and the address of any shared storage that was set with --bucket. The node must be running, unless others can reach
+    that storage.
     """
     from spikemesh.run.session import get_current_ticket
 

@@ -15,15 +15,19 @@ from spikemesh.system import return_freed_memory
 
 
 def unmerge(
-    merged: Annotated[Path, typer.Argument(help="The model that the adapters were merged into.")],
-    adapters: Annotated[list[Path], typer.Argument(help="The adapters to remove, as folders saved by PEFT.")],
+    merged: Annotated[Path, typer.Argument(metavar="MERGED", help="The model that the adapters were merged into.")],
+    adapters: Annotated[
+        list[Path], typer.Argument(metavar="ADAPTERS...", help="The adapters to remove, as folders saved by PEFT.")
+    ],
     out: Annotated[
         Path,
         typer.Option(
             "--out", "-o", help="Where to write: a single file if it ends in .safetensors, otherwise a folder."
         ),
     ],
-    base: Annotated[Path | None, typer.Option(help="The base model, if it is not at its last known path.")] = None,
+    base: Annotated[
+        Path | None, typer.Option(help="The base model. Needed only if it has moved since the merge.")
+    ] = None,
     residual: Annotated[
         Path | None, typer.Option(help="The file written by `merge --keep-residual`. Default: the one next to MERGED.")
     ] = None,
@@ -35,11 +39,12 @@ def unmerge(
 ) -> None:
     """Remove LoRA adapters from a merged model, exactly.
 
-    The output is bit-identical to merging only the remaining adapters with their original weights, or to the base model
-    if none remain.
+    The output is bit-identical to what `spikemesh merge` would produce from only the remaining adapters, with the same
+    --weight values. If no adapters remain, the output is bit-identical to the base model.
 
-    This needs either the rounding residual saved by `merge --keep-residual`, or the base model and the remaining
-    adapters, which are located by content hash.
+    Merging rounds the values, so subtracting an adapter is not enough. This command needs either the file written by
+    `merge --keep-residual`, which records what rounding lost, or the base model and the remaining adapters. It looks
+    for those at the paths where spikemesh last read them.
     """
     treat_termination_as_interrupt()
     shard_bytes = None if shard_size is None else parse_size(shard_size)

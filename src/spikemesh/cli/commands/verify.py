@@ -15,25 +15,32 @@ from spikemesh.units import format_bytes
 
 
 def verify(
-    out: Annotated[Path, typer.Argument(help="The merged checkpoint.")],
+    out: Annotated[Path, typer.Argument(metavar="MERGED", help="A checkpoint written by `spikemesh merge`.")],
     inputs: Annotated[
         list[Path] | None,
-        typer.Argument(help="The inputs of the merge. Any that you omit are looked up at their last known paths."),
+        typer.Argument(
+            metavar="INPUTS...",
+            help="The inputs of the merge. Any that you omit are looked for where spikemesh last read them.",
+        ),
     ] = None,
-    base: Annotated[Path | None, typer.Option(help="The base model, if the merge used one.")] = None,
-    mask_from: Annotated[Path | None, typer.Option(help="The mask file, if the merge used one.")] = None,
+    base: Annotated[Path | None, typer.Option(help="The model that was passed to `merge --base`, if any.")] = None,
+    mask_from: Annotated[
+        Path | None, typer.Option(help="The file that was passed to `merge --mask-from`, if any.")
+    ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the report as JSON.")] = False,
 ) -> None:
     """Check that a merged checkpoint matches its inputs.
 
-    The merge is recomputed from the recipe stored in OUT and compared bit for bit. Nothing is written.
+    A merged checkpoint records which inputs and options produced it. This command repeats that merge and compares the
+    result with MERGED, bit for bit. Nothing is written. If they differ, the exit code is 9.
     """
     from spikemesh.checkpoint import verify as run
     from spikemesh.run.model_file import read_calibrated_names
 
     with show_progress(hidden=as_json) as progress:
         report = run(out, inputs or [], base=base, mask_from=mask_from, progress=progress)
-    # Calibration is not part of the recipe, so calibrated thresholds are expected to differ.
+    # `merge --calibrate` changes the neuron thresholds after merging. That step is not repeated here, so those
+    # tensors are expected to differ.
     calibrated = read_calibrated_names(out)
     differences = [d for d in report.differences if d.tensor not in calibrated]
     if as_json:

@@ -52,9 +52,11 @@ def watch(
 ) -> None:
     """Show a model's spikes as it generates text.
 
-    Each line of the output is one byte and shows the spikes of every neuron population. It also shows the earlier byte
-    that the copy head favored most when predicting this one: its share of the copy weight, its position in the text
-    and its context.
+    Each line of the output shows one byte of the text and the spikes that it caused in each layer of neurons.
+
+    Some models have a copy head, which predicts the next byte by attending to earlier bytes and copying them. For these
+    models, the line also shows the earlier byte that got the most attention: its share of the attention, its position
+    and the text around it.
 
     \b
     Examples:
@@ -74,7 +76,7 @@ def watch(
             num_bytes=length,
             temperature=temperature,
             seed=seed,
-            weights=weights,
+            weight_format=weights,
             progress=progress,
         )
     if out is not None:

@@ -30,7 +30,11 @@ def build_aux_json(selection: AuxSelection | None, changes: Sequence[ConfigChang
 def print_aux_files(
     selection: AuxSelection | None, changes: Sequence[ConfigChange] = (), *, for_adapters: bool = False
 ) -> None:
-    """Print where the auxiliary files come from, what was updated in the config, and what was skipped."""
+    """Print where the auxiliary files come from, what was updated in the config, and what was skipped.
+
+    `selection` says which files were copied from which folder. `changes` lists the edits to `config.json`. Set
+    `for_adapters` if the inputs are LoRA adapters, for which `--aux-from` is not available.
+    """
     assert selection is not None, "only in-memory merges have no auxiliary files"
     if selection.source is not None and selection.files:
         source = escape_name(selection.source.folder)
@@ -38,7 +42,11 @@ def print_aux_files(
     for change in changes:
         print(f"Changed {change.key} in config.json from {change.before} to {change.after} to match the tensors.")
     if selection.differing:
-        advice = "If an adapter was trained with its own, copy those" if for_adapters else "Choose with --aux-from"
+        advice = (
+            "If an adapter was trained with its own versions of these files, copy them into the output by hand"
+            if for_adapters
+            else "Choose which versions to copy with --aux-from"
+        )
         print(f"Another input has different versions of: {format_names(selection.differing)}. {advice}.")
     for (reason, names), folders in _group_skipped(selection.skipped).items():
         print(f"Not copied from {format_names(folders)}: {format_names(names)} ({escape_name(reason)}).")

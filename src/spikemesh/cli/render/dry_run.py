@@ -1,4 +1,8 @@
-"""Print the plan of a merge for `spikemesh merge --dry-run`."""
+"""Print the plan of a merge for `spikemesh merge --dry-run`.
+
+A plan of kind "full" merges whole checkpoints. A plan of kind "stack" combines LoRA adapters into one adapter. Any
+other plan merges adapters into a base model. A *weight* here is an input's merge coefficient.
+"""
 
 from __future__ import annotations
 
@@ -57,6 +61,7 @@ def _print_adapter_plan(plan: Preview) -> None:
 
 
 def _print_inputs(weights: Mapping[str, Fraction], copies: Mapping[str, str]) -> None:
+    """Print each input's merge coefficient. `copies` maps each duplicate input to the input that it duplicates."""
     for path, weight in weights.items():
         print(f"  weight {weight}  {escape_name(path)}")
     for path, original in copies.items():

@@ -1,4 +1,8 @@
-"""Check adapter inputs for `spikemesh merge`, and print the reports of adapter merges and `spikemesh unmerge`."""
+"""Check adapter inputs for `spikemesh merge`, and print the reports of adapter merges and `spikemesh unmerge`.
+
+LoRA adapters are either merged into a base model or *stacked*, which means combined into a single adapter of higher
+rank. The rounding residual is an optional file that records what rounding lost, so that a merge can be undone exactly.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +86,7 @@ def print_adapter_report(report: AdapterReport, *, as_json: bool) -> None:
 
 
 def print_stack_aux_files(selection: AuxSelection) -> None:
-    """Print where the config and other auxiliary files of a combined adapter come from."""
+    """Print where the config and tokenizer files of a stacked adapter come from."""
     if selection.source is not None:
         source = escape_name(selection.source.folder)
         print(f"{CONFIG_NAME} comes from {source}, updated with the ranks, scales and modules of all adapters.")

@@ -1,4 +1,9 @@
-"""Print the report of a merge of full checkpoints."""
+"""Print the report of a merge of whole checkpoints, as opposed to LoRA adapters.
+
+The report's *recipe* lists the merged checkpoints (its *sources*) and the merge options. A source's *weight* is its
+merge coefficient. The *base* is the model passed as `--base`. *Calibration* adjusts the neuron thresholds of a merged
+spiking model until its firing rates match the mean rates of the inputs.
+"""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ class StatusLine:
         self._lock, self._text = threading.Lock(), ""
 
     def show(self, parts: Sequence[str]) -> None:
-        """Replace the status line with as many of `parts` as fit the terminal's width."""
+        """Replace the status line with as many of `parts` as fit the terminal's width, separated by commas."""
         with self._lock:
             self._text = ""
             for part in parts:
@@ -72,12 +72,12 @@ def print_events(folder: RunFolder, *, json_lines: bool, verbose: bool, quiet: b
 @contextlib.contextmanager
 def _print_with_status_line(folder: RunFolder) -> Iterator[Listener]:
     line = StatusLine(_write, lambda: shutil.get_terminal_size().columns)
-    opened, stopped = threading.Event(), threading.Event()
+    started, stopped = threading.Event(), threading.Event()
 
     def refresh() -> None:
-        opened.wait()
+        started.wait()
         while not stopped.wait(REFRESH_S):
-            with contextlib.suppress(OSError, SpikemeshError):  # The node itself reports disk and terminal errors.
+            with contextlib.suppress(OSError, SpikemeshError):  # The node runs into the same errors and reports them.
                 if (statistics := folder.read_statistics()) is not None:
                     line.show(ProgressUpdate.from_statistics(statistics).parts)
 
@@ -87,11 +87,11 @@ def _print_with_status_line(folder: RunFolder) -> Iterator[Listener]:
         if not isinstance(event, ProgressUpdate):
             line.print(_format_event(event))
         if isinstance(event, NodeStarted):
-            opened.set()
+            started.set()
 
     def stop() -> None:
         stopped.set()
-        opened.set()
+        started.set()
         refresher.join()
         line.show(())
 

@@ -35,12 +35,12 @@ def describe_renaming(renaming: Renaming) -> str:
 
 
 def describe_copy(path: str, original: str) -> str:
-    """Explain how an input that duplicates another is counted."""
+    """Return the notice that `path` has the same content as `original` and is merged only once."""
     return f"{escape_name(path)} is a copy of {escape_name(original)} and counts once (explicit weights add up)."
 
 
 def describe_ignored(path: str, names: Collection[str]) -> str:
-    """List the entries of an input that were not merged, such as `epoch` in a training checkpoint."""
+    """Return the notice that lists an input's non-tensor entries, such as `epoch`, which are not merged."""
     return f"Ignored entries of {escape_name(path)} that are not model tensors: {format_names(names)}."
 
 

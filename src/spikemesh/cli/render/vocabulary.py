@@ -29,7 +29,7 @@ def describe_alignment(report: AlignmentReport) -> Iterator[str]:
 
 
 def describe_conflicts(conflicts: TokenConflicts) -> str:
-    """Return a warning about rows that were merged by index although they represent different tokens."""
+    """Return a warning that embedding rows with the same index were merged although they are for different tokens."""
     tokens = " and ".join(f"{token[:50]!r} in {escape_name(path)}" for path, token in conflicts.tokens.items())
     return (
         f"The tokenizers disagree on {format_count(conflicts.num_rows, 'row')}, so different tokens get merged: row "

@@ -1,4 +1,8 @@
-"""The `doctor` subcommand, which runs all checks and prints their findings."""
+"""The `doctor` subcommand, which runs all checks and prints their findings.
+
+A ticket is an invitation string that holds a run's ID, a peer's address and any buckets (shared storage for weight
+updates). The genesis is the run's immutable description, which a node stores in its folder once it has joined.
+"""
 
 from __future__ import annotations
 
@@ -32,10 +36,16 @@ STATE_COLORS = {"ok": "green", "note": "yellow", "error": "red"}
 
 def doctor(
     run: Annotated[
-        str | None, typer.Argument(help="A ticket or a node's folder. Without it, only this machine is checked.")
+        str | None,
+        typer.Argument(
+            metavar="RUN",
+            help="A ticket (the invitation printed by `spikemesh ticket`) or a node's folder. Without it, only this "
+            "machine is checked.",
+        ),
     ] = None,
     folder: Annotated[
-        Path | None, typer.Option(file_okay=False, help="With a ticket: the node's folder. Default: runs/RUN_ID.")
+        Path | None,
+        typer.Option(file_okay=False, help="Folder in which you would join by ticket. Default: runs/RUN_ID."),
     ] = None,
     bind: Annotated[
         str | None, typer.Option(metavar="IP:PORT", help="UDP address to test. Default: the node's saved address.")
@@ -116,7 +126,7 @@ def _resolve_target(run: str | None, folder: Path | None) -> tuple[RunFolder, Co
 
 
 def _read_run_id(run_folder: RunFolder) -> bytes | None:
-    """Return the run ID, or None if the genesis is corrupt. Another check reports that case."""
+    """Return the run ID, or None if the genesis is corrupt. `_run_checks` reports a corrupt genesis separately."""
     return None if isinstance(machine.load_genesis(run_folder), Finding) else run_folder.read_run_id()
 
 

@@ -1,4 +1,9 @@
-"""Local checks of `spikemesh doctor`: installation, memory, disk, node folder and clock. They use no network."""
+"""Local checks of `spikemesh doctor`: installation, memory, disk, node folder and clock. They use no network.
+
+A node's folder holds the genesis (the run's immutable description) and records (signed entries that add or retract a
+weight update). The key that signs a record is its author, and each author numbers its records in sequence.
+`num_coordinates` is the model's number of trainable parameters, or None if the run is not known yet.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +39,17 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.units import format_bytes
 
 BASE_MEMORY_BYTES, MEMORY_PER_COORDINATE = 500_000_000, 64
-"""Memory for training: Python with torch, plus weights, gradients, moments and accumulator per parameter."""
+"""The estimated memory for training: a fixed amount for Python and torch, and bytes per trainable parameter.
+
+The bytes per parameter cover the weight, its gradient, the optimizer state and the exact sum of all updates.
+"""
 
 BASE_DISK_BYTES, DISK_PER_COORDINATE = 64 << 20, 64
-"""Disk space for a node: initial weights, accumulator, two trainer checkpoints, the model and some updates."""
+"""The estimated disk space for a node: a fixed amount, and bytes per trainable parameter.
+
+The bytes per parameter cover the initial weights, the sum of all updates, two training checkpoints, the model file and
+a few recent updates.
+"""
 
 SLOW_SYNC_S = 0.1
 SLOW_DISK_BYTES_PER_S = 5e6
@@ -55,6 +67,7 @@ def check_version() -> Finding:
 
 
 def check_kernels(instruction_set: str) -> Finding:
+    """Check that the C++ kernels are in use. `instruction_set` is "numpy" if they are not."""
     if instruction_set == "numpy":
         return note(
             "kernels",
@@ -74,16 +87,16 @@ def check_memory(available_bytes: int, num_coordinates: int | None) -> Finding:
 
 def check_disk(folder: Path, num_coordinates: int | None) -> Iterator[Finding]:
     """Check the free space and write speed of the disk that holds, or will hold, `folder`."""
-    existing = next(path for path in (folder.absolute(), *folder.absolute().parents) if path.is_dir())
+    existing_folder = next(path for path in (folder.absolute(), *folder.absolute().parents) if path.is_dir())
     needed = BASE_DISK_BYTES + DISK_PER_COORDINATE * (num_coordinates or 0)
-    free = shutil.disk_usage(existing).free
-    space = f"{format_bytes(free)} free at {existing}; the node needs about {format_bytes(needed)}"
+    free = shutil.disk_usage(existing_folder).free
+    space = f"{format_bytes(free)} free at {existing_folder}; the node needs about {format_bytes(needed)}"
     if free < needed:
         yield problem("disk space", StoreFull(space), "Free some space, or choose another --folder.")
     else:
         yield ok("disk space", space)
     try:
-        sync_s, bytes_per_s = _measure_disk(existing, min(SAMPLE_BYTES, free // 4))
+        sync_s, bytes_per_s = _measure_disk(existing_folder, min(SAMPLE_BYTES, free // 4))
     except StoreError as error:
         yield problem("disk", error)
         return
@@ -130,7 +143,10 @@ def check_store(run: RunFolder, genesis: Genesis | None) -> Finding:
 
 
 def check_equivocation(run: RunFolder) -> Iterator[Finding]:
-    """Report keys that signed two records with the same sequence number, according to the node's last statistics."""
+    """Report equivocation, which means that one key signed two different records with the same sequence number.
+
+    This only reads the statistics that the node last saved.
+    """
     statistics = run.read_statistics()
     if statistics is not None and statistics.has_duplicate_key:
         yield note(
@@ -143,8 +159,8 @@ def check_equivocation(run: RunFolder) -> Iterator[Finding]:
         yield note(
             "equivocation",
             f"{authors} signed two records with one sequence number: {format_names(statistics.equivocating_authors)}",
-            "All nodes exclude these records and keep both as proof. If you know the key's owner, tell them that a "
-            "copy of their folder is running or that it was restored from a backup.",
+            "All nodes leave both records out of the model and keep them as proof. The likely cause is a node folder "
+            "that was copied or restored from a backup. Its owner should run `spikemesh identity new FOLDER`.",
         )
 
 
@@ -168,7 +184,10 @@ def load_genesis(run: RunFolder) -> Genesis | Finding:
 
 
 def check_clock(folder: Path, now_s: float, jumped_s: float) -> Finding:
-    """Check that the system clock is plausible. A wrong clock is never an error, because records have no timestamps."""
+    """Check that the system clock is plausible. A wrong clock is never an error, because records have no timestamps.
+
+    `jumped_s` is how far the system clock moved relative to the monotonic clock while the other checks ran.
+    """
     advice = "Correct the clock. It affects logs and file dates but not the run, because records have no timestamps."
     if abs(jumped_s) > 1.0:
         return note("clock", f"the clock jumped by {jumped_s:+.0f} s during the checks", advice)

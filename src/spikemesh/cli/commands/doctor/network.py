@@ -1,7 +1,10 @@
 """Network checks of `spikemesh doctor`: the UDP socket, NAT, the relay, and the run's peers and buckets.
 
-The probes use a throwaway key and send no `Hello` message. Peers therefore do not remember them, and a node running in
-the same folder is not disturbed.
+A relay is a server that forwards traffic between peers that cannot connect directly. A bucket is shared storage through
+which nodes exchange weight updates. A ticket is an invitation string that holds a node's address.
+
+The checks connect with a throwaway key, so they do not disturb a node that is running in the same folder. They also
+skip the `Hello` message with which a node introduces itself, so peers do not add the throwaway key to their peer lists.
 """
 
 from __future__ import annotations
@@ -23,7 +26,10 @@ from spikemesh.transport.base import VERSION_MISMATCH
 
 PROBE_TIMEOUT_S = 8.0
 RELAY_TIMEOUT_S = 8.0
-"""Time to wait for the relay. If the relay does not support QUIC, iroh first spends 3 s on address discovery."""
+"""The time to wait for the relay.
+
+It includes 3 s that iroh, the networking library, spends on address discovery if the relay does not support QUIC.
+"""
 
 MAX_PROBED_PEERS = 16
 FORBIDDEN = frozenset((errno.EPERM, errno.EACCES))
@@ -55,7 +61,10 @@ class ProbeResult:
 async def check_network(
     bind: str, contacts: Contacts, *, last_port: int = 0, is_running: bool = False
 ) -> list[Finding]:
-    """Run all network checks. `last_port` is the node's previous port, which it still holds if `is_running`."""
+    """Run all network checks for a node that listens on `bind` (IP:PORT).
+
+    `last_port` is the port that the node used last. If the node `is_running`, that port is expected to be in use.
+    """
     findings = [check_socket(bind, last_port, is_running=is_running)]
     if findings[0].state == "error" or missing_packages("node"):  # check_version reports missing packages.
         return findings
@@ -106,7 +115,7 @@ def check_socket(bind: str, last_port: int = 0, *, is_running: bool = False) -> 
 
 
 def _report_port_in_use(port: int, *, is_running: bool, is_requested: bool) -> Finding:
-    """Report a busy port. This is an error only for a requested port, since the node can otherwise pick another."""
+    """Report a busy port. It is an error only if the user chose the port. Otherwise, the node picks another."""
     if is_running:
         return ok("socket", f"UDP port {port} is in use, and this folder's node is running")
     message = f"UDP port {port} is in use by another program"
