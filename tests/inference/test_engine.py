@@ -165,7 +165,7 @@ def test_loss_matches_torch_and_quantization_costs_little(trained: SpikingLM) ->
     sequences = TEXT[10_000 : 10_000 + 40 * 65].reshape(40, 65).astype(np.int64)
     expected, tensors = evaluate_loss(trained, sequences), to_dense_tensors(trained)
     losses = [
-        compute_engine_loss(EventEngine(trained.config, tensors, weights=weight_format), sequences)
+        compute_engine_loss(EventEngine(trained.config, tensors, weight_format=weight_format), sequences)
         for weight_format in FORMATS
     ]
     assert expected < 3.2, "the model must be trained"
@@ -184,7 +184,7 @@ def test_quantized_engine_matches_quantized_weights_and_is_smaller(trained: Spik
         for name in trained.graph.projections:
             scale = np.abs(tensors[name]).max(axis=1, keepdims=True) / largest
             quantized[name] = (np.rint(tensors[name] / scale) * scale).astype(np.float32)
-        engine = EventEngine(trained.config, tensors, weights=weight_format)
+        engine = EventEngine(trained.config, tensors, weight_format=weight_format)
         text = generate(EventEngine(trained.config, quantized), b"def ", num_bytes=50, temperature=0.0)
         assert generate(engine, b"def ", num_bytes=50, temperature=0.0) == text
         engine.new_session(32)

@@ -1,14 +1,18 @@
 """Retrieval from a reference text at generation time, without any training.
 
-The datastore finds the longest suffix of the context that occurs in its text, counts the bytes that followed those
-occurrences, and mixes the counts with the model's prediction:
+A `Datastore` is an index of the reference text. The *context* is the prompt plus the bytes generated so far. The
+datastore finds the *match*, the longest suffix of the context that occurs in the reference text. It counts how often
+each byte x followed the match there, and mixes these counts with the model's probabilities:
 
-    p(x) = (count(x) + escape * model(x)) / (occurrences + escape)
+    p(x) = (count(x) + escape * model(x)) / (occurrences of the match + escape)
     escape = (number of distinct next bytes) * (BREAK_EVEN_MATCH / match length)**3
 
-The text thus has more influence when its matches are longer, more frequent and more consistent. The escape term follows
-PPM method C (Cleary and Witten 1984), and the interpolation resembles kNN-LM (Khandelwal et al. 2020). The model's own
-copy head (`snn.copy_head`) is separate and sees only the last 4,096 bytes.
+`escape` is the number of occurrences that the model's prediction is worth. The reference text thus has more influence
+when the match is longer, more frequent, and followed by fewer distinct bytes. The escape term follows PPM method C
+(Cleary and Witten 1984), and the interpolation resembles kNN-LM (Khandelwal et al. 2020).
+
+Some models have a similar built-in mechanism (`snn.copy_head`), but it searches only the last 4,096 bytes of the
+context. The datastore works independently of it.
 """
 
 from __future__ import annotations
@@ -21,7 +25,10 @@ import numpy.typing as npt
 from spikemesh.models.graph import VOCAB_SIZE
 
 BREAK_EVEN_MATCH = 20
-"""Match length at which one occurrence weighs as much as the model. Tuned on 9 KB to 10 MB (docs/findings.md)."""
+"""The match length at which one occurrence has as much influence as the model.
+
+The value was tuned on reference texts of 9 KB to 10 MB (docs/findings.md).
+"""
 MIN_MATCH, MAX_MATCH = 4, 32
 """The shortest match that is used and the longest match that is searched for, in bytes."""
 MAX_OCCURRENCES = 1 << 14
@@ -29,14 +36,17 @@ MAX_OCCURRENCES = 1 << 14
 
 
 class Datastore:
-    """An index of a text that finds each position by the `MAX_MATCH` bytes before it."""
+    """An index of a reference text, in which positions are sorted by the `MAX_MATCH` bytes that precede them."""
 
     PEAK_MEMORY_PER_BYTE = 48
-    """Bytes of memory per byte of text while the index is built. The finished index needs 6."""
+    """Bytes of memory per byte of text while the index is built. The finished index needs 6 bytes per byte of text."""
     MAX_BYTES = 1 << 31
 
     def __init__(self, text: bytes) -> None:
-        """Build the index, which takes about half a second per megabyte. The text is left-padded with newlines."""
+        """Build the index, which takes about half a second per megabyte.
+
+        Newlines are prepended to the text, so that even its first byte has `MAX_MATCH` bytes before it.
+        """
         if len(text) > self.MAX_BYTES:
             raise ValueError(f"a datastore can hold at most {self.MAX_BYTES} bytes, got {len(text)}")
         self._reversed = (b"\n" * MAX_MATCH + text)[::-1]  # reversing turns a suffix search into a prefix search
@@ -58,22 +68,25 @@ class Datastore:
         length = max((_count_common_prefix(query, other) for other in neighbors), default=0)
         if length < MIN_MATCH:
             return self._next_bytes[:0], length
-        first, last = (
+        first, end = (
             bisect(self._positions, query[:length], key=lambda position: self._reversed[position : position + length])
             for bisect in (bisect_left, bisect_right)
         )
-        return self._next_bytes[first : min(last, first + MAX_OCCURRENCES)], length
+        return self._next_bytes[first : min(end, first + MAX_OCCURRENCES)], length
 
     def interpolate(self, logits: npt.NDArray[np.floating], context: bytes) -> npt.NDArray[np.floating]:
-        """Mix the model's `logits` [256] for the byte after `context` with the counts from the text."""
+        """Mix the model's `logits` [256] for the byte after `context` with the counts from the reference text.
+
+        Return the logits [256] of the mixture.
+        """
         next_bytes, length = self.lookup(context)
         counts = np.bincount(next_bytes, minlength=VOCAB_SIZE)
         if not counts.any():
             return logits
-        model_weights = np.exp(logits.astype(np.float64) - logits.max())
+        model_scores = np.exp(logits.astype(np.float64) - logits.max())
         escape = np.count_nonzero(counts) * (BREAK_EVEN_MATCH / length) ** 3
-        weights = counts + escape * model_weights / model_weights.sum()
-        mixed: npt.NDArray[np.float64] = np.log(np.maximum(weights, np.finfo(np.float64).tiny))
+        mixed_counts = counts + escape * model_scores / model_scores.sum()
+        mixed: npt.NDArray[np.float64] = np.log(np.maximum(mixed_counts, np.finfo(np.float64).tiny))
         return mixed
 
 
@@ -83,9 +96,10 @@ def _count_common_prefix(left: bytes, right: bytes) -> int:
 
 
 def _build_suffix_array(text: npt.NDArray[np.uint8]) -> npt.NDArray[np.uint32]:
-    """Sort the positions of `text` by the `MAX_MATCH` bytes that start there, omitting those too close to the end.
+    """Sort the positions of `text` by the `MAX_MATCH` bytes that start there. Omit positions with fewer bytes left.
 
-    This uses prefix doubling from 8 to 16 to 32 bytes (Manber and Myers 1993). Ties keep their order on every machine.
+    The sort uses prefix doubling from 8 to 16 to 32 bytes (Manber and Myers 1993). The last pass is stable, so ties are
+    ordered the same way on every machine.
     """
     if len(text) < MAX_MATCH:
         return np.empty(0, np.uint32)

@@ -1,11 +1,17 @@
 """An event-driven inference engine that does not need torch.
 
-Every weight matrix takes spikes as its input, so a token costs only additions: those of the synapses (unmasked weights)
-of the neurons that fired. Batches of fewer than 8 texts use *push* mode, which propagates each text's spikes
-separately. Larger batches use *pull* mode, which processes 32 texts at a time (see `kernels.spiking.events`). A text's
-logits are bit-identical in both modes and do not depend on the rest of the batch.
+A model consists of *populations* (layers of spiking neurons) and sparse weight matrices, whose nonzero weights are the
+*synapses*. Every matrix takes spikes as its input, so the engine needs no matrix multiplication. For each neuron that
+fired, it adds the weights of that neuron's outgoing synapses to their targets.
 
-Shapes: B texts in a batch, L tokens, N neurons in a population.
+Batches of fewer than 8 texts use *push* mode, which sends each text's spikes to their targets separately. Larger
+batches use *pull* mode, in which each neuron gathers its inputs for 32 texts at once (see `kernels.spiking.events`).
+A text's logits are bit-identical in both modes and do not depend on the rest of the batch.
+
+Some models have a *copy head*. It finds earlier occurrences of the most recent bytes, and raises the logits of the
+bytes that followed those occurrences.
+
+Shapes: B texts in a batch, L tokens (bytes), N neurons in a population.
 
 Example:
     engine = EventEngine(config, tensors)  # the contents of a model file
@@ -50,24 +56,27 @@ MIN_PULL_BATCH = 8
 
 
 class EventEngine:
-    """A model's weights in event-driven layout. It is read-only, so sessions in any thread can share it."""
+    """A model's weights, stored as lists of synapses. The engine is read-only, so threads can share it."""
 
-    def __init__(self, config: ModelConfig, tensors: Tensors, *, weights: WeightFormat = "float") -> None:
-        """Convert a model's weights.
+    def __init__(self, config: ModelConfig, tensors: Tensors, *, weight_format: WeightFormat = "float") -> None:
+        """Convert a model's dense tensors to lists of synapses.
 
         Args:
-            tensors: The dense tensors of a model file, with zeros at masked positions.
-            weights: `int8` and `int4` quantize with one scale per neuron, keeping each neuron's largest weight exact.
+            tensors: The dense tensors of a model file, with zeros where there is no synapse.
+            weight_format: How the weights are stored. `int8` and `int4` quantize them with one scale per neuron. The
+                scale is chosen so that the neuron's largest weight stays exact.
 
         Raises:
             InvalidData: The tensors do not match `config`.
         """
         config.graph.validate_tensors(tensors)
         self.config = config
-        if weights not in get_args(WeightFormat):
-            raise ValueError(f"the weight format must be one of {', '.join(get_args(WeightFormat))}, got {weights!r}")
-        self.weights: WeightFormat = weights
-        self._push = EventRunner(_build_network(config.graph, tensors, WeightDType[weights.upper()]))
+        if weight_format not in get_args(WeightFormat):
+            raise ValueError(
+                f"the weight format must be one of {', '.join(get_args(WeightFormat))}, got {weight_format!r}"
+            )
+        self.weight_format: WeightFormat = weight_format
+        self._push = EventRunner(_build_network(config.graph, tensors, WeightDType[weight_format.upper()]))
         self._pull: EventRunner | None = None
         self._names = [*config.graph.populations]
 
@@ -87,12 +96,12 @@ class EventEngine:
 
     @property
     def num_synapses(self) -> int:
-        """The number of non-zero weights. With `int4`, it includes the padding to whole bytes."""
+        """The number of synapses. `int4` stores two per byte, and the count includes padding that fills a byte."""
         return sum(len(synapses.indices) for synapses in self._push.network.synapses)
 
     @property
     def num_bytes(self) -> int:
-        """The memory used by the synapses. It includes the pull-mode copy once a session has needed that."""
+        """The memory used by the synapses. The first pull-mode session adds a second copy, which is also counted."""
         runners = [runner for runner in (self._push, self._pull) if runner is not None]
         return sum(synapses.num_bytes for runner in runners for synapses in runner.network.synapses)
 
@@ -103,14 +112,14 @@ class EventEngine:
 
 
 class Session:
-    """The recurrent state of a batch of texts. Its size does not depend on their length."""
+    """The recurrent state of a batch of texts. The state does not grow as the texts get longer."""
 
-    def __init__(self, runner: EventRunner, names: Sequence[str], batch_size: int) -> None:
+    def __init__(self, runner: EventRunner, population_names: Sequence[str], batch_size: int) -> None:
         self.batch_size = batch_size
         self.num_tokens = 0
         """The number of tokens processed so far in each text."""
         self._num_generated = 0
-        self._runner, self._names = runner, names
+        self._runner, self._names = runner, population_names
         lanes = runner.network.num_lanes  # the kernels process the batch in groups of this many texts
         self._group_sizes = [min(lanes, batch_size - start) for start in range(0, batch_size, lanes)]
         self._states = [EventState.initial(runner.network) for _ in self._group_sizes]
@@ -122,8 +131,8 @@ class Session:
 
         Args:
             tokens: Bytes [B].
-            generated: Whether the model produced these tokens. The copy head then ignores the model's own output and
-                text that it has already copied. Otherwise generation would soon get stuck in a loop.
+            generated: Whether the model produced these tokens. If so, the copy head does not copy from generated text,
+                and does not copy the same passage twice. Otherwise generation would soon get stuck in a loop.
 
         Returns:
             The logits [B, 256] of the next token. The next call overwrites this array.
@@ -147,8 +156,8 @@ class Session:
             raise ValueError("the text must have at least one byte")
         for byte in text:
             logits = self.step([byte], generated=generated)
-        first: Floats = logits[0]
-        return first
+        last_logits: Floats = logits[0]
+        return last_logits
 
     def rates(self) -> dict[str, float]:
         """Return the mean spikes per neuron and token so far, by population name."""
@@ -164,8 +173,8 @@ class Session:
 class TracingSession(Session):
     """A single-text session that records every spike. It runs in NumPy and gives bit-identical logits."""
 
-    def __init__(self, runner: TracingEventRunner, names: Sequence[str]) -> None:
-        super().__init__(runner, names, 1)
+    def __init__(self, runner: TracingEventRunner, population_names: Sequence[str]) -> None:
+        super().__init__(runner, population_names, 1)
         self._tracer = runner
         self._spikes: list[npt.NDArray[np.uint8]] = []
         self._copies: list[tuple[npt.NDArray[Any], npt.NDArray[Any]] | None] = []
@@ -184,7 +193,8 @@ class TracingSession(Session):
     def copy_logits(self) -> Floats | None:
         """Return the copy head's contributions [L, L], or None if the model has no copy head.
 
-        Entry [t, s] is how much position s raised the logit of its own byte in the prediction made after token t.
+        Entry [t, s] is the amount that the copy head added because of position s, in the prediction made after token
+        t. The amount goes to the logit of the byte that the text has at position s.
         """
         if self._tracer.network.copy_head is None:
             return None
@@ -247,15 +257,15 @@ def _build_network(graph: Graph, tensors: Tensors, dtype: WeightDType) -> EventN
 
 
 def _build_copy_head(tensors: Tensors) -> EventCopyHead:
-    """Precompute the copy head's tables as `snn.copy_head.CopyHead` does, in float32."""
+    """Precompute the copy head's constants from the `recall.*` tensors. `snn.copy_head` has the equations."""
     params = {
         name: tensors[f"recall.{name}"].astype(np.float64) for name in ("agreement", "decay_logit", "prior", "gain")
     }
     with np.errstate(over="ignore", under="ignore"):
-        weight = np.exp(np.minimum(np.pad(params["agreement"], (1, 0)), MAX_MATCH_LOGIT)).astype(np.float32)
+        match_weights = np.exp(np.minimum(np.pad(params["agreement"], (1, 0)), MAX_MATCH_LOGIT)).astype(np.float32)
         decay = (sigmoid(params["decay_logit"]).astype(np.float64) ** np.arange(1, COPY_WINDOW + 1)).astype(np.float32)
         prior = np.exp(np.maximum(params["prior"], MIN_LOG_PRIOR)).astype(np.float32)
-    return EventCopyHead(weight, decay, float(prior[0]), float(np.float32(COPY_GAIN_SCALE * params["gain"][0])))
+    return EventCopyHead(match_weights, decay, float(prior[0]), float(np.float32(COPY_GAIN_SCALE * params["gain"][0])))
 
 
 def _copy_float32(values: npt.NDArray[Any]) -> Floats:

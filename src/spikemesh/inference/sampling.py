@@ -1,6 +1,6 @@
 """Sample text from a model one byte at a time, in constant memory.
 
-The model can be a torch `SpikingLM` or an `EventEngine`. A given seed produces the same random numbers for both.
+The model can be a torch `SpikingLM` or a torch-free `EventEngine`. A given seed draws the same random numbers for both.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ if TYPE_CHECKING:
     from spikemesh.models.module import ModelState, SpikingLM
 
 LogitsFn = Callable[[bytes, bool], npt.NDArray[np.floating]]
-"""Feeds bytes to a model and returns the next logits [256]. The flag marks bytes that the model generated."""
+"""A function `(text, generated)` that feeds `text` to a model and returns the logits [256] of the next byte.
+
+`generated` is true if the model produced `text` itself.
+"""
 
 
 def sample(
@@ -37,13 +40,13 @@ def sample(
     """Yield up to `num_bytes` bytes that continue `prompt`. The same seed gives the same bytes.
 
     Args:
-        model: A model, or a `Session` with batch size 1 whose text is continued.
+        model: A model, or a `Session` with batch size 1. A session continues from the text that it has already read.
         prompt: The start of the text. An empty prompt is treated as a newline.
         temperature: Softmax temperature. 0 always picks the most likely byte.
         top_k: Sample only from this many of the most likely bytes. 0 disables the limit.
-        top_p: Sample only from the smallest set of bytes whose probabilities add up to this (nucleus sampling).
+        top_p: Sample only from the most likely bytes whose probabilities add up to `top_p` (nucleus sampling).
         stop: End just before the first occurrence of any of these strings.
-        datastore: A reference text whose matches with the prompt and the output are mixed into the predictions.
+        datastore: An indexed reference text. Bytes that follow the current context in that text become more likely.
 
     Raises:
         ValueError: An argument is out of range, or a stop string is empty.
@@ -82,7 +85,7 @@ def _iter_tokens(
 
 
 def _truncate_at_stop(stops: Sequence[bytes], text: Iterator[int]) -> Iterator[int]:
-    """Yield `text` up to the first stop string, buffering bytes that could be the start of one."""
+    """Yield `text` up to the first stop string. Buffer any bytes that might begin a stop string."""
     pending = b""
     for byte in text:
         pending += bytes([byte])
@@ -119,17 +122,17 @@ def sample_token(
     """Sample one token from softmax(logits / temperature). The options are those of `sample`."""
     if temperature == 0:
         return int(logits.argmax())
-    weights = np.exp((logits.astype(np.float64) - logits.max()) / temperature)
+    unnormalized_probs = np.exp((logits.astype(np.float64) - logits.max()) / temperature)
     if top_k or top_p < 1:
-        weights[_find_filtered(weights, top_k or len(weights), top_p)] = 0
-    cumulative = np.cumsum(weights)
+        unnormalized_probs[_find_filtered(unnormalized_probs, top_k or len(unnormalized_probs), top_p)] = 0
+    cumulative = np.cumsum(unnormalized_probs)
     return int(np.searchsorted(cumulative, rng.random() * cumulative[-1], side="right"))
 
 
-def _find_filtered(weights: npt.NDArray[np.float64], top_k: int, top_p: float) -> npt.NDArray[np.intp]:
-    """Return the tokens that top-k and then top-p filtering remove. Ties favor the lower token."""
-    order = np.argsort(-weights, kind="stable")
-    cumulative = np.cumsum(weights[order][:top_k])
+def _find_filtered(unnormalized_probs: npt.NDArray[np.float64], top_k: int, top_p: float) -> npt.NDArray[np.intp]:
+    """Return the tokens that top-k and then top-p filtering remove. In a tie, the lower byte value is kept."""
+    order = np.argsort(-unnormalized_probs, kind="stable")
+    cumulative = np.cumsum(unnormalized_probs[order][:top_k])
     return order[1 + int(np.searchsorted(cumulative, top_p * cumulative[-1])) :]
 
 

@@ -1,4 +1,8 @@
-"""Record every spike and the copy head's activity while a model reads a prompt and continues it.
+"""Record what happens inside a spiking model while it reads a prompt and continues it.
+
+The recording has the spikes of every *population* (layer of neurons). It also has the activity of the *copy head*, if
+the model has one. The copy head finds earlier occurrences of the most recent bytes, and raises the logits of the bytes
+that followed those occurrences.
 
 Shapes: L bytes of text (time), N neurons in a population.
 """
@@ -28,7 +32,7 @@ class CopySource(NamedTuple):
 
     position: int
     fraction: float
-    """This position's fraction of the copy head's total output for that prediction."""
+    """The fraction of the copy head's total output, for one predicted byte, that came from `position`."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -43,7 +47,8 @@ class SpikeTrace:
     copy_logits: npt.NDArray[np.float32] | None
     """The copy head's contributions [L, L], or None if the model has no copy head.
 
-    Entry [t, s] is how much position s raised the logit of its own byte when byte t was predicted.
+    Entry [t, s] is how much the copy head favored copying `text[s]` to position t. This amount was added to the logit
+    of the byte value `text[s]`.
     """
 
     @cached_property
@@ -76,35 +81,43 @@ def watch(
     num_bytes: int,
     temperature: float = 0.7,
     seed: int = 0,
-    weights: Literal["float", "int8", "int4"] = "float",
+    weight_format: Literal["float", "int8", "int4"] = "float",
     progress: Progress = SILENT,
 ) -> SpikeTrace:
     """Generate `num_bytes` bytes after `prompt` and record the model's activity.
 
-    The text equals that of `sample` with the same seed. The model runs in NumPy, which is slow for large models.
+    The generated text is the same as `sample` gives with the same seed. The model runs in NumPy instead of the compiled
+    kernels, so large models are slow.
+
+    Args:
+        tensors: The dense tensors of a model file.
+        prompt: The start of the text. An empty prompt is treated as a newline.
+        weight_format: `int8` or `int4` quantizes the weights before the model runs. `float` leaves them unchanged.
 
     Raises:
         ValueError: The prompt and the output together exceed `MAX_BYTES`.
     """
     from spikemesh.inference import EventEngine, sample
 
-    prefix = prompt or b"\n"
-    if len(prefix) + num_bytes > MAX_BYTES:
+    prompt_bytes = prompt or b"\n"
+    if len(prompt_bytes) + num_bytes > MAX_BYTES:
         raise ValueError(
-            f"can watch at most {MAX_BYTES:,} bytes, but the prompt has {len(prefix):,} and the length is "
+            f"can watch at most {MAX_BYTES:,} bytes, but the prompt has {len(prompt_bytes):,} and the length is "
             f"{num_bytes:,}. Shorten one of them"
         )
-    session = EventEngine(config, tensors, weights=weights).new_tracing_session()
-    progress.begin("watching", len(prefix) + num_bytes, "bytes of text")
-    text = bytearray(prefix)
-    for byte in prefix[:-1]:
+    session = EventEngine(config, tensors, weight_format=weight_format).new_tracing_session()
+    progress.begin("watching", len(prompt_bytes) + num_bytes, "bytes of text")
+    text = bytearray(prompt_bytes)
+    for byte in prompt_bytes[:-1]:
         session.step([byte])
         progress.advance(1)
-    for byte in sample(session, prefix[-1:], num_bytes=num_bytes, temperature=temperature, seed=seed):
+    for byte in sample(session, prompt_bytes[-1:], num_bytes=num_bytes, temperature=temperature, seed=seed):
         text.append(byte)
         progress.advance(1)
     session.step([text[-1]], generated=num_bytes > 0)  # the last byte has not been fed yet
     copy_logits = session.copy_logits()
-    if copy_logits is not None:  # row t - 1 of the session predicts byte t
+    if copy_logits is not None:  # shift down by one row: the session's row t - 1 holds the prediction of byte t
         copy_logits = np.pad(copy_logits, ((1, 0), (0, 0)))[:-1]
-    return SpikeTrace(text=bytes(text), prompt_length=len(prefix), spikes=session.spikes(), copy_logits=copy_logits)
+    return SpikeTrace(
+        text=bytes(text), prompt_length=len(prompt_bytes), spikes=session.spikes(), copy_logits=copy_logits
+    )

@@ -1,12 +1,13 @@
-"""The `burst` model family: the blocks of `classic` with bursting neurons and several optional additions.
+"""The `burst` model family: a spiking language model that extends the `classic` family with optional features.
 
 - Bursts: a neuron emits one spike per multiple of its threshold, up to 3 per token.
 - Extra embeddings: hashed byte n-grams, the current word so far, and the column within the line.
-- Fast weights: a delta-rule memory in each block (`snn.fast_weights`).
-- Copy head: favors bytes that followed earlier occurrences of the current context (`snn.copy_head`).
-- ASCII mode: bytes that are rare in ASCII text get fewer synapses (unmasked weights).
+- Fast weights: an associative memory in each block, which the delta rule updates at every token (`snn.fast_weights`).
+- Copy head: raises the logits of bytes that followed earlier occurrences of the current context (`snn.copy_head`).
+- ASCII mode: bytes that are rare in ASCII text get fewer weights in the embedding and in the output head.
 
-docs/findings.md reports how much each addition helps.
+A *population* is a layer of spiking neurons, and a *projection* is a weight matrix. A fixed random mask keeps most
+weights of a projection at zero. docs/findings.md reports how much each feature helps.
 """
 
 from __future__ import annotations
@@ -51,19 +52,24 @@ class BurstConfig(ClassicConfig, frozen=True, kw_only=True):
     family: ClassVar[str] = "burst"
 
     num_axon_delays: AxonDelays = 1
-    embedding_density: Annotated[float, Meta(ge=1e-4, le=1, description="Unmasked fraction of the embedding.")] = 0.4
+    embedding_density: Annotated[
+        float, Meta(ge=1e-4, le=1, description="Fraction of the byte embedding that is trained. The rest stays zero.")
+    ] = 0.4
     bursts: Annotated[bool, Meta(description="Neurons emit 0 to 3 spikes per token instead of 0 or 1.")] = True
-    ngram_order: Annotated[int, Meta(ge=1, description="Embed byte n-grams for n = 2 to this. 1 disables them.")] = 3
+    ngram_order: Annotated[int, Meta(ge=1, description="Longest byte n-gram to embed. 1 disables n-grams.")] = 3
     word_embedding: Annotated[bool, Meta(description="Embed the letters of the current word so far.")] = True
-    ngram_rows: Annotated[int, Meta(ge=1, le=1 << 24, description="Hash buckets per n-gram or word table.")] = 1024
+    ngram_rows: Annotated[int, Meta(ge=1, le=1 << 24, description="Rows in each hashed n-gram or word table.")] = 1024
     ngram_dim: Annotated[int, Meta(ge=1, description="Width of the n-gram and word embeddings.")] = 32
     column_embedding: Annotated[bool, Meta(description="Embed the position within the current line.")] = False
-    fast_weight_heads: Annotated[int, Meta(ge=0, le=64, description="Delta-rule memory heads per block.")] = 0
+    fast_weight_heads: Annotated[int, Meta(ge=0, le=64, description="Heads of associative memory per block.")] = 0
     copy_length: Annotated[
-        int, Meta(ge=0, le=MAX_COPY_LENGTH, description="Longest match of the copy head, in bytes. 0 disables it.")
+        int,
+        Meta(ge=0, le=MAX_COPY_LENGTH, description="Bytes compared to find earlier text to copy. 0 disables copying."),
     ] = 16
-    leaky_readout: Annotated[bool, Meta(description="The readout carries part of its potential between tokens.")] = True
-    ascii: Annotated[bool, Meta(description="Give non-ASCII and control bytes 1/8 of the usual synapses.")] = False
+    leaky_readout: Annotated[bool, Meta(description="Add a fraction of each token's logits to the next token's.")] = (
+        True
+    )
+    ascii: Annotated[bool, Meta(description="Give non-ASCII and control bytes 1/8 as many trained weights.")] = False
     surrogate_slope: SurrogateSlope = 1.0
 
     def validate(self) -> None:
@@ -75,7 +81,7 @@ class BurstConfig(ClassicConfig, frozen=True, kw_only=True):
             raise ValueError(f"d_ff must be at most {limit} with this many fast_weight_heads, got {self.d_ff}")
 
     def adapt_to_data(self, sample: npt.NDArray[np.integer]) -> Self:
-        """Turn off `ascii` unless the sample is almost entirely ASCII, which is not the case in most languages."""
+        """Turn off `ascii` unless `sample`, some bytes of the training text, is almost entirely ASCII."""
         is_ascii = np.count_nonzero(np.isin(sample, PRINTABLE_BYTES)) >= (1 - MAX_NON_ASCII_FRACTION) * sample.size
         return self if is_ascii else self.replace(ascii=False)
 
@@ -109,7 +115,7 @@ class BurstConfig(ClassicConfig, frozen=True, kw_only=True):
     ) -> Iterator[Population | Projection]:
         w_in, hidden = super()._build_block(block, stream, make_population)
         yield w_in
-        if self.fast_weight_heads:  # `Graph` requires a projection to directly follow its last source
+        if self.fast_weight_heads:  # `Graph` allows no other population between `stream` and a projection from it
             fan_in = self._compute_fan_in(self.d_model)
             yield Projection(name=f"{block}.w_memory", sources=(stream,), target=f"{block}.memory", fan_in=fan_in)
         yield hidden

@@ -1,12 +1,16 @@
-"""The `classic` model family: residual blocks of binary leaky integrate-and-fire (LIF) neurons.
+"""The `classic` model family: residual blocks of leaky integrate-and-fire (LIF) neurons with binary spikes.
 
 With u the residual stream, the model computes:
 
     each block:  a = delay(LIF(u));  h = LIF(W_in a);  u = u + W_out h
     output head: logits = readout(W_head [h of every block, LIF(u)])
 
-The residual stream carries real-valued currents, but only neurons read it, so every weight matrix multiplies spikes.
-This is the membrane shortcut of MS-ResNet (Hu et al. 2021).
+`delay` holds back each neuron's spikes by a fixed number of tokens. `readout` is a leaky integrator that does not
+spike. In the code, a *population* is a layer of LIF neurons, and a *projection* is one of the matrices W. Each
+projection has a fixed random mask that keeps most of its weights at zero.
+
+The residual stream is real-valued, but it passes through LIF neurons before it reaches a matrix. Every matrix therefore
+multiplies only spikes. This design is the membrane shortcut of MS-ResNet (Hu et al. 2021).
 """
 
 from __future__ import annotations
@@ -26,8 +30,10 @@ STREAM_GAIN = 0.5
 HEAD_GAIN = 0.1
 """Initial standard deviation of the logits. It is small so that the first predictions are nearly uniform."""
 
-AxonDelays = Annotated[int, Meta(ge=1, le=32, description="Spike delays range from 0 to this - 1 tokens.")]
-SurrogateSlope = Annotated[float, Meta(ge=1e-3, le=1e3, description="Larger values narrow the surrogate gradient.")]
+AxonDelays = Annotated[int, Meta(ge=1, le=32, description="Number of spike delays (0, 1, ... tokens). 1 means none.")]
+SurrogateSlope = Annotated[
+    float, Meta(ge=1e-3, le=1e3, description="Sharpness of the surrogate gradient of a spike. Larger is narrower.")
+]
 
 
 class ClassicConfig(ModelConfig, frozen=True, kw_only=True):
@@ -38,12 +44,16 @@ class ClassicConfig(ModelConfig, frozen=True, kw_only=True):
     d_model: Annotated[int, Meta(ge=1, le=1 << 14, description="Width of the residual stream.")] = 512
     d_ff: Annotated[int, Meta(ge=1, le=1 << 16, description="Hidden neurons per block.")] = 1024
     num_layers: Annotated[int, Meta(ge=1, le=64, description="Number of blocks.")] = 1
-    conv_size: Annotated[int, Meta(ge=1, le=32, description="Kernel size of the causal input convolution.")] = 4
+    conv_size: Annotated[int, Meta(ge=1, le=32, description="Recent bytes that the input convolution mixes.")] = 4
     num_axon_delays: AxonDelays = 4
-    density: Annotated[float, Meta(ge=1e-4, le=1, description="Unmasked fraction of each weight matrix.")] = 0.07
-    mask_seed: Annotated[int, Meta(ge=0, le=1 << 53, description="Seed of the random sparsity masks.")] = 0
+    density: Annotated[
+        float, Meta(ge=1e-4, le=1, description="Fraction of each weight matrix that is trained. The rest stays zero.")
+    ] = 0.07
+    mask_seed: Annotated[int, Meta(ge=0, le=1 << 53, description="Seed that chooses which weights are trained.")] = 0
     target_rate: Annotated[float, Meta(ge=1e-3, le=0.9, description="Initial spikes per neuron and token.")] = 0.2
-    beta_init: Annotated[float, Meta(ge=1e-3, le=0.999, description="Initial fraction of potential retained.")] = 0.15
+    beta_init: Annotated[
+        float, Meta(ge=1e-3, le=0.999, description="Initial fraction of the membrane potential retained per token.")
+    ] = 0.15
     surrogate_slope: SurrogateSlope = 0.5
 
     def __post_init__(self) -> None:
@@ -90,10 +100,15 @@ class ClassicConfig(ModelConfig, frozen=True, kw_only=True):
     def _build_block(
         self, block: str, stream: str, make_population: Callable[..., Population]
     ) -> Iterator[Population | Projection]:
-        """Yield the inside of a block. Its populations feed both the block's `w_out` and the output head."""
+        """Yield `w_in` and the hidden neurons of the block named `block`.
+
+        `stream` is the name of the population that `w_in` reads. Every population that this method yields becomes an
+        input of both the block's `w_out` and the output head.
+        """
         hidden, fan_in = f"{block}.hidden", self._compute_fan_in(self.d_model)
         yield Projection(name=f"{block}.w_in", sources=(stream,), target=hidden, fan_in=fan_in)
         yield make_population(name=hidden, size=self.d_ff)
 
     def _compute_fan_in(self, num_inputs: int) -> int:
+        """Return how many of its `num_inputs` possible inputs each neuron is connected to."""
         return compute_fan_in(num_inputs, self.density)

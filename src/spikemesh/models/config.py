@@ -14,17 +14,18 @@ from spikemesh.models.graph import Graph
 
 
 class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
-    """The architecture and size of a model, stored in the genesis and in model files.
+    """The architecture and size of a model.
 
-    A config can come from an untrusted peer and decides how much memory is allocated, so a subclass must bound every
-    field.
+    The config is stored in model files and in the genesis, which is the immutable description of a training run. A
+    config can therefore come from an untrusted peer. Because it decides how much memory is allocated, a subclass must
+    set bounds on every field.
     """
 
     family: ClassVar[str]
     """The name that identifies the subclass in a genesis or a model file."""
 
     def adapt_to_data(self, sample: npt.NDArray[np.integer]) -> Self:
-        """Return this config, adjusted if necessary to a sample of bytes from the training data."""
+        """Return a config that suits `sample`, some bytes of the training text. By default, nothing changes."""
         return self
 
     @cached_property

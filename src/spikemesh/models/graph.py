@@ -1,8 +1,11 @@
 """A framework-independent description of a model's structure.
 
-The torch module, the inference engine, the initializer and the NIR export are all built from one `Graph`. Its terms
-come from PyNN (Davison et al. 2009): a *population* is a layer of spiking neurons, a *projection* is a sparse weight
-matrix, a *synapse* is an unmasked weight, and a *current* is a real-valued input to neurons.
+The torch module, the inference engine, the initializer and the export to neuromorphic simulators are all built from one
+`Graph`. The terms come from PyNN (Davison et al. 2009):
+
+- A *population* is a layer of spiking neurons, and a *current* is a real-valued input to such a layer.
+- A *projection* is a sparse weight matrix. A fixed random *mask* keeps most of its weights at zero.
+- A *synapse* is a weight that the mask leaves trainable. The *fan-in* of a row is its number of synapses.
 
 To process a token, compute the residual stream and then run `Graph.parts` in order:
 
@@ -11,8 +14,12 @@ To process a token, compute the residual stream and then run `Graph.parts` in or
     projection:   adds weights @ (spikes of its sources) to its target current
     logits      = leaky integral of the readout current + bias + copy head
 
-Tensor names such as `delay_mix` (the input convolution), `leak_logit` and `recall.*` (the copy head) seed the random
-masks and initial weights, so they cannot be changed.
+The *readout* is a layer of 256 non-spiking neurons, one per byte. The optional *copy head* raises the logits of bytes
+that followed earlier occurrences of the current context.
+
+The tensor `delay_mix` is the kernel of the input convolution, and the tensors `recall.*` belong to the copy head. Each
+`leak_logit` tensor holds the logits of a layer's decay factors. Do not rename tensors: their names seed the random
+masks and the initial weights.
 """
 
 from __future__ import annotations
@@ -54,7 +61,10 @@ class Population:
     name: str
     size: int
     reads: str = ""
-    """`STREAM` to read the residual stream, or empty to read a private current named after the population."""
+    """`STREAM` to read the residual stream, or empty to read a *private* current.
+
+    A private current has the name of its population, and no other population reads it.
+    """
     num_axon_delays: int = 1
     """The neurons form this many equal groups, and the spikes of group k are delayed by k tokens."""
     target_rate: float = 0.2
@@ -66,7 +76,10 @@ class Population:
     bursts: bool = False
     """Whether a neuron emits one spike per multiple of its threshold, up to 3 per token."""
     fast_weights: bool = False
-    """Whether the private current first passes through `snn.fast_weights`, with one head per 32 neurons."""
+    """Whether the private current first passes through an associative memory that is updated at every token.
+
+    The memory has one head per 32 neurons. See `snn.fast_weights`.
+    """
 
     @property
     def current(self) -> str:
@@ -86,10 +99,11 @@ class Population:
 
 @dataclass(frozen=True, kw_only=True)
 class Projection:
-    """A sparse weight matrix `<name>.weight` [outputs, inputs] from the concatenated `sources` to one current.
+    """A sparse weight matrix `<name>.weight` [outputs, inputs] that maps spikes to a current.
 
-    In `Graph.parts` it must follow its last source, with no other population in between. Only the residual stream can
-    be the target of more than one projection.
+    Its input is the concatenated spikes of the populations named in `sources`. In `Graph.parts`, a projection must
+    follow its last source, with no other population in between. Only the residual stream can be the target of more than
+    one projection.
     """
 
     name: str
@@ -97,9 +111,9 @@ class Projection:
     target: str
     """`STREAM`, `READOUT`, or the name of a population that has a private current."""
     fan_in: int
-    """Synapses per output. The readout neurons of rare bytes have fewer."""
+    """Synapses per output. The readout neurons of `Graph.rare_bytes` have fewer."""
     gain: float = 1.0
-    """Standard deviation of the output at initialization. The embedding's is 1."""
+    """Standard deviation of the output at initialization. For comparison, the embedding starts with 1."""
 
     @property
     def weight_name(self) -> str:
@@ -130,16 +144,23 @@ class NgramTable:
         return slice(self.first_channel, self.first_channel + self.width)
 
     def lookup_rows(self, context: Any, length: int) -> Any:
-        """Return the row indices [length, B] for the last `length` tokens of `context` (a NumPy array or a tensor)."""
+        """Return the table row to use for each of the last `length` tokens of `context`, as [length, batch].
+
+        `context` is a NumPy array or a tensor of bytes [tokens, batch].
+        """
         return lookup_rows(self.order, self.num_rows, context, length=length)
 
 
 @dataclass(frozen=True, kw_only=True)
 class CopyHeadSpec:
-    """The copy head of `snn.copy_head`.
+    """The size of the copy head, which is implemented in `snn.copy_head`.
 
-    Its tensors are `recall.agreement` [max_match] and the scalars `recall.decay_logit`, `recall.prior` and
-    `recall.gain`.
+    The head's tensors are:
+
+    - `recall.agreement` [max_match]: the log score of an earlier match of each length.
+    - `recall.decay_logit`: the logit of the factor by which a score decays per token of distance.
+    - `recall.prior`: the log of the total score below which matches have little effect.
+    - `recall.gain`: the scale of the output.
     """
 
     max_match: int
@@ -155,13 +176,16 @@ class Graph:
     conv_size: int
     """Kernel size of the depthwise causal convolution over the token embeddings."""
     readout_beta: float
-    """Initial `beta` of the readout. If 0, the readout is stateless and has no `readout.leak_logit` tensor."""
+    """Initial fraction of its potential that the readout retains from one token to the next.
+
+    If it is 0, the readout is stateless and has no `readout.leak_logit` tensor.
+    """
     mask_seed: int
     parts: tuple[Population | Projection, ...]
     ngrams: tuple[NgramTable, ...] = ()
     copy_head: CopyHeadSpec | None = None
     embedding_fan_out: int | None = None
-    """Unmasked channels in each byte's embedding. None means a dense embedding."""
+    """The number of synapses in each byte's embedding row. None means a dense embedding."""
     rare_bytes: frozenset[int] = frozenset()
     """Bytes whose embedding rows and readout neurons have 1/8 of the usual synapses."""
 
@@ -209,7 +233,7 @@ class Graph:
         return {part.weight_name: part for part in self.parts if isinstance(part, Projection)}
 
     def num_channels(self, current: str) -> int:
-        """Return the width of the named current."""
+        """Return the width of the named current. A fast-weight memory has more inputs than neurons."""
         if current in (STREAM, READOUT):
             return self.d_model if current == STREAM else VOCAB_SIZE
         population = self.populations[current]

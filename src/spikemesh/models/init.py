@@ -1,25 +1,30 @@
 """Data-dependent weight initialization for spiking models.
 
-Layers are initialized in order on a sample of real text, because each layer's input depends on the layers before it:
+A *population* is a layer of spiking neurons, and a *current* is its real-valued input. A *projection* is a weight
+matrix with a fixed random mask, and its unmasked weights are *synapses*. Layers are initialized in order on a sample of
+real text, because each layer's input depends on the layers before it. Each layer takes three steps:
 
 1. Fluctuation-driven weights (Rossbroich, Gygax & Zenke 2022). Weights have zero mean and standard deviation
-   gain / sqrt(fan_in * rate), so a neuron's input has a standard deviation of about `gain`. Spikes are then caused by
-   fluctuations of the input and not by its mean.
+   gain / sqrt(fan_in * rate), where `fan_in` is the number of synapses per neuron and `rate` is the firing rate of the
+   inputs. A neuron's input then has a standard deviation of about `gain`, which the projection specifies. Spikes are
+   caused by fluctuations of the input and not by its mean.
 2. Rate calibration. Bisection finds the threshold at which each neuron fires at `target_rate` on the sample. A
-   bursting neuron fires less often if that rate would need a threshold near zero.
-3. STDP balance. Each neuron's incoming weights get a common offset, which controls how closely it follows the total
-   activity of its inputs. Bisection finds the offset at which spike-timing-dependent plasticity would change these
-   weights least (see `snn.plasticity`). The threshold is recalibrated for every trial offset.
+   *bursting* neuron emits one spike per multiple of its threshold, up to 3 per token. A threshold near zero would make
+   it emit 3 spikes at almost every token, so such thresholds are raised and the neuron stays below the target rate.
+3. Balance under spike-timing-dependent plasticity (STDP). A common offset is added to each neuron's incoming weights.
+   The offset controls how closely the neuron follows the total activity of its inputs. Bisection finds the offset at
+   which STDP would change the weights least (see `snn.plasticity`). Step 2 is repeated for every trial offset.
 
-The same config, sample and seed give identical bits on every machine, with any kernel backend and thread count. Random
-numbers come from a counter-based generator, and no result depends on a math library's rounding.
+The same config, sample and seed give bit-identical weights on every machine, with any kernel backend and thread count.
+Random numbers come from a counter-based generator, and no result depends on a math library's rounding.
 
-The neurons of a layer are independent, so a few rows at a time are sampled, calibrated and written to a `WeightSink`.
-Memory holds only those rows, the residual stream and bit-packed spikes, never the whole model.
+The neurons of a layer are independent, so they are sampled, calibrated and written to a `WeightSink` in *tiles* of a
+few rows. Memory holds only one tile, the residual stream and bit-packed spikes, never the whole model.
 
-`models.graph` defines population, projection, synapse and current.
+Two optional parts of a model are written without calibration. *Fast weights* are an associative memory that is updated
+at every token. The *copy head* predicts bytes from earlier *matches* of the current context.
 
-Shapes: L tokens, B sequences in the sample, D model width, N neurons.
+Shapes: L tokens per sequence, B sequences in the sample, D model width, N neurons, H fast-weight heads.
 """
 
 from __future__ import annotations
@@ -58,16 +63,17 @@ MIX_STD = 0.5
 """Initial standard deviation of the input convolution's weights."""
 NGRAM_STD = 0.5
 GATE_WEIGHT_SCALE = 2.0**-10
-"""Scale of the initial weights of fast-weight gates. With a gate near 0, half of each error is written.
+"""Scale of the initial weights of the gate that controls how strongly a fast-weight head is written.
 
-It is not exactly 0, because a zero weight in a model file means that there is no synapse.
+The scale is tiny so that the gate starts near 0, where each write corrects half of the memory's prediction error. It is
+not exactly 0, because a zero weight in a model file means that there is no synapse.
 """
 MEAN_BURST_SIZE = 2
-"""Typical spikes per burst. To reach the same rate, bursting neurons fire on correspondingly fewer tokens."""
+"""Typical spikes per burst. A bursting neuron is calibrated to fire with a probability of `target_rate` / 2."""
 MATCH_LOGIT_RANGE = -4.0, 2.0
-"""Initial log weights of the copy head for a match of one byte and for a match of the maximum length."""
+"""Initial log scores that the copy head gives a match of one byte and a match of the maximum length."""
 COPY_DECAY_RATE = 0.002
-"""Initial fraction of a match's weight that the copy head loses per token of distance."""
+"""Initial fraction by which a match's score shrinks per token of distance."""
 RATE_STEPS = 12
 """Bisection steps for a threshold."""
 DRIFT_STEPS = 11
@@ -84,7 +90,7 @@ def initialize(
     Args:
         tokens: A few thousand bytes of training text [B, L] to calibrate on.
         seed: Seed of the weights. The masks use `mask_seed` from the config.
-        window: The STDP window to balance against. None uses the default `StdpWindow`.
+        window: How STDP changes a weight as a function of spike timing. None uses the default `StdpWindow`.
     """
     from spikemesh.models.serialization import model_from_flat_tensors
 
@@ -105,7 +111,7 @@ def write_initial_weights(
 ) -> None:
     """Stream the weights that `initialize` would create to `sink`, without holding the model in memory.
 
-    The sink receives the tensors listed by `coordinates.get_initial_shapes`: the flat parameter vector and the masks.
+    The sink receives one flat vector of all trainable parameters, and the masks (see `coordinates.get_initial_shapes`).
 
     Raises:
         ValueError: `seed` is outside 0..2**64-1, or `tokens` is not a non-empty array [B, L].
@@ -117,11 +123,14 @@ def write_initial_weights(
 
 
 @dataclass(frozen=True, eq=False)
-class _SpikeRecord:
-    """The spikes of `num_inputs` neurons on the calibration sample, and their target `rate`."""
+class _RecordedSpikes:
+    """The spikes of `num_inputs` neurons on the calibration sample. `rate` is the neurons' target firing rate."""
 
     spikes: tuple[Bits, ...]
-    """One bit array per burst level: at least 1 spike and, for bursting neurons, at least 2 and at least 3."""
+    """One bit array per *burst level*.
+
+    Array k marks the tokens with more than k spikes. Neurons that cannot burst have only array 0.
+    """
     num_inputs: int
     rate: float
 
@@ -142,20 +151,23 @@ class _Initializer:
     def write(self) -> None:
         """Write all tensors. A projection is calibrated together with the next population that reads its output."""
         u = self._init_input()
-        records: dict[str, _SpikeRecord] = {}
-        pending: dict[str, tuple[Projection, _SpikeRecord]] = {}
+        recorded: dict[str, _RecordedSpikes] = {}
+        pending: dict[str, tuple[Projection, _RecordedSpikes]] = {}
         for part in self.graph.parts:
             if isinstance(part, Population):
                 currents, source = u if part.reads == STREAM else None, pending.pop(part.current, None)
                 if part.fast_weights and source is not None:
                     currents, source = self._init_fast_weights(*source), None
-                records[part.name] = self._init_population(part, currents, source)
+                recorded[part.name] = self._init_population(part, currents, source)
             elif part.target == READOUT:
-                self._init_head(part, _concat_records([records[name] for name in part.sources]))
+                self._init_head(part, _concat_spikes([recorded[name] for name in part.sources]))
             elif part.target in pending:
-                raise ValueError(f"cannot initialize {part.name}: no population reads the previous projection first")
+                raise ValueError(
+                    f"cannot initialize {part.name}: an earlier projection also targets {part.target!r}. "
+                    "Put a population that reads this target between the two projections"
+                )
             else:
-                pending[part.target] = part, _concat_records([records[name] for name in part.sources])
+                pending[part.target] = part, _concat_spikes([recorded[name] for name in part.sources])
         if self.graph.readout_beta:
             self.writer.put("readout.leak_logit", 0, np.full(VOCAB_SIZE, _logit(self.graph.readout_beta), np.float32))
         self.writer.put("readout.bias", 0, np.zeros(VOCAB_SIZE, np.float32))
@@ -179,7 +191,7 @@ class _Initializer:
         return u
 
     def _init_embedding(self) -> Floats:
-        """Write and return the embedding: N(0, 1) if dense, and scaled up to the same row norm if sparse."""
+        """Write and return the embedding. A dense one is N(0, 1), and a sparse one is scaled to the same row norm."""
         name, d_model = self.graph.embedding_name, self.graph.d_model
         if self.graph.embedding_fan_out is None:
             embedding = self.writer.sample_normals(name, range(VOCAB_SIZE), d_model, 1.0)
@@ -198,9 +210,13 @@ class _Initializer:
         self.writer.put("recall.gain", 0, np.full(1, 0.25, np.float32))
 
     def _init_population(
-        self, population: Population, currents: Floats | None, source: tuple[Projection, _SpikeRecord] | None
-    ) -> _SpikeRecord:
-        """Calibrate a population and its incoming projection, whose output is added to `currents` [N, L * B]."""
+        self, population: Population, currents: Floats | None, source: tuple[Projection, _RecordedSpikes] | None
+    ) -> _RecordedSpikes:
+        """Calibrate a population together with its incoming projection, and return the population's spikes.
+
+        The population's input is `currents` [N, L * B] plus the output of the projection. `source` holds the projection
+        and the spikes that it reads. Either argument can be None.
+        """
         calibration, size = _make_calibration_config(population, self.tokens, self.window), population.size
         num_levels = MAX_BURST if population.bursts else 1
         spikes = tuple(np.zeros(num_bit_bytes(size, calibration.num_tokens), np.uint8) for _ in range(num_levels))
@@ -227,9 +243,9 @@ class _Initializer:
                 self.writer.put(source[0].weight_name, rows.start * fan_in, incoming.weights[:, :fan_in])
         self.writer.put(f"{population.name}.leak_logit", 0, np.full(size, _logit(population.beta), np.float32))
         delayed = tuple(self._apply_delays(population, bits, calibration) for bits in spikes)
-        return _SpikeRecord(delayed, size, population.target_rate)
+        return _RecordedSpikes(delayed, size, population.target_rate)
 
-    def _init_fast_weights(self, projection: Projection, source: _SpikeRecord) -> Floats:
+    def _init_fast_weights(self, projection: Projection, source: _RecordedSpikes) -> Floats:
         """Write the fast-weight projection without calibrating it, and return the memory's output [N, L * B]."""
         spikes, level = np.zeros((2, source.num_inputs, self.tokens.size), np.float32)
         for bits in source.spikes:
@@ -251,12 +267,12 @@ class _Initializer:
         outputs = np.stack([step_fast_weights(inputs, state) for inputs in heads])  # [L, B * H, 32]
         return np.ascontiguousarray(outputs.reshape(self.tokens.size, -1).T)
 
-    def _init_head(self, head: Projection, source: _SpikeRecord) -> None:
+    def _init_head(self, head: Projection, source: _RecordedSpikes) -> None:
         """Write the output head. It needs no calibration, because the readout does not spike."""
         for _ in self.writer.write_matrix(head.weight_name, lambda fan_in: head.gain / math.sqrt(fan_in * source.rate)):
             pass
 
-    def _sample_synapses(self, projection: Projection, source: _SpikeRecord, rows: range) -> IncomingSynapses:
+    def _sample_synapses(self, projection: Projection, source: _RecordedSpikes, rows: range) -> IncomingSynapses:
         """Write the mask of `rows` and sample their weights. The caller writes the weights after calibration."""
         name, fan_in = projection.weight_name, projection.fan_in
         ((_, columns),) = self.writer.write_mask(name, rows)
@@ -274,12 +290,12 @@ class _Initializer:
         return delayed
 
 
-def _concat_records(sources: Sequence[_SpikeRecord]) -> _SpikeRecord:
-    """Concatenate the records of several populations, averaging their rates and padding missing burst levels."""
+def _concat_spikes(sources: Sequence[_RecordedSpikes]) -> _RecordedSpikes:
+    """Concatenate the spikes of several populations. Average the rates, and fill missing burst levels with zeros."""
     sizes, levels = [source.num_inputs for source in sources], max(len(source.spikes) for source in sources)
     padded = [source.spikes + (np.zeros_like(source.spikes[0]),) * (levels - len(source.spikes)) for source in sources]
     spikes = tuple(join_spikes(level_bits, sizes) for level_bits in zip(*padded, strict=True))
-    return _SpikeRecord(spikes, sum(sizes), statistics.mean(source.rate for source in sources))
+    return _RecordedSpikes(spikes, sum(sizes), statistics.mean(source.rate for source in sources))
 
 
 def _convolve_embeddings(embedding: Floats, mix: Floats, tokens: Tokens) -> Floats:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 MODEL_KEY = "spikemesh.model"
 FAMILY_KEY = "family"
-"""The key of the model family in the JSON object. All other keys are config fields."""
+"""The JSON key that names the model family (the architecture). All other keys are config fields."""
 MAX_CONFIG_BYTES = 1 << 16
 
 
@@ -37,7 +37,13 @@ def build_model_metadata(config: ModelConfig) -> dict[str, str]:
 def model_from_file(
     tensors: Mapping[str, npt.NDArray[Any]], metadata: Mapping[str, str], *, sparse: bool = False
 ) -> SpikingLM:
-    """Build the torch model from a file's tensors and metadata. Raise `InvalidData` if they do not match."""
+    """Build the torch model from a file's tensors and metadata.
+
+    With `sparse`, the layers store only their nonzero weights instead of dense matrices.
+
+    Raises:
+        InvalidData: The metadata has no valid config, or the tensors do not match that config.
+    """
     from spikemesh.models.serialization import model_from_dense_tensors
 
     return model_from_dense_tensors(config_from_file(tensors, metadata), tensors, sparse=sparse)
@@ -52,10 +58,10 @@ def config_from_file(tensors: Mapping[str, npt.NDArray[Any]], metadata: Mapping[
     config = _parse_metadata(metadata)
     num_elements = sum(array.size for array in tensors.values())
     num_weights = config.graph.num_weights
-    if num_weights > num_elements:  # checked first, so that a small file cannot cause a huge allocation
+    if num_weights > num_elements:  # otherwise a tiny file with a huge config could exhaust the memory
         raise InvalidData(
             f"the file's config describes {num_weights} weights, but the file contains only {num_elements}. "
-            "The config belongs to a different model"
+            "The config belongs to a different model. Download or export the file again"
         )
     return config
 
@@ -65,7 +71,7 @@ def _parse_metadata(metadata: Mapping[str, str]) -> ModelConfig:
     if text is None:
         raise InvalidData(
             f"the file's metadata has no model config under {MODEL_KEY!r}. Model files written by spikemesh have one, "
-            "and a merge preserves it if all inputs have the same config"
+            "and a merge preserves it if all inputs have the same config. Use a file from `spikemesh export`"
         )
     try:
         if len(text) > MAX_CONFIG_BYTES:

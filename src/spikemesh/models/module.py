@@ -1,11 +1,20 @@
 """The PyTorch implementation of a model `Graph`: a byte-level spiking language model with one time step per token.
 
-There is no attention. Earlier tokens affect later ones only through recurrent state (membrane potentials, axonal delays
-and fast weights) and a bounded window of recent bytes. The model is therefore causal by construction, and its state has
-a fixed size. Every projection takes spikes as its input. `models.graph` defines population, projection and current.
+A model consists of *populations* (layers of spiking neurons) and *projections* (weight matrices that multiply spikes).
+A fixed random *mask* keeps most weights of a projection at zero. The real-valued input of a population is its
+*current*. The *readout* is a final layer of non-spiking neurons that produces the logits.
 
-Shapes: B batch, L tokens, D model width, N neurons in a population. Internal activations are [L, B, N]. They are
-feature-major with the compiled sparse kernels and time-major otherwise (see `snn.memory_format`).
+There is no attention. Earlier tokens affect later ones only through a state of fixed size, so the model is causal by
+construction. The state consists of:
+
+- The membrane potentials.
+- Spikes that are held back for a few tokens by *axonal delays*.
+- Optional *fast weights*, an associative memory that is updated at every token.
+- A window of recent bytes. The embeddings read it, and so does the optional *copy head*, which predicts bytes from
+  earlier occurrences of the current context.
+
+Shapes: B batch, L tokens, D model width, N neurons in a population. Internal activations have the axes [L, B, N]. With
+the compiled sparse kernels, they are stored neuron by neuron instead of token by token (see `snn.memory_format`).
 """
 
 from __future__ import annotations
@@ -51,7 +60,10 @@ class ModelState:
     fast_weights: Mapping[str, Tensor]
     """The memory of each population with fast weights. See `snn.fast_weights`."""
     num_generated: int = 0
-    """How many of the latest tokens, including the next input, the model generated. See `CopyHead.forward`."""
+    """How many of the latest tokens the model generated itself, counting the input of the next `forward` call.
+
+    The copy head uses this to avoid copying the model's own output.
+    """
 
     def reset_rows(self, rows: Tensor) -> ModelState:
         """Return a copy in which the batch rows selected by the boolean mask `rows` [B] have their initial state."""
@@ -81,7 +93,7 @@ MaskSource = Callable[[str, int, int], npt.NDArray[np.bool_]]
 
 
 def make_random_masks(graph: Graph) -> MaskSource:
-    """Return the source of the masks that a new run uses, which are determined by `graph.mask_seed`."""
+    """Return a `MaskSource` that samples each mask from `graph.mask_seed`. A new training run uses these masks."""
     return lambda name, rows, columns: make_balanced_mask(
         rows, columns, graph.fan_ins[name], seed=graph.mask_seed, name=name
     )
@@ -96,8 +108,8 @@ class SpikingLM(nn.Module):
     the residual stream and the logits stay in float32.
 
     Args:
-        sparse: Store only unmasked weights, which is faster on a CPU with the compiled kernels. Sparse and dense models
-            have the same tensor names and flat parameter vector, and the same outputs up to rounding.
+        sparse: Store only the unmasked weights. This is faster on a CPU if the compiled kernels are installed. Sparse
+            and dense models have the same tensor names and parameter values, and the same outputs up to rounding.
         masks: Supplies the sparsity masks. By default they are sampled from the config's `mask_seed`.
     """
 
@@ -128,17 +140,17 @@ class SpikingLM(nn.Module):
         for table in self.graph.ngrams:
             self._register(table.name, nn.Parameter(torch.zeros(table.num_rows, table.width)))
         if self.graph.copy_head is not None:
-            self.recall = CopyHead(self.graph.copy_head.max_match)  # "recall" is fixed because it is in tensor names
+            self.recall = CopyHead(self.graph.copy_head.max_match)  # do not rename: model files use "recall.*"
 
     def _register(self, name: str, module: nn.Module | nn.Parameter) -> None:
         """Register a module or parameter under a dotted name, creating empty parent modules as needed."""
-        *path, last = name.split(".")
+        *path, attribute = name.split(".")
         parent: nn.Module = self
-        for step in path:
-            if step not in parent._modules:
-                parent.add_module(step, nn.Module())
-            parent = parent.get_submodule(step)
-        setattr(parent, last, module)
+        for parent_name in path:
+            if parent_name not in parent._modules:
+                parent.add_module(parent_name, nn.Module())
+            parent = parent.get_submodule(parent_name)
+        setattr(parent, attribute, module)
 
     def layers(self) -> Iterator[tuple[str, AnyLinear]]:
         """Yield the masked layers with their names: the embedding if it is masked, then the projections in order."""
@@ -197,7 +209,7 @@ class SpikingLM(nn.Module):
         for part in self.graph.parts:
             module = self.get_submodule(part.name)
             if isinstance(part, Population):
-                # A private current has only one reader, so it is popped to free its memory.
+                # Unless the input is the residual stream, no other population reads it, so pop it to free memory.
                 x = currents[part.reads] if part.reads else currents.pop(part.name)
                 if part.fast_weights:
                     x, fast_states[part.name] = fast_weights(x, previous.fast_weights[part.name])
@@ -249,7 +261,11 @@ class SpikingLM(nn.Module):
         return u, context[length:]
 
     def _embed_ngrams(self, context: Tensor, length: int) -> Tensor | None:
-        """Sum the n-gram embeddings of the last `length` tokens: [L, B, highest channel used + 1]."""
+        """Sum the n-gram embeddings of the last `length` tokens of `context`, or return None if the model has none.
+
+        The result is [L, B, channels]. It covers the residual stream only up to the last channel that any table adds
+        to.
+        """
         if not self.graph.ngrams:
             return None
         end, total = max(table.channels.stop for table in self.graph.ngrams), self.delay_mix.new_zeros(())

@@ -1,24 +1,30 @@
 """Export a model to the Neuromorphic Intermediate Representation (NIR, Pedersen et al. 2024).
 
+A spikemesh model is a `Graph` of *populations* (layers of spiking neurons) and *projections* (weight matrices). Its
+last layer, the *readout*, consists of non-spiking neurons that produce the logits.
+
 NIR defines neurons by differential equations. One forward Euler step of `dt` seconds reproduces spikemesh's update:
 
     NIR         tau dv/dt = (v_leak - v) + r * x;   spike if v > v_threshold, then v = v_reset
     Euler step  v' = v + dt/tau * (v_leak - v + r * x)
     spikemesh   v' = beta * v + x;                  spike if v' >= threshold, then v = 0
 
-This holds for tau = dt / (1 - beta), r = 1 / (1 - beta) and v_leak = v_reset = 0. `v_threshold` is the largest float32
-below `threshold`, which makes > equivalent to >= for float32 potentials.
+The two agree for tau = dt / (1 - beta), r = 1 / (1 - beta) and v_leak = v_reset = 0. `v_threshold` is the largest
+float32 below `threshold`, which makes > equivalent to >= for float32 potentials.
 
-`to_nir_graph` exports the whole model. A byte is a spike on one of 256 input lines. Each tap of the input convolution
-is a Delay node followed by a Linear node. Axonal delays are Delay nodes, and the readout is an LI node followed by an
-Affine node for the bias. Several edges into one node are summed.
+`to_nir_graph` exports the whole model. A byte is a spike on one of 256 input lines. The model's input is a causal
+convolution over byte embeddings, and each tap of it becomes a Delay node followed by a Linear node. Axonal delays,
+which hold back spikes for a few tokens, also become Delay nodes. The readout becomes a leaky integrator (LI) node
+followed by an Affine node for the bias. Several edges into one node are summed.
 
-A NIR neuron fires at most once per step. A bursting neuron therefore becomes three neurons with 1, 2 and 3 times its
-threshold, and a token takes two steps that each retain sqrt(beta). In the first step the byte arrives, the neurons fire
-and the logits are read. In the second step, the spike of the lowest-threshold neuron forces the other two to reset.
+A *bursting* neuron emits up to three spikes per token, but a NIR neuron fires at most once per step. A bursting neuron
+therefore becomes three NIR neurons with 1, 2 and 3 times its threshold. All three must reset when any of them fires, so
+a token takes two steps, each with a decay of sqrt(beta). In the first step the byte arrives, the neurons fire and the
+logits are read. In the second step, the spike of the lowest-threshold neuron forces the other two to reset.
 
-`to_nir_core` exports only the spiking layers, in a subset of NIR that all importers support: Linear nodes, and LIF
-nodes whose neurons have identical parameters. Neurons that differ become separate nodes in a subgraph.
+`to_nir_core` exports only the spiking layers, in a subset of NIR that all importers (the simulators that load NIR)
+support. The subset has Linear nodes, and LIF nodes in which all neurons have the same parameters. A population with
+differing parameters becomes a subgraph with one LIF node per distinct set of parameters.
 """
 
 from __future__ import annotations
@@ -61,6 +67,7 @@ class Timing(NamedTuple):
 
     @property
     def token_s(self) -> float:
+        """The duration of one token in seconds."""
         return self.dt * self.steps_per_token
 
     def __str__(self) -> str:
@@ -81,7 +88,8 @@ def to_nir_graph(config: ModelConfig, tensors: Tensors, *, dt: float = DEFAULT_D
     Raises:
         InvalidData: The tensors do not match `config`, a neuron has beta = 1, or a bursting neuron's threshold is not
             positive.
-        SpikemeshError: The model has n-gram tables, fast weights or a copy head, which NIR cannot express.
+        SpikemeshError: The model has n-gram embeddings, a fast-weight memory (`snn.fast_weights`) or a copy head
+            (`snn.copy_head`). NIR cannot express these parts.
     """
     nir, graph, timing = _import_nir(), config.graph, Timing.from_graph(config.graph, dt)
     _check_supported(graph)
@@ -117,9 +125,10 @@ def to_nir_graph(config: ModelConfig, tensors: Tensors, *, dt: float = DEFAULT_D
 def to_nir_core(config: ModelConfig, tensors: Tensors, *, dt: float = DEFAULT_DT) -> Any:
     """Convert the spiking layers of a model to a `nir.NIRGraph`. The caller runs the embedding, delays and readout.
 
-    The graph's input is the residual stream [d_model], followed by the delayed spikes [size] of each population that
-    has axonal delays. Pass 0 for neurons with no delay, which are connected inside the graph. The output is the spikes
-    of all populations, concatenated in execution order.
+    The graph's input is one vector. It starts with the residual stream [d_model]. Then, for each population with axonal
+    delays, it has one value per neuron: that neuron's output spike, after the caller has delayed it. Pass 0 for neurons
+    whose delay is zero, because the graph forwards their spikes itself. The graph's output is the spikes of all
+    populations, concatenated in execution order.
 
     Raises:
         InvalidData: The tensors do not match `config`, or a neuron has beta = 0 or beta = 1.
@@ -200,7 +209,7 @@ def _split_by_source(graph: Graph, projection: Projection, tensors: Tensors) -> 
 
 
 def _import_nir() -> Any:
-    if sys.modules.get("nir") is None:  # this runs for every population, so check only once
+    if sys.modules.get("nir") is None:  # this function is called often, so skip the check once `nir` is imported
         require_extras("nir", what="a NIR graph")
     import nir
 
@@ -247,14 +256,19 @@ def _make_lif(tensors: Tensors, name: str, timing: Timing, multiple: int = 1) ->
     if timing.steps_per_token > 1 and trained_threshold.min() <= 0:
         raise InvalidData(
             f"expected thresholds above 0 in {name}, got {trained_threshold.min():.3g}. In NIR such a neuron would "
-            "also fire between tokens. This happens in very short runs: train for longer, or export as safetensors"
+            "also fire between tokens. Very short runs can leave such thresholds: train for longer, or export as "
+            "safetensors"
         )
     threshold = np.nextafter(np.float32(multiple) * trained_threshold, np.float32(-np.inf)).astype(np.float64)
     return _import_nir().LIF(tau=tau, r=r, v_leak=np.zeros_like(tau), v_threshold=threshold, v_reset=np.zeros_like(tau))
 
 
 def _make_burst_subgraph(tensors: Tensors, name: str, timing: Timing) -> Any:
-    """Build a subgraph from currents [N] to spike counts [N], which are 0 in the second step of each token."""
+    """Build the subgraph of a bursting population, which maps each neuron's input to its spike count.
+
+    In a token's second step, `reset` drives the two higher-threshold neurons to fire, which resets them.
+    `without_resets` subtracts these two forced spikes, so the count in the second step is 0.
+    """
     nir, threshold = _import_nir(), tensors[f"{name}.threshold"]
     size, levels = len(threshold), [f"level_{k}" for k in range(1, MAX_BURST + 1)]
     nodes: Nodes = {"input": nir.Input(input_type={"input": np.array([size])})}
@@ -271,9 +285,10 @@ def _make_burst_subgraph(tensors: Tensors, name: str, timing: Timing) -> Any:
 
 
 def _make_uniform_population(tensors: Tensors, name: str, timing: Timing) -> Any:
-    """Build one LIF node if all neurons have the same parameters, and otherwise a subgraph with a node per group.
+    """Build one LIF node if all neurons have the same parameters, and otherwise a subgraph.
 
-    Selection matrices gather each group's currents and scatter its spikes back.
+    The subgraph has one LIF node per group of neurons with equal parameters. Matrices of zeros and ones gather each
+    group's inputs and scatter its spikes back to the original order.
     """
     nir, lif = _import_nir(), _make_lif(tensors, name, timing)
     if bool((lif.tau <= timing.dt).any()):
@@ -301,7 +316,7 @@ def _make_uniform_population(tensors: Tensors, name: str, timing: Timing) -> Any
 def _number_nodes(nodes: Nodes, edges: Edges) -> tuple[Nodes, Edges]:
     """Prefix the node names with numbers, so that alphabetical order is execution order.
 
-    A NIR file sorts nodes by name, and nirtorch 2.6 (which importers use) fails if a subgraph precedes its inputs.
+    A NIR file sorts nodes by name. Importers use nirtorch 2.6, which fails if a subgraph precedes its inputs.
     """
     names = {name: f"n{number:03}_{name}" for number, name in enumerate(nodes)}
     named = {names[name]: node for name, node in nodes.items()}
@@ -317,7 +332,11 @@ def _make_selection_matrix(selected: Any, size: int) -> npt.NDArray[np.float32]:
 
 
 def _add_output(nodes: Nodes, edges: Edges, populations: Mapping[str, int]) -> None:
-    """Concatenate all populations into the output. Importers do not sum at an Output node, so an identity node does."""
+    """Add an Output node with the concatenated spikes of all populations.
+
+    Each population is padded with zeros to the full width, and the padded vectors are summed. Importers do not sum the
+    edges into an Output node, so the sum is taken at an identity Linear node before it.
+    """
     nir, total, start = _import_nir(), sum(populations.values()), 0
     for name, size in populations.items():
         scatter = np.ascontiguousarray(_make_selection_matrix(range(start, start + size), total).T)

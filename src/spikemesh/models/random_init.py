@@ -1,9 +1,14 @@
-"""Sample sparsity masks and random weights, and stream them to a sink.
+"""Sample sparsity masks and random weights, and stream them to a `WeightSink`, such as a file or memory.
 
-Matrices are processed in tiles of a few rows, so that initializing a large model needs little memory. Each random
-number depends only on the seed, the tensor name and its position, so the tile size does not affect the result.
+A *mask* selects which weights of a matrix are trainable. These weights are the *synapses*, and their number in one row
+is the row's *fan-in*. The sink receives each mask packed into bits. It also receives the *flat parameter vector*, which
+concatenates the trainable values of all tensors.
 
-Shapes: R rows (neurons) in a tile, K synapses (unmasked weights) per row.
+Matrices are processed in *tiles* of a few rows, so that initializing a large model needs little memory. Each random
+number depends only on the seed, the tensor name and the number's position in the tensor, so the tile size does not
+affect the result.
+
+Shapes: R rows (neurons) in a tile, K synapses per row.
 """
 
 from __future__ import annotations
@@ -37,10 +42,11 @@ MAX_TILE_SYNAPSES = 1 << 19
 class WeightSink(Protocol):
     """Receives a run's initial weights in pieces. Pieces arrive in any order, and each element is written once."""
 
-    def put(self, name: str, first: int, values: npt.NDArray[Any]) -> None:
-        """Store the 1-D array `values` at offset `first` of the tensor `name`.
+    def put(self, name: str, start: int, values: npt.NDArray[Any]) -> None:
+        """Store the 1-D array `values` in the tensor `name`, starting at index `start`.
 
-        The tensor is the flat parameter vector or a packed mask. `values` is valid only during the call.
+        `name` identifies the flat parameter vector or a packed mask. The caller may reuse the memory of `values` after
+        this call, so copy the values if they are needed later.
         """
 
 
@@ -52,8 +58,8 @@ class InMemorySink:
             name: np.zeros(shape, dtype) for name, (dtype, shape) in get_initial_shapes(graph.tensor_specs()).items()
         }
 
-    def put(self, name: str, first: int, values: npt.NDArray[Any]) -> None:
-        self.tensors[name][first : first + len(values)] = values
+    def put(self, name: str, start: int, values: npt.NDArray[Any]) -> None:
+        self.tensors[name][start : start + len(values)] = values
 
 
 class WeightWriter:
@@ -74,9 +80,9 @@ class WeightWriter:
             self._offsets[name] = end
             end += tensor.num_coordinates
 
-    def put(self, name: str, first: int, values: Floats) -> None:
-        """Write `values` to the tensor `name`, starting at index `first` of its unmasked elements."""
-        self.sink.put(INITIAL_WEIGHTS_KEY, self._offsets[name] + first, values.reshape(-1))
+    def put(self, name: str, start: int, values: Floats) -> None:
+        """Write `values` to the model tensor `name`. The index `start` counts only trainable values."""
+        self.sink.put(INITIAL_WEIGHTS_KEY, self._offsets[name] + start, values.reshape(-1))
 
     def sample_normals(self, name: str, rows: range, count: int, std: float) -> Floats:
         """Sample `count` values from N(0, std**2) for each of `rows`, without writing them."""
@@ -101,12 +107,12 @@ class WeightWriter:
 
         `std` maps the fan-in of a row to the standard deviation of its weights.
         """
-        first = 0
+        start = 0
         for tile in self.iter_tiles(name):
             for rows, columns in self.write_mask(name, tile):
                 weights = self.sample_normals(name, rows, columns.shape[1], std(columns.shape[1]))
-                self.put(name, first, weights)
-                first += weights.size
+                self.put(name, start, weights)
+                start += weights.size
                 yield rows, columns, weights
 
     def iter_tiles(self, name: str) -> Iterator[range]:
@@ -136,25 +142,25 @@ def write_pretrained_weights(
             writer.put(name, 0, np.ascontiguousarray(values))
             progress.advance(tensor.num_coordinates)
             continue
-        first = 0
+        start = 0
         for rows in writer.iter_tiles(name):
             num_copied = 0
             for group, columns in writer.write_mask(name, rows):
                 weights = np.take_along_axis(values[group.start : group.stop], columns, axis=1)
-                writer.put(name, first, weights)
-                first += weights.size
+                writer.put(name, start, weights)
+                start += weights.size
                 num_copied += int(np.count_nonzero(weights))
             if num_copied != np.count_nonzero(values[rows.start : rows.stop]):
                 raise InvalidData(
                     f"{name} has non-zero weights outside the mask of this config. The model was merged from models "
-                    "with different masks, so it cannot be used to initialize a run"
+                    "with different masks, so it cannot be used to initialize a run. Use one of the original models"
                 )
 
 
 def iter_tiles(size: int, fan_in: int) -> Iterator[range]:
     """Split `size` rows with `fan_in` synapses each into tiles."""
     step = max(8, min(MAX_TILE_ROWS, MAX_TILE_SYNAPSES // max(1, fan_in) // 8 * 8))
-    return (range(first, min(size, first + step)) for first in range(0, size, step))
+    return (range(start, min(size, start + step)) for start in range(0, size, step))
 
 
 def pack_mask(row_groups: Sequence[Columns], num_columns: int) -> Bits:

@@ -1,4 +1,4 @@
-"""The registry of model families. docs/how-to/extend.md explains how to add one."""
+"""The model families (architectures) by name. docs/how-to/extend.md explains how to add a family."""
 
 from __future__ import annotations
 

@@ -1,10 +1,12 @@
 """Convert a model to and from dictionaries of NumPy arrays.
 
-The *flat* form is used for a run's initial weights. It holds all trainable parameters in one vector (see
-`spikemesh.outer.layout`), and the connectivity masks as packed bits.
+Each weight matrix has a fixed *mask* that selects its trainable weights, the *synapses*. The number of synapses in one
+row is that neuron's *fan-in*. There are two forms:
 
-The *dense* form is used for model files. It holds each parameter in its full shape, with zeros where there is no
-synapse.
+- The *flat* form stores the initial weights of a training run. It holds all trainable parameters in one vector named
+  "theta0" (see `spikemesh.outer.layout`), and each mask as packed bits.
+- The *dense* form is used for model files. It holds each parameter in its full shape, with zeros where there is no
+  synapse.
 """
 
 from __future__ import annotations
@@ -81,8 +83,8 @@ def model_from_dense_tensors(
 ) -> SpikingLM:
     """Build a model from the result of `to_dense_tensors`, treating each nonzero weight as a synapse.
 
-    Unlike `model_from_flat_tensors`, this accepts any connectivity. A merge of models from two runs has more synapses
-    per neuron than its config specifies, and it can still be evaluated.
+    Unlike `model_from_flat_tensors`, this function does not check the fan-ins. Merging models with different masks
+    gives more synapses per neuron than the config specifies, and such a model must still load for evaluation.
 
     Raises:
         InvalidData: If the tensors do not match `config`.

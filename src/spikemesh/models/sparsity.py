@@ -1,4 +1,8 @@
-"""Measure the two kinds of sparsity in a model: weight density (masks) and spike rate (activity)."""
+"""Measure the two kinds of sparsity in a model: weight density and spike rate.
+
+The *density* of a weight matrix is the fraction of its weights that are trainable. A fixed mask keeps the others at
+zero. The *spike rate* of a population (a layer of spiking neurons) is its mean number of spikes per neuron and token.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from spikemesh.snn.packed import PackedSpikes
 
 
 class SpikeMeter:
-    """A context manager that records each population's spikes per neuron and token in the latest forward pass.
+    """A context manager that records the spike rate of each population in the latest forward pass.
 
     Example:
         with SpikeMeter(model) as meter:
@@ -55,14 +59,14 @@ class SpikeMeter:
 
 
 def measure_spike_rates(model: SpikingLM, tokens: Tensor) -> dict[str, float]:
-    """Return the mean spikes per neuron and token of each population on `tokens` [B, L]."""
+    """Return the spike rate of each population on `tokens` [batch, length]."""
     with torch.no_grad(), SpikeMeter(model) as meter:
         model(tokens)
     return meter.rates
 
 
 def compute_weight_densities(model: nn.Module) -> dict[str, float]:
-    """Return the unmasked fraction of each weight matrix, and of all matrices together under "total"."""
+    """Return the density of each weight matrix by name. The key "total" has the density of all matrices together."""
     layers = {name: m for name, m in model.named_modules() if isinstance(m, MaskedLinear | SparseLinear)}
     densities = {name: layer.num_synapses / math.prod(layer.shape) for name, layer in layers.items()}
     num_synapses = sum(layer.num_synapses for layer in layers.values())

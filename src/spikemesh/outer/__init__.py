@@ -1,6 +1,7 @@
-"""The outer optimizer, which turns a worker's local training progress into compressed updates.
+"""The outer optimizer, which turns the weight changes from a worker's local training into compressed updates.
 
-It works with any `torch.nn.Module` and any inner optimizer. Start with `OuterOptimizer`.
+As in DiLoCo, the *inner* optimizer takes the local steps. Any inner optimizer and any `torch.nn.Module` can be used.
+Start with `OuterOptimizer`.
 """
 
 import lazy_loader

@@ -1,6 +1,8 @@
-"""Hyperparameters of the outer optimizer: the `[outer]` section of a preset.
+"""Hyperparameters of the outer optimizer: the `[outer]` section of a preset (a TOML file of hyperparameters).
 
-The genesis stores this config, so all workers of a run use the same values. `spikemesh.outer.step` has the equations.
+After each round of local training, the outer optimizer turns a worker's weight change into a compressed *update*. It
+sends only the largest changes, and keeps the rest in an error-feedback buffer for later rounds. `spikemesh.outer.step`
+has the equations. This config is part of the run's immutable description, so all workers use the same values.
 """
 
 from __future__ import annotations
@@ -13,19 +15,20 @@ from spikemesh.config import BaseConfig
 
 
 class OuterConfig(BaseConfig, frozen=True, kw_only=True):
-    """How a worker compresses and weights the update of each round. docs/findings.md explains the defaults."""
+    """How a worker compresses and scales the update of each round. docs/findings.md explains the defaults."""
 
     outer_momentum: Annotated[float, Meta(ge=0, le=0.99, description="Momentum on each worker's own updates.")] = 0.3
     update_ema_gain: Annotated[
-        float, Meta(ge=0, le=20, description="Gain of the EMA of past updates, an alternative to outer_momentum.")
+        float,
+        Meta(ge=0, le=20, description="Gain on a moving average of past updates. Needs outer_momentum = 0."),
     ] = 0.0
-    error_decay: Annotated[float, Meta(ge=0, le=1, description="Decay of the error-feedback buffer per round.")] = 0.95
+    error_decay: Annotated[float, Meta(ge=0, le=1, description="Fraction of unsent changes kept each round.")] = 0.95
     topk_fraction: Annotated[float, Meta(ge=1e-5, le=1, description="Fraction of parameters sent per update.")] = 0.25
     weight_exponent: Annotated[
-        float, Meta(ge=0, le=2, description="Updates are weighted by 1 / workers ** this. 1 averages them.")
+        float, Meta(ge=0, le=2, description="Scale updates by 1 / (number of workers) ** exponent. 1 averages them.")
     ] = 0.85
     exclusive_rows: Annotated[
-        bool, Meta(description="Undo that weighting for n-gram embedding rows that only one worker updates.")
+        bool, Meta(description="Compensate for weight_exponent in n-gram rows that only one worker updates.")
     ] = False
 
     def __post_init__(self) -> None:

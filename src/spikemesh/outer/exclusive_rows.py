@@ -1,8 +1,13 @@
 """Detect the rows of embedding tables that only this worker updates (decision 035).
 
-Updates are scaled down according to the number of workers, which would dilute a row that no other worker touches. The
-outer optimizer compensates for this on *exclusive* rows. To find them, the tracker predicts each table from the
-worker's own last update. A row that differs from that prediction one round later was changed by another worker.
+The *merged weights* are the initial weights plus the updates of all workers. Each update is scaled down according to
+the number of workers, much like an average. A row that only one worker updates, an *exclusive* row, would therefore
+learn too slowly, so the outer optimizer scales its updates back up.
+
+To find the exclusive rows, the tracker predicts each table by adding this worker's last update to the merged weights.
+If a row differs from that prediction one round later, another worker must have changed it.
+
+A *coordinate* is an index into the flat vector of all trainable parameters.
 
 Shape letters: A is the number of trainable parameters, R the rows of a table, and C its columns.
 """
@@ -22,10 +27,10 @@ Floats = npt.NDArray[np.float32]
 MIN_STREAK = 2
 """A row becomes exclusive after this worker has updated it this many times while no other worker did.
 
-Once is not enough, because another worker's update may still be in transit.
+A single update is not enough evidence, because another worker's update to the row may still be in transit.
 """
 TOLERANCE = 1e-5
-"""Smaller changes to a row are treated as rounding error. One round of training changes it by more."""
+"""Smaller changes to a row are treated as rounding error. A round of training changes a row by more than this."""
 
 
 @dataclass(frozen=True)
@@ -35,14 +40,17 @@ class _Table:
     expected: Floats
     """The predicted merged table [R, C], assuming that no other worker changed it."""
     streaks: npt.NDArray[np.int64]
-    """For each row [R], the number of own updates to it since another worker last changed it."""
+    """For each row [R], how many times this worker has updated it since another worker last changed it."""
 
     def view(self, weights: Floats) -> Floats:
         return weights[self.span].reshape(self.expected.shape)
 
 
 class ExclusiveRowTracker:
-    """Tracks the exclusive rows of the tables `table_names` within the run's tensor table `tensors`."""
+    """Tracks the exclusive rows of the embedding tables named in `table_names`.
+
+    `tensors` lists all of the model's tensors, in the order of the flat parameter vector.
+    """
 
     def __init__(self, tensors: Iterable[TensorSpec], table_names: Collection[str]) -> None:
         self._tables, start = dict[str, _Table](), 0
@@ -53,7 +61,10 @@ class ExclusiveRowTracker:
                 self._tables[tensor.name] = _Table(span, np.zeros(tensor.shape, np.float32), streaks)
 
     def find_exclusive(self, weights: Floats) -> npt.NDArray[np.int64]:
-        """Check the merged `weights` [A] for changes by others, and return the sorted exclusive coordinates."""
+        """Return the sorted coordinates of all exclusive rows.
+
+        First, reset the streak of each row that another worker has changed in the merged `weights` [A].
+        """
         coordinates = [np.empty(0, np.int64)]
         for table in self._tables.values():
             table.streaks[~np.isclose(table.view(weights), table.expected, TOLERANCE, TOLERANCE).all(axis=1)] = 0
@@ -62,7 +73,7 @@ class ExclusiveRowTracker:
         return np.concatenate(coordinates)
 
     def record_update(self, weights: Floats, indices: npt.NDArray[np.integer], values: Floats) -> None:
-        """Record an own update that will add `values` at `indices` to the merged `weights` [A]."""
+        """Record that this worker's update will add `values` to the merged `weights` [A] at `indices`."""
         for table in self._tables.values():
             in_table = slice(*np.searchsorted(indices, (table.span.start, table.span.stop)))
             rows, channels = np.divmod(indices[in_table] - table.span.start, table.expected.shape[1])
@@ -71,6 +82,6 @@ class ExclusiveRowTracker:
             table.streaks[np.unique(rows[np.abs(values[in_table]) > TOLERANCE])] += 1
 
     def state(self) -> dict[str, npt.NDArray[np.float32 | np.int64]]:
-        """Return the tracker's arrays without copying them. Writing to them restores a saved state."""
+        """Return the tracker's arrays without copying them. To restore a saved state, copy it into these arrays."""
         expected = {f"expected.{name}": table.expected for name, table in self._tables.items()}
         return expected | {f"streaks.{name}": table.streaks for name, table in self._tables.items()}

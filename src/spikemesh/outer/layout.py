@@ -1,8 +1,10 @@
 """Convert between a model's parameter tensors and the flat parameter vector.
 
-Deltas, merged weights and initial weights are all vectors in this layout. Tensors are ordered by name, and the elements
-of each tensor are in row-major order. The weight of a `MaskedLinear` or `SparseLinear` layer contributes only its
-synapses, which are the elements where its mask is 1. Every other tensor contributes all of its elements.
+Workers exchange weights and weight updates as one flat vector, and an index into it is called a *coordinate*. In the
+vector, tensors are ordered by name, and the elements of each tensor are in row-major order.
+
+A `MaskedLinear` or `SparseLinear` layer has a fixed mask that selects its trainable weights, the *synapses*. Only the
+synapses of such a layer are in the vector. Every other tensor is included in full.
 
 Shape letters: A is the number of trainable parameters.
 """
@@ -25,9 +27,9 @@ Floats = npt.NDArray[np.float32]
 
 @dataclass(frozen=True)
 class Layout:
-    """The tensor table of a model, with methods to flatten and unflatten its parameters.
+    """The names, shapes and sizes of a model's tensors, with methods to flatten and unflatten the parameters.
 
-    The masked and the sparse form of a model have the same layout.
+    A model has the same layout whether it uses `MaskedLinear` or `SparseLinear` layers.
     """
 
     tensors: tuple[TensorSpec, ...]
@@ -60,7 +62,7 @@ class Layout:
     def iter_flat_tensors(self, model: nn.Module, values: Mapping[str, Tensor]) -> Iterator[Floats]:
         """Yield the result of `flatten_values` one tensor at a time.
 
-        For sparse layers and unmasked tensors on the CPU, the arrays are views instead of copies.
+        An array is a view instead of a copy if its tensor is on the CPU and is not the weight of a `MaskedLinear`.
         """
         for name, _, layer in iter_parameters(model):
             tensor = values[name].detach()
@@ -77,8 +79,8 @@ class Layout:
 
         Args:
             model: A model with this layout.
-            transform: Receives a tensor's slice of the flat vector and its current flat values, and returns its new
-                flat values.
+            transform: Called as `transform(span, values)` for each tensor. `span` is the tensor's slice of the flat
+                vector, and `values` are the tensor's current values in flat form. It returns the new values.
         """
         start = 0
         with torch.no_grad():
@@ -105,7 +107,7 @@ class Layout:
 
 
 def iter_parameters(model: nn.Module) -> Iterator[tuple[str, Tensor, AnyLinear | None]]:
-    """Yield `(name, parameter, layer)` in name order. `layer` is None unless the parameter has a mask."""
+    """Yield `(name, parameter, layer)` in name order. `layer` is the masked layer that owns the parameter, or None."""
     layers = {
         f"{name}.weight" if name else "weight": module
         for name, module in model.named_modules()

@@ -1,12 +1,12 @@
 """The outer optimizer: DiLoCo (Douillard et al. 2023) with top-k sparsification and error feedback.
 
 A worker trains locally for one *round* and then publishes the change in its weights. Unlike in DiLoCo, there is no
-synchronous all-reduce: each worker applies momentum to its own update, and every node adds up the published updates as
-they arrive. `spikemesh.outer.step` has the equations.
+synchronous all-reduce. Each worker applies momentum to its own update, and every machine adds the published updates to
+the initial weights as they arrive. The result is the *merged weights*. `spikemesh.outer.step` has the equations.
 
-The optimizer tracks two parameter vectors. The *base* weights are the latest merged weights. The *live* weights are
-those in the model, and equal the base plus the unpublished local update. Updates from other workers are added to both,
-so they never overwrite local progress.
+The optimizer tracks two parameter vectors. The *base* weights are the latest merged weights. The *live* weights are the
+weights in the model, and equal the base plus the unpublished *local update*. Updates from other workers are added to
+both vectors, so they never overwrite local progress.
 
 Shape letters: A is the number of trainable parameters.
 """
@@ -42,9 +42,9 @@ class Update:
     """The compressed result of one round, ready to be published."""
 
     delta: bytes
-    """The encoded delta (see `spikemesh.codec.delta`)."""
+    """The sparse, quantized weight change, encoded as bytes (see `spikemesh.codec.delta`)."""
     weight: int
-    """The multiplier that nodes apply to the delta, in units of `1 / WEIGHT_ONE`."""
+    """The coefficient by which receivers multiply the delta, as an integer in which `WEIGHT_ONE` means 1.0."""
     num_tokens: int
     """The number of tokens trained on in this round."""
     num_sent: int
@@ -59,11 +59,13 @@ class OuterOptimizer:
 
     Args:
         model: The model being trained. Its `Layout` must match the run's, and its current weights become the base.
-        config: Momentum, sparsity and weighting hyperparameters.
-        fixed_point_exponent: Base-2 logarithm of the run's fixed-point step.
-        lr_multipliers: The relative learning rate of each parameter tensor, by name. Top-k selection divides by it, so
-            that tensors with a small learning rate are sent equally often. By default all are equal.
-        embedding_tables: Names of the 2-D parameters to which `config.exclusive_rows` applies.
+        config: Hyperparameters for the momentum, the sparsity and the scaling of updates.
+        fixed_point_exponent: Updates are summed as integer multiples of `2 ** fixed_point_exponent`.
+        lr_multipliers: The relative learning rate of each parameter tensor, by name. By default all are equal. Top-k
+            selection ranks each change divided by this multiplier. Otherwise a tensor with a small learning rate would
+            rarely be sent.
+        embedding_tables: Names of the 2-D parameters that are embedding tables. With `config.exclusive_rows`, updates
+            to their rows are scaled up if no other worker updates the same rows.
 
     Example:
         outer = OuterOptimizer(model, OuterConfig())
@@ -114,15 +116,16 @@ class OuterOptimizer:
     ) -> Update:
         """Compress the local update for publishing, and reset the model to the base weights.
 
-        The worker's own update returns to the model through `rebase`, like everyone else's.
+        The update is not lost by this reset. Once published, it becomes part of the merged weights, and the next
+        `rebase` brings it back into the model.
 
         Args:
             num_authors: The number of workers that contribute to this round, including this one.
-            staleness: The number of rounds by other workers that this update was computed without.
+            staleness: How many rounds behind the other workers this update is. A late update is scaled down.
             is_alone: Whether no other worker has published recently.
-            round_midpoint: The fraction of the run, in [0, 1], that had passed at the middle of this round. None
-                disables the update EMA, which needs to know the learning-rate schedule.
-            lr_decay: The schedule's decay factor at that point (see `TrainConfig.lr_decay_at`).
+            round_midpoint: The fraction of the run, in [0, 1], that had passed at the middle of this round. Only the
+                moving average of past updates (`config.update_ema_gain`) uses it. None disables that average.
+            lr_decay: The learning rate at `round_midpoint` as a fraction of its peak, ignoring warmup.
         """
         weight = compute_contribution_weight(self.config, num_authors, staleness)
         num_active = 1 if is_alone else num_authors
@@ -133,7 +136,7 @@ class OuterOptimizer:
         local_update = self.layout.flatten(self.model)
         local_update -= self._base
         delta = self._state.step(local_update, self.config, self._exponent, self._lr_multipliers, ema, boost)
-        # Without updates from other workers, every row would look exclusive.
+        # A lone worker skips the tracking, because it would find every row exclusive (updated by no one else).
         if self.config.exclusive_rows and num_active > 1:
             weighted_values = delta.dequantize(self._exponent) * np.float32(weight / WEIGHT_ONE)
             self._row_tracker.record_update(self._base, delta.indices, weighted_values)
@@ -152,7 +155,10 @@ class OuterOptimizer:
         return {**dict(zip(STATE_VECTORS, vectors, strict=True)), **self._row_tracker.state(), "num_tokens": num_tokens}
 
     def to_lazy_vector(self, values: Mapping[str, Tensor]) -> LazyTensor:
-        """Wrap tensors shaped like the parameters as one vector [A] that is flattened while it is written."""
+        """Present `values`, which are shaped like the parameters, as one flat vector [A] for saving.
+
+        The tensors are flattened one at a time while the file is written, so the whole vector is never in memory.
+        """
         size = (self.layout.num_coordinates,)
         return LazyTensor(np.dtype(np.float32), size, partial(self.layout.iter_flat_tensors, self.model, values))
 
@@ -175,7 +181,10 @@ class OuterOptimizer:
 
 
 def check_state(state: State, spec: StateSpec) -> None:
-    """Raise `InvalidData` unless the arrays in `spec` match it, are finite, and hold no negative counters."""
+    """Raise `InvalidData` unless `state` has every array in `spec`, with the right shape and dtype.
+
+    All values must also be finite, and integer arrays (which are counters) must not be negative.
+    """
     expected = {name: (shape, np.dtype(dtype)) for name, (shape, dtype) in spec.items()}
     actual = {name: (values.shape, values.dtype) for name, values in state.items() if name in expected}
     if actual != expected:

@@ -1,23 +1,26 @@
 """The outer step: momentum, top-k sparsification, quantization and error feedback on flat float32 vectors.
 
-The *local update* is the worker's weights minus the merged weights (the negative pseudo-gradient). In each round:
+The *merged weights* are the initial weights plus the published updates of all workers. The *local update* is one
+worker's weights after a round of training minus the merged weights (DiLoCo's negative pseudo-gradient). In each round:
 
     momentum = outer_momentum * momentum + local_update
     pending  = error_decay * error + momentum
     sent     = quantize(pending where |pending| / lr_multiplier is in the top k)
     error    = pending - sent
 
-All of this runs on the sender, because receivers only add up what is published. Momentum is linear, so the sum of the
-workers' momenta equals the momentum of their sum. Dividing by each tensor's learning-rate multiplier ensures that
-slowly learning tensors are sent as often as the others.
+All of this runs on the sender, because receivers only add up what is published. Momentum is linear, so applying it on
+each worker is equivalent to applying it once to the sum of their updates. `lr_multiplier` is each tensor's relative
+learning rate. Without the division by it, a tensor with a small learning rate would rarely reach the top k.
 
 With `update_ema_gain`, an exponential moving average (EMA) of past updates replaces momentum (decision 033). Let `t` be
 the fraction of the run that has passed, and `lr_decay` the learning-rate decay factor at that time:
 
     ema     = 0.9 * ema + 0.1 * t**2 * local_update / lr_decay
-    pending = error_decay * error + local_update + gain * lr_decay * ema
+    pending = error_decay * error + local_update + update_ema_gain * lr_decay * ema
 
-Embedding rows that only this worker updates (decision 035) have no EMA, and are scaled up by a factor `boost`:
+Receivers scale each update down according to the number of workers (`compute_contribution_weight`). That would slow the
+learning of *exclusive rows*, the embedding rows that only this worker updates (decision 035). These rows are therefore
+scaled up by a factor `boost` before they are sent, and they have no EMA:
 
     sent  = quantize(boost * pending)
     error = pending - sent / boost
@@ -25,7 +28,7 @@ Embedding rows that only this worker updates (decision 035) have no EMA, and are
 Outer momentum is from DiLoCo (Douillard et al. 2023). Top-k with error feedback is from Stich, Cordonnier and Jaggi
 2018, and SparseLoCo (2025).
 
-Shape letters: A is the number of trainable parameters.
+A *coordinate* is an index into the flat vector of all trainable parameters, whose length is A.
 """
 
 from __future__ import annotations
@@ -43,12 +46,15 @@ from spikemesh.outer.config import OuterConfig
 Floats = npt.NDArray[np.float32]
 
 MAX_SENT_VALUE = 110.0 * (1 << 20)
-"""Sent values are clipped to this many fixed-point steps, just below the format's limit of `(127 * 15) << 16`."""
+"""The largest magnitude that is sent, in units of `2 ** fixed_point_exponent`. Larger values are clipped.
+
+It is just below `(127 * 15) << 16`, the largest value that the encoding can represent.
+"""
 
 
 EMA_DECAY = 0.9
 EMA_FULL_GAIN_AUTHORS = 4
-"""The EMA gain rises linearly from zero with one worker to its full value with this many."""
+"""The number of workers at which the EMA has its full gain. The gain rises linearly from 0 for a single worker."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +70,10 @@ class EmaCoefficients:
     def for_round(
         cls, config: OuterConfig, round_midpoint: float, lr_decay: float, num_authors: int
     ) -> EmaCoefficients:
-        """Compute the coefficients. The arguments are described in `OuterOptimizer.compute_update`."""
+        """Compute the coefficients for a round with `num_authors` workers.
+
+        `round_midpoint` is `t` in the equations of the module docstring, taken at the middle of the round.
+        """
         swarm_factor = min(1.0, (num_authors - 1) / (EMA_FULL_GAIN_AUTHORS - 1))
         input_scale = (1 - EMA_DECAY) * round_midpoint**2 / lr_decay if lr_decay else 0.0
         return cls(input_scale, config.update_ema_gain * swarm_factor * lr_decay)
@@ -75,8 +84,9 @@ NO_EMA = EmaCoefficients()
 MAX_BOOST = 4.0
 """The largest factor for exclusive rows.
 
-Neighboring values share a quantization scale, and the smallest top-k level is a quarter of the largest. A larger factor
-would push the neighbors below that level.
+Neighboring values share one quantization scale, which follows the largest of them. The smallest magnitude that can be
+encoded is a quarter of the largest. With a larger factor, the unboosted neighbors of a boosted value would be too small
+to encode accurately.
 """
 
 
@@ -89,7 +99,7 @@ class RowBoost:
 
     @classmethod
     def for_round(cls, config: OuterConfig, num_authors: int, coordinates: npt.NDArray[np.int64]) -> RowBoost:
-        """Choose the factor that cancels the weight of an update among `num_authors`, up to `MAX_BOOST`."""
+        """Choose the factor that cancels the down-scaling for `num_authors` workers, but at most `MAX_BOOST`."""
         return cls(coordinates, min(MAX_BOOST, WEIGHT_ONE / compute_contribution_weight(config, num_authors, 0.0)))
 
 
@@ -118,15 +128,15 @@ class OuterState:
         ema: EmaCoefficients = NO_EMA,
         boost: RowBoost = NO_BOOST,
     ) -> QuantizedDelta:
-        """Update the buffers and return the delta to publish, before its contribution weight is applied.
+        """Update the buffers and return the quantized update to publish. It is not yet scaled by the worker count.
 
         Args:
-            local_update: Live weights minus base weights [A]. It is overwritten, to avoid allocating another array as
-                large as the model.
+            local_update: The worker's weights minus the merged weights [A]. This array is overwritten, to avoid
+                allocating another array as large as the model.
             config: The outer optimizer's hyperparameters.
-            fixed_point_exponent: Base-2 logarithm of the run's fixed-point step.
-            lr_multipliers: One `(number of parameters, learning-rate multiplier)` pair per tensor, in layout order. If
-                empty, all multipliers are 1.
+            fixed_point_exponent: Updates are summed as integer multiples of `2 ** fixed_point_exponent`.
+            lr_multipliers: One `(number of parameters, learning-rate multiplier)` pair per tensor, in the order of the
+                flat vector. If empty, all multipliers are 1.
             ema: This round's EMA coefficients.
             boost: The exclusive rows and their scale factor.
         """
@@ -146,7 +156,7 @@ class OuterState:
         scores, start = local_update, 0
         np.copyto(scores, pending)
         for num_coordinates, multiplier in lr_multipliers:
-            if multiplier:  # A frozen tensor has no update, so there is nothing to rescale.
+            if multiplier:  # A multiplier of 0 means a frozen tensor, which has no update to rescale.
                 scores[start : start + num_coordinates] /= np.float32(multiplier)
             start += num_coordinates
         indices = select_top_k(scores, config.topk_fraction)
@@ -160,18 +170,19 @@ class OuterState:
 
 
 def compute_contribution_weight(config: OuterConfig, num_authors: int, staleness: float) -> int:
-    """Compute the weight of an update, `num_authors ** -weight_exponent / (1 + staleness)`.
+    """Compute the coefficient by which receivers multiply an update.
+
+    The coefficient is `num_authors ** -weight_exponent / (1 + staleness)`.
 
     Args:
         config: Provides `weight_exponent`.
         num_authors: The number of workers that contribute to this round.
-        staleness: The number of rounds by other workers that the update was computed without. Each worker discounts its
-            own late updates.
+        staleness: How many rounds behind the other workers the update is. The sender measures this itself.
 
     Returns:
-        The weight in units of `1 / WEIGHT_ONE`, clamped to 1..WEIGHT_ONE.
+        The coefficient as an integer in which `WEIGHT_ONE` means 1.0, clamped to 1..WEIGHT_ONE.
     """
     if num_authors < 1 or not staleness >= 0:
         raise ValueError(f"expected num_authors >= 1 and staleness >= 0, got {num_authors} and {staleness}")
-    weight = math.pow(num_authors, -config.weight_exponent) / (1 + staleness)
-    return max(1, min(WEIGHT_ONE, round(WEIGHT_ONE * weight)))
+    multiplier = math.pow(num_authors, -config.weight_exponent) / (1 + staleness)
+    return max(1, min(WEIGHT_ONE, round(WEIGHT_ONE * multiplier)))

@@ -232,9 +232,9 @@ class _BlobSink:
     blob: BlobWriter
     offsets: Mapping[str, int]
 
-    def put(self, name: str, first: int, values: npt.NDArray[Any]) -> None:
-        """Write `values` into the tensor `name`, starting at index `first` of the flattened tensor."""
-        self.blob.write(self.offsets[name] + first * values.itemsize, values.data)
+    def put(self, name: str, start: int, values: npt.NDArray[Any]) -> None:
+        """Write `values` into the tensor `name`, starting at index `start` of the flattened tensor."""
+        self.blob.write(self.offsets[name] + start * values.itemsize, values.data)
 
 
 def upload_to_buckets(folder: RunFolder, buckets: Sequence[str]) -> str:

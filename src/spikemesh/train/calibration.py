@@ -1,13 +1,16 @@
-"""Calibrate firing thresholds after a merge, so that each population of neurons fires at a target rate.
+"""Calibrate the firing thresholds of a merged model, so that each layer of spiking neurons fires at a target rate.
 
-An averaged network fires less than its parents, because averaging reduces the variance of activations. REPAIR (Jordan
-et al. 2022) fixes this in conventional networks by restoring each layer's pre-activation statistics. The spiking analog
-restores each population's *firing rate*, its mean number of spikes per neuron and token.
+A network with averaged weights fires less than its *parents*, the models that were averaged, because averaging reduces
+the variance of activations. REPAIR (Jordan et al. 2022) fixes this in conventional networks by restoring each layer's
+pre-activation statistics. This module does the same for each *population* (layer of spiking neurons). It restores the
+population's *firing rate*, the mean number of spikes per neuron and token.
 
-All thresholds of a population are scaled by one factor. Positive thresholds are multiplied by it and negative ones are
-divided by it, so a factor above 1 raises every threshold and never changes a sign. For a positive threshold, this is
-equivalent to dividing the neuron's input by the factor. Populations are calibrated in forward order, so each receives
-input from populations that are already calibrated. The measured effect on the loss is mixed (see docs/findings.md).
+All thresholds of a population are scaled by one factor. Positive thresholds are multiplied by the factor, and negative
+thresholds are divided by it. A factor above 1 thus raises every threshold and never changes a sign. For a positive
+threshold, the scaling is equivalent to dividing the neuron's input by the factor. Populations are calibrated in forward
+order, so each one receives input from populations that are already calibrated.
+
+Calibration does not always lower the loss (see docs/findings.md).
 
 Example:
     tokens = take_calibration_tokens(corpus.train_text)
@@ -35,7 +38,7 @@ from spikemesh.train.data.corpus import take_eval_sequences
 from spikemesh.train.data.documents import Text
 
 MAX_FACTOR = 16.0
-"""The search covers factors from 1/16 to 16. A population that needs more is left unchanged."""
+"""The search covers factors from 1/16 to 16. A population that needs a factor outside this range is unchanged."""
 MAX_BISECTIONS = 40
 """This many bisection steps narrow the search range to float32 resolution."""
 
@@ -64,7 +67,10 @@ class CalibrationReport:
 
     @property
     def unconverged(self) -> tuple[str, ...]:
-        """The names of populations that missed their target, because they are silent or their rate jumps past it."""
+        """The names of the populations that missed their target rate.
+
+        Such a population either never fires, or its rate jumps past the target as the factor changes.
+        """
         return tuple(result.name for result in self.populations if not result.converged)
 
     @property
@@ -79,16 +85,18 @@ class CalibrationReport:
 
 
 def take_calibration_tokens(text: Text, *, num_sequences: int = 64, seq_len: int = 256) -> Tensor:
-    """Take evenly spaced sequences [B, L] from `text`. A short text gives fewer or shorter ones."""
+    """Take evenly spaced sequences [B, L] from `text`. A short text gives fewer or shorter sequences."""
     sequences = take_eval_sequences(text, num_bytes=num_sequences * seq_len, seq_len=seq_len)
     return torch.from_numpy(sequences[:, :-1])
 
 
 def average_rates(rates: Sequence[Mapping[str, float]], weights: Sequence[float] | None = None) -> dict[str, float]:
-    """Average the per-population firing rates of several models, with equal weights by default.
+    """Average the per-population firing rates of several models.
+
+    `weights` has one averaging coefficient per model. By default, all models count equally.
 
     Raises:
-        ValueError: If the models have different populations, or the weights are invalid.
+        ValueError: If the models have different populations, or the coefficients are invalid.
     """
     model_weights = [1.0] * len(rates) if weights is None else list(weights)
     if (
@@ -118,16 +126,16 @@ def calibrate(
     """Scale the thresholds of `model` in place, so that each population fires at its target rate.
 
     The result is deterministic. Populations that are already on target are not changed, so a second call has no effect.
-    A population that cannot reach its target keeps its thresholds, and one whose rate jumps past the target stops on
-    the closer side.
+    A population that cannot reach its target keeps its thresholds. The rate changes in discrete jumps as the factor
+    changes. If one jump skips the target, the factor on the closer side of that jump is used.
 
     Args:
         model: The model to modify.
         target_rates: Spikes per neuron and token, by population name.
-        tokens: Calibration data [B, L]. It is processed in one batch, which takes about five float32 values per token
-            and hidden neuron.
-        tolerance: The allowed deviation, relative to the target. Very small values cannot be met, because repeated text
-            makes many identical inputs cross a threshold at the same factor.
+        tokens: Calibration data [B, L]. It is processed in one batch, which needs memory for about five float32
+            values per token and hidden neuron.
+        tolerance: The allowed deviation, relative to the target. A very small tolerance cannot be met: repeated text
+            gives a neuron many identical inputs, which all cross its threshold at once and make the rate jump.
         progress: Receives one step per population.
 
     Returns:
@@ -172,21 +180,22 @@ class _Trial(NamedTuple):
 def _search_factor(rate_fn: Callable[[float], float], target: float, tolerance: float) -> _Trial:
     """Bisect for a factor near 1 at which `rate_fn` is within `tolerance` of `target`.
 
-    Return factor 1 if the target cannot be bracketed. If the rate jumps past the target, return the closer side.
+    Return factor 1 if no factor in the search range gets past the target. If the rate jumps over the target, return the
+    trial on the closer side of the jump.
     """
-    low = _Trial(1.0, rate_fn(1.0))
-    if abs(low.rate - target) <= tolerance:
-        return low
-    high = _find_bracket(rate_fn, low, target)
-    if high is None:
-        return low
+    near = _Trial(1.0, rate_fn(1.0))
+    if abs(near.rate - target) <= tolerance:
+        return near
+    far = _find_bracket(rate_fn, near, target)
+    if far is None:
+        return near
     for _ in range(MAX_BISECTIONS):
-        factor = math.sqrt(low.factor * high.factor)
+        factor = math.sqrt(near.factor * far.factor)
         middle = _Trial(factor, rate_fn(factor))
         if abs(middle.rate - target) <= tolerance:
             return middle
-        low, high = (middle, high) if (middle.rate < target) == (low.rate < target) else (low, middle)
-    return min(low, high, key=lambda trial: abs(trial.rate - target))
+        near, far = (middle, far) if (middle.rate < target) == (near.rate < target) else (near, middle)
+    return min(near, far, key=lambda trial: abs(trial.rate - target))
 
 
 def _find_bracket(rate_fn: Callable[[float], float], start: _Trial, target: float) -> _Trial | None:
@@ -206,7 +215,10 @@ def _scale_threshold(threshold: Tensor, factor: float) -> Tensor:
 
 
 def _make_rate_fn(neurons: LIF, currents: Tensor, potential: Tensor) -> Callable[[float], float]:
-    """Return the firing rate as a function of the factor, for `currents` [L, B, N] and `potential` [B, N]."""
+    """Return a function that maps a threshold factor to the firing rate of `neurons`.
+
+    `currents` [L, B, N] is the input of the neurons, and `potential` [B, N] is their initial membrane potential.
+    """
     leak = torch.sigmoid(neurons.leak_logit)
 
     def rate_fn(factor: float) -> float:

@@ -1,7 +1,7 @@
-"""Hyperparameters of the inner training loop: the `[train]` section of a preset.
+"""Hyperparameters of the inner training loop: the `[train]` section of a preset (a TOML file of hyperparameters).
 
-A worker trains in rounds. Each round is `inner_steps` AdamW steps, after which the worker publishes one update (see
-`spikemesh.outer`). The genesis stores this config, so all workers of a run use the same values.
+A worker trains in rounds. Each round is `inner_steps` AdamW steps, after which the worker publishes one weight update
+(see `spikemesh.outer`). This config is part of the run's immutable description, so all workers use the same values.
 """
 
 from __future__ import annotations
@@ -19,31 +19,34 @@ MAX_BATCH_TOKENS = 1 << 22
 class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     """Batch shape, AdamW options and learning-rate schedule. docs/findings.md explains the defaults."""
 
-    num_rounds: Annotated[int, Meta(ge=1, le=1 << 20, description="Updates that each worker publishes.")] = 48
+    num_rounds: Annotated[int, Meta(ge=1, le=1 << 20, description="Training rounds. Each ends with one update.")] = 48
     inner_steps: Annotated[int, Meta(ge=1, le=1 << 20, description="AdamW steps per round.")] = 20
     """A round should last much longer than an update takes to reach the other workers (docs/findings.md)."""
     batch_size: Annotated[int, Meta(ge=1, le=1 << 16, description="Sequences per step.")] = 8
     seq_len: Annotated[int, Meta(ge=2, le=1 << 16, description="Bytes per sequence.")] = 128
     tbptt_sequences: Annotated[
-        int, Meta(ge=1, le=1 << 16, description="Consecutive sequences that share neuron state. 1 resets it each step.")
+        int, Meta(ge=1, le=1 << 16, description="Sequences over which neuron state is carried. 1 resets it every step.")
     ] = 1
 
-    learning_rate: Annotated[float, Meta(ge=0, le=10, description="Peak learning rate.")] = 0.07
+    learning_rate: Annotated[float, Meta(ge=0, le=10, description="Peak learning rate (LR).")] = 0.07
     lr_base_fan_in: Annotated[
         float,
-        Meta(ge=0, le=1e9, description="Multiplies each projection's learning rate by this / fan-in. 0 disables."),
+        Meta(ge=0, le=1e9, description="Scale each matrix's LR by this value / its inputs per neuron. 0 disables."),
     ] = 0.0
-    """With this scaling, a step changes a neuron's input by the same amount at any fan-in (muP, Yang et al. 2021)."""
+    """The fan-in (number of inputs per neuron) at which a weight matrix uses the unscaled learning rate.
+
+    With this scaling, a step changes a neuron's input by the same amount at any fan-in (muP, Yang et al. 2021).
+    """
     embedding_lr_mult: Annotated[float, Meta(ge=0, le=100, description="LR multiplier of all embeddings.")] = 2.0
     head_lr_mult: Annotated[float, Meta(ge=0, le=100, description="LR multiplier of the output head.")] = 1.0
     warmup_ratio: Annotated[float, Meta(ge=0, le=1, description="Fraction of the run spent on linear warmup.")] = 0.05
-    min_lr_ratio: Annotated[float, Meta(ge=0, le=1, description="Final LR of the cosine decay / peak LR.")] = 0.02
+    min_lr_ratio: Annotated[float, Meta(ge=0, le=1, description="Final LR as a fraction of the peak LR.")] = 0.02
     beta1: Annotated[float, Meta(ge=0, le=0.9999, description="AdamW first-moment decay.")] = 0.9
     swarm_beta1: Annotated[
-        float, Meta(ge=0, le=0.9999, description="Replaces beta1 while other workers are publishing. 0 keeps beta1.")
+        float, Meta(ge=0, le=0.9999, description="Replaces beta1 while other workers are training. 0 keeps beta1.")
     ] = 0.0
     beta2: Annotated[float, Meta(ge=0, le=0.999999, description="AdamW second-moment decay.")] = 0.99
-    weight_decay: Annotated[float, Meta(ge=0, le=10, description="AdamW weight decay of the projections.")] = 0.0
+    weight_decay: Annotated[float, Meta(ge=0, le=10, description="Weight decay. Embeddings have none.")] = 0.0
     grad_clip: Annotated[float, Meta(ge=1e-6, le=1e6, description="Maximum gradient norm.")] = 1.0
 
     def __post_init__(self) -> None:
@@ -61,8 +64,8 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
 
         Args:
             progress: Fraction of the run that has passed, in [0, 1].
-            own_progress: Steps taken by this worker, as a fraction of `num_steps`. A worker that joins late warms up
-                too, because Adam's first steps move every weight by the full learning rate.
+            own_progress: Steps taken by this worker, as a fraction of `num_steps`. It gives a worker that joins late
+                its own warmup. Without one, Adam's first steps would move every weight by the full learning rate.
         """
         warmup = min(1.0, min(progress, own_progress) / self.warmup_ratio) if self.warmup_ratio > 0 else 1.0
         return self.learning_rate * warmup * self.lr_decay_at(progress)

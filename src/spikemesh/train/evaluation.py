@@ -1,7 +1,7 @@
 """Measure a model's next-byte loss on held-out text, in nats per byte.
 
-By default, each sequence starts from the initial neuron state. The *streaming* loss instead carries the state from one
-sequence to the next.
+The model is recurrent, and its *neuron state* is what it remembers of earlier bytes. By default, each sequence starts
+from the initial state. The *streaming* loss instead carries the state from one sequence to the next.
 
 Shape letters: B is the number of sequences and L is the sequence length.
 """
@@ -21,7 +21,7 @@ from spikemesh.train.step import next_byte_loss, tbptt_loss
 
 EVAL_BYTES = 200_000
 EVAL_SEQ_LEN = 1024
-"""Evaluation sequences are longer than training sequences, to test the neuron state on longer contexts."""
+"""Bytes per evaluation sequence. It exceeds the usual training length, to test the model on longer contexts."""
 _BATCH_SIZE = 16
 
 
@@ -46,7 +46,7 @@ def evaluate_loss(model: SpikingLM, sequences: npt.NDArray[np.int64], progress: 
 def streaming_loss(model: SpikingLM, batches: Sequence[TBPTTBatch], progress: Progress = SILENT) -> float:
     """Return the mean loss on consecutive batches from `take_eval_spans`, carrying neuron state between them.
 
-    The state is reset at the start of each document.
+    The state is reset wherever a new document (a file, or a row of a dataset) starts.
     """
     total, state = 0.0, None
     progress.begin("measuring the streaming loss", len(batches), "batches")

@@ -15,6 +15,7 @@ from spikemesh.train.data.corpus import Corpus
 from spikemesh.train.data.documents import MAX_IN_MEMORY_BYTES, Text
 
 PSEUDO_COUNT = 0.05
+"""Added to the count of every n-gram, so that an unseen n-gram does not get probability 0."""
 
 
 def unigram_loss(corpus: Corpus) -> float:

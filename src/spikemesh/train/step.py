@@ -1,7 +1,7 @@
-"""One step of the inner training loop: the next-byte loss, gradient clipping and AdamW.
+"""One step of a worker's local training: the next-byte loss, gradient clipping and AdamW.
 
-The caller passes in the learning rate. It follows the progress of the whole run instead of this process's step count,
-so a worker that joins late uses the same learning rate as the others.
+The caller passes in the learning rate. The schedule follows the progress of the whole distributed run instead of this
+process's step count, so a worker that joins late uses the same learning rate as the others.
 
 Shape letters: B is the batch size and L is the sequence length.
 """
@@ -24,7 +24,7 @@ from spikemesh.train.config import TrainConfig
 
 @dataclass(frozen=True)
 class StepResult:
-    """The mean loss in nats per byte, the gradient norm before clipping, and the tokens trained on."""
+    """The mean loss in nats per byte, the gradient norm before clipping, and the number of tokens in the batch."""
 
     loss: float
     grad_norm: float
@@ -34,7 +34,7 @@ class StepResult:
 class AdamW:
     """AdamW (Loshchilov and Hutter 2019) with per-tensor learning rates, using PyTorch's fused kernel.
 
-    `torch.optim.AdamW` is avoided because constructing it imports the compiler, which costs 140 MB and one second.
+    Constructing `torch.optim.AdamW` would import PyTorch's compiler, which takes 140 MB of memory and one second.
     """
 
     def __init__(self, model: SpikingLM, train_config: TrainConfig) -> None:
@@ -47,7 +47,7 @@ class AdamW:
         """The first and second moments of the gradient, by parameter name."""
         self.num_steps = 0
         self.in_swarm = False
-        """Whether other workers also change the weights, in which case `swarm_beta1` applies (decision 033)."""
+        """Whether other workers are training too. If so, a nonzero `swarm_beta1` replaces `beta1` (decision 033)."""
 
     @property
     def lr_multipliers(self) -> dict[str, float]:
@@ -89,6 +89,11 @@ class _ParamGroup(NamedTuple):
 
 
 def _get_param_group(name: str, graph: Graph, train_config: TrainConfig) -> _ParamGroup:
+    """Return the learning-rate multiplier and the weight decay of the parameter `name`.
+
+    Only projections (the weight matrices between layers) have weight decay. The projection that targets `READOUT` is
+    the output head.
+    """
     if name == graph.embedding_name or name in {table.name for table in graph.ngrams}:
         return _ParamGroup(train_config.embedding_lr_mult, 0.0)
     if name not in graph.projections:
@@ -129,12 +134,14 @@ def next_byte_loss(model: SpikingLM, sequences: Tensor) -> Tensor:
 def tbptt_loss(
     model: SpikingLM, sequences: Tensor, resets: Tensor, state: ModelState | None
 ) -> tuple[Tensor, ModelState]:
-    """Compute the next-byte loss, continuing from the neuron state of the preceding sequences.
+    """Compute the next-byte loss for truncated backpropagation through time (TBPTT).
+
+    The model continues from its recurrent state after the preceding sequences.
 
     Args:
         model: The model to run.
         sequences: Tokens [B, L + 1].
-        resets: A mask [B, L] of the tokens before which the row's state is reset.
+        resets: A mask [B, L]. Where it is true, that row's state is reset before the token is read.
         state: The state after the preceding sequences, or None for the initial state.
 
     Returns:

@@ -1,7 +1,11 @@
 """Truncated backpropagation through time (TBPTT; Williams and Peng 1990).
 
-Neuron state is carried from each sequence to the one that follows it in the text, but gradients stop at the boundary.
-With `tbptt_sequences = 1`, no state is carried and all batches are independent.
+The model's recurrent neuron state is carried from each sequence to the one that follows it in the text, but gradients
+stop at the boundary. `TrainConfig.tbptt_sequences` sets how many sequences are chained in this way. With 1, no state is
+carried and all batches are independent.
+
+A batch is continued `INTERLEAVE_STEPS` steps later instead of at the next step, so that the model does not overfit to
+one passage.
 """
 
 from __future__ import annotations
@@ -19,14 +23,14 @@ from spikemesh.train.step import AdamW, StepResult, backward_and_step, next_byte
 class TBPTTRunner:
     """Samples the batch for each training step and carries neuron state between steps.
 
-    Batches depend only on `(seed, step)`. The carried state is not saved, so a restarted worker reads the same bytes
-    but begins from the initial neuron state.
+    Batches depend only on `(seed, step)`. The carried state is not saved to disk, so a restarted worker reads the same
+    bytes but begins from the initial neuron state.
     """
 
     def __init__(self, text: Text, config: TrainConfig, *, seed: int) -> None:
         self._text, self._config, self._seed = text, config, seed
         self._states: dict[int, ModelState] = {}
-        """The saved neuron states, keyed by the step that will continue from them."""
+        """The carried neuron states, keyed by the step that will continue from them."""
 
     def train_step(self, model: SpikingLM, optimizer: AdamW, step: int, lr: float) -> StepResult:
         """Take one optimizer step with learning rate `lr` on the batch for `step`."""
@@ -34,7 +38,7 @@ class TBPTTRunner:
         return backward_and_step(model, optimizer, loss, lr, config, config.batch_size * config.seq_len)
 
     def compute_loss(self, model: SpikingLM, step: int) -> Tensor:
-        """Return the next-byte loss on the batch for `step`, and keep the neuron state for its continuation."""
+        """Return the next-byte loss on the batch for `step`. Keep the final state to continue this batch later."""
         config = self._config
         options = {"seed": self._seed, "step": step, "batch_size": config.batch_size, "seq_len": config.seq_len}
         if config.tbptt_sequences == 1:

@@ -1,7 +1,8 @@
-"""The built-in trainer, which combines a model, AdamW, a data shard and an `OuterOptimizer`.
+"""The built-in trainer, which trains one worker's copy of the model as in DiLoCo.
 
-Training proceeds in rounds. `train` takes inner steps, `compute_update` ends the round and returns the update to
-publish, and `rebase` applies newly merged weights.
+Training proceeds in rounds. `train` takes *inner steps* with AdamW on this worker's part of the dataset.
+`compute_update` ends the round and returns the weight update to publish to the other workers. The *merged weights* are
+the initial weights plus all published updates, and `rebase` loads them whenever they change.
 
 Shape letters: A is the number of trainable parameters.
 """
@@ -55,19 +56,19 @@ class StepStatistics:
 class Trainer:
     """Trains one worker's copy of a run's model.
 
-    All methods are synchronous and not thread-safe. A node calls them from a single background thread.
+    All methods are synchronous and not thread-safe. The worker process calls them from a single background thread.
 
     Args:
         config: The model's architecture.
         train_config: Hyperparameters of the inner loop.
         outer_config: Hyperparameters of the outer optimizer.
-        tensors: The run's initial weights and masks (see `models.to_flat_tensors`).
-        text: This worker's data shard.
+        tensors: The run's initial weights and sparsity masks (see `models.to_flat_tensors`).
+        text: The part of the training text that this worker trains on.
         seed: This worker's seed for sampling batches.
         held_out: Text for `evaluate`, which no worker trains on.
-        fixed_point_exponent: Base-2 logarithm of the run's fixed-point step.
-        sparse: Whether to store only the synapses instead of masked dense matrices. None picks the faster form. Updates
-            and saved states have the same format either way.
+        fixed_point_exponent: Updates are summed as integer multiples of `2 ** fixed_point_exponent`.
+        sparse: Whether to store only the unmasked weights instead of dense matrices. None picks the faster form.
+            Updates and saved states have the same format either way.
         device: The PyTorch device to train on.
 
     Raises:
@@ -103,7 +104,9 @@ class Trainer:
         self._runner, self._held_out = TBPTTRunner(text, train_config, seed=seed), held_out
         self._step = self._round_steps = 0
         self._progress = 0.0
-        self._optimizer.in_swarm = True  # Assume other workers at first, because the first round matters most.
+        # Whether other workers exist is known only after the first round. Assume that they do, because using
+        # `swarm_beta1` matters most in that round.
+        self._optimizer.in_swarm = True
 
     @property
     def step(self) -> int:
@@ -118,7 +121,8 @@ class Trainer:
     def evaluate(self) -> float | None:
         """Return the loss on one batch of held-out text in nats per byte, or None if there is no such text.
 
-        This measures the merged weights only when it is called before the first step of a round.
+        The result is the loss of the merged weights only before the first step of a round. Later, the model also
+        contains this worker's unpublished changes.
         """
         if self._held_out is None:
             return None
@@ -126,7 +130,7 @@ class Trainer:
         return evaluate_loss(self.model, take_eval_sequences(self._held_out, num_bytes=num_bytes, seq_len=seq_len))
 
     def rebase(self, theta: Floats) -> None:
-        """Switch to the merged weights `theta` [A], preserving local progress (see `OuterOptimizer.rebase`)."""
+        """Switch to the merged weights `theta` [A], and keep this worker's unpublished changes on top of them."""
         self.outer_optimizer.rebase(theta)
 
     def train(
@@ -172,7 +176,12 @@ class Trainer:
         )
 
     def compute_update(self, num_authors: int, staleness: float = 0.0, is_alone: bool = False) -> Update:
-        """End the round and return the update to publish (see `OuterOptimizer.compute_update`).
+        """End the round and return the update to publish.
+
+        Args:
+            num_authors: The number of workers that contribute to this round, including this one.
+            staleness: How many rounds behind the other workers this update is. A late update is scaled down.
+            is_alone: Whether no other worker has published an update recently.
 
         Raises:
             ValueError: If no step was taken in this round.
@@ -198,7 +207,7 @@ class Trainer:
     def load_state(self, state: State) -> None:
         """Resume from `state()`.
 
-        A state saved by a custom training loop has no AdamW moments, so AdamW then starts from scratch.
+        A state saved by `OuterOptimizer.state` alone has no AdamW moments. AdamW then starts from scratch.
 
         Raises:
             InvalidData: If the state is damaged or belongs to a different model.

@@ -67,7 +67,7 @@ def watch(
         require_new_file(out, force=force)
         require_extras("report", what="saving an image")
     config, tensors = read_model(source)
-    text, weights = prompt.encode(), quantize.weight_format
+    text, weight_format = prompt.encode(), quantize.weight_format
     with show_progress() as progress, usage_errors():
         recording = run(
             config,
@@ -76,7 +76,7 @@ def watch(
             num_bytes=length,
             temperature=temperature,
             seed=seed,
-            weight_format=weights,
+            weight_format=weight_format,
             progress=progress,
         )
     if out is not None:

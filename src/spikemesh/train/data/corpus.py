@@ -1,10 +1,13 @@
 """Split a dataset into training and held-out text, assign data shards, and sample batches.
 
-One byte is one token. The split depends only on document names and sizes, so all workers hold out the same text without
-communicating. A batch depends only on `(seed, step)`, so a resumed run sees the same batches as an uninterrupted one.
+One byte is one token. A *document* is one file, or one row of a JSONL or Parquet file. A *data shard* is the part of
+the training text that one worker trains on.
 
-A *span* is a series of consecutive sequences across which neuron state is carried, for truncated backpropagation
-through time (TBPTT).
+The split depends only on document names and sizes, so all workers hold out the same text without communicating. A batch
+depends only on `(seed, step)`, so a resumed run sees the same batches as an uninterrupted one.
+
+A *span* is a series of consecutive sequences. The model's recurrent neuron state is carried from one sequence of a span
+to the next, for truncated backpropagation through time (TBPTT).
 
 Shape letters: B is the number of sequences and L is the sequence length. Sequences for next-byte prediction have L + 1
 bytes, so that they include the last target.
@@ -33,10 +36,10 @@ HELD_OUT_PERCENT = 5
 MAX_HELD_OUT_PERCENT = 10
 
 MAX_SHARD_IMBALANCE = 4
-"""Shards consist of whole documents only if the mean shard is at most this many times the smallest."""
+"""If the mean shard would be more than this many times the smallest, the text is cut into equal pieces instead."""
 
 MAX_UNSPLIT_BYTES = 64 << 10
-"""A document up to this size is held out entirely or not at all. For a larger one, its end is held out."""
+"""A document up to this size is held out entirely or not at all. A larger document has its last 5% held out."""
 
 DEFAULT_COLUMN = "text"
 """The default name of the text field in JSONL and Parquet files."""
@@ -59,7 +62,8 @@ class Corpus:
     def standard_library(cls) -> Corpus:
         """Load the source code of the running Python's standard library, without tests and installed packages.
 
-        Even large documents are held out entirely or not at all, because the recorded results use this split.
+        Unlike in `from_documents`, even large documents are held out entirely or not at all. The project's recorded
+        benchmark results use this split, and a different split would not be comparable with them.
         """
         documents = sorted(_iter_stdlib_documents(Path(sysconfig.get_path("stdlib"))), key=lambda d: d.name)
         train = tuple(d for d in documents if not _is_held_out(d.name))
@@ -142,7 +146,8 @@ def sample_batch(text: Text, *, seed: int, step: int, batch_size: int, seq_len: 
 INTERLEAVE_STEPS = 8
 """The number of training steps between consecutive sequences of a span.
 
-With 1, the weights overfit to the text of the current span (see docs/findings.md).
+Other spans are trained on in between. With a value of 1, the model would see the same passage for many steps in a row
+and overfit to it (see docs/findings.md).
 """
 
 
@@ -205,7 +210,10 @@ def take_eval_sequences(text: Text, *, num_bytes: int, seq_len: int) -> npt.NDAr
 
 
 def take_eval_spans(text: Text, *, num_bytes: int, seq_len: int, num_spans: int) -> list[TBPTTBatch]:
-    """Take evenly spaced spans with about `num_bytes` in total, as consecutive batches of `num_spans` rows."""
+    """Take `num_spans` evenly spaced spans with about `num_bytes` in total.
+
+    Each returned batch has one row per span. A row of one batch continues the same row of the batch before it.
+    """
     if len(text) < 2:
         raise DataError(f"evaluation needs at least 2 bytes of held-out text, got {len(text)}. Use a larger dataset.")
     length = min(seq_len, len(text) - 1)
@@ -229,9 +237,11 @@ def _is_held_out(name: str) -> bool:
 
 
 def _split(documents: Sequence[Document]) -> _Split:
-    """Hold out the end of each large document, and small documents selected by name hash, up to 10% in total.
+    """Return the training documents and the held-out documents.
 
-    Adding a document therefore does not move any other, unless the dataset is so small that the limit applies.
+    The end of each large document is held out. Small documents are held out whole, selected by a hash of their name, as
+    long as the held-out text stays within 10% of all bytes. Each decision concerns one document, so adding a document
+    does not change how the others are split. The exception is a dataset so small that the 10% limit applies.
     """
     num_bytes = sum(len(d.text) for d in documents)
     split_names = {d.name for d in documents if len(d.text) > MAX_UNSPLIT_BYTES}
@@ -261,11 +271,15 @@ def _split(documents: Sequence[Document]) -> _Split:
 
 
 def _get_split_offset(document: Document) -> int:
+    """Return the offset at which the held-out end of a large document starts."""
     return len(document.text) * (100 - HELD_OUT_PERCENT) // 100
 
 
 def _assign_shards(documents: Iterable[Document], num_shards: int) -> list[list[Document]]:
-    """Assign documents, largest first, to the smallest shard. Ties go by name, so that all workers agree."""
+    """Assign each document, largest first, to the shard that is currently smallest.
+
+    Documents of equal size are taken in name order, so that all workers compute the same shards.
+    """
     shards: list[list[Document]] = [[] for _ in range(num_shards)]
     sizes = [(0, index) for index in range(num_shards)]
     for document in sorted(documents, key=lambda d: (-len(d.text), d.name)):

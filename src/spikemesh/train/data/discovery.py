@@ -45,7 +45,7 @@ REASON_FOLDER_LINK = "a symbolic link to a folder, which is not followed; use th
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """One file, or one row of a JSONL or Parquet file. Its name determines whether it is held out."""
+    """One file, or one row of a JSONL or Parquet file. A hash of `name` decides if it is held out for evaluation."""
 
     name: str
     text: Source
@@ -120,11 +120,11 @@ def _iter_files(root: Path, skipped: dict[str, str]) -> Iterator[tuple[str, Path
             except OSError as error:
                 skip_unreadable(error)
                 continue
-            first = names_by_inode.setdefault((info.st_dev, info.st_ino), relative_name(path))
-            if first == relative_name(path):
-                yield first, path
+            original_name = names_by_inode.setdefault((info.st_dev, info.st_ino), relative_name(path))
+            if original_name == relative_name(path):
+                yield original_name, path
             else:
-                skipped[relative_name(path)] = f"the same file as {first}"
+                skipped[relative_name(path)] = f"the same file as {original_name}"
 
 
 def _describe_os_error(error: OSError) -> str:
@@ -132,7 +132,10 @@ def _describe_os_error(error: OSError) -> str:
 
 
 def _read_documents(path: Path, name: str, column: str, scratch: ScratchFile) -> list[Document]:
-    """Return the documents in one file, or raise `DataError` with a reason that omits the file name."""
+    """Return the documents in one file. Text that must be decompressed or parsed is written to `scratch`.
+
+    If the file is unusable, raise `DataError` with only the reason. The caller adds the file name.
+    """
     try:
         info = path.stat()
         if not stat.S_ISREG(info.st_mode):
@@ -163,7 +166,7 @@ def _read_documents(path: Path, name: str, column: str, scratch: ScratchFile) ->
 
 
 def _iter_text_blocks(stream: IO[bytes]) -> Iterator[bytes]:
-    """Yield decompressed blocks. The first is checked, to reject a large binary file before extracting it."""
+    """Yield decompressed blocks. Check that the first block is text, so that a large binary file is rejected early."""
     for index, block in enumerate(iter_blocks(stream)):
         if not index:
             _check_text(block[:SAMPLE_BYTES])
@@ -172,6 +175,7 @@ def _iter_text_blocks(stream: IO[bytes]) -> Iterator[bytes]:
 
 def _check_text(sample: bytes) -> None:
     """Raise `DataError` unless `sample` looks like text in UTF-8 or a single-byte encoding."""
+    # In UTF-16 text, zero bytes are frequent and fall almost only on even or only on odd offsets.
     min_nulls, max_nulls = sorted((sample[::2].count(0), sample[1::2].count(0)))
     if sample.startswith((b"\xff\xfe", b"\xfe\xff")) or max_nulls > len(sample) / 8 > 16 * min_nulls:
         raise DataError(REASON_UTF16)
@@ -183,26 +187,26 @@ def _check_text(sample: bytes) -> None:
 
 
 def _deduplicate(result: ScanResult) -> ScanResult:
-    """Keep only the first of identical documents, so that none is both trained on and held out."""
+    """Keep only the first of identical documents. Otherwise one copy could be trained on while another is held out."""
     by_size: dict[int, list[Document]] = defaultdict(list)
     for document in result.documents:
         by_size[len(document.text)].append(document)
     copies = dict(copy for group in by_size.values() if len(group) > 1 for copy in _find_duplicates(group))
-    skipped = result.skipped | {name: f"a copy of {first}" for name, first in copies.items()}
+    skipped = result.skipped | {name: f"a copy of {original_name}" for name, original_name in copies.items()}
     return ScanResult([document for document in result.documents if document.name not in copies], skipped)
 
 
 def _find_duplicates(documents: Sequence[Document]) -> Iterator[tuple[str, str]]:
-    """Yield `(duplicate name, original name)` pairs. Only documents with equal prefixes are read in full."""
+    """Yield `(duplicate name, original name)` pairs. Only documents with the same first bytes are read in full."""
     by_prefix: dict[bytes, list[Document]] = defaultdict(list)
     for document in sorted(documents, key=lambda d: d.name):
         by_prefix[bytes(document.text[:SAMPLE_BYTES])].append(document)
     for group in by_prefix.values():
         names_by_digest: dict[bytes, str] = {}
         for document in group if len(group) > 1 else ():
-            first = names_by_digest.setdefault(_hash_text(document.text), document.name)
-            if first != document.name:
-                yield document.name, first
+            original_name = names_by_digest.setdefault(_hash_text(document.text), document.name)
+            if original_name != document.name:
+                yield document.name, original_name
 
 
 def _hash_text(text: Source) -> bytes:

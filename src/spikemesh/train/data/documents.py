@@ -1,9 +1,9 @@
 """Lazy views of text on disk, which keep memory use independent of the dataset's size.
 
-Bytes are read only when a batch needs them. Files are not memory-mapped, because users may edit them during training,
-and accessing a mapped file that was truncated kills the process.
+Bytes are read only when a batch needs them. Files are not memory-mapped, because a user may shorten a file during
+training. Reading past the new end of a mapped file would kill the process with SIGBUS.
 
-Shape letters: B is the number of sequences.
+A *document* is one file, or one row of a JSONL or Parquet file. In shapes, B is the number of sequences in a batch.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class FileSlice:
         yield rest
 
     def _read(self, file: IO[bytes]) -> bytes:
-        """Read with `pread`, so that concurrent readers of the same file do not interfere."""
+        """Read the range with `pread`, which has no shared file position that concurrent readers could disturb."""
         parts, remaining, offset = [], self.num_bytes, self.start
         while remaining and (part := os.pread(file.fileno(), remaining, offset)):
             parts.append(part)
@@ -87,22 +87,22 @@ class ConcatenatedText:
 
     def __init__(self, sources: Sequence[Source]) -> None:
         self._sources = sources
-        self._ends = np.cumsum([0, *map(len, sources)])
+        self._boundaries = np.cumsum([0, *map(len, sources)])
 
     @property
     def starts(self) -> npt.NDArray[np.int64]:
         """The offset of each document. In a slice, the first document may be partial."""
-        return self._ends[:-1]
+        return self._boundaries[:-1]
 
     def __len__(self) -> int:
-        return int(self._ends[-1])
+        return int(self._boundaries[-1])
 
     def __getitem__(self, part: slice) -> ConcatenatedText:
         start, stop, _ = part.indices(len(self))
-        index = int(np.searchsorted(self._ends, start, side="right")) - 1
+        index = int(np.searchsorted(self._boundaries, start, side="right")) - 1
         sources: list[Source] = []
-        while index < len(self._sources) and self._ends[index] < stop:
-            begin = int(self._ends[index])
+        while index < len(self._sources) and self._boundaries[index] < stop:
+            begin = int(self._boundaries[index])
             sources.append(self._sources[index][max(0, start - begin) : stop - begin])
             index += 1
         return ConcatenatedText(sources)
@@ -133,7 +133,7 @@ def read_sequences(text: Text, starts: npt.NDArray[np.int64], length: int) -> np
 
 
 def find_document_starts(text: Text, starts: npt.NDArray[np.int64], length: int) -> npt.NDArray[np.bool_]:
-    """Return a mask [B, length] of the tokens from `read_sequences` that are the first of a document."""
+    """Return a mask [B, length] that is true where `read_sequences` would return the first byte of a document."""
     document_starts = text.starts if isinstance(text, ConcatenatedText) else np.zeros(1, np.int64)
     offsets = starts[:, None] + np.arange(length)
     document_indices = np.searchsorted(document_starts, offsets, side="right") - 1

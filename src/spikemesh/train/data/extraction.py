@@ -1,6 +1,7 @@
-"""Extract text from compressed, JSONL and Parquet files, which cannot be read at random offsets.
+"""Extract the text from compressed, JSONL and Parquet files.
 
-The text is streamed into an anonymous temporary file, which is deleted when the process exits.
+Training reads text at random offsets, which these formats do not allow. Their text is therefore streamed into an
+anonymous temporary file, which is deleted when the process exits.
 """
 
 from __future__ import annotations
@@ -55,12 +56,12 @@ class ScratchFile:
         return FileSlice(self._file or Path(os.devnull), start, self._end - start)
 
     def append_rows(self, texts: Iterable[str | None]) -> Iterator[tuple[int, FileSlice]]:
-        """Append rows in batches, and yield `(row number, view)` for each non-empty one. Numbers start at 1."""
+        """Append each non-empty row as its own document, and yield `(row number, view)`. Row numbers start at 1."""
         buffer: list[tuple[int, bytes]] = []
         num_bytes = 0
-        for number, text in enumerate(texts, 1):
+        for row_number, text in enumerate(texts, 1):
             if text:
-                buffer.append((number, text.encode("utf-8", "replace")))
+                buffer.append((row_number, text.encode("utf-8", "replace")))
                 num_bytes += len(buffer[-1][1])
             if num_bytes > READ_BYTES:
                 yield from self._flush_rows(buffer)
@@ -69,13 +70,13 @@ class ScratchFile:
 
     def _flush_rows(self, rows: list[tuple[int, bytes]]) -> Iterator[tuple[int, FileSlice]]:
         file_slice, offset = self.append([b"".join(text for _, text in rows)] if rows else []), 0
-        for number, text in rows:
-            yield number, file_slice[offset : offset + len(text)]
+        for row_number, text in rows:
+            yield row_number, file_slice[offset : offset + len(text)]
             offset += len(text)
 
 
 def open_compressed(path: Path, head: bytes) -> IO[bytes] | None:
-    """Open a gzip or Zstandard file for reading, or return None if its first bytes `head` are neither."""
+    """Open a gzip or Zstandard file. Return None if `head`, the file's first bytes, shows neither format."""
     if head.startswith(GZIP_MAGIC):
         return cast(IO[bytes], gzip.open(path))
     if head.startswith(ZSTD_MAGIC):
@@ -93,14 +94,14 @@ def read_jsonl_column(lines: Iterable[bytes], column: str) -> Iterator[str | Non
     """Yield the `column` field of each line, or None for a blank line or a null value.
 
     Raises:
-        DataError: If a line is not a JSON object with that string field.
+        DataError: If a line is not a JSON object, or its `column` field is missing or not a string.
     """
-    for number, line in enumerate(lines, 1):
-        yield _parse_jsonl_row(line, column, number) if line.strip() else None
+    for line_number, line in enumerate(lines, 1):
+        yield _parse_jsonl_row(line, column, line_number) if line.strip() else None
 
 
-def _parse_jsonl_row(line: bytes, column: str, number: int) -> str | None:
-    expectation = f'expected {{"{column}": "..."}} on line {number}'
+def _parse_jsonl_row(line: bytes, column: str, line_number: int) -> str | None:
+    expectation = f'expected {{"{column}": "..."}} on line {line_number}'
     try:
         row = json.loads(line)
     except (ValueError, RecursionError) as error:
