@@ -1,7 +1,7 @@
 site_name: spikemesh
 site_description: Train one model together over the internet, and merge checkpoints exactly.
 site_dir: build/site
-use_directory_urls: false # The site also works from a local folder, without a server.
+use_directory_urls: false
 exclude_docs: |
   *.py
   __pycache__/
@@ -22,7 +22,7 @@ theme:
   font: false
   icon:
     logo: material/graph-outline
-  features: [content.code.copy, navigation.footer, navigation.indexes, navigation.tabs, search.highlight]
+  features: [content.code.copy, navigation.footer, navigation.tabs, search.highlight]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
@@ -46,6 +46,7 @@ markdown_extensions:
 
 plugins:
   - search
+  - offline # Search also works when the site is opened from a local folder.
   - mkdocstrings:
       handlers:
         python:

@@ -59,7 +59,7 @@ def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
 def render_cli() -> Iterator[str]:
     """Yield the Markdown blocks of the command-line reference, which shows each subcommand's `--help`."""
     group: Any = typer.main.get_command(build_app())
-    root = typer.Context(group, info_name="spikemesh", terminal_width=96)
+    root = typer.Context(group, info_name="spikemesh", terminal_width=78)
     yield "# Command line"
     yield f"This page is generated from `--help`.\n\n```text\n{group.get_help(root)}\n```"
     for section, names in SECTIONS.items():

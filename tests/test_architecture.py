@@ -54,7 +54,7 @@ LAYERS: Mapping[str, Layer] = {
     "transport": _layer("the transport does not interpret what it carries", "", "iroh fsspec"),
     "snn": _layer("neurons and layers do not depend on any model", "kernels", "numpy torch triton"),
     "outer": _layer(
-        "the outer optimizer does not depend on any model", "config coordinates codec snn", "numpy torch msgspec"
+        "the outer optimizer does not depend on any model", "config coordinates crdt codec snn", "numpy torch msgspec"
     ),
     "models": _layer(
         "a model needs neither a network nor a disk",

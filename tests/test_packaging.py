@@ -17,7 +17,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from spikemesh.checkpoint.file_index import CACHE_VARIABLE
-from spikemesh.cli import VERBS
+from spikemesh.cli import SUBCOMMANDS
 from tests.checkpoint.adapter_folders import write_adapter, write_base
 from tests.checkpoint.files import f32, write_safetensors
 from tests.hang import HANG_S
@@ -125,7 +125,7 @@ def test_merging_and_help_need_no_other_packages(inputs: list[Path], tmp_path: P
         write_adapter(tmp_path / f"lora{number}", seed=number)
     out, adapted, loras = tmp_path / "out.safetensors", tmp_path / "adapted.safetensors", sorted(tmp_path.glob("lora?"))
     commands = [
-        *([name, "--help"] for name in VERBS),
+        *([name, "--help"] for name in SUBCOMMANDS),
         ["merge", *inputs, "-o", out],
         ["verify", out, *inputs],
         ["inspect", out],
@@ -173,5 +173,5 @@ def test_missing_extra_is_reported_with_the_install_command(bare: Path, tmp_path
     assert result.returncode == 1 and f'needs torch, which is not installed. {advice} ".[train]"' in result.stderr
     result = run(bare / "spikemesh", "doctor", "--bind", "127.0.0.1:0", "--json")
     version, *others = json.loads(result.stdout)["findings"]
-    assert result.returncode == 1 and version["seen"].endswith('".[node,train]"')
+    assert result.returncode == 1 and version["message"].endswith('".[node,train]"')
     assert {finding["name"] for finding in others} >= {"disk", "socket", "clock"}

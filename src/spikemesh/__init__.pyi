@@ -1,8 +1,20 @@
 from . import errors
 from .checkpoint import inspect, merge, unmerge, verify
 from .run.api import Run, create, generate, join, open
-from .run.attach import Attached
+from .run.custom_loop import TrainingContext
 
 __version__: str
 
-__all__ = ["Attached", "Run", "create", "errors", "generate", "inspect", "join", "merge", "open", "unmerge", "verify"]
+__all__ = [
+    "Run",
+    "TrainingContext",
+    "create",
+    "errors",
+    "generate",
+    "inspect",
+    "join",
+    "merge",
+    "open",
+    "unmerge",
+    "verify",
+]

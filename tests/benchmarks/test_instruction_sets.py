@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from tests.hang import HANG_S
 
 from benchmarks import ROOT
 from spikemesh.kernels import native
+from tests.hang import HANG_S
 
 SETS = native.instruction_sets if native is not None else []
 X86 = "avx2" in SETS

@@ -7,11 +7,11 @@ import subprocess
 import sys
 
 import pytest
-from benchmarks.kernels.workers.driver import Worker, build_command, extract_seconds, run_in_turns
-from tests.hang import HANG_S
 
 from benchmarks import ROOT
+from benchmarks.kernels.workers.driver import Worker, build_command, extract_seconds, run_in_turns
 from spikemesh.kernels import native
+from tests.hang import HANG_S
 
 TORCH_LOOP_ENV = {"SPIKEMESH_KERNELS": "numpy"}
 

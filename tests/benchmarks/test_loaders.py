@@ -7,11 +7,11 @@ import subprocess
 import sys
 
 import pytest
+
+from benchmarks import ROOT
 from benchmarks.common.environments import ensure_environment
 from benchmarks.merge.support.hf_environment import ENVIRONMENT_FOLDER, PACKAGES
 from tests.machine import skip_unsupported
-
-from benchmarks import ROOT
 
 COMMAND = [sys.executable, "-m", "benchmarks", "loaders"]
 TIMEOUT_S = 300

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from benchmarks.merge.support import checkpoints, meter
 from safetensors.numpy import load_file
+
+from benchmarks.merge.support import checkpoints, meter
 from tests.hang import HANG_S
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+
 from benchmarks.model.support.recall_tasks import sample_copying, sample_recall
 
 LENGTH, NUM_PAIRS = 128, 8

@@ -8,10 +8,10 @@ import subprocess
 import sys
 
 import pytest
-from benchmarks.__main__ import find_benchmarks, main, read_summary
-from tests.hang import HANG_S
 
 from benchmarks import ROOT
+from benchmarks.__main__ import find_benchmarks, main, read_summary
+from tests.hang import HANG_S
 
 BENCHMARKS = find_benchmarks()
 

@@ -6,9 +6,8 @@ import json
 import subprocess
 import sys
 
-from tests.hang import HANG_S
-
 from benchmarks import ROOT
+from tests.hang import HANG_S
 
 RESULTS = ROOT / "benchmarks" / "results"
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from benchmarks.common.report import Report
 from tests.hang import HANG_S
 

@@ -13,9 +13,6 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.codec.attacks import deltas, genesis, messages, records
-from tests.codec.examples import CHUNK, CONTRIBUTION, GENESIS, HELLO, KEY, RETRACTION, RUN_ID, SYNC, random_delta
-from tests.kernels.implementations import ALL, using
 
 from spikemesh.codec import (
     decode_delta,
@@ -33,6 +30,9 @@ from spikemesh.codec import (
 )
 from spikemesh.codec.records import DOMAIN, unpack_records
 from spikemesh.errors import InvalidData, TicketError
+from tests.codec.attacks import deltas, genesis, messages, records
+from tests.codec.examples import CHUNK, CONTRIBUTION, GENESIS, HELLO, KEY, RETRACTION, RUN_ID, SYNC, random_delta
+from tests.kernels.implementations import ALL, using
 
 
 def reencode_delta(data: bytes) -> bytes:

@@ -12,7 +12,6 @@ from blake3 import blake3
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors import numpy as safetensors_numpy
-from tests.codec.examples import CHUNK, DELTA, random_delta, random_delta_at
 
 from spikemesh.codec import (
     DENSE,
@@ -29,6 +28,7 @@ from spikemesh.coordinates import find_chunk_bounds
 from spikemesh.crdt import Accumulator
 from spikemesh.kernels.delta import positions_reference
 from spikemesh.kernels.delta.codes import num_groups
+from tests.codec.examples import CHUNK, DELTA, random_delta, random_delta_at
 
 GOLDEN = Path(__file__).parent / "golden"
 SPEC = Path(__file__).parents[2] / "docs" / "design" / "wire-format.md"

@@ -9,7 +9,6 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.codec.examples import AUTHOR, GENESIS, HELLO, RUN_ID, SYNC
 
 from spikemesh.codec import (
     MAX_PART_BYTES,
@@ -46,6 +45,7 @@ from spikemesh.codec.ticket import PREFIX, _compute_checksum
 from spikemesh.crdt import ContextEntry, LogSummary, SyncMessage
 from spikemesh.crdt.sync import LEAF_AUTHORS, MAX_BRANCHES, MAX_EXTRAS, MAX_SUMMARIES
 from spikemesh.errors import InvalidData, TicketError
+from tests.codec.examples import AUTHOR, GENESIS, HELLO, RUN_ID, SYNC
 
 HASH = bytes(range(32))
 ids = st.binary(min_size=32, max_size=32)

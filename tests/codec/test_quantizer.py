@@ -10,13 +10,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
-from tests.codec import fit_codebooks
 
 from spikemesh import codec
 from spikemesh.codec import DENSE, TOP_K, Codebook, select_top_k
 from spikemesh.codec.quantizer import CODEBOOKS
 from spikemesh.crdt import FIXED_POINT_BITS
 from spikemesh.kernels.delta.codes import GROUP_VALUES, MAX_SCALE, SCALE_UNITS, decode_fixed_point
+from tests.codec import fit_codebooks
 
 EXPONENT = -26
 

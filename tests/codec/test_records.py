@@ -10,16 +10,6 @@ from blake3 import blake3
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.codec.examples import (
-    AUTHOR,
-    CONTRIBUTION,
-    GENESIS,
-    KEY,
-    RETRACTION,
-    RUN_ID,
-    make_contribution,
-    make_retraction,
-)
 
 from spikemesh.codec import (
     MAX_RECORD_BYTES,
@@ -35,6 +25,16 @@ from spikemesh.coordinates import TensorSpec
 from spikemesh.crdt import WEIGHT_ONE, CausalContext, ContextEntry, Genesis, Record
 from spikemesh.crdt.records import FORMAT, MAX_SEQ
 from spikemesh.errors import InvalidData, UnsupportedFormat
+from tests.codec.examples import (
+    AUTHOR,
+    CONTRIBUTION,
+    GENESIS,
+    KEY,
+    RETRACTION,
+    RUN_ID,
+    make_contribution,
+    make_retraction,
+)
 
 GOLDEN = Path(__file__).parent / "golden"
 

@@ -12,9 +12,9 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 from blake3 import blake3
-from tests.codec.examples import CHUNK, random_delta
 
 from spikemesh.codec import encode_delta
+from tests.codec.examples import CHUNK, random_delta
 
 LEAF_BYTES = 1024
 BLOCK_BYTES = 64

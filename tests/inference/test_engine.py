@@ -14,7 +14,6 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.hang import HANG_S
 
 from spikemesh.errors import InvalidData
 from spikemesh.inference import EventEngine, compute_engine_loss, generate
@@ -25,6 +24,7 @@ from spikemesh.models.burst import BurstConfig
 from spikemesh.models.config import ModelConfig
 from spikemesh.snn import MaskedLinear
 from spikemesh.train import AdamW, TrainConfig, evaluate_loss, train_step
+from tests.hang import HANG_S
 
 TEXT = np.frombuffer(Path(argparse.__file__).read_bytes(), np.uint8)
 

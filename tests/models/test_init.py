@@ -11,7 +11,6 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 import torch
-from tests.kernels.implementations import ALL
 from torch import Tensor
 
 from spikemesh.coordinates import get_initial_shapes
@@ -20,6 +19,7 @@ from spikemesh.models import ModelConfig, SpikingLM, init, initialize, random_in
 from spikemesh.models.burst import BurstConfig
 from spikemesh.outer import Layout
 from spikemesh.snn import LIF, MaskedLinear, StdpWindow, stdp_drift
+from tests.kernels.implementations import ALL
 
 Spikes = dict[str, Tensor]
 

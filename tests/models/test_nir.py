@@ -12,12 +12,12 @@ import numpy.typing as npt
 import pytest
 import torch
 from hypothesis import given, settings
-from tests.inference.test_engine import burst_configs, classic_configs, make_exact_model, trained
 
 from spikemesh.errors import InvalidData, SpikemeshError
 from spikemesh.models import ClassicConfig, ModelConfig, SpikingLM, to_dense_tensors
 from spikemesh.models.burst import BurstConfig
 from spikemesh.models.nir import DEFAULT_DT, Timing, to_nir_core, to_nir_graph, to_node_name
+from tests.inference.test_engine import burst_configs, classic_configs, make_exact_model, trained
 
 nir = pytest.importorskip("nir", reason="pip install '.[nir]'")
 from tests.models.nir_interpreter import Interpreter  # noqa: E402

@@ -19,11 +19,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from blake3 import blake3
-from tests.store.samples import accumulator_digest, make_chunk, make_row, read_contents
 
 from spikemesh.errors import StoreError, StoreFull
 from spikemesh.files import write_file_atomic
 from spikemesh.store import Store
+from tests.store.samples import accumulator_digest, make_chunk, make_row, read_contents
 
 KILL, TORN = 0, -1
 BLOB = blake3(b"blob").digest(3000)

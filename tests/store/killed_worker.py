@@ -5,9 +5,8 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from tests.store.samples import make_accumulator, make_chunk, make_row
-
 from spikemesh.store import SavedAccumulator, Store
+from tests.store.samples import make_accumulator, make_chunk, make_row
 
 SAVE_EVERY = 3
 

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 from blake3 import blake3
+
+from spikemesh.store import Store
 from tests.hang import HANG_S
 from tests.machine import faults_library
 from tests.store import killed_worker
 from tests.store.samples import make_row
 from tests.store.trace import parse_calls
-
-from spikemesh.store import Store
 
 HERE = Path(__file__).parent
 ROOT = HERE.parent.parent

@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from tests.machine import make_read_only, small_disk
-from tests.store.samples import accumulator_digest, make_chunk, make_row, read_contents
 
 from spikemesh.errors import StoreError, StoreFull
 from spikemesh.files import write_file_atomic
 from spikemesh.store import Store
+from tests.machine import make_read_only, small_disk
+from tests.store.samples import accumulator_digest, make_chunk, make_row, read_contents
 
 CHUNK_BYTES = 100_000
 

@@ -11,10 +11,10 @@ import pytest
 from blake3 import blake3
 from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
-from tests.store.samples import accumulator_digest, make_accumulator, make_row, read_contents
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.store import RecordRow, Store
+from tests.store.samples import accumulator_digest, make_accumulator, make_row, read_contents
 
 blobs = st.binary(max_size=40)
 numbers = st.integers(0, 30)

@@ -6,10 +6,10 @@ import sqlite3
 from pathlib import Path
 
 import pytest
-from tests.store.samples import accumulator_digest, make_accumulator, make_chunk, make_row, read_contents
 
 from spikemesh.errors import StoreError
 from spikemesh.store import RecordRow, Store
+from tests.store.samples import accumulator_digest, make_accumulator, make_chunk, make_row, read_contents
 
 CHUNKS = {number: make_chunk(number, 0) for number in range(3)}
 ROWS = [make_row(number) for number in range(5)]

@@ -8,10 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from blake3 import blake3
-from tests.store.samples import accumulator_digest, make_accumulator, make_chunk, make_row, read_contents
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.store import Store
+from tests.store.samples import accumulator_digest, make_accumulator, make_chunk, make_row, read_contents
 
 NUM_THREADS = 8
 

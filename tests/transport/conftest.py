@@ -11,8 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.hang import HANG_S
-from tests.transport.memory import MemoryNetwork, MemoryTransport
 
 from spikemesh.sim import run_in_virtual_time
 from spikemesh.transport import (
@@ -23,6 +21,8 @@ from spikemesh.transport import (
     Transport,
 )
 from spikemesh.transport.p2p import P2PTransport
+from tests.hang import HANG_S
+from tests.transport.memory import MemoryNetwork, MemoryTransport
 
 ECHO_PEER = Path(__file__).with_name("echo_peer.py")
 

@@ -10,11 +10,11 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from tests.hang import HANG_S
-from tests.s3_server import make_bucket, s3_server, use_s3
 
 from spikemesh.errors import InvalidData, TransportError
 from spikemesh.transport.bucket import Bucket
+from tests.hang import HANG_S
+from tests.s3_server import make_bucket, s3_server, use_s3
 
 NUMBERS = count()
 

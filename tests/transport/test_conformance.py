@@ -6,10 +6,10 @@ import asyncio
 from dataclasses import fields
 
 import pytest
-from tests.hang import HANG_S
 
 from spikemesh.errors import PeerUnreachable
 from spikemesh.transport import Limits, PeerAddress
+from tests.hang import HANG_S
 
 BIG_BYTES = 10 << 20
 

@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 from iroh.iroh_ffi import EndpointAddr, EndpointBuilder, EndpointId, IrohError, RelayMode
-from tests.hang import HANG_S
 
 from spikemesh.errors import PeerUnreachable
 from spikemesh.transport import Limits, PeerAddress
 from spikemesh.transport.base import HEADER, FrameKind
+from tests.hang import HANG_S
 
 
 async def bind_raw_endpoint():

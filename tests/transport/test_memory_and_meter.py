@@ -6,12 +6,12 @@ import asyncio
 import random
 
 import pytest
-from tests.transport.memory import MemoryNetwork, MemoryTransport
 
 from spikemesh.errors import PeerUnreachable
 from spikemesh.sim import run_in_virtual_time
 from spikemesh.transport import MeteredTransport
 from spikemesh.transport.base import HEADER, PeerStatistics
+from tests.transport.memory import MemoryNetwork, MemoryTransport
 
 
 async def echo(_peer, request):

@@ -12,13 +12,13 @@ from contextlib import suppress
 from unittest.mock import Mock
 
 import pytest
-from tests.hang import HANG_S
 
 from spikemesh.codec import encode_ticket
 from spikemesh.errors import PeerUnreachable, TransportError
 from spikemesh.node import to_peer_info
 from spikemesh.transport import Limits
 from spikemesh.transport.p2p import P2PTransport
+from tests.hang import HANG_S
 
 DIAL_S = 2.0
 

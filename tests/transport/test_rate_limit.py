@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from tests.hang import HANG_S
 
 from spikemesh.node import BucketClient
 from spikemesh.node.clock import run_inline
@@ -13,6 +12,7 @@ from spikemesh.sim import run_in_virtual_time
 from spikemesh.transport.base import HEADER, FrameKind
 from spikemesh.transport.connection import write_frame
 from spikemesh.transport.rate_limit import BURST_S, MIN_MBIT, STEP_BYTES, RateLimiter, check_max_mbit
+from tests.hang import HANG_S
 
 MBIT_BYTES = 125_000
 LONG = bytes(1 << 20)

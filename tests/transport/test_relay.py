@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from tests.hang import HANG_S
-from tests.network.relay import Relay
 
 from spikemesh.errors import PeerUnreachable
 from spikemesh.transport import PeerAddress
 from spikemesh.transport.p2p import P2PTransport
+from tests.hang import HANG_S
+from tests.network.relay import Relay
 
 
 def relayed_address(url, node):

@@ -2,7 +2,7 @@ from .compiled import prefers_sparse
 from .connectivity import make_balanced_mask
 from .functional import lif, lif_step
 from .modules import LIF, AnyLinear, AxonDelay, FusedProjections, LeakyReadout, MaskedLinear, SparseLinear, Spikes
-from .plasticity import StdpWindow, stdp_drift
+from .plasticity import StdpWindow, neuron_drift, stdp_drift
 
 __all__ = [
     "LIF",
@@ -17,6 +17,7 @@ __all__ = [
     "lif",
     "lif_step",
     "make_balanced_mask",
+    "neuron_drift",
     "prefers_sparse",
     "stdp_drift",
 ]

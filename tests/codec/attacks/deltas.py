@@ -6,10 +6,10 @@ import json
 from collections.abc import Iterator, Sequence
 
 import numpy as np
-from tests.codec.examples import CHUNK, DELTA
 
 from spikemesh.codec import encode_delta
 from spikemesh.files.safetensors_header import pack_header
+from tests.codec.examples import CHUNK, DELTA
 
 NUM_COORDINATES = DELTA.num_coordinates
 

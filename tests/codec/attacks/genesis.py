@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from typing import Any
 
 import msgspec
-from tests.codec.examples import GENESIS
 
 from spikemesh.codec import encode_genesis
+from tests.codec.examples import GENESIS
 
 VALID: dict[str, Any] = msgspec.msgpack.decode(encode_genesis(GENESIS))
 

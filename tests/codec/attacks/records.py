@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from typing import Any
 
 import msgspec
-from tests.codec.examples import AUTHOR, CONTRIBUTION, KEY, RETRACTION
 
 from spikemesh.codec.records import DOMAIN
 from spikemesh.crdt.records import MAX_SEQ
+from tests.codec.examples import AUTHOR, CONTRIBUTION, KEY, RETRACTION
 
 ID_B, ID_C = b"\xb1" * 32, b"\xc1" * 32
 
