@@ -1,8 +1,8 @@
 """Sign and verify attestations, with which a node confirms the result of merging a set of weight updates.
 
 An attestation links two hashes. `set_digest` identifies a set of records (signed weight updates and their retractions).
-`accumulator_digest` identifies the sum of those updates, as the signer computed it. A node that downloads such a sum
-instead of computing it uses attestations to decide whether to trust the download.
+`accumulator_digest` identifies the sum of those updates, as the signer computed it. A node can download such a sum from
+a peer instead of computing it. It then uses other nodes' attestations to decide whether the sum is correct.
 
 The signature lets other nodes forward an attestation without being able to alter it.
 """

@@ -2,8 +2,8 @@
 
 A delta updates the flat vector of all trainable parameters. A *coordinate* is an index into that vector, and a *chunk*
 is a block of `CHUNK_COORDINATES` consecutive coordinates. A delta contains values for only some coordinates (the *sent*
-values). Each sent value is stored as a 4-bit *code*, which selects one of the 16 levels of a codebook. That level is
-multiplied by a *scale*, which a group of up to 64 values shares. See `quantizer` for the details.
+values). Each sent value is stored as a 4-bit *code*, which selects one of 16 fixed integers (the *levels* of a
+*codebook*). That level is multiplied by a *scale*, which a group of up to 64 values shares. See `quantizer` for more.
 
 An encoded delta is a safetensors file with two byte arrays. "chunks" is a table with one entry per chunk. "sections"
 holds one *section* per chunk. A section consists of the codes of the chunk's sent values, then their positions within
@@ -47,8 +47,8 @@ MAX_HEADER_BYTES = 512
 CHUNK_ENTRY = np.dtype([("form_and_count", "<u4"), ("num_bytes", "<u2")])
 """One entry of the chunk table.
 
-`form_and_count` is `form << 24 | number of sent values`. The form selects how the positions are encoded: as a bitmap,
-with a Golomb-Rice code, or not at all. `num_bytes` is the size of the encoded positions.
+`form_and_count` is `form << 24 | number of sent values`. The *form* says how the positions are encoded: as a bitmap, as
+Golomb-Rice coded gaps, or not at all if the whole chunk is sent. `num_bytes` is the size of the encoded positions.
 """
 
 Bytes = npt.NDArray[np.uint8]
@@ -128,8 +128,8 @@ class QuantizedDelta:
 class PackedDelta:
     """A validated delta whose codes and scales are still packed as they were received.
 
-    It implements `crdt.Addend`, so it can be added to the sum of all updates without being unpacked. Unpacked indices
-    and values would take 12 bytes per sent value.
+    It can be added to the sum of all updates in this form (see `crdt.Addend`). That saves memory, because unpacked
+    indices and values would take 12 bytes per sent value.
     """
 
     num_coordinates: int
@@ -138,7 +138,7 @@ class PackedDelta:
     num_bytes: Integers
     """The size of the encoded positions in each chunk [C]."""
     positions: npt.NDArray[np.uint16]
-    """Positions of the sent values within each chunk, ascending. A chunk whose values are all sent has no entries."""
+    """The sent values' positions within their chunks, chunk after chunk. Chunks that are sent in full are skipped."""
     sections: Bytes
     codebook: Codebook
 

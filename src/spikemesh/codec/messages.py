@@ -49,9 +49,10 @@ MAX_SYNC_RECORDS_BYTES = 1 << 20
 MAX_SYNC_RECORDS = 8192
 MAX_SYNC_AUTHORS = 16_384
 MAX_SYNC_EXTRAS = MAX_EXTRAS + MAX_SYNC_AUTHORS
-"""Maximum number of `ContextEntry.extras` accepted in a sync message.
+"""Maximum total number of *extras* accepted in a sync message.
 
-A sender that has reached `MAX_EXTRAS` may still add one extra for each further author.
+A sync message lists which sequence numbers its sender has from each author. Extras are the numbers after a gap, such as
+7 in {1, 2, 3, 7}. A sender lists up to `MAX_EXTRAS` of them, and after that at most one more per author.
 """
 MAX_SYNC_PREFIXES = 8192
 MAX_SYNC_BRANCHES = 256
@@ -99,7 +100,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
 
 
 class Welcome(msgspec.Struct, frozen=True, kw_only=True, tag="welcome"):
-    """The reply to `Hello`. It lists other peers of the run, and gives the responder's labels."""
+    """The reply to `Hello`. It lists other peers of the run. `name` and `software` describe the responder."""
 
     peers: Annotated[tuple[PeerInfo, ...], Meta(max_length=MAX_PEERS)]
     name: Label = ""
@@ -140,7 +141,10 @@ class GetPartHashes(msgspec.Struct, frozen=True, kw_only=True, tag="get_part_has
 
 
 class PartHashes(msgspec.Struct, frozen=True, kw_only=True, tag="part_hashes"):
-    """The hash of each part of a blob. A false list is detected only when the assembled blob has the wrong hash."""
+    """The hash of each part of a blob.
+
+    The peer could lie about these hashes, so the receiver must still check the hash of the assembled blob.
+    """
 
     total_bytes: Size
     hashes: Annotated[tuple[Hash, ...], Meta(max_length=MAX_PARTS)]
@@ -149,8 +153,8 @@ class PartHashes(msgspec.Struct, frozen=True, kw_only=True, tag="part_hashes"):
 class GetSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="get_snapshot"):
     """Requests a description of a snapshot that the peer can serve.
 
-    `preferred_set_digest` identifies a snapshot that the requester has partly downloaded. The peer may still reply with
-    a different one.
+    To resume a partly downloaded snapshot, the requester passes its `set_digest` as `preferred_set_digest`. The peer
+    may still reply with a different snapshot.
     """
 
     run_id: Hash
@@ -158,7 +162,11 @@ class GetSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="get_snapshot")
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True, tag="snapshot"):
-    """Describes a snapshot by the hashes of its blobs: one with all records, and one per slice of the accumulator."""
+    """Describes a snapshot by the hashes of its blobs.
+
+    One blob holds all records (`records_hash`). The accumulator is split into slices, with one blob each
+    (`chunk_hashes`).
+    """
 
     set_digest: Hash
     accumulator_digest: Hash
@@ -271,9 +279,10 @@ def decode_message(data: bytes) -> Message:
 
 
 def _clear_unprintable_labels(message: Greeting) -> Greeting:
-    """Clear the labels if they contain unprintable characters, such as terminal escape codes.
+    """Clear `name` and `software` if either contains unprintable characters, such as terminal escape codes.
 
-    The message is not rejected, because an honest peer's Python version may consider other characters printable.
+    The message is not rejected, because the sender may be honest: Python versions differ in which characters they
+    consider printable.
     """
     if message.name.isprintable() and message.software.isprintable():
         return message

@@ -3,10 +3,12 @@
 An update is a vector with one element (*coordinate*) per trainable parameter. It is divided into fixed-size *chunks*.
 Within each chunk, the values that are selected to be sent are split into groups of up to 64.
 
-Each group has one scale byte. Its upper five bits are an exponent `e` and its lower three a mantissa `m`, and it
-represents the integer `(8 + m) * 2**e`. Each value has a 4-bit code, which selects one of the 16 integer levels of a
-codebook. The integer `level * scale` is a *fixed-point value*. It represents a parameter change of `level * scale *
-2**fixed_point_exponent`, where the last factor is called the *fixed-point step*.
+Each value is approximated by an integer product `level * scale`, called a *fixed-point value*. It counts multiples of
+`2**fixed_point_exponent`, the *fixed-point step*.
+
+- The *level* is one of the 16 integers of a *codebook*. Each value stores a 4-bit *code* that selects its level.
+- The *scale* is shared by a group and stored in one byte. The byte's upper five bits are an exponent `e` and its lower
+  three a mantissa `m`, and the scale is `(8 + m) * 2**e`.
 
 All rounding happens here, on the sender's side. Receivers only add integers, so merging is exact. The sender adds its
 rounding error to its next update (error feedback).
@@ -67,7 +69,7 @@ class Codebook:
 
 
 DENSE = Codebook("dense", (-127, -96, -75, -58, -44, -31, -20, -10, 0, 11, 22, 35, 50, 67, 88, 120))
-"""The codebook for updates that send every coordinate. `tests/codec/fit_codebooks.py` fits it (Lloyd-Max method)."""
+"""The codebook for updates that send every coordinate, fitted by `tests/codec/fit_codebooks.py` (Lloyd-Max method)."""
 
 TOP_K = Codebook("topk", (-127, -103, -86, -73, -63, -53, -43, -31, 31, 43, 53, 63, 73, 86, 103, 127))
 """The codebook for top-k updates, fitted like `DENSE`. Small values are not sent, so it has no levels near zero."""
@@ -103,8 +105,8 @@ def quantize(
 ) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.uint8]]:
     """Quantize values to 4-bit codes with one scale per group, minimizing the error.
 
-    A group whose values are tiny compared to the fixed-point step gets the smallest scale. Those values round to zero
-    with `DENSE`, and to one of the two levels nearest zero with `TOP_K`.
+    If a group's values are too small even for the smallest scale, they round to zero with `DENSE`. `TOP_K` has no zero
+    level, so there they round to one of the two levels nearest zero.
 
     Args:
         values: The values to send [K], in coordinate order.

@@ -1,8 +1,9 @@
 """Encode, sign and validate records and the genesis (a run's immutable description).
 
 A *record* has a body and a signature. The body is a contribution, which publishes a weight update, or a retraction,
-which removes earlier contributions (its *targets*). The *author* is the public key that signed the record. The body's
-`past` field is a *causal context*: it lists the sequence numbers of the records that the author had seen.
+which removes earlier contributions (its *targets*). The *author* is the public key that signed the record. Each author
+gives its records the sequence numbers 1, 2, 3 and so on. The body's `past` field is a *causal context*: it lists the
+records that the author had seen, by their authors and sequence numbers.
 
 The encoding is canonical MessagePack, in which each value has exactly one encoding:
 
@@ -43,7 +44,10 @@ MAX_PAST_AUTHORS = 64
 """Maximum number of authors in a record's causal context."""
 
 MAX_EXTRAS = 128
-"""Maximum total number of sequence numbers that a causal context lists singly, after a gap (`ContextEntry.extras`)."""
+"""Maximum total number of *extras* in a record's causal context.
+
+A context writes an author's sequence numbers {1, 2, 3, 7, 9} as "1 to 3" plus the extras 7 and 9.
+"""
 
 MAX_ROUNDS = 1 << 20
 MAX_TOKENS = 1 << 48
@@ -60,7 +64,10 @@ MAX_CONFIG_VALUE_CHARS = 1024
 MIN_FIXED_POINT_EXPONENT = -64
 
 SUPPORTED_RULES: frozenset[str] = frozenset()
-"""The optional validation rules (`Genesis.rules`) that this version can enforce. Other rules prevent joining."""
+"""The names of the optional validation rules that this version can enforce.
+
+A node refuses to join a run whose genesis lists any other rule in `Genesis.rules`.
+"""
 
 _BODY_DECODER: msgspec.msgpack.Decoder[Body] = msgspec.msgpack.Decoder(Body)
 _GENESIS_DECODER = msgspec.msgpack.Decoder(Genesis)
@@ -120,12 +127,12 @@ def decode_record(wire: bytes, *, run_id: bytes) -> Record:
 def truncate_context(context: CausalContext, author: bytes, limit: int = MAX_PAST_AUTHORS) -> tuple[ContextEntry, ...]:
     """Shorten a causal context so that it fits in the `past` field of a record.
 
-    Omitting entries is safe. `past` proves that the author saw the listed records, but not that it saw no others.
+    Omitting entries is safe, because `past` does not claim to list every record that the author has seen.
 
     Args:
         context: The full causal context.
         author: The record's author, whose own entry is always kept.
-        limit: Maximum number of authors to list. The authors with the highest sequence numbers are kept.
+        limit: Maximum number of authors to list. Authors with higher sequence numbers are preferred.
     """
     entries = sorted(context.entries(), key=lambda e: (e.author != author, -context.last_seq(e.author), e.author))
     past, extras_left = [], MAX_EXTRAS
@@ -170,7 +177,7 @@ def decode_genesis(data: bytes) -> Genesis:
 
 
 def _find_compatibility_problems(format_version: int, rules: Iterable[str]) -> Iterator[str]:
-    """Check the format version and rules. This runs first, so that a newer genesis is not reported as corrupt."""
+    """Check the format version and rules first, so that a genesis from a newer version is not reported as corrupt."""
     if format_version != FORMAT:
         yield (
             f"this run uses format {format_version}, but this version of spikemesh supports only format {FORMAT}. "

@@ -48,7 +48,8 @@ class TensorFileLayout:
     ) -> TensorFileLayout:
         """Compute the layout from each tensor's `(dtype, shape)`.
 
-        Tensors are sorted by decreasing element size and then by name. This order keeps every tensor aligned.
+        Tensors are sorted by decreasing element size, and then by name. This order makes each tensor's offset a
+        multiple of its element size, without padding.
 
         Raises:
             ValueError: If a dtype is not supported.
@@ -87,7 +88,7 @@ def write_tensors(tensors: Tensors, metadata: Mapping[str, str] | None = None) -
 
 
 def iter_tensor_file_parts(tensors: Tensors, metadata: Mapping[str, str] | None = None) -> Iterator[bytes | memoryview]:
-    """Yield the bytes of a safetensors file in parts. Each tensor is read only when its turn comes."""
+    """Yield the bytes of a safetensors file in parts, reading one tensor at a time."""
     shapes = {name: (array.dtype, array.shape) for name, array in tensors.items()}
     layout = TensorFileLayout.from_shapes(shapes, metadata)
     yield layout.header

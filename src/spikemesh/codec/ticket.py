@@ -5,9 +5,10 @@ A ticket can be pasted, emailed or read aloud. It has this structure:
     ticket  = "spikemesh3" + base32(checksum + payload), in lowercase and without padding
     payload = MessagePack [run id, peer id, addresses, relay URL, bucket URLs]
 
-The peer id, addresses and relay URL describe how to reach one node of the run. A *bucket* is shared cloud storage
-through which nodes can also sync. The checksum is the first 4 bytes of a BLAKE3 hash. Later versions may append
-elements to the payload, and this version ignores them.
+The peer id, addresses and relay URL describe how to reach one node of the run. A *relay* is a server that forwards
+traffic when a direct connection fails. A *bucket* is shared cloud storage through which nodes can also exchange
+updates. The checksum is the first 4 bytes of a BLAKE3 hash. Later versions may append elements to the payload, and this
+version ignores them.
 """
 
 from __future__ import annotations

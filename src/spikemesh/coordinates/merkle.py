@@ -13,9 +13,8 @@ from blake3 import blake3
 def compute_merkle_root(hashes: Sequence[bytes]) -> bytes:
     """Return the 32-byte Merkle root of a list of 32-byte hashes.
 
-    Adjacent pairs are hashed level by level, and an unpaired last hash moves up unchanged. The number of leaves is
-    hashed into the root. Otherwise, the shorter list of hashes on any higher level would have the same root as the
-    leaves.
+    Adjacent pairs are hashed level by level, and an unpaired last hash moves up unchanged. Finally, the top hash is
+    hashed together with the length of the list. Without this step, `[a, b]` and `[hash(a + b)]` would share a root.
 
     Raises:
         ValueError: If `hashes` is empty.

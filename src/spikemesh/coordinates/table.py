@@ -19,7 +19,7 @@ import numpy.typing as npt
 INITIAL_WEIGHTS_KEY = "theta0"
 """Name of the flat parameter vector in a run's initial weights file."""
 MASK_PREFIX = "mask."
-"""Prefix of each mask's name in the initial weights file. The name of the masked tensor follows it."""
+"""The initial weights file stores the mask of the tensor `name` under the key `MASK_PREFIX + name`."""
 TILE_ELEMENTS = 1 << 22
 """Number of elements that `iter_dense_tiles` holds in memory at a time."""
 

@@ -5,9 +5,8 @@ a block of `CHUNK_COORDINATES` consecutive coordinates. A *delta* is a sparse up
 fixed-point numbers, which are integers that count multiples of a small step. A *contribution* is a published delta with
 an integer multiplier, its `weight`. It adds `weight * value` to the accumulator at each of its coordinates.
 
-The multiplier is at most 2**12. The magnitude of a value is below 2**27, because the quantizer forms it as the product
-of a quantization level (below 2**7), a scale mantissa (below 2**4) and a power of two (at most 2**16). The sum of 2**20
-contributions therefore stays below 2**59. It cannot overflow, so the order of the additions does not matter.
+The sum cannot overflow, so the order of the additions does not matter. A weight is at most 2**12, and the magnitude of
+a value is below 2**27. The sum of up to 2**20 contributions therefore stays below 2**59.
 
 See Hallberg and Adcroft 2014 (order-invariant fixed-point sums) and Sapio et al. 2019 (SwitchML, integer gradients).
 """
@@ -189,7 +188,7 @@ class Accumulator:
 
         Args:
             initial_weights: The run's initial flat parameter vector [num_coordinates].
-            fixed_point_exponent: Base-2 logarithm of the fixed-point step. It is chosen when the run is created.
+            fixed_point_exponent: The fixed-point values of the deltas count multiples of `2**fixed_point_exponent`.
 
         Returns:
             The flat parameter vector [num_coordinates], rounded to float32.

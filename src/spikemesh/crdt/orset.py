@@ -9,12 +9,12 @@ A contribution is *visible* if it counts toward the model. It is visible unless 
 
 - Its author signed another record with the same sequence number. Such a conflict is called an *equivocation*.
 - It was retracted by its author or by a *retractor*, an author who is allowed to retract any contribution.
-- Its author signed any two retractions that share a sequence number. This hides all of the author's contributions.
+- Its author signed two retractions with the same sequence number, whichever contributions they list.
 
 Visibility depends only on which records are in the set, not on their order of arrival. A new record can hide a
-contribution, but normally cannot make a hidden one visible again (decision 020). The one exception is a retractor who
-signs three retractions with one sequence number. The set keeps only two of them, so the third can displace a retraction
-that was already in effect.
+contribution, but cannot make a hidden one visible again (docs/decisions/020-monotonic-hiding.md). There is one
+exception. The set keeps at most two records per author and sequence number. If a retractor signs three retractions with
+the same number, the set drops one of them, and the contributions that it hid can become visible again.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ BRANCH_DIGEST_BYTES = 16
 MAX_RECORDS_PER_SEQ = 2
 """The number of records kept per author and sequence number.
 
-Two are enough to prove an equivocation, and the limit stops a malicious author from filling the memory with more. Every
-node keeps the same two records: it prefers retractions to contributions, and then smaller ids to larger ones.
+Two are enough to prove an equivocation, and the limit stops a malicious author from filling the memory with more. If
+there are more, every node keeps the same two: it prefers retractions to contributions, and then smaller ids.
 """
 
 
@@ -56,7 +56,7 @@ class _Visibility:
 
     visible: Mapping[bytes, Contribution] = field(default_factory=dict)
     retracted_by: Mapping[bytes, frozenset[bytes]] = field(default_factory=dict)
-    """The authors who retracted each contribution id. The contribution may not have arrived yet."""
+    """Maps a contribution's id to the authors who retracted it. A retraction can arrive before its contribution."""
     banned: frozenset[bytes] = frozenset()
     """Authors whose contributions are all hidden, because they signed two retractions with one sequence number."""
 
@@ -119,7 +119,7 @@ class RecordSet:
         result.log_digests.update(self.log_digests)
         for author in new_logs:
             result.log_digests.pop(author, None)
-        # Sets are large and grow by a few records at a time, so update the cached properties instead of recomputing.
+        # Derive the new set's cached properties from this set's. Recomputing them would mean scanning all records.
         cache = vars(result)
         cache["_size"] = self._size + sum(len(after) - len(before) for before, after in changes)
         if len(logs) == len(self.logs):
@@ -177,10 +177,10 @@ class RecordSet:
 
     @property
     def retracted_by(self) -> Mapping[bytes, frozenset[bytes]]:
-        """The authors who retracted each contribution id.
+        """A mapping from a contribution's id to the authors who signed a retraction of it.
 
-        This also covers contributions that have not arrived yet, and retractions whose author lacks permission.
-        Use `visible` to check whether a retraction took effect.
+        It includes contributions that have not arrived yet, and authors who are not allowed to retract the
+        contribution. Use `visible` to check whether a retraction took effect.
         """
         return self._visibility.retracted_by
 
@@ -192,7 +192,7 @@ class RecordSet:
     def _evicts_retraction(self, before: Slot, after: Slot) -> bool:
         """Return whether a change pushed a retractor's retraction out of its slot.
 
-        This happens when a retractor signs a third retraction with the same sequence number. The incremental update
+        This can happen when a retractor signs a third retraction with the same sequence number. `_Visibility.apply`
         cannot undo a retraction, so visibility must then be recomputed from scratch.
         """
         return any(
@@ -248,8 +248,8 @@ class RecordSet:
     def branch_digest(self, prefix: str) -> bytes:
         """Return a 16-byte digest of the records of all authors whose hexadecimal keys start with `prefix`.
 
-        Two nodes compare these digests to find where their sets differ. The short digest is sufficient: an attacker
-        needs about 2**64 hashes to find a collision, and that would hide a difference from only one comparison.
+        Two nodes compare these digests to find where their sets differ. 16 bytes are enough, because a collision would
+        cost an attacker about 2**64 hashes, and would hide a difference only until one of these authors adds a record.
         """
         digest = self._branch_digests.get(prefix)
         if digest is None:

@@ -34,7 +34,7 @@ FORMAT = 3
 class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The immutable description of a run. The hash of its canonical encoding is the run id.
 
-    Only training code interprets `family`, `model`, `train` and `outer`.
+    `family`, `model`, `train` and `outer` are settings for the training code. They do not affect merging.
 
     Attributes:
         format: The run's format version.
@@ -50,8 +50,8 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
             tensors in this order.
         init_hash: BLAKE3 hash of the initial weights file.
         init_bytes: Size of that file.
-        fixed_point_exponent: Sets the resolution of updates. An accumulator value `n` changes a parameter from its
-            initial value by `n * 2**fixed_point_exponent / WEIGHT_ONE`.
+        fixed_point_exponent: Sets the resolution of updates. If the accumulator holds the integer `n` for a parameter,
+            the parameter equals its initial value plus `n * 2**fixed_point_exponent / WEIGHT_ONE`.
     """
 
     format: int = FORMAT
@@ -79,7 +79,7 @@ class ContextEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     Attributes:
         author: The author's public key.
         prefix: All sequence numbers from 1 to this one were seen.
-        extras: Further sequence numbers that were seen, in ascending order and greater than `prefix + 1`.
+        extras: The sequence numbers that were seen after the first gap, ascending. {1, 2, 3, 7} has the extra 7.
     """
 
     author: bytes
@@ -103,7 +103,7 @@ class Contribution(msgspec.Struct, frozen=True, kw_only=True, tag="contribution"
         seq: The author's sequence number for this record.
         past: The author's causal context at the time of signing. It does not affect merging. It is signed evidence of
             which records the author had seen.
-        round: The training round that this contribution completes, counted from 1. It does not affect merging. A
+        round: The training round in which the author produced the delta, counted from 1. It does not affect merging. A
             joining node uses it to estimate how far the run has progressed.
         weight: Multiplier of the delta, in units of `1 / WEIGHT_ONE`.
         delta_hash: BLAKE3 hash of the encoded delta, which is transferred separately.

@@ -51,9 +51,9 @@ class Replica:
             accumulator: The saved accumulator, which may be older than `records`.
             accumulated_ids: Record ids of the contributions in the saved accumulator.
             load_delta: Loads the deltas that must be added or subtracted.
-            history: Every record that was ever inserted. It supplies contributions that are in the saved accumulator
-                but no longer in `records`. That happens when an author signs more than two records with one sequence
-                number, because a record set keeps only two of them.
+            history: Every record that was ever inserted, including those that the record set later dropped. A set
+                drops records if their author signs more than two with the same sequence number. A dropped contribution
+                may still be in the saved accumulator, and its record is then needed to subtract it.
 
         Raises:
             ValueError: If an accumulated contribution is in neither `records` nor `history`.
@@ -72,9 +72,9 @@ class Replica:
     def join(self, other: Replica, load_delta: DeltaLoader) -> Replica:
         """Return a replica with the records of both replicas, without modifying either.
 
-        The new accumulator is computed from whichever of the two accumulators needs fewer deltas added or subtracted.
-        If `other` is far ahead, only the few deltas that it lacks are therefore loaded. The arithmetic is exact, so
-        this choice does not affect the result.
+        The new accumulator starts from whichever of the two existing ones needs fewer deltas added or subtracted. For
+        example, if `other` already has almost all records, only the deltas that `other` lacks are loaded. The
+        arithmetic is exact, so the starting point does not affect the result.
 
         Raises:
             ValueError: If the replicas belong to different runs.

@@ -16,7 +16,8 @@ Messages describe the sender's records in two ways:
   the 16 children of one subtree.
 
 There are two kinds of exchange (Demers et al. 1987). A *comparison* (anti-entropy) finds all differences. Its cost
-grows with the size of the difference and with the logarithm of the number of authors:
+grows with the size of the difference and with the logarithm of the number of authors. It starts with the *set digest*,
+a hash of all of the sender's records:
 
     Node A                                       Node B
     set digest, restart="compare"   ------->     (sees that its own set digest differs)
@@ -26,23 +27,23 @@ grows with the size of the difference and with the logarithm of the number of au
     records that B lacks, summaries ------->
                                     <-------     records that A lacks
 
-An *announcement* (rumor spreading) covers only the authors of new records, so its cost does not depend on the total
-number of authors:
+An *announcement* (rumor spreading) tells a peer about records that the sender has just gained. It covers only the
+authors of those records, so its cost does not depend on the total number of authors:
 
     summaries, restart="announce"   ------->     (sees that it lacks some records)
                                     <-------     B's summaries of the same authors
     records that B lacks            ------->
 
-A node remembers the peer's summaries. If it gets new records from a summarized author during the exchange, it sends
-them without asking the peer again.
+A node remembers the peer's summaries. If the node gains a record during the exchange, and the peer has already
+summarized that record's author, the node can tell whether the peer lacks the record, and sends it right away.
 
 If two summaries have the same sequence numbers but different hashes, the author has signed two different records with
 one number. A summary does not show which number is affected. Both nodes therefore send all records of that author, so
 that each ends up with both conflicting records.
 
-A peer lists a record in its summaries only after it has downloaded the weight update that the record refers to. Until
-then, the record still appears to be missing. To avoid resending it in every message, each record is sent at most once
-per exchange. If a message is lost, either side can start a new exchange with a fresh `SyncState`.
+Each record is sent at most once per exchange. This rule is needed because a peer adds a received record to its
+summaries only after it has downloaded the record's weight update. Until then, the record still appears to be missing.
+If a message is lost, either side can start a new exchange with a fresh `SyncState`.
 """
 
 from __future__ import annotations
@@ -65,17 +66,18 @@ LEAF_AUTHORS = 32
 """A subtree with at most this many authors is sent as summaries instead of a branch."""
 
 MAX_SUMMARIES = 4096
-"""Maximum number of summaries of individually selected authors per message. The rest follow in the next message.
+"""Maximum number of summaries per message that announce new records or answer the peer's summaries.
 
-Summaries that are sent to describe a whole subtree do not count toward this limit.
+The rest follow in the next message. Summaries that are sent in place of a branch do not count toward this limit.
 """
 MAX_BRANCHES = 256
-"""Maximum number of subtrees per message. The rest are handled by the next comparison."""
+"""Maximum number of differing subtrees that one message describes. A later comparison finds the rest."""
 
 MAX_EXTRAS = 1 << 16
-"""Maximum number of *extras* per message. These are sequence numbers that a summary lists singly, after a gap.
+"""Maximum number of *extras* in the summaries of one message.
 
-Omitting some is harmless. The peer assumes that we lack those records, and sends them again.
+A summary writes the sequence numbers {1, 2, 3, 7, 9} as "1 to 3" plus the extras 7 and 9. Once the limit is reached,
+each further summary lists only its first extra. This is harmless: the peer merely sends records that we already have.
 """
 
 MAX_STATE_ENTRIES = 1 << 14
@@ -143,9 +145,9 @@ class SyncState:
     sent_log_digests: Mapping[bytes, bytes | None] = field(default_factory=dict)
     """The digest in the last summary that we sent for each author, or None if we had no records from that author."""
     digest_at_root_sent: bytes | None = None
-    """Our set digest when we last sent the root branch. The root is not sent again until our set changes."""
+    """Our set digest when we last described the root of our tree. We do so again only if our set changes."""
     is_responder: bool = False
-    """Whether the peer started this exchange, so that our messages need no `restart`."""
+    """Whether the peer started this exchange. If so, our messages leave `SyncMessage.restart` unset."""
     announce_only: bool = False
     """Whether this exchange is an announcement, which skips the Merkle tree comparison."""
     sent_record_ids: frozenset[bytes] = frozenset()
@@ -230,7 +232,7 @@ def receive_sync_message(state: SyncState, message: SyncMessage) -> SyncState:
 def _drop_matching_summaries(
     summaries: Mapping[bytes, LogSummary], prefixes: Collection[str]
 ) -> dict[bytes, LogSummary]:
-    """Return the summaries of authors who match none of `prefixes`, without testing each prefix in turn."""
+    """Return `summaries` without the authors whose hexadecimal keys start with one of `prefixes`."""
     prefix_set, lengths = frozenset(prefixes), {len(prefix) for prefix in prefixes}
     hex_ids = ((author, author.hex()) for author in summaries)
     return {
@@ -262,7 +264,10 @@ class _MessageBuilder:
             self.branches.append(Branch(prefix, tuple(map(self._records.branch_digest, _iter_child_prefixes(prefix)))))
 
     def add_summary(self, author: bytes) -> None:
-        """Add the author's summary. If we have no records from the author, add its whole key as a complete prefix."""
+        """Add the author's summary.
+
+        If we have no records from the author, tell the peer so by adding the author's whole key to `complete_prefixes`.
+        """
         if author in self._records.logs:
             digest, coverage = self._records.log_digest(author), self._records.coverage(author)
             extras = coverage.extras[: max(1, MAX_EXTRAS - self._num_extras)]
@@ -303,7 +308,7 @@ def _find_authors_to_summarize(
 
 
 def _find_missing_records(records: RecordSet, state: SyncState) -> Iterator[Record]:
-    """Yield the records that the peer's summaries do not list, except those already sent in this exchange."""
+    """Yield the records that the peer may lack according to its summaries, unless sent earlier in this exchange."""
     if state.their_digest in (None, records.digest):
         return
     covered_authors = (author for prefix in sorted(state.their_complete_prefixes) for author in records.authors(prefix))

@@ -21,8 +21,8 @@ HASH_BYTES = 32
 class BlobStore:
     """A folder of blobs. All methods are thread-safe.
 
-    A blob is durable (synced to disk) by the time `has` reports it. Threads write to temporary files concurrently, and
-    one lock serializes the renames.
+    A blob is durable (synced to disk) by the time `has` reports it. Each blob is written to a temporary file and then
+    renamed. Several threads can write at once, because the lock is not held while the data is written.
     """
 
     def __init__(self, folder: Path, corrupt_folder: Path) -> None:
@@ -39,7 +39,7 @@ class BlobStore:
             make_folder(folder)
             remove_temp_files(folder)
             self._subfolders = {path.name for path in folder.iterdir() if _is_hex(path.name, 2) and path.is_dir()}
-            # Subfolders that need an fsync. At first all do, because an earlier process may have died before its fsync.
+            # Subfolders that need an fsync. At first all do, in case an earlier process died right after a rename.
             self._unsynced = self._subfolders.copy()
             for subfolder in self._subfolders:
                 remove_temp_files(folder / subfolder)
@@ -109,7 +109,7 @@ class BlobStore:
             return path.stat().st_size
 
     def read_range(self, digest: bytes, offset: int, length: int) -> bytes:
-        """Read up to `length` bytes at `offset`. The caller must verify the hash once it has all parts."""
+        """Read up to `length` bytes at `offset`. Unlike `get`, this does not verify the blob's hash."""
         if offset < 0 or length < 0:
             raise ValueError(f"offset and length must not be negative: {offset}, {length}")
         path = self._path(digest)
@@ -185,9 +185,9 @@ class BlobStore:
         self._sync_subfolder(path.parent)
 
     def _reread_or_quarantine(self, digest: bytes) -> bytes:
-        """Handle a blob whose hash did not match. Move it to `corrupt_folder` and raise `StoreCorrupt`.
+        """Read a blob again after its hash did not match, because another thread may have repaired it since.
 
-        Another thread may have repaired the file in the meantime, so first read it again and return it if it is intact.
+        Return its data if it is now intact. Otherwise move it to `corrupt_folder` and raise `StoreCorrupt`.
         """
         path = self._path(digest)
         with self._lock, _reading(path, digest):

@@ -3,8 +3,10 @@
 SQLite does not detect damage inside a value, so each row carries a BLAKE3 hash that is verified when it is read.
 
 The `record` table holds signed statements that add a weight update to the model (*contributions*) or remove one. Its
-columns are the signer's key (`author`), the signer's sequence number (`seq`) and the encoded statement (`wire`). The
-*accumulator* is the exact sum of the updates, stored in fixed-size slices (*chunks*). `value` is a key-value table.
+columns are the signer's key (`author`), the signer's sequence number (`seq`) and the encoded statement (`wire`).
+
+The *accumulator* is the exact sum of the updates. The `chunk` table holds its data in fixed-size slices, and the
+`accumulator` table lists the contributions that it includes. The `value` table holds key-value pairs.
 """
 
 from __future__ import annotations
@@ -62,8 +64,8 @@ class Database:
         wal_path = path.with_name(path.name + "-wal")
         with os_errors("opening", path):
             if wal_path.exists():
-                # A killed process may have left commits in the write-ahead log that never reached the disk. SQLite
-                # would read them as committed, and a power failure could then undo them.
+                # A killed process may have left commits in the write-ahead log that are only in the OS cache. Sync them
+                # before SQLite reads them, so that a power failure cannot undo data that this node has already used.
                 fsync_path(wal_path)
         with sqlite_errors("opening", path):
             self._connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=0)
@@ -75,7 +77,7 @@ class Database:
 
     def _prepare(self) -> None:
         connection = self._connection
-        # Damage can turn a BLOB into TEXT. Reading TEXT as bytes gives a checksum error instead of a decoding error.
+        # Damage can turn a BLOB into TEXT that is not valid UTF-8. Reading TEXT as bytes avoids a decoding error.
         connection.text_factory = bytes
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # With this, WAL mode needs no shared-memory file.
         connection.execute("PRAGMA journal_mode = WAL")
@@ -142,8 +144,8 @@ def _read_schema(connection: sqlite3.Connection) -> list[tuple[bytes, bytes, byt
 def _build_expected_schema() -> list[tuple[bytes, bytes, bytes]]:
     """Return the schema as SQLite stores it in a new database.
 
-    The stored schema is compared with this one, because one damaged letter in a stored CREATE TABLE can make SQLite
-    read the wrong column. SQLite's own integrity check does not notice such damage.
+    On opening, the file's schema is compared with this one. One damaged letter in a stored CREATE TABLE can make
+    SQLite read the wrong column, and SQLite's own integrity check does not notice such damage.
     """
     with contextlib.closing(sqlite3.connect(":memory:")) as connection:
         connection.text_factory = bytes

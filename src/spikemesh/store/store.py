@@ -34,7 +34,7 @@ PAGE_ROWS = 1024
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RecordRow:
-    """A stored record: its ID, the key that signed it, its position among that key's records, and its encoded bytes."""
+    """A stored record: its ID, the signer's public key, the signer's sequence number for it, and its encoded bytes."""
 
     id: bytes
     author: bytes
@@ -75,7 +75,7 @@ class Store:
     ) -> None:
         self.folder, self.blobs, self.pieces = folder, blobs, pieces
         self._database, self._resources = database, resources
-        # The last save checked that these records exist, so the next save can skip them.
+        # IDs of records that the last `save_accumulator` found in the database. The next call need not look them up.
         self._verified_ids: frozenset[bytes] = frozenset()
 
     @classmethod
@@ -126,8 +126,8 @@ class Store:
     def add_records(self, rows: Iterable[RecordRow]) -> None:
         """Store all `rows` in one transaction, skipping those whose ID is already stored.
 
-        Store the update (blob) of each contribution first, so that a crash cannot leave a record without its update.
-        This is unnecessary for contributions that the saved accumulator already includes.
+        The caller must first put each contribution's weight update in `blobs`, so that a crash cannot leave a record
+        without its update. The update is not needed if the saved accumulator already includes it.
         """
         rows = list(rows)
         with self._database.transaction("adding records to") as connection:

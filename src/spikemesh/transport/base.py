@@ -24,7 +24,7 @@ ID_BYTES = 32
 MAX_FRAME_BYTES = 2**32 - 1
 
 SMALL_MESSAGE_BYTES = 64 << 10
-"""Messages up to this size bypass the queues in which larger messages wait to be sent or read."""
+"""Messages up to this size count as small. They never wait in line behind large messages to be sent or read."""
 
 VERSION_MISMATCH = "uses an incompatible version of the spikemesh protocol"
 """Part of the `PeerUnreachable` message when a peer responds but shares no protocol version with this node."""
@@ -71,8 +71,8 @@ class PeerAddress:
 class Limits:
     """Upper bounds on the connections, concurrent requests and time that peers can take up on this node.
 
-    Large requests use at most `max_requests * max_request_bytes` of memory in total. Small requests use up to 64 KiB
-    each, and a connection carries at most `max_requests_per_peer` at once. This node's replies use memory on top.
+    Large requests use at most `max_requests * max_request_bytes` of memory in total. Small requests (up to 64 KiB each)
+    need additional memory, for at most `max_requests_per_peer` of them per connection. Replies also need extra memory.
     """
 
     max_request_bytes: int = 16 << 20
@@ -81,7 +81,7 @@ class Limits:
     max_connections: int = 128
     max_connections_per_peer: int = 4
     receive_timeout_s: float = 30.0
-    """Time that a peer has to send a request after opening a stream, and to read the reply once it is ready."""
+    """Time that a peer has to finish sending a request. It has the same time to read the reply once that is ready."""
     handler_timeout_s: float = 60.0
     """Time that the handler has to produce a reply."""
     idle_timeout_s: float = 60.0
@@ -169,8 +169,8 @@ class FrameKind(IntEnum):
 HEADER = struct.Struct(">BI")
 """The frame header: the `FrameKind` and the length of the body that follows.
 
-The length lets the receiver reject an oversized body before reading it. It also reveals truncation: if the sender
-discards a QUIC stream halfway, the receiver sees a normal end of stream, and only the length reveals the loss.
+The length lets the receiver reject an oversized body before reading it. It also lets the receiver detect a truncated
+body, because a QUIC stream that the sender abandons halfway can look like one that ended normally.
 """
 
 

@@ -1,8 +1,7 @@
 """Speed up the generated Python binding of iroh (the QUIC library), and list the exceptions that iroh raises.
 
 The binding's `_UniffiRustBufferBuilder.write` copies bytes one at a time in Python. `speed_up_writes` replaces it with
-a single `memmove`, after checking that the binding has the expected structure and that both versions write the same
-bytes. Nothing else is patched. Reading is already a single slice operation.
+a single `memmove`, but only if the binding has the expected structure and both versions write the same bytes.
 """
 
 from __future__ import annotations

@@ -6,8 +6,8 @@ object's name is derived from its content, so two nodes that write the same name
 
 Bucket contents are untrusted. This module bounds the size of what it reads, and the caller must validate the bytes.
 
-All calls block, for as long as the store's own timeouts allow. A node therefore makes them in a thread and applies its
-own timeout.
+All calls block until the store answers or its client library times out. A node therefore makes them in a thread, and
+applies its own timeout.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ class Bucket:
     """An object store rooted at a folder or URL. Its methods raise `TransportError` if the store fails.
 
     Args:
-        url: A local path or an fsspec URL. It must not contain credentials, which are read from the store's usual
-            environment variables and configuration files.
+        url: A local path or an fsspec URL. It must not contain credentials. Those are read from the storage service's
+            usual environment variables and configuration files.
         options: Extra keyword arguments for the fsspec file system.
 
     Raises:

@@ -1,8 +1,8 @@
 """One QUIC connection to a peer, made with the iroh library. It carries requests in both directions.
 
 Each request uses its own bidirectional stream, with one request frame and one reply frame. A *frame* is a header (kind
-and length) followed by the message. A side that gives up early resets the stream explicitly. If it only discarded the
-stream object, the other side would see a normal end of stream.
+and length) followed by the message. A side that gives up on a request must abort (*reset*) the stream. If it merely
+discarded the stream object, the other side would think that the stream had ended normally.
 
 The number of concurrent requests is limited. A request waits until one of a fixed number of *slots* is free.
 """
@@ -28,8 +28,8 @@ MAX_IO_BYTES = 4 << 20
 RECEIVE_WINDOW_BYTES = 16 << 20
 """The maximum number of unread bytes that iroh buffers per connection.
 
-A connection has up to eight streams by default, and each buffers up to 1.25 MB. This limit exceeds their sum. Otherwise
-the unread requests that wait for a slot could fill the buffer and block the request that is being read.
+The limit is large enough that all streams can fill their own buffers at once (by default, eight streams of 1.25 MB).
+With less, requests that are waiting for a slot could use up the whole buffer and stall the request that is being read.
 """
 
 MAX_DIALED_ADDRESSES = 16
@@ -127,8 +127,8 @@ class Connection:
     ) -> bytes:
         """Send a request and return the reply. Errors from iroh propagate, so that the caller can retry.
 
-        If `sent` is given, it is set to `num_datagrams_received()` at the moment when the request is actually sent,
-        after any wait for a slot or for the rate limiter.
+        If the future `sent` is given, it is resolved when sending begins, after any wait for a slot or for the rate
+        limiter. Its result is `num_datagrams_received()` at that moment, so the caller can tell if the peer is silent.
 
         Raises:
             PeerUnreachable: If the peer responds with anything but a valid reply.
@@ -172,7 +172,7 @@ class Connection:
                 self._abort(stream, write_task)
 
     def _abort(self, stream: Any, write_task: asyncio.Future[None] | None = None) -> None:
-        """Reset both directions of a stream in a background task, because the caller may have been canceled."""
+        """Reset both directions of a stream. A background task does so, because a canceled caller cannot wait."""
         task = asyncio.ensure_future(_reset(stream, write_task))
         self._reset_tasks.add(task)
         task.add_done_callback(self._reset_tasks.discard)
@@ -262,8 +262,8 @@ async def accept_connection(incoming: Any, limits: Limits, limiter: RateLimiter,
 def to_iroh_address(peer: PeerAddress, relay_url: str | None) -> Any:
     """Convert `peer` to an iroh address. This raises one of `IROH_ERRORS` if the ID is not a valid public key.
 
-    The peer's relay is included only if it equals `relay_url`, this node's own relay. Otherwise a peer could make iroh
-    connect to an arbitrary URL.
+    A relay is a server that forwards traffic between nodes. The peer's relay is included only if it equals `relay_url`,
+    this node's own relay. Without this check, a peer could make this node connect to an arbitrary URL.
     """
     addresses = list(peer.addresses[:MAX_DIALED_ADDRESSES])
     shared_relay = relay_url if peer.relay_url == relay_url else None

@@ -12,9 +12,9 @@ from spikemesh.transport.base import HEADER, Handler, PeerAddress, PeerStatistic
 class MeteredTransport:
     """Wraps a transport and counts requests and message bytes (including headers), in total and per peer.
 
-    A request that the wrapped transport retries is counted once. The retries show only in the wrapped transport's own
-    `wire_sent_bytes` and `wire_received_bytes`. Per-peer counters are kept only for the `max_peers` most recently
-    active peers, so that an attacker with many peer IDs cannot exhaust memory. The total includes all peers.
+    A request that the wrapped transport retries is counted once. Per-peer counters are kept only for the `max_peers`
+    most recently active peers, so that an attacker with many peer IDs cannot exhaust memory. The total includes all
+    peers.
     """
 
     def __init__(self, inner: Transport, *, max_peers: int = 1024) -> None:

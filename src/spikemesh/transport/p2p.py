@@ -3,9 +3,10 @@
 A transport has one iroh *endpoint*, the object that owns its UDP sockets. It normally keeps one connection per peer and
 uses it in both directions. A *relay* is a server that forwards traffic between peers that cannot connect directly.
 
-When a peer is killed, its connection still looks open for 30 s. The transport detects this sooner. If nothing arrives
-during a request, not even an acknowledgment, the connection counts as *stale* and the request is retried on a new one.
-While a slow reply is pending, an empty datagram is sent every second, so that a live peer has something to acknowledge.
+When a peer is killed, iroh takes 30 s to report its connection as closed. The transport notices sooner. If nothing
+arrives for a while during a request, not even a QUIC acknowledgment, the connection counts as *stale* and the request
+is retried on a new one. A peer that is merely slow to reply does not look stale, because the transport sends it an
+empty datagram about once a second, which QUIC acknowledges.
 """
 
 from __future__ import annotations
@@ -51,11 +52,11 @@ class P2PTransport:
 
     Args:
         secret_key: The node's identity, a 32-byte Ed25519 seed.
-        bind: The `ip:port` to listen on. If a nonzero port is in use, `start` fails instead of picking another, because
-            peers or a router's port forwarding may depend on it.
-        last_port: The port to try first if the port in `bind` is 0. If it is in use, any free port is chosen.
-        relay_url: A relay for peers that cannot connect directly. No other relay is ever contacted, whatever peers
-            advertise. By default only the peers' own addresses are contacted.
+        bind: The `ip:port` to listen on. Port 0 means any free port. If another port is given and is in use, `start`
+            fails, because peers or a router's port forwarding may depend on that port.
+        last_port: The port that this node used last time. If the port in `bind` is 0, this one is tried first.
+        relay_url: A relay for peers that cannot connect directly. The default is to use no relay. Relays that peers
+            advertise are never contacted, unless they have this same URL.
         dial_timeout_s: The time allowed for establishing a connection.
         limits: Bounds on the resources that peers can consume.
         is_contributor: Returns whether a peer has contributed to the model. Part of the capacity in `limits` is
@@ -102,7 +103,7 @@ class P2PTransport:
             *self._endpoint.addr().direct_addresses(),
         ]
         addresses = addresses or ["127.0.0.1:" + sockets[0].rpartition(":")[2]]
-        # Advertise the relay even while it is down: iroh keeps retrying it, and a ticket may be used much later.
+        # Include the relay even while it is down, because peers may use this address much later.
         return PeerAddress(
             id=self._endpoint.id().to_bytes(),
             addresses=_select_advertised([*dict.fromkeys(addresses)]),
@@ -239,8 +240,8 @@ class P2PTransport:
     def statistics(self) -> TransportStatistics:
         """Return a snapshot of the counters.
 
-        Two sources count the bytes on the network, and the larger count is reported. The endpoint's counters include
-        refused and failed handshakes, but stop at 4 GiB. The connections' counters omit those handshakes, but go on.
+        iroh counts wire bytes in two places. The endpoint's counters include refused and failed handshakes, but stop
+        at 4 GiB. The connections' counters omit those handshakes, but have no such limit. The larger count is reported.
         """
         counts = [self._wire_bytes, self._pool.wire_bytes()]
         if self._endpoint is not None:
@@ -268,8 +269,8 @@ class P2PTransport:
         self._closed = True
         await self._requests.close()
         self._pool.close()
-        # Closing notifies connected peers at once. iroh then waits for connection attempts to unreachable peers, which
-        # serves no purpose, so the wait is cut short.
+        # `endpoint.close()` notifies connected peers at once, and then waits for pending connection attempts to end.
+        # That wait is useless, so the timeout cuts it short.
         with suppress(TimeoutError, *IROH_ERRORS):
             await asyncio.wait_for(self._endpoint.close(), CLOSE_WAIT_S)
         for task in [*self._tasks]:
@@ -328,7 +329,8 @@ def _parse_host(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
 def _list_bind_candidates(bind: str, last_port: int) -> list[list[str]]:
     """List the sets of sockets to try binding, in order of preference.
 
-    For port 0, `last_port` comes before an arbitrary port. Binding both IPv4 and IPv6 comes before binding only one.
+    If the port in `bind` is 0, `last_port` is tried before an arbitrary free port. For each port, a pair of IPv4 and
+    IPv6 sockets is tried before a single socket. A non-loopback IPv4 address always gets a single socket.
     """
     host, _, port = bind.rpartition(":")
     try:

@@ -81,9 +81,9 @@ class ConnectionPool:
     def choose(self, peer_id: bytes) -> Connection | None:
         """Pick the connection for the next request to a peer, or return None if there is none.
 
-        This is normally the newest connection, because a peer that reconnects stops using its older connections. If the
-        peer still sends requests on an older one, several processes must be running with that peer's key. Each process
-        may hold data that the others lack, so their connections are used in turn.
+        This is normally the newest connection, because a peer that reconnects stops using its older connections. But
+        if requests still arrive on an older one, several processes must be running with that peer's key. Each process
+        may hold data that the others lack, so this method then takes turns among their connections.
         """
         if (newest := self.newest(peer_id)) is None:
             return None
@@ -107,9 +107,9 @@ class ConnectionPool:
     def evict_excess(self, is_contributor: ContributorCheck) -> None:
         """Close the oldest connections until the pool is within its limit.
 
-        While non-contributors hold more than a third of the connections, only theirs are closed. A flood of new peers
-        therefore cannot push out all contributors. Otherwise the oldest connection of any peer is closed, so that
-        contributors cannot lock out new peers.
+        While non-contributors hold more than a third of the connections, only their connections are closed, so that a
+        flood of new peers cannot push out all contributors. Once they hold a third or less, the oldest connection of
+        any peer is closed, so that contributors cannot lock out new peers.
         """
         while len(self) > self._limits.max_connections:
             connections = sorted(self.all(), key=lambda connection: connection.opened_s)

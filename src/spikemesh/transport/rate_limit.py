@@ -1,4 +1,4 @@
-"""Limit a node's upload rate with the token bucket algorithm. One limit covers both peers and shared storage."""
+"""Limit a node's upload rate with the token bucket algorithm. Uploads to peers and to shared storage share a limit."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from spikemesh.transport.base import SMALL_MESSAGE_BYTES
 
 MIN_MBIT = 0.5
-"""The lowest allowed limit in Mbit/s. Peers download weight updates in 1 MiB parts, and time out at lower rates."""
+"""The lowest allowed limit in Mbit/s. At lower rates, peers would time out while downloading from this node."""
 
 STEP_BYTES = 16 << 10
 """Bytes sent at a time under a rate limit. At 1 Mbit/s, one step occupies the link for 0.13 s."""
 
 BURST_S = 0.25
-"""The longest idle time for which unused bandwidth is saved up and may be sent as a burst."""
+"""After a pause, up to this many seconds' worth of bytes may be sent at once."""
 
 
 def check_max_mbit(mbit: float) -> float:

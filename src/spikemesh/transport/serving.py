@@ -52,9 +52,9 @@ class PeerSlots:
 class Dispatcher:
     """Passes incoming requests to the handler and holds the slots that limit their concurrency.
 
-    A large request holds one of the `read_slots` while it is received and handled. A small request needs none. Either
-    kind takes one of the `handler_slots` only after it has been received completely. A peer that uploads slowly
-    therefore occupies no handler slot and cannot delay small requests.
+    A large request (over 64 KiB) holds one of the `read_slots` while it is received and handled, which bounds memory
+    use. Every request, large or small, takes one of the `handler_slots` once it has been received completely. A peer
+    that uploads slowly therefore occupies no handler slot and cannot delay small requests.
     """
 
     def __init__(self, handler: Handler, limits: Limits, is_contributor: ContributorCheck = no_contributors) -> None:

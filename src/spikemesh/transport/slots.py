@@ -30,7 +30,7 @@ class FairSlots:
         return sum(self._num_taken.values()) + reserved_for_others < self._num_slots
 
     def acquire_nowait(self, *, is_contributor: bool) -> None:
-        """Take a slot. Check `is_available` first, and call `release` afterward."""
+        """Take a slot without waiting. The caller must check `is_available` first, and call `release` when done."""
         self._num_taken[is_contributor] += 1
 
     def release(self, *, is_contributor: bool) -> None:
