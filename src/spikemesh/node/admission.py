@@ -9,11 +9,14 @@ Records come from peers or from *buckets* (shared storage). Each record is *admi
 1. Decode the record and verify its signature.
 2. Download and validate the deltas that must be added to the model or subtracted from it.
 3. Write the deltas and the record to disk.
-4. Add the record to the node's in-memory state (its replica). Only now can it be forwarded to other peers.
+4. Add the record to the node's in-memory state (its *replica*). Only now can it be forwarded to other peers.
 
 A *wire* is the signed, encoded form of a record, and its BLAKE3 hash is the record's id. The *announcer* of a record is
-the peer or bucket that sent it to this node. The *sender* of a delta is the source that is expected to deliver it,
-which is normally the announcer. A download is *overdue* once it takes longer than the estimated link speed explains.
+the peer or bucket that sent the record to this node. The *sender* of a delta is the source that this node expects to
+deliver the delta, which is normally the announcer.
+
+Each delta download has a deadline, based on its size and this node's estimated download speed. A download that misses
+its deadline is *overdue* but keeps running, and the peer that it is waiting for is marked as *slow*.
 """
 
 from __future__ import annotations
@@ -52,10 +55,10 @@ MAX_FETCHES = 8
 MAX_FETCHES_PER_SENDER = 4
 """Maximum number of concurrent downloads from one sender.
 
-A sender whose last download was overdue is limited to one. It may be withholding its deltas or be on a slow link.
+A slow sender gets only one download at a time, because it may be withholding its deltas on purpose.
 """
 MAX_OVERDUE_BYTES = 256 << 20
-"""Maximum total size of the overdue downloads in progress. Each download counts as at least `PART_BYTES`."""
+"""Maximum total size of the overdue downloads in progress. A small download is counted as `PART_BYTES`."""
 MAX_BATCH_RECORDS = 64
 """Maximum number of records per database transaction. Batching speeds up downloading a long history."""
 MAX_OTHER_SOURCES = 3
@@ -127,8 +130,8 @@ class Admission:
     Args:
         offload: Runs blocking work outside the event loop.
         on_insert: Called with the inserted records after each insert.
-        on_behind: Called with a peer that sent a record whose delta other nodes have already deleted to save space.
-            This node can then catch up only from a *snapshot*, which is a copy of a peer's merged state.
+        on_behind: Called with the announcer of a record when peers reply that they no longer store its delta. This node
+            can then catch up only from a *snapshot*, which is a copy of a peer's records and merged weights.
         on_seen: Called with valid records as soon as they arrive, before their deltas are downloaded.
     """
 
@@ -158,7 +161,7 @@ class Admission:
         self._not_suspended.set()
         self.buckets: list[BlobSource] = []
         self.missing_deltas = dict[bytes, bytes]()
-        """Maps record id to author for the newest contributions whose delta could not be downloaded."""
+        """The latest contributions whose deltas could not be downloaded, as a map from record id to author."""
         self.downlink = Downlink()
         self.num_rejected = 0
         self.num_deltas_fetched = 0
@@ -195,7 +198,7 @@ class Admission:
     async def publish(self, record: Record, blobs: dict[bytes, bytes]) -> None:
         """Insert a record that this node has signed.
 
-        `blobs` holds deltas by hash. Any other delta that the record requires is downloaded first.
+        `blobs` holds deltas by hash. If the record is a retraction, any missing delta to subtract is downloaded first.
 
         Raises:
             BlobMissing: The record retracts a contribution whose delta is unavailable and so cannot be subtracted.
@@ -220,10 +223,10 @@ class Admission:
         self._on_insert(records)
 
     async def ensure_delta(self, record_id: bytes, contribution: Contribution) -> bool:
-        """Download the delta of a contribution that is already in the model, unless that delta is stored locally.
+        """Make sure that the delta of an already merged contribution is on disk, by downloading it if necessary.
 
         Returns:
-            False if the blob is not a valid delta.
+            False if the blob is not a valid delta, and True otherwise.
 
         Raises:
             TransportError: No reachable peer or bucket has the blob.
@@ -239,7 +242,7 @@ class Admission:
             await self._offload(self._ledger.store_deltas, blobs)
 
     async def recompute(self, excluded_ids: Set[bytes]) -> bool:
-        """Run `Ledger.recompute` while holding the lock. Return True if it corrected the sum of the deltas."""
+        """Add up all deltas again, dropping the records in `excluded_ids`. Return True if the sum changed."""
         async with self._lock:
             was_corrected = await self._offload(self._ledger.recompute, excluded_ids)
         self._on_insert([])
@@ -297,8 +300,8 @@ class Admission:
     ) -> None:
         """Download the required deltas concurrently, and insert each record as soon as its deltas are present.
 
-        A delta that never arrives does not block other records. Senders that fail to deliver in time are added to
-        `timed_out`, and are not asked for more deltas during this call of `admit`.
+        A delta that never arrives does not block other records. A slow sender that fails to deliver a delta is added to
+        `timed_out`. Its other deltas are then skipped for the rest of the current `admit` call.
         """
         required = self._ledger.find_required_deltas(records)
         with self._claim_scope() as claims:
@@ -346,7 +349,8 @@ class Admission:
         ready = [record for record in records if record.id not in missing]
         if not ready or self._ledger.find_required_deltas(ready).keys() <= checked:
             return ready
-        ready = []  # Some record would add or subtract a delta that is missing. Test each record in turn to find it.
+        # One of these records still needs a missing delta, for example to retract it. Test them one by one.
+        ready = []
         for record in records:
             if self._ledger.find_required_deltas([*ready, record]).keys() <= checked:
                 ready.append(record)
@@ -362,11 +366,11 @@ class Admission:
     ) -> bytes | None:
         """Get a validated delta, or None if it is invalid, unavailable or claimed by another task.
 
-        A download needs one of `MAX_FETCHES` slots to start. The record is claimed only after the slot is acquired. If
-        another peer announces the record during the wait, that peer can therefore deliver the delta first.
+        A download needs one of `MAX_FETCHES` slots to start. This task claims the record only once it has a slot. While
+        it waits, another task can thus download the same delta from another peer that announced the record.
 
         To avoid blocking other downloads, an overdue download releases its slot and continues without one. A download
-        from a sender that is known to be slow releases its slot immediately.
+        from a slow sender releases its slot immediately.
         """
         if record_id in self._rejected:
             return None
@@ -405,7 +409,10 @@ class Admission:
                 return None
 
     def _choose_sender(self, contribution: Contribution, source: PeerAddress | BlobSource) -> bytes:
-        """Return the id of the sender. It is the record's author if only the announcer is slow, else the announcer."""
+        """Return the id of the delta's sender.
+
+        The sender is the announcer, unless the announcer is slow and the author is a known peer that is not slow.
+        """
         announcer = source.id if isinstance(source, PeerAddress) else b"bucket"
         author, slow = contribution.author, self.downlink.slow_peers
         return author if announcer in slow and author not in slow and self._peers.get(author) else announcer
@@ -449,9 +456,10 @@ class Admission:
     def _reject(self, record_id: bytes, kind: RejectedPart, peer: str, error: InvalidData) -> None:
         """Mark a record or its delta as invalid, so that it is not processed again.
 
-        Validation is deterministic, so every node rejects the same data. A record with an invalid delta is still
-        decoded when it arrives again. Its signature is valid, so it can prove that its author signed two different
-        records with one sequence number.
+        Validation is deterministic, so every node rejects the same data.
+
+        If only the delta is invalid, the record is still decoded when it arrives again. It may show that its author
+        cheated by signing two records with the same sequence number, in which case both must be left out of the model.
         """
         self._events.emit(RecordRejected(peer=peer, kind=kind, reason=str(error)))
         self.num_rejected += 1

@@ -6,8 +6,10 @@ also needs one after a long absence, because its peers delete old deltas to save
 
 This module decides when to download a snapshot and from which peer. `node.snapshot` downloads and validates it.
 
-An *offer* is a peer's description of its snapshot. An *attestation* is another node's signed statement that it has the
-same accumulator for the same records. The *founder* is the node that created the run.
+An *offer* is a peer's description of its snapshot. An *attestation* is another node's signed statement of which
+accumulator it has for the snapshot's records. The *founder* is the node that created the run. A snapshot is *trusted*
+if the founder attests to it, or the nodes that signed most of the contributions known to this node do. A node without
+any contributions trusts every snapshot that no attestation contradicts. `is_trusted` implements this rule.
 """
 
 from __future__ import annotations
@@ -36,23 +38,24 @@ from spikemesh.node.snapshot import (
 from spikemesh.transport import PeerAddress, Transport
 
 SNAPSHOT_TRIES = 5
-"""Maximum number of offers to request from one peer while waiting for attestations."""
+"""Maximum number of times to request an offer from one peer, in the hope that other peers attest to a newer one."""
 SNAPSHOT_SOURCES = 3
-"""Number of peers to ask for a snapshot, in turn. If all fail, normal syncing fetches the deltas one by one."""
+"""Number of peers that a new node asks for a snapshot, in turn. Without one, it downloads the deltas one by one."""
 
 CATCH_UP_PAUSE_S = 5.0
 MAX_CATCH_UP_PAUSE_S = 320.0
 """Upper limit of the pause between two snapshot downloads.
 
-The pause doubles after each download. It resets once no snapshot has been needed for `MAX_CATCH_UP_PAUSE_S`. Without
-the pause, a malicious peer could trigger constant downloads by announcing records and withholding their deltas.
+The pause starts at `CATCH_UP_PAUSE_S` and doubles after each download. It is reset once no snapshot has been needed for
+`MAX_CATCH_UP_PAUSE_S`. Without the pause, a malicious peer could trigger constant snapshot downloads by sending records
+and withholding their deltas.
 """
 
 MIN_SNAPSHOT_RECORD_BYTES = 2048
 """A new node skips a snapshot whose records take fewer bytes than this (about eight records).
 
-Downloading so few deltas is cheaper than the snapshot. A snapshot takes 8 bytes per parameter, while a delta that
-updates a quarter of the parameters takes 0.23 bytes per parameter.
+Downloading so few deltas is cheaper than downloading the snapshot. A snapshot takes 8 bytes per model parameter, while
+a typical compressed delta takes about 0.23.
 """
 
 
@@ -68,7 +71,7 @@ CONFLICT_MESSAGE = (
 
 
 class CatchUp:
-    """Adopts a snapshot that passes `is_trusted`, at startup and whenever the node falls behind."""
+    """Downloads and merges a trusted snapshot, at startup and whenever the node falls behind."""
 
     def __init__(self, context: NodeContext, transport: Transport, peers: PeerTable) -> None:
         self._context, self._transport, self._peers = context, transport, peers
@@ -107,7 +110,7 @@ class CatchUp:
                 pause_s = CATCH_UP_PAUSE_S
             self._is_behind.clear()
             peer = self._rank_by_trust(self._peers_ahead.values())[0]
-            self._peers_ahead = {}  # Later exchanges report the other peers again if we are still behind.
+            self._peers_ahead = {}  # If we are still behind afterwards, syncing calls `report_behind` again.
             self._context.events.emit(FellBehind(peer=peer.id.hex()))
             try:
                 await self._adopt(peer)
@@ -118,11 +121,11 @@ class CatchUp:
             pause_s = min(2 * pause_s, MAX_CATCH_UP_PAUSE_S)
 
     async def _adopt(self, peer: PeerAddress) -> None:
-        """Download the peer's snapshot and merge it into this node, if its attestations satisfy `is_trusted`."""
+        """Download the peer's snapshot and merge it into this node, if the snapshot is trusted."""
         ledger, offload = self._context.ledger, self._context.offload
         others = self._rank_by_trust(address for address in self._peers.addresses() if address.id != peer.id)
         if not is_trusted(ledger, self._own_id, Votes(frozenset(p.id for p in (peer, *others[:MAX_ATTESTERS])))):
-            raise InvalidData(UNTRUSTED_MESSAGE)  # Even unanimous attestations from these peers would not suffice.
+            raise InvalidData(UNTRUSTED_MESSAGE)  # It would not be trusted even if all of these peers attested to it.
         chosen = await self._choose_offer(peer, others)
         if chosen is None:
             return
@@ -143,8 +146,8 @@ class CatchUp:
     ) -> tuple[Offer, tuple[PeerAddress, ...], int] | None:
         """Request a snapshot offer from `peer` and collect attestations for it from `others`.
 
-        A node that has no contributions yet requests new offers until a second peer attests to one. After
-        `SNAPSHOT_TRIES` attempts, it accepts the last offer without an attestation.
+        A node that has no contributions yet prefers an offer that at least one of `others` attests to. It requests up
+        to `SNAPSHOT_TRIES` offers to get one, and otherwise accepts the last offer without an attestation.
 
         Returns:
             The offer, the peers that responded, and the number of attestations. None if the snapshot is so small that

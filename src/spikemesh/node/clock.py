@@ -14,13 +14,13 @@ from spikemesh.system import lower_thread_priority, uptime_s
 Result = TypeVar("Result")
 
 NICENESS = 10
-"""Default Unix niceness of the training thread. Programs with normal priority run first."""
+"""Default Unix niceness of the training thread. A positive value lets other programs use the CPU first."""
 
 MAX_TIMER_S = 5.0
 """Longest single timer within `SystemClock.sleep`.
 
-The timers of asyncio may stand still during a system suspend. Splitting a long sleep into short timers ensures that an
-expired sleep ends within this time after wake-up.
+The timers of asyncio may stand still while the computer is suspended. A long sleep therefore uses many short timers.
+If the sleep should have ended during a suspend, it ends at most this long after the computer wakes up.
 """
 
 
@@ -62,8 +62,8 @@ class Offload(Protocol):
 async def run_in_thread(work: Callable[..., Result], /, *args: Any) -> Result:
     """Run `work` in a worker thread.
 
-    If the caller is canceled, wait for `work` to finish first. A thread cannot be interrupted, so it could otherwise
-    still be changing the node's state on disk and in memory while the caller moves on.
+    If the caller is canceled, the cancellation is delayed until `work` has finished. A thread cannot be interrupted, so
+    it could otherwise still be changing the node's state while the caller moves on.
     """
     return await await_uninterrupted(asyncio.ensure_future(asyncio.to_thread(work, *args)))
 
@@ -71,9 +71,10 @@ async def run_in_thread(work: Callable[..., Result], /, *args: Any) -> Result:
 def make_low_priority_offload(niceness: int = NICENESS) -> Offload:
     """Return an `Offload` that runs CPU-heavy work, such as training, in one low-priority thread.
 
-    Sending a weight update to a peer takes about a dozen short network and disk operations. If training had the same
-    priority, each of them would have to wait for a core that is busy training. Only Linux has per-thread priorities, so
-    on other systems the thread has normal priority.
+    The low priority keeps networking responsive. Sending a weight update to a peer takes about a dozen short network
+    and disk operations, and each would otherwise have to wait for a core that is busy training.
+
+    Only Linux has per-thread priorities, so on other systems the thread has normal priority.
     """
     thread = ThreadPoolExecutor(
         1, thread_name_prefix="training", initializer=lower_thread_priority, initargs=(niceness,)

@@ -1,12 +1,12 @@
 """Typed events that describe what happens to a node, and the bus that delivers them to listeners.
 
 The bus is rate limited, so that peers cannot flood the log. Per minute, it delivers at most one event of each type
-about each peer, and at most `MAX_EVENTS_PER_TYPE` of each type overall. The number of suppressed events is added to the
-`count` of the next delivered event with the same type and peer.
+about each peer, and at most `MAX_EVENTS_PER_TYPE` of each type overall. Other events are dropped, but they are counted
+in the `count` field of the next delivered event with the same type and peer.
 
 The events use these terms. A *record* is a signed contribution of a weight update (a *delta*), or a retraction of one.
 The *accumulator* is the exact sum of the deltas, and determines the merged weights. A *snapshot* is a copy of another
-node's records and accumulator. A *ticket* is the string with which a user joins a run.
+node's records and accumulator. A *ticket* is the invitation string that a user needs to join a run.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ PERIOD_S = 60.0
 MAX_EVENTS_PER_TYPE = 20
 """Maximum number of events of one type per period, across all peers."""
 MAX_TRACKED_PAIRS = 4096
-"""Maximum number of (event type, peer) rate limits. The least recently used is dropped first."""
+"""Maximum number of (event type, peer) pairs whose rate is tracked. The least recently used is forgotten first."""
 
 
 def _to_snake_case(class_name: str) -> str:
@@ -42,7 +42,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="event", tag=_t
     peer: str = ""
     """What the event is about: a node's public key in hex, or the URL of shared storage. Empty for this node."""
     count: int = 1
-    """Number of occurrences since this event was last delivered."""
+    """How many occurrences this event stands for, including earlier ones that the rate limit dropped."""
 
 
 class PeerConnected(Event, frozen=True):
@@ -116,7 +116,7 @@ class SnapshotUnverified(Event, frozen=True):
 
 
 class Recomputed(Event, frozen=True):
-    """The node rebuilt its accumulator from all deltas, because peers had another accumulator or refused a record."""
+    """The node added up all deltas again, because its peers gave it reason to doubt its accumulator."""
 
     is_important: ClassVar[bool] = True
     num_contributions: int
@@ -132,7 +132,7 @@ class Recomputed(Event, frozen=True):
 
 
 class RecomputeFailed(Event, frozen=True):
-    """An accumulator that came from a snapshot could not be recomputed."""
+    """The node tried to check its accumulator by adding up all deltas again, but could not get all of them."""
 
     is_important: ClassVar[bool] = True
     reason: str
@@ -184,7 +184,7 @@ class DownloadingSnapshot(Event, frozen=True):
 
 
 class DuplicateKeyDetected(Event, frozen=True):
-    """A record is signed with this node's key, but this node did not sign it."""
+    """Another node is using this node's key. It signed the record with sequence number `seq`."""
 
     is_important: ClassVar[bool] = True
     seq: int

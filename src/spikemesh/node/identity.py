@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 KEY_FILE_NAME = "identity.key"
 SECRET_BYTES = 32
 NAME_DIGITS = 16
-"""Number of hex digits of the id in file names. This is enough to avoid collisions within a folder."""
+"""Number of hex digits of the public key that appear in file names. This avoids collisions within a folder."""
 
 
 @dataclass(frozen=True)
@@ -65,13 +65,13 @@ class Identity:
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
         identity = cls(Ed25519PrivateKey.generate().private_bytes_raw())
-        # Write the log first. If a crash left a key without a log, the log would count as lost and the key be retired.
+        # Write the log first, in case of a crash. A key that has no log is never allowed to sign again.
         write_file_atomic(identity.signing_log_path(folder), SigningLog().to_bytes())
         write_file_atomic(folder / KEY_FILE_NAME, identity.secret, mode=0o600)
         return identity
 
     def back_up(self, folder: Path) -> Path:
-        """Copy the key to a separate file that no node reads, and return that file's path."""
+        """Copy the key to a backup file in `folder`, and return that file's path."""
         path = folder / f"identity-{self._short_id}.key"
         write_file_atomic(path, self.secret, mode=0o600)
         return path

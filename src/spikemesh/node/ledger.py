@@ -2,18 +2,18 @@
 
 The state is called a *replica*, and consists of a set of records and an accumulator. A *record* is a signed
 contribution of a weight update (a *delta*), or a signed retraction of contributions. A contribution is *visible* if it
-counts toward the model. It becomes hidden if it is retracted, or if its *author* (signing key) uses its sequence number
-for a second record. The *accumulator* is the exact integer sum of the deltas of all visible contributions. Deltas are
-stored as *blobs*, which are files named by their hash. A *snapshot* is a replica downloaded from a peer.
+counts toward the model. It becomes *hidden* if it is retracted, or if its *author* (signing key) signs a second record
+with the same sequence number. The *accumulator* is the exact integer sum of the deltas of all visible contributions.
+Deltas are stored as *blobs*, which are files named by their hash. A *snapshot* is a replica downloaded from a peer.
 
 Write order: blobs are written first, then the records that refer to them. The in-memory replica, which is what peers
-see, is updated last. The accumulator is saved every few inserts, in one transaction with the ids of its contributions.
-After a crash, the deltas that arrived since the last save are added to the saved accumulator again.
+see, is updated last. The accumulator is saved only every few inserts, together with the ids of the contributions that
+it includes. After a crash, the ledger loads the saved accumulator and adds the deltas that it does not include.
 
-Retention (decision 012): once a delta has been added to the saved accumulator, this node keeps it mainly to serve it to
-other nodes. The most recently received deltas are always kept, up to a total of `retention_bytes`. An older delta is
-deleted (*pruned*) once a peer has reported the same accumulator for a record set that includes the delta. If the deltas
-exceed twice `retention_bytes`, older ones are pruned without waiting for a peer.
+Retention: once a delta is part of the saved accumulator, this node keeps it mainly to serve it to other nodes. The
+newest deltas are always kept, up to a total of `retention_bytes`. An older delta is deleted (*pruned*) once a peer has
+confirmed that it was added correctly, by reporting the same accumulator for the same records. If the deltas exceed
+twice `retention_bytes`, older ones are pruned without confirmation. See docs/decisions/012-delta-retention.md.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ SAVE_EVERY = 16
 """Inserts between two saves of the accumulator. This bounds the work of recovering from a crash."""
 
 MAX_HISTORY = 256
-"""Number of recent record sets for which the ledger remembers the digest of the accumulator."""
+"""Number of its own past record sets for which the ledger remembers the accumulator's digest, to compare with peers."""
 
 RETENTION_BYTES = 4 << 30
 """Default total size of the deltas that are kept for other nodes."""
@@ -47,7 +47,7 @@ MAX_SCANNED_SEQS = 64
 """`Ledger.is_contributor` examines at most this many records per author, which bounds its cost."""
 
 UNVERIFIED_SNAPSHOT_KEY = "unverified snapshot"
-"""Store key whose value is non-empty while the accumulator is based on an unverified snapshot."""
+"""Key of a flag in the store. It is set while the accumulator comes from a snapshot and has not been recomputed."""
 
 MIN_RETAINED_DELTAS = 16
 """`retention_bytes` is raised if necessary, so that at least this many deltas of the maximum size are kept."""
@@ -83,7 +83,8 @@ class Ledger:
         """The reason for each stored record that was skipped at startup because its delta was unusable."""
         self.has_unverified_snapshot = bool(store.get_value(UNVERIFIED_SNAPSHOT_KEY))
         """Whether the accumulator came from another node's snapshot and has not been recomputed."""
-        # Ids of stored records to delete at the next save. A replica keeps at most two records per sequence number.
+        # Ids of stored records to delete at the next save. If an author signs many records with the same sequence
+        # number, the replica keeps only two of them, and the others are displaced.
         self._displaced_ids: set[bytes] = set()
         self._append_history()
 
@@ -104,7 +105,7 @@ class Ledger:
 
         Args:
             store: The node's storage.
-            genesis: The run's description.
+            genesis: The run's immutable description.
             run_id: The hash of `genesis`.
             theta0: The initial weights, float32 with one entry per trainable parameter.
             retention_bytes: Total size of the deltas to keep for other nodes.
@@ -151,7 +152,7 @@ class Ledger:
         return True
 
     def next_seq(self, author: bytes) -> int:
-        """Return the author's next sequence number, which exceeds every number ever stored on this disk."""
+        """Return the author's next sequence number. Stored records that could not be loaded count as used."""
         return 1 + max(self.replica.records.last_seq(author), self._last_stored_seq.get(author, 0))
 
     def is_contributor(self, author: bytes) -> bool:
@@ -180,11 +181,12 @@ class Ledger:
     def find_required_deltas(self, records: Iterable[Record]) -> dict[bytes, Contribution]:
         """Return the contributions, by record id, whose deltas must pass `check_blob` before inserting `records`.
 
-        The result covers two cases. A contribution that becomes visible is always included, even if its blob is already
-        stored. A malicious record could refer to a stored blob that is not a delta, such as the initial weights.
+        Inserting a record can make a contribution visible, so that its delta must be added. Such a contribution is
+        always returned, even if its blob is already stored. The stored blob might not be a delta at all: a malicious
+        record could give the hash of the initial weights.
 
-        A contribution that becomes hidden needs its delta to be subtracted. That delta was validated when it arrived,
-        so the contribution is included only if the delta has since been pruned.
+        Inserting a record can also hide a contribution, so that its delta must be subtracted. That delta was validated
+        when it arrived, so the contribution is returned only if the delta is no longer stored.
         """
         current, extended = self.replica.records, self.replica.records.insert(records)
         if extended is current:
@@ -269,9 +271,9 @@ class Ledger:
     def adopt(self, snapshot: Replica) -> None:
         """Merge a snapshot into the replica and save the result. The caller must have verified the snapshot's digests.
 
-        This normally starts from the snapshot's accumulator and applies the local records that the snapshot lacks. If
-        the deltas of those records have been pruned, it instead starts from the local accumulator and applies the
-        snapshot's additional records.
+        The local replica and the snapshot may each have records that the other lacks. This method normally starts from
+        the snapshot's accumulator and applies the records that only this node has. If their deltas have been pruned, it
+        instead starts from the local accumulator and applies the records that only the snapshot has.
 
         Raises:
             BlobMissing: Both approaches need a delta that is not stored. Nothing is changed.
@@ -308,7 +310,7 @@ class Ledger:
         self._saved_chunks, self._num_unsaved, self._displaced_ids = chunks, 0, set()
 
     def lookup_digest(self, set_digest: bytes) -> bytes | None:
-        """Return the accumulator digest for a record set that this node held recently, or else None."""
+        """Return the digest that the accumulator had when the records had `set_digest`. None if that was not recent."""
         entry = self._history.get(set_digest)
         return None if entry is None else entry[0]
 
@@ -321,7 +323,7 @@ class Ledger:
         return None if entry is None else len(self.replica.records) - entry[2]
 
     def confirm(self, set_digest: bytes) -> None:
-        """Note that a peer has the same accumulator for this record set, which allows pruning the set's deltas."""
+        """Note that a peer has the same accumulator for this record set. The deltas in that set may now be pruned."""
         entry = self._history.get(set_digest)
         if entry is not None:
             self._num_confirmed = max(self._num_confirmed, entry[1])

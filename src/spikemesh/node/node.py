@@ -6,7 +6,7 @@ records in its *ledger*, together with the exact sum of the deltas (the *accumul
 A node does not train. `Volunteer` adds training on top of it. The ledger, transport, clock and random generator are
 passed in, so the same code runs in the simulator. A node consists of these parts:
 
-- Sync backends exchange records with peers (by gossip) and with *buckets* (shared storage).
+- Sync backends exchange records with *buckets* (shared storage) and with random peers (*gossip*).
 - `Admission` validates incoming records and writes them to the ledger.
 - `Service` answers requests from peers.
 - `CatchUp` downloads a *snapshot*, a copy of a peer's records and accumulator, when the node is new or far behind.
@@ -44,24 +44,25 @@ MAX_GREETED = 16
 """Maximum number of contacts (known peer addresses) to greet at startup. Gossip reaches the others later."""
 
 GREET_GRACE_S = 0.5
-"""How long to wait for the other contacts after the first one has responded."""
+"""At startup, how long to wait for the remaining contacts after the first contact has responded."""
 
 SNAPSHOT_TIMEOUT_S = 600.0
-"""Longest time that a new node suspends gossip while it downloads its first snapshot."""
+"""Longest time that a new node suspends gossip while it downloads its first snapshot (see `Node.bootstrap`)."""
 
 CATCH_UP_TIMEOUT_S = 30.0
-"""How long a starting node syncs before it begins to train. Gossip delivers the rest afterwards."""
+"""Longest time that a starting node syncs with its contacts before it trains. Gossip delivers any remaining records."""
 
 
 class Node:
     """One participant in a run.
 
-    To start it, pass `handler` to the transport as its request handler. Then await `run` and `bootstrap` concurrently.
+    To start it, make the transport send incoming requests to the node's `handler` attribute. Then await `run` and
+    `bootstrap` concurrently.
 
     Args:
         name: The display name that peers see.
         offload: Runs blocking work outside the event loop.
-        signer: If given, the node detects and reports when its key is also in use elsewhere.
+        signer: Knows which records this node has signed. If given, the node reports when another node uses its key.
     """
 
     def __init__(
@@ -146,7 +147,7 @@ class Node:
         """Store a record that this node signed, with its deltas (`blobs`, keyed by hash). Then send it to peers.
 
         Raises:
-            BlobMissing: The record retracts a contribution whose delta is no longer available. Nothing is published.
+            BlobMissing: The record removes a delta that no reachable node still stores. Nothing is published.
         """
         await self.admission.publish(record, blobs)
 

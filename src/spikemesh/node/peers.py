@@ -21,7 +21,7 @@ from spikemesh.transport import ContributorCheck, PeerAddress, no_contributors
 
 MAX_PEERS = 256
 EVICTION_SAMPLE_SIZE = 16
-"""Number of random peers that are searched for a non-contributor to evict."""
+"""When the table is full, this many random peers are examined to find a non-contributor to evict."""
 FIRST_RETRY_S = 1.0
 MAX_RETRY_S = 8.0
 THROTTLE_S = 60.0
@@ -53,7 +53,7 @@ class Peer:
     last_seen_s: float = 0.0
     """When the peer last sent a request or a reply."""
     set_digest: bytes = b""
-    """The digest of the peer's record set in its last sync message."""
+    """A hash of all records that the peer had when it last synced with this node."""
     name: str = ""
     """The peer's self-reported display name."""
     version: str = ""
@@ -61,7 +61,7 @@ class Peer:
 
 
 class PeerTable:
-    """A bounded set of peers. Reachable peers are stored separately, because they are sampled constantly."""
+    """A bounded set of peers. Reachable peers have their own dict, so that picking random ones is fast."""
 
     def __init__(
         self,
@@ -99,9 +99,11 @@ class PeerTable:
     def _evict(self, secondhand: bool) -> bool:
         """Remove one peer to free a slot, and return whether that succeeded.
 
-        Unconfirmed peers are evicted first. To make room for a `secondhand` address, no other peer is evicted. To make
-        room for a peer that contacts us directly, any peer may be evicted. Otherwise, an attacker could lock out new
-        peers by filling the table with fake identities. Contributors are evicted last.
+        An unconfirmed peer is evicted if possible. If there is none and the new address is `secondhand`, nobody is
+        evicted. A peer that contacts us directly always gets a slot, even at the expense of a confirmed peer.
+        Otherwise, an attacker could lock out new peers by filling the table with fake identities.
+
+        Contributors are evicted only as a last resort.
         """
         unconfirmed = [peer_id for peer_id, peer in self._unreachable.items() if peer.confirmed_address is None]
         victim = self._find_non_contributor(unconfirmed)
@@ -161,10 +163,11 @@ class PeerTable:
     def choose_lost(self) -> Peer | None:
         """Return a random lost peer to redial regardless of its retry time, or None.
 
-        The gossip backend calls this at regular intervals. A peer is returned with probability `2 * lost / (lost +
-        reachable)`, where both terms count peers. If many peers are lost, this node's own network has probably failed,
-        and frequent attempts notice its recovery quickly. If a single peer has left for good, each node dials it
-        rarely, and all nodes together dial it about twice per interval.
+        Every node calls this at regular intervals. The more of its peers are lost, the more likely it is to get one.
+        If many are lost, this node's own network has probably failed, and frequent attempts notice its recovery
+        quickly. If a single peer has left for good, each node dials it only rarely.
+
+        With `lost` and `reachable` as peer counts, the probability is `2 * lost / (lost + reachable)`, capped at 1.
         """
         lost = [peer for peer in self._unreachable.values() if peer.confirmed_address]
         if not lost or self._rng.random() * (len(lost) + self.num_reachable()) >= 2 * len(lost):
@@ -174,8 +177,8 @@ class PeerTable:
     def record_success(self, peer_id: bytes) -> None:
         """Mark a peer as reachable.
 
-        An incoming greeting also counts as success, even from a peer behind NAT that cannot be dialed. Requests to such
-        a peer reuse the connection that it opened.
+        This is also called when the peer greets this node. Even a peer behind NAT, which cannot be dialed, is then
+        reachable, because requests to it reuse the connection that it opened.
         """
         if (peer := self.get(peer_id)) is not None:
             peer.failures, peer.retry_at_s, peer.is_reachable, peer.confirmed_address = 0, 0.0, True, peer.address
@@ -198,7 +201,7 @@ class PeerTable:
             peer.throttled_until_s = self._clock.monotonic_s() + THROTTLE_S
 
     def list_recent(self, limit: int) -> list[Peer]:
-        """Return up to `limit` confirmed peers, sorted by reachability and then by most recently seen."""
+        """Return up to `limit` confirmed peers. Reachable peers come first, and then the most recently seen."""
         lost = [peer for peer in self._unreachable.values() if peer.confirmed_address]
         confirmed = [*self._reachable.values(), *lost]
         return heapq.nsmallest(limit, confirmed, key=lambda peer: (not peer.is_reachable, -peer.last_seen_s))
@@ -206,7 +209,7 @@ class PeerTable:
     def record_failure(self, peer_id: bytes) -> None:
         """Mark a peer as unreachable, and schedule a retry with exponential backoff and jitter.
 
-        The sync state is reset too, because the peer may have restarted and lost its side of that state.
+        This also forgets which records were exchanged with the peer (`Peer.sync`), because it may have restarted.
         """
         if (peer := self.get(peer_id)) is not None:
             wait_s = min(MAX_RETRY_S, FIRST_RETRY_S * 2.0 ** min(peer.failures, 10)) * self._rng.uniform(0.5, 1.0)
@@ -221,6 +224,9 @@ class PeerTable:
 
 
 def _merge_addresses(confirmed: PeerAddress, reported: PeerAddress) -> PeerAddress:
-    """Combine two addresses of one peer. All entries are dialed concurrently, so a forged one causes no delay."""
+    """Combine two lists of network addresses of one peer.
+
+    The transport dials all addresses at once, so a forged address in `reported` does not delay the connection.
+    """
     addresses = tuple(dict.fromkeys((*confirmed.addresses, *reported.addresses)))[:MAX_ADDRESSES]
     return PeerAddress(id=confirmed.id, addresses=addresses, relay_url=confirmed.relay_url or reported.relay_url)

@@ -8,15 +8,16 @@ Two things trigger a recompute:
 
 - A peer has the same records but a different accumulator. Either side could be wrong, so this node checks its own.
 - This node started from a snapshot, and keeps sending a record that its peers never accept. This suggests that the
-  snapshot included an invalid record. Honest peers will then never have the same records as this node, so the first
-  trigger cannot detect the forgery.
+  snapshot was forged and included an invalid record. The first trigger misses this case, because honest peers reject
+  that record and so never have the same records as this node.
 
-A recompute repairs a forgery only if one of these triggers fires and every delta is still available. A forgery that all
-peers have adopted goes unnoticed.
+A recompute repairs a forged snapshot only if one of these triggers fires and every delta is still available. A forgery
+that all peers have adopted goes unnoticed.
 
-Nodes delete old deltas to save space. These are downloaded again only to check an accumulator that came from a
-snapshot, and only up to the ledger's `retention_bytes`. An attacker who reports false mismatches to any other node
-causes no downloads. At worst, that node rereads its stored deltas once per day.
+Nodes delete old deltas to save space, so a recompute may have to download them. It does so only if the accumulator came
+from a snapshot, and only if the missing deltas fit in the space for deltas (`Ledger.retention_bytes`). A node that
+added up its accumulator itself skips the recompute if a delta is missing. By reporting false mismatches, an attacker
+can therefore only make such a node reread its stored deltas once per day.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from spikemesh.units import format_bytes
 
 FIRST_PAUSE_S = 60.0
 MAX_PAUSE_S = 86_400.0
-"""Pause after a successful recompute. After each failure, the pause doubles from `FIRST_PAUSE_S` up to this limit."""
+"""Pause after a successful recompute. A failed one is followed by `FIRST_PAUSE_S`, doubling up to this limit."""
 
 RESEND_SUSPICION_S = 600.0
 """If peers still lack a record this long after it was first sent, they have probably rejected it."""
@@ -61,7 +62,7 @@ class Recomputer:
         self._sent: dict[bytes, tuple[float, int]] = {}
         """Maps record id to the time when it was first sent and the number of sends."""
         self._suspect_id = b""
-        """Id of the contribution that is most likely invalid, because peers refused it or its delta was unavailable."""
+        """Id of the contribution that is most likely forged: peers refused it, or the last recompute failed on it."""
 
     def report_mismatch(self) -> None:
         """Trigger a recompute, because a peer has a different accumulator for the same records."""
@@ -116,12 +117,12 @@ class Recomputer:
         self._events.emit(Recomputed(num_contributions=len(visible) - len(invalid_ids), was_corrected=was_corrected))
 
     def _order_suspect_first(self, visible: Mapping[bytes, Contribution]) -> list[tuple[bytes, Contribution]]:
-        """Sort the contributions so that the suspect's delta is fetched early.
+        """Sort the contributions so that the delta of the *suspect* (`_suspect_id`) is fetched first.
 
         If that delta is unavailable, the recompute then fails before it has downloaded all the others.
 
-        Contributions with the same delta hash as the suspect go before the suspect. The suspect may state a wrong size
-        for the delta, and a download with the wrong size would fail even though the delta exists.
+        The exception is another contribution with the same delta hash, which goes before the suspect. A forged record
+        may give the wrong size for a real delta. That delta can be downloaded only with the size from the real record.
         """
         suspect = visible.get(self._suspect_id)
         suspect_hash = None if suspect is None else suspect.delta_hash

@@ -15,7 +15,7 @@ from spikemesh.node.statistics import Regression
 THRESHOLD_NATS = 0.1
 """The loss must rise by more than this between two rounds, in nats per byte, to count as a regression.
 
-In runs without malicious nodes, the loss fluctuates by less (see docs/findings.md).
+Normal fluctuations, in runs without malicious nodes, are smaller than this (see docs/findings.md).
 """
 MAX_REGRESSIONS = 8
 MAX_LISTED_CONTRIBUTIONS = 64

@@ -1,15 +1,20 @@
-"""Manage a node's training rounds: track the current round, pass on newly merged weights, and publish updates.
+"""Manage a node's training rounds: count them, give the optimizer the latest merged weights, and publish its updates.
 
 A *round* is a number of local training steps. At its end, the node publishes a *contribution*, which is a signed
 *record* that refers to the encoded weight update (the *delta*). The *author* of a record is the node that signed it,
-and each author gives its records consecutive sequence numbers. The *merged weights* are the initial weights plus the
-deltas of all *visible* contributions, which are normally those that have not been retracted.
+and each author gives its records consecutive sequence numbers.
+
+The *merged weights* are the initial weights plus the deltas of all *visible* contributions. A contribution is visible
+unless a later record withdraws it, or its author has signed another record with the same sequence number.
 
 Training runs in a worker thread, and picks up new merged weights between steps. `theta` is the flat float32 vector of
 trainable parameters.
 
 The optimizer state is saved before each contribution is published. After a crash, training therefore resumes from the
-last published round. After a clean shutdown, it resumes in the middle of the round.
+last published round. A clean shutdown also saves the state, so training then resumes in the middle of the round.
+
+A key must be used by only one node, because two nodes would repeat each other's sequence numbers. If this node receives
+a record that another node signed with its key, the key is *in use elsewhere*, and this node stops training.
 """
 
 from __future__ import annotations
@@ -38,13 +43,13 @@ from spikemesh.node.node import Node
 from spikemesh.node.signer import Signer
 
 OWN_RECORDS_TIMEOUT_S = 30.0
-"""How long to wait, before signing the first record, for peers to return the records that bear this node's key.
+"""Timeout for the check that this node's key is not in use elsewhere.
 
-A record that this node did not sign would reveal that another node uses the same key.
+Before its first contribution after startup, the node asks its peers for all records that are signed with its key.
 """
 
 PAUSE_POLL_S = 1.0
-"""Interval between checks of whether a pause has ended."""
+"""Time between two checks of whether paused training may resume."""
 
 Theta = npt.NDArray[np.float32]
 ContributionCounts = Mapping[bytes, int]
@@ -52,7 +57,13 @@ ContributionCounts = Mapping[bytes, int]
 
 
 class Update(Protocol):
-    """The result of a round: an encoded delta, its multiplier (4096 means 1.0), and the number of tokens trained on."""
+    """The result of a round.
+
+    Attributes:
+        delta: The encoded weight update.
+        weight: The factor by which every node multiplies the delta, in fixed point. 4096 means 1.0.
+        num_tokens: The number of tokens that the round trained on.
+    """
 
     @property
     def delta(self) -> bytes: ...
@@ -65,8 +76,8 @@ class Update(Protocol):
 class OuterOptimizer(Protocol):
     """Holds the weights being trained and computes updates from them. It knows nothing about records or networking.
 
-    It has two copies of the weights. Training changes the *live* weights. The *base* weights are the latest merged
-    weights. One thread uses the optimizer at a time.
+    It has two copies of the weights. Training changes the *live* weights. The *base* weights are the merged weights
+    that it last received. Only one thread uses the optimizer at a time.
     """
 
     def rebase(self, theta: Theta) -> None:
@@ -75,17 +86,17 @@ class OuterOptimizer(Protocol):
     def compute_update(self, num_authors: int, staleness: float, is_alone: bool) -> Update:
         """Return the update to publish, and reset the live weights to the base.
 
-        The arguments are the result of `estimate_participation`.
+        `estimate_participation` computes the arguments and explains them.
         """
 
     def state(self) -> Tensors:
-        """Return the tensors that `load_state` needs. The caller saves them at once, so they need not be copies."""
+        """Return the tensors that `load_state` needs. They need not be copies: the caller saves them immediately."""
 
     def load_state(self, state: Mapping[str, npt.NDArray[Any]], /) -> None: ...
 
 
 class TrainingInterrupted(BaseException):
-    """Raised between steps to exit the training thread. As a `BaseException`, it passes through `except Exception`."""
+    """Raised between steps to pause or stop training. It is a `BaseException`, so `except Exception` misses it."""
 
 
 def never_pause() -> str:
@@ -119,9 +130,9 @@ class RoundManager:
         """Why training is paused, or "" if it is not."""
         self._rounds_before_join = 0
         self._last_replica: Callable[[], Replica | None] = lambda: None
-        """The node's state when weights were last passed on. The reference is weak, so that old states are freed."""
+        """The node's state when `get_new_weights` last read it. The reference is weak, so old states are freed."""
         self.records = RecordSet()
-        """The records behind the merged weights that were last passed to the optimizer."""
+        """The records whose deltas make up the weights that `get_new_weights` last returned."""
         self._stopping = self._has_checked_key = False
         self._round_start_counts = (self._counts, self._counts)
         """Contribution counts at the start of the previous round and of the current round."""
@@ -148,7 +159,7 @@ class RoundManager:
         return self.num_completed / self.num_rounds
 
     def start(self) -> None:
-        """Load the optimizer state that was saved with this node's last record, if any. Then call `rebase`."""
+        """Restore the optimizer state from the previous session, if any, and give the optimizer the merged weights."""
         with os_errors("creating", self._folder):
             make_folder(self._folder)
         path = self._state_path(self._last_seq)
@@ -219,12 +230,12 @@ class RoundManager:
     async def publish(self) -> bool:
         """End the round: compute the update, then sign and publish it.
 
-        Publishing completes even if the caller is canceled. Computing the update resets the live weights, so stopping
-        halfway could lose the round's work.
+        Publishing completes even if the caller is canceled. Computing the update discards the round's changes to the
+        live weights, so the round's work would be lost if the update were not published.
 
         Returns:
-            False if the run has reached its limit of contributions, or this node's key is in use elsewhere. An event
-            reports the reason.
+            True if the update was published. False if this node's key is in use elsewhere, or if the model already has
+            the maximum number of contributions (about a million). The node then emits an event that gives the reason.
         """
         return await await_uninterrupted(asyncio.ensure_future(self._publish()))
 
@@ -261,7 +272,7 @@ class RoundManager:
         return True
 
     async def _may_sign(self) -> bool:
-        """Return whether no other node is known to use this key. The first call asks the peers."""
+        """Return False if this node's key is known to be in use elsewhere. The first call asks peers to find out."""
         if self._signer.foreign_seq is None and not self._has_checked_key:
             await self._node.gossip.fetch_own_records(OWN_RECORDS_TIMEOUT_S)
             self._has_checked_key = True
@@ -277,7 +288,10 @@ class RoundManager:
         return self._node.ledger.replica.records.last_seq(self._node.id)
 
     def _save_state(self, seq: int) -> None:
-        """Save the optimizer state for record `seq`. Also keep the last record's state, in case publishing fails."""
+        """Save the optimizer state under the sequence number `seq`, and delete older saved states.
+
+        The state of the last published record is kept too. A restart needs it if record `seq` is never published.
+        """
         write_file_atomic(self._state_path(seq), iter_tensor_file_parts(self._optimizer.state()))
         needed = self._state_path(seq), self._state_path(self._last_seq)
         with os_errors("cleaning up", self._folder):
@@ -292,8 +306,8 @@ class RoundManager:
 def estimate_completed_rounds(records: RecordSet, reachable_ids: Collection[bytes]) -> int:
     """Estimate how many rounds the run has completed, as the median of the authors' latest round numbers.
 
-    Only authors with at least two visible contributions are considered. `reachable_ids` holds the ids of the reachable
-    peers. If any of the considered authors are reachable, the median is taken over those authors only.
+    Authors with only one visible contribution are ignored. If any of the remaining authors are reachable peers (their
+    ids are in `reachable_ids`), only these peers count.
     """
     latest = (records.find_latest_contribution(author) for author, count in records.num_visible.items() if count > 1)
     rounds = {contribution.author: contribution.round for contribution in latest if contribution is not None}
@@ -303,23 +317,28 @@ def estimate_completed_rounds(records: RecordSet, reachable_ids: Collection[byte
 def estimate_participation(
     start_counts: Sequence[ContributionCounts], current_counts: ContributionCounts, own_id: bytes, num_reachable: int
 ) -> tuple[int, float, bool]:
-    """Estimate how many authors are active, and how stale this node's update is, at the end of a round.
+    """Estimate how many authors are training, and how far they got ahead while this node trained one round.
+
+    The optimizer uses the result to scale down its update when there are many authors, or when the update is late.
+    Another author is *active* if it has published since this node's previous round started.
 
     Args:
-        start_counts: Contribution counts at the start of the previous round and of the current round.
-        current_counts: Current contribution counts.
+        start_counts: Contribution counts at the start of this node's previous round and of its current round.
+        current_counts: Contribution counts now, at the end of the current round.
         own_id: This node's author id.
         num_reachable: Number of reachable peers.
 
     Returns:
         A tuple `(num_authors, staleness, is_alone)`.
 
-        `num_authors` counts this node and every other author that has published since the previous round started. If no
-        other author has published, `is_alone` is True, and `num_authors` counts this node and its reachable peers.
+        `num_authors` is the number of active authors, plus one for this node. If none is active, the reachable peers
+        are counted instead, because they may be about to publish their first updates.
 
-        `staleness` is the average number of contributions that each of those authors published during this round, minus
-        one, and at least 0. It is 0 if all nodes are equally fast. The average is rounded down, so that timing jitter
-        does not count as staleness.
+        `staleness` is the number of extra rounds that the average active author finished during this node's round. It
+        is 0 if they published at most one contribution each, and 2 if they published three each. The average is rounded
+        down, so that timing jitter does not count as staleness.
+
+        `is_alone` is True if no other author is active.
     """
     active = [
         author

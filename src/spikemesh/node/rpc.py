@@ -28,14 +28,14 @@ MISSING = "missing"
 """The `Refusal.reason` when the peer does not have a requested blob (data that is identified by its hash)."""
 
 MAX_QUOTED_CHARS = 160
-"""Maximum length of a peer's text in an error message. The text is untrusted, so it is also escaped."""
+"""Maximum number of characters of a peer's refusal that are quoted in an error message."""
 
 REQUEST_TIMEOUT_S = 10.0
 MIN_BYTES_PER_S = 64 * 1024
 """Speed of the slowest supported link (0.5 Mbit/s).
 
-Callers extend `REQUEST_TIMEOUT_S` by the time that their data takes at this speed. Large transfers thus get enough
-time, while small requests still fail and are retried quickly.
+A request's timeout is `REQUEST_TIMEOUT_S` plus the time that its data takes at this speed. Large transfers thus get
+enough time, while a small request to an unresponsive peer still times out quickly.
 """
 MAX_REPLY_BYTES = MAX_PART_BYTES + 64 * 1024
 MAX_INLINE_DECODE_BYTES = 64 * 1024

@@ -38,8 +38,8 @@ from spikemesh.transport import ContributorCheck, Handler, no_contributors
 NUM_WELCOME_PEERS = 8
 """Number of random peers that are listed in the reply to a `Hello`.
 
-Nodes send `Hello` often, so small samples are enough for them to discover each other. If every reply listed the same
-peers, all nodes would connect to those few.
+A `Hello` is the message with which a peer introduces itself. Nodes send it often, so a small sample is enough for them
+to discover each other. The sample is random because all nodes would otherwise connect to the same few peers.
 """
 
 MAX_PART_LISTS = 64

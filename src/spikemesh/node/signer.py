@@ -65,14 +65,14 @@ class Signer:
 
     @property
     def foreign_seq(self) -> int | None:
-        """The sequence number of a record that another node signed with this key, or None. If set, `sign` refuses."""
+        """The sequence number of a record that another node signed with this key, or None. If set, signing stops."""
         return None if self._log.foreign is None else self._log.foreign[0]
 
     def sign(self, body: Body) -> Record | None:
         """Sign `body` and add the record to the log on disk.
 
         Returns:
-            The record, or None if the key is also in use elsewhere.
+            The record, or None if another node is known to use this key (see `foreign_seq`).
 
         Raises:
             ValueError: The sequence number is not greater than `last_seq`.
@@ -89,9 +89,9 @@ class Signer:
             return record
 
     def detect_duplicate_key(self, records: Iterable[Record]) -> bool:
-        """Set `foreign_seq` if one of `records` is signed with this key but is not in the log.
+        """Check whether another node uses this key, which shows as a record by this key that is not in the log.
 
-        Return True only for the call that sets `foreign_seq`.
+        If `records` contains such a record, set `foreign_seq` and return True. Once it is set, always return False.
         """
         foreign = next((r for r in records if r.author == self.identity.id and r.id not in self._ids), None)
         if foreign is None:
@@ -105,7 +105,7 @@ class Signer:
     def _write(self, log: SigningLog) -> None:
         """Replace the log on disk, after checking that no other process has changed it.
 
-        The lock on the node's folder normally keeps other processes out, but file locks may not work on a network disk.
+        A node locks its folder to keep other processes out, but file locks may not work on a network disk.
         """
         path = self.identity.signing_log_path(self.folder)
         with os_errors("reading", path):

@@ -22,8 +22,8 @@ class SigningLog:
 
     Attributes:
         records: The (sequence number, id) of every record that this node signed.
-        newest: The last signed record, encoded in full. It is used if the node crashed before storing that record in
-            its database.
+        newest: The last signed record, encoded in full. If the node crashes after signing a record but before storing
+            it in its database, it restores the record from here.
         foreign: The (sequence number, id) of a record that another node signed with the same key, if one was seen.
     """
 

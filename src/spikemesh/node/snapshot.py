@@ -6,12 +6,12 @@ in *pieces*: one with all records, and one for each fixed-size slice (*chunk*) o
 `Snapshot` message that lists the hashes of these pieces.
 
 Without the deltas, a node cannot verify that the accumulator is their sum. It therefore first asks other peers for
-*attestations*. An attestation is a peer's signed statement of which accumulator it has for the same records. The node
-then downloads the pieces from all peers that make the same offer, and verifies the signature of every record.
-Afterwards, it keeps comparing its accumulator with those of its peers during normal syncing.
+*attestations*. An attestation is a peer's signed statement of which accumulator it has for the snapshot's records. The
+node then downloads the pieces from several peers that make the same offer, and verifies the signature of every record.
+Finally, it *adopts* the snapshot by merging it into its own state.
 
-These checks do not stop an attacker. Keys cost nothing to create, so anyone who can join the run can supply enough
-attestations to get a forged accumulator adopted. See SECURITY.md.
+These checks catch faulty peers, but not a determined attacker. Anyone who can join the run can create many keys, and
+use them to attest to a forged accumulator. See SECURITY.md.
 
 Each piece is written to disk when it arrives, so an interrupted download can resume.
 """
@@ -42,10 +42,10 @@ MAX_CONCURRENT_PIECES = 8
 MAX_SOURCES = 4
 """Maximum number of peers to download one snapshot from."""
 PENDING_SNAPSHOT_KEY = "snapshot"
-"""Store key for the record set digest of the snapshot that is being downloaded."""
+"""Database key that marks a download in progress. Its value is the digest (hash) of the snapshot's records."""
 
 Fetch = Callable[[bytes, int], Awaitable[bytes]]
-"""`await fetch(digest, num_bytes)` returns the blob with that hash and length."""
+"""`await fetch(digest, num_bytes)` returns the piece with that hash and length."""
 ATTESTATION_TIMEOUT_S = 3.0
 """Timeout for requesting an attestation.
 
@@ -60,7 +60,11 @@ async def request_offer(
     set_digest: bytes | None = None,
     timeout_s: float = REQUEST_TIMEOUT_S,
 ) -> Snapshot:
-    """Request and validate an offer. Pass `set_digest` to ask for a particular snapshot, if the peer still has it."""
+    """Request an offer from `peer` and validate it.
+
+    `set_digest` asks for the snapshot whose records have that digest. A peer that no longer has it offers its newest
+    one.
+    """
     request = GetSnapshot(run_id=ledger.run_id, preferred_set_digest=set_digest)
     offer = await call_peer(transport, peer, request, Snapshot, timeout_s)
     check_offer(offer, ledger, f"peer {peer}")
@@ -118,7 +122,7 @@ def get_pending_snapshot(store: NodeStorage) -> bytes | None:
 class SnapshotDownload:
     """A resumable download of one snapshot's pieces, which are cached on disk.
 
-    All `sources` offer the same snapshot. They are used in rotation, and each is a fallback for the others.
+    All `sources` offer the same snapshot. Each piece starts with the next source in turn, and falls back on the others.
     """
 
     def __init__(
@@ -177,12 +181,12 @@ class Votes:
 def is_trusted(ledger: Ledger, own_id: bytes, votes: Votes) -> bool:
     """Decide whether `votes` justify adopting an accumulator that cannot be checked against its deltas.
 
-    An attestation from the *founder* (the run's creator) is always sufficient. Otherwise, consider the contributions of
-    other nodes that this node already has. The agreeing nodes must have signed more than half of them. Contradicting
-    votes are ignored in both cases.
+    An agreeing vote from the *founder* (the run's creator) is always sufficient. Otherwise, each node's vote is
+    weighted by the number of its contributions in this node's model. The agreeing nodes must hold more than half of the
+    total weight, not counting this node's own. In both cases, contradicting votes make no difference.
 
-    A node without any contributions cannot weigh the votes in this way, and has no state to lose. It trusts any offer
-    that is not contradicted.
+    A new node has no contributions in its model, so it cannot weight the votes, and it has no state to lose. It trusts
+    any offer that no vote contradicts.
 
     This rule does not stop an attacker, who can gain the majority by publishing many near-zero updates. See
     docs/design/threat-model.md.
@@ -220,7 +224,7 @@ async def collect_votes(
 
 
 def _read_own_attestation(peer: PeerAddress, reply: Attestations, ledger: Ledger, offer: Snapshot) -> bytes | None:
-    """Return the accumulator digest that the peer itself signed. Forwarded attestations are ignored."""
+    """Return the accumulator digest that `peer` itself attests to in `reply`, or None if there is none."""
     for attestation in reply.attestations:
         if attestation.author == peer.id:
             with contextlib.suppress(InvalidData):

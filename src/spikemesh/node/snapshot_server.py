@@ -1,8 +1,8 @@
 """Serve snapshots to joining nodes, so that they need not download every weight update.
 
 A *snapshot* is a copy of this node's state (its *replica*). It consists of the signed records of all updates, and of
-the exact sum of the updates (the *accumulator*), which is stored in fixed-size *chunks*. An *offer* holds a snapshot of
-one moment, so that a peer can download it piece by piece while the run continues.
+the exact sum of the updates (the *accumulator*), which is stored in fixed-size *chunks*. An *offer* is a snapshot that
+this node keeps unchanged in memory, so that a peer can download it piece by piece while the run continues.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ MAX_OFFERS = 2
 IN_USE_S = 30.0
 """An offer is in use for this long after its last request, and is not evicted meanwhile.
 
-If all offers are in use, a joining node gets the newest existing offer instead of a new one. In an active run, each
-joining node would otherwise evict the snapshot that an earlier node is still downloading.
+At most `MAX_OFFERS` offers are kept. If all are in use, a joining node gets the newest of them instead of a fresh one.
+Otherwise, each joining node could evict the snapshot that an earlier node is still downloading.
 """
 MAX_OFFER_AGE_S = 1800.0
 """Age after which an offer can be evicted even while in use, so that a peer cannot keep an old one alive forever."""
@@ -31,7 +31,7 @@ MAX_OFFER_AGE_S = 1800.0
 
 @dataclass
 class _Offer:
-    """The data of one snapshot. It shares chunks with the live replica, so only chunks changed since cost memory."""
+    """The data of one snapshot. A chunk takes extra memory only after the node's own copy of it has changed."""
 
     message: Snapshot
     records: bytes
@@ -51,7 +51,7 @@ class SnapshotServer:
         self._offers: OrderedDict[bytes, _Offer] = OrderedDict()
 
     def offer(self, set_digest: bytes | None = None) -> Snapshot:
-        """Return the offer whose records have the digest `set_digest`. If there is none, return the newest offer."""
+        """Return the offer whose records have the digest `set_digest`, or else the most current offer possible."""
         now_s = self._clock.monotonic_s()
         offer = self._offers.get(set_digest or b"") or self._get_newest(now_s)
         offer.last_used_s = now_s

@@ -33,11 +33,11 @@ class Regression(msgspec.Struct, frozen=True, kw_only=True):
     loss_after_nats: float
     num_contributions: int
     contributions: tuple[str, ...]
-    """The first few of the new contributions, each as "author:sequence number"."""
+    """The first few of the new contributions. Each is its author's id and its sequence number, joined by ":"."""
 
 
 class DatasetStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """The part of the dataset that a node trains on, and the node's progress through it over all restarts."""
+    """The part of the dataset that a node trains on, and how much of it the node has seen, summed across restarts."""
 
     path: str
     """The dataset's path, or "" for the default dataset (Python's standard library)."""
@@ -62,13 +62,13 @@ class DatasetStatistics(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def resize(self, num_bytes: int) -> DatasetStatistics:
-        """Return a copy for a dataset that now has `num_bytes`, with the coverage rescaled to match."""
+        """Return a copy for a dataset that now has `num_bytes`. For example, doubling the size halves `coverage`."""
         coverage = min(1.0, self.coverage * self.num_bytes / num_bytes)
         return msgspec.structs.replace(self, num_bytes=num_bytes, coverage=coverage)
 
 
 def downsample_losses(losses: tuple[LossPoint, ...]) -> tuple[LossPoint, ...]:
-    """Keep at most `MAX_LOSSES` points, by repeatedly dropping the one whose neighbors are closest together."""
+    """Thin `losses` to at most `MAX_LOSSES` points, by repeatedly dropping a point where they are densest."""
     positions = [point.num_contributions for point in losses]
     points = list(losses)
     while len(points) > MAX_LOSSES:
@@ -87,7 +87,7 @@ class PeerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     since_last_seen_s: float
     """Seconds since the peer's last message."""
     num_records_behind: int | None
-    """How many of this node's records the peer lacked when last seen. None if its record set is unknown here."""
+    """How many of this node's records the peer lacked when last seen, or None if this node cannot tell."""
 
 
 class AuthorStatistics(msgspec.Struct, frozen=True, kw_only=True):
@@ -124,7 +124,7 @@ class VolunteerStatistics(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ThroughputMeter:
-    """Measures training speed as the median over recent rounds, so that a system suspend does not skew it."""
+    """Measures training speed as the median of recent rounds, so that suspending the computer does not skew it."""
 
     def __init__(self) -> None:
         self._tokens_per_s = deque[float](maxlen=THROUGHPUT_WINDOW)
@@ -147,13 +147,13 @@ class ThroughputMeter:
 
 
 def _median_high(values: Iterable[float]) -> float:
-    """Return `statistics.median_high(values)`, without the import that would slow down `spikemesh status`."""
+    """Return the upper median. Importing Python's `statistics` module for this would slow down `spikemesh status`."""
     ordered = sorted(values)
     return ordered[len(ordered) // 2]
 
 
 class BucketStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """Records exchanged with one bucket since startup. `error` is None if the last poll succeeded."""
+    """Records exchanged with one bucket since startup. `error` is None if the last sync with the bucket succeeded."""
 
     url: str
     num_uploaded: int
@@ -162,7 +162,7 @@ class BucketStatistics(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a node at one moment. Traffic includes transport overhead and is summed across restarts."""
+    """The state of a node at one moment. Sent and received bytes include protocol overhead and earlier sessions."""
 
     time_s: float
     """When the statistics were taken, as Unix time."""
@@ -173,7 +173,7 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     digest: str
     """Digest of the accumulator. Nodes with equal digests have identical merged weights."""
     set_digest: str
-    """Digest of the record set."""
+    """Digest (hash) of all of this node's records."""
     num_parameters: int
     num_records: int
     num_contributions: int
@@ -201,15 +201,15 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     has_unverified_snapshot: bool = False
     """Whether the accumulator came from another node's snapshot and has not been recomputed."""
     is_full: bool = False
-    """Whether the accumulator has reached its capacity, so that new contributions are ignored."""
+    """Whether the model has the maximum number of contributions (about a million), so that new ones are ignored."""
     authors_missing_deltas: tuple[str, ...] = ()
     """Authors of contributions that are not applied yet, because their deltas are unavailable."""
     equivocating_authors: tuple[str, ...] = ()
-    """The first few authors who signed two records with one sequence number. Both records are ignored."""
+    """The first few authors who signed two records with the same sequence number. Nodes ignore both records."""
     num_equivocating: int = 0
-    """Total number of such authors, including those that `equivocating_authors` omits."""
+    """Total number of authors who reused a sequence number, including those that `equivocating_authors` omits."""
     has_duplicate_key: bool = False
-    """Whether this node stopped training because its key is in use elsewhere."""
+    """Whether this node stopped training because another node signs records with the same key."""
     excluded_contributions: tuple[str, ...] = ()
     """This node's contributions that are not in the merged model, as "sequence number: reason"."""
     buckets: tuple[BucketStatistics, ...] = ()
@@ -220,4 +220,4 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     max_mbit: float = 0.0
     """The upload limit in Mbit/s, or 0 for no limit."""
     unreachable_relay: str = ""
-    """The URL of the relay server that forwards this node's traffic, if it is unreachable. Otherwise empty."""
+    """The URL of this node's relay server if that server is down, or else "". A relay forwards traffic through NAT."""

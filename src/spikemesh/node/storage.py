@@ -25,8 +25,8 @@ class BlobStorage(Protocol):
 class NodeStorage(Protocol):
     """A node's blobs, its signed records of updates, and its last saved accumulator (the sum of all updates).
 
-    Every write is durable when the call returns. `pieces` holds partial downloads of the initial weights or of a peer's
-    state. See `spikemesh.store.Store` for the methods.
+    Every write is durable when the call returns. `pieces` holds the finished parts of a large download, such as the
+    initial weights, so that the download can resume. See `spikemesh.store.Store` for the methods.
     """
 
     @property

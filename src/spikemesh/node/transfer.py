@@ -11,6 +11,9 @@ A small blob is downloaded in one request. A blob larger than `PART_BYTES` is do
    dropped and the next group is tried.
 
 Verified parts are kept in a `PartCache`, so an interrupted download resumes where it stopped.
+
+A request for a small blob has a *deadline*, which is based on this node's estimated download speed. A source that
+misses the deadline is marked as *slow*, and the next source is asked as well.
 """
 
 from __future__ import annotations
@@ -33,17 +36,18 @@ from spikemesh.transport import PeerAddress, Transport
 Result = TypeVar("Result")
 
 REQUESTS_PER_PEER = 4
-"""Number of concurrent part requests per peer. This is enough to saturate a link. A peer accepts twice as many."""
+"""Number of concurrent part requests per peer. This is enough to saturate a link."""
 
 GRACE_S = 1.0
-"""Time that a source gets beyond the expected transfer time before the next source is asked as well."""
+"""Slack that is added to the expected transfer time to get a deadline."""
 
 MIN_WAIT_S = 1e-3
 
 MAX_SHARING = 8
-"""Deadlines assume that at most this many downloads share the link.
+"""Maximum factor by which concurrent downloads can stretch a deadline.
 
-Without this limit, an attacker could extend every deadline by announcing many blobs and never sending them.
+Concurrent downloads share the link, so each gets more time. Without this limit, an attacker could stretch deadlines
+indefinitely, by making this node request many blobs and never sending them.
 """
 
 MAX_CACHE_BYTES = 256 << 20
@@ -84,8 +88,8 @@ class DiskPartCache:
     `discard` does nothing, because the parts are still needed if the node crashes before it has saved the assembled
     blob. Call `keep_only` to delete them after the blob is saved.
 
-    `max_bytes` is the size of the expected download, so only parts from a forged part list can make the cache exceed
-    it. The cache is then cleared. This is safe, because the running download also holds its parts in memory.
+    `max_bytes` is the size of the expected download, so only parts from a forged part list can overfill the cache. If
+    that happens, the cache is cleared. The running download is unaffected, because it also holds its parts in memory.
     """
 
     def __init__(self, pieces: BlobStorage, offload: Offload, max_bytes: int) -> None:
@@ -163,7 +167,7 @@ class Downlink:
         rate = num_bytes / max(elapsed_s, 1e-3)
         if rate > self._bytes_per_s:
             self._bytes_per_s = rate
-        elif elapsed_s > GRACE_S:  # A short transfer is dominated by latency, so it cannot show a slower link.
+        elif elapsed_s > GRACE_S:  # Ignore short transfers, whose low rate reflects latency and not a slow link.
             self._bytes_per_s = max(MIN_BYTES_PER_S, (self._bytes_per_s + rate) / 2)
 
 
@@ -353,8 +357,8 @@ class _MultipartDownload:
     ) -> None:
         """Download parts from `peer` until none is missing or the peer fails.
 
-        Parts that no peer has been asked for come first. After those, this also requests parts that other peers have
-        not delivered yet, so that a slow peer cannot stall the download.
+        The worker first requests parts that no peer has been asked for. When none are left, it requests parts that
+        other peers have been asked for but have not delivered, so that a slow peer cannot stall the download.
 
         Args:
             peer: The peer to download from.

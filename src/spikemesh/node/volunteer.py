@@ -61,7 +61,7 @@ class StepReport(Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingPlan:
-    """The length of a run. A node that joins late skips the rounds that are already complete."""
+    """The length of a run: its number of rounds, and the number of inner steps per round."""
 
     num_rounds: int
     inner_steps: int
@@ -108,7 +108,10 @@ class Volunteer:
         self._dataset, self._losses = dataset, tuple[LossPoint, ...]()
 
     async def run(self) -> None:
-        """Train until the run is complete or another node uses this node's key. If canceled, stop after the step."""
+        """Train until the run is complete, or until another node turns out to sign updates with this node's key.
+
+        If canceled, finish the current inner step and save the optimizer state.
+        """
         rounds = self._rounds
         rounds.start()
         while await rounds.wait_until_ready():
@@ -139,7 +142,7 @@ class Volunteer:
 
     @property
     def dataset(self) -> DatasetStatistics | None:
-        """The dataset statistics including this session, or None if none were passed in."""
+        """The constructor's `dataset` statistics plus this session's progress, or None if `dataset` was None."""
         return self._dataset and self._dataset.add_progress(self._step, self._num_tokens, self._losses)
 
     async def _evaluate(self) -> None:

@@ -55,9 +55,9 @@ class NodeContext:
     offload: Offload
 
     def attest(self, set_digest: bytes) -> SignedAttestation | None:
-        """Sign a statement of which accumulator this node had when its records had the digest `set_digest`.
+        """Return a signed statement of which accumulator this node computed for a given set of records.
 
-        Return None if this node did not hold that set of records recently.
+        `set_digest` is the hash of that set. Return None unless this node recently held exactly those records.
         """
         accumulator_digest = self.ledger.lookup_digest(set_digest)
         if accumulator_digest is None:

@@ -16,8 +16,8 @@ The run's folder in the bucket has this layout:
     attestations/<set digest>/<author>   one attestation for the set of records with that digest
     wanted/<hash>                        a request to upload a missing blob again
 
-Each object's name is determined by its content, so honest nodes never change one. A blob is uploaded before the
-record that refers to it.
+Honest nodes never change the content of an object. A *blob* is an object that is named by its hash. A delta's blob is
+uploaded before the record that refers to it.
 
 Records from the bucket pass the same format and signature checks as records from a peer. These checks do not protect
 the model, because any key may sign records. Anyone who can write to the bucket can publish a harmful update, make nodes
@@ -63,10 +63,10 @@ MAX_PAGES = 64
 MAX_DOWNLOADS_PER_POLL = 1024
 """Maximum number of records to download per poll. The next poll continues with the rest."""
 RECHECK_PROBABILITY = 0.1
-"""Chance per poll of reading a snapshot's attestations again after two nodes have attested to it.
+"""Chance per poll of rereading the attestations of a snapshot that two nodes have already attested to.
 
-This applies only to a node whose own accumulator came from a snapshot. The first two attesters may have colluded, and
-an honest node may have contradicted them since.
+Those two nodes may have colluded, and an honest node may have contradicted them since. Only a node that copied its own
+accumulator from a snapshot rereads them, because only such a node can have adopted a forgery.
 """
 MAX_OFFERS = 4
 MAX_WANTED = 16
@@ -74,8 +74,8 @@ MAX_WANTED = 16
 FULL_SYNC_EVERY = 16
 """Number of polls between two listings of all records.
 
-Other polls list only sequence numbers that are new to this node. They would not notice that an old record was deleted,
-or that its sequence number was used a second time.
+The polls in between list only the records whose sequence numbers are new to this node. Only a full listing reveals that
+an old record was deleted from the bucket, or that an author signed a second record with an old sequence number.
 """
 SNAPSHOT_EVERY = 64
 """A node writes a new snapshot only if it has at least this many more records than the bucket's newest snapshot."""
@@ -94,7 +94,7 @@ _NEWEST_FIRST = 1 << 40
 
 @dataclass(frozen=True, kw_only=True)
 class BucketConfig:
-    """Polling intervals. The interval starts at `period_s` and doubles up to `max_period_s` while idle."""
+    """Time between polls. It starts at `period_s`, and doubles up to `max_period_s` while polls transfer no records."""
 
     period_s: float = 5.0
     max_period_s: float = 60.0
@@ -193,7 +193,10 @@ class BucketBackend:
         await self._maintain_snapshots()
 
     async def _list_authors(self) -> list[bytes]:
-        """Return the authors that this node knows, and the authors on the next page of the bucket's listing."""
+        """Return the authors that this node knows, plus one page of the bucket's authors.
+
+        Each call reads the next page.
+        """
         page = await self._client.list_page("records", self._author_cursor, MAX_AUTHORS_PAGE)
         self._author_cursor = page[-1][0] if len(page) == MAX_AUTHORS_PAGE else ""
         found = {bytes.fromhex(name) for name, _ in page if _HASH.fullmatch(name)}
@@ -345,7 +348,7 @@ class BucketBackend:
         return offers
 
     async def _maintain_snapshots(self) -> None:
-        """Attest to the snapshots whose records this node recently held. Write a new snapshot if all are outdated."""
+        """Attest to each snapshot whose exact records this node held recently. Write a new snapshot if all are old."""
         offers = await self._list_offers()
         for offer in offers:
             local_digest = self._ledger.lookup_digest(offer.set_digest)
@@ -384,9 +387,9 @@ class BucketBackend:
         self._attested.add(set_digest)
 
     async def adopt_snapshot(self) -> bool:
-        """Download the newest trusted snapshot and merge it into this node. Prefer one with two or more attestations.
+        """Download a snapshot that `is_trusted` accepts and merge it into this node. Return False if that fails.
 
-        `is_trusted` decides which snapshots are acceptable. Return False if none could be adopted.
+        Snapshots with two or more attestations are preferred, and then newer ones.
         """
         try:
             offers = [(offer, await self._collect_votes(offer)) for offer in await self._list_offers()]

@@ -26,8 +26,8 @@ Result = TypeVar("Result")
 class ObjectStore(Protocol):
     """The blocking object storage API that `transport.bucket.Bucket` implements.
 
-    `list_page` returns `(name, size in bytes)` for the entries of `folder` whose names sort after `after`. `get`
-    returns None if the object does not exist.
+    `list_page` returns `(name, size in bytes)` for up to `limit` entries of `folder`, in name order. To get the next
+    page, pass the last name as `after`. `get` returns None if the object does not exist.
     """
 
     def list_page(self, folder: str, *, after: str = "", limit: int = 1000) -> list[tuple[str, int]]: ...

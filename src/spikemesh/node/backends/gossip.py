@@ -4,8 +4,9 @@ A *record* is a signed message that adds or removes a weight update (a *delta*),
 it. Received records go through *admission*, which validates them, downloads their deltas and stores both.
 
 New records are *pushed* to a few peers immediately. In addition, once per period the node *reconciles* with a random
-peer: the two compare all of their records and exchange what is missing (anti-entropy). Pushing and reconciling use the
-same protocol, `crdt.sync`. See Demers et al., "Epidemic algorithms for replicated database maintenance" (1987).
+peer: the two compare all of their records and exchange what is missing (anti-entropy). Both a push and a reconciliation
+are an *exchange* of messages with one peer, as defined in `crdt.sync`. See Demers et al., "Epidemic algorithms for
+replicated database maintenance" (1987).
 
 A *greeting* is a `Hello` message and its reply, in which nodes exchange addresses. A *contributor* is a node that has
 published an update that is part of the merged model. Contributors get priority over other peers, because an attacker
@@ -40,7 +41,7 @@ DISCOVERY_PROBABILITY = 0.25
 """Chance per period of also greeting a peer that is not yet known to be reachable."""
 
 MIN_CONTRIBUTORS = 2
-"""Minimum number of contributors among the peers that a contributor pushes to, if it knows that many."""
+"""When a contributor pushes records, at least this many recipients are contributors too, if it knows that many."""
 
 CONTRIBUTOR_PROBABILITY = 0.5
 """Chance that a contributor picks its reconciliation partner from the other contributors instead of all peers."""
@@ -55,21 +56,21 @@ an outage would therefore be slow to notice that the outage is over. Short, freq
 MAX_PUSHED_AUTHORS = 64
 """Maximum number of authors whose records are sent in one push.
 
-The rest are not pushed. A node gets new records from more authors at once only while it is catching up, and then its
-peers already have those records.
+Records of further authors are not pushed. A node receives records from that many authors at once only while it is
+catching up, and in that case its peers already have the records.
 """
 
 MAX_INBOX = 32
-"""Maximum number of messages whose records await admission. Further senders are asked to retry."""
+"""Size of the *inbox*, the queue of messages whose records await admission. When it is full, senders must retry."""
 
 MAX_ADMISSIONS = 8
 """Maximum number of inbox messages that are admitted concurrently."""
 
 NUM_OWN_RECORD_PEERS = 8
-"""Number of peers to ask for records that are signed with this node's key."""
+"""Number of peers to ask for records signed with this node's key, to find out whether another node uses the key."""
 
 MAX_SYNC_STATES = 32
-"""Maximum number of peers whose `SyncState` is kept. The peers that sent a message most recently are chosen."""
+"""Maximum number of peers whose exchange progress (`SyncState`) is kept. The longest silent is forgotten first."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,7 +105,7 @@ class GossipBackend:
         self._transport, self._rng, self._events = transport, rng, context.events
         self._has_new_records = asyncio.Event()
         self._updated_authors: dict[bytes, None] = {}
-        # Maps each peer with an exchange in progress to the authors whose records are pushed to it afterwards.
+        # Has a key for each peer with an exchange in progress. The value lists the authors to push when it ends.
         self._active_exchanges: dict[bytes, dict[bytes, None]] = {}
         self._inbound: asyncio.Queue[tuple[Peer, tuple[bytes, ...], bool]] = asyncio.Queue()
         self._inbox_slots, self._admission_slots = FairSlots(MAX_INBOX), FairSlots(MAX_ADMISSIONS)
@@ -112,7 +113,7 @@ class GossipBackend:
         self.diverged: set[bytes] = set()
 
     def announce(self, records: Sequence[Record]) -> None:
-        """Queue the authors of `records` for the next push."""
+        """Schedule a push of `records`. A push syncs by author, so only their authors need to be remembered."""
         self._updated_authors.update(dict.fromkeys(record.author for record in records))
         self._has_new_records.set()
 
@@ -136,8 +137,8 @@ class GossipBackend:
         """Pick up to `count` random peers.
 
         If this node is a contributor, the result includes at least `min_contributors` other contributors, provided that
-        enough are known. Only contributors that deliver deltas on time count. Without this rule, an attacker with many
-        fake identities could make up the whole sample.
+        enough are known. Otherwise, an attacker with many fake identities could make up the whole sample. A contributor
+        that has been slow to deliver deltas does not count toward the minimum.
         """
         chosen = self._peers.choose(count)
         if not self._ledger.is_contributor(self._own_id):
@@ -184,7 +185,7 @@ class GossipBackend:
             await self.exchange(peer)
 
     async def _admit_forever(self) -> None:
-        """Admit the records that peers pushed. A peer with slow deltas does not delay the others."""
+        """Admit the records that peers pushed. A peer that is slow to deliver deltas does not delay the others."""
 
         async def admit(peer: Peer, wires: tuple[bytes, ...], is_contributor: bool) -> None:
             async with self._admission_slots.slot(is_contributor=is_contributor):
@@ -293,7 +294,7 @@ class GossipBackend:
             await self._admission.admit(reply.records, peer.address)
 
     def _update_sync_state(self, peer: Peer, message: SyncMessage) -> None:
-        """Update the peer's sync state. If too many states are stored, reset the least recently used one."""
+        """Update the peer's sync state. Beyond `MAX_SYNC_STATES` peers, reset the state of the longest silent peer."""
         peer.sync = receive_sync_message(peer.sync, message)
         peer.last_seen_s, peer.set_digest = self._clock.monotonic_s(), message.set_digest
         self._recent_peers[peer.address.id] = peer
