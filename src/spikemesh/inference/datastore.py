@@ -7,12 +7,9 @@ each byte x followed the match there, and mixes these counts with the model's pr
     p(x) = (count(x) + escape * model(x)) / (occurrences of the match + escape)
     escape = (number of distinct next bytes) * (BREAK_EVEN_MATCH / match length)**3
 
-`escape` is the number of occurrences that the model's prediction is worth. The reference text thus has more influence
-when the match is longer, more frequent, and followed by fewer distinct bytes. The escape term follows PPM method C
-(Cleary and Witten 1984), and the interpolation resembles kNN-LM (Khandelwal et al. 2020).
-
-Some models have a similar built-in mechanism (`snn.copy_head`), but it searches only the last 4,096 bytes of the
-context. The datastore works independently of it.
+The model's prediction counts as `escape` additional occurrences. The reference text thus has more influence when the
+match is longer, more frequent, and followed by fewer distinct bytes. The escape term follows PPM method C (Cleary and
+Witten 1984), and the interpolation resembles kNN-LM (Khandelwal et al. 2020).
 """
 
 from __future__ import annotations
@@ -25,12 +22,12 @@ import numpy.typing as npt
 from spikemesh.models.graph import VOCAB_SIZE
 
 BREAK_EVEN_MATCH = 20
-"""The match length at which one occurrence has as much influence as the model.
+"""A match of this many bytes that occurs once in the reference text has as much influence as the model.
 
 The value was tuned on reference texts of 9 KB to 10 MB (docs/findings.md).
 """
 MIN_MATCH, MAX_MATCH = 4, 32
-"""The shortest match that is used and the longest match that is searched for, in bytes."""
+"""The range of match lengths in bytes. Shorter matches are ignored, and longer ones count as `MAX_MATCH`."""
 MAX_OCCURRENCES = 1 << 14
 """The maximum number of occurrences that are counted per lookup."""
 

@@ -4,9 +4,9 @@ A model consists of *populations* (layers of spiking neurons) and sparse weight 
 *synapses*. Every matrix takes spikes as its input, so the engine needs no matrix multiplication. For each neuron that
 fired, it adds the weights of that neuron's outgoing synapses to their targets.
 
-Batches of fewer than 8 texts use *push* mode, which sends each text's spikes to their targets separately. Larger
-batches use *pull* mode, in which each neuron gathers its inputs for 32 texts at once (see `kernels.spiking.events`).
-A text's logits are bit-identical in both modes and do not depend on the rest of the batch.
+Batches of fewer than 8 texts use *push* mode, which does this for one text at a time. Larger batches use *pull* mode,
+in which each target neuron sums over its incoming synapses for 32 texts at once (see `kernels.spiking.events`). A
+text's logits are bit-identical in both modes and do not depend on the rest of the batch.
 
 Some models have a *copy head*. It finds earlier occurrences of the most recent bytes, and raises the logits of the
 bytes that followed those occurrences.
@@ -96,12 +96,12 @@ class EventEngine:
 
     @property
     def num_synapses(self) -> int:
-        """The number of synapses. `int4` stores two per byte, and the count includes padding that fills a byte."""
+        """The number of stored synapses. With `int4`, this includes dummy synapses that fill half-used bytes."""
         return sum(len(synapses.indices) for synapses in self._push.network.synapses)
 
     @property
     def num_bytes(self) -> int:
-        """The memory used by the synapses. The first pull-mode session adds a second copy, which is also counted."""
+        """The memory used by the synapses. It includes a second copy once a session has used pull mode."""
         runners = [runner for runner in (self._push, self._pull) if runner is not None]
         return sum(synapses.num_bytes for runner in runners for synapses in runner.network.synapses)
 
@@ -171,7 +171,7 @@ class Session:
 
 
 class TracingSession(Session):
-    """A single-text session that records every spike. It runs in NumPy and gives bit-identical logits."""
+    """A single-text session that records every spike. It runs in NumPy and gives the same logits as a `Session`."""
 
     def __init__(self, runner: TracingEventRunner, population_names: Sequence[str]) -> None:
         super().__init__(runner, population_names, 1)
@@ -193,8 +193,8 @@ class TracingSession(Session):
     def copy_logits(self) -> Floats | None:
         """Return the copy head's contributions [L, L], or None if the model has no copy head.
 
-        Entry [t, s] is the amount that the copy head added because of position s, in the prediction made after token
-        t. The amount goes to the logit of the byte that the text has at position s.
+        Entry [t, s] is how much the copy head favored copying the byte at position s to position t + 1. This amount
+        was added to that byte's logit.
         """
         if self._tracer.network.copy_head is None:
             return None

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from spikemesh.models import ModelConfig
 
 MAX_BYTES = 1000
-"""The longest text to record. Longer spike plots are unreadable, and `copy_logits` grows quadratically."""
+"""The longest text to record. Plots of longer texts are unreadable, and memory grows quadratically with the length."""
 
 
 class CopySource(NamedTuple):
@@ -86,8 +86,8 @@ def watch(
 ) -> SpikeTrace:
     """Generate `num_bytes` bytes after `prompt` and record the model's activity.
 
-    The generated text is the same as `sample` gives with the same seed. The model runs in NumPy instead of the compiled
-    kernels, so large models are slow.
+    The generated text is the same as `sample` gives with the same seed and temperature. The model runs in NumPy instead
+    of the compiled kernels, so large models are slow.
 
     Args:
         tensors: The dense tensors of a model file.

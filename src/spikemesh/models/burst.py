@@ -41,9 +41,9 @@ PRINTABLE_BYTES = (*b"\t\n\r", *range(ord(" "), ord("~") + 1))
 MAX_NON_ASCII_FRACTION = 0.02
 """A dataset counts as ASCII if at most this fraction of its bytes is outside `PRINTABLE_BYTES`."""
 MAX_COLUMN, COLUMN_DIM = 127, 8
-"""The last column that has its own embedding (later columns share it), and the width of that embedding."""
+"""Each position in a line up to `MAX_COLUMN` has an embedding of width `COLUMN_DIM`. Later positions use the last."""
 MAX_BLOCK_CHANNELS = 1 << 16
-"""Limit on the outputs of a block's input projections: the hidden neurons plus the fast-weight inputs."""
+"""The upper limit on the sum of `d_ff` and the number of inputs to a block's fast weights."""
 
 
 class BurstConfig(ClassicConfig, frozen=True, kw_only=True):
@@ -64,7 +64,11 @@ class BurstConfig(ClassicConfig, frozen=True, kw_only=True):
     fast_weight_heads: Annotated[int, Meta(ge=0, le=64, description="Heads of associative memory per block.")] = 0
     copy_length: Annotated[
         int,
-        Meta(ge=0, le=MAX_COPY_LENGTH, description="Bytes compared to find earlier text to copy. 0 disables copying."),
+        Meta(
+            ge=0,
+            le=MAX_COPY_LENGTH,
+            description="Copy from earlier text that matches up to this many of the latest bytes. 0 disables.",
+        ),
     ] = 16
     leaky_readout: Annotated[bool, Meta(description="Add a fraction of each token's logits to the next token's.")] = (
         True
@@ -115,7 +119,7 @@ class BurstConfig(ClassicConfig, frozen=True, kw_only=True):
     ) -> Iterator[Population | Projection]:
         w_in, hidden = super()._build_block(block, stream, make_population)
         yield w_in
-        if self.fast_weight_heads:  # `Graph` allows no other population between `stream` and a projection from it
+        if self.fast_weight_heads:  # `Graph` requires all projections from `stream` to precede the next population
             fan_in = self._compute_fan_in(self.d_model)
             yield Projection(name=f"{block}.w_memory", sources=(stream,), target=f"{block}.memory", fan_in=fan_in)
         yield hidden

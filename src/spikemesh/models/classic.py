@@ -6,8 +6,10 @@ With u the residual stream, the model computes:
     output head: logits = readout(W_head [h of every block, LIF(u)])
 
 `delay` holds back each neuron's spikes by a fixed number of tokens. `readout` is a leaky integrator that does not
-spike. In the code, a *population* is a layer of LIF neurons, and a *projection* is one of the matrices W. Each
-projection has a fixed random mask that keeps most of its weights at zero.
+spike. The stream u starts as a causal convolution over the embeddings of the last `conv_size` bytes.
+
+In the code, a *population* is a layer of LIF neurons, and a *projection* is one of the matrices W. Each projection has
+a fixed random mask that keeps most of its weights at zero.
 
 The residual stream is real-valued, but it passes through LIF neurons before it reaches a matrix. Every matrix therefore
 multiplies only spikes. This design is the membrane shortcut of MS-ResNet (Hu et al. 2021).
@@ -30,7 +32,7 @@ STREAM_GAIN = 0.5
 HEAD_GAIN = 0.1
 """Initial standard deviation of the logits. It is small so that the first predictions are nearly uniform."""
 
-AxonDelays = Annotated[int, Meta(ge=1, le=32, description="Number of spike delays (0, 1, ... tokens). 1 means none.")]
+AxonDelays = Annotated[int, Meta(ge=1, le=32, description="Delay spikes by 0 to (this value - 1) tokens. 1 disables.")]
 SurrogateSlope = Annotated[
     float, Meta(ge=1e-3, le=1e3, description="Sharpness of the surrogate gradient of a spike. Larger is narrower.")
 ]
@@ -44,7 +46,7 @@ class ClassicConfig(ModelConfig, frozen=True, kw_only=True):
     d_model: Annotated[int, Meta(ge=1, le=1 << 14, description="Width of the residual stream.")] = 512
     d_ff: Annotated[int, Meta(ge=1, le=1 << 16, description="Hidden neurons per block.")] = 1024
     num_layers: Annotated[int, Meta(ge=1, le=64, description="Number of blocks.")] = 1
-    conv_size: Annotated[int, Meta(ge=1, le=32, description="Recent bytes that the input convolution mixes.")] = 4
+    conv_size: Annotated[int, Meta(ge=1, le=32, description="Recent bytes mixed into each token's input.")] = 4
     num_axon_delays: AxonDelays = 4
     density: Annotated[
         float, Meta(ge=1e-4, le=1, description="Fraction of each weight matrix that is trained. The rest stays zero.")

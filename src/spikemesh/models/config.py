@@ -31,4 +31,4 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
     @cached_property
     @abstractmethod
     def graph(self) -> Graph:
-        """The structure of the model. The torch module, the initializer and the inference engine are built from it."""
+        """The model's layers and connections. Training, initialization and inference all work from this graph."""

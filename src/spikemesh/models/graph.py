@@ -9,7 +9,7 @@ The torch module, the inference engine, the initializer and the export to neurom
 
 To process a token, compute the residual stream and then run `Graph.parts` in order:
 
-    stream      = sum_k delay_mix[k] * embedding[token[t - k]] + one row of each n-gram table
+    stream      = sum_k delay_mix[k] * embedding[token[t - k]] + embeddings of the latest n-grams
     population:   turns its input current into spikes, which may be delayed by a few tokens
     projection:   adds weights @ (spikes of its sources) to its target current
     logits      = leaky integral of the readout current + bias + copy head
@@ -17,9 +17,9 @@ To process a token, compute the residual stream and then run `Graph.parts` in or
 The *readout* is a layer of 256 non-spiking neurons, one per byte. The optional *copy head* raises the logits of bytes
 that followed earlier occurrences of the current context.
 
-The tensor `delay_mix` is the kernel of the input convolution, and the tensors `recall.*` belong to the copy head. Each
-`leak_logit` tensor holds the logits of a layer's decay factors. Do not rename tensors: their names seed the random
-masks and the initial weights.
+The tensor `delay_mix` is the kernel of the causal convolution in the first line. The tensors `recall.*` belong to the
+copy head. The sigmoid of a `leak_logit` tensor is the fraction of its potential that each neuron retains per token. Do
+not rename tensors: their names seed the random masks and the initial weights.
 """
 
 from __future__ import annotations
@@ -49,9 +49,9 @@ READOUT = "readout"
 
 MAX_WEIGHTS = 1 << 31
 MAX_COPY_LENGTH = 255
-"""The longest match that the copy head can represent, in bytes."""
+"""The upper limit of `CopyHeadSpec.max_match`."""
 RARE_BYTE_DIVISOR = 8
-"""The fan-in and fan-out of rare bytes are divided by this."""
+"""A byte in `Graph.rare_bytes` has this many times fewer synapses in its embedding row and its readout neuron."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -101,9 +101,9 @@ class Population:
 class Projection:
     """A sparse weight matrix `<name>.weight` [outputs, inputs] that maps spikes to a current.
 
-    Its input is the concatenated spikes of the populations named in `sources`. In `Graph.parts`, a projection must
-    follow its last source, with no other population in between. Only the residual stream can be the target of more than
-    one projection.
+    Its input is the concatenated spikes of the populations named in `sources`. In `Graph.parts`, a projection must come
+    after its last source and before the next population. Only the residual stream can be the target of more than one
+    projection.
     """
 
     name: str
@@ -124,9 +124,9 @@ class Projection:
 class NgramTable:
     """An embedding table [num_rows, width] that is added to some channels of the residual stream.
 
-    The row is chosen by a hash of the last `order` bytes, so different n-grams can share a row. There are two special
-    orders: `WORD` hashes the letters of the current word, and `LINE` uses the column within the current line. The
-    tensor is named `ngrams.<order>`, `ngrams.word` or `ngrams.line`.
+    The row is chosen by a hash of the last `order` bytes, so different n-grams can share a row. `order` can also be one
+    of two special values. `WORD` hashes the letters of the current word, and `LINE` uses the position within the
+    current line of text. The tensor is named `ngrams.<order>`, `ngrams.word` or `ngrams.line`.
     """
 
     order: int
@@ -155,16 +155,17 @@ class NgramTable:
 class CopyHeadSpec:
     """The size of the copy head, which is implemented in `snn.copy_head`.
 
-    The head's tensors are:
+    A *match* is an earlier occurrence of the most recent bytes. Each match gets a score, and raises the logit of the
+    byte that followed it according to that score. The head's tensors are:
 
-    - `recall.agreement` [max_match]: the log score of an earlier match of each length.
+    - `recall.agreement` [max_match]: the log score of a match of each length.
     - `recall.decay_logit`: the logit of the factor by which a score decays per token of distance.
-    - `recall.prior`: the log of the total score below which matches have little effect.
+    - `recall.prior`: matches have little effect while their total score is well below `exp(prior)`.
     - `recall.gain`: the scale of the output.
     """
 
     max_match: int
-    """The longest suffix that is compared, in bytes."""
+    """The maximum length of a match in bytes. Longer matches count as this length."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -233,7 +234,7 @@ class Graph:
         return {part.weight_name: part for part in self.parts if isinstance(part, Projection)}
 
     def num_channels(self, current: str) -> int:
-        """Return the width of the named current. A fast-weight memory has more inputs than neurons."""
+        """Return the width of the named current. With fast weights, the current is wider than its population."""
         if current in (STREAM, READOUT):
             return self.d_model if current == STREAM else VOCAB_SIZE
         population = self.populations[current]
@@ -315,7 +316,7 @@ class Graph:
 
 
 def sigmoid(logit: npt.NDArray[Any]) -> npt.NDArray[np.float32]:
-    """Convert a `leak_logit` or `decay_logit` tensor to a decay factor, rounding only once to float32."""
+    """Convert a `leak_logit` or `decay_logit` tensor to float32 decay factors, computing in float64 for accuracy."""
     with np.errstate(over="ignore"):
         result: npt.NDArray[np.float32] = (1 / (1 + np.exp(-logit.astype(np.float64)))).astype(np.float32)
     return result

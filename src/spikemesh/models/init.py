@@ -4,16 +4,16 @@ A *population* is a layer of spiking neurons, and a *current* is its real-valued
 matrix with a fixed random mask, and its unmasked weights are *synapses*. Layers are initialized in order on a sample of
 real text, because each layer's input depends on the layers before it. Each layer takes three steps:
 
-1. Fluctuation-driven weights (Rossbroich, Gygax & Zenke 2022). Weights have zero mean and standard deviation
-   gain / sqrt(fan_in * rate), where `fan_in` is the number of synapses per neuron and `rate` is the firing rate of the
-   inputs. A neuron's input then has a standard deviation of about `gain`, which the projection specifies. Spikes are
-   caused by fluctuations of the input and not by its mean.
+1. Fluctuation-driven weights (Rossbroich, Gygax & Zenke 2022). Weights have zero mean, so that spikes are caused by
+   fluctuations of the input. Each projection specifies `gain`, the desired standard deviation of its output. To achieve
+   it, the weights get the standard deviation gain / sqrt(fan_in * rate), where `fan_in` is the number of synapses per
+   neuron and `rate` is the firing rate of the inputs.
 2. Rate calibration. Bisection finds the threshold at which each neuron fires at `target_rate` on the sample. A
    *bursting* neuron emits one spike per multiple of its threshold, up to 3 per token. A threshold near zero would make
-   it emit 3 spikes at almost every token, so such thresholds are raised and the neuron stays below the target rate.
-3. Balance under spike-timing-dependent plasticity (STDP). A common offset is added to each neuron's incoming weights.
-   The offset controls how closely the neuron follows the total activity of its inputs. Bisection finds the offset at
-   which STDP would change the weights least (see `snn.plasticity`). Step 2 is repeated for every trial offset.
+   it emit 3 spikes at almost every token, so such a threshold is raised, even if the neuron then fires too rarely.
+3. Balance under spike-timing-dependent plasticity (STDP, see `snn.plasticity`). Training does not use STDP. It serves
+   only as a criterion for choosing one offset per neuron, which is added to all of the neuron's incoming weights.
+   Bisection finds the offset at which STDP would change the weights least. Step 2 is repeated for every trial offset.
 
 The same config, sample and seed give bit-identical weights on every machine, with any kernel backend and thread count.
 Random numbers come from a counter-based generator, and no result depends on a math library's rounding.
@@ -22,7 +22,8 @@ The neurons of a layer are independent, so they are sampled, calibrated and writ
 few rows. Memory holds only one tile, the residual stream and bit-packed spikes, never the whole model.
 
 Two optional parts of a model are written without calibration. *Fast weights* are an associative memory that is updated
-at every token. The *copy head* predicts bytes from earlier *matches* of the current context.
+at every token. The *copy head* looks for *matches*, which are earlier occurrences of the most recent bytes. It scores
+each match, and raises the logit of the byte that followed it.
 
 Shapes: L tokens per sequence, B sequences in the sample, D model width, N neurons, H fast-weight heads.
 """
@@ -60,18 +61,18 @@ if TYPE_CHECKING:
 Tokens = npt.NDArray[np.int64]
 
 MIX_STD = 0.5
-"""Initial standard deviation of the input convolution's weights."""
+"""Initial standard deviation of the weights of the convolution over the byte embeddings."""
 NGRAM_STD = 0.5
 GATE_WEIGHT_SCALE = 2.0**-10
-"""Scale of the initial weights of the gate that controls how strongly a fast-weight head is written.
+"""Shrinks the initial weights that compute the *gate* of the fast weights. The gate sets the strength of each write.
 
-The scale is tiny so that the gate starts near 0, where each write corrects half of the memory's prediction error. It is
-not exactly 0, because a zero weight in a model file means that there is no synapse.
+With tiny weights, the gate starts near 0, which means half strength. The weights cannot be exactly 0, because a zero in
+a model file means that there is no synapse.
 """
 MEAN_BURST_SIZE = 2
-"""Typical spikes per burst. A bursting neuron is calibrated to fire with a probability of `target_rate` / 2."""
+"""Typical spikes per burst. To reach `target_rate`, a bursting neuron should fire at `target_rate` / 2 of tokens."""
 MATCH_LOGIT_RANGE = -4.0, 2.0
-"""Initial log scores that the copy head gives a match of one byte and a match of the maximum length."""
+"""Initial log scores of the shortest and the longest match. The lengths in between are interpolated linearly."""
 COPY_DECAY_RATE = 0.002
 """Initial fraction by which a match's score shrinks per token of distance."""
 RATE_STEPS = 12
@@ -79,7 +80,7 @@ RATE_STEPS = 12
 DRIFT_STEPS = 11
 """Bisection steps for a weight offset."""
 MAX_OFFSET = 2.0
-"""Search range of the weight offset, in standard deviations of the neuron's weights."""
+"""The largest weight offset that is tried, in standard deviations of the neuron's weights."""
 
 
 def initialize(
@@ -180,7 +181,7 @@ class _Initializer:
         channels = np.arange(d_model)
         embedding = self._init_embedding()
         mix = self.writer.sample_normals("delay_mix", range(conv_size), d_model, MIX_STD)
-        mix[channels % conv_size, channels] = 1.0  # each channel starts out dominated by one of the last tokens
+        mix[channels % conv_size, channels] = 1.0  # channel c starts out dominated by the token c % conv_size steps ago
         self.writer.put("delay_mix", 0, mix)
         u = _convolve_embeddings(embedding, mix, self.tokens)
         context = np.pad(self.tokens.T, ((self.graph.history_length, 0), (0, 0)), constant_values=-1)
@@ -277,7 +278,7 @@ class _Initializer:
         name, fan_in = projection.weight_name, projection.fan_in
         ((_, columns),) = self.writer.write_mask(name, rows)
         weights = self.writer.sample_normals(name, rows, fan_in, projection.gain / math.sqrt(fan_in * source.rate))
-        levels = len(source.spikes)  # each burst level is a separate input with the same weight
+        levels = len(source.spikes)  # a burst of n spikes is treated as n binary inputs that share one weight
         columns = np.concatenate([columns + k * source.num_inputs for k in range(levels)], axis=1)
         return IncomingSynapses(columns, np.tile(weights, levels), source.stacked_bits, source.num_inputs * levels)
 

@@ -13,8 +13,8 @@ construction. The state consists of:
 - A window of recent bytes. The embeddings read it, and so does the optional *copy head*, which predicts bytes from
   earlier occurrences of the current context.
 
-Shapes: B batch, L tokens, D model width, N neurons in a population. Internal activations have the axes [L, B, N]. With
-the compiled sparse kernels, they are stored neuron by neuron instead of token by token (see `snn.memory_format`).
+Shapes: B batch, L tokens, D model width, N neurons in a population. Internal activations have the axes [L, B, N], but
+their order in memory depends on the kernels in use (see `snn.memory_format`).
 """
 
 from __future__ import annotations
@@ -60,9 +60,9 @@ class ModelState:
     fast_weights: Mapping[str, Tensor]
     """The memory of each population with fast weights. See `snn.fast_weights`."""
     num_generated: int = 0
-    """How many of the latest tokens the model generated itself, counting the input of the next `forward` call.
+    """How many of the latest tokens the model generated itself. The copy head avoids copying from these tokens.
 
-    The copy head uses this to avoid copying the model's own output.
+    The caller sets this before each `forward` call, and includes the tokens that it passes to that call.
     """
 
     def reset_rows(self, rows: Tensor) -> ModelState:
@@ -123,7 +123,7 @@ class SpikingLM(nn.Module):
             self.embedding = nn.Parameter(torch.zeros(VOCAB_SIZE, self.graph.d_model))
         else:
             self.embedding = linear_cls(get_mask(self.graph.embedding_name, VOCAB_SIZE, self.graph.d_model))
-        # The input convolution. Its attribute name is fixed because tensor names seed the initial weights.
+        # The kernel of a causal convolution over the embeddings. Do not rename it: its name seeds its initial weights.
         self.delay_mix = nn.Parameter(torch.zeros(self.graph.conv_size, self.graph.d_model))
         self._sources = {name for projection in self.graph.projections.values() for name in projection.sources}
         self._fused: dict[tuple[str, ...], FusedProjections] = {}
@@ -209,7 +209,7 @@ class SpikingLM(nn.Module):
         for part in self.graph.parts:
             module = self.get_submodule(part.name)
             if isinstance(part, Population):
-                # Unless the input is the residual stream, no other population reads it, so pop it to free memory.
+                # Only this population reads its own current, so pop it to free memory. Keep the shared residual stream.
                 x = currents[part.reads] if part.reads else currents.pop(part.name)
                 if part.fast_weights:
                     x, fast_states[part.name] = fast_weights(x, previous.fast_weights[part.name])
@@ -263,8 +263,8 @@ class SpikingLM(nn.Module):
     def _embed_ngrams(self, context: Tensor, length: int) -> Tensor | None:
         """Sum the n-gram embeddings of the last `length` tokens of `context`, or return None if the model has none.
 
-        The result is [L, B, channels]. It covers the residual stream only up to the last channel that any table adds
-        to.
+        The result is [L, B, C], to be added to the first C channels of the residual stream. The tables do not affect
+        the other channels.
         """
         if not self.graph.ngrams:
             return None

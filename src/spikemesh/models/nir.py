@@ -1,4 +1,6 @@
-"""Export a model to the Neuromorphic Intermediate Representation (NIR, Pedersen et al. 2024).
+"""Export a model to the Neuromorphic Intermediate Representation (NIR), a file format for spiking network simulators.
+
+NIR is described by Pedersen et al. 2024. An *importer* is a library that loads a NIR file into a simulator.
 
 A spikemesh model is a `Graph` of *populations* (layers of spiking neurons) and *projections* (weight matrices). Its
 last layer, the *readout*, consists of non-spiking neurons that produce the logits.
@@ -22,9 +24,9 @@ therefore becomes three NIR neurons with 1, 2 and 3 times its threshold. All thr
 a token takes two steps, each with a decay of sqrt(beta). In the first step the byte arrives, the neurons fire and the
 logits are read. In the second step, the spike of the lowest-threshold neuron forces the other two to reset.
 
-`to_nir_core` exports only the spiking layers, in a subset of NIR that all importers (the simulators that load NIR)
-support. The subset has Linear nodes, and LIF nodes in which all neurons have the same parameters. A population with
-differing parameters becomes a subgraph with one LIF node per distinct set of parameters.
+`to_nir_core` exports only the spiking layers, in a subset of NIR that all importers support. The subset has Linear
+nodes, and LIF nodes in which all neurons have the same parameters. A population whose neurons differ becomes a subgraph
+with one LIF node per distinct set of parameters.
 """
 
 from __future__ import annotations
@@ -125,10 +127,12 @@ def to_nir_graph(config: ModelConfig, tensors: Tensors, *, dt: float = DEFAULT_D
 def to_nir_core(config: ModelConfig, tensors: Tensors, *, dt: float = DEFAULT_DT) -> Any:
     """Convert the spiking layers of a model to a `nir.NIRGraph`. The caller runs the embedding, delays and readout.
 
-    The graph's input is one vector. It starts with the residual stream [d_model]. Then, for each population with axonal
-    delays, it has one value per neuron: that neuron's output spike, after the caller has delayed it. Pass 0 for neurons
-    whose delay is zero, because the graph forwards their spikes itself. The graph's output is the spikes of all
-    populations, concatenated in execution order.
+    The graph's output is the spikes of all populations, concatenated in execution order. Its input is one vector that
+    concatenates:
+
+    1. The embedded bytes [d_model], with the input convolution already applied.
+    2. For each population with axonal delays, one value per neuron. If a neuron has a delay of k tokens, pass the spike
+       that the graph output for it k tokens ago. If k is 0, pass 0, because the graph forwards that spike itself.
 
     Raises:
         InvalidData: The tensors do not match `config`, or a neuron has beta = 0 or beta = 1.
@@ -266,8 +270,8 @@ def _make_lif(tensors: Tensors, name: str, timing: Timing, multiple: int = 1) ->
 def _make_burst_subgraph(tensors: Tensors, name: str, timing: Timing) -> Any:
     """Build the subgraph of a bursting population, which maps each neuron's input to its spike count.
 
-    In a token's second step, `reset` drives the two higher-threshold neurons to fire, which resets them.
-    `without_resets` subtracts these two forced spikes, so the count in the second step is 0.
+    In a token's second step, the node `reset` forces the two higher-threshold neurons to fire, which resets them. The
+    node `without_resets` subtracts these two forced spikes, so the count in the second step is 0.
     """
     nir, threshold = _import_nir(), tensors[f"{name}.threshold"]
     size, levels = len(threshold), [f"level_{k}" for k in range(1, MAX_BURST + 1)]
@@ -316,7 +320,8 @@ def _make_uniform_population(tensors: Tensors, name: str, timing: Timing) -> Any
 def _number_nodes(nodes: Nodes, edges: Edges) -> tuple[Nodes, Edges]:
     """Prefix the node names with numbers, so that alphabetical order is execution order.
 
-    A NIR file sorts nodes by name. Importers use nirtorch 2.6, which fails if a subgraph precedes its inputs.
+    A NIR file sorts nodes by name. Importers rely on nirtorch 2.6, which fails if a subgraph is listed before the nodes
+    that feed it.
     """
     names = {name: f"n{number:03}_{name}" for number, name in enumerate(nodes)}
     named = {names[name]: node for name, node in nodes.items()}

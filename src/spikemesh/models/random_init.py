@@ -36,7 +36,7 @@ Columns = npt.NDArray[np.int32]
 MAX_TILE_ROWS = 256
 """Maximum rows per tile. Tiles have a multiple of 8 rows, so that their packed masks start at whole bytes."""
 MAX_TILE_SYNAPSES = 1 << 19
-"""Tiles with a large fan-in have fewer rows, in order to stay below this number of synapses."""
+"""If the fan-in is large, tiles get fewer rows (but at least 8) to stay within this number of synapses."""
 
 
 class WeightSink(Protocol):
@@ -45,8 +45,8 @@ class WeightSink(Protocol):
     def put(self, name: str, start: int, values: npt.NDArray[Any]) -> None:
         """Store the 1-D array `values` in the tensor `name`, starting at index `start`.
 
-        `name` identifies the flat parameter vector or a packed mask. The caller may reuse the memory of `values` after
-        this call, so copy the values if they are needed later.
+        `name` identifies the flat parameter vector or a packed mask. The caller may overwrite `values` after this
+        call, so the sink must not keep a reference to it.
         """
 
 
@@ -81,7 +81,7 @@ class WeightWriter:
             end += tensor.num_coordinates
 
     def put(self, name: str, start: int, values: Floats) -> None:
-        """Write `values` to the model tensor `name`. The index `start` counts only trainable values."""
+        """Write `values` to the model tensor `name`, starting at its `start`-th trainable value."""
         self.sink.put(INITIAL_WEIGHTS_KEY, self._offsets[name] + start, values.reshape(-1))
 
     def sample_normals(self, name: str, rows: range, count: int, std: float) -> Floats:
@@ -167,7 +167,8 @@ def pack_mask(row_groups: Sequence[Columns], num_columns: int) -> Bits:
     """Pack a mask into bits (row-major, most significant bit first) without building the dense mask.
 
     Args:
-        row_groups: Column indices [R, K] of the ones, for consecutive groups of rows. They must ascend in each row.
+        row_groups: One array [R, K] per group of consecutive rows. Each row lists the columns of its synapses in
+            ascending order.
     """
     num_rows, ones = 0, []
     for columns in row_groups:

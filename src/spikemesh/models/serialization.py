@@ -83,8 +83,8 @@ def model_from_dense_tensors(
 ) -> SpikingLM:
     """Build a model from the result of `to_dense_tensors`, treating each nonzero weight as a synapse.
 
-    Unlike `model_from_flat_tensors`, this function does not check the fan-ins. Merging models with different masks
-    gives more synapses per neuron than the config specifies, and such a model must still load for evaluation.
+    Unlike `model_from_flat_tensors`, this function does not check the fan-ins. That lets it load a merge of models with
+    different masks, which has more synapses per neuron than the config specifies.
 
     Raises:
         InvalidData: If the tensors do not match `config`.

@@ -20,15 +20,17 @@ class OuterConfig(BaseConfig, frozen=True, kw_only=True):
     outer_momentum: Annotated[float, Meta(ge=0, le=0.99, description="Momentum on each worker's own updates.")] = 0.3
     update_ema_gain: Annotated[
         float,
-        Meta(ge=0, le=20, description="Gain on a moving average of past updates. Needs outer_momentum = 0."),
+        Meta(
+            ge=0, le=20, description="Add this multiple of a moving average of past updates. Needs outer_momentum = 0."
+        ),
     ] = 0.0
-    error_decay: Annotated[float, Meta(ge=0, le=1, description="Fraction of unsent changes kept each round.")] = 0.95
+    error_decay: Annotated[float, Meta(ge=0, le=1, description="Fraction of unsent changes to carry over.")] = 0.95
     topk_fraction: Annotated[float, Meta(ge=1e-5, le=1, description="Fraction of parameters sent per update.")] = 0.25
     weight_exponent: Annotated[
-        float, Meta(ge=0, le=2, description="Scale updates by 1 / (number of workers) ** exponent. 1 averages them.")
+        float, Meta(ge=0, le=2, description="Divide each update by (number of workers) ** this value. 1 averages them.")
     ] = 0.85
     exclusive_rows: Annotated[
-        bool, Meta(description="Compensate for weight_exponent in n-gram rows that only one worker updates.")
+        bool, Meta(description="Scale up updates to n-gram embedding rows that no other worker updates.")
     ] = False
 
     def __post_init__(self) -> None:

@@ -4,8 +4,8 @@ The *merged weights* are the initial weights plus the updates of all workers. Ea
 the number of workers, much like an average. A row that only one worker updates, an *exclusive* row, would therefore
 learn too slowly, so the outer optimizer scales its updates back up.
 
-To find the exclusive rows, the tracker predicts each table by adding this worker's last update to the merged weights.
-If a row differs from that prediction one round later, another worker must have changed it.
+To find the exclusive rows, the tracker predicts what each table will be if only this worker's update is added to the
+merged weights. If a row differs from that prediction one round later, another worker must have changed it.
 
 A *coordinate* is an index into the flat vector of all trainable parameters.
 
@@ -25,7 +25,7 @@ from spikemesh.coordinates import TensorSpec
 Floats = npt.NDArray[np.float32]
 
 MIN_STREAK = 2
-"""A row becomes exclusive after this worker has updated it this many times while no other worker did.
+"""A row becomes exclusive after a *streak* of this many updates by this worker, with none by another worker in between.
 
 A single update is not enough evidence, because another worker's update to the row may still be in transit.
 """
@@ -63,7 +63,8 @@ class ExclusiveRowTracker:
     def find_exclusive(self, weights: Floats) -> npt.NDArray[np.int64]:
         """Return the sorted coordinates of all exclusive rows.
 
-        First, reset the streak of each row that another worker has changed in the merged `weights` [A].
+        The method first compares the merged `weights` [A] with the prediction, and resets the streak of each row that
+        differs.
         """
         coordinates = [np.empty(0, np.int64)]
         for table in self._tables.values():
@@ -73,7 +74,10 @@ class ExclusiveRowTracker:
         return np.concatenate(coordinates)
 
     def record_update(self, weights: Floats, indices: npt.NDArray[np.integer], values: Floats) -> None:
-        """Record that this worker's update will add `values` to the merged `weights` [A] at `indices`."""
+        """Predict the next merged weights as `weights` [A] plus this worker's update, and extend its rows' streaks.
+
+        The update adds `values` at the sorted coordinates `indices`.
+        """
         for table in self._tables.values():
             in_table = slice(*np.searchsorted(indices, (table.span.start, table.span.stop)))
             rows, channels = np.divmod(indices[in_table] - table.span.start, table.expected.shape[1])

@@ -107,7 +107,7 @@ class Layout:
 
 
 def iter_parameters(model: nn.Module) -> Iterator[tuple[str, Tensor, AnyLinear | None]]:
-    """Yield `(name, parameter, layer)` in name order. `layer` is the masked layer that owns the parameter, or None."""
+    """Yield `(name, parameter, layer)` in name order. `layer` is None unless the parameter is a masked weight."""
     layers = {
         f"{name}.weight" if name else "weight": module
         for name, module in model.named_modules()

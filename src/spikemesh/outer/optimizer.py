@@ -1,8 +1,8 @@
 """The outer optimizer: DiLoCo (Douillard et al. 2023) with top-k sparsification and error feedback.
 
 A worker trains locally for one *round* and then publishes the change in its weights. Unlike in DiLoCo, there is no
-synchronous all-reduce. Each worker applies momentum to its own update, and every machine adds the published updates to
-the initial weights as they arrive. The result is the *merged weights*. `spikemesh.outer.step` has the equations.
+synchronous all-reduce. Each worker applies momentum to its own update. Every machine keeps a running sum of the initial
+weights and all updates that it has received, the *merged weights*. `spikemesh.outer.step` has the equations.
 
 The optimizer tracks two parameter vectors. The *base* weights are the latest merged weights. The *live* weights are the
 weights in the model, and equal the base plus the unpublished *local update*. Updates from other workers are added to
@@ -44,7 +44,7 @@ class Update:
     delta: bytes
     """The sparse, quantized weight change, encoded as bytes (see `spikemesh.codec.delta`)."""
     weight: int
-    """The coefficient by which receivers multiply the delta, as an integer in which `WEIGHT_ONE` means 1.0."""
+    """The factor by which every machine multiplies `delta` when merging it. The integer `WEIGHT_ONE` means 1.0."""
     num_tokens: int
     """The number of tokens trained on in this round."""
     num_sent: int
@@ -60,12 +60,12 @@ class OuterOptimizer:
     Args:
         model: The model being trained. Its `Layout` must match the run's, and its current weights become the base.
         config: Hyperparameters for the momentum, the sparsity and the scaling of updates.
-        fixed_point_exponent: Updates are summed as integer multiples of `2 ** fixed_point_exponent`.
+        fixed_point_exponent: Every value in an update is an integer multiple of `2 ** fixed_point_exponent`.
         lr_multipliers: The relative learning rate of each parameter tensor, by name. By default all are equal. Top-k
             selection ranks each change divided by this multiplier. Otherwise a tensor with a small learning rate would
             rarely be sent.
-        embedding_tables: Names of the 2-D parameters that are embedding tables. With `config.exclusive_rows`, updates
-            to their rows are scaled up if no other worker updates the same rows.
+        embedding_tables: Names of the 2-D parameters that are embedding tables. With `config.exclusive_rows`, the
+            update of a table row is scaled up if no other worker updates that row.
 
     Example:
         outer = OuterOptimizer(model, OuterConfig())
@@ -120,11 +120,13 @@ class OuterOptimizer:
         `rebase` brings it back into the model.
 
         Args:
-            num_authors: The number of workers that contribute to this round, including this one.
-            staleness: How many rounds behind the other workers this update is. A late update is scaled down.
-            is_alone: Whether no other worker has published recently.
-            round_midpoint: The fraction of the run, in [0, 1], that had passed at the middle of this round. Only the
-                moving average of past updates (`config.update_ema_gain`) uses it. None disables that average.
+            num_authors: The expected number of workers in this round, including this one. The more workers there are,
+                the smaller the update's `weight`.
+            staleness: How many rounds this worker fell behind the others during this round. It also reduces `weight`.
+            is_alone: Whether no other worker has published recently, even if `num_authors` expects some to. True turns
+                off the effects of `config.update_ema_gain` and `config.exclusive_rows`.
+            round_midpoint: The fraction of the run, in [0, 1], that had passed at the middle of this round. It is
+                needed only for `config.update_ema_gain`, which has no effect if this is None.
             lr_decay: The learning rate at `round_midpoint` as a fraction of its peak, ignoring warmup.
         """
         weight = compute_contribution_weight(self.config, num_authors, staleness)

@@ -1,34 +1,44 @@
-"""The outer step: momentum, top-k sparsification, quantization and error feedback on flat float32 vectors.
+"""The outer step, which turns one round of a worker's training into a compressed update.
 
 The *merged weights* are the initial weights plus the published updates of all workers. The *local update* is one
-worker's weights after a round of training minus the merged weights (DiLoCo's negative pseudo-gradient). In each round:
+worker's weights after a round of training minus the merged weights (DiLoCo's negative pseudo-gradient). The worker
+sends only the k largest values, and carries the rest over to the next round in `error`:
 
     momentum = outer_momentum * momentum + local_update
     pending  = error_decay * error + momentum
     sent     = quantize(pending where |pending| / lr_multiplier is in the top k)
     error    = pending - sent
 
-All of this runs on the sender, because receivers only add up what is published. Momentum is linear, so applying it on
-each worker is equivalent to applying it once to the sum of their updates. `lr_multiplier` is each tensor's relative
-learning rate. Without the division by it, a tensor with a small learning rate would rarely reach the top k.
+`lr_multiplier` is each tensor's relative learning rate. Without the division by it, a tensor with a small learning rate
+would rarely reach the top k.
 
-With `update_ema_gain`, an exponential moving average (EMA) of past updates replaces momentum (decision 033). Let `t` be
-the fraction of the run that has passed, and `lr_decay` the learning-rate decay factor at that time:
+The sender also chooses a *contribution weight*, roughly 1 / (number of workers), and publishes it next to `sent`. Every
+machine, including the sender, then adds `contribution weight * sent` to its merged weights.
+
+**Moving average.** If `update_ema_gain` is not 0, an exponential moving average (EMA) of past local updates replaces
+momentum (decision 033). The first two equations become:
 
     ema     = 0.9 * ema + 0.1 * t**2 * local_update / lr_decay
-    pending = error_decay * error + local_update + update_ema_gain * lr_decay * ema
+    pending = error_decay * error + local_update + update_ema_gain * swarm_factor * lr_decay * ema
 
-Receivers scale each update down according to the number of workers (`compute_contribution_weight`). That would slow the
-learning of *exclusive rows*, the embedding rows that only this worker updates (decision 035). These rows are therefore
-scaled up by a factor `boost` before they are sent, and they have no EMA:
+- `t` is the fraction of the run that has passed. The factor `t**2` gives early rounds little influence on the EMA. In
+  experiments, the final loss was higher when early rounds counted fully.
+- `lr_decay` is the current learning rate as a fraction of its peak. Dividing by it and later multiplying by it rescales
+  old updates to the current learning rate.
+- `swarm_factor` is 0 for one worker, 1/3 for two, 2/3 for three, and 1 for four or more.
 
-    sent  = quantize(boost * pending)
+**Exclusive rows.** An embedding row is *exclusive* if no other worker updates it (decision 035). The small contribution
+weight would make such a row learn too slowly, so the sender compensates with a factor `boost`. For these rows, `ema` is
+0 and the last two equations become:
+
+    sent  = quantize(boost * pending where |pending| / lr_multiplier is in the top k)
     error = pending - sent / boost
 
 Outer momentum is from DiLoCo (Douillard et al. 2023). Top-k with error feedback is from Stich, Cordonnier and Jaggi
 2018, and SparseLoCo (2025).
 
-A *coordinate* is an index into the flat vector of all trainable parameters, whose length is A.
+A *coordinate* is an index into the flat vector of all trainable parameters, whose length is A. An *author* is a worker
+that publishes updates.
 """
 
 from __future__ import annotations
@@ -46,15 +56,16 @@ from spikemesh.outer.config import OuterConfig
 Floats = npt.NDArray[np.float32]
 
 MAX_SENT_VALUE = 110.0 * (1 << 20)
-"""The largest magnitude that is sent, in units of `2 ** fixed_point_exponent`. Larger values are clipped.
+"""The largest magnitude that is sent, in units of `2 ** fixed_point_exponent`. That is about 1.7 with exponent -26.
 
-It is just below `(127 * 15) << 16`, the largest value that the encoding can represent.
+The quantizer rejects values that are too large to encode, so values are first clipped to this slightly lower limit. The
+part that is clipped off stays in `error`.
 """
 
 
 EMA_DECAY = 0.9
 EMA_FULL_GAIN_AUTHORS = 4
-"""The number of workers at which the EMA has its full gain. The gain rises linearly from 0 for a single worker."""
+"""The number of workers at which `swarm_factor` reaches 1."""
 
 
 @dataclass(frozen=True)
@@ -72,7 +83,7 @@ class EmaCoefficients:
     ) -> EmaCoefficients:
         """Compute the coefficients for a round with `num_authors` workers.
 
-        `round_midpoint` is `t` in the equations of the module docstring, taken at the middle of the round.
+        `round_midpoint` is the fraction of the run that had passed at the middle of the round (`t` in the equations).
         """
         swarm_factor = min(1.0, (num_authors - 1) / (EMA_FULL_GAIN_AUTHORS - 1))
         input_scale = (1 - EMA_DECAY) * round_midpoint**2 / lr_decay if lr_decay else 0.0
@@ -82,11 +93,11 @@ class EmaCoefficients:
 NO_EMA = EmaCoefficients()
 
 MAX_BOOST = 4.0
-"""The largest factor for exclusive rows.
+"""The upper limit of `boost`.
 
-Neighboring values share one quantization scale, which follows the largest of them. The smallest magnitude that can be
-encoded is a quarter of the largest. With a larger factor, the unboosted neighbors of a boosted value would be too small
-to encode accurately.
+The quantizer encodes up to 64 neighboring values with one shared scale, which it fits to the largest of them. A top-k
+value that is below a quarter of the largest is then rounded up to about a quarter. A boost above 4 would therefore
+inflate the unboosted values that share a scale with a boosted one.
 """
 
 
@@ -99,7 +110,7 @@ class RowBoost:
 
     @classmethod
     def for_round(cls, config: OuterConfig, num_authors: int, coordinates: npt.NDArray[np.int64]) -> RowBoost:
-        """Choose the factor that cancels the down-scaling for `num_authors` workers, but at most `MAX_BOOST`."""
+        """Choose the factor that cancels the contribution weight for `num_authors` workers, up to `MAX_BOOST`."""
         return cls(coordinates, min(MAX_BOOST, WEIGHT_ONE / compute_contribution_weight(config, num_authors, 0.0)))
 
 
@@ -128,13 +139,13 @@ class OuterState:
         ema: EmaCoefficients = NO_EMA,
         boost: RowBoost = NO_BOOST,
     ) -> QuantizedDelta:
-        """Update the buffers and return the quantized update to publish. It is not yet scaled by the worker count.
+        """Update the buffers and return `sent`, the quantized update. The contribution weight is not applied to it.
 
         Args:
             local_update: The worker's weights minus the merged weights [A]. This array is overwritten, to avoid
                 allocating another array as large as the model.
             config: The outer optimizer's hyperparameters.
-            fixed_point_exponent: Updates are summed as integer multiples of `2 ** fixed_point_exponent`.
+            fixed_point_exponent: Every sent value is an integer multiple of `2 ** fixed_point_exponent`.
             lr_multipliers: One `(number of parameters, learning-rate multiplier)` pair per tensor, in the order of the
                 flat vector. If empty, all multipliers are 1.
             ema: This round's EMA coefficients.
@@ -170,14 +181,14 @@ class OuterState:
 
 
 def compute_contribution_weight(config: OuterConfig, num_authors: int, staleness: float) -> int:
-    """Compute the coefficient by which receivers multiply an update.
+    """Compute the contribution weight, the coefficient by which every machine multiplies an update when merging it.
 
-    The coefficient is `num_authors ** -weight_exponent / (1 + staleness)`.
+    The sender calls this function. The coefficient is `num_authors ** -weight_exponent / (1 + staleness)`.
 
     Args:
         config: Provides `weight_exponent`.
         num_authors: The number of workers that contribute to this round.
-        staleness: How many rounds behind the other workers the update is. The sender measures this itself.
+        staleness: How many rounds the sender fell behind the other workers while it trained this update.
 
     Returns:
         The coefficient as an integer in which `WEIGHT_ONE` means 1.0, clamped to 1..WEIGHT_ONE.

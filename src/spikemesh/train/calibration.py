@@ -38,7 +38,7 @@ from spikemesh.train.data.corpus import take_eval_sequences
 from spikemesh.train.data.documents import Text
 
 MAX_FACTOR = 16.0
-"""The search covers factors from 1/16 to 16. A population that needs a factor outside this range is unchanged."""
+"""The search covers factors from 1/16 to 16. If none of them reaches the target, the thresholds stay unchanged."""
 MAX_BISECTIONS = 40
 """This many bisection steps narrow the search range to float32 resolution."""
 
@@ -69,7 +69,7 @@ class CalibrationReport:
     def unconverged(self) -> tuple[str, ...]:
         """The names of the populations that missed their target rate.
 
-        Such a population either never fires, or its rate jumps past the target as the factor changes.
+        Such a population cannot reach the target with any allowed factor, or its rate jumps over the target.
         """
         return tuple(result.name for result in self.populations if not result.converged)
 
@@ -126,16 +126,18 @@ def calibrate(
     """Scale the thresholds of `model` in place, so that each population fires at its target rate.
 
     The result is deterministic. Populations that are already on target are not changed, so a second call has no effect.
-    A population that cannot reach its target keeps its thresholds. The rate changes in discrete jumps as the factor
-    changes. If one jump skips the target, the factor on the closer side of that jump is used.
+    If no factor from 1/16 to 16 reaches a population's target, the population keeps its thresholds.
+
+    Spikes are discrete, so a rate changes in jumps as the factor changes. If the rate jumps over the target, the factor
+    just before or just after the jump is used, whichever gives the closer rate.
 
     Args:
         model: The model to modify.
         target_rates: Spikes per neuron and token, by population name.
         tokens: Calibration data [B, L]. It is processed in one batch, which needs memory for about five float32
             values per token and hidden neuron.
-        tolerance: The allowed deviation, relative to the target. A very small tolerance cannot be met: repeated text
-            gives a neuron many identical inputs, which all cross its threshold at once and make the rate jump.
+        tolerance: The allowed deviation, relative to the target. A very small tolerance may be impossible to meet,
+            because the rate changes in jumps.
         progress: Receives one step per population.
 
     Returns:

@@ -25,13 +25,13 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     batch_size: Annotated[int, Meta(ge=1, le=1 << 16, description="Sequences per step.")] = 8
     seq_len: Annotated[int, Meta(ge=2, le=1 << 16, description="Bytes per sequence.")] = 128
     tbptt_sequences: Annotated[
-        int, Meta(ge=1, le=1 << 16, description="Sequences over which neuron state is carried. 1 resets it every step.")
+        int, Meta(ge=1, le=1 << 16, description="Consecutive sequences to read before the neuron state is reset.")
     ] = 1
 
     learning_rate: Annotated[float, Meta(ge=0, le=10, description="Peak learning rate (LR).")] = 0.07
     lr_base_fan_in: Annotated[
         float,
-        Meta(ge=0, le=1e9, description="Scale each matrix's LR by this value / its inputs per neuron. 0 disables."),
+        Meta(ge=0, le=1e9, description="Multiply each matrix's LR by (this value / inputs per neuron). 0 disables."),
     ] = 0.0
     """The fan-in (number of inputs per neuron) at which a weight matrix uses the unscaled learning rate.
 
@@ -43,7 +43,7 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     min_lr_ratio: Annotated[float, Meta(ge=0, le=1, description="Final LR as a fraction of the peak LR.")] = 0.02
     beta1: Annotated[float, Meta(ge=0, le=0.9999, description="AdamW first-moment decay.")] = 0.9
     swarm_beta1: Annotated[
-        float, Meta(ge=0, le=0.9999, description="Replaces beta1 while other workers are training. 0 keeps beta1.")
+        float, Meta(ge=0, le=0.9999, description="Used instead of beta1 while other workers train too. 0 disables.")
     ] = 0.0
     beta2: Annotated[float, Meta(ge=0, le=0.999999, description="AdamW second-moment decay.")] = 0.99
     weight_decay: Annotated[float, Meta(ge=0, le=10, description="Weight decay. Embeddings have none.")] = 0.0
@@ -64,8 +64,9 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
 
         Args:
             progress: Fraction of the run that has passed, in [0, 1].
-            own_progress: Steps taken by this worker, as a fraction of `num_steps`. It gives a worker that joins late
-                its own warmup. Without one, Adam's first steps would move every weight by the full learning rate.
+            own_progress: Steps taken by this worker, as a fraction of `num_steps`. Warmup follows the smaller of the
+                two fractions, so a worker that joins late also warms up. Otherwise its first Adam steps would move
+                every weight by the full learning rate.
         """
         warmup = min(1.0, min(progress, own_progress) / self.warmup_ratio) if self.warmup_ratio > 0 else 1.0
         return self.learning_rate * warmup * self.lr_decay_at(progress)

@@ -44,9 +44,9 @@ def evaluate_loss(model: SpikingLM, sequences: npt.NDArray[np.int64], progress: 
 
 
 def streaming_loss(model: SpikingLM, batches: Sequence[TBPTTBatch], progress: Progress = SILENT) -> float:
-    """Return the mean loss on consecutive batches from `take_eval_spans`, carrying neuron state between them.
+    """Return the mean loss on `batches`, each of which continues the texts of the one before (see `take_eval_spans`).
 
-    The state is reset wherever a new document (a file, or a row of a dataset) starts.
+    The neuron state is carried between batches, and reset where a new document (a file or a dataset row) starts.
     """
     total, state = 0.0, None
     progress.begin("measuring the streaming loss", len(batches), "batches")

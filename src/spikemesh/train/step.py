@@ -34,7 +34,7 @@ class StepResult:
 class AdamW:
     """AdamW (Loshchilov and Hutter 2019) with per-tensor learning rates, using PyTorch's fused kernel.
 
-    Constructing `torch.optim.AdamW` would import PyTorch's compiler, which takes 140 MB of memory and one second.
+    This class replaces `torch.optim.AdamW`, whose constructor imports PyTorch's compiler (140 MB and one second).
     """
 
     def __init__(self, model: SpikingLM, train_config: TrainConfig) -> None:
@@ -47,7 +47,7 @@ class AdamW:
         """The first and second moments of the gradient, by parameter name."""
         self.num_steps = 0
         self.in_swarm = False
-        """Whether other workers are training too. If so, a nonzero `swarm_beta1` replaces `beta1` (decision 033)."""
+        """Whether other workers train too. If so, `swarm_beta1` from the config replaces `beta1` if nonzero."""
 
     @property
     def lr_multipliers(self) -> dict[str, float]:

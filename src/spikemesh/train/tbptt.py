@@ -4,8 +4,8 @@ The model's recurrent neuron state is carried from each sequence to the one that
 stop at the boundary. `TrainConfig.tbptt_sequences` sets how many sequences are chained in this way. With 1, no state is
 carried and all batches are independent.
 
-A batch is continued `INTERLEAVE_STEPS` steps later instead of at the next step, so that the model does not overfit to
-one passage.
+If consecutive steps read consecutive sequences, the model would overfit to that passage. Several passages therefore
+take turns: the text that step `s` reads is continued at step `s + INTERLEAVE_STEPS`.
 """
 
 from __future__ import annotations

@@ -66,7 +66,7 @@ class Trainer:
         text: The part of the training text that this worker trains on.
         seed: This worker's seed for sampling batches.
         held_out: Text for `evaluate`, which no worker trains on.
-        fixed_point_exponent: Updates are summed as integer multiples of `2 ** fixed_point_exponent`.
+        fixed_point_exponent: Every value in an update is an integer multiple of `2 ** fixed_point_exponent`.
         sparse: Whether to store only the unmasked weights instead of dense matrices. None picks the faster form.
             Updates and saved states have the same format either way.
         device: The PyTorch device to train on.
@@ -104,8 +104,8 @@ class Trainer:
         self._runner, self._held_out = TBPTTRunner(text, train_config, seed=seed), held_out
         self._step = self._round_steps = 0
         self._progress = 0.0
-        # Whether other workers exist is known only after the first round. Assume that they do, because using
-        # `swarm_beta1` matters most in that round.
+        # With `in_swarm`, AdamW uses the `beta1` that is tuned for training alongside other workers. That helps most in
+        # the first round, but we learn whether there are other workers only when it ends. Until then, assume there are.
         self._optimizer.in_swarm = True
 
     @property
@@ -121,7 +121,7 @@ class Trainer:
     def evaluate(self) -> float | None:
         """Return the loss on one batch of held-out text in nats per byte, or None if there is no such text.
 
-        The result is the loss of the merged weights only before the first step of a round. Later, the model also
+        Call this before the first step of a round to measure the merged weights. After that step, the model also
         contains this worker's unpublished changes.
         """
         if self._held_out is None:
@@ -179,9 +179,11 @@ class Trainer:
         """End the round and return the update to publish.
 
         Args:
-            num_authors: The number of workers that contribute to this round, including this one.
-            staleness: How many rounds behind the other workers this update is. A late update is scaled down.
-            is_alone: Whether no other worker has published an update recently.
+            num_authors: The expected number of workers in this round, including this one. The more workers there are,
+                the less each update counts.
+            staleness: How many rounds this worker fell behind the others during this round. A late update counts less.
+            is_alone: Whether no other worker has published recently, even if `num_authors` expects some to. True turns
+                off the options for training with others, such as `swarm_beta1` and `update_ema_gain`.
 
         Raises:
             ValueError: If no step was taken in this round.

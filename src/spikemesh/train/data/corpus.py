@@ -36,7 +36,7 @@ HELD_OUT_PERCENT = 5
 MAX_HELD_OUT_PERCENT = 10
 
 MAX_SHARD_IMBALANCE = 4
-"""If the mean shard would be more than this many times the smallest, the text is cut into equal pieces instead."""
+"""Shards consist of whole documents only if the mean shard size is then at most this many times the smallest size."""
 
 MAX_UNSPLIT_BYTES = 64 << 10
 """A document up to this size is held out entirely or not at all. A larger document has its last 5% held out."""
@@ -62,8 +62,8 @@ class Corpus:
     def standard_library(cls) -> Corpus:
         """Load the source code of the running Python's standard library, without tests and installed packages.
 
-        Unlike in `from_documents`, even large documents are held out entirely or not at all. The project's recorded
-        benchmark results use this split, and a different split would not be comparable with them.
+        Each file is held out entirely or not at all, whereas `from_documents` would hold out the end of a large file.
+        This split is kept so that losses stay comparable with the project's recorded benchmark results.
         """
         documents = sorted(_iter_stdlib_documents(Path(sysconfig.get_path("stdlib"))), key=lambda d: d.name)
         train = tuple(d for d in documents if not _is_held_out(d.name))
@@ -157,7 +157,7 @@ class TBPTTBatch(NamedTuple):
     tokens: npt.NDArray[np.int64]
     """The sequences [B, L + 1]."""
     resets: npt.NDArray[np.bool_]
-    """A mask [B, L] of the input tokens that start a document or a span, where neuron state is reset."""
+    """A mask [B, L] that is true where a token starts a document or a span. The neuron state is reset there."""
 
 
 def sample_tbptt_batch(
@@ -240,8 +240,10 @@ def _split(documents: Sequence[Document]) -> _Split:
     """Return the training documents and the held-out documents.
 
     The end of each large document is held out. Small documents are held out whole, selected by a hash of their name, as
-    long as the held-out text stays within 10% of all bytes. Each decision concerns one document, so adding a document
-    does not change how the others are split. The exception is a dataset so small that the 10% limit applies.
+    long as the held-out text stays within 10% of all bytes. If these rules select nothing, the small document with the
+    lowest hash is held out. If even that exceeds the 10%, the end of every document is held out instead.
+
+    Except in such small datasets, adding a document does not change how the others are split.
     """
     num_bytes = sum(len(d.text) for d in documents)
     split_names = {d.name for d in documents if len(d.text) > MAX_UNSPLIT_BYTES}

@@ -2,7 +2,7 @@
 
 The supported formats are plain text, JSONL and Parquet. Text and JSONL may be compressed with gzip or Zstandard. JSONL
 is recognized by its extension, and everything else by its content. Binary files, hidden files, private keys and
-duplicates are skipped. Large files are classified from samples, without being read in full.
+duplicates are skipped. To decide whether a large file is text, only samples of it are read.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ REASON_FOLDER_LINK = "a symbolic link to a folder, which is not followed; use th
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """One file, or one row of a JSONL or Parquet file. A hash of `name` decides if it is held out for evaluation."""
+    """One file, or one row of a JSONL or Parquet file."""
 
     name: str
     text: Source
