@@ -37,7 +37,10 @@ SUBCOMMANDS = {name: section for section, names in SECTIONS.items() for name in 
 """The help section of each subcommand."""
 
 NO_BLAS_SUBCOMMANDS = (*SECTIONS["Use a model"], *SECTIONS["Merge checkpoints"], "simulate")
-"""Subcommands that multiply no matrices. NumPy's BLAS threads would only spin and take CPU time from them."""
+"""Subcommands that do not use NumPy's matrix multiplication library (BLAS).
+
+`main` limits BLAS to one thread for these subcommands, because idle BLAS threads spin and waste CPU time.
+"""
 
 
 def build_app(subcommand: str | None = None) -> typer.Typer:
@@ -46,8 +49,9 @@ def build_app(subcommand: str | None = None) -> typer.Typer:
         name="spikemesh",
         cls=SectionedGroup,
         help="Train a sparse spiking language model together, peer to peer, without a cluster or a server.\n\n"
-        "Start with `spikemesh demo`. To train with others, create a run (a shared training job) with `init`. Each "
-        "participant then starts a node (a process with its own folder) with `join`.\n\n"
+        "Start with `spikemesh demo`. To train with others, use `init` to create a run, which is a shared training "
+        "job. Each participant, or volunteer, then uses `join` to start a node: a process that trains the model and "
+        "keeps its state in a folder.\n\n"
         "Run `spikemesh COMMAND --help` for the options of a command.",
         epilog=EXIT_CODES_HELP,
         no_args_is_help=True,
@@ -81,7 +85,7 @@ def _global_options(
 
 
 def main() -> None:
-    """Run the command line. An expected error prints a message to stderr and exits with its code from `EXIT_CODES`."""
+    """Run the command line. If an expected error occurs, print its message to stderr and exit with its exit code."""
     prepare_streams()
     atexit.register(gc.freeze)  # Skip the garbage collection at exit, which takes 0.5 s once torch is loaded.
     subcommand = sys.argv[1] if len(sys.argv) > 1 else None

@@ -21,13 +21,13 @@ PATH_TYPES = ("path", "file", "directory")
 """Click's names for the parameter types that hold a path."""
 
 EMPTY_PATH_ERROR = "expected a file or a folder, got an empty string. Is a shell variable unset?"
-"""An empty path is rejected because it would select the whole current directory."""
+"""The error for an empty path argument, which `Path` would otherwise treat as the current directory."""
 
 DESCRIPTOR_PATHS = ("/dev/stdin", "/dev/fd/", "/proc/self/fd/")
 """Prefixes of the paths that a shell passes for standard input and for `<(command)`.
 
-Other pipes are rejected, because opening a named pipe blocks until a writer appears. These paths are allowed, because
-the shell has already connected a writer to them.
+A path argument must normally not be a pipe, because opening a pipe blocks until some process opens it for writing.
+Paths with these prefixes are exempt, because the shell has already connected a writer.
 """
 
 SPECIAL_FILE_TYPES = {
@@ -92,7 +92,7 @@ def usage_errors(option: str | None = None) -> Iterator[None]:
 
 
 def _simplify(name: str, text: str) -> tuple[str, str]:
-    """Remove noise from an option's help row: Click's "range" type suffix and the 64-bit bounds of seeds."""
+    """Shorten an option's help: show `<int range>` as `<int>`, and omit huge bounds, such as those of a seed."""
     return name.replace(" range>", ">"), re.sub(r"; 0<=x<=\d{17,}|  \[0<=x<=\d{17,}\]", "", text)
 
 

@@ -39,8 +39,8 @@ def check_threads(num_threads: int | None) -> int | None:
 
 
 DATA_HELP = (
-    "A file or folder of UTF-8 text or source code (optionally .gz or .zst), or of .jsonl or .parquet rows. "
-    "Default: the source code of Python's standard library."
+    "The dataset is a file, or a folder of files. A file holds UTF-8 text or source code, optionally compressed as .gz "
+    "or .zst, or it is a .jsonl or .parquet table. Default: the source code of Python's standard library."
 )
 
 COLUMN_HELP = "Column that holds the text in .jsonl and .parquet files."
@@ -49,7 +49,7 @@ FOLDER_ARGUMENT: Any = typer.Argument(
     metavar="FOLDER", help="The node's folder, created by `spikemesh init` or `spikemesh join`."
 )
 MODEL_ARGUMENT: Any = typer.Argument(
-    metavar="MODEL", help="A spikemesh model file, or a node's folder to use the latest model that the node saved."
+    metavar="MODEL", help="A spikemesh model file, or a node's folder. A folder selects the node's last saved model."
 )
 JSON_OPTION = typer.Option("--json", help="Print the result as JSON.")
 PROMPT_OPTION = typer.Option(help='Text for the model to continue. Default: "def ".', show_default=False)
@@ -83,15 +83,15 @@ def require_new_file(out: Path, *, force: bool) -> None:
 
 
 PRESET_HELP = (
-    f"Preset, which sets the model size and the training hyperparameters: {', '.join(PRESET_NAMES)}, or the path of a "
-    "TOML file. `tiny` is a test that trains in seconds. `nano`, `small` and `base` have about 0.25, 1 and 10 million "
-    "trainable parameters. The `classic` presets use a simpler architecture. `140m`, `618m` and `1b` are only for size "
-    "estimates."
+    "A preset sets the model size and the training hyperparameters. Give the path of a TOML file or one of these "
+    f"names: {', '.join(PRESET_NAMES)}. `tiny` trains in seconds and is meant for testing. `nano`, `small` and `base` "
+    "have about 0.25, 1 and 10 million trainable parameters. The `classic` presets use a simpler architecture. `140m`, "
+    "`618m` and `1b` are meant only for estimating memory use with `spikemesh inspect --preset`."
 )
 
 BUCKET_HELP = (
-    "A bucket is shared storage through which nodes exchange weight updates. Give a path on a shared disk, or a URL "
-    "such as s3://name/folder. Can be repeated."
+    "Shared storage (a bucket) through which nodes can also exchange weight updates. Give a path on a shared disk, or "
+    "a URL such as s3://name/folder. Can be repeated."
 )
 
 

@@ -1,8 +1,8 @@
 """Graceful shutdown of a node on Ctrl-C, SIGTERM, a closed terminal (SIGHUP) or, optionally, the end of stdin.
 
 The first signal prints a message at once, even during a slow import or connection attempt, and starts a graceful
-shutdown. A second signal ends the process immediately. That is safe, because a node writes data to disk before it
-confirms or publishes the data to its peers.
+shutdown. A second signal ends the process immediately. Peers cannot come to rely on data that this exit loses, because
+a node writes data to disk before it tells them that it has the data.
 """
 
 from __future__ import annotations
@@ -20,13 +20,20 @@ from types import FrameType
 INTERRUPTED_EXIT_CODE = 130
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
-"""Signals that force an exit when repeated. SIGHUP is excluded because a closing terminal sends it several times."""
+"""Signals that force an immediate exit if a shutdown is already in progress.
+
+SIGHUP is not among them, because a terminal sends it several times when it closes.
+"""
 
 DEBOUNCE_S = 0.3
-"""Signals this close together count as one. For example, `timeout` signals both its child and the process group."""
+"""Signals that arrive within this many seconds of the first one do not force an exit.
+
+One request can arrive as two signals. For example, the `timeout` command signals its child process, and then the
+process group that contains the child.
+"""
 
 EOF_SIGNAL = signal.SIGUSR1
-"""The signal with which the thread that reads stdin interrupts the main thread."""
+"""The signal that starts a shutdown at the end of stdin. A background thread reads stdin and sends it."""
 
 
 class GracefulShutdown:
@@ -51,10 +58,10 @@ class GracefulShutdown:
             os._exit(INTERRUPTED_EXIT_CODE)
 
     def run(self, node: Coroutine[None, None, None]) -> None:
-        """Run `node` with `asyncio.run`. After a shutdown signal, this exits the process instead of returning.
+        """Run the coroutine `node`. After a shutdown signal, exit the process instead of returning.
 
-        A signal normally cancels all of `node`. But if `node` is awaiting `run_until_signal(work)`, the signal cancels
-        only `work`, and `node` continues with its cleanup.
+        A signal normally cancels all of `node`. But while `node` is inside `await run_until_signal(work)`, the signal
+        cancels only `work`, so that `node` can go on to clean up.
         """
         asyncio.run(self._run(node))
 
@@ -104,7 +111,7 @@ def _exit_now() -> None:
 
 
 def _do_nothing() -> None:
-    """Let the node finish its cleanup. A signal triggers this if it arrives after the node's work has ended."""
+    """Ignore a signal that arrives after the node's work has ended, so that the node can finish its cleanup."""
 
 
 def _signal_on_eof() -> None:

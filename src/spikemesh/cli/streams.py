@@ -14,13 +14,16 @@ from spikemesh.files.os_errors import from_os_error
 
 
 class _Stdout(io.TextIOWrapper):
-    """A stdout wrapper whose errors carry the file name "standard output".
+    """A stdout wrapper that sets the `filename` of each `OSError` to "standard output", for use in error messages.
 
-    After the first error, it discards all further output, so that printing cannot interrupt a graceful shutdown.
+    Only the first failed write raises. Later output is discarded, so that printing cannot interrupt the shutdown that
+    follows.
     """
 
     def write(self, text: str) -> int:
-        if text == "":  # Click tests the stream with an empty write and ignores errors, which would hide ours.
+        # Click probes the stream with an empty write and ignores any error. Only the first error is raised, so it must
+        # not happen during that probe.
+        if text == "":
             return 0
         with self._fail_once():
             return super().write(text)
@@ -52,7 +55,7 @@ def prepare_streams() -> None:
         if getattr(sys, name) is None:
             setattr(sys, name, Path(os.devnull).open(mode))  # noqa: SIM115  It stays open until the process exits.
     stdout = sys.stdout
-    if isinstance(stdout, io.TextIOWrapper) and stdout is sys.__stdout__:  # Leave a redirected stream alone.
+    if isinstance(stdout, io.TextIOWrapper) and stdout is sys.__stdout__:  # False if other code replaced sys.stdout.
         encoding, line_buffering, write_through = stdout.encoding, stdout.line_buffering, stdout.write_through
         raw = stdout.detach()
         sys.stdout = _Stdout(

@@ -43,7 +43,10 @@ STALL_TIMEOUT_S = 1800.0
 """
 
 _steps: StepCounts
-"""The step count of each baseline, in memory shared with the parent. It is set only in worker processes."""
+"""The number of finished steps of each baseline, in memory that is shared with the parent process.
+
+`_init_worker` assigns this variable in each worker process. It is undefined in the parent.
+"""
 
 
 class Baseline(msgspec.Struct, frozen=True, kw_only=True):
@@ -133,8 +136,8 @@ def _poll(results: Sequence[AsyncResult[Baseline]]) -> bool:
 def _init_worker(steps: StepCounts) -> None:
     """Set up a worker process. The worker ignores Ctrl-C, because the parent handles Ctrl-C by terminating the pool.
 
-    `OMP_WAIT_POLICY` makes idle OpenMP threads sleep instead of spinning on cores that the other baseline needs. This
-    saves a quarter of the training time. The variable must be set before torch is imported.
+    Setting `OMP_WAIT_POLICY` makes torch's idle threads sleep instead of spinning on cores that the other baseline
+    needs. This saves a quarter of the training time. The variable must be set before torch is imported.
     """
     global _steps
     _steps = steps

@@ -1,8 +1,9 @@
 """Estimate the demo's running time from the time of a training step, and choose how many rounds to run.
 
-The demo first trains a swarm of volunteer processes, in rounds of `inner_steps` steps. It then trains two baselines: a
-single worker, and a centralized one with four times the batch size. The cost of each phase is given below as a multiple
-of the cost of one volunteer's training.
+The demo first trains a model with several volunteer processes (the *swarm*), in rounds of `inner_steps` steps. It then
+trains two baselines: a single worker, and a *centralized* worker with four times the batch size.
+
+The `*_COST` constants are amounts of CPU time, where 1.0 is the CPU time that one volunteer needs for all its training.
 """
 
 from __future__ import annotations
@@ -29,13 +30,16 @@ SWARM_COST = 4.4
 """The cost of the swarm: four volunteers that train throughout, plus 0.4 for the volunteer that joins late."""
 
 BASELINES_COST = 5.0
-"""The cost of both baselines together."""
+"""The cost of both baselines together: 1 for the single worker and 4 for the centralized one."""
 
 CENTRALIZED_COST, CENTRALIZED_THREADS = 4.0, 2
 """The cost of the centralized baseline alone, and the number of threads that it uses."""
 
 OVERHEAD = 1.25
-"""Total time divided by pure training time, measured on two AVX2 cores. It covers cache contention, sync and I/O."""
+"""The factor by which cache contention, exchanging updates and disk I/O slow training down.
+
+It was measured on two AVX2 cores.
+"""
 
 FIXED_S = 40.0
 """The time for starting processes, the final evaluation and the report."""

@@ -32,7 +32,10 @@ from spikemesh.report.schema import Event
 from spikemesh.units import format_bytes, format_duration, nats_to_bits
 
 Row: TypeAlias = tuple[str, NodeStatistics | None, str]
-"""A volunteer's name, its latest statistics (None if it is down), and a note. A non-empty note replaces the state."""
+"""A volunteer's name, its latest statistics (None if it is down), and a note.
+
+If the note is not empty, the table shows it instead of the volunteer's state, such as "training".
+"""
 
 LINE_PERIOD_S = 10.0
 NUM_EVENTS = 4
@@ -40,7 +43,7 @@ DIGEST_CHARS = 6
 FULL_WIDTH, COMPACT_WIDTH = 111, 80
 ROUND_BAR_WIDTH, HEADLINE_BAR_WIDTH = 8, 20
 MIN_PROGRESS = 0.02
-"""The fraction of the run that must be observed before the remaining time is estimated."""
+"""A volunteer's remaining time is estimated only after it has advanced by this fraction of the run."""
 
 DIGEST_STYLES = (
     "black on bright_green",
@@ -171,7 +174,7 @@ COLUMNS = (
     ("digest", "digest", False, False),
     ("left", "left", True, False),
 )
-"""Rows of (header, short header, is right-aligned, is dropped on a narrow terminal)."""
+"""For each table column: (header, short header, is right-aligned, is dropped on a narrow terminal)."""
 
 
 def render_table(

@@ -41,9 +41,10 @@ class VolunteerProcess:
     def start(self, run: str) -> None:
         """Start the process. `run` is a ticket (another node's invitation) or this volunteer's own folder.
 
-        The process gets its own session, so that Ctrl-C reaches only the demo. Its stdin is a pipe that the demo never
-        writes to. The pipe closes when the demo exits, even after a crash, and `--exit-on-eof` then stops the
-        volunteer.
+        The process gets its own Unix session, so that Ctrl-C in the terminal reaches the demo but not the volunteer.
+
+        The volunteer never outlives the demo. Its stdin is a pipe from the demo, which closes when the demo exits or
+        crashes. `--exit-on-eof` then stops the volunteer.
         """
         self.folder.ticket_path.unlink(missing_ok=True)
         command = [*self._program, "join", run, "--exit-on-eof", *self._options]

@@ -1,11 +1,11 @@
-"""The demo's main flow: train with a local swarm, train the baselines, and write the report.
+"""The demo's main flow: train one model with local volunteer processes, train two baselines, and write a report.
 
-Four volunteers train one model. Partway through, one is killed and restarted, and a fifth joins. Progress is saved in
-the demo's folder, so an interrupted demo can resume.
+Four volunteers (the *swarm*) train the model. Partway through, one is killed and restarted, and a fifth joins. Progress
+is saved in the demo's folder, so an interrupted demo can resume.
 
-The founder is the first volunteer, which creates the run and its genesis (the run's immutable description). The others
-join with a ticket, which is an invitation string from a running volunteer. A digest is a hash of a volunteer's merged
-weights, so equal digests mean that the volunteers agree.
+The first volunteer is the *founder*. It creates the run and its *genesis*, which is the run's immutable description.
+The others join with a *ticket*, which is an invitation string from a running volunteer. A *digest* is a hash of a
+volunteer's merged weights, so equal digests mean that the volunteers agree.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ from spikemesh.system import usable_cores
 
 NUM_VOLUNTEERS = 4
 KILL_AT, LATE_AT = 0.4, 0.6
-"""The fractions of the run at which one volunteer is killed and at which the late volunteer joins."""
+"""One volunteer is killed when training is 40% done, and the fifth ("late") volunteer joins at 60%."""
 
 KILLED_INDEX, LATE_INDEX = 1, NUM_VOLUNTEERS
-"""The indices of those two volunteers."""
+"""The positions of the killed volunteer and of the late volunteer in the list of volunteers."""
 
 AGREE_TIMEOUT_S = 120.0
 HISTORY_PERIOD_S = 2.0
@@ -124,8 +124,8 @@ def _train_and_report(folder: Path, state: DemoState, data: Path | None, preset:
 def _choose_length(founder: RunFolder, preset: str, *, full: bool) -> RunLength:
     """Time a training step and reduce the number of rounds if the demo would take too long.
 
-    The number of rounds is part of the genesis. Rewriting the genesis is safe here, because no volunteer has started
-    yet.
+    The number of rounds is stored in the genesis, which normally must not change. Rewriting it is safe here, because no
+    volunteer has started yet.
     """
     genesis = founder.read_genesis()
     with show_progress() as progress:
@@ -185,7 +185,7 @@ def _train_swarm(swarm: LocalSwarm, folder: Path, state: DemoState) -> None:
 
 
 def _start_all(swarm: LocalSwarm, state: DemoState, clock: _Stopwatch) -> None:
-    """Start the founder from its folder, and each other volunteer with the previous one's ticket."""
+    """Start the founder from its folder. Then start each other volunteer with the ticket of the one before it."""
     members = swarm.volunteers[: NUM_VOLUNTEERS + state.late]
     ticket = str(members[0].folder.path)
     with show_progress() as progress:

@@ -12,7 +12,7 @@ from spikemesh.report.schema import Event, HistoryPoint, RunLength
 
 
 class DemoState(msgspec.Struct, kw_only=True):
-    """How far a demo has come. Times count only the seconds during which the demo ran, across all restarts.
+    """The demo's progress. Times are seconds of running time, so they exclude any time during which it was stopped.
 
     Attributes:
         swarm_seconds: How long the volunteers have been running.

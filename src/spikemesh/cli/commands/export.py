@@ -29,13 +29,13 @@ CONTENTS = {
     Format.SAFETENSORS: "dense weights, with zeros where there is no synapse. The metadata holds the model config",
     Format.NIR: (
         "the whole model. The input is one byte, as a spike on one of 256 channels, and the output is the logits of "
-        "the next byte. If neurons can spike several times per byte, each byte is followed by one step without "
-        "input. The surrogate gradient "
-        "is omitted, because only training needs it and NIR cannot express it"
+        "the next byte. If the model's neurons can spike several times per byte, simulate two steps per byte: one "
+        "with the input, then one without. The surrogate gradient is omitted, because only training needs it"
     ),
     Format.NIR_CORE: (
-        "the spiking core, from input currents to spikes. The embedding, delays and readout are omitted because most "
-        "importers do not support them. To get those weights, export with --format safetensors"
+        "only the spiking layers, which turn input currents into spikes. The embedding, the spike delays and the "
+        "output layer are omitted, because most simulators cannot load them. To get their weights, export with "
+        "--format safetensors"
     ),
 }
 """What each format contains, printed after the export."""
@@ -48,16 +48,17 @@ def export(
         Format,
         typer.Option(
             "--format",
-            help="safetensors: dense weight tensors. nir: the whole model as a NIR graph. nir-core: a graph of only "
-            "the spiking layers, without the embedding and the output layer. nir-core uses only basic NIR operations, "
-            "which all importers support, including SpikingJelly.",
+            help="`safetensors`: dense weight tensors. `nir`: the whole model in the NIR format. `nir-core`: only the "
+            "spiking layers in the NIR format, without the embedding and the output layer. `nir-core` uses only basic "
+            "operations, so more simulators can load it, including SpikingJelly.",
         ),
     ] = Format.SAFETENSORS,
     force: Annotated[bool, FORCE_OPTION] = False,
 ) -> None:
-    """Export a model as safetensors or as a NIR graph.
+    """Export a model as safetensors or for a spiking network simulator.
 
-    NIR, the Neuromorphic Intermediate Representation, is an exchange format for spiking neural networks.
+    Simulators load the Neuromorphic Intermediate Representation (NIR), a standard file format for spiking neural
+    networks.
 
     \b
     Examples:

@@ -73,23 +73,24 @@ def generate(
     top_k: Annotated[int, typer.Option(min=0, help="Sample only from the k most likely bytes. 0 allows all.")] = 0,
     top_p: Annotated[
         float,
-        typer.Option(min=1e-9, max=1.0, help="Sample only from the most likely bytes whose probabilities sum to p."),
+        typer.Option(min=1e-9, max=1.0, help="Sample only from the most likely bytes, up to this total probability."),
     ] = 1.0,
     seed: Annotated[int, SEED_OPTION] = 0,
     datastore_path: Annotated[
         Path | None,
         typer.Option(
             "--datastore",
-            help="Text file or folder to use as a reference while generating. The most recent bytes are looked up in "
-            "this text, and the bytes that follow each match become more likely to be generated next.",
+            help="Text file or folder that the model can borrow from. At each step, the last few bytes of the output "
+            "are looked up in this text. Any byte that follows them there becomes more likely to be generated next.",
         ),
     ] = None,
     quantize: Annotated[Quantization, QUANTIZE_OPTION] = Quantization.NONE,
     eval_data: Annotated[
         Path | None,
         typer.Option(
-            help="Also report the model's loss, in bits per byte, on the validation split of this text file or folder. "
-            "--datastore does not affect this loss.",
+            help="Also report the model's loss, in bits per byte, on this text file or folder. The loss is measured on "
+            "a sample of the small part of the text that spikemesh would hold out when training on it. --datastore "
+            "does not affect the loss.",
         ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per prompt.")] = False,

@@ -25,16 +25,16 @@ def identity(
         bool,
         typer.Option(
             "--give-up-founder",
-            help="Replace the key even if it created the run. Only that key, the founder's, can remove other "
-            "volunteers' updates from the model, and the run loses this ability for good.",
+            help="Required if this node created the run. The key of that node (the founder) is the only one that can "
+            "remove other volunteers' updates from the model. Once you replace the key, nobody can remove them.",
         ),
     ] = False,
 ) -> None:
     """Give a node a new signing key.
 
     A node signs its weight updates with its key, and two nodes must not share a key. Use this command after copying a
-    node's folder or restoring it from a backup. The node continues as a new volunteer. Its earlier updates stay in the
-    model, and the old key is kept in the folder.
+    node's folder or restoring it from a backup. Other nodes then see this node as a new volunteer. Its earlier updates
+    stay in the model, and the old key is kept in the folder.
 
     \b
     Example:

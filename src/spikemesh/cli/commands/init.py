@@ -36,8 +36,8 @@ def init(
     data: Annotated[
         Path | None,
         typer.Option(
-            help="Dataset that this node will train on. A sample of it is also used to tune the initial model, so that "
-            f"its neurons start at a useful firing rate. {DATA_HELP}"
+            help="Dataset that the first node will train on. A sample of it is also used to tune the initial model, so "
+            f"that the neurons start out firing neither too rarely nor too often. {DATA_HELP}"
         ),
     ] = None,
     column: Annotated[str, typer.Option(help=COLUMN_HELP)] = "text",
@@ -47,8 +47,8 @@ def init(
         typer.Option(
             "--from",
             help="Start from a trained model: another run's folder or a model file. The new run keeps the model's "
-            "architecture. If you give a run's folder and no --preset, it also keeps that run's training "
-            "hyperparameters.",
+            "architecture. If you give a run's folder, the new run also keeps that run's training hyperparameters, "
+            "unless you pass --preset.",
         ),
     ] = None,
     preset: Annotated[str | None, typer.Option(help=f"{PRESET_HELP} Default: {DEFAULT_PRESET}.")] = None,
@@ -63,7 +63,7 @@ def init(
         typer.Option("--show", metavar="PRESET", help="Print all values of a preset as TOML and exit."),
     ] = None,
     seed: Annotated[
-        int, typer.Option(min=0, max=MAX_SEED, help="Seed for the initial weights and for which neurons are connected.")
+        int, typer.Option(min=0, max=MAX_SEED, help="Seed for the initial weights and the sparse connectivity.")
     ] = 0,
     rounds: Annotated[
         int | None,
@@ -76,9 +76,11 @@ def init(
 ) -> None:
     """Create a new training run.
 
-    A run is one model that volunteers train together, each on their own node. This command sets the architecture, the
-    training hyperparameters and the initial weights, which cannot be changed later. It does not start training. Run
-    `spikemesh join FOLDER` next to start the first node.
+    In a run, several participants (volunteers) train one model together. Each volunteer starts a training process,
+    called a node.
+
+    This command sets the model's architecture, training hyperparameters and initial weights, none of which can be
+    changed later. It does not start training. To start the first node, use `spikemesh join FOLDER` afterward.
 
     \b
     Examples:
@@ -115,8 +117,8 @@ def _create_from_model(
 ) -> None:
     if data is not None:
         raise typer.BadParameter(
-            "--data cannot be used with --from, because a trained model needs no calibration of its firing rates. "
-            "Pass --data to `spikemesh join` instead."
+            "--data cannot be used with --from. Here it only tunes a new model's firing rates, which a trained model "
+            "does not need. Pass --data to `spikemesh join` instead."
         )
     from spikemesh.run.create import PretrainedModel, create_run_from_model
 

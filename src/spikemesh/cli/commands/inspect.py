@@ -34,7 +34,7 @@ def inspect(
         bool,
         typer.Option(
             "--recipe",
-            help="Print a merged checkpoint's recipe (its inputs and merge options) as TOML, for `merge --recipe`.",
+            help="For a merged checkpoint, print the merge's inputs and options as TOML that `merge --recipe` accepts.",
         ),
     ] = False,
     preset: Annotated[
@@ -136,7 +136,7 @@ def _build_json(report: InspectReport) -> dict[str, object]:
 
 
 def _format_table(report: InspectReport) -> Iterator[str]:
-    """Yield the lines of the tensor table. Plain padding keeps this fast even for 20,000 tensors."""
+    """Yield the lines of the tensor table. A table library would be too slow for 20,000 tensors."""
     rows = [HEADINGS, *map(_format_row, report.tensors)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:

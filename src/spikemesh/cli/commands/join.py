@@ -49,7 +49,7 @@ class Device(StrEnum):
 def _check_stdin_pollable(requested: bool) -> bool:
     """Reject `--exit-on-eof` if stdin is a regular file or /dev/null.
 
-    Such an input reaches its end right away, so the node would exit although nobody asked it to.
+    Reading either of them reaches the end of the input right away, so the node would exit as soon as it starts.
     """
     if requested:
         try:
@@ -72,8 +72,8 @@ def join(
         str,
         typer.Argument(
             metavar="RUN",
-            help="A ticket (the invitation that a participant prints with `spikemesh ticket`), or the folder of a node "
-            "that you created or ran before.",
+            help="To join for the first time, give a ticket: an invitation string that a participant prints with "
+            "`spikemesh ticket`. To start a node that already exists, give its folder.",
         ),
     ],
     data: Annotated[Path | None, _option(DATA, f"Dataset to train on. {DATA_HELP}")] = None,
@@ -94,7 +94,7 @@ def join(
     nice: Annotated[
         int | None,
         _option(
-            COMPUTE, "Niceness of training. Higher means lower CPU priority. Default: 10.", min=0, max=MAX_NICENESS
+            COMPUTE, "Unix nice value for training. Higher means lower priority. Default: 10.", min=0, max=MAX_NICENESS
         ),
     ] = None,
     train: Annotated[
@@ -132,8 +132,9 @@ def join(
         float | None,
         _option(
             NODE,
-            "Gigabytes of recent weight updates to keep, so that peers can download them. The updates can take up to "
-            "twice this much disk space. Default: 4.",
+            "Gigabytes of recent weight updates to keep for peers to download. Older updates are deleted once a peer "
+            "confirms that it has merged them. While the node waits for that, the stored updates can grow to twice "
+            "this size. Default: 4.",
             min=0,
             max=MAX_KEEP_GB,
         ),
@@ -142,9 +143,10 @@ def join(
         bool,
         _option(
             NODE,
-            "Needed only if this node created the run and has lost the log of what its key has signed. The node then "
-            "continues with a new key. Only the old key, the founder's, can remove other volunteers' updates from the "
-            "model, so the run loses this ability for good.",
+            "Pass this only if an error message asks for it. A node signs its updates with a key, and must replace the "
+            "key if the log of its past signatures is lost. This flag allows the replacement on the node that created "
+            "the run (the founder). Only the founder's key can remove other volunteers' updates from the model, so "
+            "afterward nobody can remove them.",
             "--give-up-founder",
         ),
     ] = False,

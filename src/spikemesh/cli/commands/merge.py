@@ -81,8 +81,8 @@ def merge(
         bool,
         _option(
             OUTPUT,
-            "LoRA only: also save the rounding residual, a file that records what was lost by rounding the output. "
-            "With this file, `unmerge` works without the base model.",
+            "LoRA only: also save a file that records the rounding errors of the output (the residual). With this "
+            "file, `spikemesh unmerge` can remove an adapter again without needing the base model.",
             "--keep-residual",
         ),
     ] = False,
@@ -105,8 +105,8 @@ def merge(
         Path | None,
         _option(
             METHOD,
-            "The model that all inputs were fine-tuned from. The inputs' differences from this model are merged, and "
-            "the result is added to it.",
+            "The model that all inputs were fine-tuned from. It is subtracted from each input, these differences are "
+            "merged, and the merged difference is added back to the base model.",
         ),
     ] = None,
     weight: Annotated[
@@ -122,16 +122,17 @@ def merge(
         Path | None,
         _option(
             METHOD,
-            "A checkpoint of sparsity masks, which are nonzero where a parameter exists. At those positions, a zero in "
-            "an input is merged as a real value instead of being ignored.",
+            "The default method treats a zero as a missing parameter and leaves it out of the mean. To make some zeros "
+            "count, pass a checkpoint that holds a mask for each tensor, with the tensor's name and shape. Wherever a "
+            "mask is nonzero, the values of all inputs count, including zeros.",
         ),
     ] = None,
     calibrate: Annotated[
         Path | None,
         _option(
             METHOD,
-            "spikemesh models only: after merging, adjust the neuron thresholds until the firing rates on this text "
-            "file or folder match the mean firing rates of the inputs.",
+            "spikemesh models only: a text file or folder. After merging, the neuron thresholds are adjusted until the "
+            "merged model fires as often on this text as the input models do on average.",
         ),
     ] = None,
     exclude: Annotated[
@@ -148,25 +149,26 @@ def merge(
     tensor_weight: Annotated[
         list[str] | None,
         _option(
-            TENSORS, "INPUT:PATTERN=0.7: give one input a different --weight in the tensors whose names match PATTERN."
+            TENSORS, "INPUT:PATTERN=W: for tensors whose names match PATTERN, use W as the --weight of the input INPUT."
         ),
     ] = None,
     vocab: Annotated[
         str | None,
         _option(
             TENSORS,
-            "If the inputs have different tokenizers, match their embedding rows by token. `base` keeps only the "
-            "tokens of the base model. `union` keeps the tokens of all inputs.",
+            "If the inputs have different tokenizers, merge the embedding rows that belong to the same token. The "
+            "value chooses the output's tokens: `base` for those of the --base model, or `union` for those of all "
+            "inputs.",
         ),
     ] = None,
     integers: Annotated[
         str | None,
         _option(
             TENSORS,
-            "What to do with integer tensors that differ between the inputs. `counters` (default): take the maximum of "
-            "single-element tensors, such as step counters, and fail on larger ones. `max`: take the elementwise "
-            "maximum. `first`: copy from the input whose content hash sorts first, regardless of the argument order. "
-            "`refuse`: always fail.",
+            "What to do if an integer tensor differs between the inputs. `counters` (default): if the tensor has one "
+            "element, like a step counter, take the maximum, and otherwise fail. `max`: take the elementwise maximum. "
+            "`first`: sort the inputs by a hash of their contents, so that their order on the command line does not "
+            "matter, and copy the tensor from the first one. `refuse`: always fail.",
         ),
     ] = None,
     allow_non_finite: Annotated[
@@ -218,9 +220,9 @@ def merge(
 ) -> None:
     """Merge checkpoints or LoRA adapters.
 
-    The output is byte-identical if you reorder the inputs, list one twice, or merge some of them first and add the rest
-    later. The default method ignores zeros, so a parameter that is nonzero in only one input keeps its value. The
-    inputs are read piece by piece, so they do not have to fit in memory.
+    The output stays byte-identical if you reorder the inputs, list an input twice, or merge some inputs first and then
+    merge that result with the rest. The default method averages only nonzero values, so a parameter that is nonzero in
+    just one input keeps its value. The inputs are read piece by piece, so they do not have to fit in memory.
 
     LoRA adapters are merged into the model given by --base. Without --base, they are combined into a single adapter.
     """
@@ -335,7 +337,7 @@ def merge(
 
 def reject_options(options: Mapping[str, object], reason: str) -> None:
     """Raise a usage error that names every option in `options` that is set, so that none is silently ignored."""
-    # Each key is the flag's name with underscores, except `tensor_weights`, whose flag is `--tensor-weight`.
+    # Turn each key into its flag, such as `no_expand` into `--no-expand`. `tensor_weights` becomes `--tensor-weight`.
     flags = [f"--{name.replace('_', '-').replace('-weights', '-weight')}" for name, value in options.items() if value]
     if flags:
         raise typer.BadParameter(f"{', '.join(flags)}: {reason}")

@@ -13,7 +13,7 @@ from spikemesh.errors import StoreFull, TransportError
 from spikemesh.run.folder import RunFolder
 
 TRANSIENT_ERRORS = (StoreFull, TransportError)
-"""Errors that a restart may fix. All others need the user's attention, so systemd must not restart after them."""
+"""Errors after which systemd restarts the node, because they may go away. Other errors need the user's attention."""
 
 UNIT_TEMPLATE = """\
 # Save this as ~/.config/systemd/user/spikemesh.service, then:

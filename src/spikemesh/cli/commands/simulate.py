@@ -18,10 +18,7 @@ from spikemesh.cli.options import JSON_OPTION, MAX_SEED
 from spikemesh.report.progress import show_progress
 
 MAX_NODES = 100_000
-"""The limit for `--nodes`. More nodes would take days or run out of memory.
-
-It is ten times the largest simulation that has been measured (see decision 011 in docs/decisions).
-"""
+"""The limit for `--nodes`. More nodes would take days or run out of memory."""
 
 
 def simulate(
@@ -38,8 +35,7 @@ def simulate(
     """Simulate many nodes under crashes and network faults.
 
     This runs the real node code, for up to thousands of nodes, on a virtual clock and a simulated network. It checks
-    that every weight update whose receipt was confirmed is applied exactly once. It also checks that all surviving
-    nodes end in the same state.
+    that no published weight update is lost or applied twice, and that all surviving nodes end in the same state.
 
     \b
     Examples:

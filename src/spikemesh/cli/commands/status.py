@@ -1,11 +1,13 @@
 """`spikemesh status`: show whether a node is running and the statistics that it last saved.
 
-Nodes exchange signed records. Most records are contributions, each of which publishes the weight update from one round
-of training. The key that signed a record is its author. Equivocation means that an author signed two different records
-with the same sequence number.
+The output uses these terms:
 
-The digest is a hash of the sum of all updates, so nodes with equal digests have identical weights. A snapshot is a copy
-of that sum, which a new node can download instead of every past update. A bucket is shared storage for updates.
+- A *record* is a signed message that nodes exchange. Its *author* is the node that signed it.
+- A *contribution* is a record that publishes the weight update from one round of training.
+- *Equivocation*: each author numbers its records, and it equivocates if it gives two records the same number.
+- The *digest* is a hash of the sum of all updates, so nodes with equal digests have identical weights.
+- A *snapshot* is a copy of that sum, which a new node can download instead of every past update.
+- A *bucket* is shared storage through which nodes exchange updates.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ STALE_AFTER_S = 60.0
 """The age at which statistics count as stale. A running node saves them twice per second."""
 
 MAX_AUTHORS, MAX_PEERS = 5, 8
-"""The maximum numbers of authors and of peers that the text output lists. The JSON output lists more."""
+"""The text output lists at most `MAX_AUTHORS` authors and `MAX_PEERS` peers. `--json` lists more."""
 
 
 def status(

@@ -12,9 +12,9 @@ from spikemesh.run.folder import RunFolder
 def ticket(folder: Annotated[Path, FOLDER_ARGUMENT]) -> None:
     """Print the ticket that lets others join your run.
 
-    A ticket is an invitation string that others pass to `spikemesh join`. It holds the run's ID, this node's address
-    and the address of any shared storage that was set with --bucket. The node must be running, unless others can reach
-    that storage.
+    A ticket is an invitation string that others pass to `spikemesh join`. It holds the run's ID and this node's
+    address, so the node must be running when they join. If the node uses shared storage (`join --bucket`), the ticket
+    also holds the storage's address. Anyone who can reach that storage can join even while the node is stopped.
     """
     from spikemesh.run.session import get_current_ticket
 

@@ -42,9 +42,9 @@ def unmerge(
     The output is bit-identical to what `spikemesh merge` would produce from only the remaining adapters, with the same
     --weight values. If no adapters remain, the output is bit-identical to the base model.
 
-    Merging rounds the values, so subtracting an adapter is not enough. This command needs either the file written by
-    `merge --keep-residual`, which records what rounding lost, or the base model and the remaining adapters. It looks
-    for those at the paths where spikemesh last read them.
+    Merging rounds the values, so subtracting an adapter would not restore them exactly. This command therefore needs
+    the file of rounding errors that `merge --keep-residual` writes. Without that file, it needs the base model and the
+    remaining adapters, and looks for them at the paths where spikemesh last read them.
     """
     treat_termination_as_interrupt()
     shard_bytes = None if shard_size is None else parse_size(shard_size)

@@ -20,7 +20,7 @@ def verify(
         list[Path] | None,
         typer.Argument(
             metavar="INPUTS...",
-            help="The inputs of the merge. Any that you omit are looked for where spikemesh last read them.",
+            help="The inputs of the merge. If you omit one, spikemesh looks for it at the path where it last read it.",
         ),
     ] = None,
     base: Annotated[Path | None, typer.Option(help="The model that was passed to `merge --base`, if any.")] = None,
@@ -32,7 +32,7 @@ def verify(
     """Check that a merged checkpoint matches its inputs.
 
     A merged checkpoint records which inputs and options produced it. This command repeats that merge and compares the
-    result with MERGED, bit for bit. Nothing is written. If they differ, the exit code is 9.
+    result with MERGED, bit for bit. If the two differ, the exit code is 9. No checkpoint is written.
     """
     from spikemesh.checkpoint import verify as run
     from spikemesh.run.model_file import read_calibrated_names

@@ -40,7 +40,7 @@ def _check_image_suffix(out: Path | None) -> Path | None:
 def watch(
     source: Annotated[Path, MODEL_ARGUMENT],
     prompt: Annotated[str, PROMPT_OPTION] = "def ",
-    length: Annotated[int, typer.Option(min=0, help="Number of bytes to generate. 0 only reads the prompt.")] = 40,
+    length: Annotated[int, typer.Option(min=0, help="Number of bytes to generate. 0 shows just the prompt.")] = 40,
     temperature: Annotated[float, TEMPERATURE_OPTION] = 0.7,
     seed: Annotated[int, SEED_OPTION] = 0,
     quantize: Annotated[Quantization, QUANTIZE_OPTION] = Quantization.NONE,

@@ -1,7 +1,7 @@
 """Print the plan of a merge for `spikemesh merge --dry-run`.
 
-A plan of kind "full" merges whole checkpoints. A plan of kind "stack" combines LoRA adapters into one adapter. Any
-other plan merges adapters into a base model. A *weight* here is an input's merge coefficient.
+`plan.kind` is "full" for a merge of whole checkpoints, and "stack" for combining LoRA adapters into one adapter. With
+any other kind, adapters are merged into a base model. A *weight* here is an input's merge coefficient.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Check adapter inputs for `spikemesh merge`, and print the reports of adapter merges and `spikemesh unmerge`.
 
 LoRA adapters are either merged into a base model or *stacked*, which means combined into a single adapter of higher
-rank. The rounding residual is an optional file that records what rounding lost, so that a merge can be undone exactly.
+rank. Merging into a base model rounds the values. The *residual* is an optional file that records these rounding
+errors, so that the merge can be undone exactly.
 """
 
 from __future__ import annotations
@@ -45,7 +46,10 @@ def are_adapters(inputs: list[Path]) -> bool:
 
 
 def require_base_for(options: Mapping[str, object]) -> None:
-    """Raise a usage error if any of `options` is set. Call this when adapters are merged without a base."""
+    """Reject options that need `--base`, by raising a usage error if any value in `options` is set.
+
+    Call this only when adapters are merged without `--base`.
+    """
     if any(options.values()):
         raise typer.BadParameter("--dtype, --shard-size and --keep-residual need --base when the inputs are adapters")
 

@@ -126,4 +126,4 @@ def _iter_notes(report: MergeReport) -> Iterator[str]:
         count = sum(report.underflows.values())
         yield f"{count} values were too small for {recipe.dtype} and became zero, in {format_names(report.underflows)}."
     if recipe.method == "slerp":
-        yield "slerp is defined for two inputs only, so this merge can be replayed but not regrouped with others."
+        yield "slerp takes exactly two inputs, so further inputs cannot be added to this merge later."

@@ -77,7 +77,8 @@ def _print_with_status_line(folder: RunFolder) -> Iterator[Listener]:
     def refresh() -> None:
         started.wait()
         while not stopped.wait(REFRESH_S):
-            with contextlib.suppress(OSError, SpikemeshError):  # The node runs into the same errors and reports them.
+            # Ignore read errors here. The node runs into the same errors, and it reports them.
+            with contextlib.suppress(OSError, SpikemeshError):
                 if (statistics := folder.read_statistics()) is not None:
                     line.show(ProgressUpdate.from_statistics(statistics).parts)
 
