@@ -44,7 +44,7 @@ class InvalidData(SpikemeshError):
 
 
 class UnsupportedFormat(InvalidData):
-    """The data uses a format or merge rules that this version does not support."""
+    """The data uses a format, or rules for combining weight updates, that this version does not support."""
 
 
 class Divergence(SpikemeshError):
@@ -130,11 +130,14 @@ class PeerRefused(PeerUnreachable):
 
 
 class BlobPruned(PeerUnreachable):
-    """The peer has deleted this old update to save space. The caller must download the sum of all updates instead."""
+    """The peer has deleted this old update to save space.
+
+    To catch up, the caller must download a peer's sum of all updates instead of the individual updates.
+    """
 
 
 def check_is_list(value: object, what: str) -> None:
-    """Raise `ValueError` if a single item was passed instead of a list; a string would iterate as characters."""
+    """Raise `ValueError` if `value` is a single string, path or mapping instead of a list of them."""
     if isinstance(value, str | PathLike | Mapping):
         kind = "state dict" if isinstance(value, Mapping) else "path" if isinstance(value, PathLike) else "string"
         raise ValueError(f"expected a list of {what}, got one {kind}: wrap it in a list")
@@ -166,7 +169,7 @@ def missing_packages(*extras: str) -> Mapping[str, str]:
 
 
 def _extra_by_package() -> Mapping[str, str]:
-    """Map each optional package to its extra, using the metadata of the installed distribution if there is one."""
+    """Map each optional package to its extra. The result is empty if spikemesh itself is not installed as a package."""
     from importlib import metadata  # Slow to import, and rarely needed.
 
     try:

@@ -81,7 +81,7 @@ def swap_paths(first: Path, second: Path) -> bool:
 
 
 def preallocate(fd: int, num_bytes: int) -> None:
-    """Set the size of an empty file and, if possible, reserve its disk blocks. That cuts the write time by a third."""
+    """Set the size of an empty file and, if possible, reserve its disk blocks so that writing it is faster."""
     # Avoid os.posix_fallocate: where blocks cannot be reserved, it falls back to slowly writing the whole file.
     if (fallocate := _libc_function("fallocate")) is not None and num_bytes:
         if fallocate(fd, 0, ctypes.c_int64(0), ctypes.c_int64(num_bytes)) == 0:
@@ -102,39 +102,40 @@ def open_direct(path: Path) -> int | None:
 def keep_freed_memory() -> bool:
     """Make the allocator reuse the memory of freed tensors. Return False if the C library is not glibc.
 
-    By default glibc returns every freed block above 32 MB to the OS. Each training step then page-faults on its
-    activations again, which can nearly double the step time. Threads that have their own heap (arena) return blocks
-    above 64 MB regardless of the settings, so this function also limits the process to one arena. See decision 013 in
-    docs/decisions.
+    By default glibc returns every freed block above 32 MB to the OS. Each training step must then get the memory for
+    its activations from the OS again, which can nearly double the step time. This function turns that behavior off. It
+    also makes all threads share one heap (arena), because per-thread heaps return blocks above 64 MB regardless of the
+    settings. See decision 013 in docs/decisions.
 
-    The function also makes torch use huge pages. One neuron's activations at successive time steps lie kilobytes apart,
-    so with 4 KiB pages each access would miss the CPU's address translation cache (TLB).
+    The function also makes torch use huge pages, which speeds up access to large tensors. One neuron's activations at
+    successive time steps lie kilobytes apart, so with 4 KiB pages each access would miss the CPU's address cache (TLB).
 
     Call this before starting any thread and before torch allocates a large tensor.
     """
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
     if (mallopt := _libc_function("mallopt")) is None:
         return False
-    # glibc before 2.35 rejects a threshold of 1 GiB; disabling mmap has the same effect there.
+    # Blocks from mmap go back to the OS when they are freed, so use mmap only above 1 GiB. glibc before 2.35 rejects
+    # that threshold, so there mmap is disabled entirely.
     avoids_mmap = mallopt(_M_MMAP_THRESHOLD, 1 << 30) or mallopt(_M_MMAP_MAX, 0)
     return bool(avoids_mmap and mallopt(_M_TRIM_THRESHOLD, -1) and mallopt(_M_ARENA_MAX, 1))
 
 
 def return_freed_memory() -> bool:
-    """Make the allocator unmap freed blocks above 128 KiB at once. Return False if the C library is not glibc.
+    """Make the allocator return freed blocks above 128 KiB to the OS. Return False if the C library is not glibc.
 
-    This lowers peak memory use. By default glibc raises the 128 KiB threshold whenever a larger block is freed, and
-    each thread then holds on to the memory that it has freed.
+    This lowers peak memory use. glibc starts with the same threshold, but by default raises it whenever a larger block
+    is freed. Each thread then holds on to the large blocks that it has freed.
     """
     mallopt = _libc_function("mallopt")
     return mallopt is not None and bool(mallopt(_M_MMAP_THRESHOLD, 1 << 17))
 
 
 def request_huge_pages(address: int, num_bytes: int) -> None:
-    """Ask Linux to back the aligned 2 MiB pages within an untouched buffer with huge pages.
+    """Ask Linux to use huge (2 MiB) pages for a buffer. Only pages that lie entirely within the buffer are affected.
 
-    Call this before the first write to the buffer. The first write to each page causes a page fault. With 4 KiB pages,
-    these faults take longer than the computation that fills the pages.
+    Call this before the first write to the buffer. The first write to each page causes a page fault, and with ordinary
+    4 KiB pages these faults take longer than computing the buffer's contents.
     """
     first = -(-address // _HUGE_PAGE_BYTES) * _HUGE_PAGE_BYTES
     size = (address + num_bytes) // _HUGE_PAGE_BYTES * _HUGE_PAGE_BYTES - first
@@ -151,8 +152,8 @@ def peak_rss_bytes() -> int:
 def available_memory_bytes(root: Path = Path("/")) -> int:
     """Return how much more memory can be allocated, within the container's limit if there is one.
 
-    On a system without `/proc`, return the machine's total memory. `root` is the folder that contains `proc` and `sys`,
-    which tests replace.
+    On a system without `/proc`, return the machine's total memory. Tests pass a `root` folder with fake `proc` and
+    `sys` subfolders.
     """
     limits = []
     try:

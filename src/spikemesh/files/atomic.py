@@ -17,7 +17,7 @@ TEMP_SUFFIX = ".unfinished"
 """Suffix of a file that is still being written. It identifies leftovers after a crash."""
 
 MIN_ABANDONED_AGE_S = 60.0
-"""`remove_abandoned` keeps unlocked files younger than this, because their writer may be about to lock them."""
+"""The age below which `remove_abandoned` keeps a temporary file, because its writer may not have locked it yet."""
 
 
 Data = bytes | Iterable[bytes | memoryview]
@@ -65,7 +65,7 @@ def temp_path(path: Path) -> Path:
 def remove_abandoned(path: Path) -> None:
     """Remove the temporary files and folders that processes left behind when they were killed while writing `path`.
 
-    A process that is still writing holds a lock on its temporary file (see `mark_in_use`), so that file is kept.
+    A file is kept if it is recent, or if its writer still holds a lock on it (see `lock.mark_in_use`).
     """
     pattern = re.compile(re.escape(path.name) + r"\.[0-9a-f]{8}" + re.escape(TEMP_SUFFIX))
     with contextlib.suppress(OSError):

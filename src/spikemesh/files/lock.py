@@ -22,7 +22,7 @@ LOCAL_LOCK_OPTIONS = {
 }
 """For each network file system, the mount options that hide `flock` locks from other machines.
 
-Without these options the server holds the lock. See flock(2), nfs(5) and mount.cifs(8).
+Without these options, the file server manages locks, so all machines see them. See flock(2), nfs(5) and mount.cifs(8).
 """
 
 UNRELIABLE_LOCK_FILESYSTEMS = frozenset(
@@ -78,7 +78,7 @@ def mark_in_use(path: Path) -> Iterator[None]:
     """Lock a temporary file or folder during a long write, so that it is not removed as abandoned."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        # If the file system has no locks, `is_unused` always returns False, so the file is not removed either.
+        # Locking may be unsupported here. That is safe, because `is_unused` then fails to lock too and returns False.
         with contextlib.suppress(OSError):
             lock_file(fd)
         yield

@@ -19,11 +19,7 @@ BAD_PATH_ERRNOS = frozenset(
 PROBE_BYTES = 64 * 1024
 
 REBUILD_ADVICE = "Move it elsewhere and restart this node, which will download its records from a peer."
-"""Advice for a damaged node database, whose contents (the signed weight updates) other nodes have too.
-
-A node must never give two of its updates the same sequence number. Removing the database does not risk that, because
-the numbers already used are logged in a separate file.
-"""
+"""Advice for a damaged node database. Other nodes have copies of its *records* (signed weight updates)."""
 
 
 @contextlib.contextmanager
@@ -90,7 +86,8 @@ def corruption_error(path: Path, detail: str) -> StoreCorrupt:
 def _probe(database: Path) -> OSError | None:
     """Find the cause of an SQLite I/O error by making a similar write to a scratch file next to the database.
 
-    SQLite reports a full disk, but hides other causes such as an exceeded quota. Return None if the write succeeds.
+    SQLite has an error code for a full disk, but reports other causes, such as an exceeded quota, only as "I/O error".
+    Return the error that the write raises, or None if it succeeds.
     """
     probe = database.with_name(database.name + ".probe")
     log = database.with_name(database.name + "-wal")
@@ -99,7 +96,7 @@ def _probe(database: Path) -> OSError | None:
         fd = os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             end = offset + PROBE_BYTES
-            while offset < end:  # The first write may be short, with only the next one reporting the error.
+            while offset < end:  # A write that hits a limit may succeed in part. Only the next write raises the error.
                 offset += os.pwrite(fd, bytes(end - offset), offset)
             os.fsync(fd)
         finally:

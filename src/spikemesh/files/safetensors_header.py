@@ -1,9 +1,9 @@
 """Write safetensors headers deterministically.
 
-    u64 header length | JSON header, padded with spaces to a multiple of 8 bytes | tensor data, without gaps
+The safetensors library writes metadata in an order that varies between runs, which would change a file's hash. This
+module sorts the metadata. The files still have the standard layout, so any safetensors reader can read them:
 
-The safetensors library writes metadata in an order that varies between runs, which would change a file's hash. Any
-safetensors reader can read the files written here.
+    u64 header length | JSON header, padded with spaces to a multiple of 8 bytes | tensor data, without gaps
 """
 
 from __future__ import annotations

@@ -167,13 +167,14 @@ def create(
 
     Args:
         folder: The folder for the founder's node. It is created if necessary.
-        data: A text file or a folder of text. The new model is calibrated so that its neurons fire at their target
-            rate on this text. Your node also trains on it when you `join`. None uses the source code of Python's
-            standard library.
+        data: A text file or a folder of text. The initial firing thresholds are tuned on this text, so that the neurons
+            start at their intended spike rate. Your node also trains on this text when you `join`. None uses the source
+            code of Python's standard library.
         column: The field that holds the text in `.jsonl` and `.parquet` files.
         name: A human-readable name for the run.
-        init_from: An earlier run or a model file, whose weights and model config the new run starts with. An earlier
-            run also supplies its training config, unless `preset` is given. This cannot be combined with `data`.
+        init_from: An earlier run or a model file to continue from. The new run takes its weights and its model config.
+            If it is a run and `preset` is not given, the new run also takes its training config. `init_from` cannot be
+            combined with `data`.
         preset: The model and training config, as the name of a built-in preset or the path of a TOML file. The default
             is `"nano"`.
         overrides: Config values that replace the preset's, such as `{"model.d_model": 256}`.
@@ -266,8 +267,8 @@ def join(
     Options are saved in the folder's `config.toml`. An argument that is None keeps its saved value, or the default
     given below if none was saved.
 
-    If the node trains, this call configures the process's memory allocator to reuse freed memory, which is faster. The
-    setting does not fully apply to threads that already exist, so call `join` before starting other threads.
+    If the node trains, this call speeds up training by making the process's memory allocator reuse freed memory.
+    Threads that already exist do not get the full benefit, so call `join` before starting other threads.
 
     Args:
         run: A ticket, or a run that you created or joined before (its `Run` or its folder).
@@ -277,20 +278,21 @@ def join(
         data_shard: A pair `(i, n)` to train on shard `i` of `n` equal parts of the dataset. `i` counts from 0, like a
             torch rank. The default is the whole dataset.
         seed: The random seed for the order of the training data. The default is 0.
-        train: True (the default) uses the built-in training loop. False only stores and forwards the updates of others.
-            A function is called with a `TrainingContext` and trains with its own optimizer and data, as in
-            `examples/custom_loop.py`.
+        train: True (the default) uses the built-in training loop. With False, the node only stores and forwards the
+            updates of others. You can also pass your own training loop: a function that receives a `TrainingContext`
+            and uses its own optimizer and data, as in `examples/custom_loop.py`.
         threads: The number of CPU threads for training. The default, 0, lets torch decide.
         device: `"cpu"` (the default) or `"cuda"`.
         bind: The `ip:port` to listen on. Port 0 picks a free port. The default is `"0.0.0.0:0"`.
         buckets: Shared folders or object storage URLs to exchange updates through, in addition to the saved buckets.
         relay: The URL of a relay server, for peers that cannot connect directly. The default is the ticket's relay.
         name: The name that other volunteers see for this node.
-        keep_bytes: The disk space for recent updates, which are kept for peers that fell behind. The default is 4 GB.
+        keep_bytes: The disk space for storing recent updates, so that peers can catch up. The default is 4 GB.
         options: Any other option, under the name that `spikemesh config` shows, such as `{"hours": "22-7"}`.
-        give_up_founder: Whether a founder's node may switch to a new key if its signing log is lost. That log lists
-            what the key has signed, and a key cannot sign without it. Only the founder's key can remove other
-            volunteers' contributions, so nobody can do that after the switch. If False, the node refuses to start.
+        give_up_founder: Whether to continue as an ordinary volunteer if the founder's key has become unusable. Every
+            node signs its updates with a key, which becomes unusable if the log of its past signatures is lost. Only
+            the founder's key can remove other volunteers' contributions, and a new key does not inherit that right.
+            If False, a founder's node with an unusable key refuses to start.
         on_event: A function that receives each event as it happens. It is called in the node's threads, so it must be
             quick and must not raise. `str(event)` is the log line, and the event's class gives its type. The same
             events are written to `events.jsonl` in the folder.
@@ -368,9 +370,9 @@ def generate(
         stop: One or more strings that end generation. The string that ended it is not included in the output.
         seed: The random seed. The same seed gives the same text.
         quantize: `"int8"` or `"int4"` to round the weights to 8 or 4 bits. None keeps them in float32.
-        datastore: A text file or a folder of text to retrieve from. The latest generated bytes are looked up in this
-            text, and the bytes that follow each match become more likely. Indexing the text takes a while, so for
-            repeated calls build a `spikemesh.inference.Datastore(text_bytes)` once and pass that.
+        datastore: A text file or a folder of text to retrieve from. At each step, the end of the current text is looked
+            up in the datastore, and the bytes that follow its occurrences there become more likely. Indexing takes a
+            while, so for repeated calls build a `spikemesh.inference.Datastore(text_bytes)` once and pass that.
 
     Returns:
         The generated text, without the prompt. Invalid UTF-8 is replaced with U+FFFD.

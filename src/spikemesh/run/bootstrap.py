@@ -3,8 +3,9 @@
 The *genesis* is the run's immutable description. The run's ID is the hash of the genesis, and the genesis contains the
 hash of the initial weights. Both downloads can therefore be verified, whoever supplies them.
 
-They come from a peer or from a *bucket* (a shared folder or object store). The first peer to ask is named in the
-*ticket*, the string with which a user joins a run. A *blob* is a file that is identified by its hash.
+Both are downloaded from a peer or from a *bucket* (a shared folder or object store). The first peer to ask is named in
+the *ticket*, the string with which a user joins a run. The node's *store* keeps the weights on disk as a *blob*, a file
+that is identified by its hash.
 """
 
 from __future__ import annotations
@@ -103,8 +104,9 @@ async def load_or_fetch_initial_weights(
             )
         events.emit(DownloadingInitialWeights(num_bytes=genesis.init_bytes))
         await run_in_thread(store.blobs.put_verified, genesis.init_hash, await _try_in_order(*sources))
-    if not get_pending_snapshot(store):  # An interrupted download of a peer's state uses the same cache.
-        await parts.keep_only()  # With no arguments, this empties the cache.
+    # Empty the cache of downloaded parts, unless it holds an unfinished download of a peer's state (a snapshot).
+    if not get_pending_snapshot(store):
+        await parts.keep_only()
     data = await run_in_thread(store.blobs.get, genesis.init_hash)
     return read_tensors(data, expected=get_initial_shapes(genesis.tensors))
 

@@ -1,8 +1,8 @@
 """Create a new training run: build its initial weights and write the folder of its first node.
 
 The *founder* is whoever creates the run. The *genesis* is the run's immutable description: the model config, the
-training config, the founder's public key and the hash of the initial weights. The weights are stored as a *blob*, a
-file that is named by its hash.
+training config, the founder's public key and the hash of the initial weights. The node's *store* keeps the weights on
+disk as a *blob*, a file that is named by its hash.
 
 New weights are *calibrated*: each neuron's firing threshold is set to give the target spike rate on a sample of the
 dataset.
@@ -42,7 +42,7 @@ from spikemesh.transport import PeerAddress
 CALIBRATION_SEQUENCES = 16
 """The number of training sequences on which the initial weights are calibrated."""
 VOCABULARY_SEQUENCES = 1024
-"""The number of training sequences that determine which byte values the dataset uses."""
+"""The number of training sequences that are sampled to find out which byte values occur in the dataset."""
 
 
 def create_run(
@@ -123,7 +123,7 @@ class PretrainedModel:
             source_values |= flatten_sections({"train": genesis.train, "outer": genesis.outer})
         else:
             base = load_preset(DEFAULT_PRESET if preset is None else preset)
-            # The default preset is tuned for one architecture (family). Others get the config classes' defaults.
+            # The default preset is tuned for one model family (architecture). Other families get the plain defaults.
             if preset is not None or base.model.family == config.family:
                 source_values |= flatten_sections({"train": base.train.to_dict(), "outer": base.outer.to_dict()})
         new_config, train_config, outer_config = build_preset({**source_values, **overrides})
@@ -161,10 +161,13 @@ def _write_run_folder(
     store_weights: Callable[[Store, ModelConfig], bytes],
     node_options: Mapping[str, object] = {},
 ) -> None:
-    """Write the node's key, the weights, the options and the genesis. The genesis marks success, so it comes last."""
+    """Write the node's key, the weights, the options and the genesis.
+
+    A folder counts as a complete run once it has a genesis, so the genesis is written last.
+    """
     with FolderCleanup(folder), Store.open(folder.path) as store:
         identity = Identity.load_or_create(folder.path)
-        # Start an empty log of what the key has signed. Even an imported key has signed nothing in this new run.
+        # A key needs a log of what it has signed. The run is new, so the log starts empty even for an existing key.
         Signer.create(folder.path, identity)
         init_hash = store_weights(store, config)
         folder.write_config(folder.read_config().with_options(node_options))

@@ -55,14 +55,14 @@ class TrainingContext:
 
     @property
     def model(self) -> SpikingLM:
-        """The torch module. It maps tokens [batch, length] to logits [batch, length, 256] and its recurrent state."""
+        """The torch module. Given tokens [batch, length], it returns logits [batch, length, 256] and its new state."""
         return self._model
 
     def rounds(self) -> Iterator[float]:
-        """Iterate over the remaining rounds, yielding the run's progress from 0 to 1.
+        """Iterate over the remaining rounds, yielding the completed fraction of the run (0 to 1).
 
-        At the end of each iteration, the change in the model's weights is published and the model is reset to the
-        merged weights.
+        Train for one round in each iteration. When the iteration ends, the node publishes the change in the model's
+        weights and resets the model to the merged weights.
         """
         while not self._rounds.is_finished:
             self.rebase()
@@ -74,8 +74,8 @@ class TrainingContext:
     def rebase(self) -> None:
         """Apply the updates that other nodes have published, keeping your local changes. Call this between steps.
 
-        The call blocks while training is paused. When the node stops, it raises an exception that your loop must not
-        catch. The interrupted round continues when the node is started again.
+        The call blocks while training is paused. If the node is stopping, the call raises an exception that your loop
+        must not catch. The interrupted round continues when the node is started again.
         """
         if self._rounds.get_pause_reason():
             self._wait_for_resume()

@@ -1,8 +1,8 @@
-"""Recognize a dataset across restarts, although it may grow, change or disappear while the node is stopped.
+"""Recognize a node's dataset after a restart, even if it was edited while the node was stopped.
 
-A *fingerprint* stores hashes of the first bytes of some of the dataset's documents. People append to their files and
-correct them, and such edits should not make it a different dataset. A document therefore counts as unchanged as long as
-its beginning is the same.
+A *fingerprint* stores hashes of the first bytes of some of the dataset's documents. Only the first bytes are hashed
+because people append to their files and correct them, and such edits should not make it a different dataset. A document
+counts as unchanged as long as its beginning is the same.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class DatasetFingerprint(msgspec.Struct, frozen=True):
     """The dataset's path, as in `NodeConfig.data`."""
     num_bytes: int
     prefix_hashes: Mapping[str, tuple[int, str]]
-    """The length and hash of each sampled document's first bytes, by document name."""
+    """Maps the name of each sampled document to (number of leading bytes that were hashed, their hash)."""
 
     @classmethod
     def from_corpus(cls, data: str, corpus: Corpus) -> DatasetFingerprint:
@@ -65,7 +65,7 @@ class DatasetFingerprint(msgspec.Struct, frozen=True):
 
 
 def _index_documents(corpus: Corpus) -> dict[str, Source]:
-    """Map document names to their text. If a document's end was split off as held-out data, use only its start."""
+    """Map document names to their text. If a document is partly held out, use only its training part."""
     return {sanitize_name(document.name): document.text for document in (*corpus.held_out, *corpus.train)}
 
 

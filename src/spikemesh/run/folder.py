@@ -5,7 +5,7 @@ A *node* is one participant in a shared training run. Its folder contains:
 genesis.msgpack     The run's immutable description (its *genesis*). The hash of this file is the run's ID.
 config.toml         The node's saved options, which users may edit.
 identity.key        The node's secret signing key.
-identity-*.signed   For each key, a log of what it has signed. The node does not sign with a key whose log is lost.
+identity-*.signed   For each key, a log of what it has signed. If a log is lost, its key must be replaced.
 identity-*.key      Keys that have been replaced.
 node.sqlite blobs/  The weight updates of all nodes and their sum (see `spikemesh.store`).
 optimizer/          The local training state, saved each time the node publishes an update.
@@ -128,7 +128,7 @@ class RunFolder:
         return compute_run_id(self.read_genesis())
 
     def read_peers(self) -> tuple[PeerAddress, ...]:
-        """Return the last known peer addresses. They are only hints, so a damaged file counts as empty."""
+        """Return the last known peer addresses. A node can do without them, so a damaged file counts as empty."""
         with contextlib.suppress(OSError, msgspec.DecodeError, ValueError):
             stored = msgspec.json.decode((self.path / "peers.json").read_bytes(), type=list[_StoredPeer])
             return tuple(
@@ -165,7 +165,7 @@ class RunFolder:
         write_file_atomic(self.path / "dataset.json", msgspec.json.encode(fingerprint))
 
     def read_port(self) -> int:
-        """Return the port of the last start, which peers may still remember, or 0 if it is unknown."""
+        """Return the port that the node last listened on, or 0 if it is unknown. Reusing it lets peers reconnect."""
         with contextlib.suppress(OSError, ValueError):
             last = int((self.path / "port").read_text())
             return last if 0 < last < 1 << 16 else 0

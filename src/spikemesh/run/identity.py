@@ -4,8 +4,8 @@ A node signs each weight update (*contribution*) that it publishes, and numbers 
 log* lists the numbers already used. Without the log, the node could give two contributions the same number, and all
 nodes would then exclude both from the model. A key whose log is lost is therefore replaced.
 
-The *founder* is the key that created the run. It has rights that a new key cannot inherit, so it is replaced only if
-the user passes `give_up_founder`.
+The *founder's key* is the key that created the run. It has special rights (see `FOUNDER_WARNING`) that a new key cannot
+inherit, so it is replaced only if the user passes `give_up_founder`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,12 @@ FOUNDER_WARNING = (
     "is replaced, nobody in this run can do either. Pass --give-up-founder to continue as a new volunteer; the old key "
     "file is kept next to the new one."
 )
-"""A snapshot is a copy of a node's state, which other nodes download to catch up. To retract means to remove."""
+"""Tells the user which rights are lost with the founder's key.
+
+To *retract* a contribution is to remove it from the model. A *snapshot* is a copy of a node's state that other nodes
+download to catch up. They trust it once it is confirmed by the founder, or by the nodes that made most of the
+contributions.
+"""
 
 
 class IdentityRenewed(Event, frozen=True):
@@ -43,7 +48,7 @@ def open_signer(folder: RunFolder, events: EventBus, *, give_up_founder: bool) -
     """Return a signer for the folder's key, or for a new key if the signing log is lost.
 
     Raises:
-        StoreError: If this would replace a key that is, or may be, the founder's, and `give_up_founder` is false.
+        StoreError: If the log is lost, `give_up_founder` is false, and the key is or may be the founder's.
     """
     identity = Identity.load_or_create(folder.path)
     signer = Signer.open(folder.path, identity)

@@ -1,8 +1,8 @@
 """Detect whether other programs are using the CPU, for `--only-idle`. This works only on Linux.
 
-The load is the total CPU time in `/proc/stat`, minus the time of this process. Low-priority (niced) processes, such as
-a backup or another spikemesh node, are not counted either. Activity that needs almost no CPU, such as moving the mouse
-or playing a video on the GPU, is not detected.
+The load is the total CPU time in `/proc/stat`, minus the time of this process. It also leaves out low-priority (niced)
+processes, such as a backup or another spikemesh node. Activity that needs almost no CPU, such as moving the mouse or
+playing a video on the GPU, is not detected.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ def check_idle_supported(only_idle: bool) -> bool:
 
 
 def read_other_cpu_s() -> float:
-    """Return the CPU seconds that other programs have used since boot, excluding niced user time."""
+    """Return the CPU seconds that other programs have used since boot, without the user-mode time of niced ones."""
     user, _nice, system, _idle, _waiting, irq, soft_irq, *_ = map(int, STAT.read_text().split("\n", 1)[0].split()[1:])
     own = 0
     for task in TASKS.iterdir():
         with suppress(OSError):  # The thread may have exited since it was listed.
             fields = (task / "stat").read_text().rpartition(")")[2].split()
             # Fields 11, 12 and 16 are the thread's user time, system time and nice value. Linux counts a niced thread's
-            # user time under `_nice` instead of `user`, so that time must not be subtracted.
+            # user time under `_nice`, which the total below omits. That time is therefore left out of `own` too.
             own += int(fields[12]) + (int(fields[11]) if int(fields[16]) <= 0 else 0)
     return (user + system + irq + soft_irq - own) / os.sysconf("SC_CLK_TCK")
 

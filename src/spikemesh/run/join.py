@@ -37,7 +37,7 @@ class JoinPlan:
     training: TrainingSetup | None
     """None if the node does not train."""
     give_up_founder: bool = False
-    """Whether the key that created the run may be replaced if its signing log is lost. See `run.identity`."""
+    """Whether the key that created the run may be replaced if it can no longer sign. See `prepare_join`."""
     cleanup: FolderCleanup | None = None
     """Deletes the new node's files if the node stops before it has downloaded the run's description."""
 
@@ -56,11 +56,12 @@ def prepare_join(
     Args:
         run: A ticket, or the folder of a run that was created or joined before.
         folder: The node's folder when `run` is a ticket. None means `runs/` plus the start of the run's ID.
-        options: Values by their name in `config.toml`. They replace the options saved in the folder. A relay server
-            named in the ticket replaces the saved relay too, unless `options` sets one.
+        options: Values by their name in `config.toml`. They override the options saved in the folder. For the relay
+            server, `options` takes priority over the ticket, and the ticket over the saved options.
         loop: A custom training loop to use instead of the built-in one.
-        give_up_founder: Whether the key that created the run (the founder's key) may be replaced by an ordinary one.
-            A key must be replaced when the log of what it has signed is lost. If False, the node fails to start then.
+        give_up_founder: Whether the key that created the run (the founder's key) may be replaced by one without its
+            special rights. A key can no longer sign if the log of its past signatures is lost. If that happens to the
+            founder's key and this is False, the node refuses to start.
         progress: Receives the progress of loading the dataset.
 
     Raises:
@@ -68,8 +69,8 @@ def prepare_join(
         DataError: If the dataset cannot be used.
     """
     if missing_packages("node"):
-        # Reading the saved options needs the "node" extra, so it is unknown whether they turn training off. Ask for
-        # the "train" extra as well, unless `options` turns training off.
+        # Name all missing optional packages in one error. The saved options cannot be read without the "node" extra,
+        # so assume that the node will train and needs the "train" extra too, unless `options` says otherwise.
         require_extras("node", *(["train"] if options.get("train", True) else []))
     contact = cleanup = None
     if (path := find_folder(run)) is not None:
@@ -121,7 +122,7 @@ async def run_node(
 
     Args:
         plan: The result of `prepare_join`.
-        until: A function that runs the node's main coroutine. To stop the node, it cancels that coroutine and returns.
+        until: Receives the node's main coroutine and runs it. To stop the node, it cancels the coroutine and returns.
         listeners: Callbacks that receive the node's events.
     """
     contact, training = plan.contact, plan.training

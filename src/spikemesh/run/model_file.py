@@ -1,8 +1,8 @@
 """Save and load a run's model, with the updates of all nodes merged in, as a plain safetensors file.
 
 Each sparse weight matrix has a fixed *mask* that says which of its entries exist. The file stores matrices densely,
-with zeros for the other entries. Its metadata contains the model's config, so it can be loaded without the run's
-folder. So can the result of merging several such files.
+with zeros for the other entries. The file's metadata contains the model's config, so the file can be loaded without the
+run's folder. The output of `spikemesh merge` on several such files can be loaded in the same way.
 
 The *genesis* is the run's immutable description, which includes the model config and the list of tensors. The
 *accumulator* is the exact sum of all weight updates, so its digest (hash) identifies one version of the weights. A
@@ -53,7 +53,7 @@ CALIBRATED_KEY = "spikemesh.calibrated"
 
 
 def read_model_config(genesis: Genesis) -> ModelConfig:
-    """Return a run's model config. Raise `InvalidData` if its family or its layout is not supported."""
+    """Return a run's model config. Raise `InvalidData` if this version of spikemesh cannot build that model."""
     from spikemesh.models import parse_model_config
 
     config = parse_model_config(genesis.family, genesis.model)
@@ -73,7 +73,7 @@ def build_model(genesis: Genesis, initial_weights: Tensors) -> SpikingLM:
 def save_model(
     path: Path, genesis: Genesis, initial_weights: Tensors, theta: npt.NDArray[np.float32], digest: bytes
 ) -> None:
-    """Write a model file atomically. Tensors are expanded as they are written, so little extra memory is needed.
+    """Write a model file atomically. To save memory, sparse matrices are made dense piece by piece.
 
     Args:
         path: The file to write.
@@ -143,8 +143,8 @@ def make_inference_model(
 ) -> SpikingLM | EventEngine:
     """Return a model for generating text, with its weights in the number format `weights`.
 
-    This is normally the event-driven engine. If the compiled kernels are not installed and `weights` is "float", it is
-    the torch module instead.
+    The result is normally an `EventEngine`, which runs on compiled (C++) kernels and does not need torch. If those
+    kernels are not installed and `weights` is "float", the result is the torch module instead.
     """
     from spikemesh.kernels import native
 
@@ -161,8 +161,8 @@ def make_inference_model(
 def get_default_temperature(*, has_datastore: bool) -> float:
     """Return the default sampling temperature.
 
-    A datastore is a text from which continuations are retrieved during generation. Sampling follows those continuations
-    reliably only at a low temperature.
+    A datastore is a text that is searched during generation for ways to continue the output. The default is lower with
+    a datastore, because at a higher temperature sampling often strays from the continuation that was found.
     """
     return 0.2 if has_datastore else 0.7
 
@@ -211,7 +211,7 @@ def load_model_file(path: Path) -> SpikingLM:
 def calibrate_model_file(
     path: Path, parents: Mapping[Path, float], data: Path | None, progress: Progress = SILENT
 ) -> CalibrationReport:
-    """Rescale the firing thresholds in a merged model file, so that its spike rates match those of its source models.
+    """Rescale the firing thresholds of a merge of several models, so that it fires at those models' spike rates.
 
     All other tensors stay bit-identical. The source models are loaded one at a time.
 

@@ -35,8 +35,8 @@ class Pause(msgspec.Struct, frozen=True):
     def is_expired(self, now_s: float) -> bool:
         """Return whether the pause is over.
 
-        A pause also ends if the system clock is set to `for_s` or more before its start. Otherwise, setting the clock
-        back by a year would prolong the pause by a year.
+        The pause is also over if `now_s` lies `for_s` or more before its start, which means that the system clock was
+        set back. Otherwise, setting the clock back by a year would prolong the pause by a year.
         """
         return self.for_s is not None and abs(now_s - self.since_s) >= self.for_s
 
@@ -65,7 +65,7 @@ def write_pause(folder: Path, pause: Pause | None) -> None:
 
 
 class PausePolicy:
-    """Pauses training on the user's request, outside `hours` (such as "22-7"), or while `idle` reports other load."""
+    """Pauses training on the user's request, outside `hours` (such as "22-7"), or while `idle` finds the CPU busy."""
 
     def __init__(
         self, folder: Path, hours: str = "", idle: IdleDetector | None = None, now_s: Callable[[], float] = time.time
@@ -73,7 +73,7 @@ class PausePolicy:
         self._folder, self._hours, self._idle, self._now_s = folder, parse_hours(hours) if hours else (), idle, now_s
 
     def get_reason(self) -> str:
-        """Return a phrase that follows the word "paused", or "" if training may run. Call it between steps."""
+        """Return why training is paused, such as "until 22:00", or "" if it may run. Call this between steps."""
         now_s = self._now_s()
         if (pause := read_pause(self._folder, now_s)) is not None:
             return pause.describe(now_s)

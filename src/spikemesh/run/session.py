@@ -66,11 +66,11 @@ LONG_OFFLINE_S = 3600.0
 """The node logs how long it was offline only if that was longer than this."""
 
 BUCKET_THREADS = 4
-"""Each bucket has its own thread pool, so that a hanging bucket cannot block the node's disk I/O."""
+"""The size of each bucket's thread pool. Separate pools keep a hanging bucket from blocking the node's disk I/O."""
 
 SHARED_FOLDER_POLLING = BucketConfig(period_s=1.0, max_period_s=5.0)
 REMOTE_POLLING = BucketConfig(period_s=5.0, max_period_s=60.0)
-"""Cloud storage is polled less often, because it charges per request and each poll makes one request per trainer."""
+"""Cloud storage is polled less often than a shared folder, because it charges for every request."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,7 +86,7 @@ class NodeSession:
     """Counters, such as bytes sent, that carry over from the node's earlier starts."""
     relay: RelayMonitor
     deadline_s: float | None
-    """The time at which the node stops, on the scale of `Clock.boottime_s`. None means no time limit."""
+    """The value of `Clock.boottime_s()` at which the node stops. None means no time limit."""
     export_lock: threading.Lock = field(default_factory=threading.Lock)
     """Held while writing `model.safetensors`, so that a slow write of old weights cannot replace newer ones."""
 
@@ -180,9 +180,10 @@ async def open_node(
         contact: The run ID and the peer from the ticket, or None if the node is restarted without a ticket. If the
             folder lacks the genesis or the initial weights, they are downloaded from a bucket or from this peer.
         listeners: Callbacks that receive the node's events, in addition to the folder's event log.
-        give_up_founder: Whether the key that created the run (the founder's key) may be replaced by an ordinary one.
-            A key must be replaced when the log of what it has signed is lost. If False, `StoreError` is raised instead.
-        cleanup: Deletes the files that this call created if it fails before the genesis has been downloaded.
+        give_up_founder: Whether the key that created the run (the founder's key) may be replaced by one without its
+            special rights. A key can no longer sign if the log of its past signatures is lost. If that happens to the
+            founder's key and this is False, `StoreError` is raised.
+        cleanup: Deletes the newly created files if this call fails before the genesis has been downloaded.
     """
     from spikemesh.transport.p2p import P2PTransport
 
@@ -200,8 +201,8 @@ async def open_node(
             events.emit(RequestingRun(peer=", ".join((*config.bucket, *([str(contact.peer)] if has_address else [])))))
         signer = open_signer(folder, events, give_up_founder=give_up_founder)
         identity = signer.identity
-        # The transport must start first, to download the genesis that the node is built from. `deferred_handler` stands
-        # in for the node's request handler until `bind` is called below.
+        # The transport needs a request handler, but the node that provides one cannot be built until the transport has
+        # downloaded the genesis. `deferred_handler` stands in until `deferred_handler.bind` is called below.
         deferred_handler, rate_limiter = DeferredHandler(), RateLimiter.from_mbit(config.max_mbit)
         network = P2PTransport(
             secret_key=identity.secret,
@@ -279,7 +280,8 @@ async def connect_to_run(session: NodeSession, contact: Contact | None) -> int:
     peers = {peer.id: peer for peer in session.folder.read_peers()}
     if contact is not None:
         peers[contact.peer.id] = contact.peer
-    session.folder.write_peers(tuple(peers.values()))  # If connecting fails, a restart can retry without the ticket.
+    # Save the addresses first, so that a restart can retry without the ticket if connecting fails.
+    session.folder.write_peers(tuple(peers.values()))
     num_reached = await session.node.bootstrap(tuple(peers.values()))
     if contact is not None and not num_reached and not len(session.node.ledger.replica.records):
         raise PeerUnreachable(

@@ -7,8 +7,9 @@ model size.
 Weight matrices are sparse: a fixed *mask* selects the entries that exist, and each such entry is a *synapse*. A token
 is one byte. A *volunteer* is a machine that takes part in training.
 
-Some models have two more components. *Fast weights* are small key-value memories, one per head, that are rewritten at
-every token. The *copy head* finds earlier occurrences of the latest bytes and predicts what followed them.
+Some models have two more components. *Fast weights* are small key-value memories that are updated at every token. Each
+memory is called a *head*, and is a matrix from which a key selects a few rows. The unrelated *copy head* finds earlier
+occurrences of the latest bytes and predicts what followed them.
 """
 
 from __future__ import annotations
@@ -33,11 +34,11 @@ if TYPE_CHECKING:
     from spikemesh.train import TrainConfig
 
 FLOAT_BYTES, SYNAPSE_BYTES = 4, 6
-"""The inference engine stores each synapse as a float32 weight and a 16-bit neuron index."""
+"""`SYNAPSE_BYTES` covers what the inference engine stores per synapse: a float32 weight and a 16-bit neuron index."""
 SAMPLE_CHUNKS = 16
-"""Updates are encoded in fixed-size slices (chunks). This many are encoded to estimate an update's size."""
+"""The number of chunks (fixed-size slices of a weight update) that are encoded to estimate an update's size."""
 BYTE_MATCH_RATE = 1 / 16
-"""The approximate fraction of earlier bytes that equal the latest byte. Each such match costs the copy head work.
+"""The approximate fraction of earlier bytes that equal the latest byte. The copy head does one addition for each.
 
 The measured fraction is 0.06 in English prose (Debian's `anarchism` package) and 0.10 in Python's standard library.
 """
@@ -48,10 +49,9 @@ A key selects `NUM_KEY_GROUPS` rows. The head reads the rows of the current toke
 rows of the previous token's key.
 """
 BASE_BYTES, BYTES_PER_PARAMETER, BYTES_PER_ACTIVATION = 330_000_000, 40, 35
-"""Measured coefficients of a volunteer's peak memory (see docs/findings.md).
+"""A volunteer's peak memory is a fixed cost, plus a cost per trainable parameter, plus a cost per activation.
 
-They are a fixed cost, a cost per trainable parameter, and a cost per activation. An activation is one neuron input or
-one logit, for one token of a batch.
+An activation is one neuron input or one logit, for one token of a batch. The costs were measured (docs/findings.md).
 """
 
 
@@ -71,7 +71,7 @@ class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
     file_bytes: int
     """The size of a model file, which stores the matrices densely."""
     inference_bytes: int
-    """The memory of the loaded inference engine with the state of one sequence."""
+    """The memory that the inference engine needs for the weights and for the state of one sequence."""
     train_bytes: int
     """The peak memory of a volunteer that trains on a CPU."""
     synaptic_events: int
@@ -112,13 +112,13 @@ def estimate_size(config: ModelConfig, train_config: TrainConfig, outer_config: 
 class Operations(NamedTuple):
     """The additions and multiply-adds that inference needs per token.
 
-    The copy head also compares the latest byte with the earlier bytes in its context. Comparisons are not counted.
+    The byte comparisons with which the copy head searches the earlier text are not counted.
     """
 
     synaptic_events: float
     """One addition per spike and outgoing synapse. If a neuron emits several spikes at once, each one counts."""
     other_events: float
-    """Additions for embedding rows, fast-weight rows and the copy head's matching positions."""
+    """Additions for summing embedding vectors, accessing fast-weight rows, and scoring the copy head's matches."""
     updates: float
     """Membrane potential updates, which happen whether or not any neuron fires."""
 

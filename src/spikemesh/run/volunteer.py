@@ -49,9 +49,10 @@ class TrainingSetup:
     fingerprint: DatasetFingerprint | None = None
     """The fingerprint of the dataset that this node last trained on."""
     is_data_explicit: bool = True
-    """Whether the user passed the dataset's path at this start, as opposed to it being read from the saved options.
+    """True if the user passed the dataset's path at this start, and False if it comes from the saved options.
 
-    A saved path must still hold the same dataset, so that the node never trains on other files unnoticed.
+    If False, the dataset must still match `fingerprint`. This keeps a restarted node from silently training on
+    different files.
     """
 
     @property
@@ -150,7 +151,7 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer |
 
 
 def _find_duplicate_shards(session: NodeSession, fingerprint: DatasetFingerprint, data_shard: str) -> Iterator[Path]:
-    """Yield the folders next to this node's folder whose nodes train this run on the same shard of the same data."""
+    """Yield each sibling of this node's folder in which a running node trains this run on the same data shard."""
     here, run_id = session.folder.path.absolute(), session.node.ledger.run_id.hex()
     for path in here.parent.glob("*/dataset.json"):
         other = RunFolder(path.parent)
@@ -164,7 +165,7 @@ def _find_duplicate_shards(session: NodeSession, fingerprint: DatasetFingerprint
 def _resume_dataset_statistics(
     previous: DatasetStatistics | None, config: NodeConfig, num_bytes: int
 ) -> DatasetStatistics:
-    """Continue the statistics of the last start if the path and the shard are unchanged."""
+    """Continue the `previous` statistics if the dataset's path and shard are unchanged. Otherwise start new ones."""
     if previous is not None and (previous.path, previous.data_shard) == (config.data, config.data_shard):
         return previous.resize(num_bytes)
     return DatasetStatistics(path=config.data, data_shard=config.data_shard, num_bytes=num_bytes)

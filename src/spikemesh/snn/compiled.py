@@ -138,8 +138,7 @@ def _compute_lif_gradients(ctx: Any, grad_y: Tensor | None, grad_v: Tensor | Non
 class PackedLif(torch.autograd.Function):
     """A variant of `CompiledLif` that packs the spikes into bits.
 
-    It returns the carrier [L, B, N] that receives the spikes' gradient, the packed spikes, and the final potentials [B,
-    N].
+    It returns three tensors: the carrier [L, B, N], the packed spikes, and the final potentials [B, N].
     """
 
     @staticmethod
@@ -170,8 +169,7 @@ class InputCurrents(torch.autograd.Function):
 
     `history` [K - 1 + L, B] holds the L input tokens, preceded by the K - 1 tokens that came before them. `embedding`
     [vocabulary, D] is the embedding table, and `mix` [K, D] is the convolution kernel. The output u [L, B, D] is
-    feature-major. The optional tensor `extra` [L, B, M], with M <= D, is added to the first M channels of u. The model
-    passes its n-gram embeddings as `extra`.
+    feature-major. The optional tensor `extra` [L, B, M], with M <= D, is added to the first M channels of u.
     """
 
     @staticmethod
@@ -239,8 +237,8 @@ class SparseProduct(torch.autograd.Function):
     feature-major.
 
     If `bits` is given, it must hold x as packed spikes. The product then reads `bits`, and `parts` serve only to
-    receive the gradient of x, so they may be carriers. The backward pass then stores the small `bits` instead of a
-    float copy of x.
+    receive the gradient of x, so they may be carriers. This saves memory, because `bits` is kept for the backward pass
+    instead of a much larger float copy of x.
     """
 
     @staticmethod

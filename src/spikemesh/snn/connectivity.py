@@ -1,7 +1,7 @@
 """Sparsity masks, axonal delay groups and constants of the copy head.
 
 A *mask* is a fixed boolean matrix that selects which weights of a layer exist. Each selected weight is a *synapse*, and
-a neuron's *fan-in* is its number of incoming synapses.
+a neuron's *fan-in* is its number of incoming synapses. An *axonal delay* holds a neuron's spikes back by some tokens.
 
 The *copy head* (see `copy_head`) searches the earlier text for *matches* of the most recent bytes, and raises the
 logits of the bytes that followed those matches.
@@ -21,13 +21,19 @@ import numpy.typing as npt
 from spikemesh.kernels import sample_columns
 
 COPY_GAIN_SCALE = 8.0
-"""Multiplier of the copy head's learned output scale, `gain`, so that `gain` learns as fast as other parameters."""
+"""The copy head's output is scaled by this constant times a learned `gain`.
+
+The constant lets the scale change quickly, although `gain` has the same learning rate as other parameters.
+"""
 COPY_WINDOW = 4096
 """How many tokens back the copy head searches for matches."""
 MAX_MATCH_LOGIT = 40.0
-"""Upper clamp on the learned log weight of a match. It keeps sums finite even if a model merge inflates it."""
+"""The copy head weights each match by exp(a learned value). Clamping that value to this maximum prevents overflow."""
 MIN_LOG_PRIOR = -20.0
-"""Lower clamp on the log of the constant in the copy head's denominator. It prevents 0 / 0 when there is no match."""
+"""The lower bound of the copy head's learned `prior`.
+
+The head divides by `exp(prior) + total weight of the matches`. The bound prevents 0 / 0 when there is no match.
+"""
 
 
 def compute_fan_in(num_inputs: int, density: float) -> int:
@@ -40,7 +46,7 @@ def make_balanced_mask(
 ) -> npt.NDArray[np.bool_]:
     """Sample a boolean mask [num_outputs, num_inputs] with an exact number of ones in each row.
 
-    Fixing the count, instead of sampling each entry independently, lets neurons share one initial weight scale.
+    Every neuron gets exactly its fan-in, so neurons with the same fan-in can use the same initial weight scale.
 
     Args:
         fan_in: Ones per row, as one number or as an array [num_outputs].

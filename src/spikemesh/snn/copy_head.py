@@ -1,8 +1,11 @@
 """A copy head: it raises the logits of bytes that followed earlier occurrences of the current context.
 
-At each token, the head compares the end of the text with the text that ended d tokens earlier, for every distance d up
-to `COPY_WINDOW`. Let n[t, d] be the length of the common suffix (at most K bytes) of the text up to token t and the
-text up to token t - d. If n[t, d] > 0, there is a *match*, which votes for the byte that followed it:
+For example, if the text contains "spiking" and now ends in "spik", the head raises the logit of "i".
+
+At each token t, the head compares the text up to t with the text up to t - d, for every distance d up to `COPY_WINDOW`.
+Let n[t, d] be the number of final bytes that the two have in common, capped at a maximum match length K. If
+n[t, d] > 0, there is a *match*, which votes for the byte that followed it. Longer and closer matches can get more
+weight, and the logit of a byte x grows with its share of the votes:
 
     weight[t, d] = exp(agreement[n[t, d]]) * decay**d, or 0 if n[t, d] = 0
     logits[t, x] = gain * (sum of weight[t, d] where token[t - d + 1] == x) / (exp(prior) + sum of weight[t, d])
@@ -43,7 +46,7 @@ class CopyHead(nn.Module):
         """Log weight of a match of length 1 to K. Do not rename this attribute: checkpoints use it as a key."""
         self.decay_logit = nn.Parameter(torch.zeros(1))
         self.prior = nn.Parameter(torch.zeros(1))
-        """Log of the denominator's constant. Matches have little effect until their total weight nears exp(prior)."""
+        """Matches have little effect on the output until their total weight approaches exp(prior)."""
         self.gain = nn.Parameter(torch.zeros(1))
 
     def forward(self, tokens: Tensor, num_steps: int, num_generated: int = 0) -> Tensor:
@@ -52,10 +55,10 @@ class CopyHead(nn.Module):
         Args:
             tokens: The context [T, B]. Positions before the start of a text hold -1.
             num_steps: Number of positions, at the end of `tokens`, that get an output.
-            num_generated: How many of the last tokens the model generated itself. A match then counts only if it is
-                longer than every match found in the generated tokens. This keeps the model from copying its own
-                output. It also keeps the model from copying a passage twice, because the first copy matches just as
-                well as the original.
+            num_generated: How many of the last tokens the model generated itself. Matches within these tokens are
+                ignored, so that the model does not repeat its own output. A match in the earlier text counts only if it
+                is longer than all ignored matches. The model therefore does not copy a passage twice: its own first
+                copy would match just as well as the original.
         """
         distances = torch.arange(1, max(1, min(COPY_WINDOW, len(tokens) - 1)) + 1, device=tokens.device)
         weight = torch.cat([self.agreement.new_zeros(1), torch.exp(self.agreement.clamp_max(MAX_MATCH_LOGIT))])

@@ -1,19 +1,20 @@
 """Fast weights: an associative memory that is updated at every token by the delta rule.
 
 The method follows Schlag, Irie & Schmidhuber 2021, with sparse keys. The memory consists of independent *heads*. Each
-head stores a matrix of 64 rows (one per key) and 32 columns. At each token, a trained linear layer gives the head 97
-inputs: a score for each of the 64 keys, a value vector of 32 numbers, and a gate that controls the write strength.
+head has a fixed set of 64 *keys*, and stores a row of 32 numbers for each key. At each token, a trained linear layer
+gives the head 97 inputs: a score for each of the 64 keys, a value vector of 32 numbers, and a gate that controls the
+write strength.
 
-The keys form 8 groups of 8, and the highest-scoring key of each group *wins*. The current value is written to the rows
-of the previous token's winners. Reading the rows of the current winners therefore returns the values that followed
-these keys earlier in the text:
+The keys form 8 groups of 8, and the highest-scoring key of each group *wins*. A write moves the mean of the previous
+token's winning rows toward the current value. A read averages the current token's winning rows. It therefore recalls
+the values that came right after earlier tokens with the same winners:
 
     error[t] = value[t] - mean(rows[winners[t - 1]])
     rows[winners[t - 1]] = 63/64 * rows[winners[t - 1]] + error[t] / (1 + (1 + gate[t])**2)
     y[t] = 2 * mean(rows[winners[t]])
 
-The error constrains only the mean of the winning rows. Without the 63/64 decay, individual rows would grow in opposite
-directions on long texts, and reads of other row combinations would become noisy.
+The factor 63/64 keeps the rows bounded. A write corrects only the mean of 8 rows, so without this decay, the rows could
+grow large in opposite directions. A later read that combined them with other rows would then be noisy.
 
 The backward pass treats winner selection as a softmax over each group (a straight-through estimator).
 
@@ -88,7 +89,8 @@ def _forward_chunk(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
     rows = matrix.reshape(*state.shape[:2], NUM_KEYS, HEAD_DIM)
     previous_keys = torch.cat([last_winners.unsqueeze(2), keys[:, :, :-1]], 2)
     write_rate = 1 / (1 + (1 + gate).square())
-    # Cumulative decay of each row, [B, H, L, 64]. A write at token s has decayed by decay[t] / decay[s] at token t.
+    # How much each row has decayed since the chunk began, [B, H, L, 64]. From token s to token t, a row is multiplied
+    # by decay[t] / decay[s].
     decay = ROW_DECAY ** previous_keys.detach().cumsum(2)
     read_keys, write_keys = previous_keys * decay / ROW_DECAY ** previous_keys.detach(), previous_keys / decay
     # update[t] = write_rate[t] * (value[t] - read of the initial rows - read of this chunk's earlier updates)

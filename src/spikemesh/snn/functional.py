@@ -64,8 +64,8 @@ def arctan_surrogate(distance: Tensor, surrogate_slope: float) -> Tensor:
 def _compute_distance(u: Tensor, threshold: Tensor, bursts: bool) -> Tensor:
     """Return the argument of the surrogate gradient: how far the potential `u` is from the threshold.
 
-    With bursts, it is the distance from the interval [threshold, 3.5 * threshold], within which the spike count grows
-    with `u`. The surrogate gradient is thus constant inside the interval and falls off outside it.
+    With bursts, the spike count grows with `u` over a whole range, taken to be [threshold, 3.5 * threshold]. The result
+    is then the distance from that range. The surrogate gradient is thus constant inside it and falls off outside it.
     """
     if not bursts:
         return u - threshold
@@ -75,7 +75,7 @@ def _compute_distance(u: Tensor, threshold: Tensor, bursts: bool) -> Tensor:
 class _Lif(torch.autograd.Function):
     """Reference implementation of `lif`. The backward pass treats the reset as a constant (Zenke & Vogels 2021).
 
-    In the notation of `lif_step`, with g as the loss gradient of u, and ds, dx, ... as those of s, x, ...:
+    In the notation of `lif_step`, let g be the gradient of the loss with respect to u, ds that with respect to s, etc.:
 
     g[t] = ds[t] * surrogate(u[t] - threshold) + beta * (1 - s[t]) * g[t+1]
     dx[t] = g[t]

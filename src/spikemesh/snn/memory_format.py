@@ -47,8 +47,8 @@ def to_time_major(x: Tensor) -> Tensor:
 def _transpose(matrix: Tensor) -> Tensor:
     """Return a contiguous transposed copy of a matrix.
 
-    Callers reshape to two axes first, because torch has a cache-friendly copy for 2-D transposes only. Transposing
-    three axes copies element by element and is six times slower.
+    Callers reshape their three axes to two first, because torch has a cache-friendly copy only for 2-D transposes.
+    Transposing three axes directly is six times slower.
     """
     return matrix.t().contiguous()
 

@@ -202,7 +202,7 @@ class SparseLinear(nn.Module):
 
     @property
     def pattern(self) -> SparsityPattern:
-        """The positions of the synapses, rebuilt whenever `starts` or `columns` changes, as in `load_state_dict`."""
+        """The positions of the synapses. Rebuilt when `starts` or `columns` has changed, as after `load_state_dict`."""
         versions, pattern = self._pattern
         if versions != self._get_buffer_versions():
             starts, columns = self.starts.cpu().numpy().copy(), self.columns.cpu().numpy().copy()
@@ -246,7 +246,7 @@ class SparseLinear(nn.Module):
 
 
 AnyLinear = MaskedLinear | SparseLinear
-"""Either kind of linear layer. `to_matrix`, `to_synapses` and `from_synapses` hide the difference in storage."""
+"""Either kind of linear layer. Both have `to_matrix`, `to_synapses` and `from_synapses` to convert their weights."""
 
 
 class FusedProjections:
@@ -285,8 +285,8 @@ class FusedProjections:
 class AxonDelay(nn.Module):
     """Delays each neuron's spikes by a fixed number of tokens.
 
-    The neurons form `num_delays` equal groups with delays of 0 to `num_delays - 1` tokens. The next layer thus sees the
-    last few tokens, at the cost of buffering `num_delays - 1` values per neuron.
+    The neurons form `num_delays` equal groups with delays of 0 to `num_delays - 1` tokens. The next layer thus receives
+    spikes from several recent tokens at once. The cost is a buffer of `num_delays - 1` values per neuron.
     """
 
     def __init__(self, num_neurons: int, *, num_delays: int) -> None:

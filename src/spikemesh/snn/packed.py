@@ -31,11 +31,11 @@ class PackedSpikes:
     bits: Tensor
     """The spikes as a flat uint8 tensor, in the layout that `kernels.spiking.spikes` describes.
 
-    That layout has a single token axis, on which `spikes[step, b]` has the index `step * B + b`.
+    That layout flattens time and batch into one axis, on which `spikes[step, b]` has the index `step * B + b`.
     """
     carrier: Tensor
     num_planes: int = 1
-    """Bits per spike count: 2 for bursting neurons, which emit up to 3 spikes per token, and otherwise 1."""
+    """Bits per neuron and token: 2 for bursting neurons, which emit up to 3 spikes at once, and otherwise 1."""
 
     @property
     def shape(self) -> tuple[int, int, int]:

@@ -9,14 +9,15 @@ STDP *window*:
     dw = -depression * exp(-(d - 1) / depression_tau)    for a pre spike d >= 1 tokens after a post spike
 
 The drift is the sum of dw over all pairs of spikes, divided by the number of tokens (Kempter, Gerstner & van Hemmen
-1999, eq. 6). Because the window is exponential, the sum can be computed from two decaying traces, one of the spikes s
-of presynaptic neuron j and one of the spikes S of postsynaptic neuron i:
+1999, eq. 6). The window is exponential, so the pairs need not be enumerated. It is enough to keep a *trace* for each
+neuron: an exponentially decaying sum of its past spikes. With s_j as the spikes of presynaptic neuron j, S_i as those
+of postsynaptic neuron i, and means taken over the tokens t:
 
     drift[i, j] = potentiation * mean S_i[t] * p_j[t]  -  depression * mean s_j[t] * q_i[t-1]
     p_j[t] = exp(-1 / potentiation_tau) * p_j[t-1] + s_j[t]     (presynaptic trace)
     q_i[t] = exp(-1 / depression_tau) * q_i[t-1] + S_i[t]       (postsynaptic trace)
 
-A presynaptic spike at the same token counts as earlier, because the postsynaptic neuron integrates it in that step.
+If both neurons spike at the same token, the pre spike counts as earlier, because it is an input to that same step.
 
 Shapes: L tokens, B batch, N postsynaptic neurons, I presynaptic neurons.
 """
@@ -36,8 +37,8 @@ from spikemesh.snn.functional import leaky_integral
 class StdpWindow:
     """Amplitudes (dimensionless) and time constants (in tokens) of the two halves of the STDP window.
 
-    By default, total depression is 1.02 times total potentiation (1.05 in Song, Miller & Abbott 2000), so uncorrelated
-    activity weakens a synapse.
+    Total potentiation and total depression are the sums of |dw| over all lags in each half. By default, depression is
+    1.02 times potentiation (1.05 in Song, Miller & Abbott 2000), so uncorrelated activity weakens a synapse.
     """
 
     potentiation: float = 1.0
@@ -85,7 +86,9 @@ def stdp_drift(pre: Tensor, post: Tensor, window: StdpWindow) -> Tensor:
 
 
 def neuron_drift(pre_sum: Tensor, pre_trace_sum: Tensor, post: Tensor, window: StdpWindow) -> Tensor:
-    """Return each neuron's drift [N] summed over its synapses: the row sums of mask * `stdp_drift`.
+    """Return each postsynaptic neuron's drift [N], summed over its synapses.
+
+    This equals the row sums of `mask * stdp_drift(...)`, where `mask` [N, I] is 1 for the synapses that exist.
 
     The drift is linear in the presynaptic spikes, so only their sums over each neuron's synapses are needed.
 

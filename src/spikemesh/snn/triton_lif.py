@@ -1,8 +1,8 @@
 """Fused Triton kernels that run leaky integrate-and-fire neurons on a GPU. `functional.lif` describes the arguments.
 
 The forward pass keeps the membrane potentials in registers and does not save them. The backward pass first recomputes
-the potentials from the input currents. To save memory, it stores them in the buffer of the input gradient if that
-buffer is float32. It then walks from the last step to the first, replacing each potential with its gradient.
+the potentials from the input currents, and then walks from the last step to the first to compute the gradients. If the
+input gradient is float32, its buffer doubles as storage for the potentials: each gradient overwrites one potential.
 
 Currents and spikes may be bfloat16 or float16. Potentials, parameters and sums are float32.
 
@@ -165,7 +165,8 @@ class TritonLif(torch.autograd.Function):
         bursts: bool = False,
     ) -> tuple[Tensor, Tensor]:
         x, v0, beta = x.contiguous(), v0.contiguous(), beta.contiguous()
-        theta = beta if threshold is None else threshold.contiguous()  # the kernel always loads a threshold
+        # Without a threshold, `beta` serves as a dummy: the kernel always loads a threshold, even if it goes unused.
+        theta = beta if threshold is None else threshold.contiguous()
         y, v = torch.empty_like(x), torch.empty_like(v0)
         ctx.max_spikes = 0 if threshold is None else MAX_BURST if bursts else 1
         if v0.numel() > 0:

@@ -87,10 +87,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
         """Return a copy with one option reset to its default.
 
         Args:
-            name: An option's name, or `bucket=URL` to remove a single bucket.
+            name: An option's name. To remove one bucket and keep the others, pass `bucket=URL`.
 
         Raises:
-            ValueError: If the option already has its default value, or does not contain the value after `=`.
+            ValueError: If the option already has its default value, or if `URL` is not one of the saved buckets.
         """
         name, _, value = name.partition("=")
         values = msgspec.to_builtins(self)

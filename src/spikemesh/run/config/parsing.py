@@ -25,7 +25,7 @@ MAX_QUOTED_CHARS = 200
 """The maximum length of an invalid ticket or folder name that an error message quotes."""
 
 MAX_RELAY_CHARS = 200
-"""A ticket holds relay URLs of up to 256 characters. The networking library (iroh) may lengthen a URL slightly."""
+"""Lower than the 256 characters that fit in a ticket, because the networking library (iroh) may lengthen a URL."""
 
 SECONDS_PER_UNIT = {"d": 86_400, "h": 3600, "m": 60}
 MAX_DURATION_S = 366 * 86_400
@@ -39,7 +39,7 @@ Hours = Sequence[tuple[int, int]]
 
 
 def find_folder(run: str | Path) -> Path | None:
-    """Return `run` as a path if it is an existing folder, else None. A ticket too long for a file name gives None."""
+    """Return `run` as a path if it is an existing folder, else None. `run` may be a ticket of any length."""
     with contextlib.suppress(OSError, ValueError):
         return Path(run) if Path(run).is_dir() else None
     return None
@@ -179,7 +179,7 @@ def parse_hours(text: str) -> Hours:
 def find_next_start(hours: Hours, now_s: float) -> str | None:
     """Return the local time at which the next range starts, such as `22:00`, or None if `now_s` is inside a range.
 
-    The result depends only on `now_s`, so it stays correct after a clock change or a suspend.
+    `now_s` is a Unix time.
     """
     local = time.localtime(now_s)
     minute = 60 * local.tm_hour + local.tm_min

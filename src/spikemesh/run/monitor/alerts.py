@@ -16,12 +16,12 @@ from spikemesh.run.pause import read_pause
 from spikemesh.units import format_bytes, format_duration, nats_to_bits
 
 MIN_SPIKE_RATE = 0.01
-"""Warn below this many spikes per neuron and token, because silent neurons do not learn. A new model has 0.2."""
+"""Warn below this many spikes per neuron and token, because silent neurons do not learn. New models start at 0.2."""
 
 MIN_FREE_BYTES = 1_000_000_000
 
 POLLS_PER_PROGRESS_UPDATE = 120
-"""The node polls twice a second, so this gives one progress line per minute."""
+"""The node calls `AlertMonitor.poll` twice a second, so this gives one progress line per minute."""
 
 
 class ProgressUpdate(Event, frozen=True):

@@ -107,7 +107,7 @@ class DatasetLoaded(Event, frozen=True):
     num_documents: int
     num_skipped: int
     skipped: Mapping[str, Sequence[str]]
-    """The names of skipped files, by reason. At most `MAX_LISTED` reasons are listed, each with that many files."""
+    """Maps each reason for skipping files to their names. Holds at most `MAX_LISTED` reasons and names per reason."""
 
     @classmethod
     def from_corpus(cls, corpus: Corpus) -> DatasetLoaded:

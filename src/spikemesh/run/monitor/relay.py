@@ -38,7 +38,7 @@ class RelayReconnected(Event, frozen=True):
 
 
 class RelayProbe(Protocol):
-    """A function that returns whether the relay accepts this node within `timeout_s`: `P2PTransport.is_relayed`."""
+    """A function that returns whether the node is connected to its relay, waiting up to `timeout_s`."""
 
     def __call__(self, *, timeout_s: float) -> Awaitable[bool]: ...
 

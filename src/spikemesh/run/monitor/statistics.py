@@ -26,7 +26,7 @@ MAX_LISTED = 16
 """The maximum number of peers, and of authors, that are listed individually."""
 
 MAX_PROBLEMS = 64
-"""The maximum length of the lists of faulty authors and excluded contributions, which peers could otherwise inflate."""
+"""The maximum length of each list of problems, such as excluded contributions. Peers could cause any number of them."""
 
 
 class VolunteerLike(Protocol):
