@@ -1,4 +1,4 @@
-"""Render matplotlib figures as SVG that follows the page's light or dark theme (see `style.py`).
+"""Render matplotlib figures as SVG that follows the report page's light or dark theme (see `style.py`).
 
 Matplotlib does not accept CSS variables as colors. Figures are therefore drawn with the placeholder colors below, which
 are then replaced with CSS variables in the SVG text.
@@ -21,7 +21,7 @@ COLORS = {
     "bad": "#0a0b06",
 }
 SERIES = tuple(f"#0a0b1{number}" for number in range(8))
-"""One placeholder per volunteer. They map to the CSS variables `--series-0` to `--series-7`."""
+"""Placeholder colors for a plot's curves. They become the CSS variables `--series-0` to `--series-7`."""
 
 
 def make_figure_style(key: str) -> Any:  # A precise type would have to list matplotlib's 300 parameter names.
@@ -51,7 +51,10 @@ def make_figure_style(key: str) -> Any:  # A precise type would have to list mat
 
 
 def render_inline_svg(figure: Figure, key: str) -> str:
-    """Render an `<svg>` element for embedding in HTML. Its IDs are prefixed with `key` to be unique."""
+    """Render an `<svg>` element for embedding in HTML.
+
+    The element IDs in it are prefixed with `key`, so that they do not clash with those of other figures on the page.
+    """
     buffer = io.StringIO()
     no_metadata = dict.fromkeys(("Date", "Creator", "Format", "Type"))
     figure.savefig(buffer, format="svg", transparent=True, metadata=no_metadata)

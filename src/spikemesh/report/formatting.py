@@ -1,4 +1,4 @@
-"""Format numbers, digests and untrusted text for the terminal and the report. See also `spikemesh.units`."""
+"""Format numbers, hashes and untrusted text for the terminal and the HTML report. See also `spikemesh.units`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def format_count(count: float) -> str:
 
 
 def format_minutes(seconds: float) -> str:
-    """Format seconds as a clock reading in minutes, such as `3:07`."""
+    """Format seconds as minutes and seconds, such as `3:07`."""
     whole = max(0, int(seconds))
     return f"{whole // 60}:{whole % 60:02}"
 
@@ -61,7 +61,7 @@ def draw_sparkline(values: Sequence[float]) -> str:
 def sanitize_text(text: str) -> str:
     """Replace characters that could move the cursor, hide text or reorder it. Newlines and tabs are kept.
 
-    A model can generate arbitrary bytes, including escape sequences that a terminal would execute.
+    Untrusted text, such as a language model's output, can contain escape sequences that a terminal would execute.
     """
     return "".join(char if _is_harmless(char) else REPLACEMENT for char in text.replace("\r\n", "\n"))
 

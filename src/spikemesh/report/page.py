@@ -1,12 +1,12 @@
 """Render the demo's `report.html`: one self-contained page, with no scripts and no external resources.
 
-The page compares the merged model, which the volunteers trained together, with two baselines (see `schema.py`). A
-digest is a hash of a volunteer's weights. A contribution is one volunteer's published weight update from one round. A
-snapshot is a copy of a peer's merged state, from which a late volunteer starts. Other peers attest a snapshot by
-confirming that it is correct.
+In the demo, several *volunteers* (peer-to-peer nodes) train one *merged* model together. The page compares that model
+with two baselines (see `schema.py`). A *digest* is a hash of a volunteer's weights. A *contribution* is one volunteer's
+published weight update from one round. A volunteer that joins late can start from a *snapshot*, which is a copy of a
+peer's merged state. Other peers *attest* a snapshot by confirming that it is correct.
 
-All untrusted text is escaped. It passes through `_escape_line`, or through `_escape(sanitize_text(...))` for the
-multi-line sample.
+Untrusted text must pass through `_escape_line`. The text that the model generated has several lines, so it passes
+through `_escape(sanitize_text(...))` instead.
 """
 
 from __future__ import annotations
@@ -328,7 +328,10 @@ def _render_cell(label: str, content: str, kind: str) -> str:
 
 
 def _render_table(caption: str, headers: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Render a table that becomes cards on a phone. A header that starts with # marks a numeric column."""
+    """Render a table. On a phone, each row is shown as a separate block (a card).
+
+    Start a header with `#` to mark its column as numeric. The `#` is not shown.
+    """
     top = "".join(
         f'<th scope="col"{" class=number" if head.startswith("#") else ""}>{head.removeprefix("#")}</th>'
         for head in headers

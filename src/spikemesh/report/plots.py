@@ -1,8 +1,8 @@
 """The plots of the demo's report page. Each is drawn as SVG twice, for a wide and for a narrow screen.
 
-The merged model is the one that the volunteers trained together. It is compared with two baselines: a single worker
-that trains alone, and centralized training on all data. The *gap* is the difference between the losses of these
-baselines.
+In the demo, several *volunteers* (peer-to-peer nodes) train one *merged* model together. It is compared with two
+baselines: a single worker that trains alone, and centralized training on all data. The *gap* is the difference between
+the losses of these two baselines.
 
 Layer names are the only text in the plots that could come from an untrusted source. They are reduced to ASCII, and
 matplotlib's `$...$` math syntax is turned off.
@@ -86,7 +86,11 @@ def plot_spike_rates(report: Report) -> Plot:
 
 
 def compute_traffic(report: Report) -> tuple[list[float], list[float], list[float]]:
-    """Return three series: seconds, total bytes received, and the size of the fetched updates in fp32."""
+    """Return three series for the traffic plot, with one value per point in time.
+
+    They are the elapsed seconds, the bytes that all volunteers have received so far, and the size that the weight
+    updates downloaded so far would have in fp32.
+    """
     fp32_delta = report.wire.fp32_bytes_per_parameter * report.num_parameters
     received: dict[str, float] = {}
     fetched: dict[str, float] = {}
@@ -296,7 +300,7 @@ def _downsample(rows: Sequence[Row]) -> list[Row]:
 
 
 def spread_labels(values: Sequence[float], min_distance: float) -> list[float]:
-    """Move label positions as little as possible so that they are `min_distance` apart, in the same order."""
+    """Return positions close to `values` that are at least `min_distance` apart, so that labels do not overlap."""
     order = sorted(range(len(values)), key=lambda index: values[index])
     groups: list[list[int]] = []
     positions: dict[int, float] = {}

@@ -21,16 +21,17 @@ if TYPE_CHECKING:
 Clock: TypeAlias = Callable[[], float]
 
 FIRST_LINE_DELAY_S = 3.0
-"""Tasks that finish within this time print nothing."""
+"""The time before the first progress line is printed, so that quick commands print none."""
 
 LINE_PERIOD_S = 10.0
 TICK_S = 0.5
 
 
 class LineProgress:
-    """A `Progress` that writes a line after three seconds and then every ten, even if the task has not advanced.
+    """A `Progress` that writes one line after three seconds, and another every ten seconds after that.
 
-    Call `tick` often to write the lines that are due. `tick` and `advance` are thread-safe. `clock` returns seconds.
+    Call `tick` often. It writes a line if one is due, even if the task has not advanced. `tick` and `advance` are
+    thread-safe. `clock` returns the current time in seconds.
     """
 
     def __init__(self, write: Callable[[str], None], clock: Clock = time.monotonic) -> None:
@@ -140,7 +141,8 @@ def show_progress_bars(console: Console, clock: Clock = time.monotonic) -> Itera
         rich_bars.TextColumn("left"),
         rich_bars.TimeRemainingColumn(table_column=Column(min_width=7)),
     )
-    # Rich can reroute stdout to print above the bar. If stdout is piped, that would take the output out of the pipe.
+    # With `redirect_stdout`, Rich shows anything printed to stdout above the bar, on the bar's console. If stdout is
+    # a pipe or a file, that output would never reach it, so redirect only if stdout is a terminal.
     redirect = sys.stdout.isatty()
     display = rich_bars.Progress(*columns, console=console, transient=True, redirect_stdout=redirect, get_time=clock)
     with display:

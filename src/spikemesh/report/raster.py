@@ -1,8 +1,8 @@
 """Draw a spike raster in the terminal for `spikemesh watch`.
 
-Each line is one byte of text and shows the spikes of each population (layer of neurons). Some models have a copy head,
-which predicts the next byte by attending to earlier bytes and copying them. For these models, the line also shows the
-*copy source*, which is the earlier byte that got the most attention.
+Each line of the raster shows one byte of text, and the spikes that each population (layer of neurons) fired for that
+byte. Some models have a copy head, which predicts the next byte by attending to earlier bytes and copying them. For
+these models, the line also shows the *copy source*, which is the earlier byte that got the most attention.
 """
 
 from __future__ import annotations
@@ -18,15 +18,16 @@ LABEL_COLUMNS = 5
 MIN_COLUMNS = 4
 """The minimum width of a population, in characters. If not all populations fit, only the last ones are shown."""
 CONTEXT_BEFORE, CONTEXT_AFTER = 7, 4
-"""The number of bytes shown before and after a copied byte."""
+"""The number of bytes of text that are shown before and after a copy source."""
 COPY_COLUMNS = 10 + CONTEXT_BEFORE + CONTEXT_AFTER + 3
 
 
 def render_raster(trace: SpikeTrace, columns: int, *, plain: bool) -> Iterator[str]:
     """Yield the lines of the raster.
 
-    Each character is one neuron. If a population has more neurons than columns, a character is a group of neurons, and
-    shows the group's activity as a multiple of the population's mean rate.
+    Normally each character shows the spike count of one neuron. If a population has too many neurons for that, each
+    character stands for a group of neurons. The glyph for 2 spikes then means that the group fired at twice the
+    population's mean rate, and so on.
 
     Args:
         trace: The recorded spikes.

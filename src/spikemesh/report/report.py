@@ -1,7 +1,8 @@
 """Write the demo's report as `report.json` and `report.html`, and print its summary in the terminal.
 
-`schema.py` defines the report's fields and the targets, which are the limits that the measured values should meet. A
-digest is a hash of a volunteer's weights. A contribution is one volunteer's published weight update from one round.
+In the demo, several *volunteers* (peer-to-peer nodes) train one model together. A *digest* is a hash of a volunteer's
+weights. A *contribution* is one volunteer's published weight update from one round. `schema.py` defines the report's
+fields and its *targets*, which are the limits that the measured values should meet.
 """
 
 from __future__ import annotations

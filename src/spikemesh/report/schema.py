@@ -1,8 +1,9 @@
 """The schema of the demo's `report.json`, and the targets that a demo run is checked against.
 
-The demo trains a model with several volunteers and compares it with two baselines. The *single-worker* baseline is one
-volunteer that trains alone for the same number of steps. The *centralized* baseline is one process with four times the
-batch size. Losses are stored in nats per byte and shown in bits per byte (bpb).
+The demo trains a model with several *volunteers* (peer-to-peer nodes) and compares it with two baselines. The
+*single-worker* baseline is one volunteer that trains alone for the same number of steps. The *centralized* baseline is
+one process with four times a volunteer's batch size. Losses are stored in nats per byte and shown in bits per byte
+(bpb).
 
 The *merged* model is the one that the volunteers train together. After each round, a volunteer publishes a
 *contribution*, which consists of an encoded weight update (a *delta*) and a small signed *record* that describes it.
@@ -29,7 +30,7 @@ MAX_TRAIN_S = 360.0
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
-    """One volunteer's totals at the end of the demo, over all its starts. Traffic includes all protocol overhead.
+    """One volunteer's totals for the whole demo, including any restarts. Traffic includes all protocol overhead.
 
     Attributes:
         digest: The hash of the sum of all updates that the volunteer has merged. Equal digests mean identical models.
@@ -40,7 +41,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
         killed: Whether the demo killed and restarted it.
         late: Whether it joined after training had begun.
         started_from_snapshot: Whether it began by downloading a peer's sum of updates instead of every single update.
-        num_attestations: The number of peers that confirmed that this downloaded sum is correct.
+        num_attestations: If it started from such a sum, the number of peers that confirmed that the sum is correct.
     """
 
     name: str
@@ -64,9 +65,9 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
 class LossReport(msgspec.Struct, frozen=True, kw_only=True):
     """The held-out losses of the merged model, the two baselines and two n-gram models.
 
-    `gap_closed` is (single-worker - merged) / (single-worker - centralized). It exceeds 1 if the merged model beats the
-    centralized baseline. It is None if the demo trained fewer rounds than the preset specifies, because the ratio is
-    meaningful only after full training.
+    `gap_closed` shows where the merged model lies between the baselines: 0 is as good as single-worker, 1 is as good as
+    centralized, and more than 1 is better than both. It is (single-worker - merged) / (single-worker - centralized).
+    It is None if the demo was shortened for a slow machine, because it is meaningful only after full training.
     """
 
     merged_nats: float
@@ -87,8 +88,8 @@ class WireReport(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         bytes_per_parameter: The size of an encoded update and its signed record, per trainable parameter.
-        transport_bytes_per_parameter: The bytes that one volunteer receives per downloaded update and trainable
-            parameter, including all protocol overhead.
+        transport_bytes_per_parameter: Like `bytes_per_parameter`, but measured on the network, with all protocol
+            overhead. It is the bytes received, divided by the numbers of downloaded updates and trainable parameters.
         total_bytes: The bytes received by all volunteers together.
     """
 
@@ -100,12 +101,12 @@ class WireReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RunLength(msgspec.Struct, frozen=True, kw_only=True):
-    """The number of rounds that the demo chose for this machine's speed.
+    """How many rounds the demo trains. On a slow machine, it trains fewer rounds to save time.
 
     Attributes:
         step_s: The measured time of one training step on one core.
         num_rounds: The number of rounds that the demo trains.
-        full_rounds: The preset's number of rounds.
+        full_rounds: The number of rounds that it would train on a fast enough machine.
         expected_s: The estimated duration of `num_rounds`, including the baselines.
         full_s: The estimated duration of `full_rounds`, including the baselines.
     """
@@ -131,8 +132,8 @@ class Event(msgspec.Struct, frozen=True, kw_only=True):
 class HistoryNode(msgspec.Struct, frozen=True, kw_only=True):
     """One volunteer's state at one moment.
 
-    `num_contributions` counts all contributions that it has, from any author. `loss_nats` is a running mean of its
-    training loss.
+    `num_contributions` counts all contributions that the volunteer holds, both its own and those of other volunteers.
+    `loss_nats` is a running mean of its training loss.
     """
 
     name: str
@@ -148,7 +149,7 @@ class HistoryNode(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def from_statistics(cls, name: str, stats: NodeStatistics | None) -> HistoryNode:
-        """Summarize a volunteer's statistics. None means that the volunteer is down."""
+        """Summarize a volunteer's statistics. `stats` is None if the volunteer is not running."""
         if stats is None:
             return cls(name=name, state="down")
         training = stats.volunteer
@@ -216,7 +217,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def shortened(self) -> bool:
-        """Whether the demo trained fewer rounds on a slow machine. The loss and time targets are then skipped."""
+        """Whether the demo trained fewer rounds because the machine is slow. If so, it has no loss or time targets."""
         return self.length is not None and self.length.shortened
 
 
@@ -283,7 +284,10 @@ def _make_check(
 
 
 def assign_group_letters(digests: Mapping[str, str]) -> dict[str, str]:
-    """Map each node's name to a letter: A for the most common digest, B for the next, and so on."""
+    """Give each volunteer a letter, so that volunteers with identical models have the same letter.
+
+    `digests` maps each volunteer's name to the hash of its model. The most common hash gets A, the next B, and so on.
+    """
     values = list(digests.values())
     ordered = sorted(set(values), key=lambda digest: (-values.count(digest), digest))
     return {name: _to_letter(ordered.index(digest)) for name, digest in digests.items()}

@@ -1,8 +1,9 @@
 """Draw the figure of `spikemesh watch` as SVG or PNG.
 
-The text runs from left to right. Below the text is a spike raster for each population (layer of neurons). Some models
-have a copy head, which predicts the next byte by attending to earlier bytes and copying them. For these models, an arc
-above the text links each byte to its *source*, which is the earlier byte that got the most attention.
+The figure shows a language model's spikes on a piece of text, which runs from left to right. Below the text is a spike
+raster for each population (layer of neurons). Some models have a copy head, which predicts the next byte by attending
+to earlier bytes and copying them. For these models, an arc above the text links each byte to its *source*, which is the
+earlier byte that got the most attention.
 
 All lengths are in points, measured from the top left corner.
 """
@@ -31,12 +32,15 @@ MARGIN, LABEL_WIDTH, RATE_WIDTH = 16.0, 106.0, 52.0
 COLUMN_WIDTH, FONT_SIZE = 7.4, 10.5
 """The width of one byte's column, and the font size of its character."""
 MAX_ROWS, ROW_HEIGHT = 40, 2.2
-"""The maximum number of neurons drawn per population (sampled evenly), and the height of each."""
+"""A raster shows at most `MAX_ROWS` evenly spaced neurons of its population. Each gets a row of `ROW_HEIGHT`."""
 GAP = 17.0
 MAX_ARC_HEIGHT, MIN_ARC_AREA_HEIGHT = 110.0, 26.0
-"""The height of an arc that spans the whole text, and the room that the arcs' two-line label needs."""
+"""`MAX_ARC_HEIGHT` is the height of an arc that spans the whole text. Shorter arcs are lower.
+
+The area above the text is at least `MIN_ARC_AREA_HEIGHT` high, so that the "copy head" label fits beside the arcs.
+"""
 MIN_ARC_WEIGHT = 0.05
-"""The minimum share of the copy head's attention for which a source gets an arc."""
+"""An arc is drawn only if its source got at least this share of the copy head's attention."""
 SHADES = (0.35, 0.65, 1.0)
 """The opacity of the mark for a neuron that fires one, two or three spikes on one byte."""
 TITLE = "The spikes of a spiking language model as it reads a prompt and continues it"
@@ -55,7 +59,10 @@ class Arc(NamedTuple):
 
 
 def render_spike_figure(trace: SpikeTrace, suffix: str) -> bytes:
-    """Return an image file in one of `FORMATS`. An SVG follows the viewer's theme; a PNG is light."""
+    """Return the contents of an image file. `suffix` is one of `FORMATS`.
+
+    An SVG follows the viewer's light or dark theme. A PNG always has the light theme.
+    """
     with matplotlib.rc_context(make_figure_style("spikes")):
         if suffix == ".svg":
             return _render_standalone_svg(_build_figure(trace, COLORS)).encode()

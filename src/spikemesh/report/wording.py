@@ -1,7 +1,7 @@
 """Phrases that the demo's terminal summary and its HTML report share.
 
-A check compares a measured value with its target, such as an upper limit on the loss. The baselines are the ordinary
-training runs with which the demo compares the volunteers' model.
+In the demo, several peer-to-peer nodes train one model together. The *baselines* are ordinary training runs with which
+that model is compared. A *check* compares a measured value with its *target*, such as an upper limit on the loss.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ def format_check(check: Check) -> str:
 
 
 def format_check_suffix(report: Report, name: str) -> str:
-    """Return ` · ` and the formatted check called `name`, or "" if the report has no such check."""
+    """Format the check called `name` for the end of a line, such as ` · target: at least 0.12 ✓`.
+
+    Return "" if the report has no such check.
+    """
     return "".join(f" · {format_check(check)}" for check in run_checks(report) if check.name == name)
 
 
@@ -34,7 +37,7 @@ def describe_length(length: RunLength) -> str:
 
 
 def describe_shortening(length: RunLength) -> str:
-    """Explain in the report why the run was shortened and what that means for its losses."""
+    """Explain why the demo trained fewer rounds than usual, and what that means for the reported losses."""
     return (
         f"Shortened to {length.num_rounds} of {length.full_rounds} rounds, because all rounds would have taken about "
         f"{format_duration(length.full_s)} here. The baselines were shortened equally, so these losses are comparable "

@@ -55,8 +55,8 @@ class VirtualClock:
 def run_in_virtual_time(main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine like `asyncio.run`, but in virtual time.
 
-    The garbage collector is set to run less often during the call. At its default settings, it took half of the run
-    time with 10,000 nodes and freed little memory.
+    The garbage collector is set to run less often during the call. With its default settings, garbage collection took
+    half the time of a 10,000-node simulation and freed little memory.
     """
     thresholds = gc.get_threshold()
     gc.set_threshold(100_000, 10, 100)

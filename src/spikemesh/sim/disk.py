@@ -49,8 +49,8 @@ class MemoryBlobs:
 class MemoryStore:
     """A `NodeStorage` in memory. See `spikemesh.store.Store` for the methods.
 
-    It holds a node's blobs, its signed records, and its last saved accumulator (the sum of all weight updates).
-    `pieces` holds partial downloads.
+    It holds a node's signed records (which announce weight updates), its blobs (such as the updates themselves), and
+    its last saved accumulator (the sum of all weight updates). `pieces` holds the parts of unfinished downloads.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""A tiny run for simulations and tests, in which random weight updates (deltas) replace training.
+"""A tiny run for simulations and tests. Its nodes publish random weight updates (deltas) instead of training.
 
 Nodes are identified by an index, from which their keys are derived.
 """
@@ -30,7 +30,7 @@ THETA0 = np.linspace(-1, 1, NUM_COORDINATES, dtype=np.float32)
 
 
 def make_identity(index: int) -> Identity:
-    """Return the deterministic key pair of the node with this index. Node 0 created the run."""
+    """Return the deterministic key pair of the node with this index."""
     return Identity(blake3(b"volunteer %d" % index).digest())
 
 
@@ -51,7 +51,7 @@ GENESIS = Genesis(
     init_hash=bytes(32),
     init_bytes=1,
 )
-"""The run's immutable description."""
+"""The immutable description of the run, which all nodes share."""
 RUN_ID = compute_run_id(GENESIS)
 
 
@@ -67,13 +67,13 @@ def make_delta(seed: int) -> bytes:
 def make_contribution(
     author: int, seq: int, *, delta: bytes | None = None, weight: int = 1024, seen: CausalContext | None = None
 ) -> tuple[Record, bytes]:
-    """Return a signed record that contributes a delta to the model, and the encoded delta.
+    """Return a signed record that announces a delta, together with the encoded delta itself.
 
     Args:
         author: Index of the signing node.
         seq: The record's sequence number among that node's records.
         delta: The encoded delta. The default is random, and is seeded by `author` and `seq`.
-        weight: Multiplier of the delta, where 4096 represents 1.0.
+        weight: The fixed-point factor by which the delta is multiplied in the merge. 4096 represents 1.0.
         seen: The records that the signing node has seen so far.
     """
     data = make_delta(author * 1000 + seq) if delta is None else delta

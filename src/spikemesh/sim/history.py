@@ -1,11 +1,12 @@
 """Log what happens in a simulation, and check the nodes against that log.
 
-As in Jepsen (a tool for testing databases under faults), the history lists the operations that were acknowledged as
-successful. The checks compare this list with the state of the nodes, and raise `InvariantViolation` if they fail.
+The history lists the weight updates that nodes reported as published, or *acknowledged*. The checks compare this list
+with the state of the nodes, and raise `InvariantViolation` if they fail.
 
-A node's state is its *replica*, which consists of its signed records and its *accumulator*. A record normally
-contributes one weight update (a *delta*). The accumulator is the exact sum of the deltas of all *visible*
-contributions, which are those that count toward the model.
+A node's state is its *replica*, which consists of its signed records and its *accumulator*. Most records are
+*contributions*, each of which adds one weight update (a *delta*) to the model. A contribution is *visible* unless it
+has been removed, for example by a later record that retracts it. The accumulator is the exact weighted sum of the
+deltas of all visible contributions.
 """
 
 from __future__ import annotations
@@ -51,7 +52,10 @@ class History:
     # --- Invariant checks
 
     def check_digests(self, replicas: Iterable[Replica]) -> None:
-        """Check that replicas with equal records have equal accumulators. Replicas from earlier calls also count."""
+        """Check that replicas with equal records have equal accumulators.
+
+        The replicas are compared with each other and with all replicas that were passed to earlier calls.
+        """
         for replica in replicas:
             digest = replica.accumulator.digest
             if self._digests.setdefault(replica.records.digest, digest) != digest:

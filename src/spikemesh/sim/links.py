@@ -14,14 +14,14 @@ from spikemesh.transport import Handler, PeerAddress, TransportStatistics
 log = logging.getLogger("spikemesh.sim")
 
 RETRANSMIT_S = 1.5
-"""Time before an unanswered request is sent again. It doubles with each attempt, as in a real transport."""
+"""The time before an unanswered request is first sent again. Each later wait is twice as long as the previous one."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class NetworkConditions:
     """Random faults that apply to each message independently.
 
-    Requests and replies are separate messages, so with a loss of 0.3 about half of all attempts get no reply.
+    A request and its reply can each be lost. With `loss=0.3`, only 0.7 * 0.7 = 49% of the attempts get a reply.
 
     Attributes:
         delay_s: The range of the uniformly distributed delay. Different delays reorder messages.
@@ -36,7 +36,10 @@ class NetworkConditions:
 
 @dataclass
 class Links:
-    """The state of all links, which decides the fate of each message. A scenario changes it to inject faults."""
+    """The current faults of the network, which decide whether each message is dropped and how long it takes.
+
+    A simulation changes these fields to inject faults.
+    """
 
     conditions: NetworkConditions
     partitions: dict[bytes, int] = field(default_factory=dict)
@@ -70,11 +73,18 @@ class Links:
 
 
 Observer = Callable[[bytes, bytes, bytes, bool], None]
-"""`observer(client, server, data, is_reply)` is called when a client sends a request or accepts a reply."""
+"""`observer(client, server, data, is_reply)` is called when a client sends a request or accepts a reply.
+
+`client` is the id of the peer that makes the request, and `server` is the id of the peer that answers it.
+"""
 
 
 class Network:
-    """Delivers messages between transports. There can be millions, so each gets a timer instead of a costlier task."""
+    """Delivers messages between the nodes' transports.
+
+    A simulation can send millions of messages. Each is therefore delivered by an event loop timer, which is cheaper
+    than an asyncio task.
+    """
 
     def __init__(self, *, links: Links, rng: random.Random, observer: Observer) -> None:
         self.links, self.observer, self._rng = links, observer, rng
@@ -89,7 +99,7 @@ class Network:
 
 
 class SimulatedTransport:
-    """One node's `Transport` in a `Network`. After `close`, a new transport may use the same peer id."""
+    """One node's connection to a `Network`. After `close`, a new transport may reuse the node's id."""
 
     def __init__(self, network: Network, *, id: bytes) -> None:
         self._network, self._address = network, PeerAddress(id=id)

@@ -1,7 +1,7 @@
 """Failure scenarios for the simulator.
 
-Most scenarios reproduce a problem that users of other volunteer training systems have reported. The `chaos` scenario
-combines many faults.
+In volunteer training, peers (*nodes*) can join, leave or fail at any time. Most scenarios reproduce one problem that
+users of other such systems have reported. The `chaos` scenario combines many faults.
 
 Each scenario has a *script*, an async function that controls a `Swarm` of simulated nodes and returns metrics. It
 raises `InvariantViolation` if the nodes misbehave. Every script ends with `Swarm.settle`, which checks that all online
@@ -31,7 +31,10 @@ HOUR_S = 3600.0
 
 @dataclass(frozen=True, kw_only=True)
 class Scenario:
-    """A script with its network and gossip settings. `num_nodes` is the default size of the swarm."""
+    """A script and its settings.
+
+    `num_nodes` is the default number of nodes. `gossip` sets how often nodes exchange records with their peers.
+    """
 
     name: str
     script: Script
@@ -269,7 +272,10 @@ async def chaos(swarm: Swarm, num_nodes: int) -> Metrics:
 
 
 async def start_swarm(swarm: Swarm, num_nodes: int, num_publishers: int | None = None) -> None:
-    """Start all nodes at once, each knowing up to three others. Then the first `num_publishers` (or all) publish."""
+    """Start all nodes at once, each with the addresses of up to three others.
+
+    Then the first `num_publishers` nodes (by default, all nodes) publish one contribution each.
+    """
     contacts = [swarm.rng.sample(range(index), min(3, index)) for index in range(num_nodes)]
     await asyncio.gather(*(swarm.start(index, *node_contacts) for index, node_contacts in enumerate(contacts)))
     await asyncio.gather(*map(swarm.publish, range(num_nodes if num_publishers is None else num_publishers)))

@@ -1,8 +1,8 @@
 """Let simulated nodes that hold the same records share one `RecordSet` object.
 
-A record set is a node's immutable collection of signed weight updates and retractions. Sharing it saves memory and
-time, and cannot change any result. Each node still computes its own sum of the updates (its accumulator), and still
-verifies everything that it receives.
+A record set is a node's immutable collection of signed records, each of which publishes or retracts weight updates.
+Sharing a set saves memory and time, and cannot change any result. Each node still computes its own sum of the updates
+(its accumulator), and still verifies everything that it receives.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ MAX_CACHED = 1024
 class RecordSetPool:
     """A cache of recent record sets.
 
-    It has two kinds of key. A set's digest finds an equal set. A pair `(digest, record ids)` finds the result of
-    inserting those records into the set with that digest.
+    The cache has two kinds of key. The hash (`digest`) of a set maps to the shared object for that set. A pair
+    `(digest, record ids)` maps to the result of inserting those records into the set with that digest.
     """
 
     _sets: OrderedDict[bytes | tuple[bytes, tuple[bytes, ...]], PooledRecordSet] = field(default_factory=OrderedDict)
 
     def share(self, replica: Replica) -> Replica:
-        """Return a copy of `replica` that uses a pooled record set."""
+        """Return a copy of a node's state (`replica`) whose record set is the shared one from this pool."""
         return Replica(self.intern(replica.records), replica.accumulator)
 
     def intern(self, records: RecordSet) -> PooledRecordSet:

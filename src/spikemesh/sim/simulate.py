@@ -1,4 +1,4 @@
-"""Run one scenario. The same scenario and seed give a bit-identical result on every machine."""
+"""Run one failure scenario in the simulator. The same scenario and seed give a bit-identical result on any machine."""
 
 from __future__ import annotations
 

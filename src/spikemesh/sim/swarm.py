@@ -1,4 +1,4 @@
-"""A swarm of real nodes in one process, with a virtual clock, a simulated network and in-memory disks.
+"""Run many nodes in one process, using the production node code, a virtual clock, and a simulated network and disks.
 
 Nodes do not really train. They publish *contributions*, which are signed *records* that refer to random weight updates.
 A contribution is *acknowledged* once its node has published it, and it must never be lost afterwards.
@@ -35,7 +35,7 @@ POLL_S = 0.5
 
 @dataclass
 class Member:
-    """A node that may be online or offline. Its store and its contacts (known peer addresses) survive a crash."""
+    """A node that may be online or offline. Its disk (`store`) and the peer addresses that it knows survive a crash."""
 
     index: int
     store: MemoryStore = field(default_factory=MemoryStore)
@@ -77,7 +77,10 @@ class Swarm:
     # --- Actions
 
     async def start(self, index: int, *contacts: int) -> Node:
-        """Start or restart a node. Wait until it has synced with the nodes `contacts` and any peers it knew before."""
+        """Start or restart node `index`, and wait until it has tried to sync with its peers.
+
+        Its peers are the nodes with the indices `contacts`, and any peers that it knew before it crashed.
+        """
         member = self.members.setdefault(index, Member(index))
         if member.node is not None:
             raise ValueError(f"node {index} is already online")
@@ -123,7 +126,10 @@ class Swarm:
         return node
 
     async def crash(self, index: int) -> None:
-        """Kill a node abruptly, and check that its records survived. This also models a node that leaves the run."""
+        """Kill a node abruptly, and check that its records are still on its disk.
+
+        Scenarios also use this for a node that leaves the run.
+        """
         member = self.members[index]
         if member.node is None:
             raise ValueError(f"node {index} is already offline")
@@ -164,7 +170,10 @@ class Swarm:
         return [*map(peer_id, indices)]
 
     def count_holders(self, record_id: bytes, author: int, among: Iterable[int] | None = None) -> int:
-        """Count the nodes in `among` (by default, all online nodes) that have this record, signed by node `author`."""
+        """Count the nodes in `among` (by default, all online nodes) that have the record `record_id`.
+
+        `author` is the index of the node that signed the record.
+        """
         indices = self.online if among is None else among
         logs = (self.node(index).ledger.replica.records.logs.get(peer_id(author), {}) for index in indices)
         return sum(any(record.id == record_id for versions in log.values() for record in versions) for log in logs)
@@ -175,7 +184,8 @@ class Swarm:
         While waiting, check repeatedly that nodes with equal records have equal merged weights.
 
         Raises:
-            InvariantViolation: That check failed, or `within_s` passed. `description` names the condition in the error.
+            InvariantViolation: That check failed, or `condition` is still false after `within_s`. The error message
+                uses `description` as the name of the condition.
         """
         start_s = self.clock.monotonic_s()
         while not condition():
@@ -195,7 +205,10 @@ class Swarm:
         return await self.wait_until(equal, within_s=within_s, description="convergence of the record sets")
 
     async def settle(self, *, within_s: float = 300.0) -> float:
-        """Wait until all online nodes have every acknowledged record, run all checks, and return the time taken."""
+        """Wait until all online nodes have the same records, including every acknowledged one.
+
+        Then check that their merged weights are correct, and return the elapsed virtual seconds.
+        """
 
         def settled() -> bool:
             replicas = [self.node(index).ledger.replica for index in self.online]

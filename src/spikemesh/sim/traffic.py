@@ -12,9 +12,10 @@ class TrafficMeter:
     """Counts the bytes of all messages in three categories.
 
     Attributes:
-        payload_bytes: Weight updates, and the signed records that publish them, when a node first receives them.
-        repeated_bytes: Payload that the same node had already received.
-        control_bytes: The rest of each message.
+        payload_bytes: The bytes of weight updates and of the signed records that announce them, counted the first
+            time that each node receives them.
+        repeated_bytes: The bytes of updates and records that the receiving node had already received.
+        control_bytes: All other bytes, which are protocol overhead.
     """
 
     def __init__(self) -> None:

@@ -4,15 +4,15 @@
 are all copied from one folder, so that they are consistent with each other. Every file that is not copied is reported
 with a reason.
 
-Normally the files come from the *base*, the model that the inputs were fine-tuned from. If an input adds layers to the
-base, they come from that input. Without a base, they come from the input with the most layers. Ties go to the input
-with the largest merge coefficient, and then to the one whose files have the smallest hash. The choice therefore does
-not depend on the order of the inputs.
+The caller can name a preferred folder. Normally that is the folder of the *base*, the model that the inputs were
+fine-tuned from. Otherwise, the files come from the input with the largest merge coefficient. Ties go to the input whose
+files have the smallest hash, so the choice does not depend on the order of the inputs.
 
 A malicious folder could try to leak a private file into the output or to fill the disk. Therefore:
 
-- Only regular files of the types that loaders read are copied.
-- A symlink must point into the same folder, or into the model's `blobs` folder in the Hugging Face cache.
+- Only regular files are copied, and only of the types that model loaders such as transformers read.
+- A symlink must point into the checkpoint's own folder. In the Hugging Face cache, it may also point into the model's
+  `blobs` folder, where the cache keeps the actual files.
 - `MAX_FILES`, `MAX_FILE_BYTES` and `MAX_BYTES` limit how much is copied.
 """
 
@@ -133,7 +133,7 @@ class AuxFolder:
     files: Mapping[str, AuxFile] = field(default_factory=dict)
     """The files that can be copied, by relative path."""
     skipped: Mapping[str, str] = field(default_factory=dict)
-    """The reason why each other entry cannot be copied, by relative path."""
+    """Maps the relative path of each file or subfolder that cannot be copied to the reason."""
 
     @cached_property
     def digest(self) -> bytes:
@@ -159,9 +159,9 @@ class AuxSelection:
     inputs: tuple[AuxFolder, ...] = ()
     """The auxiliary files of each input that was given as a folder."""
     differing: tuple[str, ...] = ()
-    """Names of copied files whose contents differ in another input."""
+    """Names of the copied files that exist with different contents in another input or in the base."""
     skipped: Mapping[Path, Mapping[str, str]] = field(default_factory=dict)
-    """For each folder, the relative paths that are absent from the output, each with a reason."""
+    """For each scanned folder, maps the relative path of each entry that is not copied to the reason."""
 
     @property
     def files(self) -> Mapping[str, AuxFile]:
@@ -185,7 +185,8 @@ def select_aux_files(
         candidates: The merge coefficient and auxiliary files of each input. The input with the largest coefficient is
             chosen. Ties go to the smallest `AuxFolder.digest`.
         preferred: A folder that takes precedence over the candidates, unless it has no files to copy.
-        base: The base model's files, so that they can be reported as skipped. To copy them, pass them as `preferred`.
+        base: The base model's files. They are used only to report which of them differ from the chosen files or are
+            not copied. To copy them, also pass them as `preferred`.
         single_file: Whether the output is a single file, in which case nothing is copied.
     """
     ranked = [(-weight, aux.digest, os.fsencode(aux.folder), aux) for weight, aux in candidates if aux.files]
@@ -199,7 +200,10 @@ def select_aux_files(
 
 
 def build_selection(source: AuxFolder | None, folders: Sequence[AuxFolder], *, single_file: bool) -> AuxSelection:
-    """Select the files of `source`, and list the files in `folders` that differ from them or are not copied."""
+    """Build a selection that copies the files of `source`.
+
+    The selection also lists each file in `folders` that is missing from `source` or has different contents there.
+    """
     files = {} if source is None else source.files
     differing = {name for other in folders for name, file in other.files.items() if files.get(name, file) != file}
     skipped = {other.folder: _list_skipped(other, source, single_file) for other in folders}
@@ -244,8 +248,8 @@ def find_aux_files(checkpoint: Checkpoint) -> AuxFolder | None:
     """Scan a checkpoint's folder for auxiliary files.
 
     Returns:
-        The scan result, or None if the checkpoint was given as a single file. The other files in that file's folder
-        could be unrelated and private.
+        The scan result, or None if the checkpoint was given as a file. Its folder is then not scanned, because the
+        other files there could be unrelated and private.
     """
     if not checkpoint.path.is_dir():
         return None
@@ -354,9 +358,10 @@ class _Scanner:
 def _find_cache_blobs(root: Path) -> list[Path]:
     """Return the `blobs` folder if `root` is a snapshot in the Hugging Face cache, or else an empty list.
 
-    Files in `models--*/snapshots/*` are symlinks into `models--*/blobs`, so links into that folder must be allowed. The
-    returned path is deliberately not resolved. If `blobs` is itself a symlink to another folder, link targets resolve
-    to that other folder, do not match the returned path, and are rejected.
+    Files in `models--*/snapshots/*` are symlinks into `models--*/blobs`, so links into that folder must be allowed.
+
+    Symlinks in the returned path are deliberately not resolved. Otherwise, an attacker could make `blobs` a symlink to
+    a private folder, and links into that private folder would be allowed.
     """
     return [
         folder.parent / "blobs"

@@ -70,15 +70,15 @@ def update_config(
 ) -> tuple[bytes, tuple[ConfigChange, ...]]:
     """Correct `dtype`, `tie_word_embeddings`, `vocab_size` and `num_labels` in a config.
 
-    If the config names a dtype that no tensor has, it is replaced by the dtype that accounts for the most bytes.
-    `num_labels` is updated only if a classifier was added or removed.
+    If the config names a dtype that no tensor has, that dtype is replaced by the one that takes up the most bytes in
+    `tensors`. `num_labels` is updated only if the merge added or removed a classifier head.
 
     Args:
         text: The contents of `config.json`.
         tensors: The tensors of the merged model.
         are_same: Returns whether the two merged tensors with these names are bit-identical.
         input_configs: The configs of the inputs, with None for an input that has none.
-        num_rows: The new vocabulary size, or None if the merge did not match embedding rows by token.
+        num_rows: The new `vocab_size`, or None to leave it unchanged.
         added_or_removed: Names of the tensors that the merge added or removed.
 
     Returns:
@@ -100,8 +100,8 @@ def update_config(
         text = DTYPE.sub(lambda m: change("dtype", m, m[2] if m[2] in sizes else dominant), text)
     tied = _infer_tied([tensor.name for tensor in tensors], are_same, input_configs, added_or_removed)
     if tied is not None:
-        # The key's default differs between architectures, so a missing key must be added. It is inserted with the
-        # opposite value, so that the substitution below corrects it and records a change.
+        # If the merge added or removed the LM head, the config needs the key, as its default varies by architecture.
+        # A missing key is inserted with the wrong value, so that `TIED.sub` below corrects it and records a change.
         if any(map(HEAD.fullmatch, added_or_removed)) and TIED.search(text) is None:
             opposite = b"false" if tied == b"true" else b"true"
             text = OBJECT_START.sub(rb'\1"tie_word_embeddings": ' + opposite + b", ", text)
@@ -144,7 +144,8 @@ def _infer_tied(
     """Return the correct JSON value of `tie_word_embeddings`, or None if it cannot be determined.
 
     The value is false if the LM head differs from the embedding. It is true if the merge removed the head, because a
-    loader would otherwise initialize a head at random. In other cases it is the value that all input configs agree on.
+    loader would otherwise initialize a head at random. In other cases, the value of the input configs is used if they
+    agree.
     """
     heads = [name for name in names if HEAD.fullmatch(name)]
     embeddings = [name for name in names if EMBEDDING.fullmatch(name)]

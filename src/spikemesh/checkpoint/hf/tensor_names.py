@@ -22,15 +22,15 @@ from functools import reduce
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
 
 WRAPPER_PREFIXES = ("module.", "_orig_mod.", "state_dict.", "model_state_dict.", "model_state.")
-"""Prefixes that are never part of a model's own names."""
+"""Prefixes that always come from a wrapper, never from the model itself."""
 AMBIGUOUS_PREFIXES = ("model.", "net.", "network.")
-"""Prefixes that may come from a trainer or from the model itself."""
+"""Prefixes that can come from a wrapper, but can also be the name of one of the model's own submodules."""
 COMPILE_MARKER = "_orig_mod."
 """The prefix that `torch.compile` adds. It appears in the middle of a name if only a submodule was compiled."""
 MAX_WRAPPERS, MAX_PARTS = 4, 16
-"""Limits on the number of wrapper prefixes in one name, and on the number of parts renamed in one checkpoint.
+"""`MAX_WRAPPERS` is the largest number of consecutive wrapper prefixes that are recognized in one name.
 
-A *part* is a group of tensors with a common prefix, such as `model.` or `ema.` in a training checkpoint.
+`MAX_PARTS` limits how many rules, such as "replace `model.module.` with `model.`", are inferred for one checkpoint.
 """
 LEGACY_SUFFIXES = (
     (".LayerNorm.gamma", ".LayerNorm.weight"),
@@ -104,7 +104,7 @@ def rename_to_match(checkpoint: Checkpoint, known: Collection[str], suffixes: Se
     Args:
         checkpoint: The checkpoint to rename.
         known: The tensor names to match.
-        suffixes: Suffixes to ignore when comparing names, such as `_mask` in a mask file.
+        suffixes: Suffixes to ignore when comparing names. With `_mask`, the name `w_mask` matches `w`.
     """
     table = make_table(checkpoint)
     stems = {name: _strip_suffix(name, suffixes) for name in table.tensors}
@@ -125,9 +125,11 @@ def rename_to_match(checkpoint: Checkpoint, known: Collection[str], suffixes: Se
 def strip_nested_wrappers(tables: Sequence[TensorTable], references: Sequence[TensorTable]) -> list[TensorTable]:
     """Remove wrappers from the middle of names.
 
-    Replacing one prefix per file is not always enough, because each part of a training checkpoint can have its own
-    wrappers. For example, one file may contain `model.module.w` and `ema.w`, and another `model.w` and `ema.w`. Each
-    tensor gets the shortest name in `references` that differs from its own name only by wrappers.
+    A training checkpoint can hold several models, each with its own wrappers, so replacing one prefix per file is not
+    always enough. For example, one file may contain `model.module.w` and `ema.w`, and another `model.w` and `ema.w`.
+
+    Each tensor in `tables` gets the shortest name in `references` that differs from its own name only by wrappers. In
+    the example, `model.module.w` becomes `model.w`.
     """
     if all(table.tensors.keys() == references[0].tensors.keys() for table in tables):
         return [*tables]
@@ -141,8 +143,8 @@ def strip_nested_wrappers(tables: Sequence[TensorTable], references: Sequence[Te
         Counter(_strip_common_suffix(*pair) for pair in name_map.items() if pair[0] != pair[1])
         for name_map in name_maps
     ]
-    # A tensor that was not renamed above follows the other tensors in its part, such as `model.module.` to `model.`.
-    # If the tables would give it different names in this way, it keeps its name.
+    # Extend each replacement to the table's other names. If `model.module.w` became `model.w`, then `model.module.b`
+    # becomes `model.b`, even if no reference has that name. If the tables disagree on such a new name, it is not used.
     proposals: dict[str, set[str]] = {}
     for name_map, replacements in zip(name_maps, all_replacements, strict=True):
         parts = [part for part, _ in replacements.most_common(MAX_PARTS) if part[0]]
@@ -164,9 +166,10 @@ def strip_nested_wrappers(tables: Sequence[TensorTable], references: Sequence[Te
 
 
 def _shorten(name: str, shortest: Mapping[str, str]) -> str:
-    """Return the shortest name that differs from `name` only by wrappers. `shortest` is keyed by unwrapped name.
+    """Return the shortest known name that differs from `name` only by wrappers.
 
-    `net.w` is not shortened to `w`, because `net` may be a real submodule.
+    `shortest` maps a name without its wrappers to the shortest known form of that name. If the only difference is one
+    of the `AMBIGUOUS_PREFIXES`, `name` is kept: in `net.w`, `net` may be a real submodule.
     """
     other = shortest.get(_strip_all_wrappers(name), name)
     return name if "".join(_strip_common_suffix(name, other)) in AMBIGUOUS_PREFIXES else other
@@ -190,7 +193,8 @@ def unify_names(tables: Sequence[TensorTable], *, disjoint: bool = False) -> lis
 
     Args:
         tables: The tables of all inputs.
-        disjoint: Whether the inputs are meant to have different tensors. If so, no backbone prefix is added.
+        disjoint: Whether the inputs are meant to hold different parts of a model. If so, no backbone prefix is added,
+            because their names are not supposed to match.
     """
     if all(table.tensors.keys() == tables[0].tensors.keys() for table in tables[1:]):
         return [*tables]
@@ -200,9 +204,9 @@ def unify_names(tables: Sequence[TensorTable], *, disjoint: bool = False) -> lis
 
 
 def _add_backbone_prefix(tables: Sequence[TensorTable]) -> Sequence[TensorTable]:
-    """Add a prefix such as `bert.` to the tables that hold only the backbone of a model in another table.
+    """If one table holds a complete model (`bert.w`) and others only its backbone (`w`), add the missing prefix.
 
-    Larger tables are tried first as the complete model, so the result does not depend on the order of the tables.
+    The tables are tried as the complete model from largest to smallest, so their order does not affect the result.
     """
     name_sets = sorted({frozenset(table.tensors) for table in tables}, key=lambda names: (-len(names), sorted(names)))
     for whole in name_sets:
@@ -294,7 +298,7 @@ def _strip_wrappers(name: str) -> str:
 
 
 def _replace_prefix(name: str, old: str, new: str, known: Collection[str]) -> str:
-    """Replace the prefix `old` with `new`. Also drop `COMPILE_MARKER`, unless the name is `known` with it."""
+    """Replace the prefix `old` with `new`. Also drop `COMPILE_MARKER`, unless `known` has the new name with it."""
     if not name.startswith(old) or (not old and name in known):
         return name
     rest = name[len(old) :]

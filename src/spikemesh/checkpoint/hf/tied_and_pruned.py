@@ -4,7 +4,7 @@ A *tied* weight has several names, as when an LM head shares the embedding matri
 name, but safetensors files store it under only one. A *pruned* weight is stored as two tensors, its values and a mask.
 
 Both cases are detected from tensor names and data, never from the file format, so that the format of an input cannot
-affect the result. The functions work on *tables*, each of which holds the tensors of one checkpoint by name.
+affect the result. A *table* (`TensorTable`) holds the tensors of one checkpoint by name.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from spikemesh.kernels import upcast
 VALUES_SUFFIX, MASK_SUFFIX = "_orig", "_mask"
 """The suffixes that `torch.nn.utils.prune` appends to a weight's name. The weight is the product of the two tensors."""
 MAX_TIEABLE = 32
-"""The largest number of tensors with embedding or head names for which ties are detected.
+"""Tied weights are not detected if more than this many tensors are named like an embedding or an LM head.
 
-Detection compares every pair, which would be slow for more. So many matches also suggest that they are ordinary layers.
+Detection compares every pair of these tensors, so it would be slow.
 """
 
 
@@ -54,8 +54,8 @@ def add_tied_aliases(tables: Sequence[TensorTable]) -> list[TensorTable]:
 def _has_submodel(table: TensorTable, name: str) -> bool:
     """Return whether the table has any tensor of the submodel that `name` belongs to.
 
-    For `teacher.lm_head.weight`, the submodel is `teacher.`. Without this check, a checkpoint that holds only a student
-    model could get a teacher's head as an alias of the student's embedding.
+    For example, `teacher.lm_head.weight` belongs to the submodel `teacher.`. A checkpoint that holds only a student
+    model must not be given that name, even if other checkpoints tie the teacher's head to the student's embedding.
     """
     prefix = ".".join([*name.split(".")[:-2], ""])
     return any(other.startswith(prefix) for other in table.tensors)
@@ -82,10 +82,10 @@ def _is_binary(mask: Tensor) -> bool:
 
 
 def apply_pruning_masks(tables: Sequence[TensorTable]) -> list[TensorTable]:
-    """Replace the pruned entries of each pruned weight with zeros.
+    """In each pruned weight, set the values to zero where the mask is zero.
 
-    If any table stores the weight without a suffix (`weight`, not `weight_orig`), all tables use that name and drop
-    their masks.
+    Normally the result keeps the names `weight_orig` and `weight_mask`. But if any table has the plain name `weight`,
+    the masked values get that name and the mask is dropped, so that the names match across the tables.
     """
     names = {name for table in tables for name in table.tensors}
 

@@ -2,11 +2,11 @@
 
 The output uses the token ids of one *reference* vocabulary. Normally this is the vocabulary of the *base*, the model
 that the inputs were fine-tuned from. Without a base, it is the input vocabulary with the smallest hash, so that the
-input order does not matter. In `union` mode, the tokens that only other inputs have are appended. A checkpoint that
-lacks a token does not contribute to that token's row.
+input order does not matter. In `union` mode, tokens that an input has but the reference lacks are appended to the
+output vocabulary. A checkpoint that lacks a token does not contribute to that token's row.
 
-Rows beyond the last token id are padding. The padding rows of checkpoints that have the reference vocabulary are merged
-by row number. The padding rows of all other checkpoints are dropped.
+An embedding can have more rows than there are tokens. These *padding* rows have no token by which to match them. They
+are merged by row number among the checkpoints that have the reference vocabulary, and dropped from all others.
 
 The functions work on *tables*, each of which holds the tensors of one checkpoint by name. Rows are reordered as they
 are read, one *tile* (a contiguous range of elements) at a time, so no tensor is copied in full.
@@ -32,10 +32,13 @@ from spikemesh.checkpoint.io.tiles import Tile
 from spikemesh.errors import CheckpointError
 
 RowMap = npt.NDArray[np.int64]
-"""For each output row, the corresponding row of a checkpoint, or `MISSING`."""
+"""For each output row, the index of the checkpoint's row for the same token, or `MISSING`."""
 MISSING = -1
 LAYER_OR_POSITION = re.compile(r"(^|\.)\d+\.|pos|wpe")
-"""Matches numbered layers and position embeddings, whose length can equal the vocabulary size by coincidence."""
+"""Matches the names of tensors in numbered layers, and of position embeddings.
+
+Their rows never stand for tokens, even if their number happens to equal the vocabulary size.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,7 +51,7 @@ class AlignedTensor(TensorView):
 
 @dataclass(frozen=True)
 class RowRun:
-    """A range of consecutive elements within which every row is present in the same set of inputs."""
+    """A range of a tensor's elements in which each checkpoint has either all of the rows or none of them."""
 
     tile: Tile
     sources: tuple[int, ...]
@@ -92,8 +95,8 @@ class VocabAlignment:
     def reference(self) -> Vocabulary:
         """The vocabulary whose token ids the output uses.
 
-        In `union` mode, a vocabulary that already has all tokens is preferred. Its tokenizer can then be used
-        unchanged, with its own ids, chat template and EOS token.
+        In `union` mode, a vocabulary that already has all tokens is chosen if there is one, even over the base's. The
+        output can then use that vocabulary's tokenizer files unchanged.
         """
         inputs = sorted(self.inputs, key=lambda vocabulary: (vocabulary.digest, str(vocabulary.path)))
         ranked = inputs if self.base is None else [self.base, *inputs]
@@ -204,7 +207,7 @@ class VocabAlignment:
         rows = np.full(num_rows, MISSING, np.int64)
         if vocabulary.digest == self.reference.digest:
             rows[: min(height, num_rows)] = np.arange(min(height, num_rows))
-            # New tokens take over these rows, so the padding that is stored there must not be merged into them.
+            # The reference's first padding rows now belong to the appended tokens, which this checkpoint lacks.
             rows[self.reference.num_ids :][: len(self.tokens) - len(self.reference.tokens)] = MISSING
             return rows
         for token, token_id in self.tokens.items():
@@ -217,7 +220,8 @@ def _find_token_tensors(
 ) -> Iterator[str]:
     """Yield the names of embeddings and LM heads.
 
-    Names such as `output.weight` are also used for other layers, so a head must have a row for every token id.
+    Other layers can also have a name such as `output.weight`. A tensor therefore counts as a head only if it has at
+    least as many rows as there are token ids.
     """
     for name, tensor in table.tensors.items():
         if tensor.dtype.kind != "float" or not tensor.shape or is_excluded(name):
@@ -229,11 +233,14 @@ def _find_token_tensors(
 
 
 def _find_vocab_sized(table: TensorTable, vocabulary: Vocabulary, known: set[str]) -> list[str]:
-    """Return the names of tensors with as many rows as an embedding or LM head, such as their biases."""
+    """Return the names of tensors that have as many rows as an embedding or LM head, such as a head's bias.
+
+    `known` holds the names of the embeddings and heads.
+    """
     floats = {name: t for name, t in table.tensors.items() if t.dtype.kind == "float" and t.shape}
     matrices = [t for name, t in floats.items() if name in known or name.endswith(".embeddings.weight")]
     heights = {t.shape[0] for t in matrices if t.shape[0] >= vocabulary.num_ids}
-    # If a row count also occurs as the column count of some layer, it could be a hidden size, so it is not used.
+    # A row count that is also some layer's column count could be the hidden size, so do not match tensors by it.
     heights -= {width for t in floats.values() if not _is_row_vector(t) for width in t.shape[1:]}
     return [
         name
@@ -295,14 +302,14 @@ def _read_reordered(tensor: Tensor, rows: RowMap, row_bytes: int, start: int, ou
 
 @dataclass(frozen=True)
 class RowCoverage:
-    """Boolean masks that show which rows of one output tensor are present in each input and in the base."""
+    """Which rows of one output tensor each input (`sources`) and the base have, as one boolean mask per checkpoint."""
 
     sources: Sequence[npt.NDArray[np.bool_]]
     base: npt.NDArray[np.bool_] | None
     row_elements: int
 
     def iter_runs(self, tile: Tile) -> Iterator[RowRun]:
-        """Split a tile wherever the set of checkpoints that have the current row changes."""
+        """Split a tile into runs. A new run starts where a row is not in the same checkpoints as the previous row."""
         first, end = tile.start // self.row_elements, tile.start + tile.count
         last = -(-end // self.row_elements)
         flags = np.array([has_row[first:last] for has_row in (*self.sources, *self._base_masks)])

@@ -1,7 +1,10 @@
 """Read a checkpoint's vocabulary from its tokenizer files, and add tokens to those files.
 
-If two models have different tokenizers, the same embedding row can represent different tokens. The token strings
-identify which rows correspond.
+If two models have different tokenizers, the same embedding row can represent different tokens. A merge then needs both
+vocabularies to find the rows that represent the same token.
+
+A tokenizer has *regular* tokens, which it learned from text, and *added* tokens, such as `<|im_start|>`, which it lists
+separately.
 """
 
 from __future__ import annotations
@@ -68,7 +71,8 @@ def load_vocabulary(copies: Sequence[Checkpoint]) -> Vocabulary:
     """Load the vocabulary of a checkpoint.
 
     Args:
-        copies: One or more checkpoints with identical tensors. At least one must have a tokenizer in its folder.
+        copies: The checkpoint, and any duplicates of it (with identical tensors) that were passed to the merge. At
+            least one of them must have a tokenizer in its folder.
 
     Raises:
         CheckpointError: If no copy has a tokenizer, or two copies have different vocabularies.
@@ -89,7 +93,10 @@ def load_vocabulary(copies: Sequence[Checkpoint]) -> Vocabulary:
 
 @dataclass(frozen=True, kw_only=True)
 class TokenConflicts:
-    """Embedding rows that were merged by row number although the inputs use them for different tokens."""
+    """Token ids that stand for different tokens in different inputs.
+
+    Unless a merge aligns the embedding rows by token, it mixes unrelated tokens in these rows.
+    """
 
     num_rows: int
     first_row: int
@@ -101,7 +108,7 @@ def find_token_conflicts(checkpoints: Sequence[Checkpoint]) -> TokenConflicts | 
     """Find ids that map to different tokens. Return None if there are none, or if a tokenizer cannot be parsed."""
     folders = {one.files[0].path.parent for one in checkpoints if one.files}
     tokens_by_id: dict[int, dict[str, str]] = {}
-    # The result is only a warning, so an unreadable tokenizer must not stop the merge.
+    # The caller uses the result only for a warning, so an unreadable tokenizer must not stop the merge.
     with contextlib.suppress(SpikemeshError, LookupError, TypeError, ValueError):
         if len({_hash_vocab_files(folder) for folder in folders} - {NO_FILES_HASH}) < 2:
             return None
@@ -142,7 +149,7 @@ def extend_tokenizer(
         The new contents of the tokenizer files, by name.
 
     Raises:
-        CheckpointError: If `tokenizer.json` is missing, or a new token cannot be expressed as an added token.
+        CheckpointError: If `tokenizer.json` is missing, or a new token is a regular token rather than an added one.
     """
     documents = {
         name: _decode_json(aux_files[name].path, aux_files[name].read())

@@ -1,7 +1,8 @@
 """Check that writing a merged checkpoint will not destroy other files or fill the disk.
 
-The *stem* of a weight file is its name without the suffix and the shard number, such as `model`. An *index* is the JSON
-file that lists the shards of a checkpoint. An *adapter* is a LoRA adapter.
+`--force` is the command-line option that allows a merge to replace an existing output. The *stem* of a weight file is
+its name without the suffix and the shard number, such as `model`. An *index* is the JSON file that lists the shards of
+a checkpoint. An *adapter* is a LoRA adapter.
 """
 
 from __future__ import annotations
@@ -34,17 +35,20 @@ REPLACEABLE_TEXT_FILES = re.compile(
     r"|(.*(config|token|vocab|template|processor).*|params|modules|tekken|normalizer|model_index)\.json",
     re.DOTALL | re.IGNORECASE,
 )
-"""Config and tokenizer files that `--force` may delete even if the output has no file of the same name.
+"""Matches the config and tokenizer files that `--force` may delete.
 
-Other text files could be the user's notes.
+Any other text file could be the user's notes, so it may be deleted only if the output has a file of the same name.
 """
 SAME_MODEL_STEMS = re.compile(
     rf"({'|'.join(STEMS)})(\.(fp16|bf16|fp32|f16|f32|non_ema|ema|\d\d))?"
     r"|open_clip_pytorch_model|openvino_model|(v|value|reward)_head|mm_projector|learned_embeds|gptq_model.*"
 )
-"""Stems of weight files that can share one model's folder: other dtypes, other formats and extra heads."""
+"""Matches the stems of weight files that are assumed to belong to the same model if they share a folder.
+
+A model's folder often holds its weights in several dtypes (`model.fp16`) or formats, and extra heads (`value_head`).
+"""
 SPARE_BYTES = 16 << 20
-"""Disk space that must remain free after writing. For an output smaller than this, the margin is the output's size."""
+"""The disk space that must remain free after writing. If the output is smaller than this, its size is the margin."""
 
 
 def check_destination(out: Path, *, force: bool, shard_bytes: int | None = None) -> None:
@@ -78,8 +82,8 @@ def check_destination(out: Path, *, force: bool, shard_bytes: int | None = None)
 def check_replaceable(out: Path, new_names: Collection[str] | None) -> None:
     """Check that replacing the folder `out` would delete nothing but a single checkpoint.
 
-    With `--force`, a mistyped output path could delete an unrelated folder. Therefore only weights, config files and
-    tokenizer files may be deleted. Code, subfolders and other files must have a same-named replacement in the output.
+    With `--force`, a mistyped output path could delete an unrelated folder. Therefore only top-level weight, index,
+    config, tokenizer and license files may be deleted. Any other file must have a same-named replacement in the output.
 
     Args:
         out: The output path. The check passes if this path is missing, a file or a symlink.
@@ -135,7 +139,7 @@ def _walk_names(folder: Path, prefix: str = "") -> Iterator[str]:
 
 
 def _find_distinct_checkpoints(names: Collection[str]) -> list[str]:
-    """Return one weight file per model if `names` appears to contain several models, or else an empty list."""
+    """If the files `names` seem to belong to several models, return one weight file of each. Otherwise return []."""
     weights = [name for name in sorted(filter(_is_checkpoint_file, names)) if _has_weight_suffix(name)]
     standard = [name for name in weights if SAME_MODEL_STEMS.fullmatch(parse_stem(name))]
     custom = {(parse_stem(name), Path(name).suffix): name for name in reversed(weights) if name not in standard}
@@ -146,7 +150,8 @@ def _find_distinct_checkpoints(names: Collection[str]) -> list[str]:
 def _can_remove(name: str, new_names: Collection[str] | None) -> bool:
     """Return whether `--force` may delete the existing file `name`.
 
-    While the output's files are not known (`new_names` is None), accept any file that the output might replace.
+    If `new_names` is None, the output's files are not known yet. Then also return True for every type of file that a
+    merge can copy into its output. The check is repeated once the names are known.
     """
     basename = name.rsplit("/", 1)[-1]
     if new_names is None:

@@ -32,7 +32,11 @@ def is_index(name: str) -> bool:
 
 
 def rank_index(name: str) -> tuple[int, bool, bool, str]:
-    """Return a sort key for shard index names. It prefers standard stems, then no variant, then safetensors."""
+    """Return a sort key that puts the best shard index of a folder first.
+
+    The order of `STEMS` decides first. Then an index without a variant beats one with a variant, and safetensors beats
+    `.bin`.
+    """
     match = INDEX.fullmatch(name)
     stem = match["stem"] if match is not None else None
     rank = STEMS.index(stem) if stem in STEMS else len(STEMS)
@@ -67,8 +71,8 @@ def parse_stem(name: str) -> str:
 def choose_output_stem(names: Iterable[tuple[str, bool]]) -> str:
     """Choose the stem for the output's files.
 
-    If the inputs have different stems, the output uses `model`. If they share a stem, the output keeps it, provided
-    that it is a standard stem or that all inputs were given as folders.
+    The output keeps the inputs' stem if they all have the same one, and either it is a standard stem (see `STEMS`) or
+    all inputs were given as folders. Otherwise the stem is `model`.
 
     Args:
         names: For each input, the name of its weight file or index, and whether the input was given as a folder.
@@ -89,7 +93,7 @@ def make_file_names(stem: str, num_files: int) -> list[str]:
 
 
 def make_index_name(stem: str) -> str:
-    """Return the name of the shard index. As in transformers and diffusers, a variant goes after `.index`."""
+    """Return the name of the shard index. For the stem `model.fp16`, it is `model.safetensors.index.fp16.json`."""
     if (variant := VARIANT.fullmatch(stem)) is not None:
         return f"{variant['stem']}{SUFFIX}.index.{variant['variant']}.json"
     return f"{stem}{SUFFIX}.index.json"

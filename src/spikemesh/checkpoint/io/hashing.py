@@ -26,7 +26,7 @@ from spikemesh.progress import SILENT, Progress
 CHUNK_BYTES = 1 << 20
 
 PLACEHOLDER_HASH = "0" * 64
-"""A placeholder for a content hash that will be known only after the tensors have been read."""
+"""Stands in for a checkpoint's hash until its tensors have been read and the real hash is known."""
 
 
 @dataclass(frozen=True)
@@ -42,8 +42,8 @@ CONTENT = HashKind("content", lambda data: blake3(data).digest())
 CHECKSUM = HashKind("checksum", xxh3_128_digest)
 """The checksum, which detects whether a merged file has changed since it was written.
 
-It takes a tenth of the time of BLAKE3. A cryptographic hash would add no protection here. The checksum is stored in
-the file's own metadata, so an attacker who can edit the tensors can replace the checksum too.
+It is ten times as fast as the content hash, but it is not cryptographic. It does not need to be: it is stored in the
+file's own metadata, so an attacker who can edit the tensors could replace any kind of hash too.
 """
 
 

@@ -27,7 +27,10 @@ from spikemesh.files.os_errors import os_errors
 
 MAX_INDEX_BYTES = 64 << 20
 PREFERRED_NAMES, FALLBACK_NAMES = list_single_file_names(STEMS[:2]), list_single_file_names(STEMS[2:])
-"""Unsharded weight files. A folder is searched for the preferred names, then a shard index, then the fallbacks."""
+"""The names of unsharded weight files.
+
+A folder is searched first for `PREFERRED_NAMES`, then for a shard index, and then for `FALLBACK_NAMES`.
+"""
 ZIP_MAGIC = b"PK\x03\x04"
 LEGACY_MAGIC = b"\x80\x02\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19."
 """The first bytes of a file saved by PyTorch before version 1.6."""
@@ -44,7 +47,7 @@ UNSUPPORTED_FORMATS: tuple[tuple[tuple[bytes, ...], str], ...] = (
     ((b"\x89hdf",), "an HDF5 file. Convert its weights to safetensors."),
     ((b"\x1f\x8b", b"7z\xbc\xaf", b"rar!", b"bzh", b"\xfd7zxz"), "a compressed archive. Extract it first."),
 )
-"""Files that users mistake for checkpoints, as pairs of (lowercase leading bytes, explanation)."""
+"""Files that users mistake for checkpoints. Each entry is (possible first bytes in lowercase, error text)."""
 PICKLE_PROTOCOLS = (b"\2", b"\3", b"\4", b"\5")
 """The protocol numbers that can follow the first byte (0x80) of a binary pickle."""
 
@@ -117,8 +120,8 @@ def _require_file(path: Path) -> None:
 def _is_pickle(head: bytes) -> bool:
     """Return whether a file that starts with `head` is a pickle.
 
-    A safetensors file starts with an 8-byte length, which can look like the start of a pickle by chance. The `{` that
-    follows the length distinguishes the two.
+    A safetensors file starts with an 8-byte length, which can look like the start of a pickle by chance. A file whose
+    ninth byte is `{`, the start of a safetensors header, therefore does not count as a pickle.
     """
     return head[:1] == b"\x80" and head[1:2] in PICKLE_PROTOCOLS and head[8:9] != b"{"
 

@@ -91,11 +91,11 @@ class Checkpoint:
     """The tensors, sorted by name."""
     metadata: Mapping[str, str] = field(default_factory=dict)
     ignored: tuple[str, ...] = ()
-    """Names of skipped entries: values that are not tensors, and tensors missing from a sharded model's index."""
+    """Names of skipped entries: values that are not tensors, and tensors that the shard index does not list."""
     containers: tuple[str, ...] = ()
     """Name prefixes, such as `model.`, that come from nested dictionaries in a PyTorch file."""
     files: tuple[FileStamp, ...]
-    """Stamps of the weight files and of the JSON index of shards (if any), taken just before opening them."""
+    """The state of each weight file and of the shard index (if any), recorded just before the file was opened."""
     resources: ExitStack = field(default_factory=ExitStack, compare=False, repr=False)
 
     @property

@@ -59,14 +59,14 @@ def _copy(data: Bytes, start: int, out: memoryview) -> None:
 
 
 class MemorySink:
-    """Collect the output of a merge in memory. This is the counterpart of `CheckpointWriter` for state dicts."""
+    """Collect the output of a merge in memory. It replaces `CheckpointWriter` when the output is a state dict."""
 
     def __init__(self, outputs: Sequence[TensorInfo]) -> None:
         self._tensors = outputs
         self._data = {result.name: np.empty(result.size_bytes, np.uint8) for result in outputs}
 
     def get_page_offset(self, name: str, start: int) -> int:
-        """Return 0. Buffers need a particular alignment only when they are written to disk."""
+        """Return 0. `CheckpointWriter` uses this method to align buffers for disk writes, which is unnecessary here."""
         return 0
 
     def write(self, name: str, start: int, data: Bytes) -> None:

@@ -53,7 +53,7 @@ class Buffers:
     def __call__(self, slot: int, size: int, *, page_offset: int = 0) -> Bytes:
         """Return a buffer of `size` bytes that starts `page_offset` bytes after a memory page boundary.
 
-        Direct I/O works only if the data has the same offset within a page in memory as in the file.
+        Writes that bypass the OS's cache (direct I/O) need the same page offset in memory as in the file.
         """
         buffer = self._slots.get(slot)
         if buffer is None or len(buffer) < size + 2 * PAGE_BYTES:

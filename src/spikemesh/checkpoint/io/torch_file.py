@@ -47,8 +47,8 @@ RESERVED_NAME = "__metadata__"
 
 
 def open_torch(path: Path) -> Checkpoint:
-    """Open a file written by `torch.save`. Raise `InvalidData` if it has Python objects or unsupported tensors."""
-    if path.suffix == ".safetensors":  # torch.load would choose its reader by the suffix.
+    """Open a file written by `torch.save`. Raise `InvalidData` if it has unsafe objects or unsupported tensors."""
+    if path.suffix == ".safetensors":  # torch.load would misread it as safetensors, because of the suffix.
         raise InvalidData(f"{path} is a PyTorch file with a .safetensors suffix. Rename it to end in .pt.")
     stamp = FileStamp.read(path)
     entry_sizes = _read_zip_entry_sizes(path, stamp.size)
@@ -107,7 +107,8 @@ def _build_checkpoint(path: Path, stamp: FileStamp, loaded: Any, entry_sizes: fr
             raise InvalidData(f"{path} has two tensors named {name[:200]!r} after nested keys are joined with dots.")
         else:
             tensors[name] = wrap_torch_tensor(path, name, value, stamp.size)
-            # The file is memory-mapped, so a storage that is larger than its ZIP entry would read past that entry.
+            # Each storage should be one ZIP entry. If no entry has its size, the file misstates that size, and
+            # reading the memory-mapped tensor could run past the end of its entry.
             if entry_sizes is not None and value.untyped_storage().nbytes() not in entry_sizes:
                 raise InvalidData(f"{path} contains only part of tensor {name[:200]!r}. Download or copy it again.")
     return Checkpoint(
@@ -167,8 +168,8 @@ def wrap_torch_tensor(path: Path, name: str, tensor: TorchTensor, max_bytes: int
         path: The source file, for error messages.
         name: The tensor's name in the checkpoint.
         tensor: A dense CPU tensor. It does not have to be contiguous.
-        max_bytes: The largest size that the tensor may have. An expanded tensor (with a stride of 0) can be huge even
-            though its file is small.
+        max_bytes: The largest size that the tensor may have, normally the size of its file. The limit is needed
+            because a tensor made with `expand()` takes a few bytes in the file, but can be huge when it is read.
 
     Raises:
         InvalidData: If the tensor is too large, or cannot be stored in a safetensors file.

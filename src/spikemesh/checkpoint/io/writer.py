@@ -2,11 +2,11 @@
 
 Everything is written under a name that ends in `.unfinished`, and renamed when it is complete.
 
-An output that fits comfortably in RAM is written through the page cache, so that it loads quickly afterwards. Such an
-output is flushed to disk before the rename only if it replaces an existing checkpoint.
+An output that fits comfortably in RAM is written through the OS's page cache, so that it loads quickly afterwards.
+To save time, it is flushed to disk before the rename only if it replaces an existing checkpoint.
 
-A larger output would evict everything else from the page cache, so it uses direct I/O if the file system supports that.
-A larger output is always flushed before the rename.
+A larger output would evict everything else from the page cache. It therefore bypasses the cache with *direct I/O*, if
+the file system supports that, and is always flushed before the rename.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ PAGE_CACHE_FRACTION = 0.25
 
 
 class OutputFile:
-    """A preallocated file that several threads can write to. With `direct`, whole pages bypass the page cache."""
+    """A preallocated file that several threads can write to. With `direct`, it uses direct I/O where possible."""
 
     def __init__(self, path: Path, size: int, *, direct: bool) -> None:
         self.path = path
@@ -113,8 +113,8 @@ class TensorLocation:
 class CheckpointWriter:
     """Write the files of one output checkpoint.
 
-    Call `write` from any thread, then `finish` to publish the output. Always call `discard` at the end to delete
-    temporary files.
+    Call `write` from any thread, then `finish` to move the output to its final path. Always call `discard` at the end
+    to delete temporary files.
 
     Args:
         out: A single file if it ends in `.safetensors`, otherwise a folder. Only a folder can hold shards and
@@ -124,7 +124,7 @@ class CheckpointWriter:
             metadata that is later passed to `finish`.
         shard_bytes: Maximum size of a shard, or None for a single weight file.
         stem: The start of the weight file names in a folder, such as `model` in `model.safetensors`.
-        aux_files: Auxiliary files, such as the config and tokenizer, by relative path. They are copied immediately.
+        aux_files: Files such as the config and tokenizer, by relative path. The constructor copies them.
         force: Replace an existing checkpoint at `out`.
     """
 
@@ -182,7 +182,10 @@ class CheckpointWriter:
             offset += tensor.size_bytes
 
     def get_page_offset(self, name: str, start: int) -> int:
-        """Return the offset within a page at which byte `start` of a tensor will be stored, for aligning buffers."""
+        """Return the offset within a page of the file at which byte `start` of tensor `name` will be stored.
+
+        `write` can use direct I/O only if its `data` starts at the same offset within a page of memory.
+        """
         return (self._locations[name].offset + start) % PAGE_BYTES
 
     def write(self, name: str, start: int, data: Bytes) -> None:
@@ -194,12 +197,12 @@ class CheckpointWriter:
     def finish(self, metadata: Mapping[str, str], aux_updates: Mapping[str, bytes] | None = None) -> None:
         """Write the headers and the shard index, and rename the output to its final path.
 
-        If an existing checkpoint is replaced, the new files are first flushed to disk, so that a crash cannot lose
-        both versions. The new files are always checked to be readable before the rename.
+        Before the rename, each weight file is reopened to check its header. If the output replaces an existing
+        checkpoint, it is also flushed to disk first, so that a crash cannot lose both versions.
 
         Args:
             metadata: The safetensors metadata for each weight file.
-            changed: The contents of auxiliary files to add or overwrite, by relative path.
+            aux_updates: The contents of auxiliary files to add or overwrite, by relative path.
 
         Raises:
             CheckpointError: If something that must not be replaced appeared at the output path during the merge.
@@ -223,7 +226,7 @@ class CheckpointWriter:
         self._close()
 
     def _copy_aux_files(self) -> None:
-        """Copy the auxiliary files. Doing this first makes an unreadable file fail before the slow work starts."""
+        """Copy the auxiliary files. This is done first, so that an unreadable file is noticed before the merge runs."""
         for name, aux_file in self._aux_files.items():
             target = self._temporary / name
             target.parent.mkdir(parents=True, exist_ok=True)
