@@ -4,8 +4,8 @@ A merged file stores a *recipe*, which describes the merge and names the origina
 repeat or verify the merge, those hashes must be turned back into paths. The *file index* does that. It is a small
 SQLite database in the user's cache folder, with the path and hash of each checkpoint that this machine has hashed.
 
-The index is only a cache and may be deleted at any time. An entry is valid only while the file's size and timestamps
-are unchanged. As a further check, a merge hashes each model again while reading its tensors.
+The index is only a cache and may be deleted at any time. An entry is used only while the file's size and timestamps are
+unchanged. A file could change without affecting those, so a merge also hashes each model again while reading it.
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ MAX_LISTED = 3
 CHECKPOINT_SUFFIXES = frozenset((".safetensors", ".pt", ".pth", ".bin", ".ckpt"))
 
 FileKey = tuple[str, ...]
-"""Identifies a file in a recipe: `(content hash,)` for a checkpoint, `(content hash, config hash)` for LoRA."""
+"""The hashes by which a recipe identifies a file.
+
+A checkpoint has the key `(content hash,)`. A LoRA adapter has the key `(content hash, hash of its config)`.
+"""
 
 
 def get_cache_folder() -> Path | None:
@@ -58,7 +61,7 @@ class FileIndex:
 
     def record(self, checkpoint: Checkpoint, digest: str, kind: HashKind = CONTENT) -> None:
         """Store the hash of a checkpoint, with the size and timestamps that its files had when they were opened."""
-        if checkpoint.files:  # An in-memory state dict has none.
+        if checkpoint.files:  # An in-memory state dict has no files.
             row = (_encode_path(checkpoint.path), kind.name, _encode_stamps(checkpoint.files), digest)
             self._execute("INSERT OR REPLACE INTO hashes VALUES (?, ?, ?, ?)", *row)
 
@@ -114,18 +117,19 @@ def locate_files(
     compute_key: Callable[[Path], FileKey],
     file_index: FileIndex,
 ) -> dict[FileKey, Path]:
-    """Find the files of a recipe among `inputs`, and then in `search_dirs` and their subfolders.
+    """Find the files that a recipe needs, first among `inputs` and then in `search_dirs` and their subfolders.
 
     Args:
-        keys: The files that the recipe needs.
-        compute_key: Hashes the file at a path.
+        keys: The key of each file that the recipe needs.
+        compute_key: Computes the key of the file at a path.
 
     Returns:
-        The path for each key that was found among `inputs` or in `search_dirs`. The other keys are omitted, and the
-        caller can look them up with `file_index.find`.
+        The path for each key that was found among `inputs` or in `search_dirs`. Keys that only the file index knows are
+        omitted. The caller can look them up with `file_index.find`.
 
     Raises:
-        CheckpointError: If a file cannot be found anywhere, or if one of `inputs` is not in `keys`.
+        CheckpointError: If a needed file is not among `inputs`, in `search_dirs` or in the file index. Also raised if
+            the recipe does not need one of `inputs`.
     """
     paths: dict[FileKey, Path] = {}
     for path in inputs:
@@ -179,7 +183,7 @@ def _iter_checkpoints(folder: Path) -> Iterator[Path]:
 def _prefer_model_folder(path: Path) -> Path:
     """Return the parent folder if `path` is that folder's main weight file, and otherwise `path` itself.
 
-    A merge copies config and tokenizer files only from inputs that are given as folders.
+    The folder is preferred because a merge can copy the config and tokenizer from it.
     """
     if STANDARD_STEM.fullmatch(parse_stem(path.name)):
         try:

@@ -54,9 +54,9 @@ class InspectReport:
 
     path: Path
     content_hash: str
-    """A cryptographic hash of the tensors, which identifies the checkpoint in any file format."""
+    """A cryptographic hash of the tensors. It does not depend on the file format in which they are stored."""
     checksum: str
-    """A faster, non-cryptographic hash of the tensors. A merge stores it in the output's metadata."""
+    """A faster, non-cryptographic hash of the tensors. A merged checkpoint also stores its checksum in its metadata."""
     size_bytes: int
     tensors: tuple[TensorReport, ...]
     ignored: tuple[str, ...]
@@ -66,7 +66,7 @@ class InspectReport:
     unchanged: bool
     """Whether this is a merged checkpoint whose tensors still match the checksum in its metadata."""
     source_paths: dict[str, Path | None]
-    """For each of `sources`, by content hash, the path where this machine last read it, if any."""
+    """Maps the content hash of each entry of `sources` to its last known path on this machine, or to None."""
 
     @property
     def sources(self) -> list[Source | AdapterSource]:

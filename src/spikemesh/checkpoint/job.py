@@ -49,16 +49,20 @@ class Job(Protocol[Report_co]):
         """Run the merge and write the output atomically."""
 
     def recompute(self, sink: Sink) -> Mapping[str, str]:
-        """Run the merge, send the output tensors to `sink`, and return the metadata that `write` would store."""
+        """Run the merge without writing a file, and send the output tensors to `sink`.
+
+        Return the metadata that `write` would store in the file.
+        """
 
 
 class Sink(Protocol):
     """A receiver of output bytes. Worker threads call it concurrently and in any order."""
 
     def get_page_offset(self, name: str, start: int) -> int:
-        """Return how far past a memory page boundary the buffer for `write(name, start, ...)` should begin.
+        """Return the memory alignment that the sink prefers for the `data` of `write(name, start, data)`.
 
-        A file sink can write such a buffer with direct I/O, which avoids a copy. Other sinks return 0.
+        The result is the number of bytes between a memory page boundary and the start of `data`. A sink that writes to
+        a file can use direct I/O for data with this alignment, which avoids a copy. Other sinks return 0.
         """
 
     def write(self, name: str, start: int, data: Bytes) -> None:
@@ -72,7 +76,7 @@ class JobContext(ExitStack):
 
     Args:
         num_threads: Number of worker threads. None chooses a number based on the available cores.
-        dry_run: If true, a checkpoint whose hash is not cached is identified by a small sample, not read in full.
+        dry_run: If true, `compute_hash` hashes only a small sample of a checkpoint instead of reading all of it.
     """
 
     def __init__(self, progress: Progress = SILENT, num_threads: int | None = None, *, dry_run: bool = False) -> None:
@@ -98,10 +102,10 @@ class JobContext(ExitStack):
         return digest
 
     def require_hash(self, checkpoint: Checkpoint, expected: str | None, actual: str) -> None:
-        """Check that the tensors that were just read (hash `actual`) are the expected ones. None accepts any hash.
+        """Raise `InvalidData` if `actual`, the hash of the tensors that were just read, differs from `expected`.
 
-        A mismatch means that the hash in the file index was out of date. The index is corrected, so that a second
-        attempt starts from the right hash, and `InvalidData` is raised.
+        If `expected` is None, any hash is accepted. A mismatch means that the hash in the file index was out of date,
+        so this method also stores `actual` there for the next attempt.
         """
         if expected not in (None, actual):
             self.file_index.record(checkpoint, actual)
@@ -112,7 +116,8 @@ class JobContext(ExitStack):
     def record_output(self, out: Path, checksum: str) -> None:
         """Store the checksum of a finished output in the file index.
 
-        If the output is merged again later, it can then be confirmed as unmodified without being read.
+        A later merge that takes this output as an input must check that it is unmodified. With the stored checksum,
+        that merge does not have to read the whole file.
         """
         with closing(open_checkpoint(out)) as merged:
             self.file_index.record(merged, checksum, CHECKSUM)
@@ -124,7 +129,7 @@ class OutputSpec:
 
     out: Path
     aux_from: PathLike | None = None
-    """The folder to copy the config and tokenizer from. By default they come from the base or from an input."""
+    """The folder to copy the config and tokenizer from. By default they come from the base model or from an input."""
     shard_bytes: int | None = None
     """Maximum size of a shard. None writes a single weight file."""
     force: bool = False
@@ -159,7 +164,7 @@ class Preview:
     copies: Mapping[str, str]
     """Maps the path of each input that looks like a duplicate to the path of the input that it duplicates.
 
-    A dry run compares only samples, so the real merge may find that the two differ.
+    A dry run compares only a sample of their bytes, so the real merge may find that the two inputs differ.
     """
     aux_files: AuxSelection
     tensors: Sequence[PlannedTensor] = ()

@@ -4,8 +4,9 @@ A recipe lists the sources, their merge weights, the merge method and the option
 identified by the hash of its tensors (its *content hash*). A recipe can also name a *base*, the model that the sources
 were fine-tuned from. Every merged file stores its recipe in its metadata.
 
-When a merged file is merged again, it is replaced by its sources, and the new recipe lists the union of all sources. As
-in a set CRDT, any order, repetition or grouping of the same files therefore gives the same recipe and the same output.
+When a merged file is an input to another merge, that merge uses the file's sources in its place. The new recipe lists
+the union of all sources, as in a set CRDT. Order, repetition and grouping therefore do not matter. For example,
+merge(merge(a, b), c) and merge(c, b, a, a) have the same recipe and the same output.
 """
 
 from __future__ import annotations
@@ -51,19 +52,20 @@ WEIGHT_PATTERN = re.compile(
 INTEGER_POLICIES = ("counters", "max", "first", "refuse")
 """The ways to handle integer tensors that differ between the inputs.
 
-- counters: take the maximum of single-element tensors, such as BatchNorm's batch counter, and reject the others.
+- counters: take the maximum if the tensor has one element, like BatchNorm's batch counter. Otherwise raise an error.
 - max: take the elementwise maximum.
 - first: take the tensor from the source with the smallest content hash.
 - refuse: raise an error.
 """
 VOCAB_MODES = ("base", "union")
-"""The ways to choose the output vocabulary when embedding rows are aligned by token (see `hf.vocab_alignment`).
+"""The ways to choose the output's vocabulary when the inputs have different tokenizers (see `hf.vocab_alignment`).
 
-- base: use the tokens of the base. Without a base, use the tokens of the input whose vocabulary has the smallest hash.
+- base: use the tokens of the base. If there is no base, use the input vocabulary that has the smallest hash. That
+  choice is arbitrary, but it does not depend on the order of the inputs.
 - union: like "base", but also keep the tokens that only the other inputs have.
 """
 BASE = "base"
-"""The value that stands for the base model in a field that otherwise holds the content hash of a source."""
+"""The value that a recipe stores in place of a source's content hash when it means the base model."""
 
 
 @dataclass(frozen=True, order=True)
@@ -81,7 +83,7 @@ class Source:
 
 @dataclass(frozen=True)
 class Take:
-    """A rule that restricts the tensors whose names match `pattern` to the listed sources.
+    """A rule that the tensors whose names match `pattern` come only from the sources in `content_hashes`.
 
     If `content_hashes` is `(BASE,)`, the tensors are copied from the base.
     """
@@ -106,7 +108,7 @@ class TensorWeight:
 class VocabHash:
     """Records which tokenizer a source had, so that a repeated merge can detect a different one.
 
-    `content_hash` identifies the source, or is `BASE`. `digest` is the hash of its token strings and ids.
+    `content_hash` identifies the source, or is `BASE`. `digest` is the hash of the tokenizer's token strings and ids.
     """
 
     content_hash: str
@@ -122,7 +124,11 @@ class MergeRecipe:
     base: str | None = None
     """Content hash of the base model, if any."""
     mask: str | None = None
-    """Content hash of the mask file (`--mask-from`), which marks elements that count in every source."""
+    """Content hash of the mask file (`--mask-from`), if any.
+
+    The default method ignores a source's value where it is zero, or equal to the base's value if there is a base. The
+    mask file marks the elements where such values are included anyway.
+    """
     dtype: str = "keep"
     exclude: tuple[str, ...] = ()
     take: tuple[Take, ...] = ()
@@ -156,7 +162,8 @@ class MergeRecipe:
     def normalize(self) -> MergeRecipe:
         """Rescale the source weights so that their average is 1. With the method "sum", leave them unchanged.
 
-        A file that was merged from n sources then has a total weight of n in a new merge, as the n sources would have.
+        In a new merge, a plain checkpoint has weight 1 by default. After rescaling, a file that was merged from n
+        sources counts as much as n plain checkpoints.
         """
         return self if self.method == "sum" else self.distribute(Fraction(len(self.sources)))
 
@@ -177,8 +184,8 @@ class MergeRecipe:
     def to_metadata(self) -> str:
         """Serialize to canonical JSON.
 
-        All hashes have the same length, so a writer can reserve header space with dummy hashes before the real ones are
-        known.
+        The length of the JSON does not depend on the values of the hashes. A writer can therefore use dummy hashes to
+        reserve space in the file header before the real hashes are known.
         """
         sources = [{"content_hash": item.content_hash, "weight": str(item.weight)} for item in sorted(self.sources)]
         fields = {"format": FORMAT, "method": self.method, "base": self.base, "mask": self.mask, "dtype": self.dtype}
@@ -239,7 +246,7 @@ class _RawRecipe(msgspec.Struct):
 
 
 def read_recipe(metadata: Mapping[str, str], *, path: Path | str = "this file") -> MergeRecipe | None:
-    """Return the recipe of a full merge from a checkpoint's metadata, or None if there is none.
+    """Return the `MergeRecipe` in a checkpoint's metadata, or None if there is none.
 
     Args:
         path: Used only in error messages.

@@ -2,7 +2,7 @@
 
 A *recipe* describes a merge completely: its options, the checkpoints that were merged (`sources`), and the model that
 they were fine-tuned from (`base`). A recipe file is safe to publish, because it never contains a local path. It
-identifies each checkpoint by the hash of its tensors (`content_hash`). The `name` keys are only for human readers.
+identifies each checkpoint by the hash of its tensors (`content_hash`). The `name` keys are only for human readers:
 
     format = 1
     method = "active-mean"
@@ -18,8 +18,9 @@ identifies each checkpoint by the hash of its tensors (`content_hash`). The `nam
     name = "base.safetensors"
     content_hash = "…"
 
-A LoRA recipe has `[[adapters]]` tables instead of `[[sources]]`, each with an additional `config_hash`. A LoRA recipe
-without `[base]` combines the adapters into one adapter instead of merging them into a model.
+The recipe of a merge of LoRA adapters has `[[adapters]]` tables instead of `[[sources]]`. Each of these tables also has
+a `config_hash`, which identifies the adapter's config. With `[base]`, the adapters are merged into that model. Without
+`[base]`, they are combined into one adapter.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ ALLOWED_KEYS = {
     ADAPTERS_KEY: {"format", "dtype", "adapters", "base"},
     STACK_KEY: {"format", "adapters"},
 }
-"""The top-level TOML keys that each kind of recipe may have."""
+"""The allowed top-level TOML keys for each kind of recipe. A kind is identified by its key in checkpoint metadata."""
 
 
 def read_any_recipe(metadata: Mapping[str, str], *, path: Path) -> AnyRecipe | None:

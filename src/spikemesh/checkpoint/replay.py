@@ -47,9 +47,8 @@ def replay(
     """Repeat the merge that a recipe describes.
 
     Each file in the recipe is looked up by content hash: first among `inputs`, then in `search_dirs`, and finally in
-    the file index. A LoRA adapter must also have the config that it had in the original merge. Config and tokenizer
-    files are chosen by the same rules as in the original merge. The arguments that are not listed below are those of
-    `spikemesh.merge`.
+    the file index. A LoRA adapter must also have the same `adapter_config.json` settings as in the original merge. The
+    arguments that are not listed below are those of `spikemesh.merge`.
 
     Args:
         recipe: A recipe from `load_recipe` or `read_recipe_file`.
@@ -120,7 +119,7 @@ def _get_display_name(path: Path) -> str:
     """Return a readable name for a checkpoint.
 
     An adapter is named after its folder, because all adapters use the same file name. A model in the Hugging Face cache
-    is named after its repository, because its folder name is a commit hash.
+    is named after its repository, because the name of its folder is only a commit hash.
     """
     path = path.parent if path.name in WEIGHT_NAMES else path
     short_name = shorten_cache_paths(str(path))

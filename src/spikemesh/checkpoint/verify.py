@@ -28,7 +28,7 @@ from spikemesh.errors import CheckpointError, check_is_list
 from spikemesh.progress import SILENT, Progress
 
 METADATA_PREFIX = "__metadata__."
-"""Marks a `Difference` as being in the metadata rather than in a tensor."""
+"""The prefix of `Difference.tensor` when the mismatch is in the metadata rather than in a tensor."""
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,10 @@ class Difference:
     element: int
     """Flat index of the first element that differs. 0 if the mismatch is not in the values."""
     expected: str
-    """The element's bytes in hexadecimal, or the expected dtype and shape, or the expected metadata value."""
+    """What the recomputed merge has. `actual` is what the file has.
+
+    Depending on the mismatch, this is an element's bytes in hexadecimal, a dtype and shape, or a metadata value.
+    """
     actual: str
 
 
@@ -66,8 +69,8 @@ def verify(
 ) -> VerifyReport:
     """Recompute a merge from the recipe in its metadata and compare the result with the file, bit for bit.
 
-    Nothing is written. A file that the recipe needs but that is not passed in must still be where it was when this
-    machine last read it.
+    Nothing is written. If the recipe needs a file that is not passed in, that file is read from the path where
+    spikemesh last saw it on this machine.
 
     Args:
         merged: A merged checkpoint, or a LoRA adapter that `stack_adapters` combined from several adapters.
@@ -162,7 +165,7 @@ def _compare_metadata(merged: Checkpoint, expected: Mapping[str, str]) -> Iterat
 
 
 def _compare_scales(adapter: Adapter, job: StackJob) -> Iterator[Difference]:
-    """Yield a difference for each module whose LoRA scale in the adapter's config is not the recomputed one."""
+    """Yield a difference for each module whose LoRA scale (alpha / rank) in the adapter's config is wrong."""
     for target, module in job.modules.items():
         actual = adapter.pairs[target].scale
         if actual != module.scale:

@@ -49,7 +49,10 @@ def choose_aux_files(prepared: PreparedMerge, spec: OutputSpec) -> AuxSelection:
 
 
 def _list_candidates(sources: Iterable[SourceCheckpoint]) -> list[tuple[Fraction, AuxFolder]]:
-    """Return (merge weight, auxiliary files) for each input folder that holds one of these sources."""
+    """Return (merge weight, auxiliary files) for the folder of each of these sources.
+
+    Other inputs that duplicate a source, or that were merged from it, are listed too, with that source's weight.
+    """
     copies = [(source.weight, copy) for source in sources for copy in (source.checkpoint, *source.aliases)]
     return [(weight, aux_folder) for weight, copy in copies if (aux_folder := find_aux_files(copy)) is not None]
 
@@ -57,9 +60,12 @@ def _list_candidates(sources: Iterable[SourceCheckpoint]) -> list[tuple[Fraction
 def _find_config_sources(prepared: PreparedMerge) -> list[SourceCheckpoint]:
     """Return the sources whose config is likely to describe every layer of the output.
 
-    Sources that add a classifier head and define its labels are preferred. If there are none, the result is the sources
-    that add any tensor to the base. An empty list therefore means that the base's config should be used. In a merge
-    without a base, the fallback is the sources that have the most tensors.
+    The first choice is the sources that have extra tensors and whose config defines class labels, because they have
+    probably added a classifier head. If there are none, the result depends on whether the merge has a base:
+
+    - With a base, return the sources that have tensors which the base lacks. An empty list means that the base's config
+      should be used.
+    - Without a base, return the sources that contribute to the most output tensors.
     """
     base = prepared.plan.base
     common_names = (
@@ -89,7 +95,8 @@ def _find_reference_aux_files(
 ) -> AuxFolder | None:
     """Find the auxiliary files of the model whose vocabulary the output uses (`alignment.reference`).
 
-    If the user chose a folder with `aux_from`, use that folder, but only if it has the same vocabulary.
+    If the user chose a folder with `aux_from`, use that folder instead. Raise `CheckpointError` if its vocabulary is
+    not the output's.
     """
     if aux_from is not None:
         vocabulary = read_vocabulary(aux_from)

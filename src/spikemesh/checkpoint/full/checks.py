@@ -32,8 +32,8 @@ def check_plan(plan: Plan, *, disjoint: bool, recorded: bool = False) -> None:
 
     Args:
         disjoint: Whether the user has allowed files that share no tensor names with the other inputs.
-        recorded: Whether the merge repeats a recipe. If so, the base is not checked for a tied head, because that
-            depends on a `config.json`, which the recipe does not cover and which may have changed since the merge.
+        recorded: Whether this merge repeats an earlier one. If so, the check for tied heads skips the base. That check
+            reads the base's `config.json`, which may have changed since the earlier merge.
 
     Raises:
         CheckpointError: If a file shares no tensor names with the other inputs, if LoRA factors would be averaged, if
@@ -162,9 +162,9 @@ def _is_scale_of(candidate: str, fp8_name: str, module: str) -> bool:
 
 
 def _read_scale(tensor: Tensor | None) -> bytes | None:
-    """Return bytes that are equal only for equal scale tensors, or None for a missing scale.
+    """Return a value by which scale tensors can be compared: their dtype, shape and bytes. None if there is no tensor.
 
-    A scale above `MAX_SCALE_BYTES` is not read. It is treated as different from every other scale.
+    A tensor larger than `MAX_SCALE_BYTES` is not read. It gets a value that differs from that of every other tensor.
     """
     if tensor is None or tensor.size_bytes > MAX_SCALE_BYTES:
         return None if tensor is None else str(id(tensor)).encode()
@@ -177,10 +177,10 @@ def _read_scale(tensor: Tensor | None) -> bytes | None:
 
 
 def _require_consistent_tying(plan: Plan, base: TensorTable | None) -> None:
-    """Reject a mix of tied and untied output heads.
+    """Reject a merge in which some models have a tied output head and others have a separate one.
 
-    A checkpoint does not store a tied head as a separate tensor. The merged head would therefore come from the untied
-    models only, while the merged embedding would come from all models.
+    A checkpoint does not store a tied head as a separate tensor. The merged head would therefore come from only the
+    untied models, while the merged embedding would come from all models.
     """
     tables = [*plan.inputs, *([] if base is None else [base])]
     for tensor in plan.tensors:
@@ -191,7 +191,8 @@ def _require_consistent_tying(plan: Plan, base: TensorTable | None) -> None:
             continue
         for table in tables:
             embedding = None if tensor.name in table.tensors else _find_matching_embedding(tensor, table)
-            # A missing head is not always tied. Many models have no head, and a fine-tune may drop its base's head.
+            # This model may lack the head because it is tied, or because it has no head at all. For an input that lacks
+            # another input's head, assume tying unless its config rules that out. Otherwise rely on the config alone.
             may_be_tied = in_inputs and table is not base and not _is_declared_untied(table.checkpoint)
             if embedding is not None and (may_be_tied or is_tied(table.checkpoint)):
                 raise CheckpointError(

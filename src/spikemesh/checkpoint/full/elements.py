@@ -1,8 +1,8 @@
 """NumPy helpers for the cases that the merge kernel does not handle: upcasts, NaN, infinity and integers.
 
 The merge kernel (`spikemesh.kernels.combine`) computes exact weighted combinations of finite floats. Like the kernel,
-these helpers take tensor data as raw bytes together with a dtype. `values` holds one array of bytes per input
-checkpoint, each covering the same range of the same tensor.
+these helpers take tensor data as raw bytes together with a dtype. Arguments named `values` hold one array of bytes per
+input checkpoint, and all of those arrays cover the same range of the same tensor.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ NON_FINITE_BITS = {
 }
 """For each dtype, the smallest bit pattern (ignoring the sign) that is not a finite number.
 
-This pattern is infinity, except in F8_E4M3, which has no infinity and uses the pattern for NaN.
+In F8_E4M3, which has no infinity, this pattern means NaN. In all other dtypes it means infinity.
 """
 DTYPES_WITH_INFINITY = frozenset(NON_FINITE_BITS) - {"F8_E4M3"}
 
@@ -155,8 +155,8 @@ def make_weights_positive(
 ) -> Terms:
     """Rewrite `base + sum(weight / divisor * (value - base))` with only positive weights, as the kernel requires.
 
-    The base becomes an ordinary input with the weight `divisor - sum(weights)`. Then each input with a negative weight
-    has the signs of both its values and its weight flipped.
+    Multiplying out the formula turns the base into an ordinary input with the weight `divisor - sum(weights)`. A
+    negative weight is then made positive by negating the input's values, because `-w * x` equals `w * -x`.
     """
     terms = list(zip(values, weights, strict=True))
     if base is not None:

@@ -1,9 +1,12 @@
 """The merge engine: read each input tensor once, hash it, combine it with the others, and send the result to a sink.
 
 A *sink* receives the output bytes, for example to write them to a file. Besides its inputs, a merge can read a *base*
-(the model that the inputs were fine-tuned from) and a *mask* file (which marks elements that count in every input, even
-where they are zero). The engine computes a *content hash* of the tensors in each file, by which the output later
-identifies that file.
+(the model that the inputs were fine-tuned from) and a *mask* file. The default merge method ignores an input's value
+where it is zero, or equal to the base's value if there is a base. The mask marks the elements where such values are
+included anyway.
+
+The engine also computes the hash of all tensors in each file that it reads (the file's *content hash*). The output's
+metadata uses these hashes to record which files were merged.
 
 Tensors are processed in *tiles*, which are contiguous ranges of elements. Each worker thread holds one tile per input,
 so memory use does not depend on the size of the model.
@@ -98,7 +101,11 @@ class Engine:
         parallel_for_each(self._iter_tasks(), lambda task, buffers: task(buffers), num_threads=num_threads)
 
     def _iter_tasks(self) -> Iterator[Callable[[Buffers], None]]:
-        """Yield one task per tile. Integer tensors are small and go first, so a mismatch in one fails early."""
+        """Yield one task per tile.
+
+        Integer tensors go first. They are small, and a difference between the inputs in one of them can abort the
+        merge.
+        """
         for tensor in sorted(self._inputs.tensors, key=lambda tensor: tensor.dtype.kind == "float"):
             for tile in iter_tiles(tensor.result.num_elements, CHUNK_BYTES // tensor.smallest_element_bytes):
                 yield partial(self._merge_tile, tensor, tile)
@@ -121,7 +128,9 @@ class Engine:
     def _read(self, tensor: Tensor, start: int, size: int, hasher: TreeHash, buffer: Bytes) -> Bytes:
         """Read `size` bytes from byte offset `start` into `buffer`, and add them to the content hash."""
         tensor.read(start, buffer.data)
-        if not isinstance(tensor, TensorView):  # A view alters the data, so `_hash_only` hashes the stored bytes.
+        # A view transforms the tensor as it is read, but the hash must cover the bytes in the file. `_hash_only` reads
+        # and hashes those separately.
+        if not isinstance(tensor, TensorView):
             hasher.add(tensor.name, start, buffer)
             self._progress.advance(size)
         return buffer
@@ -196,10 +205,10 @@ class Engine:
         base: Bytes | None,
         out: Bytes,
     ) -> None:
-        """Merge consecutive embedding rows, using only the inputs that have those rows.
+        """Merge a run of consecutive embedding rows, using only the inputs that have those rows.
 
-        Inputs with different vocabularies lack the rows of each other's tokens. `values`, `base` and `out` cover the
-        whole tile, which begins at element `tile_start`.
+        An input lacks a row if that row's token is not in its vocabulary. `values`, `base` and `out` cover not just the
+        run but the whole tile, which begins at element `tile_start`.
         """
 
         def slice_run(data: Bytes, dtype: DType) -> Bytes:
@@ -248,8 +257,8 @@ class Engine:
     def _handle_non_finite(self, tensor: MergedTensor, tile: Tile, values: Sequence[Bytes], out: Bytes) -> None:
         """Fill in the elements of `out` for which some input is NaN or infinite.
 
-        A value that is identical in all inputs is kept. Where the inputs differ, raise `InvalidData`, unless
-        `allow_non_finite` is set, in which case the output is NaN or infinite too.
+        If all inputs have the same value at such an element, that value is kept. If they differ, this method raises
+        `InvalidData`. With `allow_non_finite`, it writes NaN or infinity instead of raising.
         """
         out_dtype, allowed = tensor.result.dtype, self._inputs.allow_non_finite
         overflowed = is_not_finite(out, out_dtype)

@@ -2,9 +2,11 @@
 
 An *input* is a file that the user passed, and its *position* is its place in the argument list. A *source* is a
 distinct original checkpoint, identified by the hash of its tensors (its *content hash*). Duplicate inputs become a
-single source. An input that is itself the output of a merge stores a *recipe*, which lists the sources and options of
-that merge. Such an input is *expanded*, which means that it is replaced by those sources. Sources that the user did not
-pass are found in the *file index*, a local cache that maps content hashes to paths.
+single source.
+
+A *merged input* is the output of an earlier merge. It stores a *recipe*, which lists the sources and options of that
+merge. A merged input is *expanded*, which means that it is replaced by those sources. If the user did not also pass
+those sources, they are found in the *file index*, a local cache that maps content hashes to paths.
 
 Every error that can be detected without merging the tensor data is raised here.
 """
@@ -52,9 +54,10 @@ from spikemesh.checkpoint.recipe import CHECKSUM_KEY, SLERP, TASK_ARITHMETIC, Me
 from spikemesh.errors import CheckpointError
 
 EXTRA_FLAGS = {"base": "--base", "mask": "--mask-from"}
-"""The command-line flag for each optional file that a merge reads besides its inputs. The code calls these `extras`.
+"""The command-line flags of the *extras*, which are the optional files that a merge reads besides its inputs.
 
-The base is the model that the inputs were fine-tuned from. The mask file marks elements that count in every input.
+The base is the model that the inputs were fine-tuned from. The mask file marks the elements at which the merge includes
+every input's value, even a value that it would otherwise ignore, such as zero.
 """
 
 
@@ -127,10 +130,11 @@ class InputResolver:
         new_recipe: MergeRecipe,
         selection: TensorSelection,
     ) -> PreparedMerge:
-        """Plan the merge, taking into account the merge weights that apply only to tensors matching a pattern.
+        """Plan the merge, including per-tensor weights, which apply only to the tensors whose names match a pattern.
 
-        Those weights depend on the names of the output tensors, which only a plan provides. If there are such weights,
-        the merge is therefore planned twice, the first time with dummy weights.
+        Computing per-tensor weights requires the names of the output tensors, and those names come from the plan. A
+        merge with per-tensor weights is therefore planned twice: with dummy weights to get the names, and then with the
+        real weights.
         """
         overrides = weight_resolver.resolve()
         sources = drop_canceled(
@@ -155,13 +159,13 @@ class InputResolver:
         new_recipe: MergeRecipe,
         selection: TensorSelection,
     ) -> PreparedMerge:
-        """Round the merge weights if the kernel requires it, and build the plan.
+        """Round the merge weights if they have too many digits for exact arithmetic, and build the plan.
 
         Args:
             overrides: Merge weights that replace a source's weight in the tensors that match a pattern.
             names: The names of the output tensors, or an empty sequence if they are not known yet.
             new_recipe: The method and options of the new merge.
-            selection: The user's `--take` and `--tensor-weight` rules.
+            selection: The user's rules for particular tensors (`--take` and `--tensor-weight`).
         """
         if new_recipe.method == "max-magnitude" and len({source.weight for source in sources}) > 1:
             raise ValueError("max-magnitude selects one value instead of averaging, so it does not accept weights")
@@ -185,7 +189,7 @@ class InputResolver:
         base: Path | Checkpoint | None,
         mask: Path | Checkpoint | None,
     ) -> PreparedMerge:
-        """Prepare the merge that a recipe describes, finding its sources among `inputs` or in the file index."""
+        """Prepare to repeat the merge in `recipe`. Its sources are found among `inputs` or in the file index."""
         base, mask = self._open_extra("base", base, recipe.base), self._open_extra("mask", mask, recipe.mask)
         extras = {"base": base, "mask": mask}
         for name, extra in extras.items():
@@ -211,7 +215,10 @@ class InputResolver:
         return _plan_and_check(recipe, sources, extras, get_recorded_rules(recipe, indices), recorded=True)
 
     def _open_extra(self, name: str, path: Path | Checkpoint | None, content_hash: str | None) -> Checkpoint | None:
-        """Open the base or the mask. Without a path, look up the recipe's `content_hash` in the file index."""
+        """Open the base or the mask. If `path` is None, find the file by its `content_hash` in the file index.
+
+        Return None if both are None.
+        """
         if path is None and content_hash is not None:
             path = self._context.file_index.find(content_hash)
             if path is None:
@@ -260,7 +267,10 @@ class InputResolver:
         new_recipe: MergeRecipe,
         options: MergeOptions,
     ) -> list[SourceCheckpoint]:
-        """Collect the sources of all inputs, scale their weights by the input's weight, and open them."""
+        """Replace each merged input with its sources, and return the opened sources of all inputs.
+
+        The weight that the user gave a merged input is passed on to its sources (see `apply_weight`).
+        """
         base, mask = (None if extra is None else self._context.compute_hash(extra) for extra in extras.values())
         joined = replace(new_recipe, base=base, mask=mask)
         explicit = get_explicit_overrides(joined, options)

@@ -1,9 +1,9 @@
 """Merge full checkpoints, as opposed to LoRA adapters.
 
-Any order, repetition or grouping of the same files gives the same output bytes. This works because every output stores
-a *recipe* in its metadata. The recipe lists the options and the *sources*, which are the original checkpoints, each
-identified by the hash of its tensors (its *content hash*). When an output is merged again, it is replaced by its
-sources.
+Every output stores a *recipe* in its metadata. The recipe lists the options and the *sources*, which are the original
+checkpoints, each identified by the hash of its tensors (its *content hash*). When an output is an input to another
+merge, that merge uses the sources in its place. Order, repetition and grouping therefore do not matter. For example,
+merge(merge(a, b), c) and merge(c, b, a, a) give the same bytes.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class MergeReport:
     partial_tensors: Mapping[str, tuple[str, ...]]
     """Maps each tensor that only some inputs have to the paths of those inputs."""
     from_base: tuple[str, ...] = ()
-    """Tensors that were copied from the base, because no input has them or the `take` option asked for it."""
+    """Tensors that were copied from the base model, because no input has them or because of the `take` option."""
     missing_from_base: tuple[str, ...] = ()
     """Tensors that the base lacks. Their values were merged directly, not as differences from the base."""
     pruned: tuple[str, ...] = ()
@@ -93,9 +93,9 @@ class MergeReport:
     integer_conflicts: Mapping[str, int] = field(default_factory=dict)
     """Per integer or boolean tensor, the number of elements that differed between the inputs."""
     alignment: AlignmentReport | None = None
-    """How the rows of embeddings and output heads were aligned, if `vocab` was set."""
+    """How the rows of embeddings and output heads were matched by token. None unless the `vocab` option was set."""
     token_conflicts: TokenConflicts | None = None
-    """Embedding rows that were merged by row number although the inputs use them for different tokens."""
+    """Embedding rows that were merged with each other although they stand for different tokens in different inputs."""
     weights_rounded: bool = False
     """Whether the merge weights had too many digits and were rounded. `recipe` has the rounded weights."""
     aux_files: AuxSelection | None = None
@@ -131,14 +131,14 @@ def merge(
     The default method, "active-mean", averages each element over the inputs in which it is active. An element is active
     if it is nonzero or, when there is a base, if it differs from the base.
 
-    An input that was itself produced by `merge` is replaced by its sources, and its weight is split among them. The
-    sources must be among `inputs`, or still be where they were when this machine last read them. If the merge fails,
-    `out` is left unchanged.
+    An input that was itself produced by `merge` is replaced by its sources, and its weight is split among them. Each of
+    those sources must be among `inputs`, or still be at the path where spikemesh last saw it on this machine. If the
+    merge fails, `out` is left unchanged.
 
     Args:
         inputs: Checkpoint paths, or state dicts of NumPy arrays or torch tensors.
-        out: A file if it ends in .safetensors, and a folder otherwise. None returns the tensors in the report, as torch
-            tensors if any input has them, or else as NumPy arrays.
+        out: The output path. It is a file if it ends in .safetensors, and a folder otherwise. If None, nothing is
+            written and the report holds the tensors: torch tensors if any input has them, or else NumPy arrays.
         base: The model that the inputs were fine-tuned from. If given, the inputs' differences from the base are
             merged and added to the base.
         mask_from: A checkpoint with a mask for each tensor. Where a mask is nonzero, the element counts as active in
@@ -146,8 +146,8 @@ def merge(
         weights: One merge weight per input. Only their ratio matters, except with the method "sum", which uses them as
             given and allows negative weights. If `weights` is given, the weights of duplicate inputs add up.
             Otherwise duplicate inputs count once.
-        aux_from: The folder to copy the config, tokenizer and other auxiliary files from. The default is the base's
-            folder, or the folder of the input that has all layers of the output.
+        aux_from: The folder to copy the config, tokenizer and other auxiliary files from. By default, they come from
+            the base. If there is no base, or if an input adds layers to it, they come from an input.
         shard_bytes: Maximum size of each output shard.
         force: Overwrite `out` if it exists.
         **options: The fields of `MergeOptions`, such as `method="mean"` or `dtype="bf16"`.
@@ -188,7 +188,8 @@ def open_full_job(
 ) -> FullMergeJob:
     """Open and check the inputs of a new merge."""
     check_is_list(inputs, "inputs")
-    signed = options.method in ("sum", TASK_ARITHMETIC, None)  # With None, an input's recipe may select "sum".
+    # Only "sum" allows negative weights. If the method is None, it may become "sum" through an input's recipe.
+    signed = options.method in ("sum", TASK_ARITHMETIC, None)
     prepared = InputResolver(context).resolve(
         [_to_input(item, f"state dict {number}") for number, item in enumerate(inputs, 1)],
         base=None if base is None else _to_input(base, "base"),
@@ -266,7 +267,8 @@ class FullMergeJob:
             spec.out, outputs, header, shard_bytes=spec.shard_bytes, stem=stem, aux_files=files, force=spec.force
         )
         try:
-            _ = prepared.token_conflicts  # Read the tokenizers now, because the output may overwrite an input's.
+            # This cached property reads the inputs' tokenizers. Compute it before the output can overwrite one of them.
+            _ = prepared.token_conflicts
             engine, recipe = self._run(writer, "merging")
             config, config_changes = _update_config(aux_files, outputs, engine, prepared.plan)
             writer.finish(build_metadata(common, recipe, engine.checksum.hexdigest()), {**config, **tokenizer})
@@ -361,7 +363,10 @@ def find_common_metadata(sources: Sequence[SourceCheckpoint]) -> dict[str, str]:
 
 
 def _combine_metadata(copies: Sequence[Checkpoint]) -> dict[str, str]:
-    """Combine the metadata of all inputs that hold one source, dropping keys whose values conflict."""
+    """Combine the metadata of several inputs that duplicate or include the same source.
+
+    A key is dropped if its values conflict, or if it describes an earlier merge.
+    """
     texts: dict[str, set[str]] = {}
     for key, text in (item for copy in copies for item in copy.metadata.items()):
         if key not in (METADATA_KEY, CHECKSUM_KEY, ADAPTERS_KEY, STACK_KEY):

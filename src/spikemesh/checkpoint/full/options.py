@@ -48,8 +48,11 @@ class MergeKwargs(TypedDict, total=False):
 class MergeOptions:
     """Options for merging full checkpoints. Invalid values raise `ValueError`.
 
-    An option that is None takes the value that the merged inputs were made with, or else its default. In `take` and
-    `tensor_weights`, INPUT is an input's path, its file or folder name, or its position counting from 1.
+    If an option is None and there are merged inputs, the option gets the value that was used to make those inputs.
+    Without merged inputs, it gets its default.
+
+    In the rules of `take` and `tensor_weights`, INPUT is an input's path, its file or folder name, or its position
+    counting from 1.
     """
 
     method: str | None = None
@@ -61,7 +64,8 @@ class MergeOptions:
     weight_per_source: bool = False
     """Apply a merged input's weight to each of its sources, instead of splitting the weight among them.
 
-    The sources keep their proportions. With weight 2 and three sources, their weights add up to 6 instead of 2.
+    For example, if an input with three sources has weight 2, the weights of those sources add up to 6 instead of 2.
+    Either way, the ratios between the sources stay as they were in the earlier merge.
     """
     exclude: Patterns = ()
     """Tensors to omit from the output."""
@@ -75,7 +79,7 @@ class MergeOptions:
     integers: str | None = None
     """How to handle integer tensors that differ between the inputs. See `recipe.INTEGER_POLICIES`."""
     allow_non_finite: bool = False
-    """If only some inputs have NaN or infinity at an element, write it to the output instead of failing."""
+    """If an element is NaN or infinite in only some inputs, write NaN or infinity to the output instead of failing."""
     disjoint: bool = False
     """Accept an input, base or mask file that shares no tensor names with the other inputs."""
     vocab: str | None = None

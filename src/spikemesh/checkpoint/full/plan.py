@@ -2,11 +2,12 @@
 
 In this module, the *inputs* are the distinct original checkpoints. Duplicates have already been removed, and outputs of
 earlier merges have been replaced by the checkpoints that they were merged from. The *base* is the model that the inputs
-were fine-tuned from. The *mask* file marks elements that count in every input, even where they are zero.
+were fine-tuned from. The *mask* file marks the elements at which the merge includes every input's value, even a value
+that it would otherwise ignore, such as zero.
 
-A *table* holds one checkpoint's tensors under names that match across all checkpoints. A *take rule* (`--take`)
-restricts the tensors that match a pattern to certain inputs. A *weight* is always a merge coefficient here, never a
-model parameter.
+A *table* holds one checkpoint's tensors, renamed so that corresponding tensors have the same name in all tables. A
+*take rule* (`--take`) says that the tensors whose names match a pattern come only from certain inputs. A *weight* is
+always a merge coefficient here, never a model parameter.
 """
 
 from __future__ import annotations
@@ -41,13 +42,13 @@ MASK_NAMES = ("{}", "{}_mask", "{}.mask")
 MASK_SUFFIXES = tuple(template.removeprefix("{}") for template in MASK_NAMES[1:])
 MAX_LISTED = 5
 BASE_INDEX = -1
-"""The input index that refers to the base."""
+"""The value that stands for the base wherever an index into the list of inputs is expected."""
 ONLY_BASE = frozenset({BASE_INDEX})
 
 
 @dataclass(frozen=True, kw_only=True)
 class ResolvedOptions:
-    """The merge options, with every weight and rule referring to an input index. See `MergeOptions`."""
+    """The user's `MergeOptions`, translated so that weights and rules refer to inputs by their index."""
 
     method: str = "active-mean"
     dtype: str = "keep"
@@ -58,7 +59,10 @@ class ResolvedOptions:
     tensor_weights: Sequence[WeightOverride] = ()
     integers: str = "counters"
     ranks: Sequence[int] = ()
-    """Each input's position when the inputs are sorted by hash. `integers="first"` picks the lowest one."""
+    """Each input's position when the inputs are sorted by hash.
+
+    With `integers="first"`, an integer tensor is taken from the input with the lowest rank.
+    """
     allow_non_finite: bool = False
     disjoint: bool = False
     alignment: VocabAlignment | None = None
@@ -132,8 +136,9 @@ class MergedTensor:
     def smallest_element_bytes(self) -> int:
         """The smallest element size among everything that is read or written for this tensor.
 
-        Data is hashed in chunks of a fixed byte size, so each range of elements that the engine processes must cover
-        whole chunks. A range that does so in the smallest dtype also does so in every wider dtype.
+        The engine uses it to decide how many elements to process at a time. Hashing needs whole chunks of a fixed
+        number of bytes. If n elements of the smallest dtype fill one chunk, then n elements of any wider dtype fill
+        whole chunks too.
         """
         extras = (tensor for tensor in (self.base, self.mask) if tensor is not None)
         dtypes = (
@@ -230,7 +235,8 @@ def _build_tables(inputs: Sequence[Checkpoint], base: Checkpoint | None, options
 def _make_mask_union(mask: MergedTensor) -> MergedTensor:
     """Plan a pruning mask (such as `weight_mask`) as the union of the inputs' masks, regardless of the merge method.
 
-    The masks hold only 0 and 1, so their union is their maximum.
+    A pruning mask is a tensor of the model itself, and is unrelated to the mask file. It holds only 0 and 1, so the
+    union is the elementwise maximum.
     """
     ones = [1] * len(mask.sources)
     return replace(mask, method=Method.MAX_MAGNITUDE, weights=ones, divisor=1, base=None, slerp=False, integers="max")
@@ -298,9 +304,9 @@ class _Planner:
             yield self._plan_combination(name, sources, base_tensor, weights, divisor)
 
     def _lacks_rows(self, name: str, sources: Sequence[tuple[int, Tensor]], base_tensor: Tensor | None) -> bool:
-        """Return whether none of these tensors has a row for some output token, and record a conflict if so.
+        """Return whether some token of the output has no embedding row in `sources` or `base_tensor`.
 
-        Padding rows belong to no token, so they may be missing.
+        If so, also record a conflict. Rows that only pad the embedding belong to no token, so they may be missing.
         """
         alignment = self._options.alignment
         coverage = None if alignment is None else compute_row_coverage([tensor for _, tensor in sources], base_tensor)
@@ -351,7 +357,8 @@ class _Planner:
     def _choose_integer_policy(self, tensor: Tensor, sources: Sequence[tuple[int, Tensor]]) -> str | int:
         """Return the value of `MergedTensor.integers` for one tensor.
 
-        The option "counters" assumes that a tensor with a single element is a counter, and takes its maximum.
+        With `integers="counters"`, a tensor with a single element is assumed to be a counter, so the policy is "max".
+        For any other tensor it is "refuse".
         """
         options = self._options
         if options.integers == "counters":

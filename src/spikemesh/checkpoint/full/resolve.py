@@ -1,12 +1,13 @@
-"""Translate merge options that refer to inputs into merge weights and tensor filters for each source.
+"""Translate the user's merge options, which refer to input files, into weights and rules for the original checkpoints.
 
-An *input* is a file that the user passed, and is identified by its *position*. A *source* is a distinct original
-checkpoint, and is identified by its *index* or by the hash of its tensors (its *content hash*). A plain input is one
-source, and duplicate inputs share one source. A *merged input* is the output of an earlier merge. It stands for the
-sources in its *recipe*, the stored description of that merge.
+An *input* is a file that the user passed, and is identified by its *position* in the argument list. A *source* is a
+distinct original checkpoint. It is identified by its *index* in the list of sources, or by the hash of its tensors (its
+*content hash*). A plain input is one source, and duplicate inputs share one source. A *merged input* is the output of
+an earlier merge. It stands for the sources in its *recipe*, the stored description of that merge.
 
-A *take rule* (`--take`) restricts the tensors that match a pattern to certain sources, or to the *base* (the model that
-the sources were fine-tuned from).
+A *take rule* (`--take`) says that the tensors whose names match a pattern come only from certain sources, or from the
+*base* (the model that the sources were fine-tuned from). A *per-tensor weight* (`--tensor-weight`) replaces a merge
+weight in the tensors whose names match a pattern.
 """
 
 from __future__ import annotations
@@ -33,8 +34,10 @@ from spikemesh.errors import CheckpointError
 def resolve_recipe(options: MergeOptions, input_recipes: Sequence[MergeRecipe]) -> MergeRecipe:
     """Build the recipe of the new merge, without its sources and weights.
 
-    Each setting comes from `options`, or else from the recipes of the merged inputs, or else from the defaults. If the
-    user gives new `exclude` or `take` rules, rules from those recipes are kept only if all merged inputs agree on them.
+    Each setting comes from `options`, or else from the recipes of the merged inputs, or else from the defaults.
+
+    If the user gives `exclude` patterns, they are added to the patterns that all merged inputs have in common. If the
+    user gives take rules, the take rules of the merged inputs are kept only if they are the same in all merged inputs.
     """
     template = input_recipes[0] if input_recipes else DEFAULT_RECIPE
     exclude = template.exclude
@@ -59,10 +62,11 @@ def resolve_recipe(options: MergeOptions, input_recipes: Sequence[MergeRecipe]) 
 
 
 def get_explicit_overrides(new_recipe: MergeRecipe, options: MergeOptions) -> dict[str, Any]:
-    """Return the values from `new_recipe` that overwrite the corresponding fields in the recipes of merged inputs.
+    """Return the fields of `new_recipe` that the caller must copy into the recipe of each merged input.
 
-    Recipes can be combined only if their options are equal. Overwriting removes differences in the options that the
-    user has set explicitly, and in the per-tensor weights, which `TensorWeightResolver` combines separately.
+    Recipes can be combined only if their options are equal. Copying makes them equal in the fields where a difference
+    is acceptable. One such field is the per-tensor weights, which `TensorWeightResolver` combines separately. The
+    others are `exclude`, `take`, `integers` and `vocab`, if the user has set them for the new merge.
     """
     names = [name for name in ("exclude", "take", "integers", "vocab") if getattr(options, name)]
     return {name: getattr(new_recipe, name) for name in (*names, "tensor_weights")}
@@ -86,7 +90,8 @@ TensorRules = tuple[TakeRules, Sequence[WeightOverride]]
 def get_provisional_rules(selection: TensorSelection) -> TensorRules:
     """Return approximate rules, so that a merge can be checked before its inputs have been hashed.
 
-    The rules treat each input as one source, and each nonzero weight as 1.
+    The rules treat each input as a separate source, because duplicates are not known yet. Each nonzero per-tensor
+    weight is replaced with 1.
     """
     take = [(pattern, frozenset({BASE_INDEX if i is None else i})) for pattern, i in selection.take]
     return take, binarize_overrides(selection.tensor_weights)
@@ -95,7 +100,10 @@ def get_provisional_rules(selection: TensorSelection) -> TensorRules:
 def resolve_take_rules(
     sources: Sequence[SourceCheckpoint], new_recipe: MergeRecipe, selection: TensorSelection
 ) -> TakeRules:
-    """Return the take rules from merged inputs and then the user's new rules, all in terms of source indices."""
+    """Return the take rules of the merged inputs, followed by the user's new rules, in terms of source indices.
+
+    A rule of a merged input is dropped if the user gives a new rule with the same pattern.
+    """
 
     def get_indices(position: int | None) -> list[int]:
         if position is None:
@@ -149,10 +157,12 @@ def build_resolved_options(
 def build_vocab_alignment(
     new_recipe: MergeRecipe, sources: Sequence[SourceCheckpoint], base: Checkpoint | None
 ) -> VocabAlignment | None:
-    """Load the vocabularies of the sources and the base, or return None if rows are not aligned by token.
+    """Load the vocabularies of the sources and the base, so that embedding rows can be matched by token.
+
+    Return None if the `vocab` option is not set.
 
     Raises:
-        CheckpointError: If the vocabularies are incompatible, or differ from those recorded in `target`.
+        CheckpointError: If the vocabularies are incompatible, or differ from those recorded in `new_recipe`.
     """
     if new_recipe.vocab is None:
         return None
@@ -178,12 +188,13 @@ def build_vocab_alignment(
 class TensorWeightResolver:
     """Translates per-tensor weights of inputs into per-tensor weights of sources.
 
-    Per-tensor weights come from `--tensor-weight` and from the recipes of merged inputs. For each tensor, an input's
-    weight is split among its sources, in proportion to the weights that the input's recipe gives them for that tensor.
+    Per-tensor weights come from `--tensor-weight` and from the recipes of merged inputs. A merged input's weight is
+    split among its sources. For example, if its recipe weights two sources 3:1 in some tensor, and the user gives the
+    input weight 8 in that tensor, the sources get 6 and 2.
 
-    The result is a list of (pattern, source index, weight) rules, in which the last match applies. A tensor that
-    matches several patterns may need a weight that none of those rules gives. Such a tensor gets an additional rule for
-    its exact name.
+    The result is a list of (pattern, source index, weight) rules. If several rules for one source match a tensor, the
+    last one applies. That is not always right for a tensor that matches several patterns, because its weights can
+    depend on all of them. Such a tensor gets additional rules, whose pattern is its exact name.
     """
 
     sources: Sequence[SourceCheckpoint]
@@ -192,17 +203,19 @@ class TensorWeightResolver:
     weights: Sequence[Fraction] | None
     """The weight of each input, or None if the user gave no weights.
 
-    With weights, a source that occurs in several inputs gets the sum of its shares. Without, it counts once.
+    This affects a source that occurs in several inputs. With weights, it gets the sum of what each of those inputs
+    gives it. Without weights, it counts once.
     """
     explicit: Sequence[WeightOverride]
     """The user's `--tensor-weight` rules, which refer to input positions."""
     split_weights: bool
-    """Whether an input's weight is split among its sources. If not, each source's weight is multiplied by it."""
+    """Whether an input's weight is split among its sources. If false, it multiplies the weight of each source."""
 
     def resolve(self, names: Iterable[str] = ()) -> list[WeightOverride]:
-        """Return the per-source rules.
+        """Return the (pattern, source index, weight) rules.
 
-        The rules give the correct weights for the tensors in `names`, and for any tensor that only one pattern matches.
+        `names` are the names of the output tensors. If they are omitted, no rules for exact names are added, so the
+        weights may be wrong for a tensor that matches several patterns.
 
         Raises:
             CheckpointError: If no weights were given and two merged inputs recorded different weights for one source.
@@ -218,10 +231,11 @@ class TensorWeightResolver:
         return [entry for order, entry in enumerate(overrides + by_name) if last[entry[:2]] == order]
 
     def require_reproducible_take(self, pattern: str, position: int, names: Iterable[str]) -> None:
-        """Reject a take rule that names a merged input if the output would not get that input's values.
+        """Reject a take rule that selects a merged input, if the output would not get that input's values.
 
-        The rule is carried out by merging the input's sources again. That can give other values if the new merge
-        changes the weights of those sources, or if the input was made with a take rule for the same tensors.
+        The tensors are not copied from the merged input. They are recomputed by merging its sources again. The values
+        can then come out differently if the new merge changes the weights of those sources, or if the input was itself
+        made with a take rule for the same tensors.
         """
         if (recipe := self.recipes[position]) is None:
             return
@@ -251,7 +265,10 @@ class TensorWeightResolver:
             yield from ((pattern, index) for index in self._get_weights_within_input(position)[0])
 
     def _get_weights_within_input(self, position: int) -> tuple[dict[int, Fraction], list[WeightOverride]]:
-        """Return the default weights and the per-tensor rules that apply to the sources within one input."""
+        """Return the weights that one input gives its own sources: the default weights by index, and per-tensor rules.
+
+        A plain input has one source, with weight 1, and no rules.
+        """
         indices = {source.content_hash: i for i, source in enumerate(self.sources) if position in source.positions}
         if (recipe := self.recipes[position]) is None:
             return dict.fromkeys(indices.values(), Fraction(1)), []

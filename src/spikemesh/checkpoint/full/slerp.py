@@ -1,13 +1,13 @@
 """Compute the weights for spherical linear interpolation (SLERP; Shoemake, 1985) of two tensors.
 
-Let w be the angle between the flattened tensors x and y, and t the relative weight of y. The result is
+Let w be the angle between the flattened tensors x and y, and t be y's share of the merge weights. The result is
 
     sin((1 - t) w) / sin(w) * x + sin(t w) / sin(w) * y.
 
-This module computes only the two coefficients, which the merge engine then uses in an exact weighted sum. They are
-bit-identical on every machine: dot products use float64 operations in a fixed order, angles use 40-digit decimals, and
-the coefficients are rounded to multiples of 2**-26. Dot products are computed in *tiles*, which are contiguous ranges
-of elements.
+This module computes only the coefficients of x and y. The merge engine then uses them in an exact weighted sum. The
+coefficients are bit-identical on every machine: dot products use float64 operations in a fixed order, angles use
+40-digit decimals, and the coefficients are rounded to multiples of 2**-26. Dot products are computed in *tiles*, which
+are contiguous ranges of elements.
 
 Unlike the other merge methods, SLERP takes only two inputs and is not associative.
 """
@@ -29,7 +29,7 @@ from spikemesh.checkpoint.io.tiles import Buffers, Tile, iter_tiles, parallel_fo
 from spikemesh.kernels import ALL_DTYPES
 
 SlerpWeights = Mapping[str, tuple[Sequence[int], int]]
-"""Maps each tensor name to its two integer weights and their divisor."""
+"""Maps each tensor name to `([m, n], divisor)`. The coefficients of x and y are m / divisor and n / divisor."""
 DotProducts = tuple[float, float, float]
 """The dot products (x·y, x·x, y·y)."""
 
@@ -77,12 +77,16 @@ def _read_float64(tensor: MergedTensor, slot: int, tile: Tile, buffers: Buffers)
     data = buffers(slot, tile.count * element_bytes)
     source.read(tile.start * element_bytes, data.data)
     values = upcast(upcast(data, source.dtype, tensor.dtype), tensor.dtype, ALL_DTYPES["F64"]).view("<f8").copy()
-    values[is_not_finite(values.view(np.uint8), ALL_DTYPES["F64"])] = 0.0  # The engine reports them when it merges.
+    # The merge engine handles NaN and infinity later. Here they would only make the angle undefined.
+    values[is_not_finite(values.view(np.uint8), ALL_DTYPES["F64"])] = 0.0
     return values
 
 
 def _sum_pairwise(values: npt.NDArray[np.float64]) -> float:
-    """Sum in a fixed order, by repeatedly adding the second half to the first. `np.sum` varies by machine."""
+    """Sum by repeatedly adding the second half of the values to the first half.
+
+    This fixes the order of the additions. The order in `np.sum` varies by machine, and so does its rounding error.
+    """
     while len(values) > 1:
         half = len(values) // 2
         rest = values[2 * half :]

@@ -29,13 +29,13 @@ class SourceCheckpoint:
     checkpoint: Checkpoint
     weight: Fraction
     content_hash: str | None = None
-    """None if the hash will not be known until the engine has read the checkpoint."""
+    """None if the checkpoint has not been hashed yet. It is then hashed while it is being merged."""
     copies: tuple[Checkpoint, ...] = ()
     """Other inputs that have identical tensors."""
     merges: tuple[Checkpoint, ...] = ()
     """Merged inputs that include this source."""
     positions: frozenset[int] = frozenset()
-    """The positions, in the user's list, of the inputs that are this source, copy it or include it."""
+    """The positions, in the user's list of inputs, of this source, its `copies` and its `merges`."""
 
     @property
     def aliases(self) -> tuple[Checkpoint, ...]:
@@ -66,9 +66,9 @@ class PreparedMerge:
 
     @cached_property
     def token_conflicts(self) -> TokenConflicts | None:
-        """Embedding rows that are merged by row number although the sources use them for different tokens.
+        """Embedding rows that are merged although they stand for different tokens in different sources.
 
-        None if there are no such rows, or if `--vocab` matches the rows by token.
+        None if there are no such rows, or if `--vocab` is set, which matches rows by token instead of by row number.
         """
         if self.options.alignment is not None:
             return None
@@ -129,7 +129,7 @@ def drop_canceled(sources: Sequence[SourceCheckpoint], *, has_patterns: bool) ->
     """Remove each source whose total weight is 0, as when the method "sum" adds a checkpoint and subtracts it again.
 
     Args:
-        has_patterns: Whether the merge has `--take` or `--tensor-weight` rules.
+        has_patterns: Whether the merge has rules for particular tensors (`--take` or `--tensor-weight`).
 
     Raises:
         CheckpointError: If no source remains. Also raised if a source would be removed although `has_patterns` is set,
@@ -147,8 +147,8 @@ def require_inputs_used(
 ) -> None:
     """Raise `CheckpointError` if an input has no effect on the output.
 
-    `canceled` lists the sources whose weights add up to 0. An input that holds one of them does have an effect, because
-    it cancels the contribution of another input.
+    `canceled` lists the sources whose weights add up to 0. No output tensor uses them, but the inputs that hold them
+    are accepted, because each of those inputs cancels the contribution of another.
     """
     used = {index for tensor in prepared.plan.tensors for index, _ in tensor.sources}
     used_positions = {position for index in used - {BASE_INDEX} for position in prepared.sources[index].positions}

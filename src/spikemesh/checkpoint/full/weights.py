@@ -1,7 +1,7 @@
 """Convert merge weights (the coefficients of the input checkpoints) to integers over a common divisor.
 
-The merge kernel, which combines the tensor values, needs this form to compute exactly. The sum of the integers and the
-divisor must be at most `MAX_WEIGHT` (28 bits). Weights that need more bits are rounded.
+The merge kernel, which combines the tensor values, needs this form to compute exactly. It also has a size limit: adding
+up all integers and the divisor must give at most `MAX_WEIGHT` (28 bits). Weights that exceed the limit are rounded.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ A weight of 0 leaves the checkpoint out of those tensors.
 """
 
 MAX_SIMPLE_DENOMINATOR = 10_000
-"""A float is interpreted as a simple fraction if it is very close to one with at most this denominator."""
+"""The largest denominator of a *simple fraction*. A float that is very close to a simple fraction is replaced by it."""
 FLOAT_TOLERANCE = Fraction(1, 1 << 50)
-"""The largest relative error between a float and its simple fraction. It lets 0.1 + 0.2 become 3/10."""
+"""The largest relative error at which a float is replaced by a simple fraction. It lets 0.1 + 0.2 become 3/10."""
 
 
 def to_fraction(weight: Weight, *, signed: bool = False, allow_zero: bool = False) -> Fraction:
@@ -45,7 +45,10 @@ def to_fraction(weight: Weight, *, signed: bool = False, allow_zero: bool = Fals
 
 
 def _to_exact(weight: Weight) -> Fraction | None:
-    """Return the exact float value of a number, long decimal string or NumPy or torch scalar. None if not finite."""
+    """Return a weight as a fraction, or None if it is not a finite number.
+
+    A string or a NumPy or torch scalar is first converted to a float. The result is that float's exact binary value.
+    """
     if isinstance(weight, Fraction):
         return weight
     if isinstance(weight, str) and not WEIGHT_PATTERN.fullmatch(weight):
@@ -83,8 +86,9 @@ def _to_common_divisor(weights: Sequence[Fraction]) -> tuple[list[int], int]:
 def _fits_kernel(integers: Sequence[int], divisor: int) -> bool:
     """Return whether the weights are within the kernel's limit.
 
-    The kernel accepts only positive weights. A sum with negative weights is therefore rewritten, with the base model as
-    an extra input. That input's weight can be as large as all others together, so the range is doubled.
+    Negative weights halve the limit. The kernel accepts only positive weights, so the engine rewrites such a merge with
+    the base model as an extra input (see `elements.make_weights_positive`). The weight of that extra input can double
+    the total.
     """
     size = sum(map(abs, integers)) + divisor
     return size * (2 if min(integers, default=1) < 0 else 1) <= MAX_WEIGHT
@@ -101,7 +105,8 @@ def fit_weights(weights: Sequence[Fraction], *, absolute: bool) -> tuple[list[Fr
     """Return weights that fit the kernel, and whether they had to be rounded.
 
     Args:
-        absolute: Whether the values themselves matter, as with the method "sum". Otherwise only their ratio is kept.
+        absolute: True if the weights must keep their values, as with the method "sum". False if only their ratio
+            matters, so that they may be rescaled.
 
     Raises:
         ValueError: If a weight would round to zero.
@@ -124,7 +129,7 @@ def fit_weights_with_overrides(
     *,
     absolute: bool,
 ) -> tuple[list[Fraction], list[WeightOverride], bool]:
-    """Apply `fit_weights`, and rescale the per-tensor overrides by the same factor.
+    """Apply `fit_weights` to the default `weights`, and rescale or round the `overrides` to match.
 
     Args:
         pattern_sets: For each tensor, the override patterns that match it. The kernel merges one tensor at a time, so
@@ -158,5 +163,5 @@ def select_overrides(overrides: Iterable[WeightOverride], patterns: Set[str]) ->
 
 
 def binarize_overrides(overrides: Iterable[WeightOverride]) -> list[WeightOverride]:
-    """Replace each nonzero weight with 1, for a first pass that only needs to know which inputs take part."""
+    """Replace each nonzero weight with 1. The result shows only which checkpoints contribute to which tensors."""
     return [(pattern, index, Fraction(weight != 0)) for pattern, index, weight in overrides]

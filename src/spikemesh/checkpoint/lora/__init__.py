@@ -1,6 +1,6 @@
 """Merge LoRA adapters into a base model, remove them again (unmerge), or combine them into one adapter (stack).
 
-Merging computes the sum exactly and rounds it once. Unmerging and stacking introduce no rounding error.
+Merging computes base plus adapters exactly and rounds the result once. Unmerging and stacking add no rounding error.
 """
 
 from spikemesh.checkpoint.lora.merge import AdapterReport, merge_adapters

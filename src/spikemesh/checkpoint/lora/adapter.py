@@ -36,7 +36,7 @@ FULLY_TRAINED_NAME = re.compile(r"(?P<module>.+?)(\.modules_to_save)?(\.default)
 BASE_LAYER_NAME = re.compile(r"(?P<module>.+)\.base_layer(\.weight)?")
 """Matches the unchanged copy of a base embedding that PEFT saves when LoRA targets that embedding."""
 PEFT_WRAPPER = re.compile(r"\.(base_layer|original_module|modules_to_save|lora_\w+)\b")
-"""Matches the name components that PEFT adds and that no model has by itself."""
+"""Matches the parts of a tensor name that come from PEFT's wrapper modules, not from the model itself."""
 MAX_LISTED = 5
 
 
@@ -55,9 +55,10 @@ class FactorPair:
         return self.a.shape[0]
 
     def is_transposed(self, shape: tuple[int, ...], *, fan_in_fan_out: bool) -> bool | None:
-        """Return whether a base tensor of this shape is stored as [in, out], or None if the factors do not fit it.
+        """Return True if a base tensor of this shape is stored as [in, out], and False if it is stored as [out, in].
 
-        A square shape fits both layouts, so PEFT's config flag `fan_in_fan_out` decides in that case.
+        Return None if the factors fit neither layout. A square shape fits both, so PEFT's config flag `fan_in_fan_out`
+        decides in that case.
         """
         out_in, in_out = (self.b.shape[0], self.a.shape[1]), (self.a.shape[1], self.b.shape[0])
         if self.kind == "embedding":
@@ -80,7 +81,7 @@ class Adapter:
     fully_trained: Mapping[str, Tensor] = field(default_factory=dict)
     """The fully trained tensors, by the name of the base tensor that they replace."""
     base_copies: Mapping[str, Tensor] = field(default_factory=dict)
-    """Unchanged copies of base tensors, by their name in the base."""
+    """Unchanged copies of base tensors, by their name in the base. PEFT saves them for embeddings that use LoRA."""
 
     @property
     def config_hash(self) -> str:

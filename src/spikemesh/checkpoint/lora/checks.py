@@ -30,7 +30,8 @@ def check_adapters(adapter_set: AdapterSet, base: Checkpoint | None, *, has_weig
     """Raise `CheckpointError` if the adapters should not be merged into `base`, or stacked if `base` is None.
 
     Args:
-        has_weights: Whether the user gave explicit merge weights. If so, the same adapter may be added twice.
+        has_weights: Whether the user gave explicit merge weights. If not, an adapter is rejected if the base or another
+            input already contains it.
     """
     for adapter in adapter_set.adapters:
         if not adapter.fully_trained and not any(pair.scale for pair in adapter.pairs.values()):
@@ -141,5 +142,5 @@ def _have_same_values(reference: Tensor, other: Tensor) -> bool:
 
 
 def _rounds_to(values: Bytes, dtype: DType, others: Bytes, other_dtype: DType) -> bool:
-    """Return whether casting `values` to `other_element` gives `others`."""
+    """Return whether casting `values` to `other_dtype` gives `others`."""
     return np.array_equal(upcast(cast_elements(values, dtype, other_dtype), other_dtype), upcast(others, other_dtype))

@@ -75,7 +75,7 @@ class AdapterConfig:
     alphas: Mapping[str, float] = field(default_factory=dict)
     """PEFT's `alpha_pattern`: overrides of `alpha`, by module name pattern."""
     modules_to_save: tuple[str, ...] = ()
-    """Name suffixes of the modules that were fully trained."""
+    """Name suffixes of the modules that the adapter stores in full, instead of as LoRA matrices."""
     ensure_weight_tying: bool = False
     """Whether a change to an embedding also applies to the output head that is tied to it."""
 
@@ -157,8 +157,8 @@ def _require_supported(raw: _RawConfig, fields: Mapping[str, object], path: Path
 def _is_safe_pattern(pattern: str) -> bool:
     """Return whether a regular expression from an untrusted config is safe to run.
 
-    A crafted pattern could backtrack almost forever. A safe one is short and has at most two quantifiers, none on a
-    group.
+    A crafted pattern could backtrack almost forever. A pattern counts as safe only if it is short and has at most two
+    quantifiers (such as `*` or `+`), and if no quantifier applies to a parenthesized group.
     """
     num_repeats = len(re.findall(r"[*+{?]", pattern))
     is_short = 0 < len(pattern) <= MAX_PATTERN_LENGTH and num_repeats <= 2 and pattern.count("(") <= 2

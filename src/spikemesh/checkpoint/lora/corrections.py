@@ -1,17 +1,16 @@
 """Encode the rounding error of a LoRA merge compactly, so that the base model can be restored exactly.
 
-Subtracting the adapters from the merged values gives a *prediction* of the base values. A prediction can be wrong if
-the merged value has a larger exponent than the base value, because the merge then rounded off low bits of the base
-value. Such cases are rare, and their errors are small.
+Subtracting the adapters from the merged values gives a *prediction* of the base values. A prediction can be wrong,
+because the merge rounded its result. For example, if a merged value has a larger exponent than the base value, the
+lowest bits of the base value are lost. Most predictions are right, and most errors are small.
 
-A *correction* is the distance from the predicted value to the true value, in units in the last place (ULPs). The
-distance is measured by sorting all bit patterns of the dtype in numeric order, so that any value can be restored,
-including -0.0 and NaN. Corrections are zigzag-encoded (0, -1, 1, -2 become 0, 1, 2, 3), so their high bytes are mostly
-zero.
+A *correction* is the number of steps from the predicted value to the true value, in a list of all bit patterns of the
+dtype in numeric order. The list includes -0.0 and NaN, so those can be restored too. Corrections are zigzag-encoded
+(0, -1, 1, -2 become 0, 1, 2, 3), so that the high bytes of a small correction are zero whatever its sign.
 
 The corrections for one range of a tensor are stored as a *chunk*, which consists of several *parts*:
 
-    chunk = length of each part (u32) | bitmap part | one part per byte of the dtype
+    chunk = length of each part (u32) | bitmap part | one part for each byte of an element (two for bf16)
 
 The bitmap has one bit per element, which is set if the prediction is wrong. The next part holds the lowest byte of each
 nonzero correction, the part after that the second byte, and so on. Each part is Huffman-coded with zlib. A part that is

@@ -1,9 +1,11 @@
 """The LoRA engine: read each tensor of the base model once, add the adapters, and send the result to a sink.
 
-An adapter adds `weight * scale * B @ A` to a tensor, where A and B are its *factors* and `weight` is its merge
-coefficient. It can also hold *fully trained* tensors (PEFT's `modules_to_save`). A *sink* receives the output bytes,
-for example to write them to a file. The engine can also supply the data for a *residual file*, which stores the merge's
-rounding errors so that the base can be restored from the output.
+An adapter adds `weight * scale * B @ A` to a tensor. The low-rank matrices A and B are its *factors*, `scale` comes
+from its config, and `weight` is its merge coefficient. An adapter can also hold *fully trained* tensors, which are
+complete new versions of base tensors (PEFT's `modules_to_save`).
+
+A *sink* receives the output bytes, for example to write them to a file. The engine can also supply the data for a
+*residual file*, which stores the merge's rounding errors so that the base can be restored from the output.
 
 Tensors are processed in *tiles*, which are contiguous ranges of elements. Only a few tiles and the factors of one or
 two tensors are in memory at a time, so memory use does not depend on the size of the model.
@@ -34,16 +36,16 @@ from spikemesh.system import usable_cores
 TILE_ELEMENTS = 1 << 20
 """The number of elements per tile.
 
-It is large enough that the per-tile cost of preparing the factors is small. In every dtype, a tile is also a multiple
-of `hashing.CHUNK_BYTES`, as hashing requires.
+It is large enough that the per-tile cost of preparing the factors is small. In every dtype, the size of a tile in bytes
+is a multiple of `hashing.CHUNK_BYTES`, because data can only be hashed in whole chunks.
 """
 
 
 class ResidualSink(Protocol):
     """Receives the data for a residual file.
 
-    `base` is a tile of the base model. `predicted` is the estimate of that tile that results from subtracting the
-    adapters from the rounded output. The residual file stores the difference between the two.
+    In `add`, `base` is a tile of the base model. `predicted` is an estimate of that tile, made by subtracting the
+    adapters from the rounded output. The residual file stores the difference between `base` and `predicted`.
     """
 
     def add(self, tensor: OutputTensor, tile: Tile, base: Bytes, predicted: Bytes) -> None: ...
@@ -83,7 +85,10 @@ class AdapterStats:
     num_elements: int = 0
     """Number of elements in the tensors that adapters change."""
     exact_fallbacks: int = 0
-    """Number of elements that lay so close to a rounding boundary that slower integer arithmetic was used."""
+    """Number of elements that were recomputed with slower, exact integer arithmetic.
+
+    This happens when the fast floating-point result is too imprecise to tell which way the exact sum rounds.
+    """
 
 
 def require_unit_weight_for_new(tensors: Sequence[OutputTensor], weighted: WeightedAdapters) -> None:

@@ -3,7 +3,8 @@
 Each adapter adds a product B @ A of its two factors to the tensor. The sum of these products equals a single product of
 concatenated factors: B1 @ A1 + B2 @ A2 = [B1 B2] @ [A1; A2].
 
-Shape letters: M and N are the rows and columns of the base tensor, and K is the sum of the adapters' ranks.
+Suffixes such as `_MK` give the shape of an array. M and N are the numbers of rows and columns of the base tensor, and K
+is the sum of the adapters' ranks.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class WeightedAdapters:
 
 @dataclass
 class LazyFactors:
-    """The concatenated factors of one tensor. The first thread that needs them reads them."""
+    """The concatenated factors of one tensor. They are read on the first call to `load`, and shared by all threads."""
 
     tensor: OutputTensor
     weighted: WeightedAdapters

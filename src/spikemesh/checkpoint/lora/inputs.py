@@ -55,8 +55,8 @@ def load_adapter(context: JobContext, path: Path) -> tuple[Adapter, AdapterSourc
         problem = "is not an adapter" if path.exists() else "does not exist"
         raise CheckpointError(f"{path} {problem}. Expected a folder that contains adapter_config.json.")
     adapter = open_adapter(path, context)
-    # A dry run identifies adapters by a hash of a small sample. It does so even if the full hash is cached, because
-    # otherwise a cached adapter and its uncached duplicate would get different hashes.
+    # To save time, a dry run hashes only a small sample of each adapter. It ignores cached hashes of whole adapters.
+    # Otherwise two identical adapters would get different hashes if only one of them was in the cache.
     digest = hash_sample(adapter.checkpoint).hex() if context.dry_run else context.compute_hash(adapter.checkpoint)
     return adapter, AdapterSource(digest, adapter.config_hash)
 
@@ -66,8 +66,8 @@ def load_adapters(
 ) -> AdapterSet:
     """Open the adapters of a new merge.
 
-    If `weights` is given, the weights of duplicate adapters add up. Otherwise duplicates count once. The method "mean"
-    then divides all weights by their sum.
+    If `weights` is given, the weights of duplicate adapters add up. Otherwise duplicates count once. With the method
+    "mean", each resulting weight is divided by the sum of all weights.
     """
     sources: dict[tuple[str, str], AdapterSource] = {}
     adapters: dict[tuple[str, str], Adapter] = {}

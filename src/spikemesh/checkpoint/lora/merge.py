@@ -1,9 +1,9 @@
 """Merge LoRA adapters into a base model.
 
-The sum is computed exactly and rounded once, so the order of the adapters does not matter. The output stores a *recipe*
-in its metadata, which names the base and the adapters by the hashes of their tensors (their *content hashes*). A merge
-can also write a *residual file*, which holds the adapters and the rounding errors. With that file, `unmerge` can remove
-adapters again without the base model.
+The base plus all adapters is computed exactly and rounded once, so the order of the adapters does not matter. The
+output stores a *recipe* in its metadata, which names the base and the adapters by the hashes of their tensors (their
+*content hashes*). A merge can also write a *residual file*, which holds the adapters and the rounding errors. With that
+file, `unmerge` can remove adapters from the output even if the base model is no longer available.
 """
 
 from __future__ import annotations
@@ -67,7 +67,10 @@ class AdapterReport:
     num_elements: int
     """Number of elements in the tensors that adapters change with LoRA factors."""
     num_exact_fallbacks: int
-    """Number of elements that lay so close to a rounding boundary that slower integer arithmetic was used."""
+    """Number of elements that were recomputed with slower, exact integer arithmetic.
+
+    This happens when the fast floating-point result is too imprecise to tell which way the exact sum rounds.
+    """
     bytes_read: int
     bytes_written: int
     seconds: float
@@ -138,7 +141,7 @@ class AdapterMergeJob:
     adapter_set: AdapterSet
     dtype: str
     base_hash: str | None = None
-    """The content hash that the base must have, when a recipe is replayed or verified."""
+    """The content hash that the base must have when an earlier merge is repeated or verified. None for a new merge."""
 
     @cached_property
     def _tensors(self) -> list[OutputTensor]:
@@ -243,7 +246,7 @@ class OutputPlan:
     base: BaseReader
     base_metadata: Mapping[str, str]
     name_template: Checkpoint
-    """The checkpoint whose weight files the output's weight files are named after."""
+    """The checkpoint that determines the names of the output's weight files, such as `model.safetensors`."""
     aux_files: AuxSelection
     adapter_set: AdapterSet
     tensors: Sequence[OutputTensor]
@@ -301,7 +304,7 @@ class OutputPlan:
 def build_report(
     context: JobContext, output_plan: OutputPlan, engine: AdapterEngine, recipe: AdapterRecipe | None
 ) -> AdapterReport:
-    """Cache the checksum of a finished output for later merges, and build the report."""
+    """Build the report of a finished output, and cache its checksum so that later merges need not recompute it."""
     checksum, adapter_set = engine.checksum.hexdigest(), output_plan.adapter_set
     context.record_output(output_plan.spec.out, checksum)
     adapter_bytes = sum(adapter.checkpoint.size_bytes for adapter in adapter_set.adapters)

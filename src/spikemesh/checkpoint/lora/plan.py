@@ -74,11 +74,11 @@ def plan_adapters(base: Sequence[TensorInfo], adapters: Sequence[Adapter], dtype
     originals, adapters = adapters, [align_names(base_names, adapter) for adapter in adapters]
     for adapter, original in zip(adapters, originals, strict=True):
         missing = [target for target in adapter.targets if target not in base_names]
-        # An adapter may add tensors that the base lacks, under three conditions:
-        # - They are fully trained. Factors need an existing tensor to be added to.
-        # - `align_names` did not rename the adapter. Loaders add a prefix to all names in a file or to none, so the
-        #   output must not mix names that need the prefix with names that do not.
-        # - At least one other target is in the base. Otherwise the adapter probably belongs to another model.
+        # An adapter may add tensors that the base lacks, but only if all three of these conditions hold:
+        # - The new tensors are fully trained. Factors need an existing tensor to be added to.
+        # - `align_names` did not have to add or remove a name prefix, such as `transformer.`. Model loaders adjust that
+        #   prefix for all names in a file or for none, so they could not load both the base's and the new tensors.
+        # - At least one of the adapter's targets is in the base. Otherwise it probably belongs to another model.
         if missing and (
             set(missing) - adapter.fully_trained.keys()
             or adapter is not original
@@ -100,8 +100,8 @@ def plan_adapters(base: Sequence[TensorInfo], adapters: Sequence[Adapter], dtype
 def _plan_new_tensors(base_names: Collection[str], adapters: Sequence[Adapter], dtype: str) -> Iterator[OutputTensor]:
     """Plan the fully trained tensors that the base lacks.
 
-    Each may occur in only one adapter. Versions from several adapters are combined by adding their differences from the
-    base tensor, which does not exist here.
+    Each such tensor may occur in only one adapter. Combining several versions of a tensor means adding up their
+    differences from the base tensor, which is impossible without a base tensor.
     """
     owners: dict[str, int] = {}
     for index, adapter in enumerate(adapters):

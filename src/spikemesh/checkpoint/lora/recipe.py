@@ -34,7 +34,10 @@ from spikemesh.kernels.merge.products import MAX_INTEGER
 
 METHODS = ("sum", "mean")
 RESERVED_KEYS = (ADAPTERS_KEY, STACK_KEY, METADATA_KEY, CHECKSUM_KEY)
-"""Metadata keys that describe one particular merge, so an output must not inherit them from its base."""
+"""The metadata keys in which a merge records its recipe and checksum.
+
+A base that is itself the output of a merge has some of these keys. They must not be copied to the new output.
+"""
 
 
 @dataclass(frozen=True, order=True)
@@ -70,8 +73,8 @@ class AdapterRecipe:
     def to_metadata(self) -> str:
         """Serialize to canonical JSON.
 
-        All hashes have the same length, so a writer can reserve header space with dummy hashes before the real ones are
-        known.
+        The length of the JSON does not depend on the values of the hashes. A writer can therefore use dummy hashes to
+        reserve space in the file header before the real hashes are known.
         """
         value = {"format": FORMAT, "base": self.base, "dtype": self.dtype, "adapters": _encode_sources(self.sources)}
         return msgspec.json.encode(value).decode()

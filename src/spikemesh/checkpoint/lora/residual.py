@@ -2,7 +2,7 @@
 
 Subtracting the adapters from a merged model gives only an estimate of the base, because the merge rounded its result.
 The residual file stores the *corrections* that turn this estimate into the exact base. It also stores a copy of every
-adapter, in the order of the *recipe* (the description of the merge in the merged model's metadata).
+adapter. The copies are in the same order as in the *recipe*, which describes the merge in the merged model's metadata.
 
 Tensors are processed in *tiles*, which are contiguous ranges of elements. The encoded corrections for one tile are a
 *chunk* (see the `corrections` module). The residual file is a safetensors file next to the merged model, with these
@@ -59,7 +59,7 @@ def get_residual_path(out: Path) -> Path:
 
 
 class ResidualHeader(msgspec.Struct):
-    """The file's metadata. `Residual` has `base`, `types` and `new` as `base_metadata`, `base_dtypes`, `new_names`."""
+    """The metadata of a residual file."""
 
     format: int
     checksum: str
@@ -87,8 +87,8 @@ def build_residual_header(
 class ResidualWriter:
     """Collects chunks from any thread and in any order, and then writes the residual file.
 
-    The file's layout depends on the sizes of all chunks, so they are kept in a temporary file in `folder` until
-    `finish`.
+    The residual file cannot be laid out until the sizes of all chunks are known. The chunks are therefore kept in a
+    temporary file in `folder` until `finish` is called.
     """
 
     folder: Path
@@ -114,10 +114,7 @@ class ResidualWriter:
 
         Args:
             adapters: All merged adapters, in recipe order.
-            checksum: The checksum of the merged model.
-            recipe: The recipe of the merged model, as JSON.
-            dtype: The merge's output dtype option. Unless it is "keep", the base's dtypes are stored too.
-            new_names: The tensors of the merged model that the base does not have.
+            force: Overwrite `path` if it exists.
         """
         metadata = {RESIDUAL_KEY: msgspec.json.encode(header).decode()}
         writer = CheckpointWriter(path, self._list_tensors(adapters), metadata, force=force)
@@ -198,7 +195,8 @@ def find_residual(merged: Checkpoint, stack: ExitStack) -> Residual | None:
 def require_base_recoverable(merged: Checkpoint, out: Path, file_index: FileIndex) -> None:
     """Refuse to overwrite `merged` with the output `out` if that would destroy the last way to recover the base.
 
-    This is the case if no copy of the base is known on this machine, and `merged` has a residual file.
+    A residual file can restore the base only together with the merged model that it was written for. This function
+    therefore raises `CheckpointError` if `merged` has a residual file and no copy of the base is known on this machine.
     """
     recipe = read_adapter_recipe(merged.metadata, path=merged.path)
     is_replaced = any(file.path.resolve().is_relative_to(out.resolve()) for file in merged.files)

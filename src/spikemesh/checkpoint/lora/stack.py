@@ -4,8 +4,9 @@ For each module, an adapter contributes `weight * scale * B @ A`. A and B are it
 merge weight, and `scale` is normally `lora_alpha / rank`. The product `weight * scale` is the adapter's *coefficient*.
 Concatenating the factors adds the products: [B1 B2] @ [A1; A2] = B1 @ A1 + B2 @ A2.
 
-The new adapter can have only one scale per module. Each B is therefore multiplied by its coefficient divided by that
-common scale. This multiplication must not round, or stacking fails. A multiplier such as 0.5 is exact, but 1/3 is not.
+The new adapter can have only one scale per module, but the coefficients may differ. To compensate, each B is multiplied
+by `coefficient / new scale`. Stacking fails if that multiplication would round any element of B. For example,
+multiplying by 0.5 is exact, but multiplying by 1/3 is not.
 
 *Fully trained* tensors (PEFT's `modules_to_save`) are copied unchanged. *Auxiliary files* are the other files in an
 adapter's folder, such as a tokenizer.
@@ -46,8 +47,8 @@ BASE_LAYER_SUFFIX = ".base_layer.weight"
 MODULE_FILTER_KEYS = ("exclude_modules", "layers_to_transform", "layers_pattern")
 """Config keys that restrict an adapter to some modules.
 
-The new config is copied from one input. These keys are cleared in it, or they would disable modules of the other
-inputs.
+The new adapter's config is copied from one of the inputs. These keys are cleared in the copy, because they could
+disable modules that only the other inputs change.
 """
 
 
@@ -250,8 +251,9 @@ def _stack_module(target: str, terms: Sequence[Term]) -> StackedModule:
 def _find_common_scale(coefficients: Sequence[Fraction], rank: int) -> tuple[float, float]:
     """Return a scale for the new module, and the `lora_alpha` from which PEFT computes exactly that scale.
 
-    If possible, the scale is chosen so that each coefficient divided by the scale is a small integer over a power of
-    two. Multiplying B by such a number has the best chance of being exact.
+    Each B will be multiplied by `coefficient / scale`. That is most likely to be exact if the multiplier is a small
+    integer divided by a power of two, such as 1/2 or 3/4. The scale is therefore chosen to give such multipliers if
+    possible, and is 1 otherwise.
     """
     first = abs(coefficients[0])
     ratios = [abs(c) / first for c in coefficients]
@@ -335,7 +337,10 @@ def _read(tensor: Tensor) -> Bytes:
 
 
 def choose_stack_aux_files(adapter_set: AdapterSet) -> AuxSelection:
-    """Select the auxiliary files of the adapter with the largest weight. `_build_config` replaces its config."""
+    """Select the auxiliary files of the adapter with the largest weight.
+
+    `adapter_config.json` is left out, because `_build_config` creates a new one.
+    """
     pairs = zip(adapter_set.sources, adapter_set.adapters, strict=True)
     selection = select_aux_files([(source.weight, a.aux_files) for source, a in pairs])
     return replace(

@@ -53,8 +53,8 @@ def unmerge(
     adapters keep the merge weights that they had. For example, after removing one of two adapters that were merged with
     the method "mean", the other still has weight 1/2. If unmerging fails, `out` is left unchanged.
 
-    With a residual file, the files of the base and of the remaining adapters are not needed. Without a residual file,
-    those files must still be where they were when this machine last read them.
+    With a residual file, the files of the base and of the remaining adapters are not needed. Without one, those files
+    are read from the paths where spikemesh last saw them on this machine.
 
     Args:
         merged: The output of `merge_adapters`.
