@@ -5,8 +5,8 @@
 - `spiking` initializes, trains and runs spiking networks.
 
 The kernels do not depend on torch. Each kernel has a slower reference implementation. Most of these use NumPy (the
-`*_reference.py` files), and `dispatch` falls back to them when the C++ module was not built. Kernels that only training
-needs have their reference implementation in torch, outside this package.
+`*_reference.py` files), and `dispatch` falls back to them when the C++ module was not built. The kernels that are used
+only for training have no NumPy version. Their reference implementations use torch and are in `spikemesh.snn`.
 """
 
 from spikemesh.kernels.dispatch import instruction_set, native

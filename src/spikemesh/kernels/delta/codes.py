@@ -5,8 +5,9 @@ some parameters of each chunk. These are its *sent* values. The sent values of a
 64.
 
 Each sent value is the integer `level * unit`. The value's 4-bit code selects the *level* from a codebook of 16
-integers. The scale byte of the value's group encodes the *unit*. The result is a fixed-point number: it counts
-multiples of a small constant, the *fixed-point step*, so that deltas can be summed without rounding.
+integers. Each group has one *scale byte*, which encodes the *unit* of its values. A sent value is a fixed-point number:
+the actual weight change is the value times a small constant, the *fixed-point step*. Using integers lets deltas be
+summed without rounding.
 
 Shapes: C chunks, K sent values, G groups.
 """

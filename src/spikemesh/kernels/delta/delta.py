@@ -4,10 +4,12 @@ A *coordinate* is an index into the flat parameter vector, and a *chunk* is a bl
 delta has values for only some coordinates. These are its *sent* values, and a *position* is the index of a sent value
 within its chunk.
 
-Each sent value is the integer `level * unit`. Its 4-bit *code* selects the level from a codebook. The unit is encoded
-by a *scale byte*, which a *group* of up to 64 sent values shares (see `codes`). An encoded delta has one *section* per
-chunk, which holds that chunk's codes, positions and scale bytes. Of the several ways to encode positions (see
-`positions_reference`), only the shortest is valid. It is called *canonical*.
+Each sent value is the integer `level * unit`. The value's 4-bit *code* selects the level from a codebook. The sent
+values of a chunk are split into *groups* of up to 64, and each group has one *scale byte* that encodes its unit (see
+`codes`).
+
+An encoded delta has one *section* per chunk, which holds that chunk's codes, positions and scale bytes. There are
+several ways to encode the positions (see `positions_reference`). Only the shortest is valid. It is called *canonical*.
 
 An *accumulator* is an int64 array that holds the exact sum of many deltas for one chunk.
 
@@ -34,12 +36,15 @@ from spikemesh.kernels.dispatch import implementation
 Floats = npt.NDArray[np.float32]
 
 MAX_SHIFT = 400
-"""Limit on the magnitude of `shift` in `quantize`. At this shift, any nonzero float32 underflows or overflows."""
+"""`quantize` clamps `shift` to plus or minus this value.
+
+Clamping does not change the result, because at this shift every nonzero float32 already overflows or becomes zero.
+"""
 
 
 @dataclass(frozen=True, eq=False)
 class EncodedPositions:
-    """The encoded positions of a delta. The first three fields make up its *chunk table*.
+    """The encoded positions of a delta. `forms`, `num_sent` and `num_bytes` together are called its *chunk table*.
 
     Attributes:
         forms: Position encoding used by each chunk [C].
@@ -74,11 +79,12 @@ def quantize(
         values: Finite values [K].
         num_sent: Number of values in each chunk [C].
         levels: Ascending codebook [16].
-        nearest: Lookup table [512] for rounding. A value of x units gets the code `nearest[floor(2 * x) + 256]`.
-        shift: Exponent of the fixed-point format. Each `level * unit` approximates a value times `2**shift`.
+        nearest: Lookup table [512] of the code with the nearest level. A scaled value of `x * unit` gets the code
+            `nearest[floor(2 * x) + 256]`.
+        shift: The values are multiplied by `2**shift` first, so that integers can approximate them.
 
     Returns:
-        The codes [K] and scale bytes [G], or None if a value exceeds the largest scale.
+        The codes [K] and scale bytes [G], or None if a value is too large to represent even with the largest unit.
     """
     values = np.ascontiguousarray(values, np.float32)
     groups = num_groups(num_sent)
@@ -115,8 +121,8 @@ def decode_sections(
 ) -> Positions:
     """Validate the sections of a delta and decode the positions of its sent values.
 
-    The caller must check that the chunk table (`forms`, `num_sent`, `num_bytes`) is in range and matches the size of
-    `sections`.
+    The caller must first check that the entries of `forms`, `num_sent` and `num_bytes` (see `EncodedPositions`) are in
+    range, and that the section sizes they imply add up to the size of `sections`.
 
     Returns:
         The position of each sent value within its chunk. Chunks that send every value are omitted.
@@ -153,7 +159,7 @@ def accumulate(
         levels: Codebook [16].
         weight: Integer factor by which the delta is multiplied.
         before: One int64 accumulator array per chunk with `num_sent > 0`, in chunk order.
-        after: One output array per array of `before`. Pass `before` again to update in place.
+        after: One output array for each array in `before`. To update in place, pass the same arrays as in `before`.
 
     Raises:
         ValueError: If the arguments are inconsistent. The contents of `after` are then undefined.

@@ -7,9 +7,9 @@ A *coordinate* is an index into the flat parameter vector, and a *chunk* is a bl
 has values for only some coordinates. These are its *sent* values, and a *position* is the index of a sent value within
 its chunk.
 
-Each sent value is the integer `level * unit`. Its 4-bit *code* selects the level from the codebook `levels`. The unit
-is encoded by a *scale* byte, which a *group* of up to 64 sent values shares. An encoded delta has one *section* per
-chunk, which holds that chunk's codes, positions and scales.
+Each sent value is the integer `level * unit`. The value's 4-bit *code* selects the level from the codebook `levels`.
+The sent values of a chunk are split into *groups* of up to 64, and each group has one *scale* byte that encodes its
+unit. An encoded delta has one *section* per chunk, which holds that chunk's codes, positions and scales.
 
 Shapes: A coordinates, K sent values, G groups.
 """
@@ -61,7 +61,11 @@ Floats = npt.NDArray[np.float32]
 
 
 def select_largest(values: Floats, indices: Integers) -> bool:
-    """Write the ascending coordinates of the largest |values| [A] to `indices` [K]. Return False on NaN or inf."""
+    """Write the coordinates of the K largest magnitudes in `values` [A] to `indices` [K], in ascending order.
+
+    Returns:
+        False if any value is NaN or infinite.
+    """
     magnitudes = np.abs(values)
     if not bool(np.isfinite(magnitudes).all()):
         return False
@@ -78,9 +82,12 @@ def select_largest(values: Floats, indices: Integers) -> bool:
 
 
 def quantize(values: Floats, levels: Levels, nearest: Bytes, shift: int, codes: Bytes, scales: Bytes) -> bool:
-    """Quantize `values` [K] * 2**shift into `codes` and `scales`. Return False if a value exceeds the largest scale.
+    """Quantize `values` [K] * 2**shift into `codes` and `scales`.
 
-    `nearest` is the lookup table for rounding: a value of x units gets the code `nearest[floor(2 * x) + 256]`.
+    `nearest` is the lookup table for rounding: a value of `x * unit` gets the code `nearest[floor(2 * x) + 256]`.
+
+    Returns:
+        False if a value is too large to represent even with the largest unit.
     """
     for start in range(0, len(values), _BATCH_VALUES):
         part = values[start : start + _BATCH_VALUES]
@@ -124,9 +131,9 @@ def _quantize_groups(groups: Floats, covering_scales: Integers, levels: Levels, 
 def _sum_of_squares(differences: Floats) -> Floats:
     """Sum the squares of each group of 64 in a fixed order.
 
-    A float32 sum depends on the order of its terms. A different order could therefore make another scale win when two
-    scales have nearly equal errors. The fixed order is that of NumPy's `einsum` on x86. It keeps four partial sums,
-    each over every fourth square, and visits each block of 16 squares from back to front.
+    The rounding of a float32 sum depends on the order of its terms. If two candidate scales have nearly equal errors,
+    the order can decide which one is chosen, so it must be the same as in the compiled kernel. The order uses four
+    partial sums, each over every fourth square, and visits each block of 16 squares from back to front.
     """
     squares = (differences * differences).reshape(-1, 4, 4, 4)
     total = np.zeros((len(squares), 4), np.float32)

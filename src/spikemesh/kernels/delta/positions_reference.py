@@ -37,7 +37,7 @@ Bytes = npt.NDArray[np.uint8]
 Positions = npt.NDArray[np.uint16]
 
 
-# ---- all chunks, with the arguments of the compiled functions --------------------------------------------------------
+# ---- all chunks ------------------------------------------------------------------------------------------------------
 
 
 def encode_positions(
@@ -96,8 +96,8 @@ def _encode_rice(gaps: Integers, k: int, num_bits: int) -> Bytes:
 def decode_chunk(form: int, data: Bytes, count: int, size: int) -> Integers:
     """Decode `count` ascending positions in `range(size)`.
 
-    Time and memory are bounded by `len(data)` and `size`, which the caller must limit. This function does not check
-    that the form is the shortest one or that the padding is zero.
+    Time and memory grow with `len(data)` and `size`, so the caller must limit both for untrusted input. This function
+    does not check that the form is the shortest one or that the unused bits of the last byte are zero.
 
     Raises:
         InvalidData: If `data` does not encode `count` positions in range.

@@ -24,15 +24,15 @@ Bytes = npt.NDArray[np.uint8]
 
 MAX_INPUTS = 256
 MAX_WEIGHT = 1 << 28
-"""Limit on `sum(weights) + divisor` in `combine`. It keeps the product of a weight and a float32 exact in a double."""
+"""Limit on `sum(weights) + divisor` in `combine`. Up to it, a weight times a float32 is exact in a double."""
 
 
 class Method(IntEnum):
     """A way to merge the values that several inputs have at one coordinate.
 
     Every method merges the differences between the inputs and the base, and adds the result to the base. If no base is
-    given, it is zero. An input is *active* at a coordinate if it differs from the base there. The `mask` argument of
-    `combine` can mark further coordinates as active. A coordinate with no active input keeps the base value.
+    given, the base is taken to be zero. An input is *active* at a coordinate if it differs from the base there, or if
+    the `mask` argument of `combine` is set there. A coordinate with no active input keeps the base value.
     """
 
     ACTIVE_MEAN = 0
@@ -42,19 +42,22 @@ class Method(IntEnum):
     SUM = 2
     """Weighted sum. With a base, this is task arithmetic (Ilharco et al. 2023)."""
     TRIMMED_MEAN = 3
-    """Weighted mean of the active inputs, without their lowest and highest quarter (Yin et al. 2018).
+    """Weighted mean of the active inputs, after dropping the lowest and the highest quarter (Yin et al. 2018).
 
     With three or more active inputs, at least one is dropped from each end. With fewer, none is dropped.
     """
     SIGN_ELECT = 4
-    """Weighted mean of the differences whose sign matches that of their weighted sum (TIES, Yadav et al. 2023)."""
+    """Weighted mean of the differences that agree with the elected sign (TIES, Yadav et al. 2023).
+
+    The elected sign is the sign of the weighted sum of all differences.
+    """
     MAX_MAGNITUDE = 5
     """The active value furthest from the base. Ties go to the larger value, and weights are ignored."""
 
 
 @dataclass(frozen=True)
 class CombineStats:
-    """Statistics of a merged tile. Coordinates are relative to the start of the tile, and -1 means none."""
+    """Statistics of a merged tile. Each `first_*` field is relative to the tile, and -1 if there is no such case."""
 
     active: int
     """Number of coordinates with at least one active input."""
@@ -65,7 +68,7 @@ class CombineStats:
     first_overflow: int
     """First coordinate whose result is outside the range of the output dtype."""
     first_nonfinite: tuple[int, ...]
-    """First NaN or infinite coordinate of each input. The fields above ignore all such coordinates."""
+    """First NaN or infinite coordinate of each input. The statistics above leave out non-finite coordinates."""
     first_nonfinite_base: int
     """First NaN or infinite coordinate of the base."""
 

@@ -3,9 +3,8 @@
 The results are identical to those of the compiled kernels: each merged element is the exact result, rounded once.
 
 Inputs of float32 or a narrower dtype take a vectorized path. It keeps the weighted sum exactly, as a pair of doubles
-(TwoSum, Knuth 1969). To turn that sum into a correctly rounded mean, it tests on which side of the nearest rounding
-boundary the exact quotient lies. Float64 inputs, and sums that need more than two doubles, are computed one element at
-a time with `Fraction`.
+(TwoSum, Knuth 1969), and then divides it in a way that preserves correct rounding (see `_divide_for_rounding`). Float64
+inputs, and sums that need more than two doubles, are computed one element at a time with `Fraction`.
 
 A *coordinate* is the index of a tensor element. A *weight* is an input's integer merge coefficient. The *base* is the
 tensor that the inputs were fine-tuned from, or zero. An input is *active* at a coordinate if it differs from the base
@@ -139,10 +138,12 @@ def _exact_sum(products: Iterable[Doubles]) -> Sum:
 def _divide_for_rounding(total: Sum, denominator: Doubles, format: Format) -> Doubles:
     """Return doubles that round to `format` in the same way as the exact quotients `total / denominator`.
 
-    A rounding boundary lies halfway between two neighboring values of `format`, so it has one more bit of precision.
-    Rounding the approximate quotient to that precision thus gives the only boundary that can affect the result. The
-    product of this boundary and the denominator is exact in a double. Comparing the product with `total` therefore
-    shows on which side of the boundary the exact quotient lies.
+    A *rounding boundary* lies halfway between two neighboring values of `format`. To round a quotient correctly, it is
+    enough to know on which side of the nearest boundary it lies.
+
+    A boundary has one more bit of precision than `format`. Rounding the approximate quotient to that precision thus
+    gives the only boundary that can matter. `boundary * denominator` is exact in a double, so comparing it with `total`
+    reveals the side. The result is the next double on that side, or the boundary itself if the quotient equals it.
     """
     boundary = round_to(total.high / denominator, replace(format, precision=format.precision + 1))
     remainder = (total.high - boundary * denominator) + total.low
@@ -173,7 +174,7 @@ def _num_trimmed(num_active: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
 
 
 def _trim_extremes(block: Block) -> Mask:
-    """Return the active inputs that survive trimming. Ties are broken by weight, so input order does not matter."""
+    """Return a mask of the active inputs that the trimmed mean keeps. Equal values are ordered by their weights."""
     num_active_A = block.active_IA.sum(axis=0)
     values_IA = np.where(block.active_IA, block.values_IA, np.inf)  # inactive inputs sort last
     order_IA = np.lexsort((np.broadcast_to(block.weights_I1, values_IA.shape), values_IA), axis=0)
@@ -184,11 +185,11 @@ def _trim_extremes(block: Block) -> Mask:
 
 
 def _elect_sign(block: Block) -> tuple[Mask, Mask]:
-    """Elect the sign of the weighted sum of the differences from the base.
+    """Select the inputs whose difference from the base has the same sign as the weighted sum of all differences.
 
     Returns:
-        The inputs whose difference has that sign [I, A], and the coordinates [A] where the sum was inexact, so that the
-        sign may be wrong.
+        A mask of those inputs [I, A], and a mask of the coordinates [A] where the sum was inexact, so that its sign may
+        be wrong.
     """
     weights_IA = np.where(block.active_IA, block.weights_I1, 0.0)
     total = _exact_sum([*(weights_IA * block.values_IA), -weights_IA.sum(axis=0) * block.base_A])
@@ -315,7 +316,7 @@ def _split_blocks(size: int) -> Iterator[slice]:
 
 
 def _find_first(flags: Mask, start: int, previous: int) -> int:
-    """Return `start` plus the index of the first True, or `NONE`. An index found earlier (`previous`) has priority."""
+    """Return `previous` unless it is `NONE`. Otherwise, return `start` plus the index of the first True, or `NONE`."""
     return previous if previous != NONE or not flags.any() else start + int(flags.argmax())
 
 

@@ -44,12 +44,12 @@ class LowRankFactors:
 
 @dataclass(frozen=True)
 class ProductStats:
-    """Statistics of an updated tile. Indices are relative to the start of the tile, and -1 means none."""
+    """Statistics of an updated tile. Each `first_*` field is relative to the tile, and -1 if there is no such case."""
 
     nonzero: int
     """Number of nonzero results."""
     exact_fallbacks: int
-    """Number of results that were so close to a rounding boundary that slow exact arithmetic had to decide."""
+    """Number of results that needed slow exact arithmetic, because double precision left their rounding in doubt."""
     first_nonfinite: int
     """First NaN or infinite element of the original tile. The results for such elements are undefined."""
     first_overflow: int

@@ -71,7 +71,10 @@ class Update:
 
 
 def _compute_update(terms: Terms, right_max_K: Doubles, start: int, size: int) -> Update:
-    """Compute the update of the `size` elements from `start` on. `right_max_K` is the largest |value| per right row."""
+    """Compute the update of the `size` matrix elements that begin at the row-major index `start`.
+
+    `right_max_K` is the largest magnitude in each row of `terms.right_KN`.
+    """
     columns = terms.right_KN.shape[1]
     coefficients = np.array(terms.weights, np.float64) * np.array(terms.scales, np.float64) / terms.divisor
     first_column = start % columns

@@ -1,9 +1,9 @@
 """Calibrate the thresholds and weights of a new model's leaky integrate-and-fire neurons on a sample of input.
 
 Each neuron gets the threshold at which it fires at a target rate. In addition, one *offset* is added to all of its
-incoming weights (synapses). The offset is chosen so that spike-timing-dependent plasticity (STDP) would leave the sum
-of those weights unchanged on the sample. The change that STDP would make to the sum is called the *drift*.
-`models/init.py` explains why the initial weights should have no drift.
+incoming weights (synapses). The offset balances spike-timing-dependent plasticity (STDP), a learning rule that
+strengthens or weakens each synapse depending on spike times. It is chosen so that running STDP on the sample would
+leave the sum of the neuron's weights unchanged. The change that STDP would make to this sum is called the *drift*.
 
 A *population* is a layer of neurons. Spikes are packed into bits, in the layout that the `spikes` module describes.
 
@@ -47,10 +47,10 @@ class CalibrationConfig:
         leak: Decay factor of the membrane potential.
         rate_steps: Bisection steps in the search for a threshold.
         drift_steps: Bisection steps in the search for an offset.
-        potentiation_leak: Decay factor of the STDP trace that strengthens synapses.
-        depression_leak: Decay factor of the STDP trace that weakens synapses.
-        potentiation: Amplitude of strengthening.
-        depression: Amplitude of weakening.
+        potentiation_leak: Decay factor of STDP's strengthening, per token from an input spike to a later output spike.
+        depression_leak: Decay factor of STDP's weakening, per token from an output spike to a later input spike.
+        potentiation: Amount by which a pair of spikes strengthens a synapse, before the decay.
+        depression: Amount by which a pair of spikes weakens a synapse, before the decay.
         max_offset: Search range of the offset, as a multiple of the RMS of the neuron's weights.
     """
 
@@ -108,8 +108,8 @@ def calibrate_neurons(
 
     Args:
         config: Calibration parameters.
-        currents: Input currents [R, L * B] that do not come through `incoming`. The currents from `incoming` are added
-            to this array in place.
+        currents: Input currents [R, L * B] from sources other than `incoming`. This function adds the currents from
+            `incoming` to the array in place.
         incoming: The neurons' synapses, if they have any. The offset is added to their weights in place.
         spikes: Packed spikes of the whole population. The entries of the R neurons must be zero on entry, and receive
             their spikes.

@@ -130,7 +130,7 @@ def _find_threshold(config: _Config, x: Floats) -> Floats:
 
 
 def _compute_spike_drifts(config: _Config, counts: Floats) -> Floats:
-    """Return how much an output spike at each step would change the neuron's total weight under STDP."""
+    """Return the change in the neuron's total weight that STDP would make if the neuron fired, for each step."""
     drifts, trace = np.empty_like(counts), np.zeros_like(counts[:, 0])
     for t in range(counts.shape[1]):
         trace = config.potentiation_leak * trace + counts[:, t]

@@ -7,8 +7,8 @@ lies d tokens back has the score `weight[n] * decay[d - 1]`, and it votes for th
 
 These functions require the compiled (C++) kernels. `snn/copy_head.py` has the torch reference implementation.
 
-Shapes: T tokens of history, L most recent tokens (which get an output), B batch, K maximum match length, D maximum
-distance of a match.
+Shapes: T tokens of history, L tokens that get logits (the last L of the history), B batch, K maximum match length,
+D maximum distance of a match.
 """
 
 from __future__ import annotations

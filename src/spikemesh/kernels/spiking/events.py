@@ -5,7 +5,7 @@ matrices, whose nonzero entries are the *synapses*). One step has four stages:
 
 1. The embeddings of the last K tokens are mixed into a vector of currents, the *residual stream*.
 2. The populations fire in order. Each reads the residual stream or the output of one projection. Projections carry
-   the spikes to a later population, back into the residual stream, or to the readout.
+   the spikes to a later population, back into the residual stream, or to the readout of stage 3.
 3. The *readout*, a layer of 256 non-spiking neurons, produces the logits of the next byte.
 4. The optional *copy head* searches the earlier text for *matches* of the most recent bytes, and raises the logits of
    the bytes that followed those matches.
@@ -17,8 +17,8 @@ A *lane* holds one sequence of a batch. There are two modes:
 
 The compiled kernels and the NumPy fallback in `events_reference` give bit-identical results.
 
-Shapes: D residual stream width, K tokens mixed into the input, A distinct axon delays, N neurons, I inputs, T tokens of
-history, M maximum match length, S maximum distance of a match.
+Shapes: D residual stream width, K tokens mixed into the input, A distinct axon delays (the numbers of tokens by which
+spikes arrive late), N neurons, I inputs, T tokens of history, M maximum match length, S maximum distance of a match.
 """
 
 from __future__ import annotations
@@ -61,7 +61,10 @@ class EventPopulation:
     threshold: Floats
     reads_stream: bool
     num_axon_delays: int = 1
-    """Number of distinct delays. The spikes of neuron n arrive about `n * num_axon_delays // N` tokens late."""
+    """Number of distinct spike delays, A.
+
+    The neurons are split into A consecutive groups of nearly equal size. The spikes of group k arrive k tokens late.
+    """
     bursts: bool = False
     """Whether a neuron emits one spike per multiple of its threshold, up to three per token."""
     fast_weights: bool = False
@@ -81,7 +84,7 @@ class EventMatrix:
     """A projection with dense weights [N, I], as passed to `build_event_network`.
 
     Its input is the concatenated spikes of `sources`, which are ascending population indices. Once the last source has
-    fired, its output goes to `target`: `TO_STREAM`, `TO_READOUT` or the index of a later population.
+    fired, the projection's output goes to `target`: `TO_STREAM`, `TO_READOUT` or the index of a later population.
     """
 
     sources: tuple[int, ...]
@@ -91,7 +94,7 @@ class EventMatrix:
 
 @dataclass(frozen=True, eq=False)
 class EventProjection:
-    """The metadata of a projection. Its weights are stored with its source populations."""
+    """The metadata of a projection. Its weights are stored in `EventNetwork.synapses`, split by source population."""
 
     size: int
     target: int
@@ -104,7 +107,10 @@ class EventNgrams:
     """An embedding table. The most recent bytes select one row, which is added to the residual stream."""
 
     order: int
-    """The n of the n-gram whose hash selects the row, or one of the special values `ngrams.WORD` and `ngrams.LINE`."""
+    """What selects the row: a positive n means a hash of the last n bytes.
+
+    `ngrams.WORD` means a hash of the current word, and `ngrams.LINE` means the position in the current line.
+    """
     first_channel: int
     """Index of the first stream channel that the table is added to."""
     rows: Floats
@@ -120,7 +126,7 @@ class EventCopyHead:
     decay: Floats
     """Factor on that score for each distance from 1 to S, shape [S]."""
     prior: float
-    """Constant that is added to the total score of all matches before each score is divided by that total."""
+    """Each score is normalized by dividing it by `prior` plus the total score of all matches."""
     gain: float
     """Factor that converts the normalized scores to logits."""
 
@@ -138,7 +144,11 @@ class EventNetwork:
     populations: tuple[EventPopulation, ...]
     """The populations in firing order."""
     synapses: tuple[SynapseLists, ...]
-    """Each population's outgoing synapses. Their targets index the concatenated outputs of its outgoing projections."""
+    """Each population's outgoing synapses.
+
+    A population can feed several projections. Their outputs are concatenated, and a synapse's target is an index into
+    that concatenation.
+    """
     outgoing: tuple[tuple[int, ...], ...]
     """The indices of each population's outgoing projections."""
     projections: tuple[EventProjection, ...]
@@ -225,8 +235,8 @@ class EventState:
     delay_buffer: npt.NDArray[np.uint32]
     """Concatenated ring buffers [A, N] of recent spikes, one for each population with axon delays.
 
-    Push mode stores spike counts. Pull mode stores one bit per lane, and for bursting neurons a second word with the
-    high bit of the count.
+    Push mode stores each neuron's spike count in one word. Pull mode stores one bit per lane in that word. A bursting
+    neuron's count has two bits, so in pull mode it takes two words: one for the low bits and one for the high bits.
     """
     spike_counts: npt.NDArray[np.int64]
     """Total number of spikes so far in each population."""
@@ -236,7 +246,10 @@ class EventState:
     The buffer is twice as long as the searched text, so its contents have to be moved only once every S tokens.
     """
     match_lengths: npt.NDArray[np.uint8]
-    """The current match length at each distance [lanes, S + 8]. The last 8 entries are padding for wide reads."""
+    """The current match length at each distance [lanes, S + 8].
+
+    The last 8 entries are padding, because the kernel reads 8 entries at a time.
+    """
     fast_state: Floats
     """Memory contents of the fast-weight heads of all populations [lanes, heads, `HEAD_STATE_SIZE`]."""
 
@@ -311,10 +324,11 @@ class EventRunner:
             token: One byte per lane.
             state: Recurrent state, updated in place.
             logits: Receives the logits of the next token [lanes, 256].
-            num_sequences: Number of lanes in use. The other lanes do not count spikes or run the copy head.
+            num_sequences: Number of lanes in use. The other lanes are left out of `state.spike_counts` and skip the
+                copy head.
             num_generated: How many of the latest tokens, including this one, the model generated itself. The copy head
-                then uses only matches that are longer than every match found in the generated tokens. This keeps the
-                model from repeating its own output.
+                ignores matches within those tokens, and uses an earlier match only if it is longer than every
+                ignored one. This keeps the model from repeating its own output.
         """
         active_lanes = (1 << num_sequences) - 1
         self._stepper.step(position, token, active_lanes, num_generated, *state.flatten(), logits.reshape(-1))

@@ -4,11 +4,11 @@ It adds numbers in the same order as `cpp/spiking/events.cpp`, so the results ar
 
 A *population* is a layer of leaky integrate-and-fire neurons. A *projection* is a sparse weight matrix, whose nonzero
 entries are the *synapses*. It carries spikes to a later population, to the residual stream, or to the *readout* layer
-that produces the logits. A *lane* holds one sequence of a batch. There are 32 lanes if `pull` is set, and otherwise
-one. A *bursting* neuron emits up to three spikes per token. `events.EventNetwork` and `events.EventState` describe the
-arrays.
+that produces the logits. A *lane* holds one sequence of a batch. There are 32 lanes if the `pull` argument of
+`EventRunner` is set, and otherwise one. A *bursting* neuron emits up to three spikes per token. `events.EventNetwork`
+and `events.EventState` describe the arrays.
 
-Shapes: D residual stream width, N neurons, H fast-weight heads.
+Shapes: D residual stream width, N neurons, H heads of the associative memory in `fast_weights`.
 """
 
 from __future__ import annotations
@@ -73,7 +73,10 @@ class EventRunner:
         fast_state: Floats,
         logits: Floats,
     ) -> None:
-        """Advance by one token, updating the state arrays and writing `logits`. `active_lanes` is a bit mask."""
+        """Advance by one token, updating the state arrays and writing `logits`.
+
+        Bit i of `active_lanes` is set if lane i is in use.
+        """
         lanes = self._lanes
         heads = fast_state.reshape(lanes, -1, HEAD_STATE_SIZE)
         *v, y = np.split(potentials.reshape(-1, lanes), np.cumsum([len(leak) for leak, *_ in self._populations]))
@@ -155,8 +158,8 @@ class CopyHead:
     ) -> tuple[Array, Array]:
         """Add the copy head's prediction for the next token to `logits` [256].
 
-        The model generated the last `num_generated` tokens itself. To keep it from repeating its own output, a match
-        counts only if it is longer than every match found in those tokens.
+        The model generated the last `num_generated` tokens itself. To keep it from repeating its own output, matches
+        within those tokens are ignored. An earlier match counts only if it is longer than every ignored one.
 
         Returns:
             Two arrays with one entry per match: how many tokens ago the copied byte occurred, and how much the match
@@ -203,10 +206,10 @@ def fire(x: Floats, v: Floats, leak: Floats, threshold: Floats, bursts: bool) ->
 
 
 def _pack_lanes(spikes: Array, bursts: bool) -> npt.NDArray[np.uint32]:
-    """Pack spike counts [N, lanes] into 32-bit words [N, words], for the axon delay buffer.
+    """Pack spike counts [N, lanes] into 32-bit words [N, words], for the buffer that holds delayed spikes.
 
-    A single lane stores the counts unchanged. With 32 lanes, each word holds one bit per lane, and bursting neurons get
-    a second word for the high bit of the count.
+    With a single lane, the counts are stored unchanged. With 32 lanes, each word holds one bit per lane. A bursting
+    neuron's count has two bits, so it takes two words: one for the low bits and one for the high bits.
     """
     if spikes.shape[1] == 1:
         return spikes.astype(np.uint32)
@@ -224,7 +227,7 @@ def _unpack_lanes(words: Array, num_lanes: int) -> npt.NDArray[np.uint32]:
 
 
 def _read_delayed(position: int, delay_buffer: Array) -> Array:
-    """Return the packed spikes [N, words] that arrive now, after each neuron's axon delay."""
+    """Return the packed spikes [N, words] that arrive now. The k-th group of neurons fired them k tokens ago."""
     num_delays, size, _ = delay_buffer.shape
     words: Array = np.empty_like(delay_buffer[0])
     for k in range(num_delays):

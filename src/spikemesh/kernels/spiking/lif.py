@@ -10,9 +10,9 @@ These functions require the compiled (C++) kernels. `snn/functional.py` has the 
 reference implementation. Spikes and potentials match the reference bit for bit, provided that both implementations use
 the CPU's fused multiply-add instruction.
 
-Arrays are float32 with the axes [L, B, N] or [B, N], and all arrays of a call must have the same memory layout. In the
-*time-major* layout they are C-contiguous. In the *feature-major* layout the neuron axis is outermost in memory, so they
-are stored as [N, L, B] and [N, B].
+Arrays are float32 with the shape [L, B, N] or [B, N]. All arrays of a call must have the same memory layout. In the
+*time-major* layout they are C-contiguous. In the *feature-major* layout they have the same shapes, but are transposed
+views of contiguous arrays [N, L, B] and [N, B].
 
 Shapes: L tokens, B batch, N neurons.
 """
@@ -74,11 +74,11 @@ def lif_backward(
     grad_threshold: Floats | None,
     num_threads: int = 1,
 ) -> None:
-    """Write the gradients of the inputs of `lif_forward`, given `grad_y` and `grad_v` (None means zero).
+    """Write the gradients of the inputs of `lif_forward`, given the gradients of its outputs `y` and `v`.
 
-    The potentials are recomputed from `x`, so the forward pass does not have to store them. `surrogate_slope` is the
-    slope of the arctangent surrogate gradient. The gradients of `leak` and `threshold` are summed in double precision,
-    in an order that does not depend on `num_threads`.
+    A `grad_v` of None counts as zero. The potentials are recomputed from `x`, so the forward pass does not have to
+    store them. `surrogate_slope` is the slope of the arctangent surrogate gradient. The gradients of `leak` and
+    `threshold` are summed in double precision, in an order that does not depend on `num_threads`.
     """
     layout = _Layout(x)
     inputs = layout.flatten(x), layout.flatten_optional(v0), leak, threshold, bursts, surrogate_slope

@@ -1,7 +1,8 @@
 """Map the most recent bytes of a sequence to a row of an n-gram embedding table.
 
-A table's *order* determines what selects the row. A positive order selects it by a hash of the last `order` bytes. The
-order `WORD` uses a hash of the current word, and the order `LINE` uses the position in the current line.
+Each table has an integer *order*, which determines how the row is chosen. With a positive order n, the row is a hash of
+the last n bytes. With the special order `WORD`, it is a hash of the current word. With the special order `LINE`, it is
+the position in the current line.
 
 The functions accept NumPy arrays and torch tensors. `ngram_rows` and `word_rows` also accept plain integers. The C++
 inference kernels repeat this logic in `cpp/spiking/event_common.hpp`, and must select the same rows.
@@ -75,7 +76,7 @@ def line_rows(history: Any, context: int) -> Any:
     it gets the value `context`, because the start of its line is unknown.
     """
     count, window = (history != ord("\n")) * 1, 1
-    while window < context:  # `count` looks back `window` tokens so far, and each pass up to doubles `window`
+    while window < context:  # `count` is capped at `window` so far, and each pass raises that cap by `extension`
         extension = min(window, context - window)
         count = count[extension:] + (count[extension:] == window) * (count[:-extension] + extension - window)
         window += extension

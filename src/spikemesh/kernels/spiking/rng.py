@@ -9,9 +9,11 @@ The *purpose* is a constant that gives a tensor's mask and its weights separate 
 state. Rows can therefore be generated in any order and on any number of threads, and a tensor's values do not depend on
 which other tensors exist.
 
-- The columns that a mask keeps in each row are chosen by Floyd's sampling algorithm. To draw an integer below n, it
-  reads two consecutive words as a 64-bit number x and computes `x * n >> 64`.
-- Normal values are the inverse normal CDF (algorithm AS 241, PPND7, Wichura 1988) of (word + 1/2) / 2**32.
+The words become masks and weights as follows:
+
+- The columns that a mask keeps in each row are chosen by Floyd's sampling algorithm, which needs random integers. To
+  draw an integer below n, two consecutive words are read as a 64-bit number x, and the result is `x * n >> 64`.
+- A normal value is the inverse normal CDF (algorithm AS 241, PPND7, Wichura 1988) of (word + 1/2) / 2**32.
 
 Only integer operations and correctly rounded IEEE 754 double operations are used, in a fixed order. The compiled
 kernels and the NumPy fallback in `rng_reference` therefore give bit-identical results.
@@ -30,9 +32,9 @@ Floats = npt.NDArray[np.float32]
 Columns = npt.NDArray[np.int32]
 
 COLUMNS = 0x6D61736B
-"""The counter's purpose word for column sampling."""
+"""The counter's *purpose* when a mask's columns are sampled."""
 NORMALS = 0x696E6974
-"""The counter's purpose word for normal values."""
+"""The counter's *purpose* when weights are sampled."""
 MAX_SEED = (1 << 64) - 1
 
 

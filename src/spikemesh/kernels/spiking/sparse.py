@@ -7,9 +7,9 @@ into bits, in the layout that the `spikes` module describes.
 The summation order is fixed, because a difference in the last bit of an output can decide whether a neuron fires. The
 columns are split into blocks of 192. Each block is summed in column order, and the block sums are then added up.
 
-Products with spikes are therefore bit-identical in the compiled kernels, in the NumPy fallback `sparse_reference`, and
-in the dense product of Intel MKL, which torch uses on x86. The exception is a spike count of 3: multiplying a weight by
-3 needs rounding, so the last bit may differ.
+A product with spikes is therefore bit-identical in the compiled kernels and in the NumPy fallback `sparse_reference`.
+It also matches torch's dense product on AVX2 CPUs, where Intel MKL sums in the same order. The exception is a spike
+count of 3. Three times a weight needs rounding, so the last bit may depend on whether the multiply-add is fused.
 
 Shapes: R rows (outputs), F columns (input features), T tokens, S synapses.
 """
@@ -32,7 +32,8 @@ Bits = npt.NDArray[np.uint8]
 class SparsityPattern:
     """The positions of the synapses of a matrix [R, F], in compressed sparse row (CSR) format.
 
-    The weights are passed separately to each product, as `values` [S]. Do not modify `starts` or `columns` later.
+    The weights are passed separately to each product, as `values` [S]. The pattern keeps `starts` and `columns` without
+    copying them, so the caller must not modify them afterward.
 
     Args:
         starts: Row offsets as int64 [R + 1]. Row r has the synapses `starts[r]:starts[r + 1]`.

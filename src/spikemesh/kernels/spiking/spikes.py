@@ -61,7 +61,8 @@ def join_spikes(populations: Sequence[Bits], sizes: Sequence[int], num_planes: S
 def delay_spikes(bits: Bits, delays: npt.NDArray[np.int64], num_tokens: int, out: Bits) -> None:
     """Write the spikes to `out`, with neuron n shifted later by `delays[n]` positions on the token axis.
 
-    The vacated positions at the start become zero. Spikes that are shifted past the last token are dropped.
+    One step of a sequence is `batch_size` positions. The vacated positions at the start become zero. Spikes that are
+    shifted past the last token are dropped.
     """
     implementation("spiking.spikes_reference").delay_spikes(bits, delays, num_tokens, out)
 

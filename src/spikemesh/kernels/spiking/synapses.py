@@ -45,7 +45,7 @@ class SynapseLists:
     starts: npt.NDArray[np.uint32]
     """Neuron n has the synapses `starts[n]:starts[n + 1]`."""
     indices: npt.NDArray[np.uint16]
-    """The neuron at the other end of each synapse [S]. Within a list the indices ascend, except for padding."""
+    """The neuron at the other end of each synapse [S]. Each list is ascending, except for `INT4` padding."""
     weights: npt.NDArray[Any]
     """Weights as float32 or int8 [S], or as pairs of 4-bit weights in uint8 [S / 2]."""
 

@@ -5,9 +5,8 @@
 // values is the integer level * unit: a 4-bit code selects the level, and a scale byte, shared by a group of 64 values,
 // selects the unit. The kernel adds weight * level * unit at the value's position. delta.hpp describes the data layout.
 //
-// The kernel reads the accumulator from `before` and writes it to `after`. It copies one block at a time, just ahead of
-// the additions, so that each entry passes through the cache only once. A block is long enough for full-speed
-// prefetching and short enough to stay in cache until it has been updated.
+// The kernel reads the accumulator from `before` and writes it to `after`. It copies a block of entries from `before`
+// to `after`, and adds to these entries while they are still in cache. Then it moves on to the next block.
 #include "delta.hpp"
 
 #include <cstring>

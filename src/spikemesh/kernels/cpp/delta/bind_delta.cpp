@@ -34,7 +34,7 @@ bool select_largest(In<float> values, Out<int64_t> indices) {
 }
 
 // Converts the rounding table `nearest` to thresholds. The table divides the range of values into 512 equal cells and
-// holds the nearest 4-bit code for each cell. A code's threshold is the index of the first cell that maps to it.
+// holds the nearest 4-bit code for each cell. A code's threshold is the index of the first cell that holds that code.
 Codebook make_codebook(const In<int32_t>& levels, const In<uint8_t>& nearest) {
     require(levels.size() == kNumCodes && nearest.size() == 512, "expected 16 levels and 512 cells");
     Codebook codebook;
@@ -77,7 +77,8 @@ int64_t encode_positions(In<int64_t> indices, int64_t num_coordinates, Out<uint8
     return num_written;
 }
 
-// Returns the total number of positions. Chunks that send every value store no positions.
+// Returns the total number of stored positions. A position is the index of a sent value within its chunk. A chunk in
+// which every value is sent stores none.
 int64_t num_positions(const ChunkTable& chunks) {
     int64_t total = 0;
     for (int64_t i = 0; i < chunks.num_chunks(); ++i) {

@@ -5,9 +5,9 @@
 // delta has values for only some coordinates. These are its *sent* values, and a *position* is the index of a sent
 // value within its chunk.
 //
-// A sent value is the integer level * unit. Its 4-bit code selects the level from a codebook. The unit is encoded by a
-// scale byte, which a *group* of up to 64 sent values shares. Only the shortest encoding of a chunk's positions is
-// valid, and it is called *canonical*.
+// A sent value is the integer level * unit. Its 4-bit code selects the level from a codebook. The sent values of a
+// chunk are split into *groups* of up to 64, and each group has one scale byte that encodes its unit. There are several
+// ways to encode a chunk's positions. Only the shortest is valid, and it is called *canonical*.
 //
 // The bindings check array sizes. The kernels validate array contents before using them to address memory.
 //
@@ -29,8 +29,8 @@ enum Form : int { kFull = 0, kBitmap = 1, kRice = 2 };
 constexpr int kMaxK = 15;
 constexpr int kNumForms = kRice + kMaxK + 1;
 
-// Sizes of one chunk's section of a delta. A section holds the codes (two per byte, low nibble first), then the
-// positions, then the scales.
+// The sizes within a *section*, the bytes that encode one chunk of a delta. A section holds the codes (two per byte,
+// low nibble first), then the positions, then the scales.
 struct Section {
     int64_t num_sent, position_bytes;
 
@@ -66,7 +66,7 @@ struct EncodedChunks {
 // The level of each code, and the decision thresholds between levels. Both arrays are ascending.
 struct Codebook {
     float values[kNumCodes];
-    // Code c is the nearest once 256 + 2 * value / unit reaches thresholds[c]. thresholds[0] is -infinity.
+    // A value gets the highest code c with thresholds[c] <= 256 + 2 * value / unit. thresholds[0] is -infinity.
     float thresholds[kNumCodes];
 };
 
@@ -85,7 +85,7 @@ INLINE int64_t select_scratch_size(int64_t size) { return size + 16; }  // vecto
 // Returns false if any value is not finite. `scratch` must hold select_scratch_size(size) elements.
 //
 // quantize: Writes the codes [K] and scales [ceil(K / 64)] that best approximate `values` [K] * 2**shift. Returns false
-// if a value exceeds the largest scale.
+// if a value is too large to represent even with the largest unit.
 //
 // encode_positions: Returns the number of bytes written, or -1 if the indices are out of range, are not strictly
 // ascending or do not fit the buffer. `scratch` must hold kChunkSize elements.

@@ -8,7 +8,8 @@
 // Positions within a chunk fit in 16 bits. Bit offsets in an encoding also fit, since no valid encoding is longer than
 // the bitmap. The code therefore works with 16-bit integers, which keeps the data compact.
 //
-// Only the shortest encoding of a chunk is valid. The decoder recomputes it with choose_encoding and rejects any other.
+// Only the shortest encoding of a chunk is valid. After decoding a chunk, the decoder calls choose_encoding on the
+// positions, and rejects the chunk if it used another encoding.
 #include "delta.hpp"
 
 #include <cstring>
@@ -249,9 +250,10 @@ INLINE Word prefix_sums(Word x) {
     return x + (x << 32);
 }
 
-// Converts the bit offsets `ends`, at which the unary parts end, to positions, in place. `indices` holds the index of
-// each gap, and `low` holds the running total of the low parts. An end offset minus its index counts the zeros before
-// it, which is the running total of the high parts.
+// Converts the bit offsets `ends`, at which the unary parts end, to positions, in place.
+//
+// Position number i is i plus the sum of the gaps 0..i. `indices` holds i, and `low` holds the sum of those gaps' low
+// parts. The sum of their high parts is the number of zeros before the i-th end, which is ends[i] - i.
 template <class Word>
 INLINE void convert_to_positions(uint16_t* ends, Word indices, int k, Word low) {
     Word x;

@@ -25,8 +25,8 @@ typedef float Floats4 __attribute__((vector_size(16)));
 constexpr int kNumVectors = kGroupSize / kVecSize;
 constexpr int kCandidates[] = {0, -1, 1, -2, -3};  // must match SCALE_CANDIDATES in delta_reference.py
 
-// Returns the smallest scale whose unit is at least x, or a value >= kNumScales if there is none. The scale is the
-// exponent and the top three mantissa bits of x, rounded up.
+// Returns the smallest scale whose unit is at least x, or a value >= kNumScales if there is none. A scale consists of
+// an exponent and three mantissa bits, so it can be read from the bits of x after rounding x up to three mantissa bits.
 static int find_scale(float x) {
     if (x <= 8.0f) return 0;
     uint32_t bits;
@@ -86,8 +86,8 @@ INLINE Floats nearest_level(const LevelSearch& search, Floats cell) {
 // ---- quantize -------------------------------------------------------------------------------------------------------
 
 // Sums the squares of a group in a fixed order: (s0 + s1) + (s2 + s3). Partial sum s_i covers every fourth element from
-// index i on, visiting each block of 16 back to front. This is the order of NumPy's einsum on x86. The reference
-// implementation uses the same order, so both get the same rounding errors and choose the same scale.
+// index i on, visiting each block of 16 back to front. The reference implementation uses the same order, so both get
+// the same rounding errors and choose the same scale.
 INLINE float sum_of_squares(const Floats* differences) {
     Floats4 parts[kGroupSize / 4], total{};
     for (int v = 0; v < kNumVectors; ++v) {
@@ -110,7 +110,8 @@ INLINE float max_magnitude(const Floats* group) {
     return result;
 }
 
-// Quantizes one group, already multiplied by 2**shift. Returns false if its largest value exceeds the largest scale.
+// Quantizes one group, already multiplied by 2**shift. Returns false if a value is too large to represent even with the
+// largest unit.
 INLINE bool quantize_group(const LevelSearch& search, const Floats* group, float max_level, uint8_t* codes, uint8_t* scale) {
     const int first = find_scale(max_magnitude(group) / max_level);
     if (first >= kNumScales) return false;

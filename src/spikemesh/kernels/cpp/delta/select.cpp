@@ -2,8 +2,8 @@
 //
 // Non-negative floats sort in the same order as their bit patterns, so the code clears the sign bit and compares 31-bit
 // integers. A sample of the values gives two bounds that probably enclose the k-th largest magnitude. One pass collects
-// the few values between the bounds, and a radix select finds the k-th largest magnitude among them. If it turns out to
-// lie outside the bounds, the pass is repeated and collects all values.
+// the few values between the bounds, and a radix select finds the k-th largest magnitude among them. If the bounds turn
+// out to be wrong, the pass is repeated and collects all values.
 #include "delta.hpp"
 
 #include <cstring>
@@ -46,8 +46,9 @@ INLINE unsigned to_bitmask(Ints mask) {
 }
 #endif
 
-// Returns the `rank`-th largest value (counting from 1), using radix digits of 11, 10 and 10 bits. On return, `rank` is
-// the number of copies of that value that belong to the top `rank` values.
+// Returns the `rank`-th largest value (counting from 1), using radix digits of 11, 10 and 10 bits. The value can occur
+// several times, so `rank` is overwritten with the number of copies that are needed. For example, {9, 5, 5, 5} with
+// rank 3 returns 5 and sets `rank` to 2.
 static uint32_t radix_select(const uint32_t* candidates, int64_t size, int64_t& rank) {
     uint32_t value = 0;
     for (int shift = 20; shift >= 0; shift -= 10) {
@@ -67,8 +68,9 @@ struct Bounds {
     uint32_t low, high;  // both inclusive
 };
 
-// Estimates bounds for the `rank`-th largest magnitude from a sample. Each bound lies about 2% of the sample away from
-// the estimated rank, which is at least three times the sampling error.
+// Estimates bounds for the `rank`-th largest magnitude from a sample. It scales `rank` to the size of the sample, and
+// takes the sample values that rank about 2% of the sample higher and lower. This margin is at least three times the
+// sampling error.
 static Bounds estimate_bounds(const float* values, int64_t size, int64_t rank) {
     const int64_t step = max<int64_t>(1, size / kSampleSize);
     uint32_t sample[2 * kSampleSize];

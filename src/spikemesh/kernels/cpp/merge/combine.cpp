@@ -13,10 +13,13 @@
 //      1, unless it is exact), which makes the later rounding to the output dtype correct.
 //   3. Sum in big integers, one coordinate at a time.
 //
-// Tier 1 rounds a quotient N / D twice, first to double and then to the output dtype. That could only go wrong if the
-// first rounding moved the quotient onto a midpoint h between two numbers of the output dtype. But h has at most 25
-// bits and D at most 28, so h * D is a double, like N. If the two differ, they are at least one ulp of h * D apart.
-// N / D is therefore more than half an ulp from h, and does not round to h.
+// Tier 1 divides the sum N by an integer D. It rounds the quotient twice, first to double and then to the output dtype,
+// but the result is still correct. Rounding twice goes wrong only if the first rounding moves the quotient onto a
+// midpoint h between two numbers of the output dtype.
+//
+// That cannot happen. The midpoint h has at most 25 bits and D at most 28, so h * D is exactly a double, like N. If the
+// two differ, they are at least one ulp (unit in the last place) apart. The quotient is then more than half an ulp from
+// h, and does not round to h.
 //
 // (If h * D is a power of two, the doubles below it are closer together. But then D is a power of two as well, and the
 // division is exact.)
@@ -73,9 +76,10 @@ INLINE Doubles fused_multiply_add(Doubles a, Doubles b, Doubles c) {
 #endif
 }
 
-// Tier 2: returns (high + low) / denominator, rounded to odd. After cancellation `low` may be the larger part, so the
-// pair is renormalized first. The first quotient can be off by more than one ulp, so it is corrected once. The
-// remainder of the corrected quotient then shows reliably on which side the exact quotient lies.
+// Tier 2: returns (high + low) / denominator, rounded to odd. If terms have canceled, `low` may be larger than `high`,
+// so the pair is first rewritten as a rounded sum and its rounding error. The first quotient can be off by more than
+// one ulp, so it is corrected once. The sign of the remainder then shows whether the exact quotient lies above or below
+// the corrected one.
 INLINE Doubles quotient_to_odd(const Sum& sum, Doubles denominator) {
     Doubles high = sum.high;
     const Doubles low = two_sum(high, sum.low);
@@ -185,7 +189,8 @@ static void merge_with_big_integers(const CombineJob& job, Lanes& lanes, Longs i
     }
 }
 
-// Tier 2. Falls back to tier 3 where the pair is inexact too, and in the lanes that elect_sign marked as `uncertain`.
+// Tier 2. Falls back to tier 3 in the lanes where even two doubles cannot hold the sum, and in the `uncertain` lanes,
+// where elect_sign may have chosen the wrong sign.
 static Doubles merge_with_pairs(const CombineJob& job, Lanes& lanes, const double* weights, Longs uncertain) {
     Doubles denominator;
     const Sum sum = sum_selected<2>(job, lanes, weights, job.num_inputs, denominator);
@@ -271,7 +276,7 @@ static void locate_nonfinite(const CombineJob& job, const BlockPointers& pointer
     find_first(pointers.out, job.out_dtype, stats.first_overflow);
 }
 
-constexpr int64_t kBlockSize = 512;  // coordinates between two checks of the tally
+constexpr int64_t kBlockSize = 512;  // coordinates merged between checks for non-finite values and overflow
 
 // Merges a block of `count` coordinates. `count` must be a multiple of the vector size.
 template <int dtype>
@@ -311,8 +316,9 @@ static void combine_as(const CombineJob& job, CombineStats& stats) {
     while (start < vector_end) {
         const int64_t from = start;
         start = combine_fast<dtype>(job, start, stats);
-        // The fast path stopped at a vector that it cannot handle. After a long run, that vector is probably an
-        // outlier, so return to the fast path right after it. After a short run, stay on the general path for a block.
+        // The fast path stopped at a vector that it cannot handle. If it handled several vectors before that, this one
+        // is probably an outlier, so return to the fast path right after it. Otherwise, stay on the general path for a
+        // whole block.
         const int64_t count = min<int64_t>(vector_end - start, start - from > 2 * kWideFloats ? kWideFloats : kBlockSize);
         locate();
         combine_block<dtype>(job, pointers, start, count, weights, stats);
@@ -320,7 +326,7 @@ static void combine_as(const CombineJob& job, CombineStats& stats) {
     }
     const size_t tail_size = static_cast<size_t>(job.size - vector_end);
     if (tail_size == 0) return;
-    // Pad the tail with zeros, which are inactive.
+    // Pad the last coordinates with zeros to fill a vector. The padding is inactive, so it does not affect `stats`.
     locate();
     static thread_local uint8_t padded[kMaxInputs + 2][8 * kVecSize];
     std::memset(padded, 0, sizeof padded);

@@ -60,8 +60,8 @@ constexpr double decode_f8(int bits, int mantissa_bits, int bias) {
     return bits & 0x80 ? -abs_value : abs_value;
 }
 
-// Lookup tables for the 8-bit floats. They must be built at compile time. An initializer would run when the library is
-// loaded, even on a CPU that lacks the instruction set for which this copy of the code was compiled.
+// Lookup tables for the 8-bit floats. They must be built at compile time. Otherwise, the code that builds them would
+// run when the library is loaded, once for every instruction set, and would crash a CPU that lacks one of these sets.
 struct F8Tables {
     double e4m3[256], e5m2[256];
     constexpr F8Tables() : e4m3(), e5m2() {
@@ -123,8 +123,9 @@ static uint8_t encode_f8(double x, int mantissa_bits, int bias) {
     return sign | static_cast<uint8_t>(((exponent + bias) << mantissa_bits) | mantissa);
 }
 
-// Rounds to the format's precision, ties to even, by adding and subtracting a large number. For a huge x, the exponent
-// of that number can overflow. This is harmless, because x is then beyond the format's range, and so is the result.
+// Rounds to the format's precision, ties to even, by adding and subtracting a number so large that the addition drops
+// the extra bits of x. For a huge x, the exponent of that number can overflow. This is harmless, because both x and the
+// result are then outside the format's range.
 INLINE Doubles round_to(Doubles x, const Format& format) {
     const Longs lowest = Longs{} + (static_cast<int64_t>(format.min_exponent + 1023) << 52);
     Longs exponent = (Longs)x & 0x7ff0000000000000;

@@ -117,9 +117,9 @@ struct FastResult {
 
 // The mean of two equally weighted inputs that already have the output dtype, computed in float32.
 //
-// The result is correctly rounded for two reasons. Halving is exact unless the sum is tiny, and tiny sums take the
-// fallback. For 16-bit dtypes, float32 has more than twice the dtype's precision, so rounding the sum to float32 first
-// does not change the final rounding (Figueroa 1995).
+// The result is correctly rounded for two reasons. Halving is exact unless the sum is tiny, and tiny sums are left to
+// the general path. For 16-bit dtypes, float32 has more than twice the dtype's precision, so rounding the sum to
+// float32 first does not change the final rounding (Figueroa 1995).
 template <int dtype>
 struct MeanOfPair {
     const uint8_t *first, *second;
@@ -137,9 +137,10 @@ struct MeanOfPair {
     }
 };
 
-// A weighted sum of any inputs, computed in doubles. Every term is a multiple of the ulp of the smallest value, and no
-// partial sum exceeds the largest value times the total weight. If that limit is at most 2^53 times that ulp, the sum
-// is exact. The comment at the top of combine.cpp shows why the division is then rounded correctly.
+// A weighted sum of any inputs, computed in doubles. The sum is exact if it always fits in a double's 53 bits. Every
+// term is a multiple of u, the unit in the last place of the smallest value. No partial sum exceeds M, the largest
+// value times the total weight. The sum is therefore exact if M <= 2^53 * u. The comment at the top of combine.cpp
+// shows why the division is then rounded correctly.
 template <int dtype, int out_dtype>
 struct WeightedSum {
     static constexpr int kTiny = (127 - 74) << 23;  // bits of 2^-74; smaller inputs could give a subnormal quotient
@@ -148,7 +149,7 @@ struct WeightedSum {
     const CombineJob job;
     double weights[kMaxInputs], divisor;
     double base_weight;  // the base's coefficient, which turns a sum of values into a sum of differences
-    int32_t max_spread;  // largest allowed difference between the bit patterns of two magnitudes
+    int32_t max_spread;  // the sum is exact if the bit patterns of the magnitudes differ by at most this much
 
     explicit WeightedSum(const CombineJob& source_job) : job(source_job) {
         int64_t total = 0;
@@ -200,8 +201,8 @@ struct WeightedSum {
         return weighted_sum<true>(index, base, [&](int i, WideFloats x) { return (x != base) & (ranks[i] >= first) & (ranks[i] < end); });
     }
 
-    // Sums the chosen inputs. With `is_mean_of_chosen`, divides by their total weight. Otherwise, adds the base term
-    // and divides by `divisor`.
+    // Sums the chosen inputs. With `is_mean_of_chosen`, it divides the sum by their total weight. Otherwise, it adds
+    // base_weight * base and divides by `divisor`.
     template <bool is_mean_of_chosen, class Choice>
     INLINE_MEMBER FastResult weighted_sum(int64_t index, WideFloats base, Choice is_chosen) const {
         WideBits max_bits = (WideBits)magnitude(base), min_bits_less_1 = max_bits - 1;  // zero wraps around, so it is never the minimum

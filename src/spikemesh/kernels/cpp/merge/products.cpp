@@ -11,9 +11,9 @@
 //
 //     error of the sum <= (R + 4) * u * sum(|l| * |right|), up to terms of order u^2.
 //
-// Each |right| is in turn bounded by the largest magnitude in its row. The bound is widened for two more roundings:
-// adding the sum to the base, and adding the bound itself. This analysis ignores underflow, so very small terms always
-// go to the big-integer fallback.
+// Each |right| is in turn bounded by the largest magnitude in its row. The bound is then widened to cover two more
+// roundings: one when the sum is added to the base, and one when the ends of the error interval are computed. This
+// analysis ignores underflow, so very small terms always go to the big-integer fallback.
 #include "products.hpp"
 
 #include <new>
@@ -87,8 +87,8 @@ static void pack_right(const LowRankFactors<Real>& f, int64_t column, int count,
     }
 }
 
-// Multiplies two packed panels. Terms are summed in blocks, so the error grows with the block length plus the number of
-// blocks, not with the number of terms.
+// Multiplies the outputs of pack_left and pack_right. Terms are summed in blocks, so the error grows with the block
+// length plus the number of blocks, not with the number of terms.
 INLINE void multiply(const double* left, const double* right, int64_t num_terms, double* out) {
     Vector totals[kRows][kVectors] = {};
     for (int64_t from = 0; from < num_terms; from += kBlock) {
@@ -147,7 +147,8 @@ INLINE Doubles round_sum(const RowContext<Real>& context, int from_dtype, const 
     const Doubles lowest = encode(dtype, format, x - bound, low);
     Doubles rounded = encode(dtype, format, x + bound, high);
     std::memcpy(to, high, static_cast<size_t>(kVecSize * format.size));
-    // All out-of-range values encode to the same bytes, so for them equal bytes do not prove that both ends agree.
+    // The result is certain if both ends of the error interval encode to the same bytes. Out-of-range values are the
+    // exception, because all of them encode to the same bytes.
     const Longs out_of_range = ~((bound <= 0x1p1000) & (magnitude(lowest) <= format.largest) & (magnitude(rounded) <= format.largest));
     if (std::memcmp(low, high, static_cast<size_t>(context.count * format.size)) == 0 && !any(out_of_range)) return rounded;
     for (int l = 0; l < context.count; ++l) {

@@ -1,7 +1,7 @@
 // Python bindings of the copy head, a layer that predicts the next byte from earlier occurrences (matches) of the most
 // recent bytes. copy_head.hpp describes the parameters.
 //
-// Shapes: T tokens of history, L most recent tokens (which get an output), B batch.
+// Shapes: T tokens of history, L tokens that get logits (the last L of the history), B batch.
 #include <algorithm>
 #include <vector>
 

@@ -2,8 +2,9 @@
 // validates all arrays once, and each step is a single call without the GIL.
 //
 // A *population* is a layer of neurons. A *projection* is a sparse weight matrix, whose stored weights are *synapses*.
-// It leads to a later population, to the residual *stream*, or to the *readout* that produces the logits. A *lane*
-// holds one sequence: *push* mode has one lane, and *pull* mode has 32. events.hpp describes the data structures.
+// It carries spikes to a later population, to the residual *stream*, or to the *readout* that produces the logits. A
+// *lane* holds one sequence: *push* mode has one lane, and *pull* mode has 32. events.hpp describes the data
+// structures.
 #include <nanobind/stl/optional.h>
 #include <nanobind/stl/tuple.h>
 #include <nanobind/stl/vector.h>
@@ -170,7 +171,8 @@ class EventRunner {
     }
 
     // Checks that each population and the readout get exactly one input, and that this input is complete before it is
-    // read. Also assigns scratch space for the partial sums of projections that have several source populations.
+    // read. Also assigns scratch space to each projection with several source populations, where its sums are kept
+    // until the last source has fired.
     void check_data_flow() {
         std::vector<bool> driven(populations_.size());
         bool has_readout = false;

@@ -21,8 +21,8 @@ namespace {
 
 constexpr int64_t kThreadWork = 1 << 18;  // minimum synapses * tokens per thread
 
-// The kernels sum each row in blocks of kSumInputs inputs. Returns the index of the first synapse of each block in each
-// row, followed by the total number of synapses.
+// The kernels sum each row in blocks of kSumInputs inputs. This function returns the index of the first synapse of each
+// block in each row, followed by the total number of synapses.
 template <class Index>
 std::vector<int32_t> compute_bounds(const int64_t* starts, int64_t num_rows, const Index* inputs, int64_t num_inputs) {
     const int64_t sums = num_sums(num_inputs);

@@ -22,7 +22,7 @@ typedef uint32_t Words __attribute__((vector_size(4 * kVecSize)));
 constexpr int kTile = 32;                                                    // tokens per word of packed spikes
 constexpr int kParts = kTile / kVecSize, kAtOnce = kParts < 4 ? kParts : 4;  // kAtOnce vectors of sums and counts stay in registers
 
-// For one neuron and 32 tokens, computes the summed weight and the number of the inputs that fired.
+// For one neuron and 32 tokens, computes how many of its inputs fired at each token, and the sum of their weights.
 INLINE void sum_inputs_tile(const uint8_t* bits, int64_t fan_in, const int32_t* columns, const float* weights,
                             float* sums, float* counts) {
     for (int first = 0; first < kParts; first += kAtOnce) {
@@ -160,9 +160,10 @@ float root_mean_square(const float* weights, int64_t fan_in) {
     return static_cast<float>(std::sqrt(sum / static_cast<double>(fan_in)));
 }
 
-// Finds by bisection the weight offset at which the drift is zero. A larger offset makes the neuron follow its inputs
-// more closely, which increases the drift. The drift is discontinuous, because it jumps whenever a spike appears or
-// disappears. The function therefore returns the offset whose drift was closest to zero, not the last one tried.
+// Finds by bisection the weight offset at which the drift is zero. With a larger offset, the neuron more often fires
+// right after its inputs do, which increases the drift. The drift is discontinuous, because it jumps whenever a spike
+// appears or disappears. The function therefore returns the offset whose drift was closest to zero, not the last one
+// tried.
 float find_offset(const CalibrationConfig& config, const Sample& sample, float rms, const float* x, const float* counts,
                                    const float* drifts, float* shifted) {
     float low = -config.max_offset * rms, high = config.max_offset * rms, best_offset = 0.0f;

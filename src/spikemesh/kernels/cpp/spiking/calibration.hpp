@@ -2,7 +2,7 @@
 //
 // It finds the threshold at which the neuron fires at a target rate. It also finds an *offset* to add to all of the
 // neuron's weights, such that spike-timing-dependent plasticity (STDP) would leave the sum of the weights unchanged.
-// models/init.py explains why. The fields of CalibrationConfig are documented in kernels/spiking/calibration.py.
+// The fields of CalibrationConfig are documented in kernels/spiking/calibration.py.
 //
 // Results are bit-reproducible: every float operation is rounded as written, and every sum has a fixed order.
 #pragma once

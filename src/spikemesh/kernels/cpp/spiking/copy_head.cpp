@@ -13,7 +13,7 @@ template <class Visit>
 INLINE void for_each_step(const CopyHead& copy_head, const TokenHistory& history, uint8_t* match_lengths, const Visit& visit) {
     std::memset(match_lengths, 0, static_cast<size_t>(copy_head.span) + 8);
     const int64_t first = history.length - history.num_steps;
-    // Match lengths are capped at max_match, so starting max_match tokens before the first output gives exact lengths.
+    // A match length depends only on the last max_match tokens, so start that many tokens before the first output.
     for (int64_t t = first > copy_head.max_match ? first - copy_head.max_match : 0; t < history.length; ++t) {
         const uint8_t* latest = history.tokens + (history.length - 1 - t);
         const int64_t num_distances = t < copy_head.span ? t : copy_head.span;
@@ -33,8 +33,8 @@ void copy_head_forward(const CopyHead& copy_head, const TokenHistory& history, f
 }
 
 // The output is logits[x] = gain * n[x] / d. Here n[x] is the total weight of the matches followed by byte x, and d is
-// the constant `prior` plus the total weight of all matches. Let m be the sum over x of grad[x] * n[x] / d. A match
-// followed by byte x then has the weight gradient gain / d * (grad[x] - m).
+// the constant `prior` plus the total weight of all matches. Let m be the sum over x of grad[x] * n[x] / d. For a match
+// followed by byte x, the gradient of its weight is then gain / d * (grad[x] - m).
 void copy_head_backward(const CopyHead& copy_head, const TokenHistory& history, const float* grad, int64_t stride,
                         CopyHeadGradients& gradients, uint8_t* match_lengths) {
     for_each_step(copy_head, history, match_lengths, [&](int64_t step, const uint8_t* latest, int64_t num_distances) {

@@ -5,7 +5,7 @@
 //
 // Earlier positions are indexed by their distance from the current token. When a token arrives, the match length at a
 // distance grows by one if the token equals the byte at that distance, and resets to zero otherwise. Each token
-// therefore takes one pass over the distances and moves no data.
+// therefore takes only one pass over the array of match lengths.
 #pragma once
 #include <cstddef>
 #include <cstdint>

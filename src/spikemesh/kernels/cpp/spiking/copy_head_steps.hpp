@@ -21,8 +21,8 @@ INLINE void update_matches(const uint8_t* __restrict latest, int64_t num_distanc
     }
 }
 
-// Calls visit(i) for each nonzero match length, in order. It reads eight bytes at a time, so it may read up to seven
-// bytes past the end.
+// Calls visit(i) for each i at which match_lengths[i] is nonzero, in ascending order. It reads eight bytes at a time,
+// so it may read up to seven bytes past the end.
 template <class Visit>
 INLINE void for_each_match(const uint8_t* match_lengths, int64_t num_distances, const Visit& visit) {
     for (int64_t start = 0; start < num_distances; start += 8) {

@@ -12,14 +12,15 @@
 namespace spikemesh::ISA {
 namespace {
 
-// Channels holds one float for each of 16 channels.
+// The struct Channels below holds one float for each of 16 channels, in kParts vectors.
 constexpr int kVecSize = kRegisterBytes / 4, kParts = kChannels / kVecSize;
 typedef float Floats __attribute__((vector_size(kRegisterBytes)));
 struct Channels {
     Floats part[kParts]{};
 };
 
-// Copies one vector at a time, because copying the whole struct would force it into memory.
+// Copies one vector at a time, because copying the whole struct would make the compiler keep it in memory instead of in
+// registers.
 INLINE Channels load(const float* data) {
     Channels x;
     for (int p = 0; p < kParts; ++p) std::memcpy(&x.part[p], data + p * kVecSize, sizeof x.part[p]);

@@ -3,8 +3,9 @@
 //
 //     u[t] = sum over k of mix[k] * embedding[token[t - k]]
 //
-// The kernels process 16 channels at a time. They tabulate mix[k] * embedding[v] for every delay k and token id v, so a
-// token costs one lookup per delay. `num_delays` is the convolution size, and `num_values` is the vocabulary size.
+// The kernels process 16 channels at a time. They first compute a table of mix[k] * embedding[v] for every delay k and
+// token id v. Each term of the sum is then a single lookup. `num_delays` is the convolution size, and `num_values` is
+// the vocabulary size.
 #pragma once
 #include <cstddef>
 #include <cstdint>

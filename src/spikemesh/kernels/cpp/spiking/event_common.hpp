@@ -18,9 +18,9 @@ namespace {
 // Returns leak * v + x with a single rounding, like torch.addcmul.
 INLINE float integrate(float leak, float v, float x) { return __builtin_fmaf(leak, v, x); }
 
-// Per-dtype weight access. `Sum` is the type that weights are summed in, and at() returns the weight at index j + k. j
-// must be even, so that a 4-bit weight's half of the byte depends only on k. Every neuron's list of 4-bit weights is
-// padded to an even length, so each list starts at an even index.
+// Per-dtype weight access. `Sum` is the type that weights are summed in, and at() returns the weight at index j + k.
+// The index j must be even. Two 4-bit weights share a byte, and k alone then determines which half to read. Every
+// neuron's list of 4-bit weights is padded to an even length, so each list starts at an even index.
 template <WeightDType dtype>
 struct WeightTraits;
 template <>
@@ -60,7 +60,8 @@ INLINE int32_t token_before(const EventNetwork& net, const EventState& state, in
     return state.tokens[slot * state.num_lanes + lane];
 }
 
-// Returns the spikes from k steps ago of a population with axon delays. There are `words` words per neuron.
+// For a population whose spikes arrive late (axon delays), returns the spikes that it emitted k steps ago. There are
+// `words` words per neuron.
 INLINE uint32_t* delayed_spikes(const EventPopulation& p, const EventState& state, int k, int words = 1) {
     const int64_t slot = (state.position + p.num_axon_delays - k) % p.num_axon_delays;
     return state.delay_buffer + p.delay_offset + slot * p.size * words;
@@ -78,7 +79,7 @@ INLINE int32_t to_word_char(int32_t token) {
     return (token >= '0' && token <= '9') || token == '_' || token == '\'' || token >= 128 ? token : 0;
 }
 
-// Returns the table row for the latest tokens. Mirrors lookup_rows in ngrams.py.
+// Returns the row of an n-gram embedding table that the latest tokens select. Mirrors lookup_rows in ngrams.py.
 INLINE int64_t lookup_row(const EventNgrams& table, const EventNetwork& net, const EventState& state, int lane) {
     if (table.order == kByLine) {
         int column = 0;
@@ -131,8 +132,8 @@ INLINE void step_head(const EventNetwork& net, const EventPopulation& p, const E
 }
 
 // Adds the copy head's output to the logits of each active lane. The copy head predicts the bytes that followed earlier
-// occurrences (matches) of the latest bytes. To keep the model from repeating its own output, a match counts only if it
-// is longer than every match inside the text that the model generated itself.
+// occurrences (matches) of the latest bytes. To keep the model from repeating its own output, matches within the text
+// that the model generated are ignored. An earlier match counts only if it is longer than every ignored one.
 //
 // `context` holds the recent tokens, newest first, so it grows toward the front of its buffer. When it reaches the
 // front, the front half of the buffer is copied to the back half, which frees the front half again.

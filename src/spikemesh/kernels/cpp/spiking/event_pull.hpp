@@ -79,9 +79,9 @@ INLINE Lanes<float> currents(const Lanes<int32_t>& sums, const float* scale, int
     return x;
 }
 
-// Vectors per memcpy, chosen so that GCC keeps them in registers. With AVX-512, GCC does so only if the two vectors are
-// copied separately, which saves 8% of the step time. With AVX2, copying the four vectors separately ties up too many
-// registers and costs 20%.
+// Number of vectors that `load` and `store` copy per memcpy. With AVX-512, the 32 lanes are two vectors. GCC keeps them
+// in registers only if they are copied separately, which saves 8% of the step time. With AVX2, they are four vectors.
+// Copying those separately ties up too many registers and takes 20% longer, so they are copied together.
 constexpr int kPiece = kParts == 2 ? 1 : kParts;
 
 template <class Sum>
@@ -181,7 +181,7 @@ INLINE void pull(const SynapseLists& synapses, const uint32_t* spikes, Init init
         Sums first = init(n), second = init(n + 1);
         uint32_t j = 0;
         for (; j + 8 <= common_length; j += 8) {
-            // Prefetch the next two lists at the same relative offset.
+            // Prefetch the synapses of the next two neurons, at the pace at which the current ones are read.
             __builtin_prefetch(synapses.indices + stop + 2 * j);
             __builtin_prefetch(address<dtype>(synapses.weights, stop + 2 * j));
 #pragma GCC unroll 8

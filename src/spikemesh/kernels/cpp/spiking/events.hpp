@@ -2,7 +2,8 @@
 //
 // A *population* is a layer of neurons. A *projection* is a sparse weight matrix, whose stored weights are *synapses*.
 // It carries spikes to a later population, to the residual *stream*, or to the *readout* layer that produces the
-// logits. Two optional parts have their own headers: fast_weights.hpp and copy_head.hpp.
+// logits. A model can also have *fast weights*, an associative memory made of *heads* (fast_weights.hpp), and a *copy
+// head*, which predicts bytes by copying from earlier text (copy_head.hpp).
 //
 // A *lane* holds one sequence. There are two modes:
 // - Push mode runs one lane. Synapses are grouped by source neuron, and each spike adds their weights to their targets.
@@ -32,8 +33,8 @@ namespace spikemesh {
 enum class WeightDType : int { Float = 0, Int8 = 1, Int4 = 2 };
 
 constexpr int kVocab = 256;
-constexpr int kMaxWord = 16;          // only this many trailing characters of a word select its row
-constexpr int kLanes = 32;            // sequences in pull mode, so that a neuron's spikes fit in one word
+constexpr int kMaxWord = 16;          // trailing characters of a word that select its row in an EventNgrams table
+constexpr int kLanes = 32;            // sequences in pull mode, so that a neuron's spikes fit in 32 bits
 constexpr int kMaxNeurons = 1 << 16;  // per population, so that neuron indices fit in 16 bits
 
 // A compressed sparse matrix with one list of synapses per neuron. `indices` holds the neuron at each synapse's other
@@ -49,7 +50,8 @@ struct SynapseLists {
 // sources of the projection have been processed.
 constexpr int kToStream = -1, kToReadout = -2;
 
-// A weight matrix. If it has several source populations, its partial sums are kept until the last one has fired.
+// A weight matrix. If it has several source populations, the sums from the earlier sources (its *partial sums*) are
+// kept until the last source has fired.
 struct EventProjection {
     int size;  // number of outputs
     int target;
@@ -70,7 +72,7 @@ struct EventPopulation {
     int num_projections;
     const int* projections;
     int64_t first_neuron;  // offset among all neurons
-    int64_t delay_offset;  // offset of its ring in the delay buffer
+    int64_t delay_offset;  // offset of its ring buffer in EventState::delay_buffer
     int64_t sum_offset;    // offset of its output sums; see compute_sum_offset
     int64_t first_head;    // offset among all fast-weight heads
 };
@@ -98,8 +100,8 @@ struct EventNetwork {
     int64_t num_neurons;      // total over all populations
     int max_population;       // size of the largest population
     int64_t num_heads;        // fast-weight heads, total over all populations
-    int64_t max_head_floats;  // most fast-weight inputs plus outputs of any population
-    int max_outputs;          // most projection outputs of any population
+    int64_t max_head_floats;  // maximum over the populations of their heads' inputs plus outputs
+    int max_outputs;          // maximum over the populations of the total size of their projections
     int64_t num_partials;     // total outputs of the projections that have several sources
     int num_ngrams;
     const EventNgrams* ngrams;
@@ -130,10 +132,10 @@ INLINE int words_per_neuron(bool pull, bool bursts) { return pull && bursts ? 2 
 
 // Returns the offset in push mode's scratch buffer at which a population sums its projections' outputs.
 //
-// In that buffer, the area for these output sums lies just before the saved partial sums of the projections with
-// several sources. If the population's last projection has the first saved partial sums, the offset places that
-// projection's output sums exactly on top of them. They are then updated in place, which avoids copying them. In most
-// models that projection leads to the readout, which every layer feeds.
+// The buffer is a work area of max_outputs sums, followed by the saved partial sums. Normally the offset is 0, and
+// partial sums are copied into the work area and back. This copying is avoided for the population's last projection if
+// its partial sums come first among the saved ones. The offset then shifts the population's sums toward the end of the
+// work area, so that this projection's sums land on its saved partial sums and are updated in place.
 INLINE int64_t compute_sum_offset(const EventNetwork& net, int outputs, const EventProjection& last) {
     const bool in_place = last.first != last.last && last.partial_offset == 0;
     return in_place ? net.max_outputs - (outputs - last.size) : 0;

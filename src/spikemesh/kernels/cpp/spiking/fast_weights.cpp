@@ -1,8 +1,8 @@
 // Training kernels of the fast weights, an associative memory that is updated at every token (see fast_weights.hpp).
 //
 // Each *head* of the memory stores one *row* of 32 values for each of 64 keys. At each token, the highest-scoring key
-// in each of eight groups *wins*. The head writes an *error* (the input values minus the mean row) to the rows of the
-// previous token's winners, and reads the rows of the current winners.
+// in each of eight groups *wins*. The *error* is the 32 input values minus the mean row of the previous token's
+// winners. The head adds a fraction of the error to those rows, and then reads the rows of the current winners.
 //
 // The file is compiled once per instruction set, without fused multiply-add, so that it matches the inference kernels
 // in events.cpp bit for bit.
@@ -64,8 +64,9 @@ void fast_weights_forward(const FastWeightsShape& shape, int64_t head, const flo
     }
 }
 
-// Replays the forward pass, then visits the tokens in reverse. Every key gets a gradient, even if it did not win. That
-// gradient covers both reading and writing the key's row, so each step takes dot products with all 64 rows.
+// Replays the forward pass, then visits the tokens in reverse. Each key has a 0/1 flag that says whether it won, and
+// every flag gets a gradient, even if it is 0. A flag controls both reading and writing the key's row, so each step
+// takes two dot products for each of the 64 keys.
 void fast_weights_backward(const FastWeightsShape& shape, int64_t head, const float* x, const float* initial_state,
                            const float* grad_y, float* grad_state, float* grad_x, float* scratch) {
     float* rows = scratch;

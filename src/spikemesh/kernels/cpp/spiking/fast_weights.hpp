@@ -1,10 +1,10 @@
-// Fast weights: an associative memory that is written during the forward pass by the delta rule. The equations are in
+// Fast weights: an associative memory that is updated at every token of the forward pass. The equations are in
 // snn/fast_weights.py.
 //
 // The memory consists of independent *heads*. A head has 64 keys in groups of eight, and stores a row of 32 values per
 // key. At each token it receives 97 inputs: a score per key, 32 values to store, and a gate that controls the write
-// strength. The highest-scoring key of each group *wins*. The head writes to the rows of the previous token's winners
-// and reads the rows of the current winners.
+// strength. The highest-scoring key of each group *wins*. The head moves the rows of the previous token's winners
+// toward the 32 values (the delta rule), and then reads the rows of the current winners.
 //
 // The *state* of a head is its rows, followed by a 0/1 flag per key that marks the latest winners. It starts at zero.
 //
@@ -42,8 +42,8 @@ struct FastWeightsShape {
 FOR_EACH_ISA(SPIKEMESH_DECLARE)
 #undef SPIKEMESH_DECLARE
 
-// The backward pass needs scratch floats for one state and, for each step, the overwritten rows, the error and the
-// winners.
+// The backward pass needs scratch floats for one state, plus one record per step. A record holds the rows that the step
+// overwrote, the 32 differences between the input values and those rows' mean, and the winning keys.
 constexpr int64_t kStepRecordSize = kKeyGroups * kHeadDim + kHeadDim + kKeyGroups;
 INLINE int64_t fast_weights_scratch_size(int64_t num_steps) { return kHeadStateSize + kStepRecordSize * num_steps; }
 

@@ -5,8 +5,8 @@
 // A *lane* is one neuron in one batch row. Its steps depend on each other, so the kernels vectorize across lanes. There
 // are two memory layouts:
 // - Time-major, [L, B, N] (lif_time_major.cpp): lane = row * N + neuron, and the lanes of a step are contiguous. The
-//   kernels take one *block* of lanes at a time through all steps. Its state stays in L1 cache, and each step reads one
-//   long run of memory.
+//   kernels take one *block* of lanes at a time through all steps. The block's state stays in L1 cache, and each step
+//   reads one long run of memory.
 // - Feature-major, [N, L, B] (lif_feature_major.cpp): lane = neuron * B + row, and the steps of a neuron are
 //   contiguous. The kernels take one *tile* (a few vectors of lanes) through all steps, with its state in registers.
 //
