@@ -15,8 +15,8 @@ A *wire* is the signed, encoded form of a record, and its BLAKE3 hash is the rec
 the peer or bucket that sent the record to this node. The *sender* of a delta is the source that this node expects to
 deliver the delta, which is normally the announcer.
 
-Each delta download has a deadline, based on its size and this node's estimated download speed. A download that misses
-its deadline is *overdue* but keeps running, and the peer that it is waiting for is marked as *slow*.
+Each delta download has a deadline, based on the delta's size and this node's estimated download speed. A download that
+misses its deadline is *overdue* but keeps running, and the peer that it is waiting for is marked as *slow*.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ MAX_FETCHES_PER_SENDER = 4
 A slow sender gets only one download at a time, because it may be withholding its deltas on purpose.
 """
 MAX_OVERDUE_BYTES = 256 << 20
-"""Maximum total size of the overdue downloads in progress. A small download is counted as `PART_BYTES`."""
+"""Maximum total size of the overdue downloads in progress. Each download counts as at least `PART_BYTES`."""
 MAX_BATCH_RECORDS = 64
 """Maximum number of records per database transaction. Batching speeds up downloading a long history."""
 MAX_OTHER_SOURCES = 3
@@ -130,8 +130,8 @@ class Admission:
     Args:
         offload: Runs blocking work outside the event loop.
         on_insert: Called with the inserted records after each insert.
-        on_behind: Called with the announcer of a record when peers reply that they no longer store its delta. This node
-            can then catch up only from a *snapshot*, which is a copy of a peer's records and merged weights.
+        on_behind: Called with the announcer of a record when peers reply that they no longer store the record's delta.
+            Without the delta, this node needs a *snapshot*, which is a copy of a peer's records and merged weights.
         on_seen: Called with valid records as soon as they arrive, before their deltas are downloaded.
     """
 
@@ -209,8 +209,9 @@ class Admission:
                     blob = await self._download_blob(contribution, None)
                 except TransportError as error:
                     raise BlobMissing(
-                        f"Cannot retract the contribution with delta {contribution.delta_hash.hex()[:8]}: no reachable "
-                        "peer still stores that delta, so it stays in the model. Retract earlier, or raise --keep-gb."
+                        f"Cannot retract the contribution with delta {contribution.delta_hash.hex()[:8]}: the delta "
+                        "must be subtracted, but no reachable peer still stores it. Retract earlier, or raise "
+                        "--keep-gb to keep deltas longer."
                     ) from error
                 await self._offload(self._ledger.check_blob, contribution, blob)
                 blobs = {**blobs, contribution.delta_hash: blob}
@@ -301,7 +302,7 @@ class Admission:
         """Download the required deltas concurrently, and insert each record as soon as its deltas are present.
 
         A delta that never arrives does not block other records. A slow sender that fails to deliver a delta is added to
-        `timed_out`. Its other deltas are then skipped for the rest of the current `admit` call.
+        `timed_out`. That sender's other deltas are skipped for the rest of the current `admit` call.
         """
         required = self._ledger.find_required_deltas(records)
         with self._claim_scope() as claims:
@@ -349,7 +350,7 @@ class Admission:
         ready = [record for record in records if record.id not in missing]
         if not ready or self._ledger.find_required_deltas(ready).keys() <= checked:
             return ready
-        # One of these records still needs a missing delta, for example to retract it. Test them one by one.
+        # A record in `ready` still needs a missing delta, e.g. a retraction must subtract it. Test each record.
         ready = []
         for record in records:
             if self._ledger.find_required_deltas([*ready, record]).keys() <= checked:
@@ -366,8 +367,8 @@ class Admission:
     ) -> bytes | None:
         """Get a validated delta, or None if it is invalid, unavailable or claimed by another task.
 
-        A download needs one of `MAX_FETCHES` slots to start. This task claims the record only once it has a slot. While
-        it waits, another task can thus download the same delta from another peer that announced the record.
+        A download needs one of `MAX_FETCHES` slots to start. This task claims the record only after it gets a slot.
+        Until then, another task may download the same delta from another peer that announced the record.
 
         To avoid blocking other downloads, an overdue download releases its slot and continues without one. A download
         from a slow sender releases its slot immediately.
@@ -420,7 +421,7 @@ class Admission:
     async def _load_checked_delta(
         self, record_id: bytes, contribution: Contribution, source: PeerAddress | BlobSource | None
     ) -> bytes | None:
-        """Read or download a contribution's delta. If it is invalid, reject it permanently and return None."""
+        """Read or download a contribution's delta. If the delta is invalid, reject it permanently and return None."""
         local_blob = await self._offload(self._ledger.read_blob, contribution)
         blob = local_blob or await self._download_blob(contribution, source)
         try:
@@ -458,8 +459,8 @@ class Admission:
 
         Validation is deterministic, so every node rejects the same data.
 
-        If only the delta is invalid, the record is still decoded when it arrives again. It may show that its author
-        cheated by signing two records with the same sequence number, in which case both must be left out of the model.
+        If only the delta is invalid, the record is still decoded when it arrives again. The record may prove that its
+        author cheated by giving two records the same sequence number. Both records must then be left out of the model.
         """
         self._events.emit(RecordRejected(peer=peer, kind=kind, reason=str(error)))
         self.num_rejected += 1

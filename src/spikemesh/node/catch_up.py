@@ -2,14 +2,14 @@
 
 A *snapshot* is a copy of a peer's records and its accumulator. A *record* is a signed contribution of a delta, or a
 retraction of one. The *accumulator* is the exact sum of the deltas. A node needs a snapshot when it first joins. It
-also needs one after a long absence, because its peers delete old deltas to save space.
+also needs a snapshot after a long absence, because its peers delete old deltas to save space.
 
-This module decides when to download a snapshot and from which peer. `node.snapshot` downloads and validates it.
+This module decides when to download a snapshot and from which peer. `node.snapshot` does the download and validation.
 
 An *offer* is a peer's description of its snapshot. An *attestation* is another node's signed statement of which
 accumulator it has for the snapshot's records. The *founder* is the node that created the run. A snapshot is *trusted*
-if the founder attests to it, or the nodes that signed most of the contributions known to this node do. A node without
-any contributions trusts every snapshot that no attestation contradicts. `is_trusted` implements this rule.
+if the founder attests to it, or if the attesting nodes signed most of the contributions that this node knows. A node
+that knows no contributions trusts every snapshot that no attestation contradicts. `is_trusted` implements this rule.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ from spikemesh.node.snapshot import (
 from spikemesh.transport import PeerAddress, Transport
 
 SNAPSHOT_TRIES = 5
-"""Maximum number of times to request an offer from one peer, in the hope that other peers attest to a newer one."""
+"""Maximum number of offers to request from one peer. If nobody attests to an offer, a newer offer may fare better."""
 SNAPSHOT_SOURCES = 3
-"""Number of peers that a new node asks for a snapshot, in turn. Without one, it downloads the deltas one by one."""
+"""Number of peers that a new node asks for a snapshot, in turn. If it gets no snapshot, it downloads every delta."""
 
 CATCH_UP_PAUSE_S = 5.0
 MAX_CATCH_UP_PAUSE_S = 320.0
@@ -55,18 +55,18 @@ MIN_SNAPSHOT_RECORD_BYTES = 2048
 """A new node skips a snapshot whose records take fewer bytes than this (about eight records).
 
 Downloading so few deltas is cheaper than downloading the snapshot. A snapshot takes 8 bytes per model parameter, while
-a typical compressed delta takes about 0.23.
+a typical compressed delta takes about 0.23 bytes per parameter.
 """
 
 
 UNTRUSTED_MESSAGE = (
-    "neither the founder nor the authors of most contributions attest to it, so this node keeps its current state. "
+    "the snapshot is not trusted: neither the run's founder nor the authors of most contributions attest to it. "
     "If this node was offline for a long time, join again in an empty folder with a ticket from someone you trust."
 )
 
 CONFLICT_MESSAGE = (
-    "two peers report different merged weights for the same records, so neither is used. This node will download the "
-    "contributions one by one, as far as they are still available."
+    "two peers report different merged weights for the same records, so the snapshot is not used. This node will "
+    "instead download, one by one, the contributions that are still available."
 )
 
 
@@ -82,7 +82,7 @@ class CatchUp:
         self.started_from_snapshot = False
 
     async def load_first_snapshot(self, contacts: Sequence[PeerAddress], buckets: Sequence[BucketBackend]) -> None:
-        """Load the first snapshot that can be downloaded. Try the peers in `contacts`, then shared storage."""
+        """Load a new node's first snapshot. Try the peers in `contacts`, then shared storage, until one succeeds."""
         for address in contacts[:SNAPSHOT_SOURCES]:
             try:
                 return await self._adopt(address)
@@ -146,12 +146,12 @@ class CatchUp:
     ) -> tuple[Offer, tuple[PeerAddress, ...], int] | None:
         """Request a snapshot offer from `peer` and collect attestations for it from `others`.
 
-        A node that has no contributions yet prefers an offer that at least one of `others` attests to. It requests up
-        to `SNAPSHOT_TRIES` offers to get one, and otherwise accepts the last offer without an attestation.
+        A node that knows no contributions yet prefers an offer that at least one of `others` attests to. It requests up
+        to `SNAPSHOT_TRIES` offers. If none of them gets an attestation, it accepts the last offer anyway.
 
         Returns:
-            The offer, the peers that responded, and the number of attestations. None if the snapshot is so small that
-            downloading the deltas is cheaper.
+            The offer, those of `others` that responded, and the number of attestations. None if the snapshot has so few
+            records that downloading their deltas is cheaper.
 
         Raises:
             InvalidData: The offer is not trusted.

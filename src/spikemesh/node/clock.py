@@ -63,7 +63,7 @@ async def run_in_thread(work: Callable[..., Result], /, *args: Any) -> Result:
     """Run `work` in a worker thread.
 
     If the caller is canceled, the cancellation is delayed until `work` has finished. A thread cannot be interrupted, so
-    it could otherwise still be changing the node's state while the caller moves on.
+    without this delay `work` could still be changing the node's state while the caller moves on.
     """
     return await await_uninterrupted(asyncio.ensure_future(asyncio.to_thread(work, *args)))
 
@@ -72,7 +72,7 @@ def make_low_priority_offload(niceness: int = NICENESS) -> Offload:
     """Return an `Offload` that runs CPU-heavy work, such as training, in one low-priority thread.
 
     The low priority keeps networking responsive. Sending a weight update to a peer takes about a dozen short network
-    and disk operations, and each would otherwise have to wait for a core that is busy training.
+    and disk operations. If training had normal priority, each operation would have to wait for a free core.
 
     Only Linux has per-thread priorities, so on other systems the thread has normal priority.
     """

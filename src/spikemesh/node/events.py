@@ -1,8 +1,8 @@
 """Typed events that describe what happens to a node, and the bus that delivers them to listeners.
 
 The bus is rate limited, so that peers cannot flood the log. Per minute, it delivers at most one event of each type
-about each peer, and at most `MAX_EVENTS_PER_TYPE` of each type overall. Other events are dropped, but they are counted
-in the `count` field of the next delivered event with the same type and peer.
+about each peer, and at most `MAX_EVENTS_PER_TYPE` of each type overall. Events beyond these limits are dropped, but are
+counted in the `count` field of the next delivered event with the same type and peer.
 
 The events use these terms. A *record* is a signed contribution of a weight update (a *delta*), or a retraction of one.
 The *accumulator* is the exact sum of the deltas, and determines the merged weights. A *snapshot* is a copy of another
@@ -34,13 +34,13 @@ def _to_snake_case(class_name: str) -> str:
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="event", tag=_to_snake_case):
-    """Base class of events. `str(event)` is the log line. In JSON, the "event" key has the type in snake case."""
+    """Base class of events. `str(event)` is the log line. In JSON, "event" holds the class name in snake case."""
 
     is_important: ClassVar[bool] = False
     """Whether the event is shown without `--verbose`."""
 
     peer: str = ""
-    """What the event is about: a node's public key in hex, or the URL of shared storage. Empty for this node."""
+    """What the event is about: a node's public key in hex, the URL of shared storage, or "" for this node itself."""
     count: int = 1
     """How many occurrences this event stands for, including earlier ones that the rate limit dropped."""
 
@@ -102,7 +102,7 @@ class PeerDiverged(Event, frozen=True):
 
 
 class SnapshotUnverified(Event, frozen=True):
-    """The node adopted a snapshot, and has not checked its accumulator against the individual deltas."""
+    """The node adopted a snapshot, and has not checked that the snapshot's accumulator is the sum of the deltas."""
 
     is_important: ClassVar[bool] = True
     num_contributions: int
@@ -110,8 +110,8 @@ class SnapshotUnverified(Event, frozen=True):
     def __str__(self) -> str:
         return (
             f"loaded {self.num_contributions} contributions from a snapshot without verifying them one by one. This "
-            "node will recompute the merged weights if any peer disagrees with them. If you do not trust the source "
-            "of your ticket, join again in an empty folder with another ticket"
+            "node will recompute the merged weights if a peer reports different weights. If you do not trust the "
+            "source of your ticket, join again in an empty folder with another ticket"
         )
 
 
@@ -125,10 +125,10 @@ class Recomputed(Event, frozen=True):
     def __str__(self) -> str:
         if self.was_corrected:
             return (
-                f"this node's merged weights did not match its {self.num_contributions} contributions, and have been "
-                "corrected by recomputing them"
+                f"this node's merged weights did not match its {self.num_contributions} contributions, so the weights "
+                "were recomputed and corrected"
             )
-        return f"recomputed the merged weights from {self.num_contributions} contributions: they were correct"
+        return f"recomputed the merged weights from {self.num_contributions} contributions and found no error"
 
 
 class RecomputeFailed(Event, frozen=True):
@@ -139,9 +139,9 @@ class RecomputeFailed(Event, frozen=True):
 
     def __str__(self) -> str:
         return (
-            f"peers disagree with the snapshot that this node loaded, and it cannot be verified: {self.reason}. "
-            "Training continues. If you do not trust the source of your ticket, join again in an empty folder with "
-            "another ticket"
+            "peers disagree with the snapshot that this node loaded, and the snapshot cannot be verified: "
+            f"{self.reason}. Training continues. If you do not trust the source of your ticket, join again in an "
+            "empty folder with another ticket"
         )
 
 
@@ -157,7 +157,7 @@ class LossRegressed(Event, frozen=True):
         return (
             f"the merged model's held-out loss rose from {nats_to_bits(self.loss_before_nats):.3f} to "
             f"{nats_to_bits(self.loss_after_nats):.3f} bpb after {self.num_contributions} new contributions; "
-            "run `spikemesh status` to list them"
+            "run `spikemesh status` to list those contributions"
         )
 
 
@@ -184,7 +184,7 @@ class DownloadingSnapshot(Event, frozen=True):
 
 
 class DuplicateKeyDetected(Event, frozen=True):
-    """Another node is using this node's key. It signed the record with sequence number `seq`."""
+    """Another node is using this node's key. That other node signed the record with sequence number `seq`."""
 
     is_important: ClassVar[bool] = True
     seq: int
@@ -192,10 +192,10 @@ class DuplicateKeyDetected(Event, frozen=True):
 
     def __str__(self) -> str:
         return (
-            f"this node's key is in use elsewhere (contribution {self.seq} was not signed here): either a copy of its "
-            "folder is running, or the folder was restored from a backup. Records that share a sequence number are "
-            "ignored, so this node has stopped training and only serves peers. To train again, stop it and run "
-            f"`spikemesh identity new {self.folder}`"
+            f"this node's key is in use elsewhere (contribution {self.seq} was not signed here): either another node "
+            "runs from a copy of this node's folder, or the folder was restored from a backup. Two nodes with one key "
+            "invalidate each other's contributions, so this node has stopped training and only serves peers. To train "
+            f"again, stop this node and run `spikemesh identity new {self.folder}`"
         )
 
 

@@ -1,7 +1,7 @@
 """A node's identity, which is an Ed25519 key stored in the node's folder.
 
-The public key identifies the node on the network, and also identifies it as the author of the updates that it signs.
-Next to the key is its *signing log*, which lists every record (published update) that the key has signed.
+The public key identifies the node, both on the network and as the author of the updates that the node signs. A file
+next to the key holds the *signing log*, which lists every record (published update) that the key has signed.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 KEY_FILE_NAME = "identity.key"
 SECRET_BYTES = 32
 NAME_DIGITS = 16
-"""Number of hex digits of the public key that appear in file names. This avoids collisions within a folder."""
+"""Number of hex digits of the public key that appear in file names. This many suffice to tell keys apart."""
 
 
 @dataclass(frozen=True)
@@ -61,11 +61,11 @@ class Identity:
 
     @classmethod
     def create(cls, folder: Path) -> Identity:
-        """Generate a key and save it in `folder`, readable only by its owner. Any existing key is replaced."""
+        """Generate a key and save it in `folder`, in a file that only its owner can read. Replace any existing key."""
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
         identity = cls(Ed25519PrivateKey.generate().private_bytes_raw())
-        # Write the log first, in case of a crash. A key that has no log is never allowed to sign again.
+        # A key without a log may never sign. Write the log first, so that a crash cannot leave such a key behind.
         write_file_atomic(identity.signing_log_path(folder), SigningLog().to_bytes())
         write_file_atomic(folder / KEY_FILE_NAME, identity.secret, mode=0o600)
         return identity

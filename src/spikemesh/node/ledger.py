@@ -8,12 +8,12 @@ Deltas are stored as *blobs*, which are files named by their hash. A *snapshot* 
 
 Write order: blobs are written first, then the records that refer to them. The in-memory replica, which is what peers
 see, is updated last. The accumulator is saved only every few inserts, together with the ids of the contributions that
-it includes. After a crash, the ledger loads the saved accumulator and adds the deltas that it does not include.
+it includes. After a crash, the ledger loads the saved accumulator and adds the deltas that are missing from that sum.
 
-Retention: once a delta is part of the saved accumulator, this node keeps it mainly to serve it to other nodes. The
-newest deltas are always kept, up to a total of `retention_bytes`. An older delta is deleted (*pruned*) once a peer has
-confirmed that it was added correctly, by reporting the same accumulator for the same records. If the deltas exceed
-twice `retention_bytes`, older ones are pruned without confirmation. See docs/decisions/012-delta-retention.md.
+Retention: once a delta is part of the saved accumulator, this node keeps the delta mainly to serve it to other nodes.
+The newest deltas are always kept, up to a total of `retention_bytes`. An older delta is deleted (*pruned*) once a peer
+reports the same accumulator for the same records, which confirms that the delta was added correctly. Once all deltas
+take over twice `retention_bytes`, pruning does not wait for confirmation. See docs/decisions/012-delta-retention.md.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ from spikemesh.node.storage import NodeStorage
 from spikemesh.store import RecordRow
 
 SAVE_EVERY = 16
-"""Inserts between two saves of the accumulator. This bounds the work of recovering from a crash."""
+"""Number of inserts between two saves of the accumulator. This bounds the work of recovering from a crash."""
 
 MAX_HISTORY = 256
-"""Number of its own past record sets for which the ledger remembers the accumulator's digest, to compare with peers."""
+"""Number of past accumulator digests that the ledger remembers, so that it can compare them with those of peers."""
 
 RETENTION_BYTES = 4 << 30
 """Default total size of the deltas that are kept for other nodes."""
@@ -47,7 +47,7 @@ MAX_SCANNED_SEQS = 64
 """`Ledger.is_contributor` examines at most this many records per author, which bounds its cost."""
 
 UNVERIFIED_SNAPSHOT_KEY = "unverified snapshot"
-"""Key of a flag in the store. It is set while the accumulator comes from a snapshot and has not been recomputed."""
+"""Database key of a flag that is set while the accumulator comes from a snapshot and has not been recomputed."""
 
 MIN_RETAINED_DELTAS = 16
 """`retention_bytes` is raised if necessary, so that at least this many deltas of the maximum size are kept."""
@@ -83,8 +83,8 @@ class Ledger:
         """The reason for each stored record that was skipped at startup because its delta was unusable."""
         self.has_unverified_snapshot = bool(store.get_value(UNVERIFIED_SNAPSHOT_KEY))
         """Whether the accumulator came from another node's snapshot and has not been recomputed."""
-        # Ids of stored records to delete at the next save. If an author signs many records with the same sequence
-        # number, the replica keeps only two of them, and the others are displaced.
+        # Ids of stored records to delete at the next save. If an author gives one sequence number to many records, the
+        # replica keeps only two of those records, and the others are displaced.
         self._displaced_ids: set[bytes] = set()
         self._append_history()
 
@@ -109,8 +109,8 @@ class Ledger:
             run_id: The hash of `genesis`.
             theta0: The initial weights, float32 with one entry per trainable parameter.
             retention_bytes: Total size of the deltas to keep for other nodes.
-            last_signed: The last record that this node signed, encoded. It is inserted in case the node crashed after
-                signing it but before storing it.
+            last_signed: The last record that this node signed, encoded. It is inserted now, because the node may have
+                crashed between signing and storing it.
         """
         empty = RecordSet(frozenset((genesis.founder,)))
         zero = Replica(empty, Accumulator.zero(genesis.num_coordinates))
@@ -152,7 +152,7 @@ class Ledger:
         return True
 
     def next_seq(self, author: bytes) -> int:
-        """Return the author's next sequence number. Stored records that could not be loaded count as used."""
+        """Return the author's next sequence number, skipping those of stored records that could not be loaded."""
         return 1 + max(self.replica.records.last_seq(author), self._last_stored_seq.get(author, 0))
 
     def is_contributor(self, author: bytes) -> bool:
@@ -183,7 +183,7 @@ class Ledger:
 
         Inserting a record can make a contribution visible, so that its delta must be added. Such a contribution is
         always returned, even if its blob is already stored. The stored blob might not be a delta at all: a malicious
-        record could give the hash of the initial weights.
+        record could give the hash of the initial weights as the hash of its delta.
 
         Inserting a record can also hide a contribution, so that its delta must be subtracted. That delta was validated
         when it arrived, so the contribution is returned only if the delta is no longer stored.
@@ -243,7 +243,7 @@ class Ledger:
             self._record_arrival(digest, len(blob))
 
     def recompute(self, excluded_ids: Set[bytes] = frozenset()) -> bool:
-        """Rebuild the accumulator from zero using all visible contributions, and save it if it differs.
+        """Rebuild the accumulator from zero using all visible contributions. Save it if it differs from the old one.
 
         Args:
             excluded_ids: Records to drop, because their blobs are not valid deltas.
@@ -310,7 +310,10 @@ class Ledger:
         self._saved_chunks, self._num_unsaved, self._displaced_ids = chunks, 0, set()
 
     def lookup_digest(self, set_digest: bytes) -> bytes | None:
-        """Return the digest that the accumulator had when the records had `set_digest`. None if that was not recent."""
+        """Return the digest that the accumulator had when the digest of this node's records was `set_digest`.
+
+        Return None unless this node held exactly that record set recently.
+        """
         entry = self._history.get(set_digest)
         return None if entry is None else entry[0]
 
@@ -346,7 +349,7 @@ class Ledger:
             self.store.blobs.delete(digest)
 
     def _load_and_touch(self, contribution: Contribution) -> PackedDelta:
-        """Load a delta to add or subtract. Mark it as recently received, because peers will soon need it too."""
+        """Load a delta to add or subtract. Mark it as newest to delay its pruning, as peers will soon need it too."""
         delta = self.load_delta(contribution)
         self._record_arrival(contribution.delta_hash, contribution.delta_bytes)
         return delta

@@ -62,7 +62,7 @@ class Node:
     Args:
         name: The display name that peers see.
         offload: Runs blocking work outside the event loop.
-        signer: Knows which records this node has signed. If given, the node reports when another node uses its key.
+        signer: Knows which records this node has signed. If given, this node reports any other node that uses its key.
     """
 
     def __init__(
@@ -144,7 +144,7 @@ class Node:
         self.admission.buckets.append(bucket)
 
     async def publish(self, record: Record, blobs: dict[bytes, bytes]) -> None:
-        """Store a record that this node signed, with its deltas (`blobs`, keyed by hash). Then send it to peers.
+        """Store a record that this node signed, and the deltas in `blobs` (keyed by hash). Send the record to peers.
 
         Raises:
             BlobMissing: The record removes a delta that no reachable node still stores. Nothing is published.
@@ -154,8 +154,8 @@ class Node:
     async def bootstrap(self, contacts: tuple[PeerAddress, ...]) -> int:
         """Introduce this node to the peers in `contacts`, and catch up with the peers and buckets that respond.
 
-        A node without records downloads a snapshot first. Gossip is suspended during the download, because it would
-        fetch the deltas that the snapshot already includes. If no snapshot is available, gossip fetches all deltas.
+        A node without records downloads a snapshot first. Gossip is suspended meanwhile, because gossip would fetch the
+        deltas that the snapshot already includes. If no snapshot is available, gossip fetches all deltas.
 
         Returns:
             The number of contacts and buckets that responded.

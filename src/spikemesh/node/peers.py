@@ -1,8 +1,8 @@
 """The peer table: addresses, reachability and retry times of the peers that a node knows.
 
-A peer is *confirmed* once it has responded to this node or greeted it with a `Hello` message. It is *lost* if it is
-confirmed but currently unreachable. A *contributor* is a peer that has published a weight update that is part of the
-merged model. *Records* are the signed messages with which nodes publish such updates.
+A peer is *confirmed* once it has responded to this node or has sent this node a `Hello` message (a *greeting*). A peer
+is *lost* if it is confirmed but currently unreachable. A *contributor* is a peer that has published a weight update
+that is part of the merged model. *Records* are the signed messages with which nodes publish such updates.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class PeerTable:
     def add(self, address: PeerAddress, *, secondhand: bool = False) -> None:
         """Add a peer or update its address.
 
-        A `secondhand` address was reported by another peer and may be forged. It is ignored if the peer is reachable.
+        A `secondhand` address was reported by a third node and may be forged. It is ignored if the peer is reachable.
         If the peer is lost, the secondhand address is tried in addition to the confirmed address.
         """
         if address.id == self._own_id:
@@ -101,7 +101,7 @@ class PeerTable:
 
         An unconfirmed peer is evicted if possible. If there is none and the new address is `secondhand`, nobody is
         evicted. A peer that contacts us directly always gets a slot, even at the expense of a confirmed peer.
-        Otherwise, an attacker could lock out new peers by filling the table with fake identities.
+        Without this rule, an attacker could lock out new peers by filling the table with fake identities.
 
         Contributors are evicted only as a last resort.
         """
@@ -163,9 +163,9 @@ class PeerTable:
     def choose_lost(self) -> Peer | None:
         """Return a random lost peer to redial regardless of its retry time, or None.
 
-        Every node calls this at regular intervals. The more of its peers are lost, the more likely it is to get one.
-        If many are lost, this node's own network has probably failed, and frequent attempts notice its recovery
-        quickly. If a single peer has left for good, each node dials it only rarely.
+        Every node calls this at regular intervals. The more peers are lost, the more likely this is to return a peer.
+        If many are lost, this node's own network has probably failed, and frequent attempts quickly detect when the
+        network is back. If a single peer has left for good, each node dials that peer only rarely.
 
         With `lost` and `reachable` as peer counts, the probability is `2 * lost / (lost + reachable)`, capped at 1.
         """
@@ -177,8 +177,8 @@ class PeerTable:
     def record_success(self, peer_id: bytes) -> None:
         """Mark a peer as reachable.
 
-        This is also called when the peer greets this node. Even a peer behind NAT, which cannot be dialed, is then
-        reachable, because requests to it reuse the connection that it opened.
+        This is also called when the peer greets this node. A peer behind NAT cannot be dialed, but it is reachable
+        after its greeting, because this node sends requests over the connection that the peer opened.
         """
         if (peer := self.get(peer_id)) is not None:
             peer.failures, peer.retry_at_s, peer.is_reachable, peer.confirmed_address = 0, 0.0, True, peer.address
@@ -196,7 +196,7 @@ class PeerTable:
                 self._events.emit(PeerConnected(peer=peer_id.hex(), name=peer.name))
 
     def throttle(self, peer_id: bytes) -> None:
-        """Refuse a peer's records for `THROTTLE_S`, because it sent an invalid record. Honest nodes never send one."""
+        """Refuse a peer's records for `THROTTLE_S`, because it sent an invalid record, which no honest node does."""
         if (peer := self.get(peer_id)) is not None:
             peer.throttled_until_s = self._clock.monotonic_s() + THROTTLE_S
 
@@ -209,7 +209,7 @@ class PeerTable:
     def record_failure(self, peer_id: bytes) -> None:
         """Mark a peer as unreachable, and schedule a retry with exponential backoff and jitter.
 
-        This also forgets which records were exchanged with the peer (`Peer.sync`), because it may have restarted.
+        This also forgets which records were exchanged with the peer (`Peer.sync`), because the peer may have restarted.
         """
         if (peer := self.get(peer_id)) is not None:
             wait_s = min(MAX_RETRY_S, FIRST_RETRY_S * 2.0 ** min(peer.failures, 10)) * self._rng.uniform(0.5, 1.0)

@@ -16,8 +16,8 @@ that all peers have adopted goes unnoticed.
 
 Nodes delete old deltas to save space, so a recompute may have to download them. It does so only if the accumulator came
 from a snapshot, and only if the missing deltas fit in the space for deltas (`Ledger.retention_bytes`). A node that
-added up its accumulator itself skips the recompute if a delta is missing. By reporting false mismatches, an attacker
-can therefore only make such a node reread its stored deltas once per day.
+added up its accumulator itself skips the recompute if a delta is missing. An attacker who reports false mismatches thus
+cannot make such a node download anything. At worst, the node rereads its stored deltas once per day.
 """
 
 from __future__ import annotations
@@ -38,12 +38,15 @@ from spikemesh.units import format_bytes
 
 FIRST_PAUSE_S = 60.0
 MAX_PAUSE_S = 86_400.0
-"""Pause after a successful recompute. A failed one is followed by `FIRST_PAUSE_S`, doubling up to this limit."""
+"""Pause after a successful recompute.
+
+After a failed recompute, the pause starts at `FIRST_PAUSE_S` and doubles with each failure, up to this value.
+"""
 
 RESEND_SUSPICION_S = 600.0
 """If peers still lack a record this long after it was first sent, they have probably rejected it."""
 RESEND_SUSPICION_COUNT = 16
-"""Minimum number of times that a record is sent before it triggers a recompute.
+"""A record must also have been sent at least this many times before it triggers a recompute.
 
 Elapsed time alone would give false alarms, because this machine may have been asleep for most of that time.
 """
@@ -60,7 +63,7 @@ class Recomputer:
         self._events, self._clock = events, clock
         self._triggered = asyncio.Event()
         self._sent: dict[bytes, tuple[float, int]] = {}
-        """Maps record id to the time when it was first sent and the number of sends."""
+        """Maps each record's id to the time when the record was first sent and the number of times it was sent."""
         self._suspect_id = b""
         """Id of the contribution that is most likely forged: peers refused it, or the last recompute failed on it."""
 
@@ -121,8 +124,8 @@ class Recomputer:
 
         If that delta is unavailable, the recompute then fails before it has downloaded all the others.
 
-        The exception is another contribution with the same delta hash, which goes before the suspect. A forged record
-        may give the wrong size for a real delta. That delta can be downloaded only with the size from the real record.
+        Any other contribution with the suspect's delta hash goes even earlier. The suspect may be a forgery that gives
+        the wrong size for a real delta, and downloading that delta requires the correct size from the real record.
         """
         suspect = visible.get(self._suspect_id)
         suspect_hash = None if suspect is None else suspect.delta_hash

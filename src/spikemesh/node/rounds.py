@@ -1,11 +1,11 @@
 """Manage a node's training rounds: count them, give the optimizer the latest merged weights, and publish its updates.
 
-A *round* is a number of local training steps. At its end, the node publishes a *contribution*, which is a signed
+A *round* is a number of local training steps. After a round, the node publishes a *contribution*, which is a signed
 *record* that refers to the encoded weight update (the *delta*). The *author* of a record is the node that signed it,
 and each author gives its records consecutive sequence numbers.
 
 The *merged weights* are the initial weights plus the deltas of all *visible* contributions. A contribution is visible
-unless a later record withdraws it, or its author has signed another record with the same sequence number.
+unless a later record withdraws it, or its author has given the contribution's sequence number to a second record too.
 
 Training runs in a worker thread, and picks up new merged weights between steps. `theta` is the flat float32 vector of
 trainable parameters.
@@ -14,7 +14,7 @@ The optimizer state is saved before each contribution is published. After a cras
 last published round. A clean shutdown also saves the state, so training then resumes in the middle of the round.
 
 A key must be used by only one node, because two nodes would repeat each other's sequence numbers. If this node receives
-a record that another node signed with its key, the key is *in use elsewhere*, and this node stops training.
+a record that another node signed with this node's key, the key is *in use elsewhere*, and this node stops training.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from spikemesh.node.signer import Signer
 OWN_RECORDS_TIMEOUT_S = 30.0
 """Timeout for the check that this node's key is not in use elsewhere.
 
-Before its first contribution after startup, the node asks its peers for all records that are signed with its key.
+Before its first contribution after startup, the node asks its peers for all records that are signed with this key.
 """
 
 PAUSE_POLL_S = 1.0
@@ -96,7 +96,7 @@ class OuterOptimizer(Protocol):
 
 
 class TrainingInterrupted(BaseException):
-    """Raised between steps to pause or stop training. It is a `BaseException`, so `except Exception` misses it."""
+    """Raised between steps to pause or stop training. As a `BaseException`, it is not caught by `except Exception`."""
 
 
 def never_pause() -> str:
@@ -235,7 +235,7 @@ class RoundManager:
 
         Returns:
             True if the update was published. False if this node's key is in use elsewhere, or if the model already has
-            the maximum number of contributions (about a million). The node then emits an event that gives the reason.
+            the maximum number of contributions (about a million). In both of these cases, an event gives the reason.
         """
         return await await_uninterrupted(asyncio.ensure_future(self._publish()))
 
@@ -290,7 +290,7 @@ class RoundManager:
     def _save_state(self, seq: int) -> None:
         """Save the optimizer state under the sequence number `seq`, and delete older saved states.
 
-        The state of the last published record is kept too. A restart needs it if record `seq` is never published.
+        The state saved for the last published record is kept too. A restart needs it if `seq` is never published.
         """
         write_file_atomic(self._state_path(seq), iter_tensor_file_parts(self._optimizer.state()))
         needed = self._state_path(seq), self._state_path(self._last_seq)
@@ -319,7 +319,7 @@ def estimate_participation(
 ) -> tuple[int, float, bool]:
     """Estimate how many authors are training, and how far they got ahead while this node trained one round.
 
-    The optimizer uses the result to scale down its update when there are many authors, or when the update is late.
+    The optimizer uses the result to scale down its update when there are many authors, or when they got far ahead.
     Another author is *active* if it has published since this node's previous round started.
 
     Args:
@@ -331,8 +331,8 @@ def estimate_participation(
     Returns:
         A tuple `(num_authors, staleness, is_alone)`.
 
-        `num_authors` is the number of active authors, plus one for this node. If none is active, the reachable peers
-        are counted instead, because they may be about to publish their first updates.
+        `num_authors` is the number of active authors, plus one for this node. If no other author is active, it is the
+        number of reachable peers plus one, because those peers may be about to publish their first updates.
 
         `staleness` is the number of extra rounds that the average active author finished during this node's round. It
         is 0 if they published at most one contribution each, and 2 if they published three each. The average is rounded

@@ -39,7 +39,7 @@ NUM_WELCOME_PEERS = 8
 """Number of random peers that are listed in the reply to a `Hello`.
 
 A `Hello` is the message with which a peer introduces itself. Nodes send it often, so a small sample is enough for them
-to discover each other. The sample is random because all nodes would otherwise connect to the same few peers.
+to discover each other. The sample is random, because a fixed list would make all nodes connect to the same few peers.
 """
 
 MAX_PART_LISTS = 64

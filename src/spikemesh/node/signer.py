@@ -1,7 +1,7 @@
-"""Sign a node's records, and guarantee that it never uses a sequence number twice.
+"""Sign a node's records, and guarantee that the node never uses a sequence number twice.
 
 A *record* is a message that publishes or retracts a weight update. Each key numbers its records consecutively. If a key
-signs two different records with the same number, every node ignores both.
+gives two different records the same sequence number, every node ignores both records.
 
 The signer therefore keeps a log of everything that it has signed. The log is stored next to the key, so it survives if
 the node's database is lost. Each record is logged before any other code sees it, so a crash cannot leave a published
@@ -65,7 +65,10 @@ class Signer:
 
     @property
     def foreign_seq(self) -> int | None:
-        """The sequence number of a record that another node signed with this key, or None. If set, signing stops."""
+        """The sequence number of a record that another node signed with this key, or None if none was seen.
+
+        Once such a record has been seen, `sign` refuses to sign.
+        """
         return None if self._log.foreign is None else self._log.foreign[0]
 
     def sign(self, body: Body) -> Record | None:
@@ -89,9 +92,10 @@ class Signer:
             return record
 
     def detect_duplicate_key(self, records: Iterable[Record]) -> bool:
-        """Check whether another node uses this key, which shows as a record by this key that is not in the log.
+        """Look for a record that is signed with this key but is not in the log. Another node must have signed it.
 
-        If `records` contains such a record, set `foreign_seq` and return True. Once it is set, always return False.
+        If `records` contains such a record, set `foreign_seq` and return True. If `foreign_seq` was already set, return
+        False.
         """
         foreign = next((r for r in records if r.author == self.identity.id and r.id not in self._ids), None)
         if foreign is None:
@@ -112,7 +116,7 @@ class Signer:
             if path.read_bytes() != self._log.to_bytes():
                 raise StoreBusy(
                     f"{path} was modified by another process: a second node is running in this folder, possibly on "
-                    "another machine. Stop one of them, or choose another folder."
+                    "another machine. Stop one of the two nodes, or choose another folder."
                 )
         write_file_atomic(path, log.to_bytes())
         self._log = log

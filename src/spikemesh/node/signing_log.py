@@ -24,7 +24,7 @@ class SigningLog:
         records: The (sequence number, id) of every record that this node signed.
         newest: The last signed record, encoded in full. If the node crashes after signing a record but before storing
             it in its database, it restores the record from here.
-        foreign: The (sequence number, id) of a record that another node signed with the same key, if one was seen.
+        foreign: The (sequence number, id) of a record that another node signed with this node's key, or None.
     """
 
     records: tuple[tuple[int, bytes], ...] = ()

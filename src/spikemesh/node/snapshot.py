@@ -8,7 +8,7 @@ in *pieces*: one with all records, and one for each fixed-size slice (*chunk*) o
 Without the deltas, a node cannot verify that the accumulator is their sum. It therefore first asks other peers for
 *attestations*. An attestation is a peer's signed statement of which accumulator it has for the snapshot's records. The
 node then downloads the pieces from several peers that make the same offer, and verifies the signature of every record.
-Finally, it *adopts* the snapshot by merging it into its own state.
+Finally, the node *adopts* the snapshot by merging the snapshot into its own state.
 
 These checks catch faulty peers, but not a determined attacker. Anyone who can join the run can create many keys, and
 use them to attest to a forged accumulator. See SECURITY.md.
@@ -49,7 +49,7 @@ Fetch = Callable[[bytes, int], Awaitable[bytes]]
 ATTESTATION_TIMEOUT_S = 3.0
 """Timeout for requesting an attestation.
 
-It is short because some peers cannot be reached, for example behind NAT, and waiting for them delays training.
+It is short because some peers, such as those behind NAT, cannot be reached, and waiting for them delays training.
 """
 
 
@@ -62,8 +62,8 @@ async def request_offer(
 ) -> Snapshot:
     """Request an offer from `peer` and validate it.
 
-    `set_digest` asks for the snapshot whose records have that digest. A peer that no longer has it offers its newest
-    one.
+    `set_digest` asks for the snapshot whose records have that digest. A peer that no longer has that snapshot offers
+    its newest snapshot instead.
     """
     request = GetSnapshot(run_id=ledger.run_id, preferred_set_digest=set_digest)
     offer = await call_peer(transport, peer, request, Snapshot, timeout_s)
@@ -122,7 +122,8 @@ def get_pending_snapshot(store: NodeStorage) -> bytes | None:
 class SnapshotDownload:
     """A resumable download of one snapshot's pieces, which are cached on disk.
 
-    All `sources` offer the same snapshot. Each piece starts with the next source in turn, and falls back on the others.
+    All `sources` offer the same snapshot. They take turns at being asked first for a piece. If that source fails to
+    deliver the piece, the other sources are asked.
     """
 
     def __init__(
@@ -181,12 +182,12 @@ class Votes:
 def is_trusted(ledger: Ledger, own_id: bytes, votes: Votes) -> bool:
     """Decide whether `votes` justify adopting an accumulator that cannot be checked against its deltas.
 
-    An agreeing vote from the *founder* (the run's creator) is always sufficient. Otherwise, each node's vote is
-    weighted by the number of its contributions in this node's model. The agreeing nodes must hold more than half of the
-    total weight, not counting this node's own. In both cases, contradicting votes make no difference.
+    An agreeing vote from the *founder* (the run's creator) is always sufficient. Without the founder, each node's vote
+    is weighted by the number of its contributions in this node's model. The agreeing nodes must hold more than half of
+    the total weight, not counting this node's own weight. Both of these tests ignore contradicting votes.
 
-    A new node has no contributions in its model, so it cannot weight the votes, and it has no state to lose. It trusts
-    any offer that no vote contradicts.
+    A new node has no contributions in its model, so it cannot weight the votes, and it has no state to lose. Unless the
+    founder agrees, a new node trusts an offer only if no vote contradicts the offer. It needs no agreeing votes.
 
     This rule does not stop an attacker, who can gain the majority by publishing many near-zero updates. See
     docs/design/threat-model.md.

@@ -23,15 +23,19 @@ IN_USE_S = 30.0
 """An offer is in use for this long after its last request, and is not evicted meanwhile.
 
 At most `MAX_OFFERS` offers are kept. If all are in use, a joining node gets the newest of them instead of a fresh one.
-Otherwise, each joining node could evict the snapshot that an earlier node is still downloading.
+Without this rule, each joining node could evict the snapshot that an earlier node is still downloading.
 """
 MAX_OFFER_AGE_S = 1800.0
-"""Age after which an offer can be evicted even while in use, so that a peer cannot keep an old one alive forever."""
+"""Age after which an offer can be evicted even while in use, so that a peer cannot keep it alive forever."""
 
 
 @dataclass
 class _Offer:
-    """The data of one snapshot. A chunk takes extra memory only after the node's own copy of it has changed."""
+    """The data of one snapshot.
+
+    The offer shares its chunks with the node's accumulator. A chunk takes extra memory only once the accumulator has
+    replaced that chunk with a newer version.
+    """
 
     message: Snapshot
     records: bytes
@@ -51,7 +55,10 @@ class SnapshotServer:
         self._offers: OrderedDict[bytes, _Offer] = OrderedDict()
 
     def offer(self, set_digest: bytes | None = None) -> Snapshot:
-        """Return the offer whose records have the digest `set_digest`, or else the most current offer possible."""
+        """Return the offer whose records have the digest `set_digest`. If there is none, offer the current state.
+
+        If a new offer is needed but all `MAX_OFFERS` existing offers are in use, return the newest of those instead.
+        """
         now_s = self._clock.monotonic_s()
         offer = self._offers.get(set_digest or b"") or self._get_newest(now_s)
         offer.last_used_s = now_s

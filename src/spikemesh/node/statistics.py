@@ -33,11 +33,11 @@ class Regression(msgspec.Struct, frozen=True, kw_only=True):
     loss_after_nats: float
     num_contributions: int
     contributions: tuple[str, ...]
-    """The first few of the new contributions. Each is its author's id and its sequence number, joined by ":"."""
+    """The first few of the new contributions, each as "author id:sequence number"."""
 
 
 class DatasetStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """The part of the dataset that a node trains on, and how much of it the node has seen, summed across restarts."""
+    """The part of the dataset that a node trains on, and how much of that part the node has seen over all sessions."""
 
     path: str
     """The dataset's path, or "" for the default dataset (Python's standard library)."""
@@ -142,7 +142,7 @@ class ThroughputMeter:
         return _median_high(self._tokens_per_s) if self._tokens_per_s else 0.0
 
     def estimate_remaining_s(self, num_rounds: int) -> float | None:
-        """Return the estimated duration of `num_rounds` rounds, or None before the first has ended."""
+        """Return the estimated duration of `num_rounds` rounds, or None if no round has been recorded yet."""
         return num_rounds * _median_high(self._durations_s) if self._durations_s else None
 
 
@@ -162,7 +162,10 @@ class BucketStatistics(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a node at one moment. Sent and received bytes include protocol overhead and earlier sessions."""
+    """The state of a node at one moment.
+
+    `sent_bytes` and `received_bytes` include protocol overhead, and the traffic from before the node last restarted.
+    """
 
     time_s: float
     """When the statistics were taken, as Unix time."""
@@ -205,13 +208,13 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     authors_missing_deltas: tuple[str, ...] = ()
     """Authors of contributions that are not applied yet, because their deltas are unavailable."""
     equivocating_authors: tuple[str, ...] = ()
-    """The first few authors who signed two records with the same sequence number. Nodes ignore both records."""
+    """The first few authors who gave two of their records one sequence number. Nodes ignore both records."""
     num_equivocating: int = 0
     """Total number of authors who reused a sequence number, including those that `equivocating_authors` omits."""
     has_duplicate_key: bool = False
     """Whether this node stopped training because another node signs records with the same key."""
     excluded_contributions: tuple[str, ...] = ()
-    """This node's contributions that are not in the merged model, as "sequence number: reason"."""
+    """This node's contributions that are not in the merged model, each as "sequence number: reason"."""
     buckets: tuple[BucketStatistics, ...] = ()
     volunteer: VolunteerStatistics | None = None
     dataset: DatasetStatistics | None = None

@@ -3,8 +3,8 @@
 A small blob is downloaded in one request. A blob larger than `PART_BYTES` is downloaded in parts from several peers
 (its *sources*) at once, and each part is verified on arrival:
 
-1. Every source is asked for its *part list*, which holds the hash of each part. Sources with the same list form a
-   group.
+1. Every source is asked for its *part list*, which holds the hash of each part. Sources whose lists are identical form
+   a group.
 2. The parts are downloaded from one group. A peer that sends a part with the wrong hash is dropped, and the part is
    requested from another peer.
 3. The assembled blob is checked against its hash. If it does not match, the part list was forged, so the whole group is
@@ -127,7 +127,7 @@ class Downlink:
 
     def __init__(self) -> None:
         self.slow_peers = set[bytes]()
-        """Ids of the peers that missed their deadline when they were last asked for a blob."""
+        """Ids of the peers that missed the deadline of this node's latest blob request to them."""
         self._in_flight_bytes, self._bytes_per_s = 0, float(MIN_BYTES_PER_S)
 
     def deadline_s(self, num_bytes: int) -> float:
@@ -150,7 +150,7 @@ class Downlink:
 
     @contextlib.contextmanager
     def track(self, num_bytes: int) -> Iterator[None]:
-        """Count `num_bytes` as in flight during the block, and update the speed estimate when it ends."""
+        """Count `num_bytes` as in flight during the `with` block. When the block ends, update the speed estimate."""
         now_s = asyncio.get_running_loop().time
         start_s, self._in_flight_bytes = now_s(), self._in_flight_bytes + num_bytes
         try:
@@ -191,7 +191,7 @@ async def fetch_blob(
 
     Raises:
         BlobPruned: No source delivered the blob, and at least one replied that it does not have it.
-        PeerUnreachable: No source delivered the blob for any other reason.
+        PeerUnreachable: No source delivered the blob, and none replied that it lacks the blob.
     """
     errors: list[SpikemeshError] = []
     if num_bytes > PART_BYTES:
@@ -270,7 +270,8 @@ async def _fetch_part(
     part = await call_peer(transport, peer, message, BlobPart, timeout_s)
     if part.total_bytes != num_bytes or len(part.data) != length:
         raise InvalidData(
-            f"peer {peer} sent {len(part.data)} of {part.total_bytes} bytes, expected {length} of {num_bytes}"
+            f"peer {peer} sent {len(part.data)} bytes of a {part.total_bytes}-byte blob, "
+            f"expected {length} bytes of a {num_bytes}-byte blob"
         )
     return part.data
 
@@ -323,7 +324,7 @@ class _MultipartDownload:
         return reply.hashes
 
     async def _fetch_parts(self, hashes: tuple[bytes, ...], peers: list[PeerAddress]) -> bytes | None:
-        """Download and concatenate all parts. Return None if every peer is dropped before the end."""
+        """Download and concatenate all parts. Return None if all `peers` fail while parts are still missing."""
         parts = {
             n: data for n, part_hash in enumerate(hashes) if (data := await self._cache.get(part_hash)) is not None
         }
@@ -355,7 +356,7 @@ class _MultipartDownload:
         requested_from: dict[int, set[bytes]],
         parts: dict[int, bytes],
     ) -> None:
-        """Download parts from `peer` until none is missing or the peer fails.
+        """Download parts from `peer` until no part is missing or the peer fails.
 
         The worker first requests parts that no peer has been asked for. When none are left, it requests parts that
         other peers have been asked for but have not delivered, so that a slow peer cannot stall the download.
@@ -375,7 +376,7 @@ class _MultipartDownload:
             try:
                 data = await _fetch_part(self._transport, peer, self._digest, offset, length, self._num_bytes)
                 if blake3(data).digest() != hashes[index]:
-                    raise InvalidData(f"part {index} from peer {peer} does not match the hash that it listed")
+                    raise InvalidData(f"part {index} from peer {peer} does not match the peer's own part list")
             except (PeerUnreachable, InvalidData) as error:
                 if active.pop(peer.id, None) is not None:
                     self._errors.append(error)

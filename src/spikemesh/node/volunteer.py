@@ -1,7 +1,7 @@
 """The training loop of a node: train for a round, publish the update, and repeat until the run is complete.
 
-As in DiLoCo, a *round* consists of many local (*inner*) optimizer steps, and the *outer optimizer* turns their result
-into one update. The *merged* weights include the updates of all nodes.
+As in DiLoCo, a *round* consists of many local (*inner*) optimizer steps, and the *outer optimizer* turns the result of
+these steps into one update. The *merged* weights include the updates of all nodes.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ class Trainer(OuterOptimizer, Protocol):
         Args:
             num_steps: The steps that remain in this round.
             progress: Completed fraction of the run at the first step, from 0 to 1.
-            poll: Called between steps. If it returns new merged weights instead of None, pass them to `rebase`.
-            on_step: Called with the metrics of each step.
+            poll: Call this between steps. If it returns new merged weights instead of None, pass them to `rebase`.
+            on_step: Call this with the metrics of each step.
         """
 
 
@@ -146,7 +146,7 @@ class Volunteer:
         return self._dataset and self._dataset.add_progress(self._step, self._num_tokens, self._losses)
 
     async def _evaluate(self) -> None:
-        """At the start of a round, measure the merged model's held-out loss, and report it if it has risen."""
+        """At the start of a round, measure the merged model's held-out loss. Emit an event if the loss has risen."""
         if self._trainer.round_steps == 0:
             records = self._rounds.records
             if (loss := await self._training_offload(self._trainer.evaluate)) is not None:

@@ -41,7 +41,7 @@ class NodeContext:
         ledger: The node's records, and its accumulator (the exact sum of all updates).
         admission: Validates received records and adds them to the ledger.
         snapshots: Serves copies of the ledger's state to joining nodes.
-        recomputer: Rebuilds the accumulator when a peer disagrees with it.
+        recomputer: Rebuilds the accumulator when a peer has a different one for the same records.
         offload: Runs blocking work outside the event loop.
     """
 

@@ -9,7 +9,7 @@ node's signed statement of which accumulator it has for a given set of records. 
 
 The run's folder in the bucket has this layout:
 
-    genesis                              the run's description, whose hash is the folder's name
+    genesis                              the run's description; its hash is the name of the run's folder
     blobs/<hash>                         deltas, the initial weights and snapshot pieces
     records/<author>/<seq>-<id>          one signed record per object
     snapshots/<rank>-<hash>              an offer (rank = 2**40 - number of records, so the newest sorts first)
@@ -65,8 +65,8 @@ MAX_DOWNLOADS_PER_POLL = 1024
 RECHECK_PROBABILITY = 0.1
 """Chance per poll of rereading the attestations of a snapshot that two nodes have already attested to.
 
-Those two nodes may have colluded, and an honest node may have contradicted them since. Only a node that copied its own
-accumulator from a snapshot rereads them, because only such a node can have adopted a forgery.
+Those two nodes may have colluded, and an honest node may have contradicted them since. A node rereads attestations only
+if it copied its own accumulator from a snapshot, because no other node can have adopted a forgery.
 """
 MAX_OFFERS = 4
 MAX_WANTED = 16
@@ -81,7 +81,7 @@ SNAPSHOT_EVERY = 64
 """A node writes a new snapshot only if it has at least this many more records than the bucket's newest snapshot."""
 MAX_CONCURRENT_READS = 4
 FAILURES_BEFORE_SNAPSHOT = 3
-"""Number of failed attempts to add one record, after which the node tries a snapshot instead."""
+"""After this many failed attempts to add the same record, the node tries to load a snapshot instead."""
 MAX_RETRY_ENTRIES = 65_536
 """Maximum number of failed records whose retry times are remembered."""
 MAX_BACKOFF_EXPONENT = 8
@@ -195,7 +195,7 @@ class BucketBackend:
     async def _list_authors(self) -> list[bytes]:
         """Return the authors that this node knows, plus one page of the bucket's authors.
 
-        Each call reads the next page.
+        Each call reads the page after the one that the previous call read.
         """
         page = await self._client.list_page("records", self._author_cursor, MAX_AUTHORS_PAGE)
         self._author_cursor = page[-1][0] if len(page) == MAX_AUTHORS_PAGE else ""
@@ -239,7 +239,10 @@ class BucketBackend:
             self._update_backoff(record_id, record_id in local_ids)
 
     def _is_behind(self) -> bool:
-        """Return whether adding a record keeps failing. If its delta was deleted everywhere, only a snapshot helps."""
+        """Return whether adding some record keeps failing, which suggests that this node needs a snapshot.
+
+        The record's delta may have been deleted everywhere, and a snapshot does not require the delta.
+        """
         failure_counts = [
             failures
             for failures, retry_poll in self._retries.values()
@@ -305,7 +308,7 @@ class BucketBackend:
             if isinstance(record.body, Contribution) and record.id in self._ledger.replica.records.visible:
                 blob = await self._read_local_blob(record.body.delta_hash)
                 if blob is None:
-                    continue  # The delta is gone here, so other nodes must get this contribution from a snapshot.
+                    continue  # This node no longer has the delta. Others must get the contribution from a snapshot.
                 await self._client.put(f"blobs/{record.body.delta_hash.hex()}", blob)
             await self._client.put(f"records/{record.author.hex()}/{record.seq:07d}-{record.id.hex()}", record.wire)
             self._ids_in_bucket.add(record.id)
@@ -348,7 +351,10 @@ class BucketBackend:
         return offers
 
     async def _maintain_snapshots(self) -> None:
-        """Attest to each snapshot whose exact records this node held recently. Write a new snapshot if all are old."""
+        """Attest to each snapshot whose exact records this node held recently.
+
+        Also write a new snapshot if this node has many more records than the bucket's newest snapshot.
+        """
         offers = await self._list_offers()
         for offer in offers:
             local_digest = self._ledger.lookup_digest(offer.set_digest)
@@ -389,7 +395,7 @@ class BucketBackend:
     async def adopt_snapshot(self) -> bool:
         """Download a snapshot that `is_trusted` accepts and merge it into this node. Return False if that fails.
 
-        Snapshots with two or more attestations are preferred, and then newer ones.
+        Snapshots with two or more attestations are tried first. Ties go to the newer snapshot.
         """
         try:
             offers = [(offer, await self._collect_votes(offer)) for offer in await self._list_offers()]
@@ -405,7 +411,10 @@ class BucketBackend:
         return False
 
     async def _collect_votes(self, offer: Snapshot) -> Votes:
-        """Read the attestations of the run's creator, the most active authors and a limited number of others."""
+        """Read the attestations for the offer's records.
+
+        The signers considered are the run's creator, the most active authors and a limited number of other nodes.
+        """
         folder = f"attestations/{offer.set_digest.hex()}"
         top_authors = sorted(self._ledger.replica.records.num_visible.items(), key=lambda item: -item[1])
         names = [

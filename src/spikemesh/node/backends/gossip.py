@@ -1,7 +1,7 @@
 """The peer-to-peer sync backend, which spreads records by gossip.
 
 A *record* is a signed message that adds or removes a weight update (a *delta*), and its *author* is the key that signed
-it. Received records go through *admission*, which validates them, downloads their deltas and stores both.
+it. Received records go through *admission*, which validates and stores them, and downloads their deltas.
 
 New records are *pushed* to a few peers immediately. In addition, once per period the node *reconciles* with a random
 peer: the two compare all of their records and exchange what is missing (anti-entropy). Both a push and a reconciliation
@@ -41,7 +41,7 @@ DISCOVERY_PROBABILITY = 0.25
 """Chance per period of also greeting a peer that is not yet known to be reachable."""
 
 MIN_CONTRIBUTORS = 2
-"""When a contributor pushes records, at least this many recipients are contributors too, if it knows that many."""
+"""A contributor includes at least this many other contributors in each push's recipients, if it knows enough."""
 
 CONTRIBUTOR_PROBABILITY = 0.5
 """Chance that a contributor picks its reconciliation partner from the other contributors instead of all peers."""
@@ -56,8 +56,8 @@ an outage would therefore be slow to notice that the outage is over. Short, freq
 MAX_PUSHED_AUTHORS = 64
 """Maximum number of authors whose records are sent in one push.
 
-Records of further authors are not pushed. A node receives records from that many authors at once only while it is
-catching up, and in that case its peers already have the records.
+Records of further authors are not pushed. Only a node that is catching up receives records from so many authors at
+once, and the peers of such a node already have those records.
 """
 
 MAX_INBOX = 32
@@ -70,7 +70,10 @@ NUM_OWN_RECORD_PEERS = 8
 """Number of peers to ask for records signed with this node's key, to find out whether another node uses the key."""
 
 MAX_SYNC_STATES = 32
-"""Maximum number of peers whose exchange progress (`SyncState`) is kept. The longest silent is forgotten first."""
+"""Maximum number of peers whose exchange progress (`SyncState`) is kept.
+
+Beyond this limit, the node forgets its progress with the peer that has been silent the longest.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -105,7 +108,7 @@ class GossipBackend:
         self._transport, self._rng, self._events = transport, rng, context.events
         self._has_new_records = asyncio.Event()
         self._updated_authors: dict[bytes, None] = {}
-        # Has a key for each peer with an exchange in progress. The value lists the authors to push when it ends.
+        # Has a key for each peer with an exchange in progress. The value lists authors to push after that exchange.
         self._active_exchanges: dict[bytes, dict[bytes, None]] = {}
         self._inbound: asyncio.Queue[tuple[Peer, tuple[bytes, ...], bool]] = asyncio.Queue()
         self._inbox_slots, self._admission_slots = FairSlots(MAX_INBOX), FairSlots(MAX_ADMISSIONS)
@@ -113,7 +116,10 @@ class GossipBackend:
         self.diverged: set[bytes] = set()
 
     def announce(self, records: Sequence[Record]) -> None:
-        """Schedule a push of `records`. A push syncs by author, so only their authors need to be remembered."""
+        """Schedule a push of `records`.
+
+        A push sends a peer whatever it lacks from the given authors, so this method remembers only the authors.
+        """
         self._updated_authors.update(dict.fromkeys(record.author for record in records))
         self._has_new_records.set()
 
@@ -137,7 +143,7 @@ class GossipBackend:
         """Pick up to `count` random peers.
 
         If this node is a contributor, the result includes at least `min_contributors` other contributors, provided that
-        enough are known. Otherwise, an attacker with many fake identities could make up the whole sample. A contributor
+        enough are known. Without this rule, an attacker's fake identities could make up the whole sample. A contributor
         that has been slow to deliver deltas does not count toward the minimum.
         """
         chosen = self._peers.choose(count)
@@ -212,11 +218,11 @@ class GossipBackend:
     async def exchange(self, peer: Peer, authors: tuple[bytes, ...] = ()) -> bool:
         """Exchange sync messages with one peer until neither side has more to send.
 
-        A peer that is new, or whose last request failed, may not know this node and is greeted first.
+        If the peer is new, or the last request to it failed, it may not know this node and is greeted first.
 
         Args:
-            peer: The peer to sync with. If an exchange with it is in progress, `authors` are queued until that ends.
-            authors: Sync only these authors' records. If empty, sync every difference.
+            peer: The peer to sync with. If an exchange with it is in progress, `authors` are synced after that one.
+            authors: Sync only these authors' records. If empty, sync the records of all authors.
 
         Returns:
             False if the exchange failed.
@@ -266,7 +272,7 @@ class GossipBackend:
         return True
 
     def handle_sync(self, peer_id: bytes, message: SyncMessage) -> Message:
-        """Return the reply to a peer's sync message, and queue its records for admission."""
+        """Return the reply to a peer's sync message, and queue the message's records for admission."""
         peer = self._peers.get(peer_id)
         if peer is None:
             return Refusal(reason="unknown peer", text="send a Hello message first")
@@ -294,7 +300,10 @@ class GossipBackend:
             await self._admission.admit(reply.records, peer.address)
 
     def _update_sync_state(self, peer: Peer, message: SyncMessage) -> None:
-        """Update the peer's sync state. Beyond `MAX_SYNC_STATES` peers, reset the state of the longest silent peer."""
+        """Update the peer's sync state.
+
+        If more than `MAX_SYNC_STATES` peers have one, reset the state of the peer that has been silent the longest.
+        """
         peer.sync = receive_sync_message(peer.sync, message)
         peer.last_seen_s, peer.set_digest = self._clock.monotonic_s(), message.set_digest
         self._recent_peers[peer.address.id] = peer
