@@ -2,7 +2,7 @@
 
 A `Datastore` is an index of the reference text. The *context* is the prompt plus the bytes generated so far. The
 datastore finds the *match*, the longest suffix of the context that occurs in the reference text. It counts how often
-each byte x followed the match there, and mixes these counts with the model's probabilities:
+each byte x follows the match in the reference text, and mixes these counts with the model's probabilities:
 
     p(x) = (count(x) + escape * model(x)) / (occurrences of the match + escape)
     escape = (number of distinct next bytes) * (BREAK_EVEN_MATCH / match length)**3
@@ -42,7 +42,7 @@ class Datastore:
     def __init__(self, text: bytes) -> None:
         """Build the index, which takes about half a second per megabyte.
 
-        Newlines are prepended to the text, so that even its first byte has `MAX_MATCH` bytes before it.
+        Newlines are prepended to the text, so that even the text's first byte is preceded by `MAX_MATCH` bytes.
         """
         if len(text) > self.MAX_BYTES:
             raise ValueError(f"a datastore can hold at most {self.MAX_BYTES} bytes, got {len(text)}")

@@ -2,14 +2,14 @@
 
 A model consists of *populations* (layers of spiking neurons) and sparse weight matrices, whose nonzero weights are the
 *synapses*. Every matrix takes spikes as its input, so the engine needs no matrix multiplication. For each neuron that
-fired, it adds the weights of that neuron's outgoing synapses to their targets.
+fired, the engine adds the weight of each outgoing synapse to the input of that synapse's target neuron.
 
 Batches of fewer than 8 texts use *push* mode, which does this for one text at a time. Larger batches use *pull* mode,
 in which each target neuron sums over its incoming synapses for 32 texts at once (see `kernels.spiking.events`). A
 text's logits are bit-identical in both modes and do not depend on the rest of the batch.
 
 Some models have a *copy head*. It finds earlier occurrences of the most recent bytes, and raises the logits of the
-bytes that followed those occurrences.
+bytes that followed those occurrences. In tensor names, the copy head is called `recall`.
 
 Shapes: B texts in a batch, L tokens (bytes), N neurons in a population.
 
@@ -101,7 +101,7 @@ class EventEngine:
 
     @property
     def num_bytes(self) -> int:
-        """The memory used by the synapses. It includes a second copy once a session has used pull mode."""
+        """The bytes of memory that the synapses use. After the first use of pull mode, this includes a second copy."""
         runners = [runner for runner in (self._push, self._pull) if runner is not None]
         return sum(synapses.num_bytes for runner in runners for synapses in runner.network.synapses)
 
@@ -131,8 +131,8 @@ class Session:
 
         Args:
             tokens: Bytes [B].
-            generated: Whether the model produced these tokens. If so, the copy head does not copy from generated text,
-                and does not copy the same passage twice. Otherwise generation would soon get stuck in a loop.
+            generated: Whether the model produced these tokens. The copy head does not copy from generated text, and
+                does not copy the same passage twice. Without these limits, generation would soon get stuck in a loop.
 
         Returns:
             The logits [B, 256] of the next token. The next call overwrites this array.
@@ -140,7 +140,7 @@ class Session:
         token_array = np.asarray(tokens)
         self._num_generated = self._num_generated + 1 if generated else 0
         if token_array.shape != (self.batch_size,) or not ((token_array >= 0) & (token_array < VOCAB_SIZE)).all():
-            raise ValueError(f"expected {self.batch_size} tokens of 0..255, got {token_array!s:.100}")
+            raise ValueError(f"expected {self.batch_size} tokens in the range 0..255, got {token_array!s:.100}")
         self._tokens.reshape(-1)[: self.batch_size] = token_array
         for token, state, logits, size in zip(self._tokens, self._states, self._logits, self._group_sizes, strict=True):
             self._runner.step(

@@ -46,8 +46,8 @@ def sample(
         top_k: Sample only from this many of the most likely bytes. 0 disables the limit.
         top_p: Sample only from the most likely bytes whose probabilities add up to `top_p` (nucleus sampling).
         stop: End just before the first occurrence of any of these strings.
-        datastore: An indexed reference text. If the latest bytes also occur in that text, the bytes that follow them
-            there become more likely.
+        datastore: An indexed reference text. If the latest bytes also occur in the reference text, the bytes that
+            follow those occurrences become more likely.
 
     Raises:
         ValueError: An argument is out of range, or a stop string is empty.

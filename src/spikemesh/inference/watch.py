@@ -102,8 +102,8 @@ def watch(
     prompt_bytes = prompt or b"\n"
     if len(prompt_bytes) + num_bytes > MAX_BYTES:
         raise ValueError(
-            f"can watch at most {MAX_BYTES:,} bytes, but the prompt has {len(prompt_bytes):,} and the length is "
-            f"{num_bytes:,}. Shorten one of them"
+            f"can watch at most {MAX_BYTES:,} bytes, but the prompt has {len(prompt_bytes):,} bytes and "
+            f"{num_bytes:,} more would be generated. Shorten the prompt or generate fewer bytes"
         )
     session = EventEngine(config, tensors, weight_format=weight_format).new_tracing_session()
     progress.begin("watching", len(prompt_bytes) + num_bytes, "bytes of text")

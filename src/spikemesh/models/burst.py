@@ -41,9 +41,12 @@ PRINTABLE_BYTES = (*b"\t\n\r", *range(ord(" "), ord("~") + 1))
 MAX_NON_ASCII_FRACTION = 0.02
 """A dataset counts as ASCII if at most this fraction of its bytes is outside `PRINTABLE_BYTES`."""
 MAX_COLUMN, COLUMN_DIM = 127, 8
-"""Each position in a line up to `MAX_COLUMN` has an embedding of width `COLUMN_DIM`. Later positions use the last."""
+"""Each position in a line up to `MAX_COLUMN` has an embedding of width `COLUMN_DIM`.
+
+Later positions share the embedding of position `MAX_COLUMN`.
+"""
 MAX_BLOCK_CHANNELS = 1 << 16
-"""The upper limit on the sum of `d_ff` and the number of inputs to a block's fast weights."""
+"""The upper limit on `d_ff + fast_weight_heads * HEAD_INPUTS`. `HEAD_INPUTS` is the input width of one head."""
 
 
 class BurstConfig(ClassicConfig, frozen=True, kw_only=True):
@@ -85,7 +88,7 @@ class BurstConfig(ClassicConfig, frozen=True, kw_only=True):
             raise ValueError(f"d_ff must be at most {limit} with this many fast_weight_heads, got {self.d_ff}")
 
     def adapt_to_data(self, sample: npt.NDArray[np.integer]) -> Self:
-        """Turn off `ascii` unless `sample`, some bytes of the training text, is almost entirely ASCII."""
+        """Turn off `ascii` unless `sample` is almost entirely ASCII. `sample` holds bytes of the training text."""
         is_ascii = np.count_nonzero(np.isin(sample, PRINTABLE_BYTES)) >= (1 - MAX_NON_ASCII_FRACTION) * sample.size
         return self if is_ascii else self.replace(ascii=False)
 
@@ -119,7 +122,7 @@ class BurstConfig(ClassicConfig, frozen=True, kw_only=True):
     ) -> Iterator[Population | Projection]:
         w_in, hidden = super()._build_block(block, stream, make_population)
         yield w_in
-        if self.fast_weight_heads:  # `Graph` requires all projections from `stream` to precede the next population
+        if self.fast_weight_heads:  # `Graph` requires every projection that reads `stream` to come before `hidden`
             fan_in = self._compute_fan_in(self.d_model)
             yield Projection(name=f"{block}.w_memory", sources=(stream,), target=f"{block}.memory", fan_in=fan_in)
         yield hidden

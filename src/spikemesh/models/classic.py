@@ -112,5 +112,5 @@ class ClassicConfig(ModelConfig, frozen=True, kw_only=True):
         yield make_population(name=hidden, size=self.d_ff)
 
     def _compute_fan_in(self, num_inputs: int) -> int:
-        """Return how many of its `num_inputs` possible inputs each neuron is connected to."""
+        """Return how many inputs each neuron is connected to, out of `num_inputs` possible inputs."""
         return compute_fan_in(num_inputs, self.density)

@@ -17,8 +17,8 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
     """The architecture and size of a model.
 
     The config is stored in model files and in the genesis, which is the immutable description of a training run. A
-    config can therefore come from an untrusted peer. Because it decides how much memory is allocated, a subclass must
-    set bounds on every field.
+    config can therefore come from an untrusted peer. The config decides how much memory is allocated, so a subclass
+    must set bounds on every field.
     """
 
     family: ClassVar[str]

@@ -17,9 +17,10 @@ To process a token, compute the residual stream and then run `Graph.parts` in or
 The *readout* is a layer of 256 non-spiking neurons, one per byte. The optional *copy head* raises the logits of bytes
 that followed earlier occurrences of the current context.
 
-The tensor `delay_mix` is the kernel of the causal convolution in the first line. The tensors `recall.*` belong to the
-copy head. The sigmoid of a `leak_logit` tensor is the fraction of its potential that each neuron retains per token. Do
-not rename tensors: their names seed the random masks and the initial weights.
+Three tensor names need explaining. `delay_mix` is the kernel of the causal convolution in the first equation.
+`recall` is the copy head, whose tensors are named `recall.*`. The sigmoid of a `leak_logit` tensor is the fraction of
+its potential that each neuron retains per token. Do not rename tensors: their names seed the random masks and the
+initial weights.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ MAX_WEIGHTS = 1 << 31
 MAX_COPY_LENGTH = 255
 """The upper limit of `CopyHeadSpec.max_match`."""
 RARE_BYTE_DIVISOR = 8
-"""A byte in `Graph.rare_bytes` has this many times fewer synapses in its embedding row and its readout neuron."""
+"""For a byte in `Graph.rare_bytes`, the synapse counts of its embedding row and readout neuron are divided by this."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,8 +103,8 @@ class Projection:
     """A sparse weight matrix `<name>.weight` [outputs, inputs] that maps spikes to a current.
 
     Its input is the concatenated spikes of the populations named in `sources`. In `Graph.parts`, a projection must come
-    after its last source and before the next population. Only the residual stream can be the target of more than one
-    projection.
+    after its last source, with no other population in between. Only the residual stream can be the target of more than
+    one projection.
     """
 
     name: str
@@ -113,7 +114,7 @@ class Projection:
     fan_in: int
     """Synapses per output. The readout neurons of `Graph.rare_bytes` have fewer."""
     gain: float = 1.0
-    """Standard deviation of the output at initialization. For comparison, the embedding starts with 1."""
+    """Standard deviation of the output at initialization. For comparison, that of the embedding is 1."""
 
     @property
     def weight_name(self) -> str:
@@ -155,8 +156,8 @@ class NgramTable:
 class CopyHeadSpec:
     """The size of the copy head, which is implemented in `snn.copy_head`.
 
-    A *match* is an earlier occurrence of the most recent bytes. Each match gets a score, and raises the logit of the
-    byte that followed it according to that score. The head's tensors are:
+    A *match* is an earlier occurrence of the most recent bytes. Each match gets a score. The higher the score, the more
+    the head raises the logit of the byte that followed the match. In tensor names, the copy head is called `recall`:
 
     - `recall.agreement` [max_match]: the log score of a match of each length.
     - `recall.decay_logit`: the logit of the factor by which a score decays per token of distance.

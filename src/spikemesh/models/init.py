@@ -5,15 +5,15 @@ matrix with a fixed random mask, and its unmasked weights are *synapses*. Layers
 real text, because each layer's input depends on the layers before it. Each layer takes three steps:
 
 1. Fluctuation-driven weights (Rossbroich, Gygax & Zenke 2022). Weights have zero mean, so that spikes are caused by
-   fluctuations of the input. Each projection specifies `gain`, the desired standard deviation of its output. To achieve
-   it, the weights get the standard deviation gain / sqrt(fan_in * rate), where `fan_in` is the number of synapses per
-   neuron and `rate` is the firing rate of the inputs.
+   fluctuations of the input. Each projection specifies `gain`, the desired standard deviation of its output. To reach
+   that value, the weights get the standard deviation gain / sqrt(fan_in * rate), where `fan_in` is the number of
+   synapses per neuron and `rate` is the firing rate of the inputs.
 2. Rate calibration. Bisection finds the threshold at which each neuron fires at `target_rate` on the sample. A
    *bursting* neuron emits one spike per multiple of its threshold, up to 3 per token. A threshold near zero would make
-   it emit 3 spikes at almost every token, so such a threshold is raised, even if the neuron then fires too rarely.
-3. Balance under spike-timing-dependent plasticity (STDP, see `snn.plasticity`). Training does not use STDP. It serves
-   only as a criterion for choosing one offset per neuron, which is added to all of the neuron's incoming weights.
-   Bisection finds the offset at which STDP would change the weights least. Step 2 is repeated for every trial offset.
+   the neuron emit 3 spikes at almost every token, so such a threshold is raised, even if the rate then becomes too low.
+3. Balance under spike-timing-dependent plasticity (STDP, see `snn.plasticity`). Each neuron gets one offset, which is
+   added to all of its incoming weights. Bisection finds the offset at which STDP would change the weights least, and
+   repeats step 2 for every trial offset. STDP serves only as this criterion, and training does not use it.
 
 The same config, sample and seed give bit-identical weights on every machine, with any kernel backend and thread count.
 Random numbers come from a counter-based generator, and no result depends on a math library's rounding.
@@ -23,7 +23,7 @@ few rows. Memory holds only one tile, the residual stream and bit-packed spikes,
 
 Two optional parts of a model are written without calibration. *Fast weights* are an associative memory that is updated
 at every token. The *copy head* looks for *matches*, which are earlier occurrences of the most recent bytes. It scores
-each match, and raises the logit of the byte that followed it.
+each match, and raises the logit of the byte that followed the match. In tensor names, the copy head is called `recall`.
 
 Shapes: L tokens per sequence, B sequences in the sample, D model width, N neurons, H fast-weight heads.
 """
@@ -70,9 +70,12 @@ With tiny weights, the gate starts near 0, which means half strength. The weight
 a model file means that there is no synapse.
 """
 MEAN_BURST_SIZE = 2
-"""Typical spikes per burst. To reach `target_rate`, a bursting neuron should fire at `target_rate` / 2 of tokens."""
+"""Typical spikes per burst.
+
+To emit `target_rate` spikes per token, a bursting neuron should fire on a fraction `target_rate / 2` of the tokens.
+"""
 MATCH_LOGIT_RANGE = -4.0, 2.0
-"""Initial log scores of the shortest and the longest match. The lengths in between are interpolated linearly."""
+"""Initial log scores of the shortest and the longest match. The scores of other lengths are interpolated linearly."""
 COPY_DECAY_RATE = 0.002
 """Initial fraction by which a match's score shrinks per token of distance."""
 RATE_STEPS = 12
@@ -181,7 +184,7 @@ class _Initializer:
         channels = np.arange(d_model)
         embedding = self._init_embedding()
         mix = self.writer.sample_normals("delay_mix", range(conv_size), d_model, MIX_STD)
-        mix[channels % conv_size, channels] = 1.0  # channel c starts out dominated by the token c % conv_size steps ago
+        mix[channels % conv_size, channels] = 1.0  # at first, channel c mostly sees the token (c % conv_size) steps ago
         self.writer.put("delay_mix", 0, mix)
         u = _convolve_embeddings(embedding, mix, self.tokens)
         context = np.pad(self.tokens.T, ((self.graph.history_length, 0), (0, 0)), constant_values=-1)
@@ -192,7 +195,11 @@ class _Initializer:
         return u
 
     def _init_embedding(self) -> Floats:
-        """Write and return the embedding. A dense one is N(0, 1), and a sparse one is scaled to the same row norm."""
+        """Write and return the embedding.
+
+        A dense embedding is sampled from N(0, 1). A sparse embedding gets larger values, so that its rows have the same
+        expected norm as dense rows.
+        """
         name, d_model = self.graph.embedding_name, self.graph.d_model
         if self.graph.embedding_fan_out is None:
             embedding = self.writer.sample_normals(name, range(VOCAB_SIZE), d_model, 1.0)
@@ -216,7 +223,7 @@ class _Initializer:
         """Calibrate a population together with its incoming projection, and return the population's spikes.
 
         The population's input is `currents` [N, L * B] plus the output of the projection. `source` holds the projection
-        and the spikes that it reads. Either argument can be None.
+        and the spikes that the projection reads. Either `currents` or `source` can be None.
         """
         calibration, size = _make_calibration_config(population, self.tokens, self.window), population.size
         num_levels = MAX_BURST if population.bursts else 1

@@ -58,7 +58,7 @@ def config_from_file(tensors: Mapping[str, npt.NDArray[Any]], metadata: Mapping[
     config = _parse_metadata(metadata)
     num_elements = sum(array.size for array in tensors.values())
     num_weights = config.graph.num_weights
-    if num_weights > num_elements:  # otherwise a tiny file with a huge config could exhaust the memory
+    if num_weights > num_elements:  # without this check, a tiny file with a huge config could exhaust the memory
         raise InvalidData(
             f"the file's config describes {num_weights} weights, but the file contains only {num_elements}. "
             "The config belongs to a different model. Download or export the file again"
@@ -70,12 +70,12 @@ def _parse_metadata(metadata: Mapping[str, str]) -> ModelConfig:
     text = metadata.get(MODEL_KEY)
     if text is None:
         raise InvalidData(
-            f"the file's metadata has no model config under {MODEL_KEY!r}. Model files written by spikemesh have one, "
-            "and a merge preserves it if all inputs have the same config. Use a file from `spikemesh export`"
+            f"the file's metadata has no model config under {MODEL_KEY!r}. spikemesh writes a config into its model "
+            "files, but into a merged file only if all inputs have the same config. Use a file from `spikemesh export`"
         )
     try:
         if len(text) > MAX_CONFIG_BYTES:
-            raise ValueError(f"{len(text)} characters")
+            raise ValueError(f"the text is too long ({len(text)} characters)")
         values = json.loads(text)
     except (ValueError, RecursionError) as error:
         raise InvalidData(f"expected JSON under {MODEL_KEY!r} in the file's metadata: {error!s:.100}") from error

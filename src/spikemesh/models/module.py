@@ -11,7 +11,7 @@ construction. The state consists of:
 - Spikes that are held back for a few tokens by *axonal delays*.
 - Optional *fast weights*, an associative memory that is updated at every token.
 - A window of recent bytes. The embeddings read it, and so does the optional *copy head*, which predicts bytes from
-  earlier occurrences of the current context.
+  earlier occurrences of the current context. In attribute and tensor names, the copy head is called `recall`.
 
 Shapes: B batch, L tokens, D model width, N neurons in a population. Internal activations have the axes [L, B, N], but
 their order in memory depends on the kernels in use (see `snn.memory_format`).
@@ -62,7 +62,7 @@ class ModelState:
     num_generated: int = 0
     """How many of the latest tokens the model generated itself. The copy head avoids copying from these tokens.
 
-    The caller sets this before each `forward` call, and includes the tokens that it passes to that call.
+    The caller sets this count before each `forward` call. It must already cover the tokens passed to that call.
     """
 
     def reset_rows(self, rows: Tensor) -> ModelState:
@@ -108,8 +108,8 @@ class SpikingLM(nn.Module):
     the residual stream and the logits stay in float32.
 
     Args:
-        sparse: Store only the unmasked weights. This is faster on a CPU if the compiled kernels are installed. Sparse
-            and dense models have the same tensor names and parameter values, and the same outputs up to rounding.
+        sparse: Store only the unmasked weights. This is faster on a CPU if the compiled kernels are installed. The
+            choice does not affect tensor names or parameter values, and affects the outputs only through rounding.
         masks: Supplies the sparsity masks. By default they are sampled from the config's `mask_seed`.
     """
 
@@ -140,7 +140,7 @@ class SpikingLM(nn.Module):
         for table in self.graph.ngrams:
             self._register(table.name, nn.Parameter(torch.zeros(table.num_rows, table.width)))
         if self.graph.copy_head is not None:
-            self.recall = CopyHead(self.graph.copy_head.max_match)  # do not rename: model files use "recall.*"
+            self.recall = CopyHead(self.graph.copy_head.max_match)  # do not rename: model files call it "recall"
 
     def _register(self, name: str, module: nn.Module | nn.Parameter) -> None:
         """Register a module or parameter under a dotted name, creating empty parent modules as needed."""
@@ -209,7 +209,7 @@ class SpikingLM(nn.Module):
         for part in self.graph.parts:
             module = self.get_submodule(part.name)
             if isinstance(part, Population):
-                # Only this population reads its own current, so pop it to free memory. Keep the shared residual stream.
+                # A current other than the residual stream has only one reader, so pop it to free memory.
                 x = currents[part.reads] if part.reads else currents.pop(part.name)
                 if part.fast_weights:
                     x, fast_states[part.name] = fast_weights(x, previous.fast_weights[part.name])

@@ -11,8 +11,8 @@ NIR defines neurons by differential equations. One forward Euler step of `dt` se
     Euler step  v' = v + dt/tau * (v_leak - v + r * x)
     spikemesh   v' = beta * v + x;                  spike if v' >= threshold, then v = 0
 
-The two agree for tau = dt / (1 - beta), r = 1 / (1 - beta) and v_leak = v_reset = 0. `v_threshold` is the largest
-float32 below `threshold`, which makes > equivalent to >= for float32 potentials.
+The last two updates agree for tau = dt / (1 - beta), r = 1 / (1 - beta) and v_leak = v_reset = 0. `v_threshold` is the
+largest float32 below `threshold`, which makes > equivalent to >= for float32 potentials.
 
 `to_nir_graph` exports the whole model. A byte is a spike on one of 256 input lines. The model's input is a causal
 convolution over byte embeddings, and each tap of it becomes a Delay node followed by a Linear node. Axonal delays,
@@ -76,7 +76,7 @@ class Timing(NamedTuple):
         if self.steps_per_token == 1:
             return f"one token is dt = {self.dt} s"
         return (
-            f"one token is {self.steps_per_token} steps of dt = {self.dt} s, with its byte and its logits in the first"
+            f"one token is {self.steps_per_token} steps of dt = {self.dt} s; its byte and logits are in the first step"
         )
 
 
@@ -131,8 +131,8 @@ def to_nir_core(config: ModelConfig, tensors: Tensors, *, dt: float = DEFAULT_DT
     concatenates:
 
     1. The embedded bytes [d_model], with the input convolution already applied.
-    2. For each population with axonal delays, one value per neuron. If a neuron has a delay of k tokens, pass the spike
-       that the graph output for it k tokens ago. If k is 0, pass 0, because the graph forwards that spike itself.
+    2. For each population with axonal delays, one value per neuron. If a neuron has a delay of k tokens, pass that
+       neuron's spike from the graph's output k tokens ago. If k is 0, pass 0: the graph forwards such spikes itself.
 
     Raises:
         InvalidData: The tensors do not match `config`, or a neuron has beta = 0 or beta = 1.
@@ -146,8 +146,8 @@ def to_nir_core(config: ModelConfig, tensors: Tensors, *, dt: float = DEFAULT_DT
     num_neurons = sum(population.size for population in graph.populations.values())
     if num_neurons > MAX_CORE_NEURONS:
         raise SpikemeshError(
-            f"the nir-core format supports at most {MAX_CORE_NEURONS} neurons because its size grows quadratically, "
-            f"and this model has {num_neurons}. Use the nir format"
+            f"the nir-core format supports at most {MAX_CORE_NEURONS} neurons, because the file size grows "
+            f"quadratically with their number. This model has {num_neurons} neurons. Use the nir format"
         )
     delayed_populations = [population for population in graph.populations.values() if population.num_axon_delays > 1]
     num_inputs = graph.d_model + sum(population.size for population in delayed_populations)
@@ -194,7 +194,7 @@ def _check_supported(graph: Graph) -> None:
     if unsupported:
         raise SpikemeshError(
             f"this model has parts which NIR cannot express: {', '.join(unsupported)}. Export it as safetensors, or "
-            "train a model without them (see docs/how-to/run-a-model.md)"
+            "train a model without these parts (see docs/how-to/run-a-model.md)"
         )
 
 
@@ -259,9 +259,9 @@ def _make_lif(tensors: Tensors, name: str, timing: Timing, multiple: int = 1) ->
     trained_threshold = tensors[f"{name}.threshold"]
     if timing.steps_per_token > 1 and trained_threshold.min() <= 0:
         raise InvalidData(
-            f"expected thresholds above 0 in {name}, got {trained_threshold.min():.3g}. In NIR such a neuron would "
-            "also fire between tokens. Very short runs can leave such thresholds: train for longer, or export as "
-            "safetensors"
+            f"expected thresholds above 0 in {name}, got {trained_threshold.min():.3g}. In NIR, a neuron with this "
+            "threshold would also fire between tokens. This can happen after a very short run: train for longer, or "
+            "export as safetensors"
         )
     threshold = np.nextafter(np.float32(multiple) * trained_threshold, np.float32(-np.inf)).astype(np.float64)
     return _import_nir().LIF(tau=tau, r=r, v_leak=np.zeros_like(tau), v_threshold=threshold, v_reset=np.zeros_like(tau))
@@ -339,8 +339,8 @@ def _make_selection_matrix(selected: Any, size: int) -> npt.NDArray[np.float32]:
 def _add_output(nodes: Nodes, edges: Edges, populations: Mapping[str, int]) -> None:
     """Add an Output node with the concatenated spikes of all populations.
 
-    Each population is padded with zeros to the full width, and the padded vectors are summed. Importers do not sum the
-    edges into an Output node, so the sum is taken at an identity Linear node before it.
+    Each population's spikes are padded with zeros to the width of the output, and the padded vectors are summed.
+    Importers do not sum the edges into an Output node, so an identity Linear node before the Output node takes the sum.
     """
     nir, total, start = _import_nir(), sum(populations.values()), 0
     for name, size in populations.items():

@@ -46,7 +46,7 @@ class WeightSink(Protocol):
         """Store the 1-D array `values` in the tensor `name`, starting at index `start`.
 
         `name` identifies the flat parameter vector or a packed mask. The caller may overwrite `values` after this
-        call, so the sink must not keep a reference to it.
+        call, so the sink must not keep a reference to that array.
         """
 
 
@@ -63,9 +63,10 @@ class InMemorySink:
 
 
 class WeightWriter:
-    """Samples a graph's masks and weights, and writes them to a sink at their offsets in the flat parameter vector.
+    """Samples a graph's masks and weights, and writes them to a sink.
 
-    `seed` determines the weights. The masks are determined by `graph.mask_seed`.
+    Each tensor's weights go to that tensor's offset in the flat parameter vector. Each mask is a separate array. `seed`
+    determines the weights, and `graph.mask_seed` determines the masks.
     """
 
     def __init__(
@@ -131,7 +132,7 @@ def write_pretrained_weights(
     """Write the dense `tensors` of a model file to `sink`, as the initial weights of a new run.
 
     Raises:
-        InvalidData: The tensors do not match `config`, or have non-zero weights outside its masks.
+        InvalidData: The tensors do not match `config`, or have non-zero weights outside the masks of `config`.
     """
     config.graph.validate_tensors(tensors)
     progress.begin("writing initial weights", sum(t.num_coordinates for t in config.graph.tensor_specs()), "weights")

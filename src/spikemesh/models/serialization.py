@@ -1,7 +1,7 @@
 """Convert a model to and from dictionaries of NumPy arrays.
 
 Each weight matrix has a fixed *mask* that selects its trainable weights, the *synapses*. The number of synapses in one
-row is that neuron's *fan-in*. There are two forms:
+row is that neuron's *fan-in*. The dictionaries come in two forms:
 
 - The *flat* form stores the initial weights of a training run. It holds all trainable parameters in one vector named
   "theta0" (see `spikemesh.outer.layout`), and each mask as packed bits.
@@ -83,8 +83,8 @@ def model_from_dense_tensors(
 ) -> SpikingLM:
     """Build a model from the result of `to_dense_tensors`, treating each nonzero weight as a synapse.
 
-    Unlike `model_from_flat_tensors`, this function does not check the fan-ins. That lets it load a merge of models with
-    different masks, which has more synapses per neuron than the config specifies.
+    Unlike `model_from_flat_tensors`, this function does not check the fan-ins. It can therefore load a merge of models
+    with different masks. Such a merge has more synapses per neuron than the config specifies.
 
     Raises:
         InvalidData: If the tensors do not match `config`.
@@ -110,7 +110,7 @@ def _unpack_mask(
     num_bits = shape[0] * shape[1]
     if packed.dtype != np.uint8 or packed.shape != (-(-num_bits // 8),):
         raise InvalidData(
-            f"expected {name} as {-(-num_bits // 8)} uint8, got {packed.dtype} of shape {packed.shape[:4]}"
+            f"expected {name} as {-(-num_bits // 8)} uint8 values, got {packed.dtype} of shape {packed.shape[:4]}"
         )
     bits = np.unpackbits(packed)
     if bits[num_bits:].any():

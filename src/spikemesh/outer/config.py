@@ -1,8 +1,9 @@
 """Hyperparameters of the outer optimizer: the `[outer]` section of a preset (a TOML file of hyperparameters).
 
-After each round of local training, the outer optimizer turns a worker's weight change into a compressed *update*. It
-sends only the largest changes, and keeps the rest in an error-feedback buffer for later rounds. `spikemesh.outer.step`
-has the equations. This config is part of the run's immutable description, so all workers use the same values.
+After each round of local training, the outer optimizer turns a worker's weight change into a compressed *update*. The
+update holds only the largest changes. The rest is kept in an error-feedback buffer for later rounds.
+`spikemesh.outer.step` has the equations. This config is part of the run's immutable description, so all workers use the
+same values.
 """
 
 from __future__ import annotations
@@ -20,17 +21,15 @@ class OuterConfig(BaseConfig, frozen=True, kw_only=True):
     outer_momentum: Annotated[float, Meta(ge=0, le=0.99, description="Momentum on each worker's own updates.")] = 0.3
     update_ema_gain: Annotated[
         float,
-        Meta(
-            ge=0, le=20, description="Add this multiple of a moving average of past updates. Needs outer_momentum = 0."
-        ),
+        Meta(ge=0, le=20, description="Add this value * (moving average of past updates). Needs outer_momentum = 0."),
     ] = 0.0
     error_decay: Annotated[float, Meta(ge=0, le=1, description="Fraction of unsent changes to carry over.")] = 0.95
     topk_fraction: Annotated[float, Meta(ge=1e-5, le=1, description="Fraction of parameters sent per update.")] = 0.25
     weight_exponent: Annotated[
-        float, Meta(ge=0, le=2, description="Divide each update by (number of workers) ** this value. 1 averages them.")
+        float, Meta(ge=0, le=2, description="Divide each update by num_workers ** this value. 1 averages the updates.")
     ] = 0.85
     exclusive_rows: Annotated[
-        bool, Meta(description="Scale up updates to n-gram embedding rows that no other worker updates.")
+        bool, Meta(description="Scale up a worker's update to an n-gram embedding row if no other worker updates it.")
     ] = False
 
     def __post_init__(self) -> None:

@@ -2,10 +2,10 @@
 
 The *merged weights* are the initial weights plus the updates of all workers. Each update is scaled down according to
 the number of workers, much like an average. A row that only one worker updates, an *exclusive* row, would therefore
-learn too slowly, so the outer optimizer scales its updates back up.
+learn too slowly, so the outer optimizer scales the updates to such a row back up.
 
-To find the exclusive rows, the tracker predicts what each table will be if only this worker's update is added to the
-merged weights. If a row differs from that prediction one round later, another worker must have changed it.
+To find the exclusive rows, the tracker predicts what each table will be if no update except this worker's is added to
+the merged weights. If a row differs from that prediction one round later, another worker must have changed the row.
 
 A *coordinate* is an index into the flat vector of all trainable parameters.
 
@@ -25,12 +25,13 @@ from spikemesh.coordinates import TensorSpec
 Floats = npt.NDArray[np.float32]
 
 MIN_STREAK = 2
-"""A row becomes exclusive after a *streak* of this many updates by this worker, with none by another worker in between.
+"""The length of the *streak* at which a row becomes exclusive.
 
-A single update is not enough evidence, because another worker's update to the row may still be in transit.
+A streak is a series of updates to a row by this worker, with no update by another worker in between. A single update is
+not enough evidence, because another worker's update to the row may still be in transit.
 """
 TOLERANCE = 1e-5
-"""Smaller changes to a row are treated as rounding error. A round of training changes a row by more than this."""
+"""A change to a row below this size is treated as rounding error. A round of training causes larger changes."""
 
 
 @dataclass(frozen=True)
@@ -74,9 +75,9 @@ class ExclusiveRowTracker:
         return np.concatenate(coordinates)
 
     def record_update(self, weights: Floats, indices: npt.NDArray[np.integer], values: Floats) -> None:
-        """Predict the next merged weights as `weights` [A] plus this worker's update, and extend its rows' streaks.
+        """Predict the next merged weights as `weights` [A] plus this worker's update.
 
-        The update adds `values` at the sorted coordinates `indices`.
+        The update adds `values` at the sorted coordinates `indices`. The streak of each row that it changes grows by 1.
         """
         for table in self._tables.values():
             in_table = slice(*np.searchsorted(indices, (table.span.start, table.span.stop)))

@@ -62,7 +62,7 @@ class Layout:
     def iter_flat_tensors(self, model: nn.Module, values: Mapping[str, Tensor]) -> Iterator[Floats]:
         """Yield the result of `flatten_values` one tensor at a time.
 
-        An array is a view instead of a copy if its tensor is on the CPU and is not the weight of a `MaskedLinear`.
+        An array may be a view of its tensor instead of a copy.
         """
         for name, _, layer in iter_parameters(model):
             tensor = values[name].detach()
@@ -107,7 +107,11 @@ class Layout:
 
 
 def iter_parameters(model: nn.Module) -> Iterator[tuple[str, Tensor, AnyLinear | None]]:
-    """Yield `(name, parameter, layer)` in name order. `layer` is None unless the parameter is a masked weight."""
+    """Yield `(name, parameter, layer)` in name order.
+
+    If the parameter is a masked weight matrix, `layer` is the layer that owns it. For other parameters, `layer` is
+    None.
+    """
     layers = {
         f"{name}.weight" if name else "weight": module
         for name, module in model.named_modules()

@@ -1,8 +1,8 @@
 """The outer optimizer: DiLoCo (Douillard et al. 2023) with top-k sparsification and error feedback.
 
 A worker trains locally for one *round* and then publishes the change in its weights. Unlike in DiLoCo, there is no
-synchronous all-reduce. Each worker applies momentum to its own update. Every machine keeps a running sum of the initial
-weights and all updates that it has received, the *merged weights*. `spikemesh.outer.step` has the equations.
+synchronous all-reduce. Each worker applies momentum to its own update. Every machine keeps the *merged weights*: the
+initial weights plus all updates that the machine has received. `spikemesh.outer.step` has the equations.
 
 The optimizer tracks two parameter vectors. The *base* weights are the latest merged weights. The *live* weights are the
 weights in the model, and equal the base plus the unpublished *local update*. Updates from other workers are added to
@@ -62,8 +62,8 @@ class OuterOptimizer:
         config: Hyperparameters for the momentum, the sparsity and the scaling of updates.
         fixed_point_exponent: Every value in an update is an integer multiple of `2 ** fixed_point_exponent`.
         lr_multipliers: The relative learning rate of each parameter tensor, by name. By default all are equal. Top-k
-            selection ranks each change divided by this multiplier. Otherwise a tensor with a small learning rate would
-            rarely be sent.
+            selection ranks each change divided by this multiplier. Without that division, the changes to a tensor with
+            a small learning rate would rarely be sent.
         embedding_tables: Names of the 2-D parameters that are embedding tables. With `config.exclusive_rows`, the
             update of a table row is scaled up if no other worker updates that row.
 
@@ -116,17 +116,18 @@ class OuterOptimizer:
     ) -> Update:
         """Compress the local update for publishing, and reset the model to the base weights.
 
-        The update is not lost by this reset. Once published, it becomes part of the merged weights, and the next
+        The reset does not lose the update. Once published, the update becomes part of the merged weights, and the next
         `rebase` brings it back into the model.
 
         Args:
             num_authors: The expected number of workers in this round, including this one. The more workers there are,
                 the smaller the update's `weight`.
-            staleness: How many rounds this worker fell behind the others during this round. It also reduces `weight`.
-            is_alone: Whether no other worker has published recently, even if `num_authors` expects some to. True turns
-                off the effects of `config.update_ema_gain` and `config.exclusive_rows`.
-            round_midpoint: The fraction of the run, in [0, 1], that had passed at the middle of this round. It is
-                needed only for `config.update_ema_gain`, which has no effect if this is None.
+            staleness: How many rounds this worker fell behind the others during this round. The larger the staleness,
+                the smaller the update's `weight`.
+            is_alone: Whether no other worker has published recently. This can be True even if `num_authors` is above 1.
+                True turns off the effects of `config.update_ema_gain` and `config.exclusive_rows`.
+            round_midpoint: The fraction of the run, in [0, 1], that had passed at the middle of this round. Only
+                `config.update_ema_gain` needs this value, and None turns that option off.
             lr_decay: The learning rate at `round_midpoint` as a fraction of its peak, ignoring warmup.
         """
         weight = compute_contribution_weight(self.config, num_authors, staleness)
@@ -149,7 +150,7 @@ class OuterOptimizer:
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
         """Return the arrays that `load_state` needs to resume bit for bit.
 
-        They are not copies, so write them out before the next training step.
+        The arrays are not copies, so the caller must save them before the next training step.
         """
         live = self.to_lazy_vector(dict(self.model.named_parameters()))
         vectors = (live, self._base, self._state.momentum, self._state.error)

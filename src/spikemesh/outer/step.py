@@ -9,8 +9,8 @@ sends only the k largest values, and carries the rest over to the next round in 
     sent     = quantize(pending where |pending| / lr_multiplier is in the top k)
     error    = pending - sent
 
-`lr_multiplier` is each tensor's relative learning rate. Without the division by it, a tensor with a small learning rate
-would rarely reach the top k.
+`lr_multiplier` is each tensor's relative learning rate. Without the division by it, the values of a tensor with a small
+learning rate would rarely reach the top k.
 
 The sender also chooses a *contribution weight*, roughly 1 / (number of workers), and publishes it next to `sent`. Every
 machine, including the sender, then adds `contribution weight * sent` to its merged weights.
@@ -23,8 +23,8 @@ momentum (decision 033). The first two equations become:
 
 - `t` is the fraction of the run that has passed. The factor `t**2` gives early rounds little influence on the EMA. In
   experiments, the final loss was higher when early rounds counted fully.
-- `lr_decay` is the current learning rate as a fraction of its peak. Dividing by it and later multiplying by it rescales
-  old updates to the current learning rate.
+- `lr_decay` is the current learning rate as a fraction of its peak. An update is divided by the `lr_decay` of its own
+  round, and the EMA is multiplied by the current `lr_decay`. This rescales old updates to the current learning rate.
 - `swarm_factor` is 0 for one worker, 1/3 for two, 2/3 for three, and 1 for four or more.
 
 **Exclusive rows.** An embedding row is *exclusive* if no other worker updates it (decision 035). The small contribution
@@ -56,10 +56,11 @@ from spikemesh.outer.config import OuterConfig
 Floats = npt.NDArray[np.float32]
 
 MAX_SENT_VALUE = 110.0 * (1 << 20)
-"""The largest magnitude that is sent, in units of `2 ** fixed_point_exponent`. That is about 1.7 with exponent -26.
+"""The largest magnitude that is sent, in units of `2 ** fixed_point_exponent`.
 
-The quantizer rejects values that are too large to encode, so values are first clipped to this slightly lower limit. The
-part that is clipped off stays in `error`.
+With the default exponent of -26, this limit corresponds to a weight change of about 1.7. The quantizer rejects values
+slightly above the limit, so values are clipped to the limit before they are quantized. The part that is clipped off
+stays in `error`.
 """
 
 
@@ -95,9 +96,9 @@ NO_EMA = EmaCoefficients()
 MAX_BOOST = 4.0
 """The upper limit of `boost`.
 
-The quantizer encodes up to 64 neighboring values with one shared scale, which it fits to the largest of them. A top-k
-value that is below a quarter of the largest is then rounded up to about a quarter. A boost above 4 would therefore
-inflate the unboosted values that share a scale with a boosted one.
+The quantizer encodes up to 64 neighboring values with one shared scale, which it fits to the largest value. For top-k
+updates, its smallest level is about a quarter of that largest value, so any smaller value is rounded up to this level.
+With a boost above 4, the unboosted neighbors of a boosted value would typically be that small, and would be inflated.
 """
 
 
@@ -139,7 +140,7 @@ class OuterState:
         ema: EmaCoefficients = NO_EMA,
         boost: RowBoost = NO_BOOST,
     ) -> QuantizedDelta:
-        """Update the buffers and return `sent`, the quantized update. The contribution weight is not applied to it.
+        """Update the buffers and return `sent`, the quantized update, not yet multiplied by the contribution weight.
 
         Args:
             local_update: The worker's weights minus the merged weights [A]. This array is overwritten, to avoid

@@ -2,8 +2,8 @@
 
 A network with averaged weights fires less than its *parents*, the models that were averaged, because averaging reduces
 the variance of activations. REPAIR (Jordan et al. 2022) fixes this in conventional networks by restoring each layer's
-pre-activation statistics. This module does the same for each *population* (layer of spiking neurons). It restores the
-population's *firing rate*, the mean number of spikes per neuron and token.
+pre-activation statistics. This module adapts the idea to spiking networks. For each *population* (layer of spiking
+neurons), it restores the *firing rate*, the mean number of spikes per neuron and token.
 
 All thresholds of a population are scaled by one factor. Positive thresholds are multiplied by the factor, and negative
 thresholds are divided by it. A factor above 1 thus raises every threshold and never changes a sign. For a positive
@@ -69,7 +69,7 @@ class CalibrationReport:
     def unconverged(self) -> tuple[str, ...]:
         """The names of the populations that missed their target rate.
 
-        Such a population cannot reach the target with any allowed factor, or its rate jumps over the target.
+        Either no allowed factor reaches the target, or the rate jumps over the target as the factor changes.
         """
         return tuple(result.name for result in self.populations if not result.converged)
 
@@ -182,8 +182,8 @@ class _Trial(NamedTuple):
 def _search_factor(rate_fn: Callable[[float], float], target: float, tolerance: float) -> _Trial:
     """Bisect for a factor near 1 at which `rate_fn` is within `tolerance` of `target`.
 
-    Return factor 1 if no factor in the search range gets past the target. If the rate jumps over the target, return the
-    trial on the closer side of the jump.
+    Return the trial with factor 1 if no factor in the search range moves the rate to or past the target. If the rate
+    jumps over the target, return the trial on the side of the jump where the rate is closer to the target.
     """
     near = _Trial(1.0, rate_fn(1.0))
     if abs(near.rate - target) <= tolerance:
@@ -201,7 +201,7 @@ def _search_factor(rate_fn: Callable[[float], float], target: float, tolerance: 
 
 
 def _find_bracket(rate_fn: Callable[[float], float], start: _Trial, target: float) -> _Trial | None:
-    """Search outward from `start` for a trial on the other side of `target`, up to `MAX_FACTOR`."""
+    """Try factors ever further from 1 until the rate crosses `target`. Return None if `MAX_FACTOR` is not enough."""
     is_too_low, ratio = start.rate < target, 2.0
     while ratio <= MAX_FACTOR:
         factor = 1 / ratio if is_too_low else ratio

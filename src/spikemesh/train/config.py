@@ -31,11 +31,12 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     learning_rate: Annotated[float, Meta(ge=0, le=10, description="Peak learning rate (LR).")] = 0.07
     lr_base_fan_in: Annotated[
         float,
-        Meta(ge=0, le=1e9, description="Multiply each matrix's LR by (this value / inputs per neuron). 0 disables."),
+        Meta(ge=0, le=1e9, description="Multiply a matrix's LR by this value / (its inputs per neuron). 0 disables."),
     ] = 0.0
     """The fan-in (number of inputs per neuron) at which a weight matrix uses the unscaled learning rate.
 
-    With this scaling, a step changes a neuron's input by the same amount at any fan-in (muP, Yang et al. 2021).
+    Other matrices use the learning rate times `lr_base_fan_in / fan-in`. A step then changes a neuron's input by about
+    the same amount at any fan-in (muP, Yang et al. 2021).
     """
     embedding_lr_mult: Annotated[float, Meta(ge=0, le=100, description="LR multiplier of all embeddings.")] = 2.0
     head_lr_mult: Annotated[float, Meta(ge=0, le=100, description="LR multiplier of the output head.")] = 1.0
@@ -65,8 +66,8 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
         Args:
             progress: Fraction of the run that has passed, in [0, 1].
             own_progress: Steps taken by this worker, as a fraction of `num_steps`. Warmup follows the smaller of the
-                two fractions, so a worker that joins late also warms up. Otherwise its first Adam steps would move
-                every weight by the full learning rate.
+                two fractions, so a worker that joins late also warms up. Without warmup, that worker's first Adam steps
+                would move every weight by the full learning rate.
         """
         warmup = min(1.0, min(progress, own_progress) / self.warmup_ratio) if self.warmup_ratio > 0 else 1.0
         return self.learning_rate * warmup * self.lr_decay_at(progress)

@@ -21,7 +21,7 @@ from spikemesh.train.step import next_byte_loss, tbptt_loss
 
 EVAL_BYTES = 200_000
 EVAL_SEQ_LEN = 1024
-"""Bytes per evaluation sequence. It exceeds the usual training length, to test the model on longer contexts."""
+"""Bytes per evaluation sequence. Training sequences are usually shorter, so this tests longer contexts."""
 _BATCH_SIZE = 16
 
 
@@ -44,7 +44,7 @@ def evaluate_loss(model: SpikingLM, sequences: npt.NDArray[np.int64], progress: 
 
 
 def streaming_loss(model: SpikingLM, batches: Sequence[TBPTTBatch], progress: Progress = SILENT) -> float:
-    """Return the mean loss on `batches`, each of which continues the texts of the one before (see `take_eval_spans`).
+    """Return the mean loss on `batches`. Each batch continues the texts of the previous batch (see `take_eval_spans`).
 
     The neuron state is carried between batches, and reset where a new document (a file or a dataset row) starts.
     """

@@ -47,7 +47,7 @@ class AdamW:
         """The first and second moments of the gradient, by parameter name."""
         self.num_steps = 0
         self.in_swarm = False
-        """Whether other workers train too. If so, `swarm_beta1` from the config replaces `beta1` if nonzero."""
+        """Whether other workers train too. While True, a nonzero `swarm_beta1` in the config replaces `beta1`."""
 
     @property
     def lr_multipliers(self) -> dict[str, float]:
@@ -116,7 +116,7 @@ def train_step(
 def backward_and_step(
     model: SpikingLM, optimizer: AdamW, loss: Tensor, lr: float, train_config: TrainConfig, num_tokens: int
 ) -> StepResult:
-    """Backpropagate `loss`, which is a mean over `num_tokens`, clip the gradients and step the optimizer."""
+    """Backpropagate `loss`, clip the gradients and step the optimizer. `loss` is a mean over `num_tokens` tokens."""
     loss.backward()  # type: ignore[no-untyped-call]
     grad_norm = nn.utils.clip_grad_norm_(model.parameters(), train_config.grad_clip)
     with torch.no_grad():
@@ -141,7 +141,7 @@ def tbptt_loss(
     Args:
         model: The model to run.
         sequences: Tokens [B, L + 1].
-        resets: A mask [B, L]. Where it is true, that row's state is reset before the token is read.
+        resets: A mask [B, L]. If entry [b, t] is true, the state of row b is reset before it reads token t.
         state: The state after the preceding sequences, or None for the initial state.
 
     Returns:
@@ -157,7 +157,7 @@ def forward_with_resets(
 ) -> tuple[Tensor, ModelState]:
     """Run `model(tokens, state)`, resetting a row's state before each token where `resets` [B, L] is true.
 
-    The forward pass is split wherever any row resets, so batches with many short documents are slower.
+    The forward pass is split at every position where any row resets, so batches with many short documents are slower.
     """
     resets = resets.to(tokens.device)
     state = model.initial_state(len(tokens)) if state is None else state

@@ -4,8 +4,8 @@ The model's recurrent neuron state is carried from each sequence to the one that
 stop at the boundary. `TrainConfig.tbptt_sequences` sets how many sequences are chained in this way. With 1, no state is
 carried and all batches are independent.
 
-If consecutive steps read consecutive sequences, the model would overfit to that passage. Several passages therefore
-take turns: the text that step `s` reads is continued at step `s + INTERLEAVE_STEPS`.
+If consecutive steps read consecutive sequences of one passage, the model would overfit to that passage. Several
+passages therefore take turns: the text that step `s` reads is continued at step `s + INTERLEAVE_STEPS`.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from spikemesh.train.step import AdamW, StepResult, backward_and_step, next_byte
 class TBPTTRunner:
     """Samples the batch for each training step and carries neuron state between steps.
 
-    Batches depend only on `(seed, step)`. The carried state is not saved to disk, so a restarted worker reads the same
-    bytes but begins from the initial neuron state.
+    Batches depend only on `(seed, step)`, so a restart does not change which bytes a worker reads. The carried state is
+    not saved to disk, so a restarted worker begins from the initial neuron state.
     """
 
     def __init__(self, text: Text, config: TrainConfig, *, seed: int) -> None:

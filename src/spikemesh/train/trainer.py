@@ -2,7 +2,7 @@
 
 Training proceeds in rounds. `train` takes *inner steps* with AdamW on this worker's part of the dataset.
 `compute_update` ends the round and returns the weight update to publish to the other workers. The *merged weights* are
-the initial weights plus all published updates, and `rebase` loads them whenever they change.
+the initial weights plus all published updates. The caller passes them to `rebase` whenever they change.
 
 Shape letters: A is the number of trainable parameters.
 """
@@ -104,8 +104,8 @@ class Trainer:
         self._runner, self._held_out = TBPTTRunner(text, train_config, seed=seed), held_out
         self._step = self._round_steps = 0
         self._progress = 0.0
-        # With `in_swarm`, AdamW uses the `beta1` that is tuned for training alongside other workers. That helps most in
-        # the first round, but we learn whether there are other workers only when it ends. Until then, assume there are.
+        # With `in_swarm`, AdamW uses `swarm_beta1`, which is tuned for training alongside other workers and helps most
+        # in the first round. We learn only after that round whether other workers exist, so assume that they do.
         self._optimizer.in_swarm = True
 
     @property
@@ -121,7 +121,7 @@ class Trainer:
     def evaluate(self) -> float | None:
         """Return the loss on one batch of held-out text in nats per byte, or None if there is no such text.
 
-        Call this before the first step of a round to measure the merged weights. After that step, the model also
+        To measure the merged weights, call this before the first step of a round. After that step, the model also
         contains this worker's unpublished changes.
         """
         if self._held_out is None:
@@ -182,8 +182,8 @@ class Trainer:
             num_authors: The expected number of workers in this round, including this one. The more workers there are,
                 the less each update counts.
             staleness: How many rounds this worker fell behind the others during this round. A late update counts less.
-            is_alone: Whether no other worker has published recently, even if `num_authors` expects some to. True turns
-                off the options for training with others, such as `swarm_beta1` and `update_ema_gain`.
+            is_alone: Whether no other worker has published recently. This can be True even if `num_authors` is above 1.
+                True turns off the options for training with others, such as `swarm_beta1` and `update_ema_gain`.
 
         Raises:
             ValueError: If no step was taken in this round.
@@ -197,7 +197,7 @@ class Trainer:
         )
 
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
-        """Return the state of the outer optimizer and AdamW, and the step counters. The arrays are not copies."""
+        """Return the step counters and the states of the outer optimizer and AdamW. The arrays are not copies."""
         return {
             **self.outer_optimizer.state(),
             "adam.exp_avg": self.outer_optimizer.to_lazy_vector(self._optimizer.exp_avg),
@@ -209,7 +209,8 @@ class Trainer:
     def load_state(self, state: State) -> None:
         """Resume from `state()`.
 
-        A state saved by `OuterOptimizer.state` alone has no AdamW moments. AdamW then starts from scratch.
+        This method also accepts the result of `OuterOptimizer.state`, which has no AdamW moments. In that case, AdamW
+        starts from scratch.
 
         Raises:
             InvalidData: If the state is damaged or belongs to a different model.

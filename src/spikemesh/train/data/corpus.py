@@ -36,7 +36,10 @@ HELD_OUT_PERCENT = 5
 MAX_HELD_OUT_PERCENT = 10
 
 MAX_SHARD_IMBALANCE = 4
-"""Shards consist of whole documents only if the mean shard size is then at most this many times the smallest size."""
+"""The largest allowed ratio of the mean shard size to the smallest shard size.
+
+If shards of whole documents would exceed this ratio, the text is cut into equal pieces instead.
+"""
 
 MAX_UNSPLIT_BYTES = 64 << 10
 """A document up to this size is held out entirely or not at all. A larger document has its last 5% held out."""
@@ -63,7 +66,7 @@ class Corpus:
         """Load the source code of the running Python's standard library, without tests and installed packages.
 
         Each file is held out entirely or not at all, whereas `from_documents` would hold out the end of a large file.
-        This split is kept so that losses stay comparable with the project's recorded benchmark results.
+        The project's recorded benchmarks held out whole files, and doing so here keeps new losses comparable with them.
         """
         documents = sorted(_iter_stdlib_documents(Path(sysconfig.get_path("stdlib"))), key=lambda d: d.name)
         train = tuple(d for d in documents if not _is_held_out(d.name))
@@ -107,8 +110,8 @@ class Corpus:
     def get_shard(self, index: int, num_shards: int) -> Text:
         """Return the training text of data shard `index`, counted from 0.
 
-        Shards consist of whole documents and are balanced by size. If there are too few documents for that, or their
-        sizes are too uneven, the concatenated text is cut into equal pieces instead.
+        Shards consist of whole documents and are balanced by size. If the documents are too few or too uneven in size
+        for that, the concatenated text is cut into equal pieces instead.
         """
         if not 0 <= index < num_shards:
             raise ValueError(f"the data shard index must be in 0..{num_shards - 1}, got {index}")
@@ -144,10 +147,10 @@ def sample_batch(text: Text, *, seed: int, step: int, batch_size: int, seq_len: 
 
 
 INTERLEAVE_STEPS = 8
-"""The number of training steps between consecutive sequences of a span.
+"""The number of training steps from one sequence of a span to the next sequence of that span.
 
-Other spans are trained on in between. With a value of 1, the model would see the same passage for many steps in a row
-and overfit to it (see docs/findings.md).
+The steps in between train on other spans. With a value of 1, the model would see the same passage for many steps in a
+row and overfit to it (see docs/findings.md).
 """
 
 
@@ -240,10 +243,11 @@ def _split(documents: Sequence[Document]) -> _Split:
     """Return the training documents and the held-out documents.
 
     The end of each large document is held out. Small documents are held out whole, selected by a hash of their name, as
-    long as the held-out text stays within 10% of all bytes. If these rules select nothing, the small document with the
-    lowest hash is held out. If even that exceeds the 10%, the end of every document is held out instead.
+    long as the held-out text stays within 10% of all bytes. If there is no large document and no hash is selected, the
+    small document with the lowest hash is chosen. If the 10% limit leaves nothing held out, the end of every document
+    is held out instead.
 
-    Except in such small datasets, adding a document does not change how the others are split.
+    Unless the limit or these fallbacks apply, adding a document does not change how the other documents are split.
     """
     num_bytes = sum(len(d.text) for d in documents)
     split_names = {d.name for d in documents if len(d.text) > MAX_UNSPLIT_BYTES}

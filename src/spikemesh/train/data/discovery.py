@@ -175,7 +175,7 @@ def _iter_text_blocks(stream: IO[bytes]) -> Iterator[bytes]:
 
 def _check_text(sample: bytes) -> None:
     """Raise `DataError` unless `sample` looks like text in UTF-8 or a single-byte encoding."""
-    # In UTF-16 text, zero bytes are frequent and fall almost only on even or only on odd offsets.
+    # In UTF-16 text, zero bytes are frequent, and either nearly all are at even offsets or nearly all at odd offsets.
     min_nulls, max_nulls = sorted((sample[::2].count(0), sample[1::2].count(0)))
     if sample.startswith((b"\xff\xfe", b"\xfe\xff")) or max_nulls > len(sample) / 8 > 16 * min_nulls:
         raise DataError(REASON_UTF16)
@@ -187,7 +187,7 @@ def _check_text(sample: bytes) -> None:
 
 
 def _deduplicate(result: ScanResult) -> ScanResult:
-    """Keep only the first of identical documents. Otherwise one copy could be trained on while another is held out."""
+    """Keep only the first of identical documents, so that one copy is not trained on while another is held out."""
     by_size: dict[int, list[Document]] = defaultdict(list)
     for document in result.documents:
         by_size[len(document.text)].append(document)
@@ -197,7 +197,7 @@ def _deduplicate(result: ScanResult) -> ScanResult:
 
 
 def _find_duplicates(documents: Sequence[Document]) -> Iterator[tuple[str, str]]:
-    """Yield `(duplicate name, original name)` pairs. Only documents with the same first bytes are read in full."""
+    """Yield `(duplicate name, original name)`. Read a document in full only if another has the same prefix."""
     by_prefix: dict[bytes, list[Document]] = defaultdict(list)
     for document in sorted(documents, key=lambda d: d.name):
         by_prefix[bytes(document.text[:SAMPLE_BYTES])].append(document)

@@ -91,7 +91,7 @@ class ConcatenatedText:
 
     @property
     def starts(self) -> npt.NDArray[np.int64]:
-        """The offset at which each document starts. If this text is a slice, offset 0 may be inside a document."""
+        """The offset at which each document starts. In a slice of a longer text, the first document may be partial."""
         return self._boundaries[:-1]
 
     def __len__(self) -> int:

@@ -105,7 +105,7 @@ def _parse_jsonl_row(line: bytes, column: str, line_number: int) -> str | None:
     try:
         row = json.loads(line)
     except (ValueError, RecursionError) as error:
-        raise DataError(f"{expectation}, but it is not JSON. Each line must be one JSON object.") from error
+        raise DataError(f"{expectation}, but that line is not JSON. Each line must be one JSON object.") from error
     text = row.get(column, 0) if isinstance(row, dict) else 0
     if text is not None and not isinstance(text, str):
         names = f" (its fields are {', '.join(map(repr, list(row)[:8]))})" if isinstance(row, dict) else ""
