@@ -303,7 +303,7 @@ def test_merge_rejects_conflicting_source_weights(three_inputs: list[Path], fold
     a, b, _ = three_inputs
     merge([a, b], out=folder / "ab.safetensors", weights=[2, 1])
     with pytest.raises(
-        CheckpointError, match=r"a\.safetensors occurs twice, .* conflicting weights .* Give every input a weight"
+        CheckpointError, match=r"a\.safetensors occurs twice, .* conflicting weights .* a weight for every input"
     ):
         merge([folder / "ab.safetensors", a], out=folder / "out.safetensors")
     merge([folder / "ab.safetensors", a], out=folder / "out.safetensors", weights=[3, 1])

@@ -31,9 +31,9 @@ def preview(
     The arguments are those of `spikemesh.merge`. `out` is used only to tell whether the output would be a single file
     or a folder.
 
-    If all inputs are LoRA adapters, this function previews a LoRA merge instead. With `base`, that is `merge_adapters`,
-    which adds the adapters to the base model. Without `base`, it is `stack_adapters`, which combines the adapters into
-    one adapter.
+    If all inputs are LoRA adapters, this function previews a LoRA merge instead. With `base`, it previews
+    `merge_adapters`, which adds the adapters to the base model. Without `base`, it previews `stack_adapters`, which
+    combines the adapters into one adapter.
 
     A dry run raises the same errors as the merge, except those that depend on tensor values. For example, it cannot
     detect NaN.

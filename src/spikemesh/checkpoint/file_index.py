@@ -5,7 +5,8 @@ repeat or verify the merge, those hashes must be turned back into paths. The *fi
 SQLite database in the user's cache folder, with the path and hash of each checkpoint that this machine has hashed.
 
 The index is only a cache and may be deleted at any time. An entry is used only while the file's size and timestamps are
-unchanged. A file could change without affecting those, so a merge also hashes each model again while reading it.
+unchanged. A file could be modified and still keep its size and timestamps, so a merge also hashes each model again
+while reading it.
 """
 
 from __future__ import annotations
@@ -124,12 +125,12 @@ def locate_files(
         compute_key: Computes the key of the file at a path.
 
     Returns:
-        The path for each key that was found among `inputs` or in `search_dirs`. Keys that only the file index knows are
-        omitted. The caller can look them up with `file_index.find`.
+        The path for each key that was found among `inputs` or in `search_dirs`. A key that was found only in the file
+        index is omitted. The caller can get its path from `file_index.find`.
 
     Raises:
         CheckpointError: If a needed file is not among `inputs`, in `search_dirs` or in the file index. Also raised if
-            the recipe does not need one of `inputs`.
+            `inputs` includes a file that the recipe does not need.
     """
     paths: dict[FileKey, Path] = {}
     for path in inputs:
@@ -165,9 +166,9 @@ def _require_found(keys: Collection[FileKey], paths: Mapping[FileKey, Path], fil
     missing = [key[0] for key in sorted(keys) if key not in paths and file_index.find(key[0]) is None]
     if missing:
         raise CheckpointError(
-            f"cannot find {len(missing)} of the {len(keys)} files in the recipe among the inputs or at their last "
-            f"known paths (content hash {', '.join(missing[:MAX_LISTED])}). Pass their paths, or use --search-dir "
-            "with a folder that contains them."
+            f"cannot find {len(missing)} of the {len(keys)} files in the recipe (missing content hash "
+            f"{', '.join(missing[:MAX_LISTED])}). They are neither among the inputs nor at their last known paths. "
+            "Pass their paths, or use --search-dir with a folder that contains them."
         )
 
 

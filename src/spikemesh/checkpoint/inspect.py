@@ -66,7 +66,7 @@ class InspectReport:
     unchanged: bool
     """Whether this is a merged checkpoint whose tensors still match the checksum in its metadata."""
     source_paths: dict[str, Path | None]
-    """Maps the content hash of each entry of `sources` to its last known path on this machine, or to None."""
+    """For each entry of `sources`, by content hash: its last known path on this machine, or None if unknown."""
 
     @property
     def sources(self) -> list[Source | AdapterSource]:

@@ -61,8 +61,8 @@ class Sink(Protocol):
     def get_page_offset(self, name: str, start: int) -> int:
         """Return the memory alignment that the sink prefers for the `data` of `write(name, start, data)`.
 
-        The result is the number of bytes between a memory page boundary and the start of `data`. A sink that writes to
-        a file can use direct I/O for data with this alignment, which avoids a copy. Other sinks return 0.
+        The result is the preferred number of bytes between a memory page boundary and the start of `data`. A sink that
+        writes to a file can use direct I/O for data with this alignment, which avoids a copy. Other sinks return 0.
         """
 
     def write(self, name: str, start: int, data: Bytes) -> None:
@@ -105,7 +105,7 @@ class JobContext(ExitStack):
         """Raise `InvalidData` if `actual`, the hash of the tensors that were just read, differs from `expected`.
 
         If `expected` is None, any hash is accepted. A mismatch means that the hash in the file index was out of date,
-        so this method also stores `actual` there for the next attempt.
+        so this method also stores `actual` in the file index before raising.
         """
         if expected not in (None, actual):
             self.file_index.record(checkpoint, actual)
@@ -116,8 +116,8 @@ class JobContext(ExitStack):
     def record_output(self, out: Path, checksum: str) -> None:
         """Store the checksum of a finished output in the file index.
 
-        A later merge that takes this output as an input must check that it is unmodified. With the stored checksum,
-        that merge does not have to read the whole file.
+        A later merge that takes this output as an input must check that the output has not been modified. With the
+        stored checksum, the later merge does not have to read the whole file for that check.
         """
         with closing(open_checkpoint(out)) as merged:
             self.file_index.record(merged, checksum, CHECKSUM)

@@ -4,8 +4,8 @@ A recipe lists the sources, their merge weights, the merge method and the option
 identified by the hash of its tensors (its *content hash*). A recipe can also name a *base*, the model that the sources
 were fine-tuned from. Every merged file stores its recipe in its metadata.
 
-When a merged file is an input to another merge, that merge uses the file's sources in its place. The new recipe lists
-the union of all sources, as in a set CRDT. Order, repetition and grouping therefore do not matter. For example,
+When a merged file is an input to another merge, the new merge uses that file's sources in its place. The new recipe
+lists the union of all sources, as in a set CRDT. Order, repetition and grouping therefore do not matter. For example,
 merge(merge(a, b), c) and merge(c, b, a, a) have the same recipe and the same output.
 """
 
@@ -52,7 +52,7 @@ WEIGHT_PATTERN = re.compile(
 INTEGER_POLICIES = ("counters", "max", "first", "refuse")
 """The ways to handle integer tensors that differ between the inputs.
 
-- counters: take the maximum if the tensor has one element, like BatchNorm's batch counter. Otherwise raise an error.
+- counters: take the maximum if the tensor has one element, like BatchNorm's batch counter. Reject larger tensors.
 - max: take the elementwise maximum.
 - first: take the tensor from the source with the smallest content hash.
 - refuse: raise an error.
@@ -65,7 +65,7 @@ VOCAB_MODES = ("base", "union")
 - union: like "base", but also keep the tokens that only the other inputs have.
 """
 BASE = "base"
-"""The value that a recipe stores in place of a source's content hash when it means the base model."""
+"""The placeholder for the base model in a recipe field that otherwise holds a source's content hash."""
 
 
 @dataclass(frozen=True, order=True)
@@ -126,8 +126,8 @@ class MergeRecipe:
     mask: str | None = None
     """Content hash of the mask file (`--mask-from`), if any.
 
-    The default method ignores a source's value where it is zero, or equal to the base's value if there is a base. The
-    mask file marks the elements where such values are included anyway.
+    The default method skips a source's value if the value is zero. With a base, it instead skips values that equal the
+    base's value. The mask file marks the elements at which no value is skipped.
     """
     dtype: str = "keep"
     exclude: tuple[str, ...] = ()
@@ -162,8 +162,8 @@ class MergeRecipe:
     def normalize(self) -> MergeRecipe:
         """Rescale the source weights so that their average is 1. With the method "sum", leave them unchanged.
 
-        In a new merge, a plain checkpoint has weight 1 by default. After rescaling, a file that was merged from n
-        sources counts as much as n plain checkpoints.
+        In a new merge, an input that was not itself merged has weight 1 by default. After rescaling, a file that was
+        merged from n sources counts as much as n such inputs.
         """
         return self if self.method == "sum" else self.distribute(Fraction(len(self.sources)))
 

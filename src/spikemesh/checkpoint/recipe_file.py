@@ -1,8 +1,8 @@
 """Read merge recipes, and convert them to and from TOML.
 
 A *recipe* describes a merge completely: its options, the checkpoints that were merged (`sources`), and the model that
-they were fine-tuned from (`base`). A recipe file is safe to publish, because it never contains a local path. It
-identifies each checkpoint by the hash of its tensors (`content_hash`). The `name` keys are only for human readers:
+they were fine-tuned from (`base`). A recipe file never contains a local path, so it is safe to publish. It identifies
+each checkpoint by the hash of the checkpoint's tensors (`content_hash`). The `name` keys are only for human readers:
 
     format = 1
     method = "active-mean"
@@ -19,8 +19,8 @@ identifies each checkpoint by the hash of its tensors (`content_hash`). The `nam
     content_hash = "…"
 
 The recipe of a merge of LoRA adapters has `[[adapters]]` tables instead of `[[sources]]`. Each of these tables also has
-a `config_hash`, which identifies the adapter's config. With `[base]`, the adapters are merged into that model. Without
-`[base]`, they are combined into one adapter.
+a `config_hash`, which identifies the adapter's config. If the recipe has `[base]`, the adapters are merged into that
+model. If it has no `[base]`, the adapters are combined into one adapter.
 """
 
 from __future__ import annotations
@@ -55,7 +55,10 @@ ALLOWED_KEYS = {
     ADAPTERS_KEY: {"format", "dtype", "adapters", "base"},
     STACK_KEY: {"format", "adapters"},
 }
-"""The allowed top-level TOML keys for each kind of recipe. A kind is identified by its key in checkpoint metadata."""
+"""The allowed top-level TOML keys for each kind of recipe.
+
+Each kind is named by the metadata key under which a merged checkpoint stores that kind of recipe.
+"""
 
 
 def read_any_recipe(metadata: Mapping[str, str], *, path: Path) -> AnyRecipe | None:

@@ -1,6 +1,6 @@
 """Verify a merged checkpoint by repeating the merge and comparing every bit.
 
-The checkpoint's metadata holds its *recipe*, which lists the merge options and identifies the merged files by hash.
+The checkpoint's metadata holds its *recipe*, which lists the merge options and identifies the input files by hash.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ class Difference:
     expected: str
     """What the recomputed merge has. `actual` is what the file has.
 
-    Depending on the mismatch, this is an element's bytes in hexadecimal, a dtype and shape, or a metadata value.
+    Depending on the mismatch, each of the two is an element's bytes in hexadecimal, a dtype and shape, or a metadata
+    value.
     """
     actual: str
 

@@ -51,7 +51,7 @@ def choose_aux_files(prepared: PreparedMerge, spec: OutputSpec) -> AuxSelection:
 def _list_candidates(sources: Iterable[SourceCheckpoint]) -> list[tuple[Fraction, AuxFolder]]:
     """Return (merge weight, auxiliary files) for the folder of each of these sources.
 
-    Other inputs that duplicate a source, or that were merged from it, are listed too, with that source's weight.
+    If another input duplicates a source or was merged from it, its folder is listed too, with that source's weight.
     """
     copies = [(source.weight, copy) for source in sources for copy in (source.checkpoint, *source.aliases)]
     return [(weight, aux_folder) for weight, copy in copies if (aux_folder := find_aux_files(copy)) is not None]
@@ -60,8 +60,9 @@ def _list_candidates(sources: Iterable[SourceCheckpoint]) -> list[tuple[Fraction
 def _find_config_sources(prepared: PreparedMerge) -> list[SourceCheckpoint]:
     """Return the sources whose config is likely to describe every layer of the output.
 
-    The first choice is the sources that have extra tensors and whose config defines class labels, because they have
-    probably added a classifier head. If there are none, the result depends on whether the merge has a base:
+    The first choice is the sources that have probably added a classifier head. Such a source has tensors that the base
+    lacks (or, without a base, that some other source lacks), and its config defines class labels. If there are no such
+    sources, the result depends on whether the merge has a base:
 
     - With a base, return the sources that have tensors which the base lacks. An empty list means that the base's config
       should be used.
@@ -95,8 +96,8 @@ def _find_reference_aux_files(
 ) -> AuxFolder | None:
     """Find the auxiliary files of the model whose vocabulary the output uses (`alignment.reference`).
 
-    If the user chose a folder with `aux_from`, use that folder instead. Raise `CheckpointError` if its vocabulary is
-    not the output's.
+    If the user chose a folder with `aux_from`, use that folder instead. Raise `CheckpointError` if that folder's
+    vocabulary differs from the output's.
     """
     if aux_from is not None:
         vocabulary = read_vocabulary(aux_from)
@@ -116,6 +117,6 @@ def _find_reference_aux_files(
     if selected is None:
         raise CheckpointError(
             f"cannot copy the tokenizer, because {alignment.reference.path} is not in a model folder. Put the model's "
-            "config.json next to it, or pass a model folder with --aux-from."
+            "config.json in the same folder as the tokenizer, or pass a model folder with --aux-from."
         )
     return selected

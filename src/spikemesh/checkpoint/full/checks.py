@@ -32,8 +32,8 @@ def check_plan(plan: Plan, *, disjoint: bool, recorded: bool = False) -> None:
 
     Args:
         disjoint: Whether the user has allowed files that share no tensor names with the other inputs.
-        recorded: Whether this merge repeats an earlier one. If so, the check for tied heads skips the base. That check
-            reads the base's `config.json`, which may have changed since the earlier merge.
+        recorded: Whether this merge repeats an earlier one. If so, the check for tied heads skips the base, because the
+            check would read the base's `config.json`, which may have changed since the earlier merge.
 
     Raises:
         CheckpointError: If a file shares no tensor names with the other inputs, if LoRA factors would be averaged, if
@@ -82,7 +82,7 @@ def _get_mergeable_names(table: TensorTable) -> Set[str]:
 
 def _describe_disjoint(table: TensorTable, others: Collection[str], others_label: str, advice: str) -> str:
     prefix = guess_prefix(table.tensors, others)
-    guess = f" One side seems to have the extra prefix {prefix[:100]!r}." if prefix else ""
+    guess = f" One set of names seems to have the extra prefix {prefix[:100]!r}." if prefix else ""
     return (
         f"{table.checkpoint.path} shares no tensor names with {others_label}: it has "
         f"{_format_first_names(table.tensors)}; they have {_format_first_names(others)}.{guess} Pass checkpoints of "
@@ -164,7 +164,7 @@ def _is_scale_of(candidate: str, fp8_name: str, module: str) -> bool:
 def _read_scale(tensor: Tensor | None) -> bytes | None:
     """Return a value by which scale tensors can be compared: their dtype, shape and bytes. None if there is no tensor.
 
-    A tensor larger than `MAX_SCALE_BYTES` is not read. It gets a value that differs from that of every other tensor.
+    A tensor larger than `MAX_SCALE_BYTES` is not read. Its result is unique, so it compares unequal to every other.
     """
     if tensor is None or tensor.size_bytes > MAX_SCALE_BYTES:
         return None if tensor is None else str(id(tensor)).encode()
@@ -191,15 +191,16 @@ def _require_consistent_tying(plan: Plan, base: TensorTable | None) -> None:
             continue
         for table in tables:
             embedding = None if tensor.name in table.tensors else _find_matching_embedding(tensor, table)
-            # This model may lack the head because it is tied, or because it has no head at all. For an input that lacks
-            # another input's head, assume tying unless its config rules that out. Otherwise rely on the config alone.
+            # This model may lack the head because the head is tied, or because the model has no head at all. If this
+            # model is an input and another input has the head, assume tying unless this model's config rules it out.
+            # In all other cases, the head counts as tied only if the config implies that (`is_tied`).
             may_be_tied = in_inputs and table is not base and not _is_declared_untied(table.checkpoint)
             if embedding is not None and (may_be_tied or is_tied(table.checkpoint)):
                 raise CheckpointError(
                     f"{tensor.name[:200]!r} is missing from {table.checkpoint.path}, whose head seems to be tied to "
                     f"{embedding[:200]!r} (tie_word_embeddings), but other models have a separate head. Exclude the "
                     f"head to get a tied model (--exclude '{tensor.name[:200]}'), take it from one model "
-                    f"(--take '{tensor.name[:200]}={'INPUT' if in_inputs else 'base'}'), or save that model untied."
+                    f"(--take '{tensor.name[:200]}={'INPUT' if in_inputs else 'base'}'), or untie the tied model."
                 )
 
 

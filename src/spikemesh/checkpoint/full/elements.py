@@ -88,9 +88,9 @@ def count_infinite(data: Bytes, dtype: DType) -> int:
 def merge_non_finite(values: Sequence[Bytes], dtype: DType, out: Bytes, out_dtype: DType, *, propagate: bool) -> Flags:
     """Write the elements of `out` for which some input is NaN or infinite.
 
-    If all inputs have the same bits at an element, that value is kept. Otherwise the element is a *conflict*. With
-    `propagate`, a conflict becomes what IEEE addition would give: infinity if all non-finite inputs are the same
-    infinity, and NaN otherwise. Without `propagate`, conflicts are not written.
+    If all inputs have the same bits at such an element, that value is kept. If their bits differ, the element is a
+    *conflict*. With `propagate`, a conflict becomes what IEEE addition would give: infinity if all non-finite inputs
+    are the same infinity, and NaN otherwise. Without `propagate`, conflicts are not written.
 
     Returns:
         One flag per element, which is true for the conflicts that were not written.

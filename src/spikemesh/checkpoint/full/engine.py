@@ -1,9 +1,9 @@
 """The merge engine: read each input tensor once, hash it, combine it with the others, and send the result to a sink.
 
 A *sink* receives the output bytes, for example to write them to a file. Besides its inputs, a merge can read a *base*
-(the model that the inputs were fine-tuned from) and a *mask* file. The default merge method ignores an input's value
-where it is zero, or equal to the base's value if there is a base. The mask marks the elements where such values are
-included anyway.
+(the model that the inputs were fine-tuned from) and a *mask* file. The default merge method skips an input's value if
+the value is zero. With a base, it instead skips values that equal the base's value. The mask marks the elements at
+which no value is skipped.
 
 The engine also computes the hash of all tensors in each file that it reads (the file's *content hash*). The output's
 metadata uses these hashes to record which files were merged.
@@ -103,8 +103,8 @@ class Engine:
     def _iter_tasks(self) -> Iterator[Callable[[Buffers], None]]:
         """Yield one task per tile.
 
-        Integer tensors go first. They are small, and a difference between the inputs in one of them can abort the
-        merge.
+        Integer tensors go first, so that the merge fails early if the inputs have conflicting integers. These tensors
+        are usually small.
         """
         for tensor in sorted(self._inputs.tensors, key=lambda tensor: tensor.dtype.kind == "float"):
             for tile in iter_tiles(tensor.result.num_elements, CHUNK_BYTES // tensor.smallest_element_bytes):
@@ -128,8 +128,8 @@ class Engine:
     def _read(self, tensor: Tensor, start: int, size: int, hasher: TreeHash, buffer: Bytes) -> Bytes:
         """Read `size` bytes from byte offset `start` into `buffer`, and add them to the content hash."""
         tensor.read(start, buffer.data)
-        # A view transforms the tensor as it is read, but the hash must cover the bytes in the file. `_hash_only` reads
-        # and hashes those separately.
+        # A `TensorView` transforms the data as it is read, but the hash must cover the original bytes in the file.
+        # `_hash_only` reads and hashes the original bytes separately.
         if not isinstance(tensor, TensorView):
             hasher.add(tensor.name, start, buffer)
             self._progress.advance(size)
@@ -207,8 +207,8 @@ class Engine:
     ) -> None:
         """Merge a run of consecutive embedding rows, using only the inputs that have those rows.
 
-        An input lacks a row if that row's token is not in its vocabulary. `values`, `base` and `out` cover not just the
-        run but the whole tile, which begins at element `tile_start`.
+        An input lacks a row if that row's token is not in the input's vocabulary. `values`, `base` and `out` cover not
+        just the run but the whole tile, which begins at element `tile_start`.
         """
 
         def slice_run(data: Bytes, dtype: DType) -> Bytes:
@@ -257,8 +257,8 @@ class Engine:
     def _handle_non_finite(self, tensor: MergedTensor, tile: Tile, values: Sequence[Bytes], out: Bytes) -> None:
         """Fill in the elements of `out` for which some input is NaN or infinite.
 
-        If all inputs have the same value at such an element, that value is kept. If they differ, this method raises
-        `InvalidData`. With `allow_non_finite`, it writes NaN or infinity instead of raising.
+        If all inputs have the same value at such an element, that value is kept. If the inputs differ, this method
+        raises `InvalidData` or, with `allow_non_finite`, writes NaN or infinity.
         """
         out_dtype, allowed = tensor.result.dtype, self._inputs.allow_non_finite
         overflowed = is_not_finite(out, out_dtype)

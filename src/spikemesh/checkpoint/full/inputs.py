@@ -56,8 +56,8 @@ from spikemesh.errors import CheckpointError
 EXTRA_FLAGS = {"base": "--base", "mask": "--mask-from"}
 """The command-line flags of the *extras*, which are the optional files that a merge reads besides its inputs.
 
-The base is the model that the inputs were fine-tuned from. The mask file marks the elements at which the merge includes
-every input's value, even a value that it would otherwise ignore, such as zero.
+The base is the model that the inputs were fine-tuned from. The default merge method skips some values, such as zeros.
+The mask file marks the elements at which no value is skipped.
 """
 
 
@@ -72,8 +72,8 @@ class InputResolver:
             return item
         if is_adapter(item):
             raise CheckpointError(
-                f"{item} is a LoRA adapter, and averaging LoRA factors does not average the adapters. Pass only "
-                "adapters to `spikemesh merge`, with --base for the model. In Python, use spikemesh.checkpoint.lora."
+                f"{item} is a LoRA adapter, and averaging LoRA factors does not average the adapters. Make every input "
+                "an adapter, and pass the model with --base. In Python, use spikemesh.checkpoint.lora."
             )
         return self._context.open(item)
 
@@ -90,7 +90,7 @@ class InputResolver:
         if not inputs:
             raise ValueError("expected at least one checkpoint, got none")
         if weights is not None and len(weights) != len(inputs):
-            raise ValueError(f"expected one weight per checkpoint, got {len(weights)} for {len(inputs)}")
+            raise ValueError(f"expected one weight per checkpoint, got {len(weights)} for {len(inputs)} checkpoints")
         opened = [self._open(item) for item in inputs]
         recipes = [None if options.no_expand else read_recipe(c.metadata, path=c.path) for c in opened]
         input_recipes = [recipe for recipe in recipes if recipe is not None]
@@ -159,7 +159,7 @@ class InputResolver:
         new_recipe: MergeRecipe,
         selection: TensorSelection,
     ) -> PreparedMerge:
-        """Round the merge weights if they have too many digits for exact arithmetic, and build the plan.
+        """Build the plan, after rounding any merge weights that have too many digits for exact arithmetic.
 
         Args:
             overrides: Merge weights that replace a source's weight in the tensors that match a pattern.
@@ -217,7 +217,7 @@ class InputResolver:
     def _open_extra(self, name: str, path: Path | Checkpoint | None, content_hash: str | None) -> Checkpoint | None:
         """Open the base or the mask. If `path` is None, find the file by its `content_hash` in the file index.
 
-        Return None if both are None.
+        Return None if `path` and `content_hash` are both None.
         """
         if path is None and content_hash is not None:
             path = self._context.file_index.find(content_hash)
@@ -310,8 +310,8 @@ class InputResolver:
             return
         if self._context.compute_hash(checkpoint, CHECKSUM) != recorded:
             raise CheckpointError(
-                f"{checkpoint.path} was modified after it was merged from {len(recipe.sources)} files, so it cannot "
-                "be expanded into them. Use --no-expand to treat it as a plain checkpoint."
+                f"{checkpoint.path} was modified after it was merged from {len(recipe.sources)} files, so those files "
+                "cannot replace it in this merge. Use --no-expand to treat it as a plain checkpoint."
             )
 
     def _open_sources(

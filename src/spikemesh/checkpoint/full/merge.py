@@ -2,8 +2,8 @@
 
 Every output stores a *recipe* in its metadata. The recipe lists the options and the *sources*, which are the original
 checkpoints, each identified by the hash of its tensors (its *content hash*). When an output is an input to another
-merge, that merge uses the sources in its place. Order, repetition and grouping therefore do not matter. For example,
-merge(merge(a, b), c) and merge(c, b, a, a) give the same bytes.
+merge, the new merge uses that output's sources in its place. Order, repetition and grouping therefore do not
+matter. For example, merge(merge(a, b), c) and merge(c, b, a, a) give the same bytes.
 """
 
 from __future__ import annotations
@@ -73,15 +73,15 @@ class MergeReport:
     copies: Mapping[str, str] = field(default_factory=dict)
     """Maps the path of each duplicate input to the path of the input that has the same tensors."""
     renamed: Mapping[str, Renaming] = field(default_factory=dict)
-    """How the tensor names of an input were changed to match the other inputs, by path."""
+    """For each input path, how that input's tensor names were changed to match the other inputs."""
     partial_tensors: Mapping[str, tuple[str, ...]]
     """Maps each tensor that only some inputs have to the paths of those inputs."""
     from_base: tuple[str, ...] = ()
-    """Tensors that were copied from the base model, because no input has them or because of the `take` option."""
+    """Tensors that were copied from the base model, because no input has them or the `take` option requested it."""
     missing_from_base: tuple[str, ...] = ()
     """Tensors that the base lacks. Their values were merged directly, not as differences from the base."""
     pruned: tuple[str, ...] = ()
-    """Tensors that were stored as values plus a pruning mask. Only the values that the mask keeps were merged."""
+    """Tensors that an input stored as values plus a pruning mask. The mask was applied before merging."""
     excluded: tuple[str, ...] = ()
     """Tensors that were omitted because of the `exclude` option."""
     ignored: Mapping[str, tuple[str, ...]]
@@ -128,12 +128,12 @@ def merge(
 ) -> MergeReport:
     """Merge checkpoints exactly, rounding each value only once, to the output dtype.
 
-    The default method, "active-mean", averages each element over the inputs in which it is active. An element is active
-    if it is nonzero or, when there is a base, if it differs from the base.
+    The default method, "active-mean", averages each element over the inputs in which it is active. Without a base, an
+    element is active if it is nonzero. With a base, an element is active if it differs from the base.
 
-    An input that was itself produced by `merge` is replaced by its sources, and its weight is split among them. Each of
-    those sources must be among `inputs`, or still be at the path where spikemesh last saw it on this machine. If the
-    merge fails, `out` is left unchanged.
+    An input that was itself produced by `merge` is replaced by its sources, which are the original checkpoints that it
+    was merged from. Its weight is split among them. Each source must be among `inputs`, or still be at the path where
+    spikemesh last saw it on this machine. If the merge fails, `out` is left unchanged.
 
     Args:
         inputs: Checkpoint paths, or state dicts of NumPy arrays or torch tensors.
@@ -144,10 +144,10 @@ def merge(
         mask_from: A checkpoint with a mask for each tensor. Where a mask is nonzero, the element counts as active in
             every input.
         weights: One merge weight per input. Only their ratio matters, except with the method "sum", which uses them as
-            given and allows negative weights. If `weights` is given, the weights of duplicate inputs add up.
-            Otherwise duplicate inputs count once.
+            given and allows negative weights. If `weights` is given, the weights of duplicate inputs add up. If it is
+            None, duplicate inputs count once.
         aux_from: The folder to copy the config, tokenizer and other auxiliary files from. By default, they come from
-            the base. If there is no base, or if an input adds layers to it, they come from an input.
+            the base. If there is no base, or if an input has layers that the base lacks, the files come from an input.
         shard_bytes: Maximum size of each output shard.
         force: Overwrite `out` if it exists.
         **options: The fields of `MergeOptions`, such as `method="mean"` or `dtype="bf16"`.
@@ -188,7 +188,7 @@ def open_full_job(
 ) -> FullMergeJob:
     """Open and check the inputs of a new merge."""
     check_is_list(inputs, "inputs")
-    # Only "sum" allows negative weights. If the method is None, it may become "sum" through an input's recipe.
+    # Only "sum" allows negative weights. A method of None can still become "sum", if an input's recipe uses "sum".
     signed = options.method in ("sum", TASK_ARITHMETIC, None)
     prepared = InputResolver(context).resolve(
         [_to_input(item, f"state dict {number}") for number, item in enumerate(inputs, 1)],
@@ -267,7 +267,7 @@ class FullMergeJob:
             spec.out, outputs, header, shard_bytes=spec.shard_bytes, stem=stem, aux_files=files, force=spec.force
         )
         try:
-            # This cached property reads the inputs' tokenizers. Compute it before the output can overwrite one of them.
+            # This cached property reads the inputs' tokenizers. Compute it before the output can replace an input.
             _ = prepared.token_conflicts
             engine, recipe = self._run(writer, "merging")
             config, config_changes = _update_config(aux_files, outputs, engine, prepared.plan)
@@ -365,7 +365,7 @@ def find_common_metadata(sources: Sequence[SourceCheckpoint]) -> dict[str, str]:
 def _combine_metadata(copies: Sequence[Checkpoint]) -> dict[str, str]:
     """Combine the metadata of several inputs that duplicate or include the same source.
 
-    A key is dropped if its values conflict, or if it describes an earlier merge.
+    A key is dropped if the inputs have different values for it, or if it describes an earlier merge.
     """
     texts: dict[str, set[str]] = {}
     for key, text in (item for copy in copies for item in copy.metadata.items()):

@@ -49,14 +49,17 @@ class MergeOptions:
     """Options for merging full checkpoints. Invalid values raise `ValueError`.
 
     If an option is None and there are merged inputs, the option gets the value that was used to make those inputs.
-    Without merged inputs, it gets its default.
+    If an option is None and there are no merged inputs, the option gets its default.
 
     In the rules of `take` and `tensor_weights`, INPUT is an input's path, its file or folder name, or its position
     counting from 1.
     """
 
     method: str | None = None
-    """One of `recipe.METHOD_NAMES`, or "task-arithmetic" for "sum" with a base. The default is "active-mean"."""
+    """The merge method: one of `recipe.METHOD_NAMES`, or "task-arithmetic". The default is "active-mean".
+
+    "task-arithmetic" is the same as "sum", but requires a base.
+    """
     dtype: str | None = None
     """The dtype of floating-point outputs: "keep" (the default), "f32", "f16" or "bf16"."""
     no_expand: bool = False

@@ -2,8 +2,8 @@
 
 In this module, the *inputs* are the distinct original checkpoints. Duplicates have already been removed, and outputs of
 earlier merges have been replaced by the checkpoints that they were merged from. The *base* is the model that the inputs
-were fine-tuned from. The *mask* file marks the elements at which the merge includes every input's value, even a value
-that it would otherwise ignore, such as zero.
+were fine-tuned from. The default merge method skips some values, such as zeros. The *mask* file marks the elements at
+which no value is skipped.
 
 A *table* holds one checkpoint's tensors, renamed so that corresponding tensors have the same name in all tables. A
 *take rule* (`--take`) says that the tensors whose names match a pattern come only from certain inputs. A *weight* is
@@ -59,7 +59,7 @@ class ResolvedOptions:
     tensor_weights: Sequence[WeightOverride] = ()
     integers: str = "counters"
     ranks: Sequence[int] = ()
-    """Each input's position when the inputs are sorted by hash.
+    """Each input's position (its rank) when the inputs are sorted by hash.
 
     With `integers="first"`, an integer tensor is taken from the input with the lowest rank.
     """
@@ -110,7 +110,7 @@ class MergedTensor:
     result: TensorInfo
     """The name, dtype and shape of the output tensor."""
     dtype: DType
-    """The dtype to merge in. If the inputs have different dtypes, this one represents all of them exactly."""
+    """The dtype to merge in. If the inputs have different dtypes, this one represents all their values exactly."""
     sources: tuple[tuple[int, Tensor], ...]
     """(input index, tensor) for each input that contributes. A copied tensor has exactly one entry."""
     weights: Sequence[int] = ()
@@ -136,9 +136,9 @@ class MergedTensor:
     def smallest_element_bytes(self) -> int:
         """The smallest element size among everything that is read or written for this tensor.
 
-        The engine uses it to decide how many elements to process at a time. Hashing needs whole chunks of a fixed
-        number of bytes. If n elements of the smallest dtype fill one chunk, then n elements of any wider dtype fill
-        whole chunks too.
+        The engine uses this size to decide how many elements to process at a time. Everything that the engine reads or
+        writes is hashed, and hashing needs whole chunks of a fixed number of bytes. If n elements of the smallest dtype
+        fill one chunk, then n elements of any wider dtype fill whole chunks too.
         """
         extras = (tensor for tensor in (self.base, self.mask) if tensor is not None)
         dtypes = (
@@ -235,8 +235,8 @@ def _build_tables(inputs: Sequence[Checkpoint], base: Checkpoint | None, options
 def _make_mask_union(mask: MergedTensor) -> MergedTensor:
     """Plan a pruning mask (such as `weight_mask`) as the union of the inputs' masks, regardless of the merge method.
 
-    A pruning mask is a tensor of the model itself, and is unrelated to the mask file. It holds only 0 and 1, so the
-    union is the elementwise maximum.
+    A pruning mask is a tensor of the model itself, and is unrelated to the mask file. A pruning mask holds only 0 and
+    1, so the union is the elementwise maximum.
     """
     ones = [1] * len(mask.sources)
     return replace(mask, method=Method.MAX_MAGNITUDE, weights=ones, divisor=1, base=None, slerp=False, integers="max")
@@ -306,7 +306,7 @@ class _Planner:
     def _lacks_rows(self, name: str, sources: Sequence[tuple[int, Tensor]], base_tensor: Tensor | None) -> bool:
         """Return whether some token of the output has no embedding row in `sources` or `base_tensor`.
 
-        If so, also record a conflict. Rows that only pad the embedding belong to no token, so they may be missing.
+        If so, also record a conflict. Rows that only pad the embedding belong to no token, so missing ones are ignored.
         """
         alignment = self._options.alignment
         coverage = None if alignment is None else compute_row_coverage([tensor for _, tensor in sources], base_tensor)
@@ -358,7 +358,7 @@ class _Planner:
         """Return the value of `MergedTensor.integers` for one tensor.
 
         With `integers="counters"`, a tensor with a single element is assumed to be a counter, so the policy is "max".
-        For any other tensor it is "refuse".
+        For a larger tensor, the policy is "refuse".
         """
         options = self._options
         if options.integers == "counters":

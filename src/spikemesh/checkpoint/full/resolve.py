@@ -36,8 +36,9 @@ def resolve_recipe(options: MergeOptions, input_recipes: Sequence[MergeRecipe]) 
 
     Each setting comes from `options`, or else from the recipes of the merged inputs, or else from the defaults.
 
-    If the user gives `exclude` patterns, they are added to the patterns that all merged inputs have in common. If the
-    user gives take rules, the take rules of the merged inputs are kept only if they are the same in all merged inputs.
+    If the user gives `exclude` patterns, the new recipe has those patterns plus the ones that all merged inputs share.
+    If the user gives take rules, the merged inputs' own take rules are kept only if all merged inputs have the same
+    rules.
     """
     template = input_recipes[0] if input_recipes else DEFAULT_RECIPE
     exclude = template.exclude
@@ -64,9 +65,10 @@ def resolve_recipe(options: MergeOptions, input_recipes: Sequence[MergeRecipe]) 
 def get_explicit_overrides(new_recipe: MergeRecipe, options: MergeOptions) -> dict[str, Any]:
     """Return the fields of `new_recipe` that the caller must copy into the recipe of each merged input.
 
-    Recipes can be combined only if their options are equal. Copying makes them equal in the fields where a difference
-    is acceptable. One such field is the per-tensor weights, which `TensorWeightResolver` combines separately. The
-    others are `exclude`, `take`, `integers` and `vocab`, if the user has set them for the new merge.
+    Recipes can be combined only if their options are equal. Some options may safely differ between the merged inputs,
+    so the caller overwrites them to make them equal. `tensor_weights` is always overwritten, because
+    `TensorWeightResolver` combines the per-tensor weights separately. `exclude`, `take`, `integers` and `vocab` are
+    each overwritten only if the user has set that option for the new merge.
     """
     names = [name for name in ("exclude", "take", "integers", "vocab") if getattr(options, name)]
     return {name: getattr(new_recipe, name) for name in (*names, "tensor_weights")}
@@ -102,7 +104,7 @@ def resolve_take_rules(
 ) -> TakeRules:
     """Return the take rules of the merged inputs, followed by the user's new rules, in terms of source indices.
 
-    A rule of a merged input is dropped if the user gives a new rule with the same pattern.
+    A merged input's take rule is dropped if the user gives a take rule or per-tensor weight with the same pattern.
     """
 
     def get_indices(position: int | None) -> list[int]:
@@ -193,8 +195,9 @@ class TensorWeightResolver:
     input weight 8 in that tensor, the sources get 6 and 2.
 
     The result is a list of (pattern, source index, weight) rules. If several rules for one source match a tensor, the
-    last one applies. That is not always right for a tensor that matches several patterns, because its weights can
-    depend on all of them. Such a tensor gets additional rules, whose pattern is its exact name.
+    last one applies. This can give the wrong weight to a tensor that matches several patterns. In the example above,
+    the ratio 3:1 and the weight 8 could come from two different patterns, and the correct result needs both. Such a
+    tensor gets additional rules, whose pattern is the tensor's exact name.
     """
 
     sources: Sequence[SourceCheckpoint]
@@ -203,13 +206,13 @@ class TensorWeightResolver:
     weights: Sequence[Fraction] | None
     """The weight of each input, or None if the user gave no weights.
 
-    This affects a source that occurs in several inputs. With weights, it gets the sum of what each of those inputs
-    gives it. Without weights, it counts once.
+    This matters for a source that occurs in several inputs. If the user gave weights, that source's weights from all
+    those inputs add up. If the user gave no weights, that source counts once.
     """
     explicit: Sequence[WeightOverride]
     """The user's `--tensor-weight` rules, which refer to input positions."""
     split_weights: bool
-    """Whether an input's weight is split among its sources. If false, it multiplies the weight of each source."""
+    """Whether an input's weight is split among its sources. If false, each source's weight is multiplied by it."""
 
     def resolve(self, names: Iterable[str] = ()) -> list[WeightOverride]:
         """Return the (pattern, source index, weight) rules.
@@ -233,9 +236,9 @@ class TensorWeightResolver:
     def require_reproducible_take(self, pattern: str, position: int, names: Iterable[str]) -> None:
         """Reject a take rule that selects a merged input, if the output would not get that input's values.
 
-        The tensors are not copied from the merged input. They are recomputed by merging its sources again. The values
-        can then come out differently if the new merge changes the weights of those sources, or if the input was itself
-        made with a take rule for the same tensors.
+        A take rule does not copy tensors from a merged input. It recomputes them by merging the input's sources again.
+        The values can therefore differ from the input's if the new merge changes the weights of those sources, or if
+        the input was itself made with a take rule for the same tensors.
         """
         if (recipe := self.recipes[position]) is None:
             return
@@ -245,9 +248,9 @@ class TensorWeightResolver:
         requested, taken = compile_patterns([pattern]), compile_patterns(take.pattern for take in recipe.take)
         if is_reweighted or any(requested.match(name) and taken.match(name) for name in names):
             raise CheckpointError(
-                f"input {position + 1} is expanded into its sources, which would not reproduce its values for "
-                f"{pattern[:200]!r}. Take these tensors from one of its sources, or use --no-expand to use the input's "
-                "own tensors."
+                f"input {position + 1} is a merged file, and merging its sources again would not reproduce its values "
+                f"for {pattern[:200]!r}. Take these tensors from one of its sources, or use --no-expand to use the "
+                "input's own tensors."
             )
 
     def _iter_affected(self) -> Iterator[tuple[str, int]]:
@@ -294,8 +297,8 @@ class TensorWeightResolver:
                 if recorded.setdefault(index, weight) != weight and index not in explicit:
                     raise CheckpointError(
                         f"{self.sources[index].checkpoint.path} was merged with conflicting weights {recorded[index]} "
-                        f"and {weight} for {min(patterns)[:200]!r}. Give every input a weight so that they add up, or "
-                        "use --no-expand to treat merged inputs as plain checkpoints."
+                        f"and {weight} for {min(patterns)[:200]!r}. To add these weights up, pass a weight for every "
+                        "input. Or use --no-expand to treat merged inputs as plain checkpoints."
                     )
         return {index: source.weight for index, source in enumerate(self.sources)} | recorded | explicit
 

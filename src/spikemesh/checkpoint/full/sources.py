@@ -120,8 +120,8 @@ def require_same_weight(first: SourceCheckpoint, second: SourceCheckpoint) -> No
         )
         raise CheckpointError(
             f"{subject}, directly or within a merged input, with conflicting weights {first.weight} and "
-            f"{second.weight}. Give every input a weight so that they add up, or use --no-expand to treat merged "
-            "inputs as plain checkpoints."
+            f"{second.weight}. To add these weights up, pass a weight for every input. Or use --no-expand to treat "
+            "merged inputs as plain checkpoints."
         )
 
 
@@ -132,7 +132,7 @@ def drop_canceled(sources: Sequence[SourceCheckpoint], *, has_patterns: bool) ->
         has_patterns: Whether the merge has rules for particular tensors (`--take` or `--tensor-weight`).
 
     Raises:
-        CheckpointError: If no source remains. Also raised if a source would be removed although `has_patterns` is set,
+        CheckpointError: If no source remains. Also raised if `has_patterns` is set and a source's total weight is 0,
             because a rule might still need that source for some tensors.
     """
     remaining = [source for source in sources if source.weight]
@@ -147,8 +147,8 @@ def require_inputs_used(
 ) -> None:
     """Raise `CheckpointError` if an input has no effect on the output.
 
-    `canceled` lists the sources whose weights add up to 0. No output tensor uses them, but the inputs that hold them
-    are accepted, because each of those inputs cancels the contribution of another.
+    `canceled` lists the sources whose weights add up to 0. No output tensor uses these sources. The inputs that hold
+    them are still accepted, because each of those inputs cancels the contribution of another input.
     """
     used = {index for tensor in prepared.plan.tensors for index, _ in tensor.sources}
     used_positions = {position for index in used - {BASE_INDEX} for position in prepared.sources[index].positions}

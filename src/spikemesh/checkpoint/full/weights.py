@@ -1,7 +1,8 @@
 """Convert merge weights (the coefficients of the input checkpoints) to integers over a common divisor.
 
-The merge kernel, which combines the tensor values, needs this form to compute exactly. It also has a size limit: adding
-up all integers and the divisor must give at most `MAX_WEIGHT` (28 bits). Weights that exceed the limit are rounded.
+The merge kernel, which combines the tensor values, needs this form to compute exactly. The kernel also has a size
+limit: the sum of all the integers and the divisor must be at most `MAX_WEIGHT` (28 bits). Weights that exceed the limit
+are rounded.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ A weight of 0 leaves the checkpoint out of those tensors.
 """
 
 MAX_SIMPLE_DENOMINATOR = 10_000
-"""The largest denominator of a *simple fraction*. A float that is very close to a simple fraction is replaced by it."""
+"""The largest denominator of a *simple fraction*. A float very close to such a fraction becomes that fraction."""
 FLOAT_TOLERANCE = Fraction(1, 1 << 50)
 """The largest relative error at which a float is replaced by a simple fraction. It lets 0.1 + 0.2 become 3/10."""
 
@@ -86,9 +87,9 @@ def _to_common_divisor(weights: Sequence[Fraction]) -> tuple[list[int], int]:
 def _fits_kernel(integers: Sequence[int], divisor: int) -> bool:
     """Return whether the weights are within the kernel's limit.
 
-    Negative weights halve the limit. The kernel accepts only positive weights, so the engine rewrites such a merge with
-    the base model as an extra input (see `elements.make_weights_positive`). The weight of that extra input can double
-    the total.
+    The limit is halved if any weight is negative. The kernel accepts only positive weights, so the engine rewrites such
+    a merge and passes the base model as an extra input (see `elements.make_weights_positive`). The weight of that extra
+    input can double the sum that the limit applies to.
     """
     size = sum(map(abs, integers)) + divisor
     return size * (2 if min(integers, default=1) < 0 else 1) <= MAX_WEIGHT
@@ -133,7 +134,7 @@ def fit_weights_with_overrides(
 
     Args:
         pattern_sets: For each tensor, the override patterns that match it. The kernel merges one tensor at a time, so
-            its limit applies to the weights of each tensor separately.
+            the kernel's size limit applies to the weights of each tensor separately.
 
     Returns:
         The default weights, the overrides, and whether any of them were rounded.

@@ -3,8 +3,8 @@
 LoRA (Hu et al., 2021) changes a weight matrix of shape [out, in] by adding `scale * B @ A`, where the factor A has
 shape [r, in], the factor B has shape [out, r], and r is the rank. The *base* is the model that the adapter applies to.
 
-An adapter can also contain *fully trained* tensors, which replace the base's tensors instead of adding to them. PEFT
-lists their modules in `modules_to_save`.
+An adapter can also contain *fully trained* tensors, which replace the base's tensors instead of adding to them. The
+adapter's config lists the modules with such tensors in `modules_to_save`.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ class Adapter:
 
     @property
     def aux_files(self) -> AuxFolder:
-        """The files in the adapter's folder other than its weights, such as its config and tokenizer."""
+        """The config, the tokenizer and all other files in the adapter's folder, except the weight file."""
         return scan_folder(self.path, [file.path.name for file in self.checkpoint.files])
 
     def close(self) -> None:
@@ -144,7 +144,7 @@ def open_adapter(path: Path, stack: ExitStack | None = None) -> Adapter:
 def build_adapter(path: Path, checkpoint: Checkpoint, config: AdapterConfig, text: bytes) -> Adapter:
     """Classify each tensor as a LoRA factor, a fully trained tensor or an unchanged copy of a base tensor.
 
-    `text` is the raw contents of the config file. A tensor of any other kind raises `CheckpointError`.
+    A tensor of any other kind raises `CheckpointError`. `text` is the raw contents of the config file.
     """
     factors: dict[tuple[str, str], dict[str, Tensor]] = {}
     fully_trained: dict[str, Tensor] = {}

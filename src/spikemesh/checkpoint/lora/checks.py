@@ -30,8 +30,8 @@ def check_adapters(adapter_set: AdapterSet, base: Checkpoint | None, *, has_weig
     """Raise `CheckpointError` if the adapters should not be merged into `base`, or stacked if `base` is None.
 
     Args:
-        has_weights: Whether the user gave explicit merge weights. If not, an adapter is rejected if the base or another
-            input already contains it.
+        has_weights: Whether the user gave explicit merge weights. Without explicit weights, an adapter is rejected if
+            it was already merged into the base or stacked into another input, because it would count twice.
     """
     for adapter in adapter_set.adapters:
         if not adapter.fully_trained and not any(pair.scale for pair in adapter.pairs.values()):
@@ -75,7 +75,7 @@ def _require_stackable(adapters: Sequence[Adapter]) -> None:
             ]:
                 raise CheckpointError(
                     f"{conflicts[0][:200]!r} is fully trained in {other.path} but has LoRA factors in {adapter.path}. "
-                    "Merge only one of the two."
+                    "Merge only one of the two adapters."
                 )
         for name, copy in adapter.base_copies.items():
             first = copies.setdefault(name, adapter)
@@ -89,7 +89,7 @@ def _require_stackable(adapters: Sequence[Adapter]) -> None:
 def _reject_scaled_fp8(base: Checkpoint, adapters: Sequence[Adapter]) -> None:
     """Reject adapters that change an FP8 tensor which has a separate scale tensor.
 
-    Loaders multiply the stored values by that scale, so they would also multiply whatever the adapter added.
+    Loaders multiply the stored values by that scale, so they would wrongly scale the adapter's addition too.
     """
     targets = {name for adapter in adapters for name in align_names(base.tensors.keys(), adapter).targets}
     for name in sorted(targets & base.tensors.keys()):
@@ -103,8 +103,8 @@ def _reject_scaled_fp8(base: Checkpoint, adapters: Sequence[Adapter]) -> None:
 def _require_matching_base(base: Checkpoint, adapters: Sequence[Adapter]) -> None:
     """Check that each adapter's copies of base tensors match `base`, and that no adapter changes a tied embedding.
 
-    A tied embedding shares its matrix with the output head. Merging into it would therefore also change the head,
-    whereas loading the adapter in PEFT does not.
+    A tied embedding shares its matrix with the output head. Merging an adapter into that embedding would therefore also
+    change the head, whereas loading the adapter in PEFT leaves the head unchanged.
     """
     for adapter in adapters:
         aligned = align_names(base.tensors.keys(), adapter)

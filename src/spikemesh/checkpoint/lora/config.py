@@ -26,7 +26,7 @@ MAX_PATTERN_LENGTH = 200
 SUPPORTED_INITS = (True, False, "gaussian", "eva", "orthogonal")
 """The values of `init_lora_weights` that leave the base model unchanged.
 
-Other initializations, such as PiSSA, modify the base before training, so their adapters do not fit the original base.
+Other initializations, such as PiSSA, modify the base before training. Such adapters do not fit the original base.
 """
 UNSUPPORTED: Mapping[str, str] = {
     "use_dora": "DoRA, which divides by the norm of every row",
@@ -68,7 +68,7 @@ class AdapterConfig:
     fan_in_fan_out: bool
     """Whether the base model stores square weight matrices as [in, out] rather than [out, in].
 
-    The flag is not needed for other matrices, because their shape reveals the layout.
+    The flag is not needed for non-square matrices, because their shape reveals the layout.
     """
     ranks: Mapping[str, int] = field(default_factory=dict)
     """PEFT's `rank_pattern`: overrides of `rank`, by module name pattern."""
@@ -91,7 +91,7 @@ class AdapterConfig:
 def _match_pattern(patterns: Mapping[str, Value], module: str, default: Value) -> Value:
     """Return the value of the first pattern that matches the module name, or else `default`.
 
-    As in PEFT, a pattern must match either the whole name or its last components, such as `q_proj` in `attn.q_proj`.
+    As in PEFT, a pattern must match the whole name or the name's last components, such as `q_proj` in `attn.q_proj`.
     """
     return next((v for p, v in patterns.items() if re.match(rf"(.*\.)?({p})$", module)), default)
 

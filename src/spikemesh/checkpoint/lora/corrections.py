@@ -4,9 +4,10 @@ Subtracting the adapters from the merged values gives a *prediction* of the base
 because the merge rounded its result. For example, if a merged value has a larger exponent than the base value, the
 lowest bits of the base value are lost. Most predictions are right, and most errors are small.
 
-A *correction* is the number of steps from the predicted value to the true value, in a list of all bit patterns of the
-dtype in numeric order. The list includes -0.0 and NaN, so those can be restored too. Corrections are zigzag-encoded
-(0, -1, 1, -2 become 0, 1, 2, 3), so that the high bytes of a small correction are zero whatever its sign.
+Think of all bit patterns of the dtype as a list in numeric order. A *correction* is the number of steps in that list
+from the predicted value to the true value. The list includes -0.0 and NaN, so those can be restored too. Corrections
+are zigzag-encoded (0, -1, 1, -2 become 0, 1, 2, 3), so that the high bytes of a small correction are zero whatever its
+sign.
 
 The corrections for one range of a tensor are stored as a *chunk*, which consists of several *parts*:
 

@@ -36,8 +36,8 @@ from spikemesh.system import usable_cores
 TILE_ELEMENTS = 1 << 20
 """The number of elements per tile.
 
-It is large enough that the per-tile cost of preparing the factors is small. In every dtype, the size of a tile in bytes
-is a multiple of `hashing.CHUNK_BYTES`, because data can only be hashed in whole chunks.
+Each tile has a fixed cost for preparing the factors, and a large tile makes that cost negligible. In every dtype, the
+size of a tile in bytes is a multiple of `hashing.CHUNK_BYTES`, because data can only be hashed in whole chunks.
 """
 
 

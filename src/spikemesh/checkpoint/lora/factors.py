@@ -55,7 +55,7 @@ def concatenate_factors(tensor: OutputTensor, weighted: WeightedAdapters) -> Low
     """Build the left [M, K] and right [K, N] factors for one tensor.
 
     If the base tensor is stored as [out, in], the left factor holds the B matrices and the right factor holds the A
-    matrices. If it is stored as [in, out], the two are swapped and transposed.
+    matrices. If the base tensor is stored as [in, out], the left factor holds each A.T and the right factor each B.T.
     """
     rows, columns = tensor.base.shape if tensor.products else (tensor.base.num_elements, 1)
     ranks = [product.pair.rank for product in tensor.products]

@@ -2,8 +2,8 @@
 
 A merged file stores a *recipe*, which names the base and the adapters by the hashes of their tensors (their *content
 hashes*) and gives each adapter's merge weight. The *file index* is a local cache that maps content hashes to the paths
-where this machine last read the files. A *residual file* is an optional output of a merge, from which the base and the
-adapters can be restored.
+where this machine last read the files. A *residual file* is an optional second output of a merge. With it, the base and
+the adapters can be restored from the merged model.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ def load_adapter(context: JobContext, path: Path) -> tuple[Adapter, AdapterSourc
         problem = "is not an adapter" if path.exists() else "does not exist"
         raise CheckpointError(f"{path} {problem}. Expected a folder that contains adapter_config.json.")
     adapter = open_adapter(path, context)
-    # To save time, a dry run hashes only a small sample of each adapter. It ignores cached hashes of whole adapters.
-    # Otherwise two identical adapters would get different hashes if only one of them was in the cache.
+    # To save time, a dry run hashes only a small sample of each adapter. It does so even if the full hash is cached.
+    # If it used cached hashes, two identical adapters would get different hashes when only one of them was cached.
     digest = hash_sample(adapter.checkpoint).hex() if context.dry_run else context.compute_hash(adapter.checkpoint)
     return adapter, AdapterSource(digest, adapter.config_hash)
 
@@ -66,8 +66,8 @@ def load_adapters(
 ) -> AdapterSet:
     """Open the adapters of a new merge.
 
-    If `weights` is given, the weights of duplicate adapters add up. Otherwise duplicates count once. With the method
-    "mean", each resulting weight is divided by the sum of all weights.
+    If `weights` is given, the weights of duplicate adapters add up. If it is None, duplicates count once. With the
+    method "mean", each resulting weight is divided by the sum of all weights.
     """
     sources: dict[tuple[str, str], AdapterSource] = {}
     adapters: dict[tuple[str, str], Adapter] = {}

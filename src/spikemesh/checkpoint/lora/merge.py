@@ -51,11 +51,11 @@ class AdapterReport:
     """The recipe of the output. None if `unmerge` removed all adapters, so that the output is the base."""
     checksum: str
     adapters: Mapping[str, Path] = field(default_factory=dict)
-    """The path of each adapter in the output, by content hash."""
+    """The paths of the adapters that were merged into the output, by content hash."""
     copies: Mapping[str, str] = field(default_factory=dict)
     """Maps the path of each duplicate adapter to the path of the one that was used."""
     aux_files: AuxSelection
-    """The auxiliary files (config, tokenizer and so on) that were copied from the base or skipped."""
+    """Which auxiliary files (config, tokenizer and so on) were copied from the base, and which were skipped."""
     config_changes: tuple[model_config.ConfigChange, ...] = ()
     """The entries of config.json that were updated to match the output tensors."""
     residual: Path | None = None

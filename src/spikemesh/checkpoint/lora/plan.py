@@ -76,9 +76,10 @@ def plan_adapters(base: Sequence[TensorInfo], adapters: Sequence[Adapter], dtype
         missing = [target for target in adapter.targets if target not in base_names]
         # An adapter may add tensors that the base lacks, but only if all three of these conditions hold:
         # - The new tensors are fully trained. Factors need an existing tensor to be added to.
-        # - `align_names` did not have to add or remove a name prefix, such as `transformer.`. Model loaders adjust that
-        #   prefix for all names in a file or for none, so they could not load both the base's and the new tensors.
-        # - At least one of the adapter's targets is in the base. Otherwise it probably belongs to another model.
+        # - `align_names` did not have to add or remove a name prefix, such as `transformer.`. If it did, the base and
+        #   the new tensors follow different naming conventions. Model loaders adjust the prefix for all names in a file
+        #   or for none, so they could not load a file that mixes the two conventions.
+        # - At least one of the adapter's targets is in the base. If none is, the adapter is probably for another model.
         if missing and (
             set(missing) - adapter.fully_trained.keys()
             or adapter is not original
@@ -87,7 +88,7 @@ def plan_adapters(base: Sequence[TensorInfo], adapters: Sequence[Adapter], dtype
             head_advice = (
                 ""
                 if set(missing) - adapter.fully_trained.keys()
-                else ". To give the base these tensors, load it with the model class used in training and save it again"
+                else ". To add these tensors, load the base with the model class used in training and save it again"
             )
             raise CheckpointError(
                 f"{adapter.path} changes tensors that the base does not have: {_format_names(missing)}. The base has "

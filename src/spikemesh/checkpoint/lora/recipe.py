@@ -36,7 +36,7 @@ METHODS = ("sum", "mean")
 RESERVED_KEYS = (ADAPTERS_KEY, STACK_KEY, METADATA_KEY, CHECKSUM_KEY)
 """The metadata keys in which a merge records its recipe and checksum.
 
-A base that is itself the output of a merge has some of these keys. They must not be copied to the new output.
+A base that is itself the output of a merge has some of these keys. The new output must not inherit their values.
 """
 
 
@@ -62,7 +62,7 @@ class AdapterRecipe:
     """The hash of the base model's tensors."""
     sources: frozenset[AdapterSource]
     dtype: str = "keep"
-    # `MergeRecipe` has these fields too. Defining them here lets one function display any kind of recipe.
+    # `MergeRecipe` also has `method` and `mask`. Defining them here lets one function display any kind of recipe.
     method: ClassVar[str] = "sum of adapters"
     mask: ClassVar[None] = None
 
@@ -174,7 +174,7 @@ def validate_options(method: str, dtype: str = "keep") -> None:
 def parse_weights(weights: Sequence[Weight] | None, count: int) -> list[Fraction]:
     """Parse one weight for each of `count` adapters. Without `weights`, each adapter has weight 1."""
     if weights is not None and len(weights) != count:
-        raise ValueError(f"expected one weight per adapter, got {len(weights)} for {count}")
+        raise ValueError(f"expected one weight per adapter, got {len(weights)} for {count} adapters")
     return [Fraction(1)] * count if weights is None else list(map(parse_signed_weight, weights))
 
 

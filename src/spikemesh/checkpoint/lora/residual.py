@@ -2,7 +2,7 @@
 
 Subtracting the adapters from a merged model gives only an estimate of the base, because the merge rounded its result.
 The residual file stores the *corrections* that turn this estimate into the exact base. It also stores a copy of every
-adapter. The copies are in the same order as in the *recipe*, which describes the merge in the merged model's metadata.
+adapter. The merged model's metadata has a *recipe* that lists the adapters, and the copies are stored in that order.
 
 Tensors are processed in *tiles*, which are contiguous ranges of elements. The encoded corrections for one tile are a
 *chunk* (see the `corrections` module). The residual file is a safetensors file next to the merged model, with these
@@ -196,7 +196,8 @@ def require_base_recoverable(merged: Checkpoint, out: Path, file_index: FileInde
     """Refuse to overwrite `merged` with the output `out` if that would destroy the last way to recover the base.
 
     A residual file can restore the base only together with the merged model that it was written for. This function
-    therefore raises `CheckpointError` if `merged` has a residual file and no copy of the base is known on this machine.
+    therefore raises `CheckpointError` if `out` would overwrite `merged`, `merged` has a residual file, and no copy of
+    the base is known on this machine.
     """
     recipe = read_adapter_recipe(merged.metadata, path=merged.path)
     is_replaced = any(file.path.resolve().is_relative_to(out.resolve()) for file in merged.files)
@@ -206,7 +207,7 @@ def require_base_recoverable(merged: Checkpoint, out: Path, file_index: FileInde
         if (residual := find_residual(merged, stack) or find_residual(replace(merged, path=out), stack)) is not None:
             raise CheckpointError(
                 f"overwriting {out} would make the base unrecoverable, because {residual.checkpoint.path} works only "
-                "with the current version. Choose another output name, or delete that file if you do not need the base."
+                "with that model. Choose another output name, or delete the residual file if you do not need the base."
             )
 
 

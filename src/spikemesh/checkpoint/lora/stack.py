@@ -48,7 +48,7 @@ MODULE_FILTER_KEYS = ("exclude_modules", "layers_to_transform", "layers_pattern"
 """Config keys that restrict an adapter to some modules.
 
 The new adapter's config is copied from one of the inputs. These keys are cleared in the copy, because they could
-disable modules that only the other inputs change.
+disable modules that the other inputs change but this input does not.
 """
 
 
@@ -59,11 +59,11 @@ class StackReport:
     out: Path
     recipe: StackRecipe
     adapters: Mapping[str, Fraction]
-    """The weight of each adapter, by path."""
+    """The merge weight of each input adapter, by path."""
     copies: Mapping[str, str]
     """Maps the path of each duplicate adapter to the path of the one that was used."""
     aux_files: AuxSelection
-    """The auxiliary files that were copied from one of the adapters or skipped."""
+    """Which auxiliary files were copied from an input adapter, and which were skipped."""
     rank: int
     """The largest rank of any module."""
     num_modules: int
@@ -103,7 +103,7 @@ def stack_adapters(
     force: bool = False,
     progress: Progress = SILENT,
 ) -> StackReport:
-    """Write one adapter that is exactly the weighted sum of the `inputs` to the folder `out`.
+    """Combine the `inputs` into one adapter that is exactly their weighted sum, and write it to the folder `out`.
 
     Auxiliary files are copied from the adapter with the largest weight. If stacking fails, `out` is left unchanged. The
     arguments have the same meaning as in `merge_adapters`.
@@ -240,9 +240,9 @@ def _stack_module(target: str, terms: Sequence[Term]) -> StackedModule:
     if len(exact) < len(scaled):
         coefficients = " and ".join(f"{float(term.coefficient):.6g}" for term in terms)
         raise CheckpointError(
-            f"the factors of {target[:200]!r} have the coefficients {coefficients} (weight * alpha / rank), which one "
-            "adapter cannot represent exactly. Merge into the base model with --base, which is exact for any weights. "
-            "Or choose weights that make the coefficients equal or differ by a power of two."
+            f"the factors of {target[:200]!r} have the coefficients {coefficients} (weight * alpha / rank), which "
+            "one adapter cannot represent exactly. Merge into the base model with --base, which is exact for any "
+            "weights. Or choose weights that make the ratio of the coefficients 1 or another power of two."
         )
     stacked_a, stacked_b = np.concatenate(a), np.concatenate(exact, axis=1)
     return StackedModule(a=stacked_a, b=stacked_b, scale=scale, alpha=alpha, kind=terms[0].pair.kind)
@@ -251,9 +251,9 @@ def _stack_module(target: str, terms: Sequence[Term]) -> StackedModule:
 def _find_common_scale(coefficients: Sequence[Fraction], rank: int) -> tuple[float, float]:
     """Return a scale for the new module, and the `lora_alpha` from which PEFT computes exactly that scale.
 
-    Each B will be multiplied by `coefficient / scale`. That is most likely to be exact if the multiplier is a small
-    integer divided by a power of two, such as 1/2 or 3/4. The scale is therefore chosen to give such multipliers if
-    possible, and is 1 otherwise.
+    Each B will be multiplied by `coefficient / scale`. That multiplication is most likely to be exact if the multiplier
+    is a small integer divided by a power of two, such as 1/2 or 3/4. This function therefore looks for a scale that
+    gives such multipliers. If it finds none, it returns the scale 1.
     """
     first = abs(coefficients[0])
     ratios = [abs(c) / first for c in coefficients]

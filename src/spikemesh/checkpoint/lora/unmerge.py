@@ -1,10 +1,10 @@
 """Remove LoRA adapters from a merged model, bit for bit.
 
-Subtracting an adapter would not be exact, because the merge rounded its result. Instead, the remaining adapters are
-merged into the base model again. The merged model's *recipe*, stored in its metadata, identifies the base and the
-adapters by hash.
+Subtracting an adapter would not be exact, because the merge rounded its result. Instead, the adapters that are not
+being removed are merged into the base model again. The merged model's *recipe*, stored in its metadata, identifies the
+base and the adapters by hash.
 
-The base is either read from its original file or restored with the *residual file*. That file is written by
+The base is either read from its original file or restored with the *residual file*. The residual file is written by
 `merge_adapters(keep_residual=True)`, and holds the adapters and the rounding errors of the merge.
 """
 
@@ -53,8 +53,8 @@ def unmerge(
     adapters keep the merge weights that they had. For example, after removing one of two adapters that were merged with
     the method "mean", the other still has weight 1/2. If unmerging fails, `out` is left unchanged.
 
-    With a residual file, the files of the base and of the remaining adapters are not needed. Without one, those files
-    are read from the paths where spikemesh last saw them on this machine.
+    With a residual file (see `keep_residual` in `merge_adapters`), the files of the base and of the remaining adapters
+    are not needed. Without a residual file, they are read from the paths where spikemesh last saw them on this machine.
 
     Args:
         merged: The output of `merge_adapters`.
@@ -150,7 +150,7 @@ def _plan_from_residual(
     if residual.header.checksum != merged.metadata.get(CHECKSUM_KEY):
         raise CheckpointError(
             f"{residual.checkpoint.path} belongs to a different merge than {merged.path}. Pass the residual file that "
-            "was written with it, or omit --residual to use the base and the remaining adapters instead."
+            "was written with that model, or omit --residual to use the base and the remaining adapters instead."
         )
     sources = sorted(recipe.sources)
     if [adapter.config_hash for adapter in residual.adapters] != [source.config_hash for source in sources]:
