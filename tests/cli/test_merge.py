@@ -54,7 +54,7 @@ def test_text_output(run: Run, files: Path) -> None:
     assert first.startswith("out.safetensors: 3 tensors, 24 B, 100.0% nonzero; active-mean of 2 checkpoints in ")
     assert sorted(line.split()[-1] for line in sources) == ["a.safetensors", "b.safetensors"]
     assert all(line.startswith("  weight 1  hash ") for line in sources)
-    assert note == "Kept although only some inputs have them (2 of 3 tensors): ids, v."
+    assert note == "Kept 2 of 3 tensors although some inputs lack them: ids, v."
     assert values(read_safetensors(files / "out.safetensors")["w"]) == [2, 2, 3]
 
 
@@ -431,7 +431,7 @@ def test_reports_duplicate_inputs(run: Run, files: Path) -> None:
             "--force",
         ]
         _, stdout, _ = run("merge", *arguments)
-        assert "\ncopy.safetensors is a copy of a.safetensors and counts once (explicit weights add up).\n" in stdout
+        assert "\ncopy.safetensors is a copy of a.safetensors and counts once (any --weight values add up).\n" in stdout
         assert values(read_safetensors(files / "out.safetensors")["w"]) == [total, 0, 3 * total]
 
 

@@ -79,8 +79,8 @@ def _global_options(
 ) -> None:
     """Declare the options that come before the subcommand.
 
-    This callback is also needed when only one subcommand is loaded. Without it, Typer would treat that subcommand as
-    the whole program and would not accept the subcommand's name as an argument.
+    This callback has a second purpose. Typer treats an app with one subcommand and no callback as a plain program, so
+    it would reject the word `join` in `spikemesh join` when only that subcommand is loaded.
     """
 
 

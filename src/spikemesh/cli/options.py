@@ -39,8 +39,8 @@ def check_threads(num_threads: int | None) -> int | None:
 
 
 DATA_HELP = (
-    "The dataset is a file, or a folder of files. A file holds UTF-8 text or source code, optionally compressed as .gz "
-    "or .zst, or it is a .jsonl or .parquet table. Default: the source code of Python's standard library."
+    "Give a file or a folder of files. Supported files are UTF-8 text (plain, .gz or .zst), such as source code, and "
+    "tables (.jsonl or .parquet). Default: the source code of Python's standard library."
 )
 
 COLUMN_HELP = "Column that holds the text in .jsonl and .parquet files."
@@ -49,7 +49,7 @@ FOLDER_ARGUMENT: Any = typer.Argument(
     metavar="FOLDER", help="The node's folder, created by `spikemesh init` or `spikemesh join`."
 )
 MODEL_ARGUMENT: Any = typer.Argument(
-    metavar="MODEL", help="A spikemesh model file, or a node's folder. A folder selects the node's last saved model."
+    metavar="MODEL", help="A spikemesh model file, or a node's folder to use that node's last saved model."
 )
 JSON_OPTION = typer.Option("--json", help="Print the result as JSON.")
 PROMPT_OPTION = typer.Option(help='Text for the model to continue. Default: "def ".', show_default=False)
@@ -77,7 +77,7 @@ FORCE_OPTION = typer.Option("--force", help="Overwrite the output file if it exi
 
 
 def require_new_file(out: Path, *, force: bool) -> None:
-    """Raise `CheckpointError` if `out` is a folder, or if it is an existing file and `force` is not set."""
+    """Raise `CheckpointError` if `out` exists. With `force`, an existing file is allowed, but a folder is not."""
     if out.is_dir() or (out.exists() and not force):
         raise CheckpointError(f"{out} already exists. Choose another name, or use --force to overwrite a file.")
 

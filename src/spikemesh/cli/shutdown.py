@@ -1,8 +1,8 @@
 """Graceful shutdown of a node on Ctrl-C, SIGTERM, a closed terminal (SIGHUP) or, optionally, the end of stdin.
 
 The first signal prints a message at once, even during a slow import or connection attempt, and starts a graceful
-shutdown. A second signal ends the process immediately. Peers cannot come to rely on data that this exit loses, because
-a node writes data to disk before it tells them that it has the data.
+shutdown. A second signal ends the process immediately. That is safe for peers, because a node announces data to them
+only after the data is on disk.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ INTERRUPTED_EXIT_CODE = 130
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 """Signals that force an immediate exit if a shutdown is already in progress.
 
-SIGHUP is not among them, because a terminal sends it several times when it closes.
+SIGHUP is not among them, because closing a terminal once can produce several SIGHUPs.
 """
 
 DEBOUNCE_S = 0.3
@@ -33,7 +33,7 @@ process group that contains the child.
 """
 
 EOF_SIGNAL = signal.SIGUSR1
-"""The signal that starts a shutdown at the end of stdin. A background thread reads stdin and sends it."""
+"""The signal that starts a shutdown at the end of stdin. A background thread reads stdin and sends the signal."""
 
 
 class GracefulShutdown:

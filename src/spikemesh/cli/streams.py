@@ -21,8 +21,8 @@ class _Stdout(io.TextIOWrapper):
     """
 
     def write(self, text: str) -> int:
-        # Click probes the stream with an empty write and ignores any error. Only the first error is raised, so it must
-        # not happen during that probe.
+        # Click probes the stream with an empty write and ignores any error. This class raises only once, so an error
+        # in that probe would never be reported. Skip the empty write.
         if text == "":
             return 0
         with self._fail_once():
@@ -48,8 +48,8 @@ def prepare_streams() -> None:
     """Make it safe to print any text, even if a standard stream is closed or cannot encode the text.
 
     A closed stream is reopened on /dev/null so that training continues. Reopening also occupies the stream's file
-    descriptor. Otherwise, the next file to be opened, such as the node's database, would get that descriptor and could
-    be overwritten by printed output.
+    descriptor. If the descriptor stayed free, the next file to be opened, such as the node's database, would get it,
+    and printed output could overwrite that file.
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:

@@ -1,8 +1,8 @@
 """The two baselines with which the demo compares its merged model.
 
 The merged model is the one that the demo's volunteers train together. Both baselines use the same initial weights,
-number of steps and learning rate schedule as the volunteers. They read these from the genesis, which is the run's
-immutable description.
+number of steps and learning rate schedule as the volunteers. These settings come from the genesis, which is the
+run's immutable description.
 
 - The single-worker baseline is one volunteer that trains alone on its data shard.
 - The centralized baseline trains on all data with the combined batch size of all volunteers, as a cluster would.

@@ -24,7 +24,7 @@ MAX_DURATION_S = 20 * 60.0
 """The time budget. A demo that would take longer trains fewer rounds, unless `--full` is given."""
 
 MIN_ROUNDS = 5
-"""The fewest rounds that leave time to kill one volunteer and add another partway through."""
+"""The demo kills one volunteer and adds another partway through. With fewer rounds, there is no time for that."""
 
 SWARM_COST = 4.4
 """The cost of the swarm: four volunteers that train throughout, plus 0.4 for the volunteer that joins late."""
@@ -38,7 +38,7 @@ CENTRALIZED_COST, CENTRALIZED_THREADS = 4.0, 2
 OVERHEAD = 1.25
 """The factor by which cache contention, exchanging updates and disk I/O slow training down.
 
-It was measured on two AVX2 cores.
+The factor was measured on two AVX2 cores.
 """
 
 FIXED_S = 40.0

@@ -1,7 +1,7 @@
 """Evaluate a finished demo from the files in the volunteers' folders, and write its report.
 
 The merged model is the one that the volunteers trained together. A contribution is one volunteer's published weight
-update from one round. It consists of a small signed record and the encoded update itself, called the delta.
+update from one round. A contribution consists of a small signed record and the encoded update, called the delta.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ from spikemesh.units import format_bytes, format_duration, nats_to_bits
 Row: TypeAlias = tuple[str, NodeStatistics | None, str]
 """A volunteer's name, its latest statistics (None if it is down), and a note.
 
-If the note is not empty, the table shows it instead of the volunteer's state, such as "training".
+The table normally shows the volunteer's state, such as "training". A nonempty note replaces that state.
 """
 
 LINE_PERIOD_S = 10.0
@@ -86,8 +86,8 @@ class EtaEstimator:
 class LiveDisplay:
     """A context manager that displays the demo's progress.
 
-    On a terminal it shows a live table, which remains visible afterward. Otherwise it keeps the log short by printing
-    one line every ten seconds, one per event and one at the end.
+    On a terminal, it shows a live table, which remains visible after the `with` block. If the output is a file or pipe,
+    it prints a summary line every ten seconds and at the end, plus a line for each event.
     """
 
     def __init__(self, console: Console | None = None) -> None:

@@ -43,8 +43,8 @@ class VolunteerProcess:
 
         The process gets its own Unix session, so that Ctrl-C in the terminal reaches the demo but not the volunteer.
 
-        The volunteer never outlives the demo. Its stdin is a pipe from the demo, which closes when the demo exits or
-        crashes. `--exit-on-eof` then stops the volunteer.
+        The volunteer never outlives the demo. Its stdin is a pipe from the demo. This pipe closes when the demo exits
+        or crashes, and `--exit-on-eof` then stops the volunteer.
         """
         self.folder.ticket_path.unlink(missing_ok=True)
         command = [*self._program, "join", run, "--exit-on-eof", *self._options]

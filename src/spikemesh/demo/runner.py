@@ -110,7 +110,7 @@ def _train_and_report(folder: Path, state: DemoState, data: Path | None, preset:
             _train_swarm(swarm, folder, state)
         state.trained = True
         state.save(folder)
-    print("Training the baselines: a single worker, and centralized with four times the batch size ...", flush=True)
+    print("Training the baselines: a single worker, and a worker with all data and 4x the batch size ...", flush=True)
     baselines = train_baselines(folder, founder, data, seed=state.seed, num_shards=NUM_VOLUNTEERS)
     nodes = [
         make_node_report(v.name, v.statistics(), killed=index == KILLED_INDEX, late=index == LATE_INDEX)
@@ -124,8 +124,8 @@ def _train_and_report(folder: Path, state: DemoState, data: Path | None, preset:
 def _choose_length(founder: RunFolder, preset: str, *, full: bool) -> RunLength:
     """Time a training step and reduce the number of rounds if the demo would take too long.
 
-    The number of rounds is stored in the genesis, which normally must not change. Rewriting it is safe here, because no
-    volunteer has started yet.
+    The number of rounds is stored in the genesis, which normally must not change. Rewriting the genesis is safe here,
+    because no volunteer has started yet.
     """
     genesis = founder.read_genesis()
     with show_progress() as progress:
@@ -185,7 +185,7 @@ def _train_swarm(swarm: LocalSwarm, folder: Path, state: DemoState) -> None:
 
 
 def _start_all(swarm: LocalSwarm, state: DemoState, clock: _Stopwatch) -> None:
-    """Start the founder from its folder. Then start each other volunteer with the ticket of the one before it."""
+    """Start the founder from its folder. Then start the others in turn, each with the previous volunteer's ticket."""
     members = swarm.volunteers[: NUM_VOLUNTEERS + state.late]
     ticket = str(members[0].folder.path)
     with show_progress() as progress:
@@ -228,7 +228,7 @@ def _make_history_point(
 
 def _describe_disagreement(volunteers: list[VolunteerProcess], statistics: list[NodeStatistics | None]) -> str:
     states = ", ".join(
-        f"{v.name}: {'no status' if s is None else f'{s.num_contributions} contributions, {s.digest[:12]}'}"
+        f"{v.name}: {'no status' if s is None else f'{s.num_contributions} contributions, digest {s.digest[:12]}'}"
         for v, s in zip(volunteers, statistics, strict=True)
     )
     return f"the volunteers did not reach the same digest within {AGREE_TIMEOUT_S:.0f} s ({states})"

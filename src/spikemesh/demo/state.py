@@ -12,7 +12,7 @@ from spikemesh.report.schema import Event, HistoryPoint, RunLength
 
 
 class DemoState(msgspec.Struct, kw_only=True):
-    """The demo's progress. Times are seconds of running time, so they exclude any time during which it was stopped.
+    """The demo's progress. Times are in seconds, on a clock that runs only while the volunteers are running.
 
     Attributes:
         swarm_seconds: How long the volunteers have been running.

@@ -36,8 +36,8 @@ def demo(
     Each volunteer is a separate process that trains on a quarter of the dataset. Partway through, one volunteer is
     killed and restarted, and a fifth joins. At the end, the demo checks that all volunteers have the same weights.
 
-    It then compares their model with two baselines: one volunteer training alone, and one process training on all the
-    data. The results are written to report.html.
+    The demo also compares the trained model with two baselines: one volunteer training alone, and one process training
+    on all the data. The results are written to report.html.
 
     Press Ctrl-C to stop. Run the same command again to resume.
 

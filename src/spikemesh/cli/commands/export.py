@@ -29,12 +29,12 @@ CONTENTS = {
     Format.SAFETENSORS: "dense weights, with zeros where there is no synapse. The metadata holds the model config",
     Format.NIR: (
         "the whole model. The input is one byte, as a spike on one of 256 channels, and the output is the logits of "
-        "the next byte. If the model's neurons can spike several times per byte, simulate two steps per byte: one "
-        "with the input, then one without. The surrogate gradient is omitted, because only training needs it"
+        "the next byte. If the model's neurons can spike several times per byte, simulate two time steps per byte, "
+        "and feed the input only in the first. The surrogate gradient is omitted, because only training needs it"
     ),
     Format.NIR_CORE: (
         "only the spiking layers, which turn input currents into spikes. The embedding, the spike delays and the "
-        "output layer are omitted, because most simulators cannot load them. To get their weights, export with "
+        "output layer are omitted, because most simulators cannot load them. To get the omitted weights, export with "
         "--format safetensors"
     ),
 }

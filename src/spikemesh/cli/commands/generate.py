@@ -80,17 +80,18 @@ def generate(
         Path | None,
         typer.Option(
             "--datastore",
-            help="Text file or folder that the model can borrow from. At each step, the last few bytes of the output "
-            "are looked up in this text. Any byte that follows them there becomes more likely to be generated next.",
+            help="Steer the output toward the wording of this text file or folder. For example, if the output so far "
+            "ends in `import nu` and this text contains `import numpy`, then `m` becomes more likely as the next "
+            "byte.",
         ),
     ] = None,
     quantize: Annotated[Quantization, QUANTIZE_OPTION] = Quantization.NONE,
     eval_data: Annotated[
         Path | None,
         typer.Option(
-            help="Also report the model's loss, in bits per byte, on this text file or folder. The loss is measured on "
-            "a sample of the small part of the text that spikemesh would hold out when training on it. --datastore "
-            "does not affect the loss.",
+            help="Also measure the model's loss on this dataset (a file or folder), in bits per byte. Training holds "
+            "out about 5% of a dataset for evaluation, and this option uses only that part, up to 200 kB. The loss is "
+            "measured without --datastore.",
         ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per prompt.")] = False,

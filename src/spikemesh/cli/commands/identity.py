@@ -25,16 +25,16 @@ def identity(
         bool,
         typer.Option(
             "--give-up-founder",
-            help="Required if this node created the run. The key of that node (the founder) is the only one that can "
-            "remove other volunteers' updates from the model. Once you replace the key, nobody can remove them.",
+            help="Required if this node created the run, which makes it the founder. The new key lacks the founder's "
+            "extra rights, such as removing other volunteers' updates. No command removes updates today.",
         ),
     ] = False,
 ) -> None:
     """Give a node a new signing key.
 
     A node signs its weight updates with its key, and two nodes must not share a key. Use this command after copying a
-    node's folder or restoring it from a backup. Other nodes then see this node as a new volunteer. Its earlier updates
-    stay in the model, and the old key is kept in the folder.
+    node's folder or restoring the folder from a backup. With the new key, the node appears to others as a new
+    volunteer. Its earlier updates stay in the model, and the old key is kept in the folder.
 
     \b
     Example:

@@ -117,8 +117,8 @@ def _create_from_model(
 ) -> None:
     if data is not None:
         raise typer.BadParameter(
-            "--data cannot be used with --from. Here it only tunes a new model's firing rates, which a trained model "
-            "does not need. Pass --data to `spikemesh join` instead."
+            "--data cannot be used with --from. `init` uses the data to tune the firing rates of a new model, and a "
+            "trained model needs no such tuning. Pass --data to `spikemesh join` instead."
         )
     from spikemesh.run.create import PretrainedModel, create_run_from_model
 
@@ -162,6 +162,6 @@ def _create_from_scratch(
             sum(spec.num_coordinates for spec in variant.graph.tensor_specs()) for variant in (actual_config, config)
         )
         print(
-            f"the dataset is not ASCII, so all 256 byte values get synapses: {actual:,} trainable parameters instead "
-            f"of {expected:,}"
+            f"the dataset is not ASCII, so the model gets weights for all 256 byte values. It has {actual:,} trainable "
+            f"parameters instead of {expected:,}"
         )

@@ -57,7 +57,7 @@ def _check_stdin_pollable(requested: bool) -> bool:
                 selector.register(sys.stdin.fileno(), selectors.EVENT_READ)
         except (OSError, ValueError):
             raise typer.BadParameter(
-                "standard input must be a pipe or a terminal, but it is a file or closed. Remove this option."
+                "standard input must be a pipe or a terminal, but it is a file or is closed. Remove this option."
             ) from None
     return requested
 
@@ -132,9 +132,9 @@ def join(
         float | None,
         _option(
             NODE,
-            "Gigabytes of recent weight updates to keep for peers to download. Older updates are deleted once a peer "
-            "confirms that it has merged them. While the node waits for that, the stored updates can grow to twice "
-            "this size. Default: 4.",
+            "Gigabytes of recent weight updates to keep for peers to download. The node deletes older updates, but "
+            "first waits for a peer to confirm that it has merged them. During this wait, the updates can take up to "
+            "twice as much space. Default: 4.",
             min=0,
             max=MAX_KEEP_GB,
         ),
@@ -143,10 +143,9 @@ def join(
         bool,
         _option(
             NODE,
-            "Pass this only if an error message asks for it. A node signs its updates with a key, and must replace the "
-            "key if the log of its past signatures is lost. This flag allows the replacement on the node that created "
-            "the run (the founder). Only the founder's key can remove other volunteers' updates from the model, so "
-            "afterward nobody can remove them.",
+            "Let the node that created the run (the founder) replace its signing key. Pass this only if an error "
+            "message asks for it. The new key lacks the founder's extra rights, such as removing other volunteers' "
+            "updates. No command removes updates today.",
             "--give-up-founder",
         ),
     ] = False,

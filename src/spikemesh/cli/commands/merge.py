@@ -61,7 +61,7 @@ def merge(
     *,
     out: Annotated[
         Path,
-        _option(OUTPUT, "Where to write: a single file if it ends in .safetensors, otherwise a folder.", "--out", "-o"),
+        _option(OUTPUT, "Output folder, or a single output file if the name ends in .safetensors.", "--out", "-o"),
     ],
     dtype: Annotated[
         str | None, _option(OUTPUT, "Output dtype: `keep` (default; same as the inputs), `bf16`, `f16` or `f32`.")
@@ -73,8 +73,8 @@ def merge(
         Path | None,
         _option(
             OUTPUT,
-            "Copy the config and tokenizer files from this folder. By default they come from --base or, without it, "
-            "from the input with the most layers.",
+            "Copy the config and tokenizer files from this folder. By default, they come from the --base model. If "
+            "there is no --base, they come from the input with the most layers.",
         ),
     ] = None,
     keep_residual: Annotated[
@@ -105,8 +105,8 @@ def merge(
         Path | None,
         _option(
             METHOD,
-            "The model that all inputs were fine-tuned from. It is subtracted from each input, these differences are "
-            "merged, and the merged difference is added back to the base model.",
+            "The base model, from which all inputs were fine-tuned. The merge computes each input's difference from "
+            "the base model, merges these differences, and adds the result to the base model.",
         ),
     ] = None,
     weight: Annotated[
@@ -122,17 +122,18 @@ def merge(
         Path | None,
         _option(
             METHOD,
-            "The default method treats a zero as a missing parameter and leaves it out of the mean. To make some zeros "
-            "count, pass a checkpoint that holds a mask for each tensor, with the tensor's name and shape. Wherever a "
-            "mask is nonzero, the values of all inputs count, including zeros.",
+            "Choose the positions at which zeros count in the mean. By default, zeros are skipped, so merging 4 and 0 "
+            "gives 4. At a chosen position, it gives 2. Pass a checkpoint with the same tensor names and shapes as "
+            "the inputs. Each nonzero value in that checkpoint marks a chosen position.",
         ),
     ] = None,
     calibrate: Annotated[
         Path | None,
         _option(
             METHOD,
-            "spikemesh models only: a text file or folder. After merging, the neuron thresholds are adjusted until the "
-            "merged model fires as often on this text as the input models do on average.",
+            "Adjust the neuron thresholds after merging, so that the merged model's firing rates match the average "
+            "rates of the input models. Pass a text file or folder on which to measure the rates. Works only for "
+            "spikemesh models.",
         ),
     ] = None,
     exclude: Annotated[
@@ -156,19 +157,18 @@ def merge(
         str | None,
         _option(
             TENSORS,
-            "If the inputs have different tokenizers, merge the embedding rows that belong to the same token. The "
-            "value chooses the output's tokens: `base` for those of the --base model, or `union` for those of all "
-            "inputs.",
+            "Match embedding rows by token instead of by row number, for inputs with different tokenizers. With "
+            "`base`, the output has the tokens of the --base model. With `union`, it has the tokens of all inputs.",
         ),
     ] = None,
     integers: Annotated[
         str | None,
         _option(
             TENSORS,
-            "What to do if an integer tensor differs between the inputs. `counters` (default): if the tensor has one "
-            "element, like a step counter, take the maximum, and otherwise fail. `max`: take the elementwise maximum. "
-            "`first`: sort the inputs by a hash of their contents, so that their order on the command line does not "
-            "matter, and copy the tensor from the first one. `refuse`: always fail.",
+            "What to do if an integer tensor differs between the inputs. `counters` (default): take the maximum for a "
+            "one-element tensor, such as a step counter, and fail for a larger tensor. `max`: take the elementwise "
+            "maximum. `first`: copy the tensor from the input whose contents have the smallest hash. This choice is "
+            "arbitrary, but independent of the order of the inputs. `refuse`: always fail.",
         ),
     ] = None,
     allow_non_finite: Annotated[
@@ -196,16 +196,14 @@ def merge(
         bool,
         _option(
             REPLAY,
-            "If an input is itself the output of a merge, apply its --weight to each of the original checkpoints that "
-            "it was merged from. By default, the --weight is divided among them.",
+            "If an input is itself the output of a merge, give its full --weight to each of the original checkpoints "
+            "that it was merged from. By default, the --weight is divided among those checkpoints.",
             "--weight-per-source",
         ),
     ] = False,
     recipe: Annotated[
         Path | None,
-        _option(
-            REPLAY, "Run the merge described by this TOML file of inputs and options. `inspect --recipe` prints one."
-        ),
+        _option(REPLAY, "Run the merge described by this TOML file of inputs and options. See `inspect --recipe`."),
     ] = None,
     replay: Annotated[Path | None, _option(REPLAY, "Repeat the merge that produced this checkpoint.")] = None,
     search_dir: Annotated[
@@ -214,7 +212,7 @@ def merge(
             file_okay=False,
             rich_help_panel=REPLAY,
             help="Search this folder for the inputs that --recipe or --replay needs. Inputs are recognized by a hash "
-            "of their tensors, so they may have been renamed.",
+            "of their tensors, so renamed files are found too.",
         ),
     ] = None,
 ) -> None:
@@ -250,8 +248,8 @@ def merge(
             raise typer.BadParameter("--recipe and --replay cannot be used together")
         reject_options(
             {**options, **other_options, "base": base, "weight": weight, "keep_residual": keep_residual},
-            "cannot be combined with a recipe, which already defines the merge. Pass only inputs or --search-dir, "
-            "--out, --aux-from, --shard-size and --force.",
+            "cannot be combined with a recipe, which already defines the merge. You can still pass input paths and "
+            "these options: --search-dir, --out, --aux-from, --shard-size, --force and --json.",
         )
         spec = OutputSpec(out=out, aux_from=aux_from, shard_bytes=shard_bytes, force=force)
         replay_merge(recipe, replay, inputs, search_dir, spec, as_json=as_json)
@@ -271,13 +269,14 @@ def merge(
             require_base_for({"keep_residual": keep_residual, "dtype": dtype, "shard_size": shard_bytes})
     elif keep_residual:
         raise typer.BadParameter(
-            "--keep-residual applies only to adapters. To remove an input from a full merge, merge the others again."
+            "--keep-residual applies only to adapters. To remove a checkpoint from a merge, merge the remaining "
+            "checkpoints again."
         )
     is_scaled = len(inputs) == 1 and base is not None and any(text.strip() != "1" for text in weight or ())
     if is_scaled and not has_adapters and method not in ("sum", "task-arithmetic"):
         raise typer.BadParameter(
-            "weights are relative for this method, so weighting a single input has no effect. To scale its difference "
-            "from --base, use --method sum.",
+            "weights are relative for this method, so weighting a single input has no effect. To scale the input's "
+            "difference from --base, use --method sum.",
             param_hint="--weight",
         )
     if dry_run:
@@ -363,8 +362,8 @@ def replay_merge(
 
     if merged is not None and read_calibrated_names(merged):
         raise CheckpointError(
-            f"{merged} was calibrated, and its recipe does not record the calibration text. Merge its inputs directly "
-            "with --calibrate TEXT."
+            f"{merged} was calibrated, and its recipe does not record the calibration text. Merge its inputs "
+            "again, with --calibrate PATH instead of --replay."
         )
     recipe = load_recipe(merged) if merged is not None else read_recipe_file(recipe_file or Path())
     if not isinstance(recipe, MergeRecipe):

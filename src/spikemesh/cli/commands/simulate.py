@@ -63,7 +63,7 @@ def simulate(
         label = re.sub(r"_s$", " time (s)", name.removeprefix("num_")).replace("_", " ")
         table.add_row(label, f"{value:.1f}" if isinstance(value, float) else str(value))
     show(table)
-    print("All live nodes have the same digest and hold every acknowledged contribution exactly once.")
+    print("All live nodes have the same weights and have applied every published update exactly once.")
 
 
 @contextlib.contextmanager

@@ -7,6 +7,7 @@ The output uses these terms:
 - *Equivocation*: each author numbers its records, and it equivocates if it gives two records the same number.
 - The *digest* is a hash of the sum of all updates, so nodes with equal digests have identical weights.
 - A *snapshot* is a copy of that sum, which a new node can download instead of every past update.
+- A peer has *diverged* if it has the same records as this node but a different sum of updates.
 - A *bucket* is shared storage through which nodes exchange updates.
 """
 
@@ -35,10 +36,10 @@ from spikemesh.run.pause import read_pause
 from spikemesh.units import format_bytes, format_duration, nats_to_bits
 
 NAME_COLUMNS = 15
-"""The width of the label column. It leaves room for a 64-digit hash on an 80-column terminal."""
+"""The width of the label column. A 64-digit hash still fits next to a label on an 80-column terminal."""
 
 STALE_AFTER_S = 60.0
-"""The age at which statistics count as stale. A running node saves them twice per second."""
+"""The age at which statistics count as stale. A running node saves its statistics twice per second."""
 
 MAX_AUTHORS, MAX_PEERS = 5, 8
 """The text output lists at most `MAX_AUTHORS` authors and `MAX_PEERS` peers. `--json` lists more."""
@@ -96,7 +97,7 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     yield "node", stats.id
     yield "digest", stats.digest
     num_authors = format_count(stats.num_authors, "author")
-    origin = "; the earliest came from another node's snapshot" if stats.has_unverified_snapshot else ""
+    origin = "; early contributions came from a peer's snapshot" if stats.has_unverified_snapshot else ""
     yield "contributions", f"{stats.num_contributions} by {num_authors}, {stats.num_own_contributions} yours{origin}"
     if stats.authors:
         total = stats.num_contributions
@@ -167,8 +168,8 @@ def _build_problem_rows(folder: Path, stats: NodeStatistics) -> Iterator[tuple[s
     if stats.has_duplicate_key:
         yield (
             "duplicate key",
-            "training stopped because another node signs with the same key. This folder was copied or restored from a "
-            f"backup. To train again, stop the node and run spikemesh identity new {folder}",
+            "training stopped because another node signs with the same key. This folder was copied, or it was "
+            f"restored from a backup. To train again, stop the node and run spikemesh identity new {folder}",
         )
     if stats.excluded_contributions:
         yield "excluded", "\n".join(stats.excluded_contributions)

@@ -21,15 +21,13 @@ def unmerge(
     ],
     out: Annotated[
         Path,
-        typer.Option(
-            "--out", "-o", help="Where to write: a single file if it ends in .safetensors, otherwise a folder."
-        ),
+        typer.Option("--out", "-o", help="Output folder, or a single output file if the name ends in .safetensors."),
     ],
     base: Annotated[
         Path | None, typer.Option(help="The base model. Needed only if it has moved since the merge.")
     ] = None,
     residual: Annotated[
-        Path | None, typer.Option(help="The file written by `merge --keep-residual`. Default: the one next to MERGED.")
+        Path | None, typer.Option(help="The file written by `merge --keep-residual`. By default, it is next to MERGED.")
     ] = None,
     shard_size: Annotated[
         str | None, typer.Option(help="Split the output into shards of at most this size, such as 5GB.")
@@ -42,9 +40,9 @@ def unmerge(
     The output is bit-identical to what `spikemesh merge` would produce from only the remaining adapters, with the same
     --weight values. If no adapters remain, the output is bit-identical to the base model.
 
-    Merging rounds the values, so subtracting an adapter would not restore them exactly. This command therefore needs
-    the file of rounding errors that `merge --keep-residual` writes. Without that file, it needs the base model and the
-    remaining adapters, and looks for them at the paths where spikemesh last read them.
+    Merging rounds the model's values, so simply subtracting an adapter would not be exact. This command corrects the
+    rounding with the file that `merge --keep-residual` writes. If that file is missing, the command needs the base
+    model and the remaining adapters instead. It looks for them at the paths where spikemesh last read them.
     """
     treat_termination_as_interrupt()
     shard_bytes = None if shard_size is None else parse_size(shard_size)

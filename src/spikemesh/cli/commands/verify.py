@@ -20,7 +20,7 @@ def verify(
         list[Path] | None,
         typer.Argument(
             metavar="INPUTS...",
-            help="The inputs of the merge. If you omit one, spikemesh looks for it at the path where it last read it.",
+            help="The inputs of the merge. An omitted input is looked for at the path where spikemesh last read it.",
         ),
     ] = None,
     base: Annotated[Path | None, typer.Option(help="The model that was passed to `merge --base`, if any.")] = None,

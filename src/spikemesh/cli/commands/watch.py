@@ -55,8 +55,8 @@ def watch(
     Each line of the output shows one byte of the text and the spikes that it caused in each layer of neurons.
 
     Some models have a copy head, which predicts the next byte by attending to earlier bytes and copying them. For these
-    models, the line also shows the earlier byte that got the most attention: its share of the attention, its position
-    and the text around it.
+    models, each line also shows the earlier byte that got the most attention, along with that byte's share of the
+    attention, its position and the text around it.
 
     \b
     Examples:
@@ -83,7 +83,7 @@ def watch(
         from spikemesh.report.spike_figure import render_spike_figure
 
         write_file_atomic(out, render_spike_figure(recording, out.suffix))
-        print(f"{out}: {len(recording.text)} bytes of text, {len(recording.spikes)} populations.")
+        print(f"{out}: {len(recording.text)} bytes of text, {len(recording.spikes)} layers of neurons.")
         return
     plain = not can_print(BLOCKS)
     print(sanitize_text(recording.text.decode(errors="replace")), end="\n\n")

@@ -53,7 +53,7 @@ def _print_adapter_plan(plan: Preview) -> None:
         return
     print(
         f"Would write {format_count(len(plan.tensors), 'tensor')}, {format_bytes(plan.result_bytes)}; "
-        f"{escape_name(str(plan.base))} and {format_count(len(plan.weights), 'adapter')}. Nothing was written."
+        f"merge of {escape_name(str(plan.base))} and {format_count(len(plan.weights), 'adapter')}. Nothing was written."
     )
     _print_inputs(plan.weights, plan.copies)
     _print_tensors(plan.tensors)

@@ -96,14 +96,14 @@ def _iter_notes(report: MergeReport) -> Iterator[str]:
     if report.token_conflicts is not None:
         yield describe_conflicts(report.token_conflicts)
     if report.weights_rounded:
-        yield "The weights had too many digits for exact arithmetic and were rounded to the values above."
+        yield "The merge weights had too many digits for exact arithmetic and were rounded to the values above."
     if partial := report.partial_tensors:
         total = format_count(report.num_tensors, "tensor")
-        yield f"Kept although only some inputs have them ({len(partial)} of {total}): {format_names(partial)}."
+        yield f"Kept {len(partial)} of {total} although some inputs lack them: {format_names(partial)}."
     if report.from_base:
         yield f"Copied {format_count(len(report.from_base), 'tensor')} from the base: {format_names(report.from_base)}."
     if report.missing_from_base:
-        yield f"Not in the base, so merged as values rather than deltas: {format_names(report.missing_from_base)}."
+        yield f"Merged directly, because the base lacks these tensors: {format_names(report.missing_from_base)}."
     if report.pruned:
         yield f"Pruned entries were treated as zero in {format_names(report.pruned)}."
     paths = {BASE: "the base", **{content_hash: str(path) for content_hash, path in report.sources.items()}}

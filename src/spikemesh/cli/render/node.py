@@ -30,7 +30,7 @@ class StatusLine:
         self._lock, self._text = threading.Lock(), ""
 
     def show(self, parts: Sequence[str]) -> None:
-        """Replace the status line with as many of `parts` as fit the terminal's width, separated by commas."""
+        """Replace the status line with `parts`, separated by commas. Omit parts that do not fit the terminal."""
         with self._lock:
             self._text = ""
             for part in parts:
@@ -49,8 +49,8 @@ class StatusLine:
 def print_events(folder: RunFolder, *, json_lines: bool, verbose: bool, quiet: bool) -> Iterator[Listener]:
     """Yield a listener that prints the events of the node in `folder`.
 
-    By default, only important events are printed. Progress appears as a live status line on a terminal, and as one line
-    per minute otherwise.
+    By default, only important events are printed. On a terminal, progress appears as a live status line. In a file or
+    pipe, it appears as one line per minute.
 
     Args:
         folder: The folder from which the status line reads the node's statistics.

@@ -36,7 +36,7 @@ def describe_renaming(renaming: Renaming) -> str:
 
 def describe_copy(path: str, original: str) -> str:
     """Return the notice that `path` has the same content as `original` and is merged only once."""
-    return f"{escape_name(path)} is a copy of {escape_name(original)} and counts once (explicit weights add up)."
+    return f"{escape_name(path)} is a copy of {escape_name(original)} and counts once (any --weight values add up)."
 
 
 def describe_ignored(path: str, names: Collection[str]) -> str:

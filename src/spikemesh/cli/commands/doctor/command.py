@@ -39,7 +39,7 @@ def doctor(
         str | None,
         typer.Argument(
             metavar="RUN",
-            help="A ticket (the invitation printed by `spikemesh ticket`) or a node's folder. Without it, only this "
+            help="A ticket (the invitation printed by `spikemesh ticket`) or a node's folder. Without RUN, only this "
             "machine is checked.",
         ),
     ] = None,

@@ -1,7 +1,7 @@
 """Local checks of `spikemesh doctor`: installation, memory, disk, node folder and clock. They use no network.
 
 A node's folder holds the genesis (the run's immutable description) and records (signed entries that add or retract a
-weight update). The key that signs a record is its author, and each author numbers its records in sequence.
+weight update). A record's author is the key that signed it, and each author numbers its records in sequence.
 `num_coordinates` is the model's number of trainable parameters, or None if the run is not known yet.
 """
 
@@ -108,7 +108,7 @@ def check_disk(folder: Path, num_coordinates: int | None) -> Iterator[Finding]:
 
 
 def _measure_disk(folder: Path, sample_bytes: int) -> tuple[float, float]:
-    """Return the seconds per small durable write and the bytes per second of a large one."""
+    """Return the seconds that a small durable write takes, and the speed of a large write in bytes per second."""
     path = folder / f".spikemesh-doctor-{secrets.token_hex(4)}"
     try:
         start_s = time.monotonic()
@@ -160,7 +160,7 @@ def check_equivocation(run: RunFolder) -> Iterator[Finding]:
             "equivocation",
             f"{authors} signed two records with one sequence number: {format_names(statistics.equivocating_authors)}",
             "All nodes leave both records out of the model and keep them as proof. The likely cause is a node folder "
-            "that was copied or restored from a backup. Its owner should run `spikemesh identity new FOLDER`.",
+            "that was copied, or restored from a backup. That node's owner should run `spikemesh identity new FOLDER`.",
         )
 
 

@@ -28,7 +28,7 @@ PROBE_TIMEOUT_S = 8.0
 RELAY_TIMEOUT_S = 8.0
 """The time to wait for the relay.
 
-It includes 3 s that iroh, the networking library, spends on address discovery if the relay does not support QUIC.
+If the relay does not support QUIC, iroh (the networking library) spends 3 s of this time on address discovery.
 """
 
 MAX_PROBED_PEERS = 16
@@ -115,7 +115,7 @@ def check_socket(bind: str, last_port: int = 0, *, is_running: bool = False) -> 
 
 
 def _report_port_in_use(port: int, *, is_running: bool, is_requested: bool) -> Finding:
-    """Report a busy port. It is an error only if the user chose the port. Otherwise, the node picks another."""
+    """Report a busy port. This is an error only if the user chose the port. If not, the node picks a free port."""
     if is_running:
         return ok("socket", f"UDP port {port} is in use, and this folder's node is running")
     message = f"UDP port {port} is in use by another program"
@@ -123,7 +123,7 @@ def _report_port_in_use(port: int, *, is_running: bool, is_requested: bool) -> F
         return problem(
             "socket", TransportError(message), "Stop that program, or set another port in --bind (0 picks a free one)."
         )
-    return note("socket", message, "The node will pick another port, so earlier tickets will not reach it.")
+    return note("socket", message, "The node will pick another port, so its earlier tickets will stop working.")
 
 
 def check_nat(hosts: Iterable[str]) -> Finding:
@@ -188,7 +188,7 @@ def _explain_no_reply(peer: PeerAddress, transport: Transport) -> str:
     if peer.addresses and len(reasons) == 1 and all(map(_find_send_error, peer.addresses)):
         return reasons.pop()
     if peer.relay_url is not None and peer.relay_url == transport.address.relay_url:
-        return "no reply, either directly or through the relay. It is not running, or its address has changed"
+        return "no reply, either directly or through the relay. The peer is not running, or its address has changed"
     hosts = [ipaddress.ip_address(address.rpartition(":")[0].strip("[]")) for address in peer.addresses]
     if hosts and all(host.is_loopback for host in hosts):
         return "it listens only on loopback, so other machines cannot reach it"
