@@ -341,12 +341,12 @@ def test_delta_rejects_out_of_range_value(value: int) -> None:
 def test_delta_rejects_malformed_arrays(indices: list[int], values: list[int], reason: str) -> None:
     with pytest.raises(ValueError, match=reason):
         Delta(4, np.array(indices, np.int64), np.array(values, np.int32))
-    with pytest.raises(ValueError, match="int64 and int32"):
+    with pytest.raises(ValueError, match="int64 indices and int32 values"):
         Delta(4, np.array([1], np.int32), np.array([1], np.int32))
 
 
 def test_accumulator_rejects_mismatched_sizes() -> None:
-    with pytest.raises(ValueError, match="does not fit"):
+    with pytest.raises(ValueError, match="coordinates, but the accumulator has"):
         Accumulator.zero(3).accumulate([(make_delta(2, {0: 1}), 1)])
     for num_coordinates, sizes in ((3, [2]), (3, [3, 1]), (3, []), (CHUNK_COORDINATES + 1, [CHUNK_COORDINATES])):
         with pytest.raises(ValueError, match="expected chunks"):

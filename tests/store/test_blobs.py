@@ -37,7 +37,7 @@ def test_write_blob_in_pieces(store: Store) -> None:
         blob.write(5, DATA[5:])
         blob.write(0, DATA[:5])
         assert not store.blobs.has(HASH)
-        with pytest.raises(ValueError, match=r"0\.\.10"):
+        with pytest.raises(ValueError, match="do not fit in a 10-byte blob"):
             blob.write(8, b"beyond")
     assert blob.digest == HASH and store.blobs.get(HASH) == DATA
     assert store.blobs.total_bytes == len(DATA)

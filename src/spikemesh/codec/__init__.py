@@ -1,7 +1,7 @@
 """Binary encodings of the data that nodes exchange and store, and the 4-bit quantizer.
 
-This covers weight updates (deltas), the signed records that publish them, network messages, the strings that invite a
-node to a run (tickets), and tensor files.
+The package encodes weight updates (deltas), the signed records that publish those updates, network messages, tensor
+files, and tickets (the strings that invite a node to a run).
 
 Input is untrusted. Each format has one decoder, which validates everything before it returns a value. The formats are
 specified in docs/design/wire-format.md.

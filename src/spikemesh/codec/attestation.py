@@ -1,8 +1,8 @@
 """Sign and verify attestations, with which a node confirms the result of merging a set of weight updates.
 
 An attestation links two hashes. `set_digest` identifies a set of records (signed weight updates and their retractions).
-`accumulator_digest` identifies the sum of those updates, as the signer computed it. A node can download such a sum from
-a peer instead of computing it. It then uses other nodes' attestations to decide whether the sum is correct.
+`accumulator_digest` identifies the sum of those updates, as the signer computed it. To save work, a node can download
+such a sum from a peer. The node then uses other nodes' attestations to decide whether the downloaded sum is correct.
 
 The signature lets other nodes forward an attestation without being able to alter it.
 """
@@ -34,7 +34,7 @@ def verify_attestation(data: bytes, *, run_id: bytes, set_digest: bytes, author:
     """Verify an attestation and return the accumulator digest that it attests to.
 
     Raises:
-        InvalidData: If `data` has the wrong size, or the public key `author` did not sign it for this run and set.
+        InvalidData: If `data` has the wrong size, or was not signed by `author` for this `run_id` and `set_digest`.
     """
     if len(data) != ATTESTATION_BYTES:
         raise InvalidData(f"an attestation must have {ATTESTATION_BYTES} bytes, got {len(data)}")

@@ -6,8 +6,8 @@ values). Each sent value is stored as a 4-bit *code*, which selects one of 16 fi
 *codebook*). That level is multiplied by a *scale*, which a group of up to 64 values shares. See `quantizer` for more.
 
 An encoded delta is a safetensors file with two byte arrays. "chunks" is a table with one entry per chunk. "sections"
-holds one *section* per chunk. A section consists of the codes of the chunk's sent values, then their positions within
-the chunk, then their scales. See docs/design/wire-format.md for the specification.
+holds one *section* per chunk. A section has three parts, in this order: the codes of the chunk's sent values, the
+positions of those values within the chunk, and the scales. See docs/design/wire-format.md for the specification.
 
 Shape letters: K is the number of sent values, C the number of chunks, and G the number of scale groups.
 """
@@ -47,8 +47,9 @@ MAX_HEADER_BYTES = 512
 CHUNK_ENTRY = np.dtype([("form_and_count", "<u4"), ("num_bytes", "<u2")])
 """One entry of the chunk table.
 
-`form_and_count` is `form << 24 | number of sent values`. The *form* says how the positions are encoded: as a bitmap, as
-Golomb-Rice coded gaps, or not at all if the whole chunk is sent. `num_bytes` is the size of the encoded positions.
+`form_and_count` is `form << 24 | number of sent values`. The *form* says how the positions are encoded: as a bitmap, or
+as the gaps between them in a Golomb-Rice code. A third form stores no positions, and means that the whole chunk is
+sent. `num_bytes` is the size of the encoded positions.
 """
 
 Bytes = npt.NDArray[np.uint8]
@@ -128,8 +129,8 @@ class QuantizedDelta:
 class PackedDelta:
     """A validated delta whose codes and scales are still packed as they were received.
 
-    It can be added to the sum of all updates in this form (see `crdt.Addend`). That saves memory, because unpacked
-    indices and values would take 12 bytes per sent value.
+    The delta can be added to the sum of all updates without being unpacked (see `crdt.Addend`). That saves memory,
+    because unpacked indices and values would take 12 bytes per sent value.
     """
 
     num_coordinates: int
@@ -138,7 +139,7 @@ class PackedDelta:
     num_bytes: Integers
     """The size of the encoded positions in each chunk [C]."""
     positions: npt.NDArray[np.uint16]
-    """The sent values' positions within their chunks, chunk after chunk. Chunks that are sent in full are skipped."""
+    """The sent values' positions within their chunks, chunk after chunk. A fully sent chunk has no entries here."""
     sections: Bytes
     codebook: Codebook
 
@@ -259,7 +260,7 @@ def _read_body_offset(data: bytes) -> int:
     if length > min(MAX_HEADER_BYTES, len(data) - HEADER_LENGTH.size):
         raise InvalidData(
             f"the delta's header length is {length} bytes, but at most {MAX_HEADER_BYTES} are allowed and the whole "
-            f"delta has {len(data)}"
+            f"delta has {len(data)} bytes"
         )
     return HEADER_LENGTH.size + int(length)
 
@@ -268,7 +269,7 @@ def _read_chunk_table(data: bytes, body_offset: int, num_coordinates: int) -> tu
     """Validate the chunk table. Return each chunk's form, number of sent values and size of encoded positions."""
     num_chunks = count_chunks(num_coordinates)
     if len(data) - body_offset < num_chunks * CHUNK_ENTRY.itemsize:
-        raise InvalidData(f"the delta needs a table of {num_chunks} chunks, got {len(data) - body_offset} bytes")
+        raise InvalidData(f"the delta's {len(data) - body_offset}-byte body cannot hold a table of {num_chunks} chunks")
     chunks = np.frombuffer(data, CHUNK_ENTRY, num_chunks, body_offset)
     forms, counts = chunks["form_and_count"] >> 24, chunks["form_and_count"] & 0xFFFFFF
     if (forms >= NUM_FORMS).any() or (counts > compute_chunk_sizes(num_coordinates)).any():

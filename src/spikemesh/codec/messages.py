@@ -14,8 +14,9 @@ A *record* is a signed message that adds or removes a weight update, and the *ac
 updates. A *snapshot* is a copy of a node's records and accumulator. An *attestation* is a node's signed statement of
 which accumulator it has for a given set of records. A `set_digest` is the hash of a set of records.
 
-The type annotations limit the size or range of most fields, and `decode_message` checks the rest. Handlers therefore
-never see a value out of range. Unknown fields are ignored, so that later versions can add fields.
+The type annotations limit the size or range of most fields, and `decode_message` checks the rest. Code that handles a
+decoded message therefore never sees a value out of range. Unknown fields are ignored, so that later versions can add
+fields.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ MAX_SYNC_EXTRAS = MAX_EXTRAS + MAX_SYNC_AUTHORS
 """Maximum total number of *extras* accepted in a sync message.
 
 A sync message lists which sequence numbers its sender has from each author. Extras are the numbers after a gap, such as
-7 in {1, 2, 3, 7}. A sender lists up to `MAX_EXTRAS` of them, and after that at most one more per author.
+7 in {1, 2, 3, 7}. Once a message holds `MAX_EXTRAS` extras, its sender adds at most one for each remaining author.
 """
 MAX_SYNC_PREFIXES = 8192
 MAX_SYNC_BRANCHES = 256
@@ -78,7 +79,7 @@ Label = Annotated[str, Meta(max_length=MAX_LABEL_CHARS)]
 
 
 class PeerInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A peer's public key, its last known `ip:port` addresses, and the URL of a relay server that can reach it."""
+    """A peer's public key, its last known `ip:port` addresses, and the URL of a server that relays traffic to it."""
 
     id: Id
     addresses: Annotated[tuple[Address, ...], Meta(max_length=MAX_ADDRESSES)] = ()
@@ -153,8 +154,8 @@ class PartHashes(msgspec.Struct, frozen=True, kw_only=True, tag="part_hashes"):
 class GetSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="get_snapshot"):
     """Requests a description of a snapshot that the peer can serve.
 
-    To resume a partly downloaded snapshot, the requester passes its `set_digest` as `preferred_set_digest`. The peer
-    may still reply with a different snapshot.
+    To resume a partial download, the requester sets `preferred_set_digest` to the `set_digest` of the snapshot that it
+    was downloading. The peer may still reply with a different snapshot.
     """
 
     run_id: Hash
@@ -164,8 +165,8 @@ class GetSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="get_snapshot")
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True, tag="snapshot"):
     """Describes a snapshot by the hashes of its blobs.
 
-    One blob holds all records (`records_hash`). The accumulator is split into slices, with one blob each
-    (`chunk_hashes`).
+    One blob holds all records (`records_hash`). The accumulator is split into slices, and each slice is a blob of its
+    own (`chunk_hashes`).
     """
 
     set_digest: Hash
@@ -274,12 +275,12 @@ def decode_message(data: bytes) -> Message:
                 check_peer(peer)
             return _clear_unprintable_labels(message)
         case BlobPart() if len(message.data) > message.total_bytes:
-            raise InvalidData(f"a part of {len(message.data)} bytes exceeds its blob's size of {message.total_bytes}")
+            raise InvalidData(f"a part of {len(message.data)} bytes exceeds its {message.total_bytes}-byte blob")
     return message
 
 
 def _clear_unprintable_labels(message: Greeting) -> Greeting:
-    """Clear `name` and `software` if either contains unprintable characters, such as terminal escape codes.
+    """Clear both `name` and `software` if either contains unprintable characters, such as terminal escape codes.
 
     The message is not rejected, because the sender may be honest: Python versions differ in which characters they
     consider printable.

@@ -3,12 +3,12 @@
 An update is a vector with one element (*coordinate*) per trainable parameter. It is divided into fixed-size *chunks*.
 Within each chunk, the values that are selected to be sent are split into groups of up to 64.
 
-Each value is approximated by an integer product `level * scale`, called a *fixed-point value*. It counts multiples of
-`2**fixed_point_exponent`, the *fixed-point step*.
+Each value is approximated by the integer `level * scale`, called a *fixed-point value*. That integer counts multiples
+of the *fixed-point step*, which is `2**fixed_point_exponent`.
 
 - The *level* is one of the 16 integers of a *codebook*. Each value stores a 4-bit *code* that selects its level.
-- The *scale* is shared by a group and stored in one byte. The byte's upper five bits are an exponent `e` and its lower
-  three a mantissa `m`, and the scale is `(8 + m) * 2**e`.
+- The *scale* is shared by a group and stored in one byte. The byte's upper five bits are an exponent `e`, and its lower
+  three bits are a mantissa `m`. The scale is `(8 + m) * 2**e`.
 
 All rounding happens here, on the sender's side. Receivers only add integers, so merging is exact. The sender adds its
 rounding error to its next update (error feedback).
@@ -72,11 +72,11 @@ DENSE = Codebook("dense", (-127, -96, -75, -58, -44, -31, -20, -10, 0, 11, 22, 3
 """The codebook for updates that send every coordinate, fitted by `tests/codec/fit_codebooks.py` (Lloyd-Max method)."""
 
 TOP_K = Codebook("topk", (-127, -103, -86, -73, -63, -53, -43, -31, 31, 43, 53, 63, 73, 86, 103, 127))
-"""The codebook for top-k updates, fitted like `DENSE`. Small values are not sent, so it has no levels near zero."""
+"""The codebook for top-k updates, fitted like `DENSE`. It has no levels near zero, as top-k sends no small values."""
 
 CODEBOOKS = {codebook.name: codebook for codebook in (DENSE, TOP_K)}
 
-NOT_FINITE = "the update must be finite, but it contains infinity or NaN. Training has diverged, so do not publish it."
+NOT_FINITE = "the update must be finite, but contains infinity or NaN. Training has diverged. Discard this update."
 
 
 def select_top_k(values: npt.NDArray[np.float32], density: float) -> npt.NDArray[np.int64]:
@@ -106,7 +106,7 @@ def quantize(
     """Quantize values to 4-bit codes with one scale per group, minimizing the error.
 
     If a group's values are too small even for the smallest scale, they round to zero with `DENSE`. `TOP_K` has no zero
-    level, so there they round to one of the two levels nearest zero.
+    level, so it rounds such values to the level -31 or 31.
 
     Args:
         values: The values to send [K], in coordinate order.

@@ -1,7 +1,7 @@
 """Encode, sign and validate records and the genesis (a run's immutable description).
 
 A *record* has a body and a signature. The body is a contribution, which publishes a weight update, or a retraction,
-which removes earlier contributions (its *targets*). The *author* is the public key that signed the record. Each author
+which removes earlier contributions, called its *targets*. The *author* is the key that signed the record. Each author
 gives its records the sequence numbers 1, 2, 3 and so on. The body's `past` field is a *causal context*: it lists the
 records that the author had seen, by their authors and sequence numbers.
 
@@ -99,7 +99,7 @@ def sign_record(body: Body, private_key: Ed25519PrivateKey) -> Record:
     if len(wire) > MAX_RECORD_BYTES:
         raise ValueError(
             f"the record has {len(wire)} bytes, but the limit is {MAX_RECORD_BYTES}. List fewer targets, and shorten "
-            "its causal context with `truncate_context`."
+            "the record's causal context with `truncate_context`."
         )
     return Record(blake3(wire).digest(), body, wire)
 
@@ -127,7 +127,7 @@ def decode_record(wire: bytes, *, run_id: bytes) -> Record:
 def truncate_context(context: CausalContext, author: bytes, limit: int = MAX_PAST_AUTHORS) -> tuple[ContextEntry, ...]:
     """Shorten a causal context so that it fits in the `past` field of a record.
 
-    Omitting entries is safe, because `past` does not claim to list every record that the author has seen.
+    Omitting entries is safe, because `past` is not required to list every record that the author has seen.
 
     Args:
         context: The full causal context.
@@ -177,7 +177,7 @@ def decode_genesis(data: bytes) -> Genesis:
 
 
 def _find_compatibility_problems(format_version: int, rules: Iterable[str]) -> Iterator[str]:
-    """Check the format version and rules first, so that a genesis from a newer version is not reported as corrupt."""
+    """Check the format version and rules. This runs first, so that a newer genesis is not reported as corrupt."""
     if format_version != FORMAT:
         yield (
             f"this run uses format {format_version}, but this version of spikemesh supports only format {FORMAT}. "
@@ -186,7 +186,7 @@ def _find_compatibility_problems(format_version: int, rules: Iterable[str]) -> I
     elif unknown := sorted(set(rules) - SUPPORTED_RULES):
         yield (
             f"this run has rules that this version of spikemesh cannot enforce ({', '.join(unknown):.200}). "
-            "Install a newer version to join it."
+            "Install a newer version to join the run."
         )
 
 

@@ -1,7 +1,7 @@
 """Ed25519 signature verification.
 
-The `cryptography` package is imported on first use. Users who only merge checkpoints do not need it, and may not have
-it installed.
+The `cryptography` package is imported on first use. People who use spikemesh only to merge checkpoints do not need that
+package, and may not have it installed.
 """
 
 from __future__ import annotations

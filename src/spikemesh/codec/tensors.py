@@ -152,7 +152,7 @@ def read_metadata(data: bytes) -> dict[str, str]:
     try:
         (length,) = HEADER_LENGTH.unpack_from(data)
         if length > len(data) - HEADER_LENGTH.size:
-            raise ValueError(f"the header length is {length} bytes, but the file has only {len(data)}")
+            raise ValueError(f"the header length is {length} bytes, but the file has only {len(data)} bytes")
         header = json.loads(data[HEADER_LENGTH.size : HEADER_LENGTH.size + length])
     except (struct.error, ValueError, RecursionError) as error:
         raise InvalidData(f"not a safetensors file: {error!s:.200}") from error

@@ -7,8 +7,8 @@ A ticket can be pasted, emailed or read aloud. It has this structure:
 
 The peer id, addresses and relay URL describe how to reach one node of the run. A *relay* is a server that forwards
 traffic when a direct connection fails. A *bucket* is shared cloud storage through which nodes can also exchange
-updates. The checksum is the first 4 bytes of a BLAKE3 hash. Later versions may append elements to the payload, and this
-version ignores them.
+updates. The checksum is the first 4 bytes of a BLAKE3 hash. Later versions may append elements to the payload. This
+version ignores such extra elements.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ MAX_BUCKET_CHARS = 256
 BUCKET_SCHEMES = ("s3", "gs", "gcs", "az", "abfs", "hf", "gdrive")
 """The URL schemes allowed for buckets (shared storage) in a ticket.
 
-Local paths are excluded because they differ between machines. Other schemes, such as ssh and http, would let a
-malicious ticket make this node connect to any host. Chained fsspec URLs (`zip::http://...`) are excluded for the same
-reason.
+Local paths are excluded because they differ between machines. Schemes such as ssh and http are excluded because a
+malicious ticket could use them to make this node connect to any host. Chained fsspec URLs (`zip::http://...`) would
+allow the same attack, so they are excluded too.
 """
 
 _BUCKET_URL = re.compile(r"([a-z0-9]+)://[A-Za-z0-9._~/-]+")
@@ -74,7 +74,7 @@ _PAYLOAD_DECODER = msgspec.msgpack.Decoder(_Payload)
 
 
 def is_portable_url(url: str) -> bool:
-    """Return whether a bucket URL may go in a ticket: it has an allowed scheme and no credentials."""
+    """Return whether a bucket URL may go in a ticket. The URL must have an allowed scheme and no credentials."""
     match = _BUCKET_URL.fullmatch(url)
     return match is not None and match[1] in BUCKET_SCHEMES and ".." not in url and len(url) <= MAX_BUCKET_CHARS
 

@@ -14,7 +14,7 @@ def compute_merkle_root(hashes: Sequence[bytes]) -> bytes:
     """Return the 32-byte Merkle root of a list of 32-byte hashes.
 
     Adjacent pairs are hashed level by level, and an unpaired last hash moves up unchanged. Finally, the top hash is
-    hashed together with the length of the list. Without this step, `[a, b]` and `[hash(a + b)]` would share a root.
+    hashed together with the length of the list. Without the length, `[a, b]` and `[hash(a + b)]` would share a root.
 
     Raises:
         ValueError: If `hashes` is empty.
@@ -30,7 +30,7 @@ def compute_merkle_root(hashes: Sequence[bytes]) -> bytes:
 def build_merkle_proof(hashes: Sequence[bytes], index: int) -> tuple[bytes, ...]:
     """Return the inclusion proof for `hashes[index]`: its sibling at each level, from the leaves upward.
 
-    A tree with `2**d` leaves has proofs of `d` hashes.
+    In a tree with `2**d` leaves, each proof consists of `d` hashes.
     """
     level, siblings = list(hashes), []
     while len(level) > 1:
@@ -71,5 +71,5 @@ def _hash_level(level: list[bytes]) -> list[bytes]:
 
 
 def _finalize_root(top: bytes, num_hashes: int) -> bytes:
-    """Return the root, which is the hash of the number of leaves and the topmost hash of the tree."""
+    """Return the root, which is one hash over two inputs: the number of leaves, and the topmost hash of the tree."""
     return blake3(num_hashes.to_bytes(8, "little") + top).digest()

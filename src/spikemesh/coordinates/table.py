@@ -47,8 +47,8 @@ def iter_dense_tiles(
 
     Args:
         spec: The tensor's entry in the table.
-        mask: Its connectivity mask, packed with `np.packbits`.
-        values: Its trainable parameters [spec.num_coordinates].
+        mask: The tensor's connectivity mask, packed with `np.packbits`.
+        values: The tensor's trainable parameters [spec.num_coordinates].
 
     Yields:
         Consecutive pieces (tiles) of the flattened dense tensor, with zeros where the mask is 0.

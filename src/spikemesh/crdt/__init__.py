@@ -5,8 +5,8 @@ model (a contribution) or removes earlier contributions (a retraction).
 
 A `Replica` is one node's copy of the shared state. It consists of a `RecordSet`, which holds the records, and an
 `Accumulator`, which is the exact integer sum of the deltas. Nodes that hold the same records have bit-identical
-accumulators, regardless of the order in which the records arrived. The `sync` module reconciles the record sets of two
-nodes.
+accumulators, regardless of the order in which the records arrived. With the `sync` module, two nodes send each other
+the records that the other lacks.
 
 This package is pure: it uses no files, sockets, clocks or randomness.
 """

@@ -2,8 +2,8 @@
 
 All trainable parameters of a model form one flat vector. A *coordinate* is an index into that vector, and a *chunk* is
 a block of `CHUNK_COORDINATES` consecutive coordinates. A *delta* is a sparse update of the vector. Its values are
-fixed-point numbers, which are integers that count multiples of a small step. A *contribution* is a published delta with
-an integer multiplier, its `weight`. It adds `weight * value` to the accumulator at each of its coordinates.
+fixed-point numbers, which are integers that count multiples of a small step. A *contribution* is a published delta plus
+an integer multiplier called `weight`. At each coordinate of the delta, `weight * value` is added to the accumulator.
 
 The sum cannot overflow, so the order of the additions does not matter. A weight is at most 2**12, and the magnitude of
 a value is below 2**27. The sum of up to 2**20 contributions therefore stays below 2**59.
@@ -29,7 +29,7 @@ FIXED_POINT_BITS = 27
 """The magnitude of a fixed-point value in a delta is below `2**FIXED_POINT_BITS`."""
 
 MAX_CONTRIBUTIONS = 1 << 20
-"""The number of contributions up to which the accumulator is guaranteed not to overflow."""
+"""The accumulator is guaranteed not to overflow while it holds at most this many contributions."""
 
 
 ChunkValues = npt.NDArray[np.int64]
@@ -38,7 +38,7 @@ ChunkValues = npt.NDArray[np.int64]
 class Addend(Protocol):
     """A delta in any storage format that can be added to an accumulator.
 
-    It represents one fixed-point value per coordinate, each with a magnitude below `2**FIXED_POINT_BITS`.
+    The delta has one fixed-point value per coordinate. Each value's magnitude is below `2**FIXED_POINT_BITS`.
     """
 
     @property
@@ -52,7 +52,7 @@ class Addend(Protocol):
         """Write `before + weight * delta` to `after`.
 
         `before` and `after` each hold one array per entry of `touched_chunks()`, in that order. To update in place,
-        pass the same arrays as both.
+        pass the same arrays for `before` and `after`.
         """
         ...
 
@@ -73,9 +73,9 @@ class Delta:
 
     def __post_init__(self) -> None:
         if self.indices.shape != self.values.shape or self.indices.ndim != 1:
-            raise ValueError(f"the arrays must be 1-D and equally long, got {self.indices.shape}, {self.values.shape}")
+            raise ValueError(f"both arrays must be 1-D and equally long, got {self.indices.shape}, {self.values.shape}")
         if self.indices.dtype != np.int64 or self.values.dtype != np.int32:
-            raise ValueError(f"the arrays must be int64 and int32, got {self.indices.dtype} and {self.values.dtype}")
+            raise ValueError(f"need int64 indices and int32 values, got {self.indices.dtype} and {self.values.dtype}")
         if not len(self.indices):
             return
         if self.indices[0] < 0 or self.indices[-1] >= self.num_coordinates:
@@ -158,13 +158,13 @@ class Accumulator:
                 weight undoes an earlier addition exactly.
 
         Raises:
-            ValueError: If an addend has a different length, or a weight is 0 or exceeds `WEIGHT_ONE` in magnitude.
+            ValueError: If an addend's length differs from the accumulator's, or `abs(weight)` is not in 1..WEIGHT_ONE.
         """
         new_values: dict[int, ChunkValues] = {}
         for addend, weight in terms:
             if addend.num_coordinates != self.num_coordinates:
                 raise ValueError(
-                    f"a delta of length {addend.num_coordinates} does not fit an accumulator of {self.num_coordinates}"
+                    f"a delta has {addend.num_coordinates} coordinates, but the accumulator has {self.num_coordinates}"
                 )
             if not 0 < abs(weight) <= WEIGHT_ONE:
                 raise ValueError(f"the magnitude of a weight must be in 1..{WEIGHT_ONE}, got {weight}")

@@ -1,7 +1,7 @@
 """The causal context, a version vector that allows gaps. It tracks which records a node has seen.
 
-A record is a signed message that adds or removes a weight update. Its author (the public key that signed it) numbers
-its own records 1, 2, 3 and so on, so an author and a sequence number identify a record.
+A record is a signed message that adds or removes a weight update. Its *author* is the public key that signed it. Each
+author numbers its records 1, 2, 3 and so on, so an author and a sequence number identify a record.
 
 See Preguiça et al. 2010, "Dotted version vectors", and Almeida, Shoker and Baquero 2018, "Delta state replicated data
 types".

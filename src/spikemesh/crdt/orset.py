@@ -7,14 +7,16 @@ Each author gives its records consecutive sequence numbers.
 
 A contribution is *visible* if it counts toward the model. It is visible unless one of these holds:
 
-- Its author signed another record with the same sequence number. Such a conflict is called an *equivocation*.
-- It was retracted by its author or by a *retractor*, an author who is allowed to retract any contribution.
-- Its author signed two retractions with the same sequence number, whichever contributions they list.
+- Its author signed another record with the contribution's sequence number. This conflict is called an *equivocation*.
+- It was retracted by its author, or by a *retractor* (an author who is allowed to retract any contribution).
+- Its author signed two retractions that share a sequence number. This hides all of that author's contributions.
 
 Visibility depends only on which records are in the set, not on their order of arrival. A new record can hide a
-contribution, but cannot make a hidden one visible again (docs/decisions/020-monotonic-hiding.md). There is one
-exception. The set keeps at most two records per author and sequence number. If a retractor signs three retractions with
-the same number, the set drops one of them, and the contributions that it hid can become visible again.
+contribution, but cannot make a hidden one visible again (docs/decisions/020-monotonic-hiding.md).
+
+That rule has one exception, because the set keeps at most two records per author and sequence number. If a retractor
+signs three retractions that share a number, the set drops one of the three. The contributions listed in the dropped
+retraction can then become visible again.
 """
 
 from __future__ import annotations
@@ -41,8 +43,8 @@ BRANCH_DIGEST_BYTES = 16
 MAX_RECORDS_PER_SEQ = 2
 """The number of records kept per author and sequence number.
 
-Two are enough to prove an equivocation, and the limit stops a malicious author from filling the memory with more. If
-there are more, every node keeps the same two: it prefers retractions to contributions, and then smaller ids.
+Two are enough to prove an equivocation, and the limit stops a malicious author from filling the memory. If the author
+signs more, every node keeps the same two, by preferring retractions to contributions and then smaller ids to larger.
 """
 
 
@@ -177,10 +179,10 @@ class RecordSet:
 
     @property
     def retracted_by(self) -> Mapping[bytes, frozenset[bytes]]:
-        """A mapping from a contribution's id to the authors who signed a retraction of it.
+        """A mapping from a contribution's id to the authors who signed a retraction of that contribution.
 
-        It includes contributions that have not arrived yet, and authors who are not allowed to retract the
-        contribution. Use `visible` to check whether a retraction took effect.
+        The mapping includes contributions that have not arrived yet. It also includes authors who were not allowed to
+        retract the contribution. Use `visible` to check whether a retraction took effect.
         """
         return self._visibility.retracted_by
 
@@ -248,8 +250,9 @@ class RecordSet:
     def branch_digest(self, prefix: str) -> bytes:
         """Return a 16-byte digest of the records of all authors whose hexadecimal keys start with `prefix`.
 
-        Two nodes compare these digests to find where their sets differ. 16 bytes are enough, because a collision would
-        cost an attacker about 2**64 hashes, and would hide a difference only until one of these authors adds a record.
+        Two nodes compare these digests to find where their sets differ. 16 bytes are enough: an attacker would need
+        about 2**64 hashes to find a collision, and the collision would end as soon as one of these authors adds a
+        record.
         """
         digest = self._branch_digests.get(prefix)
         if digest is None:
@@ -283,7 +286,7 @@ def diff_keys(before: Mapping[bytes, object], after: Mapping[bytes, object]) -> 
 
 
 def _insert_into_slot(slot: Slot, record: Record) -> Slot:
-    """Return the slot with `record` inserted. Return `slot` itself if `record` is a duplicate or does not fit."""
+    """Return `slot` with `record` inserted, or `slot` itself if `record` is a duplicate or is not among those kept."""
     if any(other.id == record.id for other in slot):
         return slot
     new_slot = sorted((*slot, record), key=lambda r: (isinstance(r.body, Contribution), r.id))[:MAX_RECORDS_PER_SEQ]

@@ -45,11 +45,11 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         train: The configuration of local training.
         outer: The configuration of the outer optimizer.
         rules: Reserved for additional validation rules that every node must enforce, such as a limit on who may
-            contribute. A node refuses to join a run that has a rule it does not know.
+            contribute. If a node does not know one of these rules, it refuses to join the run.
         tensors: The name and shape of each trainable tensor, sorted by name. The flat parameter vector concatenates the
             tensors in this order.
         init_hash: BLAKE3 hash of the initial weights file.
-        init_bytes: Size of that file.
+        init_bytes: Size of the initial weights file.
         fixed_point_exponent: Sets the resolution of updates. If the accumulator holds the integer `n` for a parameter,
             the parameter equals its initial value plus `n * 2**fixed_point_exponent / WEIGHT_ONE`.
     """
@@ -104,7 +104,7 @@ class Contribution(msgspec.Struct, frozen=True, kw_only=True, tag="contribution"
         past: The author's causal context at the time of signing. It does not affect merging. It is signed evidence of
             which records the author had seen.
         round: The training round in which the author produced the delta, counted from 1. It does not affect merging. A
-            joining node uses it to estimate how far the run has progressed.
+            joining node uses this number to estimate how far the run has progressed.
         weight: Multiplier of the delta, in units of `1 / WEIGHT_ONE`.
         delta_hash: BLAKE3 hash of the encoded delta, which is transferred separately.
         delta_bytes: Size of the encoded delta.

@@ -1,8 +1,8 @@
 """The replica: one node's copy of a run's shared state, consisting of a record set and an accumulator.
 
 A *record* is a signed contribution, which adds a weight update (a *delta*), or a signed retraction, which removes
-contributions. A contribution is *visible* if it counts toward the model, which normally means that it was not
-retracted. The *accumulator* is the exact integer sum of the deltas of all visible contributions.
+contributions. A contribution is *visible* if it counts toward the model. A retracted contribution, for example, is not
+visible. The *accumulator* is the exact integer sum of the deltas of all visible contributions.
 """
 
 from __future__ import annotations
@@ -51,9 +51,9 @@ class Replica:
             accumulator: The saved accumulator, which may be older than `records`.
             accumulated_ids: Record ids of the contributions in the saved accumulator.
             load_delta: Loads the deltas that must be added or subtracted.
-            history: Every record that was ever inserted, including those that the record set later dropped. A set
-                drops records if their author signs more than two with the same sequence number. A dropped contribution
-                may still be in the saved accumulator, and its record is then needed to subtract it.
+            history: Every record that was ever inserted, including those that the record set later dropped. (The set
+                keeps at most two records per author and sequence number.) The saved accumulator may still include a
+                dropped contribution, and subtracting that contribution requires its record.
 
         Raises:
             ValueError: If an accumulated contribution is in neither `records` nor `history`.
@@ -72,9 +72,9 @@ class Replica:
     def join(self, other: Replica, load_delta: DeltaLoader) -> Replica:
         """Return a replica with the records of both replicas, without modifying either.
 
-        The new accumulator starts from whichever of the two existing ones needs fewer deltas added or subtracted. For
-        example, if `other` already has almost all records, only the deltas that `other` lacks are loaded. The
-        arithmetic is exact, so the starting point does not affect the result.
+        The new accumulator is computed from one of the two existing accumulators, whichever needs fewer deltas added or
+        subtracted. For example, if `other` already has almost all records, only the deltas that `other` lacks are
+        loaded. The arithmetic is exact, so the choice does not affect the result.
 
         Raises:
             ValueError: If the replicas belong to different runs.

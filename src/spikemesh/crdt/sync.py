@@ -16,8 +16,8 @@ Messages describe the sender's records in two ways:
   the 16 children of one subtree.
 
 There are two kinds of exchange (Demers et al. 1987). A *comparison* (anti-entropy) finds all differences. Its cost
-grows with the size of the difference and with the logarithm of the number of authors. It starts with the *set digest*,
-a hash of all of the sender's records:
+grows with the number of differing records and with the logarithm of the number of authors. The first message holds the
+*set digest*, a hash of all of the sender's records:
 
     Node A                                       Node B
     set digest, restart="compare"   ------->     (sees that its own set digest differs)
@@ -34,15 +34,15 @@ authors of those records, so its cost does not depend on the total number of aut
                                     <-------     B's summaries of the same authors
     records that B lacks            ------->
 
-A node remembers the peer's summaries. If the node gains a record during the exchange, and the peer has already
-summarized that record's author, the node can tell whether the peer lacks the record, and sends it right away.
+A node remembers the peer's summaries. Suppose that the node gains a record during the exchange, and already has the
+peer's summary of that record's author. If that summary lacks the record, the node sends the record right away.
 
-If two summaries have the same sequence numbers but different hashes, the author has signed two different records with
-one number. A summary does not show which number is affected. Both nodes therefore send all records of that author, so
-that each ends up with both conflicting records.
+If two nodes' summaries of an author list the same sequence numbers but have different hashes, the author has signed two
+different records with one number. A summary does not show which number is affected. Both nodes therefore send all
+records of that author, so that each node ends up with both conflicting records.
 
-Each record is sent at most once per exchange. This rule is needed because a peer adds a received record to its
-summaries only after it has downloaded the record's weight update. Until then, the record still appears to be missing.
+Each record is sent at most once per exchange. Without this rule, a node would keep resending records that have already
+arrived, because the peer lists a record in its summaries only after downloading the record's weight update.
 If a message is lost, either side can start a new exchange with a fresh `SyncState`.
 """
 
@@ -66,9 +66,9 @@ LEAF_AUTHORS = 32
 """A subtree with at most this many authors is sent as summaries instead of a branch."""
 
 MAX_SUMMARIES = 4096
-"""Maximum number of summaries per message that announce new records or answer the peer's summaries.
+"""Maximum number of summaries per message, counting those that announce new records or answer the peer's summaries.
 
-The rest follow in the next message. Summaries that are sent in place of a branch do not count toward this limit.
+The rest follow in the next message. The summaries of a small subtree (see `LEAF_AUTHORS`) are not counted.
 """
 MAX_BRANCHES = 256
 """Maximum number of differing subtrees that one message describes. A later comparison finds the rest."""
@@ -77,14 +77,15 @@ MAX_EXTRAS = 1 << 16
 """Maximum number of *extras* in the summaries of one message.
 
 A summary writes the sequence numbers {1, 2, 3, 7, 9} as "1 to 3" plus the extras 7 and 9. Once the limit is reached,
-each further summary lists only its first extra. This is harmless: the peer merely sends records that we already have.
+each further summary lists only its first extra. Omitting extras is harmless: the peer merely sends some records that we
+already have.
 """
 
 MAX_STATE_ENTRIES = 1 << 14
 """Maximum total number of summaries, key prefixes and extras in one `SyncState`.
 
-When a message would exceed this limit, the state forgets all earlier summaries and key prefixes, and keeps only those
-in that message. The exchange then takes longer, but still terminates.
+If a received message would take the state past this limit, the state forgets all earlier summaries and key prefixes,
+and keeps only those in that message. The exchange then takes longer, but still terminates.
 """
 
 HEX_DIGITS = "0123456789abcdef"
@@ -92,7 +93,7 @@ EMPTY_DIGEST = RecordSet().digest
 
 
 class LogSummary(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A summary: the sequence numbers of a node's records from one author, and a hash of the ids of those records."""
+    """A summary of a node's records from one author: their sequence numbers (`coverage`) and a hash of their ids."""
 
     coverage: ContextEntry
     digest: bytes
@@ -145,7 +146,7 @@ class SyncState:
     sent_log_digests: Mapping[bytes, bytes | None] = field(default_factory=dict)
     """The digest in the last summary that we sent for each author, or None if we had no records from that author."""
     digest_at_root_sent: bytes | None = None
-    """Our set digest when we last described the root of our tree. We do so again only if our set changes."""
+    """Our set digest when we last described the root of our tree. We describe the root again only if this changes."""
     is_responder: bool = False
     """Whether the peer started this exchange. If so, our messages leave `SyncMessage.restart` unset."""
     announce_only: bool = False
@@ -161,8 +162,8 @@ def generate_sync_message(
     Args:
         replica: This node's records and accumulator.
         state: The state of the exchange with this peer.
-        updated_authors: Authors with new records. If given, a new exchange starts as an announcement of these authors
-            instead of a full comparison.
+        updated_authors: Authors from whom this node has just gained records. If any are given, a new exchange
+            announces their records instead of starting a full comparison.
 
     Returns:
         The new state, and the message to send or None if there is nothing to send.
@@ -297,7 +298,7 @@ def _find_authors_to_summarize(
     """Yield the authors whose summaries should go in the next message.
 
     The candidates are `updated_authors` and the authors that the peer has summarized. An author is skipped if the
-    peer's summary matches ours, or if we have already sent our current summary.
+    peer's summary of that author matches ours, or if we have already sent our current summary of that author.
     """
     for author in dict.fromkeys((*updated_authors, *(() if is_restart else state.their_summaries))):
         our_digest = records.log_digest(author) if author in records.logs else None
@@ -308,7 +309,7 @@ def _find_authors_to_summarize(
 
 
 def _find_missing_records(records: RecordSet, state: SyncState) -> Iterator[Record]:
-    """Yield the records that the peer may lack according to its summaries, unless sent earlier in this exchange."""
+    """Yield the records that the peer's summaries suggest it lacks. Skip records already sent in this exchange."""
     if state.their_digest in (None, records.digest):
         return
     covered_authors = (author for prefix in sorted(state.their_complete_prefixes) for author in records.authors(prefix))
@@ -329,7 +330,7 @@ def _limit_total_bytes(records: Iterator[Record]) -> Iterator[Record]:
     total = 0
     for record in records:
         if len(record.wire) > MAX_RECORDS_BYTES:
-            continue  # The peer would reject this record anyway, and it must not block the ones after it.
+            continue  # The peer would reject such a large record. Skip it, so that later records are still sent.
         total += len(record.wire)
         if total > MAX_RECORDS_BYTES:
             return

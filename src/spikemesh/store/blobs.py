@@ -22,7 +22,7 @@ class BlobStore:
     """A folder of blobs. All methods are thread-safe.
 
     A blob is durable (synced to disk) by the time `has` reports it. Each blob is written to a temporary file and then
-    renamed. Several threads can write at once, because the lock is not held while the data is written.
+    renamed. Several threads can write at once, because no lock is held while a temporary file is written.
     """
 
     def __init__(self, folder: Path, corrupt_folder: Path) -> None:
@@ -39,7 +39,7 @@ class BlobStore:
             make_folder(folder)
             remove_temp_files(folder)
             self._subfolders = {path.name for path in folder.iterdir() if _is_hex(path.name, 2) and path.is_dir()}
-            # Subfolders that need an fsync. At first all do, in case an earlier process died right after a rename.
+            # Subfolders that need an fsync. At first all do: an earlier process may have died before syncing them.
             self._unsynced = self._subfolders.copy()
             for subfolder in self._subfolders:
                 remove_temp_files(folder / subfolder)
@@ -68,7 +68,7 @@ class BlobStore:
         """Write a blob of `num_bytes` piece by piece inside a `with` block.
 
         When the block ends, the blob is durable and the writer's `digest` is set. Nothing is stored if the block raises
-        or the process dies inside it.
+        an exception, or if the process dies before the block ends.
         """
         with open_temp_blob(self._folder / "blob", num_bytes) as (writer, temp_path):
             yield writer
@@ -142,7 +142,7 @@ class BlobStore:
         path = self._path(digest)
         with os_errors("writing", path):
             with self._lock:
-                # A file of the wrong size is damaged and gets rewritten. `get` detects other kinds of damage.
+                # A file of the wrong size is damaged, so it is rewritten below. `get` detects other kinds of damage.
                 if self._get_durable_size(path) == len(data):
                     return
                 self._make_subfolder(path.parent)
@@ -185,9 +185,9 @@ class BlobStore:
         self._sync_subfolder(path.parent)
 
     def _reread_or_quarantine(self, digest: bytes) -> bytes:
-        """Read a blob again after its hash did not match, because another thread may have repaired it since.
+        """Reread a blob that failed its hash check, because another thread may have repaired the file since.
 
-        Return its data if it is now intact. Otherwise move it to `corrupt_folder` and raise `StoreCorrupt`.
+        Return the data if the file is now intact. If not, move the file to `corrupt_folder` and raise `StoreCorrupt`.
         """
         path = self._path(digest)
         with self._lock, _reading(path, digest):

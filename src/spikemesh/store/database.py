@@ -1,12 +1,12 @@
 """The store's SQLite database. All threads share one connection, guarded by one lock.
 
-SQLite does not detect damage inside a value, so each row carries a BLAKE3 hash that is verified when it is read.
+SQLite does not detect damage inside a value, so each row carries a BLAKE3 hash that is verified when the row is read.
 
 The `record` table holds signed statements that add a weight update to the model (*contributions*) or remove one. Its
 columns are the signer's key (`author`), the signer's sequence number (`seq`) and the encoded statement (`wire`).
 
-The *accumulator* is the exact sum of the updates. The `chunk` table holds its data in fixed-size slices, and the
-`accumulator` table lists the contributions that it includes. The `value` table holds key-value pairs.
+The *accumulator* is the exact sum of the updates. The `chunk` table holds that sum in fixed-size slices, and the
+`accumulator` table lists the contributions in the sum. The `value` table holds key-value pairs.
 """
 
 from __future__ import annotations
@@ -64,8 +64,8 @@ class Database:
         wal_path = path.with_name(path.name + "-wal")
         with os_errors("opening", path):
             if wal_path.exists():
-                # A killed process may have left commits in the write-ahead log that are only in the OS cache. Sync them
-                # before SQLite reads them, so that a power failure cannot undo data that this node has already used.
+                # A killed process may have written commits to the write-ahead log without syncing them to disk. Sync
+                # them before SQLite reads them, so that a power failure cannot undo data that this node has used.
                 fsync_path(wal_path)
         with sqlite_errors("opening", path):
             self._connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=0)
@@ -86,7 +86,7 @@ class Database:
         if version not in (0, FORMAT):
             raise StoreError(
                 f"{self.path} has format {version}, but this spikemesh reads format {FORMAT}. Install the version "
-                "that wrote it, or join in a new folder."
+                "that wrote this file, or join the run in a new folder."
             )
         problem = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
         if problem != b"ok":
@@ -115,7 +115,7 @@ class Database:
 
     @contextlib.contextmanager
     def reading(self, action: str) -> Iterator[sqlite3.Connection]:
-        """Provide a consistent view for the `with` block. Keep the block short, because it holds the lock."""
+        """Give the `with` block a consistent view. Keep the block short, because other threads wait until it ends."""
         with self._acquire(action) as connection:
             yield connection
 
@@ -144,8 +144,8 @@ def _read_schema(connection: sqlite3.Connection) -> list[tuple[bytes, bytes, byt
 def _build_expected_schema() -> list[tuple[bytes, bytes, bytes]]:
     """Return the schema as SQLite stores it in a new database.
 
-    On opening, the file's schema is compared with this one. One damaged letter in a stored CREATE TABLE can make
-    SQLite read the wrong column, and SQLite's own integrity check does not notice such damage.
+    When a database file is opened, its schema is compared with this one. One damaged letter in a stored CREATE TABLE
+    can make SQLite read the wrong column, and SQLite's own integrity check does not notice such damage.
     """
     with contextlib.closing(sqlite3.connect(":memory:")) as connection:
         connection.text_factory = bytes

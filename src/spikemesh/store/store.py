@@ -1,9 +1,9 @@
-"""The store: everything that a node must keep across restarts, in one folder that one process locks.
+"""The store: one folder with everything that a node must keep across restarts. One process at a time can open it.
 
 - *Blobs* are large immutable byte strings named by their hash, such as weight updates.
 - *Records* are the signed statements that add an update to the model (contributions) or remove one.
-- The *accumulator* is the exact sum of the updates. It is saved in fixed-size slices (*chunks*), together with the IDs
-  of the contributions that it includes.
+- The *accumulator* is the exact sum of the updates. It is saved in fixed-size slices (*chunks*). The IDs of the
+  contributions in the sum are saved with it.
 - *Values* are small byte strings stored under a key.
 """
 
@@ -34,7 +34,7 @@ PAGE_ROWS = 1024
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RecordRow:
-    """A stored record: its ID, the signer's public key, the signer's sequence number for it, and its encoded bytes."""
+    """A stored record: its ID, the signer's public key, its number among the signer's records, and its encoding."""
 
     id: bytes
     author: bytes
@@ -51,7 +51,7 @@ class RecordRow:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class SavedAccumulator:
-    """The accumulator's chunks, the IDs of the contributions it includes, and the chunks' Merkle root."""
+    """The accumulator's chunks, the IDs of the contributions in the accumulator, and the chunks' Merkle root."""
 
     chunks: tuple[bytes, ...]
     contribution_ids: frozenset[bytes]
@@ -61,8 +61,8 @@ class SavedAccumulator:
 class Store:
     """A node's storage. Create it with `Store.open`.
 
-    All methods are thread-safe, and every write is durable when it returns. A failed call changes nothing: after
-    `StoreFull`, the same call succeeds once space has been freed.
+    All methods are thread-safe, and every write is durable when the method returns. A failed call changes nothing. For
+    example, a call that raised `StoreFull` can be repeated once disk space has been freed.
 
     Attributes:
         folder: The node's folder.
@@ -89,7 +89,7 @@ class Store:
         Raises:
             StoreBusy: If another process has the store open.
             StoreCorrupt: If the database is damaged.
-            StoreError: If the store cannot be used, or does not exist and `create` is false.
+            StoreError: If the store cannot be used. Also if `create` is false and the store does not exist.
         """
         path = folder / "node.sqlite"
         with os_errors("opening", folder):
@@ -127,7 +127,7 @@ class Store:
         """Store all `rows` in one transaction, skipping those whose ID is already stored.
 
         The caller must first put each contribution's weight update in `blobs`, so that a crash cannot leave a record
-        without its update. The update is not needed if the saved accumulator already includes it.
+        without its update. The caller may skip updates that the saved accumulator already includes.
         """
         rows = list(rows)
         with self._database.transaction("adding records to") as connection:
@@ -164,8 +164,8 @@ class Store:
 
         Args:
             dirty_chunks: The chunks that changed since the last successful save, by index from 0.
-            contribution_ids: The IDs of all contributions that the accumulator includes, not only the new ones. Each
-                must belong to a stored record or to one of `records`.
+            contribution_ids: The IDs of all contributions that the accumulator includes, not only the new ones. Each ID
+                must be that of a stored record or of an item in `records`.
             digest: The Merkle root of the BLAKE3 hashes of all chunks, in order.
             records: Records to add.
             removed: The IDs of records to delete.
@@ -187,7 +187,7 @@ class Store:
             )
             hashes = connection.execute("SELECT number, hash FROM chunk ORDER BY number").fetchall()
             if [number for number, _ in hashes] != list(range(len(hashes))):
-                raise ValueError("chunks must be numbered from 0 without gaps, and the first save must include all")
+                raise ValueError("chunks must be numbered from 0 without gaps, so the first save needs all chunks")
             if not hashes or compute_merkle_root([data for _, data in hashes]) != digest:
                 raise ValueError("the digest does not match the chunks; is a changed chunk missing from dirty_chunks?")
             connection.execute(

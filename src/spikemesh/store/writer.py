@@ -24,10 +24,10 @@ class BlobWriter:
         """The blob's hash. It is set once the blob has been stored."""
 
     def write(self, offset: int, data: bytes | memoryview) -> None:
-        """Write `data` at `offset`. Raise `ValueError` if it exceeds the blob, or `StoreFull` on a full disk."""
+        """Write `data` at `offset`. Raise `ValueError` for a range outside the blob, and `StoreFull` on a full disk."""
         rest = memoryview(data).cast("B")
         if offset < 0 or offset + len(rest) > self._num_bytes:
-            raise ValueError(f"expected bytes in 0..{self._num_bytes}, got {len(rest)} bytes at offset {offset}")
+            raise ValueError(f"{len(rest)} bytes at offset {offset} do not fit in a {self._num_bytes}-byte blob")
         with os_errors("writing", self._path):
             while rest:
                 written = os.pwrite(self._fd, rest, offset)
@@ -45,7 +45,7 @@ class BlobWriter:
 
 @contextlib.contextmanager
 def open_temp_blob(sibling: Path, num_bytes: int) -> Iterator[tuple[BlobWriter, Path]]:
-    """Create a temporary file next to `sibling`, and yield a writer for it together with its path.
+    """Create a temporary file next to `sibling`. Yield a writer for that file, and the file's path.
 
     The file is synced when the block ends, or deleted if the block raises.
     """

@@ -5,8 +5,8 @@ opaque bytes. Any failure to get a reply, whether local, remote or in the networ
 
 Each message travels as one *frame*, a header followed by the message's bytes.
 
-A request may be delivered more than once, because it is sent again if its connection stops responding. Handlers must
-therefore be idempotent, as CRDT operations are.
+A request may be delivered more than once, because the sender retries if the connection stops responding. The function
+that handles requests must therefore be idempotent, as CRDT operations are.
 """
 
 from __future__ import annotations
@@ -71,8 +71,8 @@ class PeerAddress:
 class Limits:
     """Upper bounds on the connections, concurrent requests and time that peers can take up on this node.
 
-    Large requests use at most `max_requests * max_request_bytes` of memory in total. Small requests (up to 64 KiB each)
-    need additional memory, for at most `max_requests_per_peer` of them per connection. Replies also need extra memory.
+    Large requests (over 64 KiB) use at most `max_requests * max_request_bytes` of memory in total. In addition, each
+    connection can hold up to `max_requests_per_peer` small requests in memory. Replies take additional memory.
     """
 
     max_request_bytes: int = 16 << 20
@@ -81,7 +81,7 @@ class Limits:
     max_connections: int = 128
     max_connections_per_peer: int = 4
     receive_timeout_s: float = 30.0
-    """Time that a peer has to finish sending a request. It has the same time to read the reply once that is ready."""
+    """Time that a peer has to finish sending a request. The peer gets this much time again to read the reply."""
     handler_timeout_s: float = 60.0
     """Time that the handler has to produce a reply."""
     idle_timeout_s: float = 60.0
@@ -111,8 +111,8 @@ class TransportStatistics:
     """Counters of a transport. All are cumulative except `num_connections` and `num_requests_open`.
 
     The `wire_*_bytes` fields include protocol overhead. For `P2PTransport` they count the UDP payload of all
-    connections, including handshakes, acknowledgments and retransmissions. Only `MeteredTransport` fills in `total` and
-    `peers`.
+    connections, including handshakes, acknowledgments and retransmissions. The fields `total` and `peers` stay empty
+    unless the transport is wrapped in a `MeteredTransport`.
     """
 
     num_connections: int = 0
@@ -169,8 +169,8 @@ class FrameKind(IntEnum):
 HEADER = struct.Struct(">BI")
 """The frame header: the `FrameKind` and the length of the body that follows.
 
-The length lets the receiver reject an oversized body before reading it. It also lets the receiver detect a truncated
-body, because a QUIC stream that the sender abandons halfway can look like one that ended normally.
+The length lets the receiver reject an oversized body before reading it. The length also reveals a truncated body. QUIC
+alone may not, because a stream that the sender abandons halfway can look like one that ended normally.
 """
 
 

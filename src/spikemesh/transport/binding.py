@@ -1,7 +1,8 @@
 """Speed up the generated Python binding of iroh (the QUIC library), and list the exceptions that iroh raises.
 
-The binding's `_UniffiRustBufferBuilder.write` copies bytes one at a time in Python. `speed_up_writes` replaces it with
-a single `memmove`, but only if the binding has the expected structure and both versions write the same bytes.
+The binding's `_UniffiRustBufferBuilder.write` copies bytes one at a time in Python. `speed_up_writes` replaces that
+method with a single `memmove`. It first checks that the binding has the expected structure, and that the old and new
+methods write the same bytes.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any
 from iroh import iroh_ffi
 from iroh.iroh_ffi import InternalError, IrohError
 
-# If RUST_BACKTRACE is set, as it often is for Rust developers, iroh captures a backtrace in every error. That would
+# If RUST_BACKTRACE is set, as it often is for Rust developers, iroh captures a backtrace in every error. Doing so would
 # block the event loop for 0.3 s whenever a peer abandons a connection attempt, so turn these backtraces off.
 os.environ.setdefault("RUST_LIB_BACKTRACE", "0")
 

@@ -1,13 +1,13 @@
-"""Access to a bucket: storage through which the nodes of a training run can exchange data without connecting.
+"""Access to a bucket: shared storage through which nodes can exchange data without connecting to each other.
 
 A bucket can be a folder on a shared disk or anything that fsspec opens, such as S3, Hugging Face or Google Drive. Locks
-and conditional writes are not used, because not every store supports them. Honest nodes do not need them either: an
+and conditional writes are not used, because not every store supports them. Honest nodes do not need either feature: an
 object's name is derived from its content, so two nodes that write the same name write the same bytes.
 
 Bucket contents are untrusted. This module bounds the size of what it reads, and the caller must validate the bytes.
 
-All calls block until the store answers or its client library times out. A node therefore makes them in a thread, and
-applies its own timeout.
+All calls block until the store answers or the store's client library times out. A node therefore makes these calls in a
+thread, and applies its own timeout.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ class Bucket:
     """An object store rooted at a folder or URL. Its methods raise `TransportError` if the store fails.
 
     Args:
-        url: A local path or an fsspec URL. It must not contain credentials. Those are read from the storage service's
-            usual environment variables and configuration files.
+        url: A local path or an fsspec URL. It must not contain credentials, which are instead read from the storage
+            service's usual environment variables and configuration files.
         options: Extra keyword arguments for the fsspec file system.
 
     Raises:
-        ValueError: If the URL may contain credentials, chains file systems with fsspec's `::`, or is too long.
+        ValueError: If the URL has `@` or `?` (possible credentials) or `::` (chained file systems), or is too long.
     """
 
     def __init__(self, url: str, options: Mapping[str, Any] | None = None) -> None:
@@ -62,8 +62,8 @@ class Bucket:
     def list_page(self, folder: str, *, after: str = "", limit: int = MAX_PAGE_SIZE) -> list[tuple[str, int]]:
         """List the direct children of `folder` as `(name, size in bytes)` pairs, sorted by name.
 
-        The page holds at most `limit` names, all greater than `after`. Subfolders have size 0, and a missing folder is
-        empty. On some stores a new object appears only after a delay.
+        The result holds at most `limit` names, all of which sort after `after`. Subfolders have size 0. A missing
+        folder gives an empty list. On some stores, a new object is listed only after a delay.
         """
         with self._translate_errors(f"list {folder} in"):
             try:

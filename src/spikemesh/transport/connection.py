@@ -1,8 +1,8 @@
 """One QUIC connection to a peer, made with the iroh library. It carries requests in both directions.
 
 Each request uses its own bidirectional stream, with one request frame and one reply frame. A *frame* is a header (kind
-and length) followed by the message. A side that gives up on a request must abort (*reset*) the stream. If it merely
-discarded the stream object, the other side would think that the stream had ended normally.
+and length) followed by the message. A side that gives up on a request must abort (*reset*) the stream. If that side
+merely discarded the stream object, the other side would think that the stream had ended normally.
 
 The number of concurrent requests is limited. A request waits until one of a fixed number of *slots* is free.
 """
@@ -28,12 +28,12 @@ MAX_IO_BYTES = 4 << 20
 RECEIVE_WINDOW_BYTES = 16 << 20
 """The maximum number of unread bytes that iroh buffers per connection.
 
-The limit is large enough that all streams can fill their own buffers at once (by default, eight streams of 1.25 MB).
-With less, requests that are waiting for a slot could use up the whole buffer and stall the request that is being read.
+Each stream can buffer 1.25 MB, and this limit leaves room for all streams at once (eight by default). With a smaller
+limit, requests that are waiting for a slot could fill the connection's buffer and stall the request being read.
 """
 
 MAX_DIALED_ADDRESSES = 16
-"""The maximum number of addresses tried per peer, so that a forged list cannot make this node flood other hosts."""
+"""The maximum number of addresses tried per peer, so that a forged address list cannot make this node flood others."""
 
 STREAM_ABORTED = 1
 """The QUIC error code with which a stream is aborted."""
@@ -103,8 +103,8 @@ class Connection:
         return int(self._quic.stats().udp_rx_datagrams)
 
     def ping(self) -> None:
-        """Send an empty datagram, which the peer's QUIC stack acknowledges on its own. It costs 30 bytes each way."""
-        with suppress(*IROH_ERRORS):  # If the connection is closed, the pending request fails and reports it.
+        """Send an empty datagram (30 bytes on the wire), which the peer's QUIC stack acknowledges automatically."""
+        with suppress(*IROH_ERRORS):  # If the connection is closed, the pending request will report that error.
             self._quic.send_datagram(b"")
 
     def round_trip_s(self) -> float:
@@ -128,7 +128,8 @@ class Connection:
         """Send a request and return the reply. Errors from iroh propagate, so that the caller can retry.
 
         If the future `sent` is given, it is resolved when sending begins, after any wait for a slot or for the rate
-        limiter. Its result is `num_datagrams_received()` at that moment, so the caller can tell if the peer is silent.
+        limiter. The future's result is `num_datagrams_received()` at that moment. If that count then stops growing, the
+        caller knows that the peer is silent.
 
         Raises:
             PeerUnreachable: If the peer responds with anything but a valid reply.
@@ -172,7 +173,7 @@ class Connection:
                 self._abort(stream, write_task)
 
     def _abort(self, stream: Any, write_task: asyncio.Future[None] | None = None) -> None:
-        """Reset both directions of a stream. A background task does so, because a canceled caller cannot wait."""
+        """Reset both directions of a stream in a background task, because a canceled caller cannot wait for a reset."""
         task = asyncio.ensure_future(_reset(stream, write_task))
         self._reset_tasks.add(task)
         task.add_done_callback(self._reset_tasks.discard)
@@ -262,8 +263,8 @@ async def accept_connection(incoming: Any, limits: Limits, limiter: RateLimiter,
 def to_iroh_address(peer: PeerAddress, relay_url: str | None) -> Any:
     """Convert `peer` to an iroh address. This raises one of `IROH_ERRORS` if the ID is not a valid public key.
 
-    A relay is a server that forwards traffic between nodes. The peer's relay is included only if it equals `relay_url`,
-    this node's own relay. Without this check, a peer could make this node connect to an arbitrary URL.
+    A relay is a server that forwards traffic between nodes. `relay_url` is this node's own relay. The peer's relay is
+    included only if it has the same URL. Without this check, a peer could make this node connect to an arbitrary URL.
     """
     addresses = list(peer.addresses[:MAX_DIALED_ADDRESSES])
     shared_relay = relay_url if peer.relay_url == relay_url else None

@@ -1,4 +1,4 @@
-"""An object store in a shared folder to which untrusted users can also write.
+"""An object store in a shared folder. Untrusted users may also have write access to the folder.
 
 Another user could replace a file or subfolder with a symbolic link. Every path component is therefore opened relative
 to its parent's file descriptor, without following links, so nothing outside the folder is read, written or deleted.
@@ -59,7 +59,7 @@ class FolderStore:
         folder, _, file_name = name.rpartition("/")
         with self._open_folder(folder) as dir_fd:
             if not stat.S_ISREG(os.stat(file_name, dir_fd=dir_fd, follow_symlinks=False).st_mode):
-                # It could be a named pipe, and opening one would block until a writer appears.
+                # The file could be a named pipe, and opening a pipe would block until a writer appears.
                 raise InvalidData(f"{name} in {self._root} is not a regular file")
             flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
             with os.fdopen(os.open(file_name, flags, dir_fd=dir_fd), "rb") as file:

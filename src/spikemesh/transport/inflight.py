@@ -26,7 +26,7 @@ class InFlightRequests:
     async def run(
         self, work: Coroutine[Any, Any, T], *, timeout_s: float | None, timeout_message: str, closed_message: str
     ) -> T:
-        """Run `work` and return its result. The work is canceled if this call ends for any other reason.
+        """Run `work` and return its result. If this call times out or is canceled, `work` is canceled too.
 
         Raises:
             PeerUnreachable: With `timeout_message` after `timeout_s`, or with `closed_message` if `close` is called.

@@ -1,12 +1,12 @@
 """The peer-to-peer transport: QUIC connections made with the iroh library and addressed by public key.
 
-A transport has one iroh *endpoint*, the object that owns its UDP sockets. It normally keeps one connection per peer and
-uses it in both directions. A *relay* is a server that forwards traffic between peers that cannot connect directly.
+A transport has one iroh *endpoint*, the object that owns the UDP sockets. Normally, one connection per peer carries the
+requests in both directions. A *relay* is a server that forwards traffic between peers that cannot connect directly.
 
-When a peer is killed, iroh takes 30 s to report its connection as closed. The transport notices sooner. If nothing
-arrives for a while during a request, not even a QUIC acknowledgment, the connection counts as *stale* and the request
-is retried on a new one. A peer that is merely slow to reply does not look stale, because the transport sends it an
-empty datagram about once a second, which QUIC acknowledges.
+When a peer's process is killed, iroh takes 30 s to report the connection as closed. The transport notices sooner. If
+nothing arrives for a while during a request, not even a QUIC acknowledgment, the connection counts as *stale* and the
+request is retried on a new connection. While waiting for a reply, the transport sends an empty datagram about once a
+second. A live peer's QUIC stack acknowledges these datagrams, so a peer that is merely slow does not look stale.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from spikemesh.transport.serving import Dispatcher
 speed_up_writes()
 
 STALE_AFTER_S = 1.0
-"""A connection is stale after this much silence during a request, or after four round trips if that is longer."""
+"""This much silence during a request makes a connection stale. On slow links, the limit is four round trips."""
 
 CLOSE_WAIT_S = 0.5
 BIND_TIMEOUT_S = 10.0
@@ -52,11 +52,11 @@ class P2PTransport:
 
     Args:
         secret_key: The node's identity, a 32-byte Ed25519 seed.
-        bind: The `ip:port` to listen on. Port 0 means any free port. If another port is given and is in use, `start`
-            fails, because peers or a router's port forwarding may depend on that port.
-        last_port: The port that this node used last time. If the port in `bind` is 0, this one is tried first.
-        relay_url: A relay for peers that cannot connect directly. The default is to use no relay. Relays that peers
-            advertise are never contacted, unless they have this same URL.
+        bind: The `ip:port` to listen on. Port 0 means any free port. If a nonzero port is in use, `start` fails instead
+            of picking another, because peers or a router's port forwarding may depend on the given port.
+        last_port: The port that this node used last time. If the port in `bind` is 0, `last_port` is tried first.
+        relay_url: A relay for peers that cannot connect directly. The default is to use no relay. This node never
+            contacts any other relay, even if a peer advertises one.
         dial_timeout_s: The time allowed for establishing a connection.
         limits: Bounds on the resources that peers can consume.
         is_contributor: Returns whether a peer has contributed to the model. Part of the capacity in `limits` is
@@ -103,7 +103,7 @@ class P2PTransport:
             *self._endpoint.addr().direct_addresses(),
         ]
         addresses = addresses or ["127.0.0.1:" + sockets[0].rpartition(":")[2]]
-        # Include the relay even while it is down, because peers may use this address much later.
+        # Include the relay even while it is down. It may be back by the time that a peer uses this address.
         return PeerAddress(
             id=self._endpoint.id().to_bytes(),
             addresses=_select_advertised([*dict.fromkeys(addresses)]),
@@ -128,7 +128,7 @@ class P2PTransport:
         self._spawn(self._close_idle())
 
     async def _bind_endpoint(self) -> Any:
-        """Open the iroh endpoint on the first set of sockets that can be bound."""
+        """Open the iroh endpoint, trying each set of sockets from `_list_bind_candidates` until one can be bound."""
         failure: Exception | None = None
         for sockets in _list_bind_candidates(self._bind, self._last_port):
             builder = EndpointBuilder()
@@ -188,7 +188,7 @@ class P2PTransport:
     def _drop_dead(self, connection: Connection) -> None:
         """Close a dead connection.
 
-        If it is the peer's newest connection, the peer has probably stopped, so close its older connections too.
+        If the peer has no newer connection, the peer has probably stopped, so close all connections to that peer.
         """
         if self._pool.newest(connection.peer_id) in (connection, None):
             self._pool.remove_peer(connection.peer_id, b"stale")
@@ -240,8 +240,9 @@ class P2PTransport:
     def statistics(self) -> TransportStatistics:
         """Return a snapshot of the counters.
 
-        iroh counts wire bytes in two places. The endpoint's counters include refused and failed handshakes, but stop
-        at 4 GiB. The connections' counters omit those handshakes, but have no such limit. The larger count is reported.
+        iroh counts the bytes on the network in two places. The endpoint's counters include refused and failed
+        handshakes, but stop at 4 GiB. The connections' counters omit those handshakes, but have no such limit. Both can
+        undercount, so the larger count is reported.
         """
         counts = [self._wire_bytes, self._pool.wire_bytes()]
         if self._endpoint is not None:
@@ -270,7 +271,7 @@ class P2PTransport:
         await self._requests.close()
         self._pool.close()
         # `endpoint.close()` notifies connected peers at once, and then waits for pending connection attempts to end.
-        # That wait is useless, so the timeout cuts it short.
+        # Those attempts no longer matter, so the timeout cuts that wait short.
         with suppress(TimeoutError, *IROH_ERRORS):
             await asyncio.wait_for(self._endpoint.close(), CLOSE_WAIT_S)
         for task in [*self._tasks]:
@@ -329,8 +330,9 @@ def _parse_host(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
 def _list_bind_candidates(bind: str, last_port: int) -> list[list[str]]:
     """List the sets of sockets to try binding, in order of preference.
 
-    If the port in `bind` is 0, `last_port` is tried before an arbitrary free port. For each port, a pair of IPv4 and
-    IPv6 sockets is tried before a single socket. A non-loopback IPv4 address always gets a single socket.
+    If the port in `bind` is 0, `last_port` is tried before an arbitrary free port. For each port, the first attempt
+    adds a second socket for the other IP version (IPv4 or IPv6), and the next attempt omits it. No second socket is
+    tried if `bind` is a non-loopback IPv4 address.
     """
     host, _, port = bind.rpartition(":")
     try:

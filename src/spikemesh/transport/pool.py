@@ -23,7 +23,7 @@ NO_COMMON_PROTOCOL = "peer doesn't support any known protocol"
 
 
 class SharedDial:
-    """A connection attempt shared by several requests. It is canceled when the last of them stops waiting."""
+    """A connection attempt shared by several requests. The attempt is canceled once no request is waiting for it."""
 
     def __init__(self, task: asyncio.Task[Connection]) -> None:
         self._task = task
@@ -82,8 +82,8 @@ class ConnectionPool:
         """Pick the connection for the next request to a peer, or return None if there is none.
 
         This is normally the newest connection, because a peer that reconnects stops using its older connections. But
-        if requests still arrive on an older one, several processes must be running with that peer's key. Each process
-        may hold data that the others lack, so this method then takes turns among their connections.
+        if requests still arrive on an older connection, several processes must be running with that peer's key. Each
+        process may hold data that the others lack, so in that case this method rotates through their connections.
         """
         if (newest := self.newest(peer_id)) is None:
             return None
@@ -107,9 +107,9 @@ class ConnectionPool:
     def evict_excess(self, is_contributor: ContributorCheck) -> None:
         """Close the oldest connections until the pool is within its limit.
 
-        While non-contributors hold more than a third of the connections, only their connections are closed, so that a
-        flood of new peers cannot push out all contributors. Once they hold a third or less, the oldest connection of
-        any peer is closed, so that contributors cannot lock out new peers.
+        While non-contributors hold more than a third of the connections, this closes only their connections, so that a
+        flood of new peers cannot push out all contributors. Once non-contributors hold a third or less, this closes the
+        oldest connection of any peer, so that contributors cannot lock out new peers.
         """
         while len(self) > self._limits.max_connections:
             connections = sorted(self.all(), key=lambda connection: connection.opened_s)
@@ -132,8 +132,8 @@ class ConnectionPool:
     def remove_peer(self, peer_id: bytes, reason: bytes) -> None:
         """Close all connections to a peer.
 
-        This is needed after a peer has restarted at a new address. As long as any connection to the old address is
-        open, iroh keeps trying that address for 30 s instead of dialing the new one.
+        This is needed after a peer has restarted at a new address. If any connection to the old address stays open,
+        iroh keeps trying the old address for 30 s instead of dialing the new address.
         """
         for connection in [*self._connections.get(peer_id, [])]:
             self.remove(connection, reason)

@@ -1,4 +1,4 @@
-"""Limit a node's upload rate with the token bucket algorithm. Uploads to peers and to shared storage share a limit."""
+"""Limit a node's upload rate with a token bucket. One limit covers both uploads to peers and uploads to storage."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def check_max_mbit(mbit: float) -> float:
 
 
 class RateLimiter:
-    """Limits the rate of message bytes. QUIC overhead and retransmissions add a few percent on top."""
+    """Limits the rate of message bytes. QUIC overhead and retransmissions add a few percent to the actual traffic."""
 
     def __init__(self, bytes_per_s: float = math.inf) -> None:
         self._bytes_per_s, self._ready_at_s = bytes_per_s, -math.inf
@@ -48,7 +48,7 @@ class RateLimiter:
         """Return a context manager to hold while sending a message of `num_bytes`.
 
         Under a rate limit, large messages are sent one at a time. If they shared the bandwidth, each would take longer,
-        and all of them could time out. For small messages, or without a limit, the context manager does nothing.
+        and all of them could time out. The context manager does nothing if the message is small or there is no limit.
         """
         return self._large_message_lock if self.is_limited and num_bytes > SMALL_MESSAGE_BYTES else nullcontext()
 
@@ -62,7 +62,7 @@ class RateLimiter:
     async def acquire_in_steps(self, num_bytes: int) -> None:
         """Wait until `num_bytes` may be sent, for a large upload that cannot be split, such as one to object storage.
 
-        The bandwidth is reserved in small steps, so that other senders do not have to wait for the whole amount.
+        The bandwidth is reserved in small steps, so that other senders can take their turns between the steps.
         """
         for start in range(0, num_bytes if self.is_limited else 0, STEP_BYTES):
             await self.acquire(min(STEP_BYTES, num_bytes - start))

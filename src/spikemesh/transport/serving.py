@@ -31,8 +31,8 @@ class PeerSlots:
     async def slot(self, peer: bytes) -> AsyncIterator[None]:
         """Wait for a slot and hold it.
 
-        The per-peer limit is applied first, so that one peer's excess requests do not fill the queue that all peers
-        share.
+        A request first waits for its peer's own limit, and only then joins the queue that all peers share. This keeps
+        one peer from filling that queue.
         """
         peer_semaphore = self._per_peer.setdefault(peer, asyncio.Semaphore(self._max_per_peer))
         self._num_users[peer] += 1

@@ -12,11 +12,11 @@ from contextlib import asynccontextmanager
 
 
 class FairSlots:
-    """Limits concurrent work done for peers to `num_slots`, so that neither group of peers can starve the other.
+    """Limits concurrent work for peers to `num_slots`. Neither contributors nor non-contributors can take every slot.
 
-    A third of the slots is reserved for contributors. Otherwise an attacker could take every slot by connecting under
-    many new peer IDs. Another third is reserved for non-contributors, because a new peer must download the model before
-    it can contribute. The remaining slots are first come, first served.
+    A third of the slots is reserved for contributors. Without this reserve, an attacker could take every slot by
+    connecting under many new peer IDs. Another third is reserved for non-contributors, because a new peer must download
+    the model before it can contribute. The remaining slots are first come, first served.
     """
 
     def __init__(self, num_slots: int) -> None:
