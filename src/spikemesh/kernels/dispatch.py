@@ -18,7 +18,7 @@ native: Any = None
 instruction_set: str = "numpy"
 """The instruction set in use: "avx512", "avx2" or "generic", or "numpy" for the reference implementations.
 
-It defaults to the best set that the CPU supports. The environment variable `SPIKEMESH_KERNELS` overrides it.
+It defaults to the best set that the CPU supports. Set the environment variable `SPIKEMESH_KERNELS` to choose another.
 """
 
 _requested = os.environ.get("SPIKEMESH_KERNELS", "")

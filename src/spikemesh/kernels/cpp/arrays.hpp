@@ -15,8 +15,8 @@ namespace nb = nanobind;
 template <class T>
 using In = nb::ndarray<const T, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
 
-// An output array, written in place. Arrays of another dtype or layout are rejected. Otherwise nanobind would convert
-// them to a temporary copy, and the caller would never see the result.
+// An output array, written in place. Arrays of another dtype or layout are rejected. If they were accepted, nanobind
+// would convert them to a temporary copy, and the caller would never see the result.
 template <class T>
 struct Out : nb::ndarray<T, nb::ndim<1>, nb::c_contig, nb::device::cpu> {
     using Array = nb::ndarray<T, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
@@ -30,8 +30,8 @@ inline void require(bool condition, const char* message) {
 }
 
 // Runs `kernel` without the GIL and in the default floating-point environment (round to nearest, subnormals kept).
-// The environment is reset because other code, such as torch.set_flush_denormal, may have changed it, which would make
-// results differ between processes.
+// Other code, such as torch.set_flush_denormal, may have changed the environment. Without the reset, results could
+// differ between processes.
 template <class Kernel>
 void run_without_gil(const Kernel& kernel) {
     nb::gil_scoped_release release;

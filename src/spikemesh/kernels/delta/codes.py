@@ -5,9 +5,9 @@ some parameters of each chunk. These are its *sent* values. The sent values of a
 64.
 
 Each sent value is the integer `level * unit`. The value's 4-bit code selects the *level* from a codebook of 16
-integers. Each group has one *scale byte*, which encodes the *unit* of its values. A sent value is a fixed-point number:
-the actual weight change is the value times a small constant, the *fixed-point step*. Using integers lets deltas be
-summed without rounding.
+integers. Each group has one *scale byte*, which encodes the *unit* of the group's values. A sent value is a fixed-point
+number: the actual weight change is the value times a small constant, the *fixed-point step*. Using integers lets deltas
+be summed without rounding.
 
 Shapes: C chunks, K sent values, G groups.
 """
@@ -26,8 +26,8 @@ GROUP_VALUES = 64
 MAX_SCALE = (16 << 3) | 7
 """The largest valid scale byte.
 
-The high five bits of a scale byte are an exponent e, and the low three are a mantissa m. They encode the unit
-(8 + m) * 2**e. Since |level| < 2**7 and e <= 16, every fixed-point value is below 2**27 in magnitude.
+The high five bits of a scale byte are an exponent e, and the low three are a mantissa m. They encode the unit (8 + m) *
+2**e. Since |level| < 2**7 and e <= 16, every sent value is below 2**27 in magnitude.
 """
 
 SCALE_UNITS: npt.NDArray[np.int32] = np.array([(8 + (b & 7)) << (b >> 3) for b in range(MAX_SCALE + 1)], np.int32)

@@ -9,7 +9,8 @@ values of a chunk are split into *groups* of up to 64, and each group has one *s
 `codes`).
 
 An encoded delta has one *section* per chunk, which holds that chunk's codes, positions and scale bytes. There are
-several ways to encode the positions (see `positions_reference`). Only the shortest is valid. It is called *canonical*.
+several ways to encode the positions (see `positions_reference`). Only the shortest encoding is valid, and it is called
+*canonical*.
 
 An *accumulator* is an int64 array that holds the exact sum of many deltas for one chunk.
 
@@ -38,7 +39,8 @@ Floats = npt.NDArray[np.float32]
 MAX_SHIFT = 400
 """`quantize` clamps `shift` to plus or minus this value.
 
-Clamping does not change the result, because at this shift every nonzero float32 already overflows or becomes zero.
+Clamping does not change the result. Multiplying by 2**400 already makes every nonzero float32 overflow, and multiplying
+by 2**-400 already rounds every float32 to zero.
 """
 
 
@@ -49,7 +51,7 @@ class EncodedPositions:
     Attributes:
         forms: Position encoding used by each chunk [C].
         num_sent: Number of sent values in each chunk [C].
-        num_bytes: Size of each chunk's encoded positions [C].
+        num_bytes: Size in bytes of each chunk's encoded positions [C].
         data: The encoded positions of all chunks, concatenated.
     """
 

@@ -46,7 +46,7 @@ from spikemesh.kernels.delta.positions_reference import (
 __all__ = ["accumulate", "decode_sections", "encode_positions", "quantize", "select_largest"]
 
 SCALE_CANDIDATES = (0, -1, 1, -2, -3)
-"""Scale bytes to try, as offsets from the smallest scale that can represent a group's largest value.
+"""Scale bytes to try, as offsets from the smallest scale that does not clip a group's largest value.
 
 The candidate with the lowest squared error wins, and ties go to the earlier one. A smaller scale clips the largest
 value but represents the other 63 more precisely.
@@ -132,8 +132,9 @@ def _sum_of_squares(differences: Floats) -> Floats:
     """Sum the squares of each group of 64 in a fixed order.
 
     The rounding of a float32 sum depends on the order of its terms. If two candidate scales have nearly equal errors,
-    the order can decide which one is chosen, so it must be the same as in the compiled kernel. The order uses four
-    partial sums, each over every fourth square, and visits each block of 16 squares from back to front.
+    that rounding can decide which scale is chosen. This function therefore adds in the same order as the compiled
+    kernel. It keeps four partial sums, each over every fourth square, and visits each block of 16 squares from back to
+    front.
     """
     squares = (differences * differences).reshape(-1, 4, 4, 4)
     total = np.zeros((len(squares), 4), np.float32)

@@ -10,7 +10,7 @@ whichever of three *forms* is shortest:
   value. The gap's low k bits are stored verbatim. Its high part q = gap >> k is stored in unary, as q zeros and a one.
 
 The low bits of all gaps come first, followed by all unary parts, so NumPy can decode both without a loop over the gaps.
-Bits fill each byte from the least significant one, and unused bits in the last byte are zero.
+Each byte is filled starting at its least significant bit, and unused bits in the last byte are zero.
 
 Shapes: C chunks.
 """
@@ -110,7 +110,7 @@ def decode_chunk(form: int, data: Bytes, count: int, size: int) -> Integers:
         positions = _decode_rice(data, count, form - RICE)
     if len(positions) != count or (count and int(positions[-1]) >= size):
         raise InvalidData(
-            f"expected {count} positions below {size} in a chunk, got {len(positions)}, last position: "
+            f"expected {count} positions below {size} in a chunk, got {len(positions)} positions, last position: "
             f"{positions[-1] if len(positions) else 'none'}"
         )
     return positions.astype(np.int64, copy=False)
@@ -120,7 +120,7 @@ def _decode_rice(data: Bytes, count: int, k: int) -> Integers:
     bits = np.unpackbits(data, bitorder="little")
     ends = np.flatnonzero(bits[count * k :])
     if len(ends) != count:
-        raise InvalidData(f"expected {count} Golomb-Rice gaps in {len(data)} bytes, got {len(ends)}")
+        raise InvalidData(f"expected {count} Golomb-Rice gaps in {len(data)} bytes, got {len(ends)} gaps")
     high = np.diff(ends, prepend=-1) - 1
     low = bits[: count * k].reshape(count, k) @ (1 << np.arange(k))
     return np.cumsum((high << k) + low + 1) - 1

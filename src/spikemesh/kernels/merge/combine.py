@@ -24,7 +24,7 @@ Bytes = npt.NDArray[np.uint8]
 
 MAX_INPUTS = 256
 MAX_WEIGHT = 1 << 28
-"""Limit on `sum(weights) + divisor` in `combine`. Up to it, a weight times a float32 is exact in a double."""
+"""Limit on `sum(weights) + divisor` in `combine`. It ensures that a weight times a float32 is exact in a double."""
 
 
 class Method(IntEnum):
@@ -57,7 +57,7 @@ class Method(IntEnum):
 
 @dataclass(frozen=True)
 class CombineStats:
-    """Statistics of a merged tile. Each `first_*` field is relative to the tile, and -1 if there is no such case."""
+    """Statistics of a merged tile. Each `first_*` field holds an index into the tile, or -1 if there is none."""
 
     active: int
     """Number of coordinates with at least one active input."""
@@ -97,8 +97,8 @@ def combine(
 ) -> CombineStats:
     """Merge the same tile of several tensors into `out`.
 
-    Each result is the exact rational value, rounded once to nearest even. It does not depend on the order of the
-    (input, weight) pairs. Zero is always written as +0.
+    Each result is computed as an exact fraction and then rounded once, with ties to even. Results do not depend on the
+    order of the (input, weight) pairs. Zero is always written as +0.
 
     Args:
         method: How to merge the values at each coordinate.
@@ -107,7 +107,7 @@ def combine(
         out: Raw output bytes, which must not overlap the other arrays.
         out_dtype: Float dtype of `out`.
         weights: One positive integer per input.
-        divisor: Divides the result of `Method.SUM`. The other methods ignore it.
+        divisor: `Method.SUM` divides its weighted sum of differences by this. The other methods ignore it.
         base: Raw bytes of the tile in the base tensor.
         mask: One byte per coordinate. A nonzero byte makes every input active there.
 

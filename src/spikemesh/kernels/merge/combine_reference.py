@@ -2,9 +2,10 @@
 
 The results are identical to those of the compiled kernels: each merged element is the exact result, rounded once.
 
-Inputs of float32 or a narrower dtype take a vectorized path. It keeps the weighted sum exactly, as a pair of doubles
-(TwoSum, Knuth 1969), and then divides it in a way that preserves correct rounding (see `_divide_for_rounding`). Float64
-inputs, and sums that need more than two doubles, are computed one element at a time with `Fraction`.
+Inputs of float32 or a narrower dtype take a vectorized path. This path stores the weighted sum exactly, as a pair of
+doubles (TwoSum, Knuth 1969). It then divides the sum in a way that preserves correct rounding (see
+`_divide_for_rounding`). Float64 inputs, and sums that need more than two doubles, are computed one element at a time
+with `Fraction`.
 
 A *coordinate* is the index of a tensor element. A *weight* is an input's integer merge coefficient. The *base* is the
 tensor that the inputs were fine-tuned from, or zero. An input is *active* at a coordinate if it differs from the base
@@ -142,8 +143,9 @@ def _divide_for_rounding(total: Sum, denominator: Doubles, format: Format) -> Do
     enough to know on which side of the nearest boundary it lies.
 
     A boundary has one more bit of precision than `format`. Rounding the approximate quotient to that precision thus
-    gives the only boundary that can matter. `boundary * denominator` is exact in a double, so comparing it with `total`
-    reveals the side. The result is the next double on that side, or the boundary itself if the quotient equals it.
+    gives the only boundary that can matter. `boundary * denominator` is exact in a double, so comparing this product
+    with `total` reveals the side. The result is the double next to the boundary on that side. If the exact quotient
+    equals the boundary, the result is the boundary itself.
     """
     boundary = round_to(total.high / denominator, replace(format, precision=format.precision + 1))
     remainder = (total.high - boundary * denominator) + total.low
@@ -188,8 +190,8 @@ def _elect_sign(block: Block) -> tuple[Mask, Mask]:
     """Select the inputs whose difference from the base has the same sign as the weighted sum of all differences.
 
     Returns:
-        A mask of those inputs [I, A], and a mask of the coordinates [A] where the sum was inexact, so that its sign may
-        be wrong.
+        A mask of those inputs [I, A], and a mask of the coordinates [A] where the sum was inexact and may therefore
+        have the wrong sign.
     """
     weights_IA = np.where(block.active_IA, block.weights_I1, 0.0)
     total = _exact_sum([*(weights_IA * block.values_IA), -weights_IA.sum(axis=0) * block.base_A])
@@ -266,8 +268,8 @@ def _merge_exactly(block: Block, index: int) -> Fraction:
 def _round_to_odd(exact: Fraction, format: Format) -> float:
     """Return a double that rounds to `format` in the same way as `exact`.
 
-    Rounding to the nearest double and then to `format` could give the wrong result. Choosing the neighboring double
-    whose last bit is odd avoids that error ("round to odd", Boldo & Melquiond 2008).
+    Rounding to the nearest double and then to `format` could give the wrong result. If `exact` lies between two
+    doubles, this function therefore chooses the one whose last bit is 1 ("round to odd", Boldo & Melquiond 2008).
     """
     try:
         nearest = exact.numerator / exact.denominator
@@ -282,7 +284,8 @@ def _round_to_odd(exact: Fraction, format: Format) -> float:
 def _merge_block(block: Block, in_format: Format, out_format: Format) -> tuple[Doubles, Mask]:
     """Return doubles that round to `out_format` like the exact results, and a mask of the exactly zero results."""
     if in_format is F64:
-        # With no active input the result is the base. With one, it is that input's value, except for MEAN and SUM.
+        # With no active input, the result is the base. With one active input, the result is that input's value, unless
+        # the method is MEAN or SUM.
         num_active_A = block.active_IA.sum(axis=0)
         first_active_1A = block.active_IA.argmax(axis=0)[None]
         first_values_A = np.take_along_axis(block.values_IA, first_active_1A, axis=0)[0]

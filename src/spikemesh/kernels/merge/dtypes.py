@@ -16,7 +16,7 @@ class DType:
         size_bytes: Size of one element.
         kind: Whether elements are floats, integers or booleans.
         numpy: NumPy type string, or "" if NumPy has no such type.
-        code: Identifier in the compiled kernels (cpp/merge/dtypes.hpp), or None if it is not a float.
+        code: Identifier in the compiled kernels (cpp/merge/dtypes.hpp), or None for a non-float dtype.
     """
 
     name: str

@@ -44,7 +44,7 @@ class LowRankFactors:
 
 @dataclass(frozen=True)
 class ProductStats:
-    """Statistics of an updated tile. Each `first_*` field is relative to the tile, and -1 if there is no such case."""
+    """Statistics of an updated tile. Each `first_*` field holds an index into the tile, or -1 if there is none."""
 
     nonzero: int
     """Number of nonzero results."""
@@ -79,7 +79,7 @@ def add_products(
         out: Raw output bytes.
         out_dtype: Float dtype of `out`.
         predicted: If given, receives `out` minus the update, which is what undoing the merge would produce. Because of
-            rounding, this can differ from `base`.
+            rounding, that difference is not always equal to `base`.
 
     Raises:
         ValueError: If the sizes do not match or the weights or divisor are out of range.

@@ -61,7 +61,7 @@ class Terms:
 
 @dataclass(frozen=True, kw_only=True)
 class Update:
-    """The update in double precision, with error bounds. A bound of 0 means that the update is exactly zero."""
+    """The update in double precision, with error bounds. Where a bound is 0, the update is exactly zero."""
 
     terms: Terms
     first_column: int

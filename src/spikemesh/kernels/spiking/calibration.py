@@ -1,9 +1,9 @@
 """Calibrate the thresholds and weights of a new model's leaky integrate-and-fire neurons on a sample of input.
 
-Each neuron gets the threshold at which it fires at a target rate. In addition, one *offset* is added to all of its
-incoming weights (synapses). The offset balances spike-timing-dependent plasticity (STDP), a learning rule that
-strengthens or weakens each synapse depending on spike times. It is chosen so that running STDP on the sample would
-leave the sum of the neuron's weights unchanged. The change that STDP would make to this sum is called the *drift*.
+Each neuron gets the threshold at which it fires at a target rate. In addition, one *offset* is added to all of the
+neuron's incoming weights (synapses). The offset prepares the neuron for spike-timing-dependent plasticity (STDP), a
+learning rule that strengthens or weakens each synapse depending on spike times. Running STDP on the sample would change
+the sum of the neuron's weights. This change is called the *drift*, and the offset is chosen to bring it to zero.
 
 A *population* is a layer of neurons. Spikes are packed into bits, in the layout that the `spikes` module describes.
 
@@ -28,7 +28,7 @@ from spikemesh.kernels.spiking.spikes_reference import pack_rows
 MAX_BURST = 3
 """The most spikes that a bursting neuron emits per token. It must match `kMaxBurst` in the C++ sources."""
 MIN_THRESHOLD_RATIO = 1 / 32
-"""Lower bound on a bursting neuron's threshold, as a fraction of the highest potential it can reach on the sample."""
+"""Lowest threshold of a bursting neuron, as a fraction of the neuron's highest possible potential on the sample."""
 
 Floats = npt.NDArray[np.float32]
 Bits = npt.NDArray[np.uint8]
@@ -47,8 +47,9 @@ class CalibrationConfig:
         leak: Decay factor of the membrane potential.
         rate_steps: Bisection steps in the search for a threshold.
         drift_steps: Bisection steps in the search for an offset.
-        potentiation_leak: Decay factor of STDP's strengthening, per token from an input spike to a later output spike.
-        depression_leak: Decay factor of STDP's weakening, per token from an output spike to a later input spike.
+        potentiation_leak: Decay factor of STDP's strengthening, which applies when an output spike follows an input
+            spike. The more tokens lie between the two spikes, the smaller the effect.
+        depression_leak: Decay factor of STDP's weakening, which applies when an input spike follows an output spike.
         potentiation: Amount by which a pair of spikes strengthens a synapse, before the decay.
         depression: Amount by which a pair of spikes weakens a synapse, before the decay.
         max_offset: Search range of the offset, as a multiple of the RMS of the neuron's weights.
@@ -109,10 +110,10 @@ def calibrate_neurons(
     Args:
         config: Calibration parameters.
         currents: Input currents [R, L * B] from sources other than `incoming`. This function adds the currents from
-            `incoming` to the array in place.
-        incoming: The neurons' synapses, if they have any. The offset is added to their weights in place.
-        spikes: Packed spikes of the whole population. The entries of the R neurons must be zero on entry, and receive
-            their spikes.
+            `incoming` to `currents` in place.
+        incoming: The neurons' synapses, if they have any. Each neuron's offset is added to `incoming.weights` in place.
+        spikes: Packed spikes of the whole population. This function writes the spikes of the R neurons. Their bits must
+            be zero before the call.
         first_neuron: Index of the first of these neurons in the population.
         num_neurons: Size of the population.
 
@@ -145,9 +146,9 @@ def calibrate_bursts(
 ) -> None:
     """Adapt calibrated neurons to bursting and record their spikes on the sample.
 
-    A bursting neuron emits one spike per multiple of its threshold, up to three per token. A threshold near or below
-    zero would cause three spikes at almost every token, so this function increases such thresholds. It has no compiled
-    version, because it takes only a small part of the initialization time.
+    A bursting neuron emits one spike per multiple of its threshold that its potential reaches, up to three per token. A
+    threshold near or below zero would cause three spikes at almost every token, so this function increases such
+    thresholds. The function has no compiled version, because it takes only a small part of the initialization time.
 
     Args:
         config: Calibration parameters.

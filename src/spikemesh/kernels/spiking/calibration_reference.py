@@ -130,7 +130,7 @@ def _find_threshold(config: _Config, x: Floats) -> Floats:
 
 
 def _compute_spike_drifts(config: _Config, counts: Floats) -> Floats:
-    """Return the change in the neuron's total weight that STDP would make if the neuron fired, for each step."""
+    """For each step, return how much a spike of the neuron at that step would change its total weight under STDP."""
     drifts, trace = np.empty_like(counts), np.zeros_like(counts[:, 0])
     for t in range(counts.shape[1]):
         trace = config.potentiation_leak * trace + counts[:, t]
@@ -145,7 +145,7 @@ def _compute_spike_drifts(config: _Config, counts: Floats) -> Floats:
 def _compute_drift(config: _Config, x: Floats, threshold: Floats, drifts: Floats) -> npt.NDArray[np.float64]:
     """Return each neuron's drift: the sum of `drifts` [R, L, B] over the steps at which the neuron fires.
 
-    To match the compiled kernel, it sums over the tokens in float32, and then over the sequences in float64.
+    Like the compiled kernel, this sums over the tokens in float32, and then over the sequences in float64.
     """
     sums = np.zeros_like(x[:, 0])
     for t, fired in enumerate(_simulate(config, x, threshold)):

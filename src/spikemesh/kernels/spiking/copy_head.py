@@ -32,7 +32,7 @@ def copy_head_forward(
         weight: Score of a match for each length from 0 to K, shape [K + 1].
         decay: Factor on that score for each distance from 1 to D, shape [D].
         prior: Constant in the denominator. It keeps the logits small while the matches are weak.
-        gain: Output scale. No logit exceeds it in magnitude.
+        gain: Output scale. No value written to `logits` exceeds it in magnitude.
         logits: Output [L, B, 256].
     """
     native.copy_head_forward(

@@ -23,13 +23,13 @@ def currents_forward(history: Tokens, embedding: Floats, mix: Floats, *, u: Floa
     """Write the input currents to `u` [D, L, B].
 
     Args:
-        history: The L input tokens, preceded by the K - 1 tokens that came before them [K - 1 + L, B]. Negative values
-            are padding and contribute nothing.
+        history: Token IDs [K - 1 + L, B]: the K - 1 tokens before the input, followed by the L input tokens. Negative
+            values are padding and contribute nothing.
         embedding: Token embeddings [V, D].
         mix: Convolution kernel [K, D]. `mix[k]` multiplies the embedding of the token k steps back.
 
     Raises:
-        ValueError: If a token is V or larger, or the shapes do not match.
+        ValueError: If a token ID is V or larger, or the shapes do not match.
     """
     arrays = flat_view(history), flat_view(embedding), flat_view(mix), flat_view(u)
     native.currents_forward(*arrays, *_sizes(history, mix), num_threads)

@@ -66,12 +66,12 @@ class EventPopulation:
     The neurons are split into A consecutive groups of nearly equal size. The spikes of group k arrive k tokens late.
     """
     bursts: bool = False
-    """Whether a neuron emits one spike per multiple of its threshold, up to three per token."""
+    """Whether a neuron emits one spike per multiple of its threshold that it reaches, up to three per token."""
     fast_weights: bool = False
     """Whether the input first passes through fast weights, an associative memory that is updated at every token.
 
-    The memory consists of *heads* (see `fast_weights`). Each head reads 97 outputs of the projection and drives 32
-    neurons.
+    The memory consists of *heads* (see the `fast_weights` module). Each head reads 97 outputs of the incoming
+    projection and drives 32 neurons.
     """
 
     @property
@@ -146,8 +146,8 @@ class EventNetwork:
     synapses: tuple[SynapseLists, ...]
     """Each population's outgoing synapses.
 
-    A population can feed several projections. Their outputs are concatenated, and a synapse's target is an index into
-    that concatenation.
+    A population can feed several projections. The outputs of these projections are concatenated, and a synapse's target
+    is an index into that concatenation.
     """
     outgoing: tuple[tuple[int, ...], ...]
     """The indices of each population's outgoing projections."""
@@ -235,15 +235,17 @@ class EventState:
     delay_buffer: npt.NDArray[np.uint32]
     """Concatenated ring buffers [A, N] of recent spikes, one for each population with axon delays.
 
-    Push mode stores each neuron's spike count in one word. Pull mode stores one bit per lane in that word. A bursting
-    neuron's count has two bits, so in pull mode it takes two words: one for the low bits and one for the high bits.
+    Push mode stores each neuron's spike count in one 32-bit word. Pull mode uses one bit of that word per lane. A
+    bursting neuron's count (0 to 3) has two bits, so in pull mode the neuron takes two words: one for the low bits and
+    one for the high bits.
     """
     spike_counts: npt.NDArray[np.int64]
     """Total number of spikes so far in each population."""
     context: npt.NDArray[np.uint8]
     """Recent tokens for the copy head [lanes, 2 * S], newest first.
 
-    The buffer is twice as long as the searched text, so its contents have to be moved only once every S tokens.
+    The copy head searches only the last S tokens. The spare half lets the buffer take S new tokens before its contents
+    have to be moved.
     """
     match_lengths: npt.NDArray[np.uint8]
     """The current match length at each distance [lanes, S + 8].
@@ -326,9 +328,9 @@ class EventRunner:
             logits: Receives the logits of the next token [lanes, 256].
             num_sequences: Number of lanes in use. The other lanes are left out of `state.spike_counts` and skip the
                 copy head.
-            num_generated: How many of the latest tokens, including this one, the model generated itself. The copy head
-                ignores matches within those tokens, and uses an earlier match only if it is longer than every
-                ignored one. This keeps the model from repeating its own output.
+            num_generated: How many of the latest tokens, including this one, the model generated itself. To keep the
+                model from repeating its own output, the copy head ignores matches within those tokens. It uses a match
+                in the earlier text only if that match is longer than every ignored match.
         """
         active_lanes = (1 << num_sequences) - 1
         self._stepper.step(position, token, active_lanes, num_generated, *state.flatten(), logits.reshape(-1))
@@ -351,7 +353,7 @@ class TracingEventRunner(EventRunner):
         return fired
 
     def last_copies(self) -> tuple[npt.NDArray[Any], npt.NDArray[Any]] | None:
-        """Describe the matches that the copy head used at the last step, or return None if it has not run.
+        """Describe the matches that the copy head used at the last step, or return None if no copy head has run.
 
         Returns:
             Two arrays with one entry per match: how many tokens ago the copied byte occurred, and how much the match

@@ -3,10 +3,10 @@
 It adds numbers in the same order as `cpp/spiking/events.cpp`, so the results are bit-identical.
 
 A *population* is a layer of leaky integrate-and-fire neurons. A *projection* is a sparse weight matrix, whose nonzero
-entries are the *synapses*. It carries spikes to a later population, to the residual stream, or to the *readout* layer
-that produces the logits. A *lane* holds one sequence of a batch. There are 32 lanes if the `pull` argument of
-`EventRunner` is set, and otherwise one. A *bursting* neuron emits up to three spikes per token. `events.EventNetwork`
-and `events.EventState` describe the arrays.
+entries are the *synapses*. A projection carries spikes to a later population, to the residual stream, or to the
+*readout* layer that produces the logits. A *lane* holds one sequence of a batch. There are 32 lanes if the `pull`
+argument of `EventRunner` is set, and otherwise one. A *bursting* neuron emits up to three spikes per token.
+`events.EventNetwork` and `events.EventState` describe the arrays.
 
 Shapes: D residual stream width, N neurons, H heads of the associative memory in `fast_weights`.
 """
@@ -158,8 +158,9 @@ class CopyHead:
     ) -> tuple[Array, Array]:
         """Add the copy head's prediction for the next token to `logits` [256].
 
-        The model generated the last `num_generated` tokens itself. To keep it from repeating its own output, matches
-        within those tokens are ignored. An earlier match counts only if it is longer than every ignored one.
+        The model generated the last `num_generated` tokens itself. To keep the model from repeating its own output,
+        matches within those tokens are ignored. A match in the earlier text counts only if it is longer than every
+        ignored match.
 
         Returns:
             Two arrays with one entry per match: how many tokens ago the copied byte occurred, and how much the match
@@ -176,7 +177,7 @@ class CopyHead:
         lengths = match_lengths[:num_distances]
         ages = np.flatnonzero(lengths > lengths[:num_generated].max(initial=0))
         weights = (self._weight[match_lengths[ages]] * self._decay[ages]).astype(np.float64)
-        total = np.add.accumulate(weights)[-1] if len(weights) else 0.0  # in order, unlike `np.sum`
+        total = np.add.accumulate(weights)[-1] if len(weights) else 0.0  # adds left to right, unlike `np.sum`
         if total == 0:
             return ages, weights
         scale = np.float64(self._gain) / (np.float64(self._prior) + total)
@@ -209,7 +210,7 @@ def _pack_lanes(spikes: Array, bursts: bool) -> npt.NDArray[np.uint32]:
     """Pack spike counts [N, lanes] into 32-bit words [N, words], for the buffer that holds delayed spikes.
 
     With a single lane, the counts are stored unchanged. With 32 lanes, each word holds one bit per lane. A bursting
-    neuron's count has two bits, so it takes two words: one for the low bits and one for the high bits.
+    neuron's count has two bits, so the neuron then takes two words: one for the low bits and one for the high bits.
     """
     if spikes.shape[1] == 1:
         return spikes.astype(np.uint32)
@@ -227,7 +228,10 @@ def _unpack_lanes(words: Array, num_lanes: int) -> npt.NDArray[np.uint32]:
 
 
 def _read_delayed(position: int, delay_buffer: Array) -> Array:
-    """Return the packed spikes [N, words] that arrive now. The k-th group of neurons fired them k tokens ago."""
+    """Return the packed spikes [N, words] that arrive now.
+
+    The neurons are split into one group per delay, and the spikes of group k arrive k tokens after they were fired.
+    """
     num_delays, size, _ = delay_buffer.shape
     words: Array = np.empty_like(delay_buffer[0])
     for k in range(num_delays):
@@ -266,8 +270,8 @@ class _Matrix:
 def fused_multiply_add(a: Floats, b: Floats, c: Floats) -> Floats:
     """Return a * b + c with a single rounding.
 
-    The product of two float32 values is exact in a double. If the sum is inexact, it is moved to the neighboring double
-    whose last bit is odd. That makes the final rounding to float32 correct ("round to odd", Boldo & Melquiond 2008).
+    The product of two float32 values is exact in a double. If the exact sum lies between two doubles, the one whose
+    last bit is 1 is chosen. That makes the final rounding to float32 correct ("round to odd", Boldo & Melquiond 2008).
     """
     product, c64 = np.multiply(a, b, dtype=np.float64), c.astype(np.float64)
     total = np.asarray(product + c64)

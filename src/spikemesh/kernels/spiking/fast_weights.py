@@ -1,10 +1,10 @@
 """Kernels for fast weights, an associative memory that is updated at every token of the forward pass.
 
 The memory consists of independent *heads*. A head has 64 keys in eight groups, and stores a row of 32 values per key.
-At each token it receives 97 inputs: a score for each key, 32 values to store, and a gate that controls the write
+At each token the head receives 97 inputs: a score for each key, 32 values to store, and a gate that controls the write
 strength. In each group, the key with the highest score *wins*. The head updates the rows of the previous token's
-winners so that their mean moves toward the 32 values (the delta rule). It then outputs twice the mean of the current
-winners' rows. `snn/fast_weights.py` has the equations and the torch reference implementation.
+winners so that the mean of these rows moves toward the 32 input values (the delta rule). It then outputs twice the mean
+of the current winners' rows. `snn/fast_weights.py` has the equations and the torch reference implementation.
 
 `fast_weights_forward` and `fast_weights_backward` require the compiled (C++) kernels. `step_fast_weights` computes one
 token in NumPy, and matches the compiled forward pass bit for bit. All arrays are contiguous float32.
@@ -28,7 +28,7 @@ HEAD_DIM = 32
 HEAD_INPUTS = NUM_KEYS + HEAD_DIM + 1
 """Inputs per head: the key scores, the values and one gate."""
 HEAD_STATE_SIZE = NUM_KEYS * HEAD_DIM + NUM_KEYS
-"""Floats of state per head: one row per key, then one flag per key that is 1 if it won at the latest token."""
+"""Floats of state per head: one row per key, then one flag per key that is 1 if the key won at the latest token."""
 ROW_DECAY = 63 / 64
 """Factor applied to a row whenever it is written."""
 
@@ -46,7 +46,8 @@ def fast_weights_backward(
     `grad_state` holds the gradient of the final state on entry, and the gradient of `initial_state` on return.
 
     Choosing a winner is not differentiable. In place of the gradient of a key's score, `grad_x` therefore receives the
-    gradient of the 0/1 flag that marks the key as a winner. The caller converts it with a straight-through estimator.
+    gradient of the 0/1 flag that marks the key as a winner. The caller turns the flags' gradients into gradients of the
+    scores with a straight-through estimator.
     """
     arrays = (flat_view(array) for array in (x, initial_state, grad_y, grad_state, grad_x))
     native.fast_weights_backward(*arrays, len(x), num_threads)

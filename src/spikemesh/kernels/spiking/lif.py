@@ -11,8 +11,8 @@ reference implementation. Spikes and potentials match the reference bit for bit,
 the CPU's fused multiply-add instruction.
 
 Arrays are float32 with the shape [L, B, N] or [B, N]. All arrays of a call must have the same memory layout. In the
-*time-major* layout they are C-contiguous. In the *feature-major* layout they have the same shapes, but are transposed
-views of contiguous arrays [N, L, B] and [N, B].
+*time-major* layout they are C-contiguous. In the *feature-major* layout their shapes are still [L, B, N] and [B, N],
+but they are transposed views of contiguous arrays [N, L, B] and [N, B].
 
 Shapes: L tokens, B batch, N neurons.
 """
@@ -46,7 +46,7 @@ def lif_forward(
         v0: Initial potentials [B, N], or None for zeros.
         leak: Fraction of the potential that is kept at each step [N], often called beta.
         threshold: Firing thresholds [N]. If None, the neurons never fire and `y` receives the potentials.
-        bursts: Whether to emit one spike per multiple of the threshold, up to 3 per token.
+        bursts: Whether to emit one spike per multiple of the threshold that u reaches, up to 3 per token.
         v: Receives the final potentials [B, N].
         y: Receives the spike counts [L, B, N].
         bits: Receives the spikes packed into bits, as the `spikes` module describes. To use `bits`, the other arrays

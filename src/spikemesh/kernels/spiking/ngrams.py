@@ -1,8 +1,8 @@
 """Map the most recent bytes of a sequence to a row of an n-gram embedding table.
 
-Each table has an integer *order*, which determines how the row is chosen. With a positive order n, the row is a hash of
-the last n bytes. With the special order `WORD`, it is a hash of the current word. With the special order `LINE`, it is
-the position in the current line.
+Each table has an integer *order*, which determines how the row is chosen. With a positive order n, the row index is a
+hash of the last n bytes. With the special order `WORD`, the row index is a hash of the current word. With the special
+order `LINE`, it is the position in the current line.
 
 The functions accept NumPy arrays and torch tensors. `ngram_rows` and `word_rows` also accept plain integers. The C++
 inference kernels repeat this logic in `cpp/spiking/event_common.hpp`, and must select the same rows.
@@ -18,7 +18,7 @@ from typing import Any
 WORD, LINE = 0, -1
 """Special orders for the word table and the line-position table."""
 MAX_WORD = 16
-"""Only this many trailing characters of a word select its row."""
+"""A word's row depends only on this many characters at the end of the word."""
 
 
 def context_length(order: int, num_rows: int) -> int:

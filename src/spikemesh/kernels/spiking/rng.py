@@ -43,7 +43,7 @@ def sample_columns(
 ) -> Columns:
     """Sample `fan_in` distinct columns for each of `rows` of the tensor named `tensor`.
 
-    Each row is a uniformly random subset of `range(num_columns)`, apart from a negligible bias (below 2**-46) from
+    Each row gets a uniformly random subset of `range(num_columns)`, apart from a negligible bias (below 2**-46) from
     scaling 64-bit numbers to a range. Each thread needs one bit of scratch memory per column.
 
     Returns:
@@ -69,7 +69,7 @@ def sample_normals(seed: int, tensor: str, rows: range, *, count: int, std: floa
 
 
 def hash_tensor_name(name: str) -> int:
-    """Return the counter word that identifies a tensor."""
+    """Return the CRC-32 of a tensor's name, which identifies the tensor in the generator's counter."""
     return zlib.crc32(name.encode())
 
 

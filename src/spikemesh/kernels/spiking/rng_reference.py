@@ -34,7 +34,7 @@ def sample_columns(
     out: npt.NDArray[np.int32],
     _num_threads: int,
 ) -> None:
-    """Fill the flat array `out` with an equal number of distinct, ascending columns per row (Floyd's algorithm)."""
+    """Fill the flat array `out` with distinct, ascending columns for each row (Floyd's algorithm)."""
     fan_in = len(out) // num_rows if num_rows else 0
     if fan_in > num_columns:
         raise ValueError("fan_in must not exceed num_columns")
@@ -59,7 +59,7 @@ def sample_normals(
     out: npt.NDArray[np.float32],
     _num_threads: int,
 ) -> None:
-    """Fill the flat array `out` with an equal number of normal values per row."""
+    """Fill the flat array `out` with normally distributed values, `len(out) // num_rows` for each row."""
     if num_rows == 0:
         return
     count = len(out) // num_rows

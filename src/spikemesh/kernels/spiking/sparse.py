@@ -8,8 +8,9 @@ The summation order is fixed, because a difference in the last bit of an output 
 columns are split into blocks of 192. Each block is summed in column order, and the block sums are then added up.
 
 A product with spikes is therefore bit-identical in the compiled kernels and in the NumPy fallback `sparse_reference`.
-It also matches torch's dense product on AVX2 CPUs, where Intel MKL sums in the same order. The exception is a spike
-count of 3. Three times a weight needs rounding, so the last bit may depend on whether the multiply-add is fused.
+It also matches torch's dense product on AVX2 CPUs, where Intel MKL sums in the same order. Neither match is guaranteed
+if a spike count is 3. Three times a weight needs rounding, so the last bit may depend on whether the multiply-add is
+fused.
 
 Shapes: R rows (outputs), F columns (input features), T tokens, S synapses.
 """
@@ -33,7 +34,7 @@ class SparsityPattern:
     """The positions of the synapses of a matrix [R, F], in compressed sparse row (CSR) format.
 
     The weights are passed separately to each product, as `values` [S]. The pattern keeps `starts` and `columns` without
-    copying them, so the caller must not modify them afterward.
+    copying them, so the caller must not modify these two arrays after creating the pattern.
 
     Args:
         starts: Row offsets as int64 [R + 1]. Row r has the synapses `starts[r]:starts[r + 1]`.
@@ -96,7 +97,7 @@ class SparsityPattern:
     def pack(self, x: Floats, bits: Bits, *, first: int = 0, num_threads: int = 1) -> bool:
         """Pack the spikes `x` [features, T] into `bits`, a buffer from `empty_bits`.
 
-        `x` may cover only some of the F input features. Its first row becomes feature number `first`.
+        `x` may cover only some of the F input features. Row 0 of `x` becomes feature number `first`.
 
         Returns:
             False if `x` contains any value other than 0 and 1. The contents of `bits` are then undefined.
@@ -117,7 +118,7 @@ class SparsityPattern:
     def multiply_transposed(self, values: Floats, x: Floats, y: Floats, *, num_threads: int = 1) -> None:
         """Write the product of the transposed matrix and `x` [R, T] to `y` [F, T].
 
-        If `x` is the gradient of the output of `multiply`, then `y` is the gradient of its input.
+        If `x` is the gradient of `multiply`'s output, then `y` is the gradient of `multiply`'s input.
         """
         self._kernels.multiply_transposed(values, flat_view(x), y.shape[1], flat_view(y), num_threads)
 

@@ -1,9 +1,9 @@
 """Operations on spikes that are packed into bits. The neuron kernels write this format, and sparse layers read it.
 
 Packed spikes are a flat uint8 array with one bit per neuron and token. The tokens of a whole batch form a single axis,
-on which step t of sequence b has the index `t * batch_size + b`. That axis is split into *blocks* of 256 tokens, which
-take 32 bytes per neuron, so the array is laid out as [blocks, N, 32]. Within a byte, the earliest token is the lowest
-bit. Bits after the last token are zero.
+on which step t of sequence b has the index `t * batch_size + b`. That axis is split into *blocks* of 256 tokens. A
+block takes 32 bytes per neuron, so the array is laid out as [blocks, N, 32]. Within a byte, the earliest token is the
+lowest bit. Bits after the last token are zero.
 
 Bursting neurons emit 0 to 3 spikes per token, so their spike count needs two bits. The low bits and the high bits are
 stored separately, as two *planes*, in the layout [blocks, N, 2, 32]. The count is plane 0 + 2 * plane 1.
@@ -61,8 +61,8 @@ def join_spikes(populations: Sequence[Bits], sizes: Sequence[int], num_planes: S
 def delay_spikes(bits: Bits, delays: npt.NDArray[np.int64], num_tokens: int, out: Bits) -> None:
     """Write the spikes to `out`, with neuron n shifted later by `delays[n]` positions on the token axis.
 
-    One step of a sequence is `batch_size` positions. The vacated positions at the start become zero. Spikes that are
-    shifted past the last token are dropped.
+    To delay a neuron by one time step, shift it by `batch_size` positions. The vacated positions at the start become
+    zero. Spikes that are shifted past the last token are dropped.
     """
     implementation("spiking.spikes_reference").delay_spikes(bits, delays, num_tokens, out)
 

@@ -1,8 +1,8 @@
 """NumPy reference implementation of `spikes`, which operates on spikes that are packed into bits.
 
 Packed spikes (`bits`) are a flat uint8 array that stores a boolean matrix [rows, T]. The tokens are split into *blocks*
-of 256, which take 32 bytes per row, so the array is laid out as [blocks, rows, 32]. Within a byte, the earliest token
-is the lowest bit. Bits after the last token are zero.
+of 256. A block takes 32 bytes per row, so the array is laid out as [blocks, rows, 32]. Within a byte, the earliest
+token is the lowest bit. Bits after the last token are zero.
 
 An ordinary neuron spikes at most once per token and takes one row. A bursting neuron emits 0 to 3 spikes per token and
 takes two adjacent rows: one for the low bit of its spike count, and one for the high bit. The rows of a neuron are

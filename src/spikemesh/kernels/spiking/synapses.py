@@ -45,7 +45,7 @@ class SynapseLists:
     starts: npt.NDArray[np.uint32]
     """Neuron n has the synapses `starts[n]:starts[n + 1]`."""
     indices: npt.NDArray[np.uint16]
-    """The neuron at the other end of each synapse [S]. Each list is ascending, except for `INT4` padding."""
+    """The neuron at the other end of each synapse [S]. Each list ascends, apart from any `INT4` padding entry."""
     weights: npt.NDArray[Any]
     """Weights as float32 or int8 [S], or as pairs of 4-bit weights in uint8 [S / 2]."""
 
@@ -74,7 +74,7 @@ def group_by_target(by_source: SynapseLists, num_targets: int, dtype: WeightDTyp
 
 
 def copy_to_one_block(matrices: Sequence[SynapseLists]) -> tuple[SynapseLists, ...]:
-    """Return copies of the synapse lists whose arrays all share a single allocation.
+    """Copy the arrays of all `matrices` into a single allocation, and return the copied matrices.
 
     NumPy asks the operating system for huge memory pages only for large allocations. Huge pages speed up the kernels'
     random access to the lists.
@@ -105,8 +105,8 @@ def _group_by_owner(
 ) -> SynapseLists:
     """Build one list per neuron, keeping the order of the synapses within each list.
 
-    For each synapse, `owners` is the neuron whose list holds it, and `others` is the neuron at its other end. Lists of
-    4-bit weights are padded with a zero weight to an even length.
+    For each synapse, `owners` gives the neuron whose list holds the synapse, and `others` gives the neuron at the other
+    end. Lists of 4-bit weights are padded with a zero weight to an even length.
     """
     order = np.argsort(owners.astype(np.uint16), kind="stable")  # radix sort
     counts = np.bincount(owners, minlength=num_lists)

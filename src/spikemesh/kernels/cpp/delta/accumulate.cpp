@@ -58,7 +58,7 @@ static void scatter_add(int64_t* out, const uint16_t* positions, const int8_t* l
     for (int64_t i = 0; i < num; ++i) out[positions[i]] = wrapping_add(out[positions[i]], levels[i] * factor);
 }
 
-// Accumulates one chunk of `size` parameters with `count` sent values. A null `positions` means that all are sent.
+// Accumulates one chunk of `size` parameters with `count` sent values. `positions` is null if every value is sent.
 static void accumulate_chunk(const int8_t* codebook, const uint8_t* codes, const uint8_t* scales, int64_t weight,
                              int64_t count, const uint16_t* positions, int64_t size, const int64_t* before, int64_t* after) {
     int64_t num_copied = 0;

@@ -33,8 +33,9 @@ bool select_largest(In<float> values, Out<int64_t> indices) {
     return finite;
 }
 
-// Converts the rounding table `nearest` to thresholds. The table divides the range of values into 512 equal cells and
-// holds the nearest 4-bit code for each cell. A code's threshold is the index of the first cell that holds that code.
+// Converts the rounding table `nearest` to thresholds. The table divides the range of values into 512 equal cells, and
+// holds for each cell the 4-bit code of the nearest level. A code's threshold is the index of the first cell that holds
+// that code.
 Codebook make_codebook(const In<int32_t>& levels, const In<uint8_t>& nearest) {
     require(levels.size() == kNumCodes && nearest.size() == 512, "expected 16 levels and 512 cells");
     Codebook codebook;

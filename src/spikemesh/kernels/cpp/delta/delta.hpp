@@ -6,8 +6,8 @@
 // value within its chunk.
 //
 // A sent value is the integer level * unit. Its 4-bit code selects the level from a codebook. The sent values of a
-// chunk are split into *groups* of up to 64, and each group has one scale byte that encodes its unit. There are several
-// ways to encode a chunk's positions. Only the shortest is valid, and it is called *canonical*.
+// chunk are split into *groups* of up to 64, and each group has one scale byte that encodes the group's unit. There are
+// several ways to encode a chunk's positions. Only the shortest encoding is valid, and it is called *canonical*.
 //
 // The bindings check array sizes. The kernels validate array contents before using them to address memory.
 //
@@ -87,11 +87,11 @@ INLINE int64_t select_scratch_size(int64_t size) { return size + 16; }  // vecto
 // quantize: Writes the codes [K] and scales [ceil(K / 64)] that best approximate `values` [K] * 2**shift. Returns false
 // if a value is too large to represent even with the largest unit.
 //
-// encode_positions: Returns the number of bytes written, or -1 if the indices are out of range, are not strictly
-// ascending or do not fit the buffer. `scratch` must hold kChunkSize elements.
+// encode_positions: Encodes the coordinates `indices`. Returns the number of bytes written, or -1 if the indices are
+// out of range, are not strictly ascending or do not fit the buffer. `scratch` must hold kChunkSize elements.
 //
-// decode_sections: Writes the positions of all chunks that do not send every value. Returns false if a section is not a
-// canonical encoding.
+// decode_sections: Decodes the positions of the sent values, skipping the chunks that send every value. Returns false
+// if a section is not a canonical encoding.
 //
 // accumulate: Adds a delta to running int64 sums: after = before + weight * level * unit at each sent value. `before`
 // and `after` hold one array per chunk that has sent values, and may be the same arrays. Returns false if a position or

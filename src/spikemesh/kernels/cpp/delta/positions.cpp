@@ -8,8 +8,8 @@
 // Positions within a chunk fit in 16 bits. Bit offsets in an encoding also fit, since no valid encoding is longer than
 // the bitmap. The code therefore works with 16-bit integers, which keeps the data compact.
 //
-// Only the shortest encoding of a chunk is valid. After decoding a chunk, the decoder calls choose_encoding on the
-// positions, and rejects the chunk if it used another encoding.
+// Only the shortest encoding of a chunk is valid. After decoding a chunk, the decoder calls choose_encoding to find the
+// shortest encoding of the positions. It rejects the chunk if the sender used a different encoding.
 #include "delta.hpp"
 
 #include <cstring>
@@ -192,8 +192,8 @@ static int64_t count_ones(const BitReader& reader, int64_t from) {
     return count;
 }
 
-// Writes first_bit + i for each set bit i of `word` and returns their count. It may write up to 64 entries; those past
-// the count are garbage.
+// Writes first_bit + i for each set bit i of `word`, and returns the number of set bits. It may write up to 64 entries;
+// those past the returned number are garbage.
 INLINE int64_t find_in_word(uint64_t word, int first_bit, uint16_t* out) {
     int64_t done = 0;
 #if defined(__AVX512F__)
@@ -250,7 +250,7 @@ INLINE Word prefix_sums(Word x) {
     return x + (x << 32);
 }
 
-// Converts the bit offsets `ends`, at which the unary parts end, to positions, in place.
+// On entry, `ends` holds the bit offsets at which the unary parts end. Replaces these offsets with positions.
 //
 // Position number i is i plus the sum of the gaps 0..i. `indices` holds i, and `low` holds the sum of those gaps' low
 // parts. The sum of their high parts is the number of zeros before the i-th end, which is ends[i] - i.

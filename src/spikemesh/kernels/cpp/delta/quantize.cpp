@@ -26,7 +26,8 @@ constexpr int kNumVectors = kGroupSize / kVecSize;
 constexpr int kCandidates[] = {0, -1, 1, -2, -3};  // must match SCALE_CANDIDATES in delta_reference.py
 
 // Returns the smallest scale whose unit is at least x, or a value >= kNumScales if there is none. A scale consists of
-// an exponent and three mantissa bits, so it can be read from the bits of x after rounding x up to three mantissa bits.
+// an exponent and three mantissa bits, so the function rounds x up to three mantissa bits and reads the scale from the
+// bits of the result.
 static int find_scale(float x) {
     if (x <= 8.0f) return 0;
     uint32_t bits;
@@ -86,8 +87,8 @@ INLINE Floats nearest_level(const LevelSearch& search, Floats cell) {
 // ---- quantize -------------------------------------------------------------------------------------------------------
 
 // Sums the squares of a group in a fixed order: (s0 + s1) + (s2 + s3). Partial sum s_i covers every fourth element from
-// index i on, visiting each block of 16 back to front. The reference implementation uses the same order, so both get
-// the same rounding errors and choose the same scale.
+// index i on, visiting each block of 16 back to front. The reference implementation uses the same order, so both
+// implementations get the same rounding errors and choose the same scale.
 INLINE float sum_of_squares(const Floats* differences) {
     Floats4 parts[kGroupSize / 4], total{};
     for (int v = 0; v < kNumVectors; ++v) {

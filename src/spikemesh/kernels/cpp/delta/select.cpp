@@ -46,9 +46,9 @@ INLINE unsigned to_bitmask(Ints mask) {
 }
 #endif
 
-// Returns the `rank`-th largest value (counting from 1), using radix digits of 11, 10 and 10 bits. The value can occur
-// several times, so `rank` is overwritten with the number of copies that are needed. For example, {9, 5, 5, 5} with
-// rank 3 returns 5 and sets `rank` to 2.
+// Returns the `rank`-th largest value (counting from 1), using radix digits of 11, 10 and 10 bits. That value can occur
+// several times, so `rank` is overwritten with how many of its copies are among the `rank` largest values. For example,
+// {9, 5, 5, 5} with rank 3 returns 5 and sets `rank` to 2.
 static uint32_t radix_select(const uint32_t* candidates, int64_t size, int64_t& rank) {
     uint32_t value = 0;
     for (int shift = 20; shift >= 0; shift -= 10) {
@@ -68,9 +68,9 @@ struct Bounds {
     uint32_t low, high;  // both inclusive
 };
 
-// Estimates bounds for the `rank`-th largest magnitude from a sample. It scales `rank` to the size of the sample, and
-// takes the sample values that rank about 2% of the sample higher and lower. This margin is at least three times the
-// sampling error.
+// Estimates bounds for the `rank`-th largest magnitude from a sample. It finds the corresponding rank in the sample.
+// The bounds are the sample values a margin above and below that rank. The margin is about 2% of the sample size, which
+// is at least three times the sampling error of the rank.
 static Bounds estimate_bounds(const float* values, int64_t size, int64_t rank) {
     const int64_t step = max<int64_t>(1, size / kSampleSize);
     uint32_t sample[2 * kSampleSize];
@@ -133,7 +133,8 @@ static Counts collect_candidates(const float* values, int64_t size, Bounds bound
     return counts;
 }
 
-// Writes the indices of all magnitudes above the threshold, and of the first `num_equal` that equal it.
+// Writes the indices of all magnitudes above the threshold, and of the first `num_equal` magnitudes that equal the
+// threshold.
 static void write_selected(const float* values, int64_t size, uint32_t threshold, int64_t num_equal, int64_t num_sent,
                            int64_t* indices) {
     int64_t done = 0, i = 0;

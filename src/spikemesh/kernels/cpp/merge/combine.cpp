@@ -17,9 +17,9 @@
 // but the result is still correct. Rounding twice goes wrong only if the first rounding moves the quotient onto a
 // midpoint h between two numbers of the output dtype.
 //
-// That cannot happen. The midpoint h has at most 25 bits and D at most 28, so h * D is exactly a double, like N. If the
-// two differ, they are at least one ulp (unit in the last place) apart. The quotient is then more than half an ulp from
-// h, and does not round to h.
+// That cannot happen. The midpoint h has at most 25 significant bits and D at most 28, so h * D is exactly a double,
+// like N. If h * D and N differ, they are at least one ulp (unit in the last place) apart. The quotient is then more
+// than half an ulp from h, and does not round to h.
 //
 // (If h * D is a power of two, the doubles below it are closer together. But then D is a power of two as well, and the
 // division is exact.)
@@ -77,9 +77,9 @@ INLINE Doubles fused_multiply_add(Doubles a, Doubles b, Doubles c) {
 }
 
 // Tier 2: returns (high + low) / denominator, rounded to odd. If terms have canceled, `low` may be larger than `high`,
-// so the pair is first rewritten as a rounded sum and its rounding error. The first quotient can be off by more than
-// one ulp, so it is corrected once. The sign of the remainder then shows whether the exact quotient lies above or below
-// the corrected one.
+// so the pair is first rewritten as a rounded sum and its rounding error. The first estimate of the quotient can be off
+// by more than one ulp, so it is corrected once. The sign of the remainder then shows whether the exact quotient lies
+// above or below the corrected estimate.
 INLINE Doubles quotient_to_odd(const Sum& sum, Doubles denominator) {
     Doubles high = sum.high;
     const Doubles low = two_sum(high, sum.low);
@@ -130,7 +130,7 @@ static void trim_extremes(Lanes& lanes, const double* weights, int num_inputs) {
 }
 
 // Keeps active only the inputs whose difference from the base has the same sign as the weighted sum of all differences.
-// If that sum is zero, no input stays active. Returns the lanes where the sum was inexact, so its sign may be wrong.
+// If that sum is zero, no input stays active. Returns the lanes where the sum was inexact and may have the wrong sign.
 static Longs elect_sign(Lanes& lanes, const double* weights, int num_inputs) {
     Sum sum;
     for (int i = 0; i < num_inputs; ++i)
@@ -316,9 +316,9 @@ static void combine_as(const CombineJob& job, CombineStats& stats) {
     while (start < vector_end) {
         const int64_t from = start;
         start = combine_fast<dtype>(job, start, stats);
-        // The fast path stopped at a vector that it cannot handle. If it handled several vectors before that, this one
-        // is probably an outlier, so return to the fast path right after it. Otherwise, stay on the general path for a
-        // whole block.
+        // The fast path stopped at a vector that it cannot handle. If it handled several vectors first, this vector is
+        // probably an outlier, so the general path merges only this vector. If the fast path stopped almost at once,
+        // the general path merges a whole block.
         const int64_t count = min<int64_t>(vector_end - start, start - from > 2 * kWideFloats ? kWideFloats : kBlockSize);
         locate();
         combine_block<dtype>(job, pointers, start, count, weights, stats);

@@ -60,8 +60,8 @@ constexpr double decode_f8(int bits, int mantissa_bits, int bias) {
     return bits & 0x80 ? -abs_value : abs_value;
 }
 
-// Lookup tables for the 8-bit floats. They must be built at compile time. Otherwise, the code that builds them would
-// run when the library is loaded, once for every instruction set, and would crash a CPU that lacks one of these sets.
+// Lookup tables for the 8-bit floats. They must be built at compile time. If they were built when the library is
+// loaded, that code would run once for every instruction set, and would crash on a CPU that lacks one of these sets.
 struct F8Tables {
     double e4m3[256], e5m2[256];
     constexpr F8Tables() : e4m3(), e5m2() {

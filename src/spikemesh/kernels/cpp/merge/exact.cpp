@@ -59,7 +59,7 @@ int64_t total_weight(const Term* terms, int count) {
 }
 
 // Keeps the terms whose difference from the base has the same sign as the weighted sum of all differences, and returns
-// their number. If that sum is zero, it keeps none. `terms` must have space for count + 1 entries.
+// how many it kept. If that sum is zero, it keeps none. `terms` must have space for count + 1 entries.
 int elect_sign(Term* terms, int count, double base) {
     terms[count] = {-total_weight(terms, count), base};
     const int elected = sum_terms(terms, count + 1).sign();

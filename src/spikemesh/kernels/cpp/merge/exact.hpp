@@ -6,9 +6,9 @@
 
 namespace spikemesh {
 
-// The exact result, rounded to a double. If the output dtype is double, it is rounded to nearest even. Otherwise an
-// inexact result becomes the neighboring double whose last bit is 1. This "rounding to odd" makes the later rounding to
-// the output dtype correct (Boldo & Melquiond 2008).
+// The exact result, rounded to a double. If the output dtype is double, the result is rounded to nearest even. For a
+// narrower dtype, a result between two doubles becomes the one whose last bit is 1. This "rounding to odd" makes the
+// later rounding to the output dtype correct (Boldo & Melquiond 2008).
 struct ExactResult {
     double value;
     bool underflowed;  // the exact result is nonzero, but `value` is zero

@@ -5,9 +5,9 @@
 // that the inputs were fine-tuned from, or zero. An input is *active* at a coordinate if it differs from the base
 // there.
 //
-// The inputs usually have similar magnitudes at a coordinate, so their sum is exact in a double. Comparing their
-// exponents shows whether that is the case. The fast path stops at the first vector that fails this test or contains a
-// tiny, huge or non-finite value. The general path in combine.cpp then takes over.
+// The inputs usually have similar magnitudes at a coordinate, so their sum is exact in a double. The fast path tests
+// this by comparing their exponents. It stops at the first vector that fails the test or contains a tiny, huge or
+// non-finite value. The general path in combine.cpp then takes over.
 #pragma once
 #include <cstring>
 
@@ -101,8 +101,8 @@ INLINE WideFloats narrow(Doubles low, Doubles high) {
 #endif
 }
 
-// Rounds to 24 bits, setting the last bit if any bits were dropped (round to odd). A narrower dtype then rounds the
-// result exactly as it would round x.
+// Rounds x to 24 bits, setting the last bit if any nonzero bits were dropped (round to odd). Rounding the result to a
+// narrower dtype then gives the same value as rounding x directly.
 INLINE Doubles to_odd_float(Doubles x) {
     constexpr uint64_t kDroppedBits = (uint64_t{1} << 29) - 1;
     return (Doubles)(((Words)x | (((Words)x & kDroppedBits) + kDroppedBits)) & ~kDroppedBits);
@@ -137,10 +137,10 @@ struct MeanOfPair {
     }
 };
 
-// A weighted sum of any inputs, computed in doubles. The sum is exact if it always fits in a double's 53 bits. Every
-// term is a multiple of u, the unit in the last place of the smallest value. No partial sum exceeds M, the largest
-// value times the total weight. The sum is therefore exact if M <= 2^53 * u. The comment at the top of combine.cpp
-// shows why the division is then rounded correctly.
+// A weighted sum of any inputs, computed in doubles. The sum is exact if every partial sum fits in a double's 53 bits.
+// Every term is a multiple of u, the unit in the last place of the smallest nonzero value. No partial sum exceeds M,
+// the largest value times the total weight. The sum is therefore exact if M <= 2^53 * u. The comment at the top of
+// combine.cpp shows why dividing an exact sum gives a correctly rounded mean.
 template <int dtype, int out_dtype>
 struct WeightedSum {
     static constexpr int kTiny = (127 - 74) << 23;  // bits of 2^-74; smaller inputs could give a subnormal quotient

@@ -11,9 +11,9 @@
 //
 //     error of the sum <= (R + 4) * u * sum(|l| * |right|), up to terms of order u^2.
 //
-// Each |right| is in turn bounded by the largest magnitude in its row. The bound is then widened to cover two more
-// roundings: one when the sum is added to the base, and one when the ends of the error interval are computed. This
-// analysis ignores underflow, so very small terms always go to the big-integer fallback.
+// Each |right| is in turn bounded by the largest magnitude in its row. The error bound is then widened to cover two
+// more roundings: one when the sum is added to the base, and one when the ends of the error interval are computed. This
+// analysis ignores underflow, so elements with very small terms always go to the big-integer fallback.
 #include "products.hpp"
 
 #include <new>
@@ -130,8 +130,8 @@ struct RowContext {
     int count;  // lanes in use
 };
 
-// Adds `sums` to `from` (or subtracts them), rounds the result to `dtype` and writes it to `to`. Returns the rounded
-// values.
+// Computes `from` + `sums`, or `from` - `sums` if `subtract` is set. Rounds the result to `dtype` and writes it to
+// `to`. Returns the rounded values.
 template <class Real>
 INLINE Doubles round_sum(const RowContext<Real>& context, int from_dtype, const uint8_t* from, const Doubles& sums,
                          bool subtract, int dtype, const Format& format, uint8_t* to, int64_t& exact_fallbacks) {
@@ -147,8 +147,8 @@ INLINE Doubles round_sum(const RowContext<Real>& context, int from_dtype, const 
     const Doubles lowest = encode(dtype, format, x - bound, low);
     Doubles rounded = encode(dtype, format, x + bound, high);
     std::memcpy(to, high, static_cast<size_t>(kVecSize * format.size));
-    // The result is certain if both ends of the error interval encode to the same bytes. Out-of-range values are the
-    // exception, because all of them encode to the same bytes.
+    // The result is certain if both ends of the error interval encode to the same bytes. This test does not work for
+    // out-of-range values, because even different ones encode to the same bytes.
     const Longs out_of_range = ~((bound <= 0x1p1000) & (magnitude(lowest) <= format.largest) & (magnitude(rounded) <= format.largest));
     if (std::memcmp(low, high, static_cast<size_t>(context.count * format.size)) == 0 && !any(out_of_range)) return rounded;
     for (int l = 0; l < context.count; ++l) {

@@ -3,8 +3,8 @@
 //     out[i, j] = base[i, j] + (sum over k of weight[k] * scale[k] * left[i, k] * right[k, j]) / divisor
 //
 // Each element is first computed in double precision, together with an error bound. If both ends of the error interval
-// round to the same value, so does the exact sum. This settles almost every element, and the rest are computed with big
-// integers.
+// round to the same value, so does the exact sum. This settles almost every element. The remaining elements are
+// computed with big integers.
 #pragma once
 #include <cstdint>
 

@@ -171,8 +171,8 @@ class EventRunner {
     }
 
     // Checks that each population and the readout get exactly one input, and that this input is complete before it is
-    // read. Also assigns scratch space to each projection with several source populations, where its sums are kept
-    // until the last source has fired.
+    // read. Also assigns scratch space to each projection with several source populations. That space holds the
+    // projection's sums until its last source has fired.
     void check_data_flow() {
         std::vector<bool> driven(populations_.size());
         bool has_readout = false;

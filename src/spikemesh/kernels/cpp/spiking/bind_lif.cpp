@@ -43,7 +43,8 @@ LifShape make_shape(int64_t num_steps, int64_t batch_size, const In<float>& leak
     return {num_steps, batch_size, static_cast<int64_t>(leak.size())};
 }
 
-// Returns the number of parts. It depends only on the shape, so gradient sums round alike for any number of threads.
+// Returns the number of parts. This number depends only on the shape, so the gradient sums are rounded in the same way
+// for any number of threads.
 int64_t num_parts(const LifShape& shape, bool feature_major) {
     const int64_t work = shape.num_steps * shape.batch_size * shape.num_neurons / kPartSteps;
     return std::max<int64_t>(std::min({work, feature_major ? shape.num_neurons : shape.batch_size, kMaxParts}), 1);

@@ -54,7 +54,8 @@ class SparsityPattern {
         : num_columns(num_columns), num_rows(num_rows), num_synapses(num_synapses) {}
 };
 
-// `Index` is the type of row and column indices. It has 16 bits where possible, because there is one index per weight.
+// `Index` is the type of row and column indices. It has 16 bits where possible to save memory, because an index is
+// stored for every weight.
 template <class Index>
 class IndexedPattern : public SparsityPattern {
   public:

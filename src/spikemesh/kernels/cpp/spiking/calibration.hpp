@@ -36,9 +36,9 @@ inline int64_t calibration_scratch_size(const CalibrationConfig& config) {
 }
 
 // Returns the neuron's threshold and adds the offset to `weights` [fan_in]. `columns` [fan_in] gives the input neuron
-// of each weight. On entry, `currents` [L, B] holds the currents that do not come through these weights. On return, it
-// also includes the input through the updated weights. The neuron's spikes are written to row `neuron` of `spikes`, and
-// that row must be zero on entry.
+// of each weight. On entry, `currents` [L, B] holds the currents that do not come through these weights. The function
+// adds the currents that come through the updated weights. The neuron's spikes are written to row `neuron` of `spikes`,
+// and that row must be zero on entry.
 #define SPIKEMESH_DECLARE(isa)                                                                                                                  \
     namespace isa {                                                                                                                             \
     float calibrate_neuron(const CalibrationConfig& config, const InputSpikes& inputs, const int32_t* columns, float* weights, float* currents, \

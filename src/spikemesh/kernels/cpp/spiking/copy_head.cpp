@@ -33,8 +33,8 @@ void copy_head_forward(const CopyHead& copy_head, const TokenHistory& history, f
 }
 
 // The output is logits[x] = gain * n[x] / d. Here n[x] is the total weight of the matches followed by byte x, and d is
-// the constant `prior` plus the total weight of all matches. Let m be the sum over x of grad[x] * n[x] / d. For a match
-// followed by byte x, the gradient of its weight is then gain / d * (grad[x] - m).
+// the constant `prior` plus the total weight of all matches. Let m be the sum over x of grad[x] * n[x] / d. If a match
+// is followed by byte x, the gradient of the match's weight is gain / d * (grad[x] - m).
 void copy_head_backward(const CopyHead& copy_head, const TokenHistory& history, const float* grad, int64_t stride,
                         CopyHeadGradients& gradients, uint8_t* match_lengths) {
     for_each_step(copy_head, history, match_lengths, [&](int64_t step, const uint8_t* latest, int64_t num_distances) {

@@ -19,8 +19,8 @@ namespace {
 INLINE float integrate(float leak, float v, float x) { return __builtin_fmaf(leak, v, x); }
 
 // Per-dtype weight access. `Sum` is the type that weights are summed in, and at() returns the weight at index j + k.
-// The index j must be even. Two 4-bit weights share a byte, and k alone then determines which half to read. Every
-// neuron's list of 4-bit weights is padded to an even length, so each list starts at an even index.
+// The index j must be even, so that k alone determines which half of a byte holds a 4-bit weight. Every neuron's list
+// of 4-bit weights is padded to an even length, so each list starts at an even index.
 template <WeightDType dtype>
 struct WeightTraits;
 template <>
@@ -133,10 +133,11 @@ INLINE void step_head(const EventNetwork& net, const EventPopulation& p, const E
 
 // Adds the copy head's output to the logits of each active lane. The copy head predicts the bytes that followed earlier
 // occurrences (matches) of the latest bytes. To keep the model from repeating its own output, matches within the text
-// that the model generated are ignored. An earlier match counts only if it is longer than every ignored one.
+// that the model generated are ignored. A match before that text counts only if it is longer than every ignored match.
 //
-// `context` holds the recent tokens, newest first, so it grows toward the front of its buffer. When it reaches the
-// front, the front half of the buffer is copied to the back half, which frees the front half again.
+// `context` holds the recent tokens, newest first, so each new token is written one place nearer the front of the
+// buffer. When the front is reached, the front half of the buffer is copied to the back half, which frees the front
+// half again.
 static void step_copy_head(const CopyHead& copy_head, const EventState& state) {
     const int64_t span = copy_head.span, phase = state.position % span, num_distances = state.position < span ? state.position : span;
     for (int lane = 0; lane < state.num_lanes; ++lane) {

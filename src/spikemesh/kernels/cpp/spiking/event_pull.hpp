@@ -79,9 +79,9 @@ INLINE Lanes<float> currents(const Lanes<int32_t>& sums, const float* scale, int
     return x;
 }
 
-// Number of vectors that `load` and `store` copy per memcpy. With AVX-512, the 32 lanes are two vectors. GCC keeps them
-// in registers only if they are copied separately, which saves 8% of the step time. With AVX2, they are four vectors.
-// Copying those separately ties up too many registers and takes 20% longer, so they are copied together.
+// Number of vectors that `load` and `store` copy per memcpy. With AVX-512, the 32 lanes are two vectors. GCC keeps
+// these in registers only if they are copied separately, which saves 8% of the step time. With AVX2, the lanes are four
+// vectors. Copying four separately ties up too many registers and takes 20% longer, so they are copied together.
 constexpr int kPiece = kParts == 2 ? 1 : kParts;
 
 template <class Sum>
@@ -145,7 +145,7 @@ INLINE void fire(const EventPopulation& p, int n, const Lanes<float>& x, float* 
 }
 
 // Calls body(fire), where fire(n, x) updates neuron n of the population. Checking `bursts` once here instead of once
-// per neuron saves 2% of a step.
+// per neuron saves 2% of the step time.
 template <class Body>
 INLINE void with_fire_function(const EventPopulation& p, float* potentials, uint32_t* spikes, const Body& body) {
     const auto once = [=, &p](int n, const Lanes<float>& x) { fire<false>(p, n, x, potentials + n * kLanes, spikes + n); };
@@ -214,7 +214,7 @@ struct PullBuffers {
 };
 
 // Passes the currents x [97 * H, 32] through the population's fast-weight heads, one active lane at a time, and then
-// updates its neurons.
+// updates the population's neurons.
 static void fire_from_heads(const EventNetwork& net, const EventPopulation& target, const EventState& state,
                             const float* x, float* y, uint32_t* spikes) {
     std::memset(y, 0, static_cast<size_t>(target.size) * kLanes * sizeof(float));

@@ -1,12 +1,13 @@
 // Event-driven inference: advances a spiking network by one token and reads only the synapses of neurons that spiked.
 //
 // A *population* is a layer of neurons. A *projection* is a sparse weight matrix, whose stored weights are *synapses*.
-// It carries spikes to a later population, to the residual *stream*, or to the *readout* layer that produces the
-// logits. A model can also have *fast weights*, an associative memory made of *heads* (fast_weights.hpp), and a *copy
-// head*, which predicts bytes by copying from earlier text (copy_head.hpp).
+// A projection carries spikes to a later population, to the residual *stream*, or to the *readout* layer that produces
+// the logits. A model can also have *fast weights*, an associative memory made of *heads* (fast_weights.hpp), and a
+// *copy head*, which predicts bytes by copying from earlier text (copy_head.hpp).
 //
 // A *lane* holds one sequence. There are two modes:
-// - Push mode runs one lane. Synapses are grouped by source neuron, and each spike adds their weights to their targets.
+// - Push mode runs one lane. Synapses are grouped by source neuron. When a neuron spikes, the weight of each of its
+//   synapses is added to that synapse's target.
 // - Pull mode runs 32 lanes. Synapses are grouped by target neuron. A target's 32 currents stay in registers while each
 //   weight is added to the lanes in which its source spiked.
 //
@@ -133,9 +134,10 @@ INLINE int words_per_neuron(bool pull, bool bursts) { return pull && bursts ? 2 
 // Returns the offset in push mode's scratch buffer at which a population sums its projections' outputs.
 //
 // The buffer is a work area of max_outputs sums, followed by the saved partial sums. Normally the offset is 0, and
-// partial sums are copied into the work area and back. This copying is avoided for the population's last projection if
-// its partial sums come first among the saved ones. The offset then shifts the population's sums toward the end of the
-// work area, so that this projection's sums land on its saved partial sums and are updated in place.
+// partial sums are copied into the work area and back. One case needs no copying: the saved partial sums of the
+// population's last projection directly follow the work area. The offset then shifts all of the population's sums
+// toward the end of the work area, so far that the last projection's sums land on its saved partial sums. These are
+// thus updated in place.
 INLINE int64_t compute_sum_offset(const EventNetwork& net, int outputs, const EventProjection& last) {
     const bool in_place = last.first != last.last && last.partial_offset == 0;
     return in_place ? net.max_outputs - (outputs - last.size) : 0;

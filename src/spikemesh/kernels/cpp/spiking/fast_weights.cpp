@@ -87,7 +87,7 @@ void fast_weights_backward(const FastWeightsShape& shape, int64_t head, const fl
         std::memcpy(step.won, last.keys, sizeof last.keys);
     }
     float *grad_rows = grad_state, *grad_won = grad_state + kNumKeys * kHeadDim;
-    // Carried over from step t + 1: what it added to the rows, and the gradient of what it read from them.
+    // Carried over from step t + 1: what that step added to the rows, and the gradient of what it read from the rows.
     float update[kHeadDim] = {}, grad_read[kHeadDim] = {};
     for (int64_t t = shape.num_steps - 1; t >= 0; --t) {
         const int64_t index = t * shape.num_heads + head;

@@ -2,8 +2,8 @@
 // becomes leak * v + x. If it reaches the threshold, the neuron spikes and resets to zero. snn/functional.py has the
 // gradient equations.
 //
-// A *lane* is one neuron in one batch row. Its steps depend on each other, so the kernels vectorize across lanes. There
-// are two memory layouts:
+// A *lane* is one neuron in one batch row. A lane's steps depend on each other, so the kernels vectorize across lanes.
+// There are two memory layouts:
 // - Time-major, [L, B, N] (lif_time_major.cpp): lane = row * N + neuron, and the lanes of a step are contiguous. The
 //   kernels take one *block* of lanes at a time through all steps. The block's state stays in L1 cache, and each step
 //   reads one long run of memory.
@@ -27,8 +27,8 @@ struct LifShape {
 // - If `v0` is null, the potentials start at zero.
 // - If `threshold` is null, the neurons never fire and `y` receives the potentials.
 // - With `bursts`, a neuron emits up to 3 spikes per step.
-// - If `bits` is not null, it receives packed spikes (see spikes.hpp) instead of `y`. It must be zeroed, and the layout
-//   must be feature-major.
+// - If `bits` is not null, the spikes are packed into `bits` (see spikes.hpp) instead of being written to `y`. `bits`
+//   must be zero on entry, and the layout must be feature-major.
 struct LifForward {
     LifShape shape;
     bool bursts;

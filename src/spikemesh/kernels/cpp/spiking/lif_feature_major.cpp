@@ -87,7 +87,7 @@ INLINE void store_lanes(const Tile& tile, const Floats* values, float* data) {
 
 // ---- addressing -----------------------------------------------------------------------------------------------------
 
-// A vector is loaded from `parts` addresses. Two are needed when the batch fills only half a vector.
+// A vector is loaded from `parts` addresses. `parts` is 2 when one neuron's batch rows fill only half a vector.
 constexpr int64_t kHalf = kVecSize / 2;
 
 // A tile's values at all steps: the addresses of its vectors at step 0, and the stride between steps.
@@ -111,8 +111,8 @@ INLINE void write(const TileView<float, parts>& steps, int i, int64_t t, Floats 
     else store_halves(steps.ptr[2 * i] + offset, steps.ptr[2 * i + 1] + offset, x);
 }
 
-// Returns the number of addresses that each vector of the tile is loaded from. Returns 0 if it would take more than
-// two, in which case the tile is copied to scratch memory.
+// Returns the number of addresses that each vector of the tile is loaded from. Returns 0 if a vector would need more
+// than two addresses, in which case the tile is copied to scratch memory.
 INLINE int count_parts(const LifShape& shape, const Tile& tile) {
     if (tile.count < kTileLanes) return 0;
     if (shape.num_steps == 1 || shape.batch_size % kVecSize == 0) return 1;
@@ -204,7 +204,7 @@ template <Firing firing, int parts>
 INLINE void forward_bits(const NeuronParams& neurons, int64_t num_steps, const TileView<const float, parts>& x, Floats* v, uint64_t* spikes) {
     constexpr int max_spikes = firing == Firing::bursts ? kMaxBurst : 1;
     for (int64_t t = 0; t < num_steps; ++t) {
-        uint64_t reached[max_spikes] = {};  // reached[k] marks the lanes at or above k + 1 thresholds
+        uint64_t reached[max_spikes] = {};  // reached[k] marks the lanes with potential >= (k + 1) * threshold
         for (int i = 0; i < kVectors; ++i) {
             const Floats u = read(x, i, t) + neurons.leak[i] * v[i];
             for (int k = 0; k < max_spikes; ++k)

@@ -45,8 +45,9 @@ INLINE Floats zero_if_fired(Floats x, Floats u, Floats threshold) {
 
 INLINE Floats max(Floats a, Floats b) { return a > b ? a : b; }
 
-// Returns the argument of the surrogate gradient, normally u - threshold. For bursts, it is the distance of u from the
-// interval [threshold, 3.5 * threshold], so the gradient is constant over the range in which the spike count grows.
+// Returns the argument of the surrogate gradient, normally u - threshold. For bursts, it returns the distance of u from
+// the interval [threshold, 3.5 * threshold]. The gradient is thus constant over the range in which the spike count
+// grows.
 template <Firing firing>
 INLINE Floats distance_to_threshold(Floats u, Floats threshold) {
     if (firing != Firing::bursts) return u - threshold;

@@ -13,8 +13,9 @@
 
 namespace spikemesh::ISA {
 
-// Vectors of tokens that are summed at a time for one row. The counts leave enough registers for the rest of the loop.
-// kSums applies to packed spikes, and is a power of two so that a pass never straddles two blocks of packed spikes.
+// How many vectors of tokens are summed at a time for one row: kSums for packed spikes, and kSumsOfFloats for float
+// inputs. Both leave enough registers for the rest of the loop. kSums is a power of two, so that a pass never straddles
+// two of the 256-token blocks in which spikes are packed.
 constexpr int kSums = kRegisters == 32 && kVecSize == 4 ? 16 : 8;
 constexpr int kSumsOfFloats = kRegisters == 16 ? 12 : kSums;
 constexpr int64_t kPassTokens = kSums * kVecSize;
@@ -43,8 +44,9 @@ bool pack_spikes(const float* x, int64_t num_tokens, Range range, int64_t featur
 
 // ---- prefetching ----------------------------------------------------------------------------------------------------
 
-// Prefetches upcoming synapses when rows are read whole. The hardware prefetcher misses this sequential pattern,
-// because scattered token reads are interleaved with it. One partial sum rarely spans more than two cache lines.
+// Prefetches upcoming synapses when rows are read whole. Synapses are read sequentially, but the hardware prefetcher
+// misses this because scattered reads of activations come in between. Two cache lines are prefetched, since the
+// synapses of one partial sum rarely span more.
 template <class T>
 INLINE void prefetch_ahead(const T* source) {
     constexpr int64_t ahead = 128, line = 64 / sizeof(T);

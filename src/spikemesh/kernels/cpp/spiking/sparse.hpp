@@ -20,9 +20,9 @@ constexpr int64_t kTileTokens = 256;     // tokens per call of `multiply`
 constexpr int64_t kMaxPassTokens = 128;  // most tokens in a tile; fewer with narrower registers
 constexpr int64_t kTileInputs = 576;     // most inputs in a tile: 144 KiB with AVX2, at most a third of L2 cache
 
-// Inputs are summed in blocks of 192, and these *partial sums* are then added up. This has less rounding error than one
-// long sum. It also matches the dense product of Intel MKL on AVX2 bit for bit. The order matters, because the last bit
-// of an output can decide whether a neuron fires.
+// Inputs are summed in blocks of 192, and these *partial sums* are then added up. This order has less rounding error
+// than one long sum, and it matches the dense product of Intel MKL on AVX2 bit for bit. The order matters, because the
+// last bit of an output can decide whether a neuron fires.
 constexpr int64_t kSumInputs = 192;
 static_assert(kTileInputs % kSumInputs == 0);
 

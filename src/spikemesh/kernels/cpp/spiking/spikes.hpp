@@ -1,8 +1,8 @@
 // The format of spikes that are packed into bits, with one bit per neuron and token.
 //
-// Tokens are split into *blocks* of 256, which take 32 bytes per neuron, so the layout is [blocks, neurons, 32]. A
-// matrix product can thus keep one block of all neurons in cache. Within a byte, the earliest token is the lowest bit.
-// Bits after the last token are zero.
+// Tokens are split into *blocks* of 256. A block takes 32 bytes per neuron, so the layout is [blocks, neurons, 32]. A
+// matrix product can thus keep all neurons' spikes for one block in cache. Within a byte, the earliest token is the
+// lowest bit. Bits after the last token are zero.
 //
 // Bursting neurons emit 0 to 3 spikes per token, so their spike count needs two bits. The low bits and the high bits
 // are stored separately, as two *planes*, in the layout [blocks, neurons, 2, 32].
