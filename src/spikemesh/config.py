@@ -1,6 +1,6 @@
 """Base class of the model, training and outer-optimizer configs.
 
-Configs come from untrusted sources, such as a peer or a downloaded model file, and they decide how much memory is
+Configs come from untrusted sources, such as a peer or a downloaded model file. A config also decides how much memory is
 allocated. Every field is therefore a scalar that is validated against its annotation when the config is constructed.
 """
 

@@ -2,9 +2,9 @@
 
 An error has its own class only if some caller handles it separately. Misuse of the Python API raises `ValueError`.
 
-A *run* is a shared training job, and a *ticket* is the string with which a node joins one. A *contribution* is a weight
-update that a node has published. A *blob* is a file identified by its hash, such as an encoded update. An *extra* is a
-group of optional dependencies, as in `pip install ".[train]"`.
+A *run* is a shared training job, and a *ticket* is the string with which a node joins a run. A *contribution* is a
+weight update that a node has published. A *blob* is a file identified by its hash, such as an encoded update. An
+*extra* is a group of optional dependencies, as in `pip install ".[train]"`.
 
     SpikemeshError
     ├── InvalidData            untrusted bytes failed validation
@@ -44,7 +44,7 @@ class InvalidData(SpikemeshError):
 
 
 class UnsupportedFormat(InvalidData):
-    """The data uses a format, or rules for combining weight updates, that this version does not support."""
+    """This version of spikemesh does not support the data's format or the run's rules for combining weight updates."""
 
 
 class Divergence(SpikemeshError):
@@ -63,8 +63,8 @@ class MissingPackage(SpikemeshError, ImportError):
     """An optional dependency is not installed. The message includes the command that installs it.
 
     Args:
-        packages: The name of the extra that provides each missing package, by package name.
-        what: The feature that needs them, used as the subject of the message.
+        packages: Maps the name of each missing package to the extra that provides it.
+        what: The feature that needs these packages, used as the subject of the message.
     """
 
     def __init__(self, packages: Mapping[str, str], what: str) -> None:
@@ -90,7 +90,7 @@ class DataError(SpikemeshError):
 
 
 class CheckpointError(SpikemeshError):
-    """Checkpoints are incompatible, a required one is missing, or the output path is already in use."""
+    """Checkpoints are incompatible, a required checkpoint is missing, or the output path is already in use."""
 
 
 class StoreError(SpikemeshError):
@@ -130,9 +130,9 @@ class PeerRefused(PeerUnreachable):
 
 
 class BlobPruned(PeerUnreachable):
-    """The peer has deleted this old update to save space.
+    """The peer has deleted the requested weight update, because it is old and the peer needs the space.
 
-    To catch up, the caller must download a peer's sum of all updates instead of the individual updates.
+    To catch up, the caller must download the sum of all updates from a peer, instead of the individual updates.
     """
 
 

@@ -1,7 +1,7 @@
 """Operating-system calls that are not portable, each with a fallback.
 
 Linux provides all of them. On macOS and other POSIX systems a missing call costs speed or precision, never
-correctness. Windows has no POSIX file locks, so importing this module there raises `UnsupportedPlatform`.
+correctness. Windows has no POSIX file locks, so importing this module on Windows raises `UnsupportedPlatform`.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def usable_cores() -> int:
 
 
 def lower_thread_priority(niceness: int) -> None:
-    """Raise the nice value of the calling thread and of the threads that it starts. Does nothing outside Linux."""
+    """Raise the nice value of the calling thread and of any threads it starts later. Does nothing outside Linux."""
     if sys.platform == "linux":
         thread = threading.get_native_id()
         os.setpriority(os.PRIO_PROCESS, thread, max(niceness, os.getpriority(os.PRIO_PROCESS, thread)))
@@ -64,7 +64,7 @@ def uptime_s() -> float:
 
 
 def lock_file(fd: int, *, shared: bool = False) -> None:
-    """Lock an open file with `flock` until it is closed. Raises `OSError` instead of waiting for another holder."""
+    """Lock an open file with `flock` until the file is closed. If the lock is taken, raise `OSError` at once."""
     fcntl.flock(fd, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
 
 
@@ -103,9 +103,9 @@ def keep_freed_memory() -> bool:
     """Make the allocator reuse the memory of freed tensors. Return False if the C library is not glibc.
 
     By default glibc returns every freed block above 32 MB to the OS. Each training step must then get the memory for
-    its activations from the OS again, which can nearly double the step time. This function turns that behavior off. It
-    also makes all threads share one heap (arena), because per-thread heaps return blocks above 64 MB regardless of the
-    settings. See decision 013 in docs/decisions.
+    its activations from the OS again, which can nearly double the step time. This function makes glibc keep freed
+    blocks. It also makes all threads share one heap (arena), because a per-thread heap always returns freed blocks
+    above 64 MB to the OS. See decision 013 in docs/decisions.
 
     The function also makes torch use huge pages, which speeds up access to large tensors. One neuron's activations at
     successive time steps lie kilobytes apart, so with 4 KiB pages each access would miss the CPU's address cache (TLB).
@@ -115,8 +115,8 @@ def keep_freed_memory() -> bool:
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
     if (mallopt := _libc_function("mallopt")) is None:
         return False
-    # Blocks from mmap go back to the OS when they are freed, so use mmap only above 1 GiB. glibc before 2.35 rejects
-    # that threshold, so there mmap is disabled entirely.
+    # If malloc gets a block through mmap, freeing the block returns it to the OS. So let malloc use mmap only for
+    # blocks above 1 GiB. If glibc rejects that threshold (versions before 2.35), stop malloc from using mmap at all.
     avoids_mmap = mallopt(_M_MMAP_THRESHOLD, 1 << 30) or mallopt(_M_MMAP_MAX, 0)
     return bool(avoids_mmap and mallopt(_M_TRIM_THRESHOLD, -1) and mallopt(_M_ARENA_MAX, 1))
 
@@ -124,8 +124,8 @@ def keep_freed_memory() -> bool:
 def return_freed_memory() -> bool:
     """Make the allocator return freed blocks above 128 KiB to the OS. Return False if the C library is not glibc.
 
-    This lowers peak memory use. glibc starts with the same threshold, but by default raises it whenever a larger block
-    is freed. Each thread then holds on to the large blocks that it has freed.
+    This lowers peak memory use. By default, glibc's threshold also starts at 128 KiB, but rises whenever a larger block
+    is freed. Once the threshold has risen, each thread holds on to the large blocks that it has freed.
     """
     mallopt = _libc_function("mallopt")
     return mallopt is not None and bool(mallopt(_M_MMAP_THRESHOLD, 1 << 17))

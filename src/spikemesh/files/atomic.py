@@ -17,7 +17,7 @@ TEMP_SUFFIX = ".unfinished"
 """Suffix of a file that is still being written. It identifies leftovers after a crash."""
 
 MIN_ABANDONED_AGE_S = 60.0
-"""The age below which `remove_abandoned` keeps a temporary file, because its writer may not have locked it yet."""
+"""`remove_abandoned` keeps temporary files younger than this, because their writers may not have locked them yet."""
 
 
 Data = bytes | Iterable[bytes | memoryview]
@@ -41,7 +41,7 @@ def write_file_atomic(path: Path, data: Data, *, mode: int = 0o644) -> None:
 
 
 def write_temp_file(path: Path, data: Data, mode: int = 0o644) -> Path:
-    """Write and fsync `data` to a temporary file next to `path`, and return its path for the caller to rename."""
+    """Write and fsync `data` to a temporary file next to `path`. Return that file's path for the caller to rename."""
     temp = temp_path(path)
     fd = os.open(temp, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     try:

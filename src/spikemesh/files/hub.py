@@ -21,7 +21,7 @@ SNAPSHOT = re.compile(
 
 
 def resolve_model_path(path: Path) -> Path:
-    """Return the cached snapshot folder if `path` does not exist and names a downloaded model, otherwise `path`."""
+    """If `path` does not exist but is the id of a cached model, return its snapshot folder. Otherwise return `path`."""
     with os_errors("opening", path):
         if path.exists() or not is_repo_id(path):
             return path

@@ -35,8 +35,8 @@ UNRELIABLE_LOCK_FILESYSTEMS = frozenset(
 def folder_lock(folder: Path) -> Iterator[None]:
     """Hold an exclusive lock on `<folder>/lock`. A second attempt to lock it fails, even within this process.
 
-    The kernel releases the lock when the process ends, so it cannot become stale. On a network file system, the lock
-    also keeps out other machines, except on the file systems that `find_unsafe_filesystem` detects.
+    The kernel releases the lock when the process ends, so a crash leaves no stale lock. On a network file system, the
+    lock also keeps out other machines, except on the file systems that `find_unsafe_filesystem` detects.
 
     Raises:
         StoreBusy: The folder is already locked.
@@ -78,7 +78,7 @@ def mark_in_use(path: Path) -> Iterator[None]:
     """Lock a temporary file or folder during a long write, so that it is not removed as abandoned."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        # Locking may be unsupported here. That is safe, because `is_unused` then fails to lock too and returns False.
+        # If locking is unsupported, `is_unused` cannot lock `path` either and returns False, so `path` is still kept.
         with contextlib.suppress(OSError):
             lock_file(fd)
         yield
@@ -107,7 +107,7 @@ def _can_lock(path: Path, *, shared: bool) -> bool:
 
 
 def find_unsafe_filesystem(folder: Path) -> str | None:
-    """Return the type of the folder's file system if its locks may be invisible to other machines, else None."""
+    """Return the name of the folder's file system type if other machines may not see its locks, else None."""
     device = folder.stat().st_dev
     return parse_unsafe_filesystem(read_proc("self/mountinfo"), os.major(device), os.minor(device))
 

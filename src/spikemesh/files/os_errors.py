@@ -19,7 +19,7 @@ BAD_PATH_ERRNOS = frozenset(
 PROBE_BYTES = 64 * 1024
 
 REBUILD_ADVICE = "Move it elsewhere and restart this node, which will download its records from a peer."
-"""Advice for a damaged node database. Other nodes have copies of its *records* (signed weight updates)."""
+"""Advice for a damaged node database. Other nodes have copies of the *records* (signed weight updates) in it."""
 
 
 @contextlib.contextmanager
@@ -55,7 +55,7 @@ def from_os_error(error: OSError, action: str, path: Path) -> StoreError:
             f"Permission denied while {action} {path} ({reason}). Fix the permissions or use another path."
         )
     if error.errno == errno.ENOENT and not path.parent.exists():
-        return StoreError(f"The folder {path.parent} does not exist, so {action} {path} failed. Create it first.")
+        return StoreError(f"The folder {path.parent} does not exist, so {action} {path} failed. Create the folder.")
     if error.errno in BAD_PATH_ERRNOS:
         return StoreError(f"Invalid path: {action} {path} failed ({reason}). Check what exists at that path.")
     return StoreError(f"I/O error while {action} {path} ({reason}). Check the path and the disk, then try again.")
@@ -84,10 +84,10 @@ def corruption_error(path: Path, detail: str) -> StoreCorrupt:
 
 
 def _probe(database: Path) -> OSError | None:
-    """Find the cause of an SQLite I/O error by making a similar write to a scratch file next to the database.
+    """Find the cause of an SQLite I/O error by imitating SQLite's write in a scratch file next to the database.
 
     SQLite has an error code for a full disk, but reports other causes, such as an exceeded quota, only as "I/O error".
-    Return the error that the write raises, or None if it succeeds.
+    Return the error that the scratch write raises, or None if the write succeeds.
     """
     probe = database.with_name(database.name + ".probe")
     log = database.with_name(database.name + "-wal")

@@ -1,7 +1,7 @@
 """Write safetensors headers deterministically.
 
-The safetensors library writes metadata in an order that varies between runs, which would change a file's hash. This
-module sorts the metadata. The files still have the standard layout, so any safetensors reader can read them:
+The safetensors library writes metadata in an unpredictable order, so equal contents could get different file hashes.
+This module sorts the metadata. The files still have the standard layout, so any safetensors reader can read them:
 
     u64 header length | JSON header, padded with spaces to a multiple of 8 bytes | tensor data, without gaps
 """

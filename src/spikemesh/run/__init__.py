@@ -1,11 +1,11 @@
 """Assembles storage, networking and training into a working node. `api` is the public interface.
 
-A *run* is one model that several people train together. Each of them starts a *node*, a process that trains locally
+A *run* is one model that several people train together. Each person starts a *node*, a process that trains locally
 and exchanges weight updates with other nodes. The *merged model* combines the updates of all nodes.
 
 Creating and joining a run:
     api: The functions that `import spikemesh` exports.
-    create: Writes a new run's immutable description (its *genesis*) and its initial weights.
+    create: Writes a new run's initial weights and its *genesis* (the run's immutable description).
     join: Runs a node, given its existing folder or a *ticket* (a string that says how to reach a run).
     session: Opens and closes the components of one running node.
     bootstrap: Downloads the genesis and the initial weights for a joining node.

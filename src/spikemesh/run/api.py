@@ -8,7 +8,7 @@ Others join with a *ticket*, a string that identifies the run and says how to re
 or through a *bucket*, which is a shared folder or an object store such as S3. The *founder* is whoever created the run.
 
 - `create` starts a new run in a folder.
-- `join` starts a node, from a ticket or from an existing folder.
+- `join` starts a node, from a ticket or from a node's existing folder.
 - `open` inspects a folder without starting a node.
 - `generate` samples text from the merged model.
 """
@@ -91,7 +91,7 @@ class Run:
     def model_path(self) -> Path:
         """The path of the merged model, a safetensors file.
 
-        The file appears once a node trains in this folder. That node refreshes it every minute and when it stops.
+        The file appears once a node trains in this folder. That node rewrites the file every minute and at shutdown.
         """
         return self._folder.model_path
 
@@ -106,8 +106,8 @@ class Run:
     def wait(self, timeout_s: float | None = None) -> None:
         """Block until this node has finished the run's training rounds.
 
-        The node keeps serving its peers afterward, until you call `leave()`. If an exception stopped the node, it is
-        raised here.
+        The node keeps serving its peers afterward, until you call `leave()`. If an exception stopped the node, this
+        method raises that exception.
 
         Args:
             timeout_s: The longest time to wait, in seconds. None waits indefinitely.
@@ -135,7 +135,7 @@ class Run:
     def leave(self) -> None:
         """Shut the node down cleanly and wait until it has stopped.
 
-        Progress is saved, and a later `join` on the same folder continues from it. Calling this again has no effect.
+        Progress is saved, and a later `join` on the same folder resumes from there. A second `leave()` has no effect.
         """
         if self._node is not None:
             self._node.leave()
@@ -172,9 +172,8 @@ def create(
             code of Python's standard library.
         column: The field that holds the text in `.jsonl` and `.parquet` files.
         name: A human-readable name for the run.
-        init_from: An earlier run or a model file to continue from. The new run takes its weights and its model config.
-            If it is a run and `preset` is not given, the new run also takes its training config. `init_from` cannot be
-            combined with `data`.
+        init_from: An earlier run or a model file that supplies the new run's weights and model config. An earlier run
+            also supplies the training config, unless `preset` is given. `init_from` cannot be combined with `data`.
         preset: The model and training config, as the name of a built-in preset or the path of a TOML file. The default
             is `"nano"`.
         overrides: Config values that replace the preset's, such as `{"model.d_model": 256}`.
@@ -223,7 +222,7 @@ def create(
 def open(folder: str | Path) -> Run:
     """Open the run in `folder` for inspection, without starting a node.
 
-    This also works while another process runs the node, for example to read its statistics or to pause it.
+    This also works while another process runs the node, so you can read the node's statistics or pause its training.
 
     Args:
         folder: A folder that was set up by `create` or `join`.
@@ -267,8 +266,8 @@ def join(
     Options are saved in the folder's `config.toml`. An argument that is None keeps its saved value, or the default
     given below if none was saved.
 
-    If the node trains, this call speeds up training by making the process's memory allocator reuse freed memory.
-    Threads that already exist do not get the full benefit, so call `join` before starting other threads.
+    If the node trains, this call speeds up training by making the process's memory allocator reuse freed memory. That
+    setting works best in threads that start later, so call `join` before starting other threads.
 
     Args:
         run: A ticket, or a run that you created or joined before (its `Run` or its folder).
@@ -287,12 +286,12 @@ def join(
         buckets: Shared folders or object storage URLs to exchange updates through, in addition to the saved buckets.
         relay: The URL of a relay server, for peers that cannot connect directly. The default is the ticket's relay.
         name: The name that other volunteers see for this node.
-        keep_bytes: The disk space for storing recent updates, so that peers can catch up. The default is 4 GB.
+        keep_bytes: The disk space for recent updates, which peers download to catch up. The default is 4 GB.
         options: Any other option, under the name that `spikemesh config` shows, such as `{"hours": "22-7"}`.
         give_up_founder: Whether to continue as an ordinary volunteer if the founder's key has become unusable. Every
-            node signs its updates with a key, which becomes unusable if the log of its past signatures is lost. Only
-            the founder's key can remove other volunteers' contributions, and a new key does not inherit that right.
-            If False, a founder's node with an unusable key refuses to start.
+            node signs its updates with a key. The key becomes unusable if the node's log of past signatures is lost,
+            and must then be replaced. Only the founder's key can remove other volunteers' contributions, and a new key
+            does not inherit that right. If False, a founder's node with an unusable key refuses to start.
         on_event: A function that receives each event as it happens. It is called in the node's threads, so it must be
             quick and must not raise. `str(event)` is the log line, and the event's class gives its type. The same
             events are written to `events.jsonl` in the folder.
@@ -313,7 +312,7 @@ def join(
         ...     run.ticket[:10]
         'spikemesh3'
 
-        Another volunteer trains on the second half of their data with that ticket:
+        With that ticket, another volunteer joins and trains on the second half of their own data:
 
         >>> with spikemesh.join(ticket, "runs/theirs", data="books/", data_shard=(1, 2)) as run:  # doctest: +SKIP
         ...     run.wait()
@@ -358,7 +357,7 @@ def generate(
 ) -> str:
     """Generate a continuation of `prompt` from a run's merged model or from a model file.
 
-    The model predicts one byte at a time. With the compiled kernels installed, generation does not import torch.
+    The model predicts one byte at a time. If spikemesh's C++ kernels are installed, generation does not import torch.
 
     Args:
         source: A `Run`, a run's folder, or a model file in safetensors format.
@@ -370,9 +369,9 @@ def generate(
         stop: One or more strings that end generation. The string that ended it is not included in the output.
         seed: The random seed. The same seed gives the same text.
         quantize: `"int8"` or `"int4"` to round the weights to 8 or 4 bits. None keeps them in float32.
-        datastore: A text file or a folder of text to retrieve from. At each step, the end of the current text is looked
-            up in the datastore, and the bytes that follow its occurrences there become more likely. Indexing takes a
-            while, so for repeated calls build a `spikemesh.inference.Datastore(text_bytes)` once and pass that.
+        datastore: A text file or a folder of text to retrieve from. At each step, the latest bytes of the text so far
+            are looked up in the datastore. Bytes that follow a match in the datastore become more likely. Indexing is
+            slow, so for repeated calls build a `spikemesh.inference.Datastore(text_bytes)` once and pass that.
 
     Returns:
         The generated text, without the prompt. Invalid UTF-8 is replaced with U+FFFD.

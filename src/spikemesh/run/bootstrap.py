@@ -4,8 +4,8 @@ The *genesis* is the run's immutable description. The run's ID is the hash of th
 hash of the initial weights. Both downloads can therefore be verified, whoever supplies them.
 
 Both are downloaded from a peer or from a *bucket* (a shared folder or object store). The first peer to ask is named in
-the *ticket*, the string with which a user joins a run. The node's *store* keeps the weights on disk as a *blob*, a file
-that is identified by its hash.
+the *ticket*, the string with which a user joins a run. The node keeps the weights in its *store* (its storage on disk)
+as a *blob*, a file that is identified by its hash.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ async def load_or_fetch_initial_weights(
     """Return the run's initial weights, first downloading them from a bucket or from peers if the store lacks them.
 
     Raises:
-        InvalidData: If the genesis declares a size for the weights that contradicts the tensor shapes in the genesis.
+        InvalidData: If the genesis contradicts itself: its size for the weights does not match its tensor shapes.
         StoreCorrupt: If the weights are missing and there is neither a bucket nor a ticket's peer to ask.
         TransportError: If the download fails.
     """
@@ -104,7 +104,7 @@ async def load_or_fetch_initial_weights(
             )
         events.emit(DownloadingInitialWeights(num_bytes=genesis.init_bytes))
         await run_in_thread(store.blobs.put_verified, genesis.init_hash, await _try_in_order(*sources))
-    # Empty the cache of downloaded parts, unless it holds an unfinished download of a peer's state (a snapshot).
+    # Empty the cache of downloaded parts, unless the node needs them to resume downloading a snapshot (a peer's state).
     if not get_pending_snapshot(store):
         await parts.keep_only()
     data = await run_in_thread(store.blobs.get, genesis.init_hash)

@@ -1,11 +1,11 @@
 """Create a new training run: build its initial weights and write the folder of its first node.
 
 The *founder* is whoever creates the run. The *genesis* is the run's immutable description: the model config, the
-training config, the founder's public key and the hash of the initial weights. The node's *store* keeps the weights on
-disk as a *blob*, a file that is named by its hash.
+training config, the founder's public key and the hash of the initial weights. The node keeps the weights in its *store*
+(its storage on disk) as a *blob*, a file that is named by its hash.
 
-New weights are *calibrated*: each neuron's firing threshold is set to give the target spike rate on a sample of the
-dataset.
+New weights are *calibrated*: each neuron's firing threshold is set so that, on a sample of the dataset, the neuron
+fires at the spike rate that the model config asks for.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def create_run(
 
     Args:
         folder: The folder of the founder's node.
-        data: The dataset that calibrates the initial weights, or its path. None uses Python's standard library.
+        data: The dataset to calibrate on, or its path. None uses the source code of Python's standard library.
         name: The run's human-readable name.
         preset: The name of a built-in preset, or the path of a TOML file.
         seed: The random seed of the initial weights.
@@ -107,8 +107,8 @@ class PretrainedModel:
 
         Args:
             source: A run's folder or a model file.
-            preset: The preset that supplies the training config. With None, a run's folder supplies its own training
-                config, and a model file gets the default one.
+            preset: The preset that supplies the training config. If None, the new run takes the training config of the
+                run in `source`, or the default training config if `source` is a model file.
             overrides: Config values to replace. They must not change the model's tensor layout.
 
         Raises:
@@ -123,7 +123,7 @@ class PretrainedModel:
             source_values |= flatten_sections({"train": genesis.train, "outer": genesis.outer})
         else:
             base = load_preset(DEFAULT_PRESET if preset is None else preset)
-            # The default preset is tuned for one model family (architecture). Other families get the plain defaults.
+            # The default preset is tuned for one architecture (family). Others get the config classes' defaults.
             if preset is not None or base.model.family == config.family:
                 source_values |= flatten_sections({"train": base.train.to_dict(), "outer": base.outer.to_dict()})
         new_config, train_config, outer_config = build_preset({**source_values, **overrides})
@@ -167,7 +167,7 @@ def _write_run_folder(
     """
     with FolderCleanup(folder), Store.open(folder.path) as store:
         identity = Identity.load_or_create(folder.path)
-        # A key needs a log of what it has signed. The run is new, so the log starts empty even for an existing key.
+        # A key can sign only if it has a log of its signatures. The run is new, so even an old key gets an empty log.
         Signer.create(folder.path, identity)
         init_hash = store_weights(store, config)
         folder.write_config(folder.read_config().with_options(node_options))
@@ -244,7 +244,7 @@ def upload_to_buckets(folder: RunFolder, buckets: Sequence[str]) -> str:
     """Upload the genesis and the initial weights to `buckets` (shared folders or object storage URLs).
 
     Returns:
-        A ticket, the string with which others join the run. It works even while no node is running.
+        A ticket, the string with which others join the run. The ticket works even while no node is running.
     """
     folder.write_config(folder.read_config().with_options({"bucket": [*buckets]}))
     return asyncio.run(_upload_to_buckets(folder))

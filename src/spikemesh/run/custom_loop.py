@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 
 
 class TrainingContext:
-    """The argument of a custom training loop, which gives it the model and the run's rounds.
+    """The argument of a custom training loop. It gives the loop the model and an iterator over the run's rounds.
 
-    Use it only in the thread that called the loop.
+    Use this object only in the thread that runs the loop.
 
     Example:
         ```python
@@ -48,14 +48,14 @@ class TrainingContext:
         wait_for_resume: Callable[[], bool],
     ) -> None:
         self.outer_optimizer = outer_optimizer
-        """Computes each round's update. Add the number of tokens you train on to its `num_tokens`."""
+        """Computes each round's update. After each step, add the batch's token count to its `num_tokens`."""
         self._model, self._rounds, self._publish, self._wait_for_resume = model, rounds, publish, wait_for_resume
         self.num_tokens = 0
         """The total number of tokens in all published rounds."""
 
     @property
     def model(self) -> SpikingLM:
-        """The torch module. Given tokens [batch, length], it returns logits [batch, length, 256] and its new state."""
+        """The torch module. It maps tokens [batch, length] to (logits [batch, length, 256], new recurrent state)."""
         return self._model
 
     def rounds(self) -> Iterator[float]:

@@ -1,8 +1,8 @@
-"""Recognize a node's dataset after a restart, even if it was edited while the node was stopped.
+"""Recognize a node's dataset after a restart, even if the dataset was edited while the node was stopped.
 
-A *fingerprint* stores hashes of the first bytes of some of the dataset's documents. Only the first bytes are hashed
-because people append to their files and correct them, and such edits should not make it a different dataset. A document
-counts as unchanged as long as its beginning is the same.
+A *fingerprint* stores hashes of the first bytes of some of the dataset's documents. People append to their files and
+correct them, and the edited files should still count as the same dataset. A document therefore counts as unchanged as
+long as its first bytes are unchanged.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ MAX_SAMPLED_DOCUMENTS = 256
 PREFIX_BYTES = 4096
 
 RESTORE_DATASET_HINT = (
-    "This node is configured to train on that dataset and will not use another. Restore it, or choose one with --data."
+    "This node is set to train on that dataset and will not use another. Restore the dataset, or pass a new --data."
 )
 
 
@@ -65,7 +65,7 @@ class DatasetFingerprint(msgspec.Struct, frozen=True):
 
 
 def _index_documents(corpus: Corpus) -> dict[str, Source]:
-    """Map document names to their text. If a document is partly held out, use only its training part."""
+    """Map document names to their text. If part of a document is held out for validation, use only the rest."""
     return {sanitize_name(document.name): document.text for document in (*corpus.held_out, *corpus.train)}
 
 

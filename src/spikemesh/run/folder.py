@@ -7,13 +7,13 @@ config.toml         The node's saved options, which users may edit.
 identity.key        The node's secret signing key.
 identity-*.signed   For each key, a log of what it has signed. If a log is lost, its key must be replaced.
 identity-*.key      Keys that have been replaced.
-node.sqlite blobs/  The weight updates of all nodes and their sum (see `spikemesh.store`).
+node.sqlite blobs/  All nodes' weight updates, and the sum of these updates (see `spikemesh.store`).
 optimizer/          The local training state, saved each time the node publishes an update.
 dataset.json        Hashes that identify the dataset that the node last trained on (its *fingerprint*).
 peers.json          The last known addresses of other nodes.
 port                The port that the node last listened on.
 pause.json          Exists while the user has paused training.
-ticket              The string with which others join the run through this node. Exists while the node is running.
+ticket              The string with which others join the run through this node. Exists only while the node runs.
 status.json         The node's statistics, updated twice a second.
 events.jsonl        The event log, rotated to events.older.jsonl at 8 MiB.
 model.safetensors   The model with all nodes' updates merged in, refreshed every minute and at shutdown.
@@ -118,7 +118,7 @@ class RunFolder:
             raise TicketError(f"{self.path}: {error}") from error
         except InvalidData as error:
             raise StoreCorrupt(
-                f"{self.genesis_path} is damaged ({error}). Join again with a ticket in a new folder."
+                f"{self.genesis_path} is damaged ({error}). Join the run again with a ticket, and use a new folder."
             ) from error
 
     def write_genesis(self, genesis: Genesis) -> None:
@@ -128,7 +128,7 @@ class RunFolder:
         return compute_run_id(self.read_genesis())
 
     def read_peers(self) -> tuple[PeerAddress, ...]:
-        """Return the last known peer addresses. A node can do without them, so a damaged file counts as empty."""
+        """Return the last known peer addresses. They are not essential, so a damaged file counts as empty."""
         with contextlib.suppress(OSError, msgspec.DecodeError, ValueError):
             stored = msgspec.json.decode((self.path / "peers.json").read_bytes(), type=list[_StoredPeer])
             return tuple(
@@ -165,7 +165,7 @@ class RunFolder:
         write_file_atomic(self.path / "dataset.json", msgspec.json.encode(fingerprint))
 
     def read_port(self) -> int:
-        """Return the port that the node last listened on, or 0 if it is unknown. Reusing it lets peers reconnect."""
+        """Return the node's last port, or 0 if unknown. If the node listens on that port again, peers can reconnect."""
         with contextlib.suppress(OSError, ValueError):
             last = int((self.path / "port").read_text())
             return last if 0 < last < 1 << 16 else 0

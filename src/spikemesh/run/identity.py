@@ -1,11 +1,11 @@
 """Load a node's signing key, and replace it when it can no longer be used safely.
 
-A node signs each weight update (*contribution*) that it publishes, and numbers these consecutively. The key's *signing
-log* lists the numbers already used. Without the log, the node could give two contributions the same number, and all
-nodes would then exclude both from the model. A key whose log is lost is therefore replaced.
+A node signs each weight update (*contribution*) that it publishes, and numbers its contributions consecutively. The
+key's *signing log* lists the numbers already used. Without the log, the node could give one number to two
+contributions, and all nodes would then exclude both from the model. A key whose log is lost is therefore replaced.
 
 The *founder's key* is the key that created the run. It has special rights (see `FOUNDER_WARNING`) that a new key cannot
-inherit, so it is replaced only if the user passes `give_up_founder`.
+inherit, so the founder's key is replaced only if the user passes `give_up_founder`.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.store import Store
 
 FOUNDER_WARNING = (
-    "Only the founder's key can retract other volunteers' contributions or single-handedly confirm a snapshot. Once it "
-    "is replaced, nobody in this run can do either. Pass --give-up-founder to continue as a new volunteer; the old key "
-    "file is kept next to the new one."
+    "Only the founder's key can retract other volunteers' contributions or single-handedly confirm a snapshot. Once "
+    "the key is replaced, nobody in this run can do either. Pass --give-up-founder to continue as a new volunteer; the "
+    "old key file is kept next to the new one."
 )
 """Tells the user which rights are lost with the founder's key.
 
 To *retract* a contribution is to remove it from the model. A *snapshot* is a copy of a node's state that other nodes
-download to catch up. They trust it once it is confirmed by the founder, or by the nodes that made most of the
-contributions.
+download to catch up. They trust a snapshot once the founder has confirmed it, or once it is confirmed by nodes that
+together made most of the contributions.
 """
 
 
@@ -39,8 +39,8 @@ class IdentityRenewed(Event, frozen=True):
 
     def __str__(self) -> str:
         return (
-            "this node has a new identity, because the signing log of its old key was lost. Its earlier contributions "
-            f"on other nodes remain valid, and the old key is saved as {self.old_key_file}"
+            "this node has a new identity, because the signing log of its old key was lost. Earlier contributions that "
+            f"reached other nodes remain valid, and the old key is saved as {self.old_key_file}"
         )
 
 

@@ -1,8 +1,8 @@
 """Detect whether other programs are using the CPU, for `--only-idle`. This works only on Linux.
 
-The load is the total CPU time in `/proc/stat`, minus the time of this process. It also leaves out low-priority (niced)
-processes, such as a backup or another spikemesh node. Activity that needs almost no CPU, such as moving the mouse or
-playing a video on the GPU, is not detected.
+The load is the total CPU time in `/proc/stat`, minus the time of this process. The load also excludes low-priority
+(niced) processes, such as a backup or another spikemesh node. Activity that needs almost no CPU, such as moving the
+mouse or playing a video on the GPU, is not detected.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ def read_other_cpu_s() -> float:
     for task in TASKS.iterdir():
         with suppress(OSError):  # The thread may have exited since it was listed.
             fields = (task / "stat").read_text().rpartition(")")[2].split()
-            # Fields 11, 12 and 16 are the thread's user time, system time and nice value. Linux counts a niced thread's
-            # user time under `_nice`, which the total below omits. That time is therefore left out of `own` too.
+            # Fields 11, 12 and 16 are the thread's user time, system time and nice value. A niced thread's user time is
+            # part of `_nice`, which the total below omits. Adding that time to `own` would remove it a second time.
             own += int(fields[12]) + (int(fields[11]) if int(fields[16]) <= 0 else 0)
     return (user + system + irq + soft_irq - own) / os.sysconf("SC_CLK_TCK")
 

@@ -1,7 +1,7 @@
 """Join a run in two steps: `prepare_join` validates the inputs, then `run_node` runs the node until it stops.
 
-A new node joins with a *ticket*, a string that holds the run's ID and says where to download the run. The source is a
-peer or a *bucket* (a shared folder or object store). A node that has joined before needs only its folder.
+A new node joins with a *ticket*, a string that holds the run's ID and says where to download the run: from a peer or
+from a *bucket* (a shared folder or object store). A node that has joined before needs only its folder.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class JoinPlan:
     training: TrainingSetup | None
     """None if the node does not train."""
     give_up_founder: bool = False
-    """Whether the key that created the run may be replaced if it can no longer sign. See `prepare_join`."""
+    """Whether to replace the key that created the run if that key can no longer sign. See `prepare_join`."""
     cleanup: FolderCleanup | None = None
     """Deletes the new node's files if the node stops before it has downloaded the run's description."""
 
@@ -56,12 +56,12 @@ def prepare_join(
     Args:
         run: A ticket, or the folder of a run that was created or joined before.
         folder: The node's folder when `run` is a ticket. None means `runs/` plus the start of the run's ID.
-        options: Values by their name in `config.toml`. They override the options saved in the folder. For the relay
-            server, `options` takes priority over the ticket, and the ticket over the saved options.
+        options: Values by their name in `config.toml`. They override the options saved in the folder. A ticket can
+            name a relay server, which overrides the saved relay but not a relay in `options`.
         loop: A custom training loop to use instead of the built-in one.
-        give_up_founder: Whether the key that created the run (the founder's key) may be replaced by one without its
-            special rights. A key can no longer sign if the log of its past signatures is lost. If that happens to the
-            founder's key and this is False, the node refuses to start.
+        give_up_founder: Whether to replace the key that created the run (the founder's key) if that key can no longer
+            sign, because its log of past signatures is lost. The new key lacks the founder's special rights. If False,
+            the node refuses to start instead.
         progress: Receives the progress of loading the dataset.
 
     Raises:
@@ -118,11 +118,11 @@ async def run_node(
 ) -> None:
     """Run a node until it is stopped, then shut it down cleanly. A node that trains also writes its model file.
 
-    A disk error stops the node and is raised. A failed connection or an invalid message from a peer does not stop it.
+    A disk error stops the node and is raised. The node survives failed connections and invalid messages from peers.
 
     Args:
         plan: The result of `prepare_join`.
-        until: Receives the node's main coroutine and runs it. To stop the node, it cancels the coroutine and returns.
+        until: An async function that runs the node's main coroutine, and cancels that coroutine to stop the node.
         listeners: Callbacks that receive the node's events.
     """
     contact, training = plan.contact, plan.training
@@ -170,7 +170,7 @@ async def _run_tasks(session: NodeSession, contact: Contact | None, training: Tr
                 group.create_task(training_side.export_forever(session))
                 await volunteer.run()
                 await asyncio.to_thread(training_side.export_model, session)
-                if session.signer.foreign_seq is None:  # Otherwise training stopped because another node uses this key.
+                if session.signer.foreign_seq is None:  # If set, training ended early: another node uses this key.
                     folder, num_own = str(session.folder.path), session.statistics().num_own_contributions
                     session.node.events.emit(TrainingFinished(folder=folder, num_own_contributions=num_own))
             await asyncio.Event().wait()  # Keep serving peers until canceled.

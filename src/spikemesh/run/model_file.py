@@ -1,8 +1,8 @@
 """Save and load a run's model, with the updates of all nodes merged in, as a plain safetensors file.
 
 Each sparse weight matrix has a fixed *mask* that says which of its entries exist. The file stores matrices densely,
-with zeros for the other entries. The file's metadata contains the model's config, so the file can be loaded without the
-run's folder. The output of `spikemesh merge` on several such files can be loaded in the same way.
+with zeros for the entries that do not exist. The file's metadata contains the model's config, so the file can be loaded
+without the run's folder. If `spikemesh merge` combines several such files, its output can be loaded like any of them.
 
 The *genesis* is the run's immutable description, which includes the model config and the list of tensors. The
 *accumulator* is the exact sum of all weight updates, so its digest (hash) identifies one version of the weights. A
@@ -162,7 +162,7 @@ def get_default_temperature(*, has_datastore: bool) -> float:
     """Return the default sampling temperature.
 
     A datastore is a text that is searched during generation for ways to continue the output. The default is lower with
-    a datastore, because at a higher temperature sampling often strays from the continuation that was found.
+    a datastore, because a high temperature often makes sampling stray from the continuation that the search found.
     """
     return 0.2 if has_datastore else 0.7
 
@@ -170,7 +170,7 @@ def get_default_temperature(*, has_datastore: bool) -> float:
 def build_datastore(corpus: Corpus, progress: Progress = SILENT) -> Datastore:
     """Index a whole dataset, so that continuations can be retrieved from it during generation.
 
-    CRLF line endings are converted to LF, because models generate LF and would otherwise not match the indexed text.
+    CRLF line endings are converted to LF, because models generate LF, which would not match CRLF in the indexed text.
 
     Raises:
         DataError: If the index would not fit in the available memory.
@@ -183,7 +183,7 @@ def build_datastore(corpus: Corpus, progress: Progress = SILENT) -> Datastore:
     if num_bytes > max_bytes:
         raise DataError(
             f"the datastore text is {format_bytes(num_bytes)}, but the available memory allows at most "
-            f"{format_bytes(max_bytes)}; use a smaller part of it"
+            f"{format_bytes(max_bytes)}; use a smaller part of the text"
         )
     progress.begin("indexing the datastore", 0)
     return Datastore(b"".join(map(bytes, texts)).replace(b"\r\n", b"\n"))
@@ -211,7 +211,7 @@ def load_model_file(path: Path) -> SpikingLM:
 def calibrate_model_file(
     path: Path, parents: Mapping[Path, float], data: Path | None, progress: Progress = SILENT
 ) -> CalibrationReport:
-    """Rescale the firing thresholds of a merge of several models, so that it fires at those models' spike rates.
+    """Rescale the firing thresholds of a merged model, so that it fires at the spike rates of its source models.
 
     All other tensors stay bit-identical. The source models are loaded one at a time.
 
@@ -219,8 +219,8 @@ def calibrate_model_file(
         path: The merged model file, which is replaced atomically.
         parents: The source model files, each with its coefficient in the merge. The target spike rates are the mean
             of the source models' rates, weighted by these coefficients.
-        data: The dataset on which spike rates are measured, without its held-out part. None uses Python's standard
-            library.
+        data: The dataset whose training part is used to measure spike rates. None uses the source code of Python's
+            standard library.
         progress: Receives progress updates.
 
     Raises:

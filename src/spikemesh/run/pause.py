@@ -1,7 +1,7 @@
 """Decide when training is paused: on request, outside the configured hours, or while the machine is busy.
 
 A paused node keeps serving its peers. A requested pause is stored as `pause.json` in the node's folder, so any process
-can set it at any time and it survives restarts.
+can request a pause at any time, and the pause survives restarts.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ class Pause(msgspec.Struct, frozen=True):
     def is_expired(self, now_s: float) -> bool:
         """Return whether the pause is over.
 
-        The pause is also over if `now_s` lies `for_s` or more before its start, which means that the system clock was
-        set back. Otherwise, setting the clock back by a year would prolong the pause by a year.
+        The pause is also over if the system clock was set back to at least `for_s` seconds before the pause began.
+        Without this rule, setting the clock back by a year would prolong the pause by a year.
         """
         return self.for_s is not None and abs(now_s - self.since_s) >= self.for_s
 

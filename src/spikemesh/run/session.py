@@ -1,10 +1,10 @@
-"""Open a node from its folder: set up its storage, signing key and network connections, and close them in order.
+"""Open a node from its folder: set up its storage, signing key and network connections, and close them on exit.
 
 A *node* is one participant in a shared training run. It exchanges signed *records*, which add or remove weight updates,
 and keeps them in its *ledger*. Records travel directly between peers or through a *bucket* (a shared folder or object
 store).
 
-A new node joins with a *ticket*, a string that holds the run's ID, a peer's address and any bucket URLs. It first
+A new node joins with a *ticket*, a string that holds the run's ID, a peer's address and any bucket URLs. The node first
 downloads the run's immutable description (the *genesis*) and the initial weights.
 """
 
@@ -63,14 +63,14 @@ from spikemesh.transport import MeteredTransport, PeerAddress, RateLimiter
 STATUS_PERIOD_S = 0.5
 
 LONG_OFFLINE_S = 3600.0
-"""The node logs how long it was offline only if that was longer than this."""
+"""At startup, the node logs how long it was offline, unless it was offline for at most this many seconds."""
 
 BUCKET_THREADS = 4
 """The size of each bucket's thread pool. Separate pools keep a hanging bucket from blocking the node's disk I/O."""
 
 SHARED_FOLDER_POLLING = BucketConfig(period_s=1.0, max_period_s=5.0)
 REMOTE_POLLING = BucketConfig(period_s=5.0, max_period_s=60.0)
-"""Cloud storage is polled less often than a shared folder, because it charges for every request."""
+"""Cloud storage charges for every request, so it is polled less often than a shared folder."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -172,7 +172,7 @@ async def open_node(
 ) -> AsyncIterator[NodeSession]:
     """Open the node in `folder` for the duration of an `async with` block.
 
-    On exit, the sum of all weight updates is saved, so that the next start does not have to add them up again.
+    On exit, the sum of all weight updates is saved, so that the next start does not have to recompute it.
 
     Args:
         folder: The node's folder, which is locked while the node is open.
@@ -180,9 +180,9 @@ async def open_node(
         contact: The run ID and the peer from the ticket, or None if the node is restarted without a ticket. If the
             folder lacks the genesis or the initial weights, they are downloaded from a bucket or from this peer.
         listeners: Callbacks that receive the node's events, in addition to the folder's event log.
-        give_up_founder: Whether the key that created the run (the founder's key) may be replaced by one without its
-            special rights. A key can no longer sign if the log of its past signatures is lost. If that happens to the
-            founder's key and this is False, `StoreError` is raised.
+        give_up_founder: Whether to replace the key that created the run (the founder's key) if that key can no longer
+            sign, because its log of past signatures is lost. The new key lacks the founder's special rights. If False,
+            `StoreError` is raised instead.
         cleanup: Deletes the newly created files if this call fails before the genesis has been downloaded.
     """
     from spikemesh.transport.p2p import P2PTransport
@@ -201,7 +201,7 @@ async def open_node(
             events.emit(RequestingRun(peer=", ".join((*config.bucket, *([str(contact.peer)] if has_address else [])))))
         signer = open_signer(folder, events, give_up_founder=give_up_founder)
         identity = signer.identity
-        # The transport needs a request handler, but the node that provides one cannot be built until the transport has
+        # The transport needs the node's request handler, but the node cannot be built until the transport has
         # downloaded the genesis. `deferred_handler` stands in until `deferred_handler.bind` is called below.
         deferred_handler, rate_limiter = DeferredHandler(), RateLimiter.from_mbit(config.max_mbit)
         network = P2PTransport(

@@ -1,15 +1,15 @@
 """Estimate a model's parameter count, memory use, compute and network traffic without building it.
 
-Everything is derived from the training config and the model's *graph*, which lists its layers of neurons
-(*populations*) and the weight matrices between them (*projections*). No weights are allocated, so this is fast for any
-model size.
+Everything is derived from the training config and the model's *graph*. The graph lists the layers of neurons
+(*populations*) and the weight matrices between them (*projections*). No weights are allocated, so the estimate is fast
+for any model size.
 
 Weight matrices are sparse: a fixed *mask* selects the entries that exist, and each such entry is a *synapse*. A token
 is one byte. A *volunteer* is a machine that takes part in training.
 
 Some models have two more components. *Fast weights* are small key-value memories that are updated at every token. Each
-memory is called a *head*, and is a matrix from which a key selects a few rows. The unrelated *copy head* finds earlier
-occurrences of the latest bytes and predicts what followed them.
+memory, called a *head*, is a matrix from which a key selects a few rows. The second component, the *copy head*, is
+unrelated to these heads. It finds earlier occurrences of the latest bytes and predicts what followed them.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ FLOAT_BYTES, SYNAPSE_BYTES = 4, 6
 SAMPLE_CHUNKS = 16
 """The number of chunks (fixed-size slices of a weight update) that are encoded to estimate an update's size."""
 BYTE_MATCH_RATE = 1 / 16
-"""The approximate fraction of earlier bytes that equal the latest byte. The copy head does one addition for each.
+"""The approximate fraction of earlier bytes that equal the latest byte. Each match costs the copy head one addition.
 
 The measured fraction is 0.06 in English prose (Debian's `anarchism` package) and 0.10 in Python's standard library.
 """
@@ -51,7 +51,7 @@ rows of the previous token's key.
 BASE_BYTES, BYTES_PER_PARAMETER, BYTES_PER_ACTIVATION = 330_000_000, 40, 35
 """A volunteer's peak memory is a fixed cost, plus a cost per trainable parameter, plus a cost per activation.
 
-An activation is one neuron input or one logit, for one token of a batch. The costs were measured (docs/findings.md).
+An activation is one neuron's input, or one logit, at one token of a batch. See docs/findings.md for the measurements.
 """
 
 
@@ -67,7 +67,7 @@ class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
     num_other_parameters: int
     """Trainable parameters other than synapses: embedding tables, firing thresholds and membrane decay factors."""
     num_parameters: int
-    """All trainable parameters, which is the sum of the two counts above."""
+    """The number of trainable parameters: `num_synapses + num_other_parameters`."""
     file_bytes: int
     """The size of a model file, which stores the matrices densely."""
     inference_bytes: int
@@ -75,11 +75,11 @@ class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
     train_bytes: int
     """The peak memory of a volunteer that trains on a CPU."""
     synaptic_events: int
-    """The number of times per token that a spike crosses a synapse, at a new model's spike rates."""
+    """The number of times per token that a spike crosses a synapse, at the spike rates of an untrained model."""
     operations: int
     """All operations per token, including synaptic events. See `Operations`."""
     contribution_bytes: int
-    """The size of the update that a volunteer publishes after each round."""
+    """The size of the weight update that a volunteer publishes after each round of training steps."""
 
 
 def estimate_size(config: ModelConfig, train_config: TrainConfig, outer_config: OuterConfig) -> SizeEstimate:
@@ -116,7 +116,7 @@ class Operations(NamedTuple):
     """
 
     synaptic_events: float
-    """One addition per spike and outgoing synapse. If a neuron emits several spikes at once, each one counts."""
+    """One addition each time a spike crosses a synapse. If a neuron emits several spikes at once, each spike counts."""
     other_events: float
     """Additions for summing embedding vectors, accessing fast-weight rows, and scoring the copy head's matches."""
     updates: float
@@ -128,7 +128,7 @@ def count_operations(graph: Graph, rates: Mapping[str, float] | None = None) -> 
 
     Args:
         graph: The model's graph.
-        rates: Spikes per neuron and token, by population. None uses the rates of a newly initialized model.
+        rates: Each population's spikes per neuron per token. None uses the rates of a newly initialized model.
     """
     if rates is None:
         rates = {name: population.target_rate for name, population in graph.populations.items()}

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 EXPORT_PERIOD_S = 60.0
 
 MIN_SHARD_BYTES = 1000
-"""The smallest usable data shard, enough for a few training sequences."""
+"""The size of the smallest usable data shard (a node's part of the dataset), enough for a few training sequences."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,7 +49,7 @@ class TrainingSetup:
     fingerprint: DatasetFingerprint | None = None
     """The fingerprint of the dataset that this node last trained on."""
     is_data_explicit: bool = True
-    """True if the user passed the dataset's path at this start, and False if it comes from the saved options.
+    """True if the user passed the dataset's path at this start, and False if the path comes from the saved options.
 
     If False, the dataset must still match `fingerprint`. This keeps a restarted node from silently training on
     different files.
@@ -63,10 +63,10 @@ class TrainingSetup:
 def load_dataset(training: TrainingSetup, progress: Progress = SILENT) -> TrainingSetup:
     """Return a copy of `training` with its dataset loaded and validated.
 
-    This is cheap and does not need torch. Call it before writing files or contacting peers, so that errors come early.
+    This function is cheap and does not need torch. Call it before writing files or contacting peers, to fail early.
 
     Raises:
-        DataError: If the data shard is too small, or a saved path no longer holds the same dataset.
+        DataError: If the data shard is too small, or if the saved path now holds a different dataset than before.
     """
     if training.loop is not None:
         return training
@@ -151,7 +151,7 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer |
 
 
 def _find_duplicate_shards(session: NodeSession, fingerprint: DatasetFingerprint, data_shard: str) -> Iterator[Path]:
-    """Yield each sibling of this node's folder in which a running node trains this run on the same data shard."""
+    """Yield the folders, next to this node's folder, of other running nodes with this node's run and data shard."""
     here, run_id = session.folder.path.absolute(), session.node.ledger.run_id.hex()
     for path in here.parent.glob("*/dataset.json"):
         other = RunFolder(path.parent)
@@ -179,7 +179,7 @@ async def export_forever(session: NodeSession) -> None:
 
 
 def export_model(session: NodeSession) -> None:
-    """Write the current merged model to the node's folder, unless the file there is up to date."""
+    """Write the current merged model to the node's folder, unless the model file is already up to date."""
     ledger, path = session.node.ledger, session.folder.model_path
     with session.export_lock:
         replica = ledger.replica

@@ -5,7 +5,7 @@ axes [L, B, N] and are stored in one of two orders. A *time-major* tensor is con
 *feature-major* tensor is contiguous as [N, L, B].
 
 Spikes can also be *packed* into bits. Autograd tracks only float tensors, so packed spikes come with a *carrier*: a
-float placeholder that has the shape of the spikes and receives their gradient. Its values are never read.
+float placeholder that has the shape of the spikes and receives their gradient. The carrier's values are never read.
 
 Shapes: L tokens (time), B batch, N neurons, I input neurons, S synapses (the stored weights of a sparse matrix), D
 model width, K convolution size.
@@ -202,9 +202,9 @@ class InputCurrents(torch.autograd.Function):
 class CompiledCopyHead(torch.autograd.Function):
     """The copy head, which raises the logits of bytes that followed earlier occurrences of the current context.
 
-    A *match* is an earlier position in `tokens` where the text ended in the same bytes as it does now. A match that is
-    n bytes long and lies d tokens back has the score `weight[n] * decay[d - 1]`, and it votes for the byte that
-    followed it. The logit of a byte is
+    A *match* is an earlier position in `tokens` where the text ended in the same bytes as it does at the current
+    position. A match that is n bytes long and lies d tokens back has the score `weight[n] * decay[d - 1]`. The match
+    votes for the byte that followed it. The logit of a byte is
 
         gain * (total score of the matches that vote for the byte) / (prior + total score of all matches)
 
@@ -236,9 +236,9 @@ class SparseProduct(torch.autograd.Function):
     The input x [L, B, I] is the concatenation of `parts` along the neuron axis. The output y [L, B, N] is
     feature-major.
 
-    If `bits` is given, it must hold x as packed spikes. The product then reads `bits`, and `parts` serve only to
-    receive the gradient of x, so they may be carriers. This saves memory, because `bits` is kept for the backward pass
-    instead of a much larger float copy of x.
+    If `bits` is given, it must hold x as packed spikes, and the product reads x from `bits`. `parts` then only receive
+    the gradient of x, so they may be carriers. Passing `bits` saves memory, because `bits` is kept for the backward
+    pass instead of a much larger float copy of x.
     """
 
     @staticmethod

@@ -1,4 +1,4 @@
-"""Sparsity masks, axonal delay groups and constants of the copy head.
+"""Sparsity masks, axonal delay groups, and the copy head's constants.
 
 A *mask* is a fixed boolean matrix that selects which weights of a layer exist. Each selected weight is a *synapse*, and
 a neuron's *fan-in* is its number of incoming synapses. An *axonal delay* holds a neuron's spikes back by some tokens.
@@ -6,8 +6,8 @@ a neuron's *fan-in* is its number of incoming synapses. An *axonal delay* holds 
 The *copy head* (see `copy_head`) searches the earlier text for *matches* of the most recent bytes, and raises the
 logits of the bytes that followed those matches.
 
-This module must not import torch, because the model configuration and the inference engine use it and work without
-torch.
+This module must not import torch. The model configuration and the inference engine import this module, and they must
+work without torch.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from spikemesh.kernels import sample_columns
 COPY_GAIN_SCALE = 8.0
 """The copy head's output is scaled by this constant times a learned `gain`.
 
-The constant lets the scale change quickly, although `gain` has the same learning rate as other parameters.
+A small change of `gain` thus has a large effect, so the output's scale adapts quickly at an ordinary learning rate.
 """
 COPY_WINDOW = 4096
 """How many tokens back the copy head searches for matches."""
@@ -46,12 +46,12 @@ def make_balanced_mask(
 ) -> npt.NDArray[np.bool_]:
     """Sample a boolean mask [num_outputs, num_inputs] with an exact number of ones in each row.
 
-    Every neuron gets exactly its fan-in, so neurons with the same fan-in can use the same initial weight scale.
+    No neuron gets more or fewer synapses by chance, so neurons with equal `fan_in` can share one initial weight scale.
 
     Args:
         fan_in: Ones per row, as one number or as an array [num_outputs].
         seed: Random seed. All masks of a model use the same seed.
-        name: Name of the weight tensor. Together with `seed` it determines the mask.
+        name: Name of the weight tensor. Different names give different masks for one seed.
     """
     mask = np.zeros((num_outputs, num_inputs), np.bool_)
     for rows, count in group_by_fan_in(np.broadcast_to(fan_in, num_outputs), range(num_outputs)):

@@ -4,8 +4,8 @@ For example, if the text contains "spiking" and now ends in "spik", the head rai
 
 At each token t, the head compares the text up to t with the text up to t - d, for every distance d up to `COPY_WINDOW`.
 Let n[t, d] be the number of final bytes that the two have in common, capped at a maximum match length K. If
-n[t, d] > 0, there is a *match*, which votes for the byte that followed it. Longer and closer matches can get more
-weight, and the logit of a byte x grows with its share of the votes:
+n[t, d] > 0, there is a *match*, which votes for the byte that came next in the earlier text. Longer and closer matches
+can get more weight, and the logit of a byte x grows with its share of the votes:
 
     weight[t, d] = exp(agreement[n[t, d]]) * decay**d, or 0 if n[t, d] = 0
     logits[t, x] = gain * (sum of weight[t, d] where token[t - d + 1] == x) / (exp(prior) + sum of weight[t, d])
@@ -30,7 +30,7 @@ from spikemesh.snn.connectivity import COPY_GAIN_SCALE, COPY_WINDOW, MAX_MATCH_L
 
 NUM_BYTES = 256
 CHUNK_TOKENS = 256
-"""Tokens that the torch implementation processes at once. Its memory use grows with `CHUNK_TOKENS * COPY_WINDOW`."""
+"""Tokens that the torch implementation processes at once. Memory use grows with `CHUNK_TOKENS * COPY_WINDOW`."""
 
 
 class CopyHead(nn.Module):
@@ -56,9 +56,9 @@ class CopyHead(nn.Module):
             tokens: The context [T, B]. Positions before the start of a text hold -1.
             num_steps: Number of positions, at the end of `tokens`, that get an output.
             num_generated: How many of the last tokens the model generated itself. Matches within these tokens are
-                ignored, so that the model does not repeat its own output. A match in the earlier text counts only if it
-                is longer than all ignored matches. The model therefore does not copy a passage twice: its own first
-                copy would match just as well as the original.
+                ignored, so that the model does not repeat its own output. A match before these tokens counts only if it
+                is longer than all ignored matches. This keeps the model from copying a passage twice: once the passage
+                has been copied, the match in the original is no longer than the ignored match in the copy.
         """
         distances = torch.arange(1, max(1, min(COPY_WINDOW, len(tokens) - 1)) + 1, device=tokens.device)
         weight = torch.cat([self.agreement.new_zeros(1), torch.exp(self.agreement.clamp_max(MAX_MATCH_LOGIT))])

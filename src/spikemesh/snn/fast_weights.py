@@ -5,16 +5,16 @@ head has a fixed set of 64 *keys*, and stores a row of 32 numbers for each key. 
 gives the head 97 inputs: a score for each of the 64 keys, a value vector of 32 numbers, and a gate that controls the
 write strength.
 
-The keys form 8 groups of 8, and the highest-scoring key of each group *wins*. A write moves the mean of the previous
-token's winning rows toward the current value. A read averages the current token's winning rows. It therefore recalls
-the values that came right after earlier tokens with the same winners:
+The keys form 8 groups of 8, and the highest-scoring key of each group *wins*. A write takes the 8 rows that won at the
+previous token, and moves their mean toward the current token's value. A read averages the 8 rows that win at the
+current token. If the same rows won at an earlier token, the read thus recalls the value of the token after that one:
 
     error[t] = value[t] - mean(rows[winners[t - 1]])
     rows[winners[t - 1]] = 63/64 * rows[winners[t - 1]] + error[t] / (1 + (1 + gate[t])**2)
     y[t] = 2 * mean(rows[winners[t]])
 
 The factor 63/64 keeps the rows bounded. A write corrects only the mean of 8 rows, so without this decay, the rows could
-grow large in opposite directions. A later read that combined them with other rows would then be noisy.
+grow large in opposite directions. In a later read of only some of these rows, the large values would not cancel.
 
 The backward pass treats winner selection as a softmax over each group (a straight-through estimator).
 
@@ -52,7 +52,7 @@ def fast_weights(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
 
     Args:
         x: Key scores, values and gate of each head, [L, B, H * 97].
-        state: For each head, its flattened 64 x 32 matrix, followed by 64 flags that are 1 for the previous token's
+        state: Each head's 64 rows of 32 numbers, flattened and followed by 64 flags that are 1 for the previous token's
             winners. The shape is [B, H, 2112]. `initial_state` creates an empty state.
 
     Returns:
@@ -79,8 +79,8 @@ def initial_state(like: Tensor, batch_size: int, num_heads: int) -> Tensor:
 def _forward_chunk(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
     """Process consecutive tokens in parallel, and return their output and the new state.
 
-    The update at each token depends linearly on the updates at earlier tokens, so all updates can be found by solving
-    one triangular system.
+    An *update* is the vector that a write adds to its rows. Each token's update depends linearly on the updates of
+    earlier tokens, so all updates can be found by solving one triangular system.
     """
     heads = x.reshape(*x.shape[:2], -1, HEAD_INPUTS).permute(1, 2, 0, 3)  # [B, H, L, 97]
     key_scores, values, gate = torch.split(heads, [NUM_KEYS, HEAD_DIM, 1], 3)

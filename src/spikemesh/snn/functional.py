@@ -3,8 +3,8 @@
 A neuron adds its input current to its membrane potential, and emits a spike when the potential reaches a threshold.
 `beta` is the fraction of the potential that is retained from one step to the next, as in snnTorch.
 
-The backward loops are written by hand. If autograd differentiated the indexing `x[t]`, it would allocate a gradient for
-the whole sequence at every step, which takes quadratic time. The loops in this module are the reference implementation
+The backward loops are written by hand. If autograd differentiated the indexing `x[t]`, every step would allocate a
+gradient for the whole sequence, which takes quadratic time. The loops in this module are the reference implementation
 for the fused kernels in the modules `compiled` (CPU) and `triton_lif` (GPU).
 
 Shapes: L tokens (time), B batch, N neurons. Activations have the axes [L, B, N], and may be stored with either time or
@@ -65,7 +65,7 @@ def _compute_distance(u: Tensor, threshold: Tensor, bursts: bool) -> Tensor:
     """Return the argument of the surrogate gradient: how far the potential `u` is from the threshold.
 
     With bursts, the spike count grows with `u` over a whole range, taken to be [threshold, 3.5 * threshold]. The result
-    is then the distance from that range. The surrogate gradient is thus constant inside it and falls off outside it.
+    is then the distance from that range, so the surrogate gradient is constant within the range and falls off outside.
     """
     if not bursts:
         return u - threshold
@@ -75,7 +75,7 @@ def _compute_distance(u: Tensor, threshold: Tensor, bursts: bool) -> Tensor:
 class _Lif(torch.autograd.Function):
     """Reference implementation of `lif`. The backward pass treats the reset as a constant (Zenke & Vogels 2021).
 
-    In the notation of `lif_step`, let g be the gradient of the loss with respect to u, ds that with respect to s, etc.:
+    The notation follows `lif_step`. g is the loss gradient of u, and ds, dx etc. are the loss gradients of s, x etc.:
 
     g[t] = ds[t] * surrogate(u[t] - threshold) + beta * (1 - s[t]) * g[t+1]
     dx[t] = g[t]
@@ -122,7 +122,7 @@ def lif(
     The backward pass uses `arctan_surrogate` for the spikes and treats the reset as a constant.
 
     Args:
-        x: Input currents [L, B, N]. They may be half precision while `v0` and the parameters are float32.
+        x: Input currents [L, B, N]. They may be half precision even if `v0`, `beta` and `threshold` are float32.
         v0: Initial potentials [B, N], or None for zeros.
         beta: Fraction of the potential that is retained per step [N].
         threshold: Firing thresholds [N].
@@ -156,7 +156,7 @@ def _check_shapes(x: Tensor, v0: Tensor | None, *per_neuron: Tensor) -> None:
         shapes = " and ".join(str([*tensor.shape]) for tensor in (*per_neuron, *([] if v0 is None else [v0])))
         raise ValueError(
             "expected currents [token, batch, neuron], beta and threshold [neuron] and potentials [batch, neuron], "
-            f"got currents {[*x.shape]} with {shapes}"
+            f"got currents {[*x.shape]} and other arguments of shape {shapes}"
         )
 
 

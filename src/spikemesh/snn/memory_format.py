@@ -4,8 +4,8 @@
 - Feature-major tensors are contiguous as [N, L, B], so each neuron's activity is one block of memory. A sparse layer
   can then apply one weight to all tokens with a single vector operation.
 
-The neuron functions in `snn.functional` accept both formats and preserve them, as does elementwise arithmetic. A model
-therefore chooses a format once, for its input, and never transposes between layers.
+The neuron functions in `snn.functional` accept both formats and return their input's format. Elementwise arithmetic
+does too. A model therefore chooses a format once, for its input, and never transposes between layers.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Layers of a spiking network. They hold parameters only: recurrent state is passed to `forward` and returned.
+"""Layers of a spiking network. They keep no recurrent state: `forward` takes the old state and returns the new state.
 
 A *population* is a layer of neurons. The linear layers between populations are sparse: a fixed boolean *mask* selects
-the weights that exist, and each selected weight is a *synapse*. Spikes are either float tensors or *packed* into bits,
-which the compiled (C++) kernels process faster.
+the weights that exist, and each selected weight is a *synapse*. Spikes are either float tensors or *packed* into bits.
+The compiled (C++) kernels process packed spikes faster.
 
 Shapes: L tokens (time), B batch, N neurons, I inputs, S synapses. Activations have the axes [L, B, N], and may be
 stored with either time or neurons as the outermost axis (see `memory_format`).
@@ -116,8 +116,8 @@ class LeakyReadout(nn.Module):
 class MaskedLinear(nn.Module):
     """A linear layer with a fixed sparsity mask [N, I]: y = (weight * mask) x.
 
-    Masking in the forward pass also masks the gradient. Masked weights start at zero, so Adam and weight decay leave
-    them at exactly zero.
+    A weight is *masked* where the mask is False. Masked weights start at zero and get a zero gradient, so Adam and
+    weight decay leave them at exactly zero.
     """
 
     mask: Tensor
@@ -162,9 +162,9 @@ class MaskedLinear(nn.Module):
 class SparseLinear(nn.Module):
     """A `MaskedLinear` in compressed sparse row format: `weight` [S] holds only the synapses, in row-major order.
 
-    Gradients and optimizer state also have only S entries, and no time is spent on masked weights. In float32 on a CPU
-    the layer uses the compiled kernels. Otherwise it builds the dense matrix for each call. When you compile a model
-    with `torch.compile`, exclude this layer with `torch.compiler.disable(layer)`.
+    Gradients and optimizer state also have only S entries. In float32 on a CPU, the layer uses the compiled kernels,
+    which spend no time on weights that do not exist. In all other cases, it builds the dense matrix for each call. When
+    you compile a model with `torch.compile`, exclude this layer with `torch.compiler.disable(layer)`.
     """
 
     starts: Tensor
@@ -258,8 +258,8 @@ class FusedProjections:
     def project(self, layers: Sequence[AnyLinear], populations: Sequence[Spikes]) -> Sequence[Tensor]:
         """Return each layer's output for the concatenated spikes of `populations`.
 
-        The layers are fused only if all of them are `SparseLinear` and all spikes are packed. Otherwise they run one by
-        one.
+        The layers are fused only if all of them are `SparseLinear` and all spikes are packed. Otherwise each layer runs
+        separately.
         """
         packed = [spikes for spikes in populations if isinstance(spikes, PackedSpikes)]
         sparse = [layer for layer in layers if isinstance(layer, SparseLinear)]
@@ -348,5 +348,5 @@ class _Delay(torch.autograd.Function):
 
 
 def _iter_delay_groups(bounds: list[int]) -> Iterator[tuple[int, slice]]:
-    """Yield each delay in tokens with the slice of neurons that have it."""
+    """Yield (delay in tokens, slice of the neurons with that delay) for each group."""
     return enumerate(slice(start, stop) for start, stop in pairwise(bounds))

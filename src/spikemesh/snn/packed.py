@@ -35,7 +35,7 @@ class PackedSpikes:
     """
     carrier: Tensor
     num_planes: int = 1
-    """Bits per neuron and token: 2 for bursting neurons, which emit up to 3 spikes at once, and otherwise 1."""
+    """Bits per spike count: 2 for bursting neurons, which emit up to 3 spikes at once, and 1 for other neurons."""
 
     @property
     def shape(self) -> tuple[int, int, int]:
@@ -44,7 +44,7 @@ class PackedSpikes:
 
     @property
     def rate(self) -> float:
-        """The mean number of spikes per neuron and token."""
+        """The mean number of spikes per neuron per token."""
         return count_spikes(self.bits.numpy(), self.num_planes) / max(1, self.carrier.numel())
 
     def unpack_last(self, num_steps: int) -> Tensor:

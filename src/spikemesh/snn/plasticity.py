@@ -2,8 +2,8 @@
 
 Models are trained by gradient descent. STDP is used only to choose the initial weights (see `models.init`). STDP
 strengthens a synapse when the presynaptic (pre) spike comes before the postsynaptic (post) spike, and weakens the
-synapse otherwise (Song, Miller & Abbott 2000). The weight change dw, as a function of the time lag d, is called the
-STDP *window*:
+synapse when the order is reversed (Song, Miller & Abbott 2000). The weight change dw, as a function of the time lag d,
+is called the STDP *window*:
 
     dw = +potentiation * exp(-d / potentiation_tau)      for a pre spike d >= 0 tokens before a post spike
     dw = -depression * exp(-(d - 1) / depression_tau)    for a pre spike d >= 1 tokens after a post spike
@@ -17,7 +17,7 @@ of postsynaptic neuron i, and means taken over the tokens t:
     p_j[t] = exp(-1 / potentiation_tau) * p_j[t-1] + s_j[t]     (presynaptic trace)
     q_i[t] = exp(-1 / depression_tau) * q_i[t-1] + S_i[t]       (postsynaptic trace)
 
-If both neurons spike at the same token, the pre spike counts as earlier, because it is an input to that same step.
+If both neurons spike at the same token, the pre spike counts as earlier, because it is an input to the post neuron.
 
 Shapes: L tokens, B batch, N postsynaptic neurons, I presynaptic neurons.
 """
@@ -37,8 +37,9 @@ from spikemesh.snn.functional import leaky_integral
 class StdpWindow:
     """Amplitudes (dimensionless) and time constants (in tokens) of the two halves of the STDP window.
 
-    Total potentiation and total depression are the sums of |dw| over all lags in each half. By default, depression is
-    1.02 times potentiation (1.05 in Song, Miller & Abbott 2000), so uncorrelated activity weakens a synapse.
+    Total potentiation and total depression are the sums of |dw| over all lags in each half. By default, total
+    depression is 1.02 times total potentiation, so uncorrelated activity weakens a synapse. Song, Miller & Abbott 2000
+    use 1.05.
     """
 
     potentiation: float = 1.0

@@ -2,7 +2,8 @@
 
 The forward pass keeps the membrane potentials in registers and does not save them. The backward pass first recomputes
 the potentials from the input currents, and then walks from the last step to the first to compute the gradients. If the
-input gradient is float32, its buffer doubles as storage for the potentials: each gradient overwrites one potential.
+currents are float32, the recomputed potentials are stored in the buffer for the currents' gradient, to save memory.
+Each gradient overwrites a potential that is no longer needed.
 
 Currents and spikes may be bfloat16 or float16. Potentials, parameters and sums are float32.
 
@@ -165,7 +166,7 @@ class TritonLif(torch.autograd.Function):
         bursts: bool = False,
     ) -> tuple[Tensor, Tensor]:
         x, v0, beta = x.contiguous(), v0.contiguous(), beta.contiguous()
-        # Without a threshold, `beta` serves as a dummy: the kernel always loads a threshold, even if it goes unused.
+        # The kernel always loads a threshold. If there is none, pass `beta` as a dummy, which the kernel then ignores.
         theta = beta if threshold is None else threshold.contiguous()
         y, v = torch.empty_like(x), torch.empty_like(v0)
         ctx.max_spikes = 0 if threshold is None else MAX_BURST if bursts else 1

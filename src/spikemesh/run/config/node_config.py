@@ -63,7 +63,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     hours: Annotated[str, Meta(description="local hours to train in, such as 22-7; default: always")] = ""
     only_idle: Annotated[bool, Meta(description="true: train only while the machine is otherwise idle")] = False
     nice: Annotated[int, Meta(description="nice value of the training thread", ge=0, le=MAX_NICENESS)] = NICENESS
-    duration: Annotated[str, Meta(description="time limit per start, such as 2h")] = field(default="", name="for")
+    duration: Annotated[str, Meta(description="stop this long after each start, such as 2h")] = field(
+        default="", name="for"
+    )
     bind: Annotated[str, Meta(description="ip:port to listen on; port 0 picks a free port")] = "0.0.0.0:0"
     bucket: Annotated[tuple[str, ...], Meta(description="shared folders or URLs to exchange updates through")] = ()
     relay: Annotated[str, Meta(description="relay server for peers that cannot connect directly")] = ""
@@ -160,7 +162,7 @@ def encode_path(path: Path) -> str:
 
 
 def make_dataset_options(data: Path | None, column: str) -> Mapping[str, object]:
-    """Return the options that make a new run's first node train on the dataset that the run was created with."""
+    """Return the options that make a new run's first node train on `data`, the dataset used to create the run."""
     if data is None or data.absolute().is_relative_to("/dev"):  # A pipe such as /dev/stdin cannot be read again.
         return {}
     return {"data": encode_path(data), "column": column}
@@ -199,7 +201,7 @@ def read_node_config(folder: Path) -> NodeConfig:
     try:
         options = tomllib.loads(text)
         if (version := options.pop("version", VERSION)) != VERSION:
-            raise ValueError(f"version = {version!r}, but this spikemesh reads {VERSION}; install a newer one")
+            raise ValueError(f"version = {version!r}, but this spikemesh reads version {VERSION}; install a newer one")
         return NodeConfig().with_options(options)
     except (ValueError, RecursionError) as error:
         reason = str(error).removesuffix(".")
@@ -207,7 +209,7 @@ def read_node_config(folder: Path) -> NodeConfig:
 
 
 def write_node_config(folder: Path, config: NodeConfig) -> None:
-    """Write `config.toml`. If it already has these values, leave it alone, which preserves the user's comments."""
+    """Write `config.toml`, unless the file already has these values. Skipping the write keeps the user's comments."""
     path = folder / FILE_NAME
     if path.exists() and read_node_config(folder) == config:
         return

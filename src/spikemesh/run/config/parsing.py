@@ -25,7 +25,7 @@ MAX_QUOTED_CHARS = 200
 """The maximum length of an invalid ticket or folder name that an error message quotes."""
 
 MAX_RELAY_CHARS = 200
-"""Lower than the 256 characters that fit in a ticket, because the networking library (iroh) may lengthen a URL."""
+"""A ticket has room for a relay URL of 256 characters, but the networking library (iroh) may lengthen the URL."""
 
 SECONDS_PER_UNIT = {"d": 86_400, "h": 3600, "m": 60}
 MAX_DURATION_S = 366 * 86_400
@@ -69,12 +69,12 @@ def check_separate_folders(folder: Path, dataset_path: Path) -> None:
 
 
 def check_ticket_prefix(run: str | Path) -> str | Path:
-    """Check that `run` starts like a ticket. Otherwise it is probably a mistyped folder, so raise `TicketError`."""
+    """Raise `TicketError` unless `run` starts like a ticket. Any other text is probably a mistyped folder name."""
     if not "".join(str(run)[:MAX_QUOTED_CHARS].split()).lower().startswith("spikemesh"):
         raise TicketError(
             f"there is no folder {str(run)[:MAX_QUOTED_CHARS]!r} here{suggest_run_folder(Path(run))}, and it is not a "
-            "ticket either. A ticket is one long word that starts with spikemesh; `spikemesh ticket FOLDER` prints it "
-            "for a running node."
+            "ticket either. A ticket is one long word that starts with spikemesh; `spikemesh ticket FOLDER` prints the "
+            "ticket of a running node."
         )
     return run
 

@@ -16,7 +16,7 @@ from spikemesh.run.pause import read_pause
 from spikemesh.units import format_bytes, format_duration, nats_to_bits
 
 MIN_SPIKE_RATE = 0.01
-"""Warn below this many spikes per neuron and token, because silent neurons do not learn. New models start at 0.2."""
+"""Warn below this many spikes per neuron per token, because silent neurons do not learn. New models start at 0.2."""
 
 MIN_FREE_BYTES = 1_000_000_000
 
@@ -66,7 +66,7 @@ class ContributionExcluded(Event, frozen=True):
 
     is_important: ClassVar[bool] = True
     description: str
-    """The contribution's sequence number and the reason, as `"SEQ: reason"`."""
+    """The contribution's sequence number and the reason for excluding it, as `"SEQ: reason"`."""
 
     def __str__(self) -> str:
         seq, _, reason = self.description.partition(": ")
@@ -74,12 +74,12 @@ class ContributionExcluded(Event, frozen=True):
 
 
 class EquivocationDetected(Event, frozen=True):
-    """The node `peer` signed two different contributions with the same sequence number (it equivocated)."""
+    """The node `peer` used one sequence number for two different contributions (it equivocated)."""
 
     is_important: ClassVar[bool] = True
 
     def __str__(self) -> str:
-        return f"{self.peer[:10]} signed two contributions with the same sequence number; every node excludes both"
+        return f"node {self.peer[:10]} used one sequence number for two contributions; every node excludes both"
 
 
 class LowSpikeRate(Event, frozen=True):
@@ -90,7 +90,7 @@ class LowSpikeRate(Event, frozen=True):
 
     def __str__(self) -> str:
         return (
-            f"the spike rate has dropped to {self.rate:.4f} per neuron and token, and silent neurons do not learn. "
+            f"the spike rate has dropped to {self.rate:.4f} per neuron per token, and silent neurons do not learn. "
             "Continue in a new run (`spikemesh init --from`) with a lower train.learning_rate"
         )
 

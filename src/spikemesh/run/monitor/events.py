@@ -107,7 +107,7 @@ class DatasetLoaded(Event, frozen=True):
     num_documents: int
     num_skipped: int
     skipped: Mapping[str, Sequence[str]]
-    """Maps each reason for skipping files to their names. Holds at most `MAX_LISTED` reasons and names per reason."""
+    """Maps each reason for skipping files to the file names. The reasons, and each list, are cut to `MAX_LISTED`."""
 
     @classmethod
     def from_corpus(cls, corpus: Corpus) -> DatasetLoaded:
@@ -126,9 +126,11 @@ class DatasetLoaded(Event, frozen=True):
         total, held_out = format_bytes(self.num_bytes + self.num_held_out_bytes), format_bytes(self.num_held_out_bytes)
         lines = [f"data   {total}, of which {held_out} held out; documents: {self.num_documents}"]
         if self.num_bytes < SMALL_DATASET_BYTES:
-            lines.append("       This dataset is small, so the model will soon memorize it. Pass more with --data.")
+            lines.append(
+                "       This dataset is small, so the model will soon memorize it. Pass more text with --data."
+            )
         if self.num_skipped:
-            lines.append(f"       {self.num_skipped} skipped, such as")
+            lines.append(f"       items skipped: {self.num_skipped}, such as")
         lines += [f"       {', '.join(names)}: {reason}" for reason, names in self.skipped.items()]
         return "\n".join(lines)
 
@@ -146,13 +148,13 @@ class TrainingStarted(Event, frozen=True):
     num_new_bytes: int
     """The growth of the dataset since the node last trained on it."""
     changed_documents: Sequence[str]
-    """Examples of documents that were removed, or whose beginning changed, since the node last trained on them."""
+    """Examples of documents that were removed, or whose beginning changed, since the node last trained."""
 
     @classmethod
     def from_corpus(
         cls, config: NodeConfig, num_bytes: int, corpus: Corpus, previous: DatasetFingerprint | None
     ) -> TrainingStarted:
-        """Build the event for a shard of `num_bytes`. `previous` describes the dataset at the last start."""
+        """Build the event for a shard of `num_bytes`. `previous` describes the dataset as it was at the last start."""
         num_dataset_bytes = count_bytes(corpus)
         return cls(
             data=config.data,
@@ -175,20 +177,20 @@ class TrainingStarted(Event, frozen=True):
 
 
 class DuplicateDataShard(Event, frozen=True):
-    """Another node on this machine trains on the same shard of the same dataset."""
+    """Another node on this machine trains on the same dataset and shard as this node."""
 
     is_important: ClassVar[bool] = True
     folder: str
 
     def __str__(self) -> str:
         return (
-            f"the node in {self.folder} trains on the same data. Give each node its own shard, such as "
+            f"the node in {self.folder} trains on the same data as this node. Give each node its own shard, such as "
             "--data-shard 0/2 and --data-shard 1/2"
         )
 
 
 class UnreliableLocks(Event, frozen=True):
-    """The folder is on a file system whose locks may not stop a node on another machine from using it too."""
+    """The folder's file system may hide locks from other machines, so two nodes could use the folder at once."""
 
     is_important: ClassVar[bool] = True
     filesystem: str
@@ -196,7 +198,7 @@ class UnreliableLocks(Event, frozen=True):
     def __str__(self) -> str:
         return (
             f"this folder is on a file system ({self.filesystem}) whose locks other machines may not see. Do not run a "
-            "second node in it: both would sign the same sequence numbers, and those contributions would be excluded"
+            "second node in this folder: the two nodes' contributions would conflict and be excluded from the model"
         )
 
 

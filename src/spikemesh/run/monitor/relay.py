@@ -1,7 +1,7 @@
 """Report when the node's relay server is unreachable.
 
-A relay forwards traffic between peers that cannot connect directly. The networking library, iroh, retries a lost relay
-without reporting it, so the user would otherwise not notice.
+A relay forwards traffic between peers that cannot connect directly. The networking library, iroh, silently keeps trying
+to reconnect to a lost relay. Without the events in this module, the user would not notice the outage.
 """
 
 from __future__ import annotations

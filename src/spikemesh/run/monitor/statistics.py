@@ -1,9 +1,9 @@
 """Collect the statistics of a running node, including totals that carry over from earlier starts.
 
 Nodes exchange signed *records*. A record is either a *contribution*, which adds a weight update to the model, or a
-*retraction*, which removes contributions. Its *author* is the key that signed it, and each author gives its records
-consecutive *sequence numbers*. A contribution is *visible* if it counts toward the model. The *founder* is the key that
-created the run, and may retract anyone's contributions. `NodeStatistics` documents the individual fields.
+*retraction*, which removes contributions. A record's *author* is the key that signed it, and each author gives its
+records consecutive *sequence numbers*. A contribution is *visible* if it counts toward the model. The *founder* is the
+key that created the run, and may retract anyone's contributions. `NodeStatistics` documents the individual fields.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ MAX_LISTED = 16
 """The maximum number of peers, and of authors, that are listed individually."""
 
 MAX_PROBLEMS = 64
-"""The maximum length of each list of problems, such as excluded contributions. Peers could cause any number of them."""
+"""The maximum length of each list of problems, such as excluded contributions. Peers can cause unlimited problems."""
 
 
 class VolunteerLike(Protocol):
@@ -119,13 +119,13 @@ def explain_excluded(records: RecordSet, author: bytes) -> Iterator[str]:
         if excluded:
             retracted_by = records.retracted_by.get(excluded[0], frozenset())
             if len(same_seq) > 1:
-                reason = "its sequence number was used twice. Is this key in use on another node?"
+                reason = "its sequence number was used twice. Is your key in use on another node?"
             elif author in retracted_by:
                 reason = "you retracted it"
             elif retracted_by & records.retractors:
                 reason = "the founder retracted it"
             else:
-                reason = "two retractions have the same sequence number. Is this key in use on another node?"
+                reason = "your key signed two retractions with one sequence number. Does another node use your key?"
             yield f"{seq}: {reason}"
 
 

@@ -2,8 +2,8 @@
 
 A preset is a TOML file with the sections `[model]` (architecture), `[train]` (local training) and `[outer]` (the outer
 optimizer, as in DiLoCo). Each section lists the values that differ from the defaults. The built-in presets are the
-files in this folder, and users can pass a path to their own. An override replaces one value and is addressed by a
-dotted key, such as `model.d_model`.
+files in this folder, and users can pass the path of their own file. An override replaces one value and is addressed by
+a dotted key, such as `model.d_model`.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def parse_overrides(assignments: Sequence[str]) -> dict[str, object]:
 
 
 def with_rounds(overrides: Mapping[str, object], rounds: int | None) -> Mapping[str, object]:
-    """Add `rounds` to the overrides as `train.num_rounds`. Raise `ValueError` if both are given."""
+    """Add `rounds` to the overrides as `train.num_rounds`. Raise `ValueError` if the overrides already set that key."""
     if rounds is None:
         return overrides
     if ROUNDS_KEY in overrides:
