@@ -70,10 +70,10 @@ def test_more_cores_never_mean_fewer_rounds(num_cores: int) -> None:
 
 def test_expected_duration_is_described() -> None:
     assert describe_length(choose_length(0.050, WORKLOAD)) == (
-        "A training step takes 50 ms here: about 5 min 22 s for all 48 rounds and baselines."
+        "A training step takes 50 ms on this machine, so all 48 rounds and the baselines will take about 5 min 22 s."
     )
     words = describe_length(choose_length(0.442, WORKLOAD))
-    assert "all 48 rounds and baselines would take about 42 min" in words
+    assert "all 48 rounds and the baselines would take about 42 min" in words
     assert "trains 22 rounds, in about 19 min" in words and "--full" in words
 
 

@@ -83,7 +83,11 @@ def test_page_contains_every_result(folder: Path) -> None:
         *("7.0 %", "7.12 %", "6.94 %", "0.145", "0.051"),
         *("705 MB", "3 min 32 s", "4 min 11 s", "8 min 14 s"),
         *(f"volunteer-{number}" for number in range(1, 6)),
-        *("killed, restarted", "joined late, snapshot attested by 3", "92 s volunteer-2 killed (SIGKILL)"),
+        *(
+            "killed, restarted",
+            "joined late, snapshot confirmed by 3 of its peers",
+            "92 s volunteer-2 killed (SIGKILL)",
+        ),
         *("10.4k", "1.97M", "3.26 MB", "4.61 MB"),
         "return a < b",
         *("spikemesh demo --seed 0", "9b" * 32, "2026-01-02T03:04:05Z", "A CPU, 2 cores, 8.00 GB", "torch 2.13.0"),
@@ -106,7 +110,7 @@ def test_digest_colors_show_agreement(tmp_path: Path, folder: Path) -> None:
     page = read_page(tmp_path)
     first, second, third = find_colors(page)
     assert first == second != third
-    assert "Three volunteers, two models" in page and "They ended with different weights." in page
+    assert "Three volunteers, two models" in page and "The volunteers ended with different weights." in page
     assert re.findall(r"<b>([A-Z])</b>", page) == ["A", "A", "B"]
 
 

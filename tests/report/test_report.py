@@ -78,7 +78,7 @@ def test_good_run_meets_all_targets() -> None:
         ),
         (
             {"loss": LossReport(merged_nats=1.8, single_worker_nats=1.9, centralized_nats=1.7, gap_closed=0.5)},
-            "gap closed to the centralized baseline",
+            "gap closed between the two baselines",
         ),
         ({"peak_rss_bytes": 1_500_000_001}, "peak memory of one volunteer"),
         ({"train_seconds": 360.1}, "training time, baselines included"),
@@ -94,7 +94,7 @@ def test_transport_size_is_required_and_encoded_size_is_not() -> None:
     wire = make_report().wire
     oversized = make_report(wire=msgspec.structs.replace(wire, bytes_per_parameter=0.25))
     assert [check.name for check in run_checks(oversized) if not check.holds] == [
-        "encoded bytes per parameter and contribution"
+        "bytes per parameter in each contribution"
     ]
     assert meets_targets(oversized)
     assert not meets_targets(make_report(wire=msgspec.structs.replace(wire, transport_bytes_per_parameter=0.41)))
@@ -119,19 +119,19 @@ def test_summary_contains_every_result() -> None:
     for expected in (
         "9b" * 32,
         f"volunteer-2   {DIGEST} · killed and restarted",
-        f"volunteer-5   {DIGEST} · joined late, from a snapshot, attested by 3",
-        "5 volunteers, all equal · target: at most 1 ✓",
-        "2.526 bpb, merged model · target: below 2.89 ✓",
-        "2.715 bpb, one volunteer alone; merged is 0.189 below · target: at least 0.12 ✓",
-        "2.455 bpb, one process with four times the batch size",
-        "72.8 % from single-worker to centralized · target: at least 60 % ✓",
-        "0.183 bytes per parameter and contribution, 21.8 times smaller than fp32 (4)",
+        f"volunteer-5   {DIGEST} · joined late, snapshot confirmed by 3 of its peers",
+        "5 volunteers ended with 1 digest (hash of the weights) · target: at most 1 ✓",
+        "2.526 bits per byte (bpb) for the merged model · target: below 2.89 ✓",
+        "2.715 bpb for one volunteer alone; the merged model is 0.189 below that · target: at least 0.12 ✓",
+        "2.455 bpb for one process with four times a volunteer's batch size",
+        "72.8 % of the way from single-worker to centralized · target: at least 60 % ✓",
+        "0.183 bytes per parameter in each update, 21.8 times smaller than fp32 (4 bytes)",
         "17.8 times smaller than fp32 · target: at most 0.40 ✓",
         "7.0 % of the entries",
         "block0.mix     0.145",
         "block0.hidden  0.051",
         "705 MB peak",
-        "3 min 32 s training, baselines included · target: at most 6 min 00 s ✓",
+        "3 min 32 s of training, baselines included · target: at most 6 min 00 s ✓",
         "8 min 14 s in total",
         "│ def __init__(self):",
     ):
@@ -142,7 +142,7 @@ def test_summary_reports_a_worse_merged_model() -> None:
     worse = make_report(
         loss=LossReport(merged_nats=1.95, single_worker_nats=1.9, centralized_nats=1.84, gap_closed=-0.05 / 0.06)
     )
-    assert "merged is 0.072 above · target: at least 0.12 ✗" in "\n".join(format_summary_lines(worse))
+    assert "the merged model is 0.072 above that · target: at least 0.12 ✗" in "\n".join(format_summary_lines(worse))
 
 
 def test_summary_is_sanitized_and_names_missed_targets(capsys: pytest.CaptureFixture[str]) -> None:

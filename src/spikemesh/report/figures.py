@@ -25,7 +25,7 @@ SERIES = tuple(f"#0a0b1{number}" for number in range(8))
 
 
 def make_figure_style(key: str) -> Any:  # A precise type would have to list matplotlib's 300 parameter names.
-    """Return the rcParams for all figures. `key` seeds the SVG element IDs, which makes them reproducible."""
+    """Return the rcParams for all figures. `key` seeds the SVG element IDs, so that the IDs are reproducible."""
     ink, muted, line = COLORS["ink"], COLORS["muted"], COLORS["line"]
     return {
         "svg.fonttype": "none",
@@ -53,7 +53,7 @@ def make_figure_style(key: str) -> Any:  # A precise type would have to list mat
 def render_inline_svg(figure: Figure, key: str) -> str:
     """Render an `<svg>` element for embedding in HTML.
 
-    The element IDs in it are prefixed with `key`, so that they do not clash with those of other figures on the page.
+    The IDs inside the SVG are prefixed with `key`, so that they do not clash with the IDs of other figures on the page.
     """
     buffer = io.StringIO()
     no_metadata = dict.fromkeys(("Date", "Creator", "Format", "Type"))

@@ -59,7 +59,7 @@ def draw_sparkline(values: Sequence[float]) -> str:
 
 
 def sanitize_text(text: str) -> str:
-    """Replace characters that could move the cursor, hide text or reorder it. Newlines and tabs are kept.
+    """Replace characters that could move the cursor, or hide or reorder text. Newlines and tabs are kept.
 
     Untrusted text, such as a language model's output, can contain escape sequences that a terminal would execute.
     """

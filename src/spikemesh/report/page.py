@@ -3,10 +3,10 @@
 In the demo, several *volunteers* (peer-to-peer nodes) train one *merged* model together. The page compares that model
 with two baselines (see `schema.py`). A *digest* is a hash of a volunteer's weights. A *contribution* is one volunteer's
 published weight update from one round. A volunteer that joins late can start from a *snapshot*, which is a copy of a
-peer's merged state. Other peers *attest* a snapshot by confirming that it is correct.
+peer's merged state. An *attestation* is another peer's confirmation that the snapshot is correct.
 
-Untrusted text must pass through `_escape_line`. The text that the model generated has several lines, so it passes
-through `_escape(sanitize_text(...))` instead.
+Untrusted text must pass through `_escape_line`. The model's text sample must keep its line breaks, so the sample
+passes through `_escape(sanitize_text(...))` instead.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ def _render_header(report: Report) -> str:
     failed = sum(check.is_required and not check.holds for check in run_checks(report))
     required = sum(check.is_required for check in run_checks(report))
     verdict = f"{failed} of {required} targets not met" if failed else f"All {required} targets met"
-    verdict += " (only those that apply to a shortened run)" if report.shortened else ""
+    verdict += " (a shortened run has no loss or time targets)" if report.shortened else ""
     return (
         f"<header><h1>{_format_title(report)}</h1>\n<p>{_describe_run(report)}</p>\n{_render_shortened_note(report)}"
         f'<p class="verdict {"bad" if failed else "good"}">{"✗" if failed else "✓"} {verdict}</p></header>'
@@ -100,16 +100,21 @@ def _describe_run(report: Report) -> str:
     killed = sum(node.killed for node in report.nodes)
     late = sum(node.late for node in report.nodes)
     sentences = [
-        f"A spiking language model with {report.num_parameters:,} trainable parameters, trained peer to peer without "
-        f"a server: {report.num_rounds} rounds of {report.inner_steps} steps."
+        f"Peer-to-peer nodes, called volunteers, trained a spiking language model with {report.num_parameters:,} "
+        f"trainable parameters for {report.num_rounds} rounds of {report.inner_steps} steps, without a server. They "
+        "exchanged their weight updates after each round and combined them into the merged model."
     ]
     if killed:
-        sentences.append(f"{_spell_number(killed)} {'was' if killed == 1 else 'were'} killed midway and restarted.")
+        sentences.append(f"The demo killed and restarted {_spell_number(killed).lower()} of the volunteers midway.")
     if late:
-        snapshot = " from a peer's snapshot" if any(node.started_from_snapshot for node in report.nodes) else ""
-        sentences.append(f"{_spell_number(late)} joined late{snapshot}.")
+        snapshot = (
+            ", starting from a peer's snapshot" if any(node.started_from_snapshot for node in report.nodes) else ""
+        )
+        sentences.append(f"{_spell_number(late)} of the volunteers joined late{snapshot}.")
     same = run_checks(report)[0].holds
-    sentences.append("All ended with bit-identical weights." if same else "They ended with different weights.")
+    sentences.append(
+        "All volunteers ended with bit-identical weights." if same else "The volunteers ended with different weights."
+    )
     return " ".join(sentences)
 
 
@@ -119,33 +124,40 @@ def _render_tiles(report: Report) -> str:
     letters = list(assign_group_letters({node.name: node.digest for node in nodes}).values())
     rates = list(report.spike_rate.values())
     tiles = (
-        ("held-out loss, merged", format_bpb(loss.merged_nats), "bpb", f"{format_gain(loss.gain_nats)} single-worker"),
         (
-            "gap to centralized",
+            "held-out loss of the merged model",
+            format_bpb(loss.merged_nats),
+            "bits per byte",
+            f"{format_gain(loss.gain_nats)} the single-worker baseline",
+        ),
+        (
+            "gap to centralized training",
             format_percent(loss.gap_closed, 0),
             "closed",
-            f"single-worker {format_bpb(loss.single_worker_nats)}, centralized {format_bpb(loss.centralized_nats)}",
+            f"baseline losses: single-worker {format_bpb(loss.single_worker_nats)}, "
+            f"centralized {format_bpb(loss.centralized_nats)}",
         ),
-        ("same digest", f"{letters.count('A')} of {len(nodes)}", "", "compared bit for bit"),
+        ("volunteers with equal weights", f"{letters.count('A')} of {len(nodes)}", "", "compared bit for bit"),
         (
-            "smaller than fp32",
+            "compression of updates",
             f"{format_ratio(wire.fp32_bytes_per_parameter, wire.bytes_per_parameter).removesuffix(' times')}×",
             "",
-            f"{wire.bytes_per_parameter:.3f} bytes per parameter and contribution",
+            f"{wire.bytes_per_parameter:.3f} bytes per parameter, versus {wire.fp32_bytes_per_parameter:g} in fp32",
         ),
         ("weight density", format_percent(report.density), "", f"{report.num_parameters:,} trainable parameters"),
         (
             "spike rate",
             format_decimal(sum(rates) / len(rates) if rates else None),
             "",
-            f"mean of layers, {min(rates, default=0):.3f} to {max(rates, default=0):.3f}",
+            f"spikes per neuron per token; layers range from {min(rates, default=0):.3f} "
+            f"to {max(rates, default=0):.3f}",
         ),
-        ("peak memory of a volunteer", format_bytes(report.peak_rss_bytes), "", "largest resident size"),
+        ("peak memory of a volunteer", format_bytes(report.peak_rss_bytes), "", "highest RSS of any volunteer"),
         (
             "total time",
             format_duration(report.wall_seconds),
             "",
-            f"training {format_duration(report.train_seconds)}, baselines {format_duration(report.baseline_seconds)}",
+            f"volunteers {format_duration(report.swarm_seconds)}, baselines {format_duration(report.baseline_seconds)}",
         ),
     )
     items = (
@@ -168,11 +180,15 @@ def _render_quality(report: Report) -> str:
     loss = report.loss
     ngrams = (("unigram", loss.unigram_nats), ("bigram", loss.bigram_nats))
     references = [f"{name} {format_bpb(nats)}" for name, nats in ngrams if nats]
-    reference = f" N-gram models on the same files: {', '.join(references)}." if references else ""
+    reference = (
+        f" For comparison, the held-out losses of n-gram models are: {', '.join(references)}." if references else ""
+    )
     gap = _render_figure(
         plot_gap(report),
-        "Held-out loss in bits per byte; lower is better. Single-worker: one volunteer alone on its data shard for the "
-        f"same number of steps. Centralized: one process with four times the batch size.{reference}",
+        "Held-out loss in bits per byte (bpb); lower is better. The single-worker baseline is one volunteer that "
+        "trains alone on its share of the data, for as many steps as a volunteer in the demo. The centralized baseline "
+        "is one process with four times a volunteer's batch size. The gap is the difference between the losses of "
+        f"the two baselines.{reference}",
     )
     if not report.history:
         return f"<section><h2>How good is the merged model?</h2>\n{gap}</section>"
@@ -218,8 +234,11 @@ def _render_digests(report: Report) -> str:
         chip = f'<span class="chip" style="{color}"><b>{letter}</b>{_escape_line(node.digest, 64)}</span>'
         cells = (_render_cell("", content, "whole") for content in (chip, _describe_node(node)))
         rows.append([_render_row_header(node.name), *cells])
-    caption = "Digest of each volunteer's merged weights. The same letter and color mean bit-identical weights."
-    return f"<section><h2>Do they agree?</h2>\n{_render_table(caption, ('volunteer', 'digest', ''), rows)}</section>"
+    caption = "A digest is a hash of a volunteer's weights. Equal letters mean bit-identical weights."
+    return (
+        "<section><h2>Do the volunteers agree?</h2>\n"
+        f"{_render_table(caption, ('volunteer', 'digest', ''), rows)}</section>"
+    )
 
 
 def _describe_node(node: NodeReport) -> str:
@@ -231,7 +250,7 @@ def _describe_node(node: NodeReport) -> str:
     if node.late:
         notes.append("joined late")
     if node.started_from_snapshot:
-        notes.append(f"snapshot attested by {node.num_attestations}")
+        notes.append(f"snapshot confirmed by {node.num_attestations} of its peers")
     return ", ".join(notes)
 
 
@@ -240,19 +259,20 @@ def _render_traffic(report: Report) -> str:
     fp32, encoded = wire.fp32_bytes_per_parameter, wire.bytes_per_parameter
     transport = wire.transport_bytes_per_parameter
     body = (
-        f"<p>A contribution (an update and its signed record) costs <b>{encoded:.3f} bytes</b> per parameter, "
-        f"{format_ratio(fp32, encoded)} less than fp32 ({fp32:g} bytes). Including gossip, retransmissions and "
-        f"handshakes, it costs <b>{transport:.3f} bytes</b> per receiver, {format_ratio(fp32, transport)} less. "
-        f"In total, {wire.num_contributions} contributions were published and {format_bytes(wire.total_bytes)} "
-        "received.</p>"
+        "<p>After each round, a volunteer publishes a contribution: its weight update and a small signed record. "
+        f"A contribution takes <b>{encoded:.3f} bytes</b> per parameter, which is {format_ratio(fp32, encoded)} less "
+        f"than the {fp32:g} bytes of fp32. With all network overhead (gossip, retransmissions and handshakes), "
+        f"delivering a contribution to one volunteer takes <b>{transport:.3f} bytes</b> per parameter, which is "
+        f"{format_ratio(fp32, transport)} less than fp32. In total, the volunteers published "
+        f"{wire.num_contributions} contributions and received {format_bytes(wire.total_bytes)}.</p>"
     )
     if report.history:
         caption = (
-            "Bytes received by all volunteers, including overhead, compared with sending the same updates as fp32. "
-            "The numbers at the top refer to the events listed above."
+            "The bytes that all volunteers received, including overhead, and the size that the downloaded updates "
+            "would have in fp32. The numbers above the plot refer to the events listed under Training."
         )
         body += f"\n{_render_figure(plot_traffic(report), caption)}"
-    return f"<section><h2>How much traffic does it take?</h2>\n{body}</section>"
+    return f"<section><h2>How much traffic does training take?</h2>\n{body}</section>"
 
 
 def _render_spikes(report: Report) -> str:
@@ -262,13 +282,17 @@ def _render_spikes(report: Report) -> str:
         for name, density in report.density_per_tensor.items()
     )
     details = (
-        f"<details><summary>Density of each of {len(report.density_per_tensor)} weight matrices</summary>"
+        f"<details><summary>Density of each of the {len(report.density_per_tensor)} weight matrices</summary>"
         f'<table><thead><tr><th scope="col">tensor</th><th scope="col" class="number">density</th></tr></thead>'
         f"<tbody>{tensors}</tbody></table></details>"
     )
-    caption = f"Spikes per neuron and token on held-out text. The weight density is {format_percent(report.density)}."
+    caption = (
+        "Each layer's spikes per neuron per token on held-out text. The weights are sparse too: "
+        f"{format_percent(report.density)} of the entries of the sparse matrices are trainable (the weight density), "
+        "and the rest are always zero."
+    )
     return (
-        f"<section><h2>How sparse is it?</h2>\n{_render_figure(plot_spike_rates(report), caption)}\n"
+        f"<section><h2>How sparse is the model?</h2>\n{_render_figure(plot_spike_rates(report), caption)}\n"
         f"{details if tensors else ''}</section>"
     )
 
@@ -276,7 +300,7 @@ def _render_spikes(report: Report) -> str:
 def _render_sample(report: Report) -> str:
     sample = _escape(sanitize_text(report.sample).strip("\n"))
     note = '<p class="note">A sample from the merged model, generated byte by byte.</p>'
-    return f"<section><h2>What does it generate?</h2>\n{note}\n<pre>{sample}</pre></section>"
+    return f"<section><h2>What does the model generate?</h2>\n{note}\n<pre>{sample}</pre></section>"
 
 
 def _render_targets(report: Report) -> str:
@@ -288,7 +312,7 @@ def _render_targets(report: Report) -> str:
             [_render_row_header(check.name), *(_render_cell(label, content, "number") for label, content in cells)]
         )
     table = _render_table(
-        "The targets that this demo is checked against.", ("metric", "#value", "#target", "#met"), rows
+        "The demo passes if it meets every target that is not optional.", ("metric", "#value", "#target", "#met"), rows
     )
     return f"<section><h2>Targets</h2>\n{table}</section>"
 
@@ -300,7 +324,10 @@ def _render_volunteers(report: Report) -> str:
         values = zip(labels, _format_node_values(node), strict=True)
         cells = (_render_cell(label, value, "number") for label, value in values)
         rows.append([_render_row_header(node.name), *cells])
-    caption = "Published and fetched are numbers of contributions. Traffic includes overhead and all restarts."
+    caption = (
+        "The columns “published” and “fetched” count contributions. The columns “sent” and “received” include network "
+        "overhead. For a restarted volunteer, the totals include its work before the restart."
+    )
     headers = ("volunteer", *(f"#{label}" for label in labels))
     return f"<section><h2>Each volunteer</h2>\n{_render_table(caption, headers, rows)}</section>"
 

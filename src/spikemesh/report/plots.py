@@ -1,8 +1,8 @@
 """The plots of the demo's report page. Each is drawn as SVG twice, for a wide and for a narrow screen.
 
-In the demo, several *volunteers* (peer-to-peer nodes) train one *merged* model together. It is compared with two
-baselines: a single worker that trains alone, and centralized training on all data. The *gap* is the difference between
-the losses of these two baselines.
+In the demo, several *volunteers* (peer-to-peer nodes) train one *merged* model together. That model is compared with
+two baselines: a single worker that trains alone, and centralized training on all data. The *gap* is the difference
+between the losses of these two baselines.
 
 Layer names are the only text in the plots that could come from an untrusted source. They are reduced to ASCII, and
 matplotlib's `$...$` math syntax is turned off.
@@ -52,7 +52,7 @@ def plot_gap(report: Report) -> Plot:
     loss = report.loss
     alt = f"Held-out loss in bits per byte, on a number line: {_describe_final_losses(report)}."
     if loss.gap_closed is not None:
-        alt += f" The merged model closes {100 * loss.gap_closed:.0f} percent of the gap."
+        alt += f" The merged model closes {100 * loss.gap_closed:.0f} percent of the gap between the baselines."
     return _render_plot("gap", alt, report, _draw_gap, (9.2, 1.1), (4.6, 1.1))
 
 
@@ -81,14 +81,14 @@ def plot_spike_rates(report: Report) -> Plot:
     """Plot each layer's spike rate as a bar."""
     rates = ", ".join(f"{name} {format_decimal(rate)}" for name, rate in report.spike_rate.items())
     height = 0.7 + 0.34 * max(1, len(report.spike_rate))
-    alt = f"Spikes per neuron and token by layer: {rates or 'none reported'}."
+    alt = f"Spikes per neuron per token by layer: {rates or 'none reported'}."
     return _render_plot("spikes", alt, report, _draw_spikes, (9.2, height), (4.6, height))
 
 
 def compute_traffic(report: Report) -> tuple[list[float], list[float], list[float]]:
     """Return three series for the traffic plot, with one value per point in time.
 
-    They are the elapsed seconds, the bytes that all volunteers have received so far, and the size that the weight
+    The series are the elapsed seconds, the bytes that all volunteers have received so far, and the size that the weight
     updates downloaded so far would have in fp32.
     """
     fp32_delta = report.wire.fp32_bytes_per_parameter * report.num_parameters
@@ -150,7 +150,7 @@ def _draw_gap(axes: Axes, report: Report, narrow: bool) -> None:
     axes.plot((merged, single_worker), (0, 0), color=gain_color, linewidth=9, solid_capstyle="round")
     if not report.shortened:
         axes.plot((target, target), (-0.34, 0.34), color=COLORS["muted"], linewidth=1.4, linestyle=(0, (2, 2)))
-        label = f"target: {100 * MIN_GAP_CLOSED:.0f} %"
+        label = f"target: {100 * MIN_GAP_CLOSED:.0f} % of the gap"
         axes.text(target, 0.42, label, ha="center", va="bottom", color=COLORS["muted"])
     muted = COLORS["muted"]
     for value, color, size in ((centralized, muted, 7), (single_worker, muted, 7), (merged, gain_color, 12)):
@@ -218,7 +218,7 @@ def _draw_spikes(axes: Axes, report: Report, narrow: bool) -> None:
     axes.set_xlim(0, 1.2 * max([0.01, *rates]))
     axes.grid(False, axis="y")
     axes.xaxis.set_major_locator(MaxNLocator(4 if narrow else 8))
-    axes.set_xlabel("spikes per neuron and token")
+    axes.set_xlabel("spikes per neuron per token")
 
 
 def _draw_time_axis(axes: Axes, report: Report) -> None:
@@ -260,7 +260,7 @@ def _draw_end_label(axes: Axes, text: str, y: float, color: str) -> None:
 
 
 def _get_loss_series(report: Report, name: str) -> tuple[list[float], list[float]]:
-    """Return a volunteer's times and training losses in bits per byte, with NaN while it was down."""
+    """Return a volunteer's times and training losses in bits per byte, with NaN losses while it was down."""
     rows = [
         (point.t_s, NAN if node.loss_nats is None or node.state == "down" else nats_to_bits(node.loss_nats))
         for point in report.history
@@ -277,7 +277,7 @@ def _get_last_loss(report: Report, name: str) -> float | None:
 
 
 def _compute_loss_limits(report: Report) -> tuple[float, float]:
-    """Return the y range. It excludes the high initial losses, which would make the later curves look flat."""
+    """Return the y range. It excludes the high initial losses, so that the rest of each curve does not look flat."""
     final_losses = _keep_finite(_get_final_losses(report).values()) or [nats_to_bits(2.0)]
     curves = [value for name in list_series_names(report) for value in _keep_finite(_get_loss_series(report, name)[1])]
     ceiling = 1.5 * max(final_losses)

@@ -71,7 +71,7 @@ def format_progress(label: str, done: int, total: int, unit: str, elapsed_s: flo
 
 
 def format_amount(done: int, total: int, unit: str) -> str:
-    """Format `1.20 GB of 3.40 GB` or `3 of 12 layers`. Return "" if `total` is 0, which means unknown."""
+    """Format `1.20 GB of 3.40 GB` or `3 of 12 layers`. Return "" if `total` is 0, which stands for unknown."""
     if not total:
         return ""
     if unit == "bytes":
@@ -124,7 +124,7 @@ def show_progress_lines() -> Iterator[LineProgress]:
 
 @contextmanager
 def show_progress_bars(console: Console, clock: Clock = time.monotonic) -> Iterator[Progress]:
-    """Show progress bars on `console` during the block, and erase them afterward."""
+    """Show progress bars on `console` during the block, and erase the bars when the block ends."""
     import rich.progress as rich_bars
     from rich.table import Column
     from rich.text import Text
@@ -141,8 +141,8 @@ def show_progress_bars(console: Console, clock: Clock = time.monotonic) -> Itera
         rich_bars.TextColumn("left"),
         rich_bars.TimeRemainingColumn(table_column=Column(min_width=7)),
     )
-    # With `redirect_stdout`, Rich shows anything printed to stdout above the bar, on the bar's console. If stdout is
-    # a pipe or a file, that output would never reach it, so redirect only if stdout is a terminal.
+    # With `redirect_stdout`, Rich captures everything printed to stdout and shows it above the bar. A pipe or a file
+    # connected to stdout would then receive nothing, so redirect only if stdout is a terminal.
     redirect = sys.stdout.isatty()
     display = rich_bars.Progress(*columns, console=console, transient=True, redirect_stdout=redirect, get_time=clock)
     with display:

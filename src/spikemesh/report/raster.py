@@ -16,7 +16,7 @@ BLOCKS, ASCII = " ░▓█", " .o#"
 
 LABEL_COLUMNS = 5
 MIN_COLUMNS = 4
-"""The minimum width of a population, in characters. If not all populations fit, only the last ones are shown."""
+"""The minimum width of a population, in characters. If some populations do not fit, the first ones are left out."""
 CONTEXT_BEFORE, CONTEXT_AFTER = 7, 4
 """The number of bytes of text that are shown before and after a copy source."""
 COPY_COLUMNS = 10 + CONTEXT_BEFORE + CONTEXT_AFTER + 3
@@ -26,8 +26,8 @@ def render_raster(trace: SpikeTrace, columns: int, *, plain: bool) -> Iterator[s
     """Yield the lines of the raster.
 
     Normally each character shows the spike count of one neuron. If a population has too many neurons for that, each
-    character stands for a group of neurons. The glyph for 2 spikes then means that the group fired at twice the
-    population's mean rate, and so on.
+    character stands for a group of neurons. For a group, the glyphs for 1, 2 and 3 spikes mean that the group fired at
+    1, 2 and 3 times the population's mean rate.
 
     Args:
         trace: The recorded spikes.
@@ -61,7 +61,7 @@ def _render_population(trace: SpikeTrace, name: str, columns: int, glyphs: str) 
 def _format_copy_source(trace: SpikeTrace, position: int) -> str:
     """Format the copy source of the byte at `position`, or return "" if there is none.
 
-    In `12 %  31 elf.na[m]e =`, the source is the `m` at position 31, and it got 12 % of the attention.
+    In `12 %  31 elf.na[m]e =`, the source is the `m` at position 31, and that byte got 12 % of the attention.
     """
     for source, weight in trace.top_copy_sources(position, 1):
         before = "".join(map(_to_char, trace.text[max(0, source - CONTEXT_BEFORE) : source]))
@@ -83,4 +83,4 @@ def _to_char(byte: int) -> str:
 def format_legend(*, plain: bool) -> str:
     """Return a sentence that explains the raster's glyphs."""
     glyphs = ASCII if plain else BLOCKS
-    return f"{glyphs[1:]} mean 1, 2 and 3 spikes, or that multiple of the mean rate if neurons share a column."
+    return f"{glyphs[1:]} mean 1, 2 and 3 spikes, or 1, 2 and 3 times the layer's mean rate if neurons share a column."

@@ -2,7 +2,7 @@
 
 In the demo, several *volunteers* (peer-to-peer nodes) train one model together. A *digest* is a hash of a volunteer's
 weights. A *contribution* is one volunteer's published weight update from one round. `schema.py` defines the report's
-fields and its *targets*, which are the limits that the measured values should meet.
+fields and the demo's *targets*, which are the limits that the measured values should meet.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ def show_report(folder: Path, report: Report, console: Console | None = None) ->
     output = console or Console()
     output.print(render_summary(report))
     failed = [check.name for check in run_checks(report) if check.is_required and not check.holds]
-    verdict = f"not met: {', '.join(failed)}" if failed else "all met"
+    verdict = f"not met: {'; '.join(failed)}" if failed else "all met"
     output.print(f"{'targets':<{LABEL_WIDTH}}{verdict}", markup=False)
     output.print(f"{'report':<{LABEL_WIDTH}}{folder / PAGE_NAME}", markup=False, highlight=False, soft_wrap=True)
 
@@ -120,13 +120,13 @@ def _make_rows(report: Report) -> list[tuple[str, str]]:
 def _make_digest_rows(report: Report) -> list[tuple[str, str]]:
     digest_check = next(check for check in run_checks(report) if check.name == DIGESTS)
     num_digests = len({node.digest for node in report.nodes})
-    verdict = "all equal" if digest_check.holds else f"{num_digests} distinct digests"
-    lines = [("digests", f"{len(report.nodes)} volunteers, {verdict} · {format_check(digest_check)}")]
+    verdict = "1 digest (hash of the weights)" if digest_check.holds else f"{num_digests} distinct digests"
+    lines = [("digests", f"{len(report.nodes)} volunteers ended with {verdict} · {format_check(digest_check)}")]
     for node in report.nodes:
         notes = [
             *(["killed and restarted"] if node.killed else []),
             *(["joined late"] if node.late else []),
-            *([f"from a snapshot, attested by {node.num_attestations}"] if node.started_from_snapshot else []),
+            *([f"snapshot confirmed by {node.num_attestations} of its peers"] if node.started_from_snapshot else []),
         ]
         name = sanitize_line(node.name, LABEL_WIDTH - 3)
         lines.append((f"  {name}", sanitize_line(node.digest, 64) + (f" · {', '.join(notes)}" if notes else "")))
@@ -135,14 +135,25 @@ def _make_digest_rows(report: Report) -> list[tuple[str, str]]:
 
 def _make_loss_rows(report: Report) -> list[tuple[str, str]]:
     loss = report.loss
-    gap = "" if loss.gap_closed is None else f"{format_percent(loss.gap_closed)} from single-worker to centralized"
+    gap = (
+        ""
+        if loss.gap_closed is None
+        else f"{format_percent(loss.gap_closed)} of the way from single-worker to centralized"
+    )
     ngrams = (("unigram", loss.unigram_nats), ("bigram", loss.bigram_nats))
-    references = [f"{name} {format_bpb(nats)}" for name, nats in ngrams if nats is not None]
-    gain = f"merged is {format_gain(loss.gain_nats)}{format_check_suffix(report, GAIN)}"
+    references = [f"{name} {format_bpb(nats)} bpb" for name, nats in ngrams if nats is not None]
+    gain = f"the merged model is {format_gain(loss.gain_nats)} that{format_check_suffix(report, GAIN)}"
     return [
-        ("held-out loss", f"{format_bpb(loss.merged_nats)} bpb, merged model{format_check_suffix(report, MERGED)}"),
-        ("  single-worker", f"{format_bpb(loss.single_worker_nats)} bpb, one volunteer alone; {gain}"),
-        ("  centralized", f"{format_bpb(loss.centralized_nats)} bpb, one process with four times the batch size"),
+        (
+            "held-out loss",
+            f"{format_bpb(loss.merged_nats)} bits per byte (bpb) for the merged model"
+            f"{format_check_suffix(report, MERGED)}",
+        ),
+        ("  single-worker", f"{format_bpb(loss.single_worker_nats)} bpb for one volunteer alone; {gain}"),
+        (
+            "  centralized",
+            f"{format_bpb(loss.centralized_nats)} bpb for one process with four times a volunteer's batch size",
+        ),
         *([("  gap closed", f"{gap}{format_check_suffix(report, GAP)}")] if gap else []),
         *([("  n-gram models", ", ".join(references))] if references else []),
     ]
@@ -156,15 +167,18 @@ def _make_wire_rows(report: Report) -> list[tuple[str, str]]:
     return [
         (
             "update size",
-            f"{encoded:.3f} bytes per parameter and contribution, "
-            f"{format_ratio(fp32, encoded)} smaller than fp32 ({fp32:g}){format_check_suffix(report, ENCODED)}",
+            f"{encoded:.3f} bytes per parameter in each update, "
+            f"{format_ratio(fp32, encoded)} smaller than fp32 ({fp32:g} bytes){format_check_suffix(report, ENCODED)}",
         ),
         (
             "  transport",
-            f"{transport:.3f} bytes per receiver with all overhead, "
+            f"{transport:.3f} bytes per parameter for each download, with network overhead, "
             f"{format_ratio(fp32, transport)} smaller than fp32{format_check_suffix(report, TRANSPORT)}",
         ),
-        ("  total", f"{format_bytes(wire.total_bytes)} received, {wire.num_contributions} contributions"),
+        (
+            "  total",
+            f"{wire.num_contributions} updates published, {format_bytes(wire.total_bytes)} received by the volunteers",
+        ),
     ]
 
 
@@ -172,19 +186,20 @@ def _make_spike_rows(report: Report) -> list[tuple[str, str]]:
     """Return one row per layer."""
     rates = [(sanitize_line(name, 32), format_decimal(rate)) for name, rate in report.spike_rate.items()]
     width = max((len(name) for name, _ in rates), default=0)
-    lines = [f"{name:<{width}}  {rate} spikes per neuron and token" for name, rate in rates]
+    lines = [f"{name:<{width}}  {rate} spikes per neuron per token" for name, rate in rates]
     return [("spike rate" if index == 0 else "", line) for index, line in enumerate(lines)]
 
 
 def _make_cost_rows(report: Report) -> list[tuple[str, str]]:
     memory, train_time = format_bytes(report.peak_rss_bytes), format_duration(report.train_seconds)
     return [
-        ("memory", f"{memory} peak in the largest volunteer{format_check_suffix(report, MEMORY)}"),
-        ("time", f"{train_time} training, baselines included{format_check_suffix(report, TIME)}"),
+        ("memory", f"{memory} peak in the volunteer that used the most{format_check_suffix(report, MEMORY)}"),
+        ("time", f"{train_time} of training, baselines included{format_check_suffix(report, TIME)}"),
         (
             "",
-            f"{format_duration(report.swarm_seconds)} for the volunteers, {format_duration(report.baseline_seconds)} "
-            f"for both baselines, {format_duration(report.wall_seconds)} in total",
+            f"{format_duration(report.wall_seconds)} in total, startup included: "
+            f"{format_duration(report.swarm_seconds)} for the volunteers, "
+            f"{format_duration(report.baseline_seconds)} for both baselines",
         ),
     ]
 

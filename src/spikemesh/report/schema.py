@@ -1,12 +1,12 @@
 """The schema of the demo's `report.json`, and the targets that a demo run is checked against.
 
 The demo trains a model with several *volunteers* (peer-to-peer nodes) and compares it with two baselines. The
-*single-worker* baseline is one volunteer that trains alone for the same number of steps. The *centralized* baseline is
-one process with four times a volunteer's batch size. Losses are stored in nats per byte and shown in bits per byte
-(bpb).
+*single-worker* baseline is one volunteer that trains alone, for as many steps as a volunteer in the demo. The
+*centralized* baseline is one process with four times a volunteer's batch size. Losses are stored in nats per byte and
+shown in bits per byte (bpb).
 
 The *merged* model is the one that the volunteers train together. After each round, a volunteer publishes a
-*contribution*, which consists of an encoded weight update (a *delta*) and a small signed *record* that describes it.
+*contribution*, which consists of an encoded weight update (a *delta*) and a small signed *record* of that update.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         digest: The hash of the sum of all updates that the volunteer has merged. Equal digests mean identical models.
         set_digest: The hash of the set of records that the volunteer holds.
-        num_contributions: The number of updates that it published.
+        num_contributions: The number of updates that the volunteer published.
         num_tokens: The number of tokens that it trained on.
         num_deltas_fetched: The number of updates that it downloaded from others.
         killed: Whether the demo killed and restarted it.
         late: Whether it joined after training had begun.
-        started_from_snapshot: Whether it began by downloading a peer's sum of updates instead of every single update.
-        num_attestations: If it started from such a sum, the number of peers that confirmed that the sum is correct.
+        started_from_snapshot: Whether it began by downloading a *snapshot*, a peer's sum of all updates so far.
+        num_attestations: The number of other peers that confirmed that snapshot, if the volunteer started from one.
     """
 
     name: str
@@ -67,7 +67,7 @@ class LossReport(msgspec.Struct, frozen=True, kw_only=True):
 
     `gap_closed` shows where the merged model lies between the baselines: 0 is as good as single-worker, 1 is as good as
     centralized, and more than 1 is better than both. It is (single-worker - merged) / (single-worker - centralized).
-    It is None if the demo was shortened for a slow machine, because it is meaningful only after full training.
+    The value is meaningful only after full training, so it is None if the demo was shortened for a slow machine.
     """
 
     merged_nats: float
@@ -89,7 +89,7 @@ class WireReport(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         bytes_per_parameter: The size of an encoded update and its signed record, per trainable parameter.
         transport_bytes_per_parameter: Like `bytes_per_parameter`, but measured on the network, with all protocol
-            overhead. It is the bytes received, divided by the numbers of downloaded updates and trainable parameters.
+            overhead. It is `total_bytes` / (number of update downloads * number of trainable parameters).
         total_bytes: The bytes received by all volunteers together.
     """
 
@@ -101,7 +101,7 @@ class WireReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RunLength(msgspec.Struct, frozen=True, kw_only=True):
-    """How many rounds the demo trains. On a slow machine, it trains fewer rounds to save time.
+    """How many rounds the demo trains. On a slow machine, the demo trains fewer rounds to save time.
 
     Attributes:
         step_s: The measured time of one training step on one core.
@@ -180,9 +180,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         spikemesh: The package version.
         density: The fraction of the entries of the sparse weight matrices that are trainable. The others are always 0.
-        spike_rate: Spikes per neuron and token, by layer.
+        spike_rate: Spikes per neuron per token, by layer.
         train_seconds: All training time, including the baselines.
-        swarm_seconds: The time that the volunteers ran, including startup, the restart and the late join.
+        swarm_seconds: The time from starting the volunteers until the demo stopped them, including their startup.
         baseline_seconds: The time taken by both baselines.
         wall_seconds: The duration of the whole demo.
         peak_rss_bytes: The highest peak memory of any volunteer.
@@ -217,16 +217,16 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def shortened(self) -> bool:
-        """Whether the demo trained fewer rounds because the machine is slow. If so, it has no loss or time targets."""
+        """Whether the demo trained fewer rounds because the machine is slow. Such a run has no loss or time targets."""
         return self.length is not None and self.length.shortened
 
 
 DIGESTS = "distinct digests at the end"
 MERGED = "held-out loss of the merged model"
 GAIN = "gain over the single-worker baseline"
-GAP = "gap closed to the centralized baseline"
-ENCODED = "encoded bytes per parameter and contribution"
-TRANSPORT = "transport bytes per parameter, contribution and receiver"
+GAP = "gap closed between the two baselines"
+ENCODED = "bytes per parameter in each contribution"
+TRANSPORT = "bytes per parameter for each download, with network overhead"
 MEMORY = "peak memory of one volunteer"
 TIME = "training time, baselines included"
 
@@ -234,7 +234,7 @@ TIME = "training time, baselines included"
 class Check(msgspec.Struct, frozen=True, kw_only=True):
     """A measured value compared with its target. `comparison` is "at most", "at least" or "below".
 
-    A check that is not required is only informational, and `meets_targets` ignores it.
+    A check that is not required is shown as optional, and `meets_targets` ignores it.
     """
 
     name: str

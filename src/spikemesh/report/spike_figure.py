@@ -30,9 +30,9 @@ FORMATS = (".svg", ".png")
 
 MARGIN, LABEL_WIDTH, RATE_WIDTH = 16.0, 106.0, 52.0
 COLUMN_WIDTH, FONT_SIZE = 7.4, 10.5
-"""The width of one byte's column, and the font size of its character."""
+"""The width of one byte's column, and the font size in which the byte is printed."""
 MAX_ROWS, ROW_HEIGHT = 40, 2.2
-"""A raster shows at most `MAX_ROWS` evenly spaced neurons of its population. Each gets a row of `ROW_HEIGHT`."""
+"""A raster shows at most `MAX_ROWS` evenly spaced neurons. Each shown neuron gets a row of height `ROW_HEIGHT`."""
 GAP = 17.0
 MAX_ARC_HEIGHT, MIN_ARC_AREA_HEIGHT = 110.0, 26.0
 """`MAX_ARC_HEIGHT` is the height of an arc that spans the whole text. Shorter arcs are lower.
@@ -50,7 +50,7 @@ Colors = Mapping[str, str]
 
 
 class Arc(NamedTuple):
-    """An arc from the source at `start` to the predicted byte at `end`. `weight` is the share of attention."""
+    """An arc from the source at `start` to the predicted byte at `end`. `weight` is the source's share of attention."""
 
     start: int
     end: int
@@ -66,7 +66,7 @@ def render_spike_figure(trace: SpikeTrace, suffix: str) -> bytes:
     with matplotlib.rc_context(make_figure_style("spikes")):
         if suffix == ".svg":
             return _render_standalone_svg(_build_figure(trace, COLORS)).encode()
-        # THEME lists the light colors first. Reversing the list lets them overwrite the dark ones in the dict.
+        # THEME defines each color twice, first light and then dark. In reverse order, the light value wins in the dict.
         light = dict(reversed(re.findall(r"--([\w-]+): (#\w+)", THEME)))
         data = io.BytesIO()
         _build_figure(trace, light).savefig(data, format="png", dpi=200, facecolor=light["paper"])

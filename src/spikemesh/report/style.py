@@ -20,7 +20,7 @@ THEME = """
   }
 }
 """
-"""The named colors, first for the light theme and then for the dark one. Standalone SVG figures embed them too."""
+"""The named colors, first for the light theme and then for the dark one. Standalone SVG figures embed both."""
 
 STYLE = (
     THEME

@@ -25,14 +25,15 @@ def format_check_suffix(report: Report, name: str) -> str:
 
 
 def describe_length(length: RunLength) -> str:
-    """Describe the demo's expected duration, for printing before it starts to train."""
-    step_time = f"A training step takes {1000 * length.step_s:.0f} ms here"
+    """Describe the demo's expected duration, for printing before training starts."""
+    step_time = f"A training step takes {1000 * length.step_s:.0f} ms on this machine"
     expected = format_duration(length.expected_s)
     if not length.shortened:
-        return f"{step_time}: about {expected} for all {length.full_rounds} rounds and baselines."
+        return f"{step_time}, so all {length.full_rounds} rounds and the baselines will take about {expected}."
     return (
-        f"{step_time}: all {length.full_rounds} rounds and baselines would take about {format_duration(length.full_s)}"
-        f", so this demo trains {length.num_rounds} rounds, in about {expected}. Pass --full to train all rounds."
+        f"{step_time}, so all {length.full_rounds} rounds and the baselines would take about "
+        f"{format_duration(length.full_s)}. To save time, this demo trains {length.num_rounds} rounds, in about "
+        f"{expected}. Pass --full to train all rounds."
     )
 
 
@@ -40,14 +41,15 @@ def describe_shortening(length: RunLength) -> str:
     """Explain why the demo trained fewer rounds than usual, and what that means for the reported losses."""
     return (
         f"Shortened to {length.num_rounds} of {length.full_rounds} rounds, because all rounds would have taken about "
-        f"{format_duration(length.full_s)} here. The baselines were shortened equally, so these losses are comparable "
-        "with each other but not with those of other runs. `spikemesh demo --fresh --full` trains all rounds."
+        f"{format_duration(length.full_s)} on this machine. The baselines were shortened equally, so the losses in "
+        "this report are comparable with each other, but not with those of other runs. "
+        "`spikemesh demo --fresh --full` trains all rounds."
     )
 
 
 def format_target(check: Check) -> str:
     """Format a check's target, such as `at least 0.12`."""
-    note = "" if check.is_required else " (informational)"
+    note = "" if check.is_required else " (optional)"
     return f"{check.comparison} {_format_quantity(check.target, check.unit)}{note}"
 
 

@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 class _JumpingSelector(selectors.DefaultSelector):
-    """A selector that advances the virtual time by the timeout instead of waiting for it."""
+    """A selector that never blocks. Instead of waiting for `timeout` seconds, it adds them to the virtual time."""
 
     def __init__(self) -> None:
         super().__init__()

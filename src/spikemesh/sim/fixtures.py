@@ -1,6 +1,6 @@
-"""A tiny run for simulations and tests. Its nodes publish random weight updates (deltas) instead of training.
+"""A tiny training run for simulations and tests. Its nodes publish random weight updates (deltas) and do not train.
 
-Nodes are identified by an index, from which their keys are derived.
+Each node is identified by an index, from which its key pair is derived.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def make_contribution(
 
     Args:
         author: Index of the signing node.
-        seq: The record's sequence number among that node's records.
+        seq: The record's sequence number among the signing node's records.
         delta: The encoded delta. The default is random, and is seeded by `author` and `seq`.
         weight: The fixed-point factor by which the delta is multiplied in the merge. 4096 represents 1.0.
         seen: The records that the signing node has seen so far.

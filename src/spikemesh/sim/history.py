@@ -1,11 +1,11 @@
 """Log what happens in a simulation, and check the nodes against that log.
 
-The history lists the weight updates that nodes reported as published, or *acknowledged*. The checks compare this list
-with the state of the nodes, and raise `InvariantViolation` if they fail.
+A weight update is *acknowledged* once its node has reported it as published. The checks compare the list of
+acknowledged updates with the state of the nodes. A check that fails raises `InvariantViolation`.
 
 A node's state is its *replica*, which consists of its signed records and its *accumulator*. Most records are
 *contributions*, each of which adds one weight update (a *delta*) to the model. A contribution is *visible* unless it
-has been removed, for example by a later record that retracts it. The accumulator is the exact weighted sum of the
+has been removed, for example by a later *retraction* record. The accumulator is the exact weighted sum of the
 deltas of all visible contributions.
 """
 
@@ -39,7 +39,7 @@ class History:
         return self._trace.hexdigest()[:32]
 
     def record(self, now_s: float, kind: str, *values: bytes | float) -> None:
-        """Add an event of type `kind` at virtual time `now_s` to the trace, and count it."""
+        """Add an event of type `kind` at virtual time `now_s` to `trace`, and count the event in `counts`."""
         parts = (value if isinstance(value, bytes) else repr(value).encode() for value in values)
         self._trace.update(b" ".join((repr(now_s).encode(), kind.encode(), *parts)) + b"\n")
         self.counts[kind] += 1

@@ -43,11 +43,11 @@ class Links:
 
     conditions: NetworkConditions
     partitions: dict[bytes, int] = field(default_factory=dict)
-    """Maps peer id to its side of a partition. A peer that is not listed can reach all sides."""
+    """The side of the partition that each peer is on, by peer id. A peer that is not listed can reach all sides."""
     muted: set[bytes] = field(default_factory=set)
-    """Peers whose outgoing messages are dropped. They still receive messages."""
+    """Peers whose outgoing messages are dropped. These peers still receive messages."""
     extra_delay_s: dict[bytes, float] = field(default_factory=dict)
-    """Additional delay for the outgoing messages of these peers."""
+    """Maps a peer's id to an additional delay for the messages that the peer sends."""
     num_lost: int = 0
 
     def sample_delay_s(self, sender: bytes, receiver: bytes, rng: random.Random) -> float | None:
@@ -82,8 +82,8 @@ Observer = Callable[[bytes, bytes, bytes, bool], None]
 class Network:
     """Delivers messages between the nodes' transports.
 
-    A simulation can send millions of messages. Each is therefore delivered by an event loop timer, which is cheaper
-    than an asyncio task.
+    A simulation can send millions of messages. Each message is therefore delivered by an event loop timer, which is
+    cheaper than an asyncio task.
     """
 
     def __init__(self, *, links: Links, rng: random.Random, observer: Observer) -> None:
@@ -91,7 +91,7 @@ class Network:
         self.transports: dict[bytes, SimulatedTransport] = {}
 
     def deliver(self, sender: bytes, receiver: bytes, arrive: Callable[[], None]) -> None:
-        """Schedule `arrive` for each copy of a message that is not dropped."""
+        """Send a message, possibly twice. For each copy that is not dropped, call `arrive` after a random delay."""
         for _ in range(1 + (self._rng.random() < self.links.conditions.duplication)):
             delay_s = self.links.sample_delay_s(sender, receiver, self._rng)
             if delay_s is not None:

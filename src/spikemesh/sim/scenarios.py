@@ -1,11 +1,11 @@
 """Failure scenarios for the simulator.
 
 In volunteer training, peers (*nodes*) can join, leave or fail at any time. Most scenarios reproduce one problem that
-users of other such systems have reported. The `chaos` scenario combines many faults.
+users of other volunteer training systems have reported. The `chaos` scenario combines many faults.
 
-Each scenario has a *script*, an async function that controls a `Swarm` of simulated nodes and returns metrics. It
-raises `InvariantViolation` if the nodes misbehave. Every script ends with `Swarm.settle`, which checks that all online
-nodes have converged to the same state.
+Each scenario has a *script*, an async function that controls a `Swarm` of simulated nodes and returns metrics. The
+script raises `InvariantViolation` if the nodes misbehave. Every script ends with `Swarm.settle`, which checks that all
+online nodes have converged to the same state.
 
 Nodes do not really train. `Swarm.publish` makes a node publish a *contribution*, which is a small signed *record* that
 refers to a random weight update (a *delta*). Peers receive the record first and then download its delta.
@@ -58,7 +58,7 @@ def scenario(
     conditions: NetworkConditions | None = None,
     gossip: GossipConfig | None = None,
 ) -> Callable[[Script], Script]:
-    """Register a script in `SCENARIOS` under its function name. Its docstring becomes the scenario's description."""
+    """Register a script in `SCENARIOS` under its function name. The script's docstring describes the scenario."""
 
     def register(script: Script) -> Script:
         name = getattr(script, "__name__", "").replace("_", "-")
@@ -185,7 +185,7 @@ async def split_brain(swarm: Swarm, num_nodes: int) -> Metrics:
 
 @scenario(num_nodes=10, conditions=NetworkConditions(duplication=1.0))
 async def duplicate_flood(swarm: Swarm, num_nodes: int) -> Metrics:
-    """Every message arrives twice, and one peer resends its records 1,000 times. Each must be applied once."""
+    """Every message arrives twice, and one peer resends its records 1,000 times. No record may be applied twice."""
     await start_swarm(swarm, num_nodes)
     await swarm.publish(0)
     replica = swarm.node(0).ledger.replica
@@ -209,7 +209,7 @@ async def duplicate_flood(swarm: Swarm, num_nodes: int) -> Metrics:
 
 @scenario(num_nodes=10, min_nodes=4)
 async def slow_blob_owner_dies(swarm: Swarm, num_nodes: int) -> Metrics:
-    """A slow node crashes while others download its deltas. No node may be blocked and no delta lost."""
+    """A slow node crashes while others download its deltas. No node may be blocked, and no delta may be lost."""
     await start_swarm(swarm, num_nodes)
     await swarm.settle()
     owner, others = 0, [*range(1, num_nodes)]
@@ -219,7 +219,9 @@ async def slow_blob_owner_dies(swarm: Swarm, num_nodes: int) -> Metrics:
     await swarm.clock.sleep(6.0)
     record = await swarm.publish(1)
     spread_s = await swarm.wait_until(
-        lambda: swarm.count_holders(record, 1) >= len(others), within_s=60.0, description="delivery despite a slow peer"
+        lambda: swarm.count_holders(record, 1) >= len(others),
+        within_s=60.0,
+        description="record delivery despite a slow peer",
     )
     expect(spread_s <= 5 * swarm.gossip.period_s, f"a slow peer delayed other records for {spread_s:.1f} s")
     await swarm.crash(owner)
@@ -232,7 +234,7 @@ async def slow_blob_owner_dies(swarm: Swarm, num_nodes: int) -> Metrics:
 
 @scenario(num_nodes=12)
 async def one_way_links(swarm: Swarm, num_nodes: int) -> Metrics:
-    """A third of the nodes can receive messages but not send them. The other nodes must not be blocked."""
+    """A third of the nodes can receive but cannot send. The other nodes must not be blocked."""
     await start_swarm(swarm, num_nodes)
     await swarm.settle()
     muted, healthy = [*range(num_nodes // 3)], [*range(num_nodes // 3, num_nodes)]
@@ -252,7 +254,7 @@ async def one_way_links(swarm: Swarm, num_nodes: int) -> Metrics:
     gossip=GossipConfig(period_s=5.0),
 )
 async def chaos(swarm: Swarm, num_nodes: int) -> Metrics:
-    """Nodes join under 30% loss, 30% duplication, reordering, two partitions and 10% churn."""
+    """Messages are lost (30%), duplicated (30%) and reordered, the network splits twice, and 10% of nodes crash."""
     all_nodes, period_s = [*range(num_nodes)], swarm.gossip.period_s
     starting = [asyncio.ensure_future(start_swarm(swarm, num_nodes, num_publishers=0))]
     await swarm.clock.sleep(2 * period_s)

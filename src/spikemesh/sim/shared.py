@@ -1,8 +1,8 @@
 """Let simulated nodes that hold the same records share one `RecordSet` object.
 
 A record set is a node's immutable collection of signed records, each of which publishes or retracts weight updates.
-Sharing a set saves memory and time, and cannot change any result. Each node still computes its own sum of the updates
-(its accumulator), and still verifies everything that it receives.
+Sharing a set saves memory and time, and cannot change any result. Each node still verifies everything that it receives,
+and still computes its own sum of the updates (its accumulator).
 """
 
 from __future__ import annotations

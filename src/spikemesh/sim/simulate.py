@@ -1,4 +1,4 @@
-"""Run one failure scenario in the simulator. The same scenario and seed give a bit-identical result on any machine."""
+"""Run one failure scenario in the simulator. A given scenario and seed have a bit-identical result on any machine."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def simulate(name: str, *, num_nodes: int | None = None, seed: int = 0) -> Simul
 
     Raises:
         InvariantViolation: A check failed. The message includes the command that reproduces the failure.
-        ValueError: The scenario is unknown, or `num_nodes` is too small for it.
+        ValueError: The scenario is unknown, or `num_nodes` is below the scenario's minimum.
     """
     scenario = SCENARIOS.get(name)
     if scenario is None:

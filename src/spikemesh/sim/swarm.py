@@ -1,7 +1,7 @@
 """Run many nodes in one process, using the production node code, a virtual clock, and a simulated network and disks.
 
 Nodes do not really train. They publish *contributions*, which are signed *records* that refer to random weight updates.
-A contribution is *acknowledged* once its node has published it, and it must never be lost afterwards.
+A contribution is *acknowledged* once its node has published it. An acknowledged contribution must never be lost.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class Swarm:
         bootstrap = asyncio.ensure_future(node.bootstrap(tuple(addresses.values())))
         self._running[index].push_async_callback(_cancel_and_wait, bootstrap)
         await asyncio.wait({bootstrap})
-        if not bootstrap.cancelled():  # A crash cancels it.
+        if not bootstrap.cancelled():  # A crash of the node cancels `bootstrap`.
             bootstrap.result()
         return node
 
@@ -101,8 +101,8 @@ class Swarm:
 
         Args:
             member: The member whose node to run.
-            ledger: The node's records and merged updates. By default, they are loaded from the member's store.
-            prepare: Called with the node before it starts, so that a test can modify it.
+            ledger: The node's records and merged updates. By default, the ledger is loaded from the member's store.
+            prepare: Called with the node before the node starts, so that a test can modify the node.
         """
         ledger = ledger or Ledger.open(member.store, GENESIS, RUN_ID, THETA0)
         ledger.replica = self._pool.share(ledger.replica)
@@ -128,7 +128,7 @@ class Swarm:
     async def crash(self, index: int) -> None:
         """Kill a node abruptly, and check that its records are still on its disk.
 
-        Scenarios also use this for a node that leaves the run.
+        Scenarios also use this method for a node that leaves the run.
         """
         member = self.members[index]
         if member.node is None:
@@ -207,7 +207,7 @@ class Swarm:
     async def settle(self, *, within_s: float = 300.0) -> float:
         """Wait until all online nodes have the same records, including every acknowledged one.
 
-        Then check that their merged weights are correct, and return the elapsed virtual seconds.
+        Then check that the nodes' merged weights are correct, and return the elapsed virtual seconds.
         """
 
         def settled() -> bool:
@@ -236,7 +236,7 @@ def _make_address(index: int) -> PeerAddress:
 
 
 async def _cancel_and_wait(task: asyncio.Future[Any]) -> None:
-    """Cancel a node's task. If it has already failed, which indicates a bug, re-raise its error."""
+    """Cancel a node's task. If the task has already failed, which indicates a bug, re-raise its error."""
     task.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await task

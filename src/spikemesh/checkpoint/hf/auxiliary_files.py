@@ -5,14 +5,14 @@ are all copied from one folder, so that they are consistent with each other. Eve
 with a reason.
 
 The caller can name a preferred folder. Normally that is the folder of the *base*, the model that the inputs were
-fine-tuned from. Otherwise, the files come from the input with the largest merge coefficient. Ties go to the input whose
-files have the smallest hash, so the choice does not depend on the order of the inputs.
+fine-tuned from. Without a preferred folder, the files come from the input with the largest merge coefficient. Ties go
+to the input whose files have the smallest hash, so the choice does not depend on the order of the inputs.
 
 A malicious folder could try to leak a private file into the output or to fill the disk. Therefore:
 
 - Only regular files are copied, and only of the types that model loaders such as transformers read.
-- A symlink must point into the checkpoint's own folder. In the Hugging Face cache, it may also point into the model's
-  `blobs` folder, where the cache keeps the actual files.
+- A symlink must point into the checkpoint's own folder. In the Hugging Face cache, a symlink may also point into the
+  model's `blobs` folder, where the cache keeps the actual files.
 - `MAX_FILES`, `MAX_FILE_BYTES` and `MAX_BYTES` limit how much is copied.
 """
 
@@ -53,7 +53,7 @@ TOKENIZERS = re.compile(r".*\.model\.v[0-9a-z]+", re.IGNORECASE)
 MODEL_CONFIG = re.compile(r".*config.*\.json|params\.json")
 """Matches the config files that mark a folder as a published model.
 
-Nothing is copied from a folder without such a file, because its text files could be private notes.
+Nothing is copied from a folder without such a file, because the text files in that folder could be private notes.
 """
 README = re.compile(r"(readme|model_?card)(\..*)?", re.IGNORECASE)
 TRAINING_STATE = re.compile(
@@ -79,7 +79,7 @@ OVER_TOTAL_LIMIT = f"over the limit of {MAX_FILES} files or {MAX_BYTES >> 20} Mi
 TOO_DEEP = f"nested more than {MAX_DEPTH} folders deep"
 UNREADABLE = "cannot be read"
 TOO_MANY_ENTRIES = f"not scanned: more than {MAX_ENTRIES} entries"
-NO_SOURCE = "the base has no config to go with it"
+NO_SOURCE = "the base model has no config file, so nothing is copied"
 SINGLE_FILE_OUTPUT = "the output is a single file"
 
 
@@ -133,7 +133,7 @@ class AuxFolder:
     files: Mapping[str, AuxFile] = field(default_factory=dict)
     """The files that can be copied, by relative path."""
     skipped: Mapping[str, str] = field(default_factory=dict)
-    """Maps the relative path of each file or subfolder that cannot be copied to the reason."""
+    """The reason why each remaining file or subfolder cannot be copied, by relative path."""
 
     @cached_property
     def digest(self) -> bytes:
@@ -161,7 +161,7 @@ class AuxSelection:
     differing: tuple[str, ...] = ()
     """Names of the copied files that exist with different contents in another input or in the base."""
     skipped: Mapping[Path, Mapping[str, str]] = field(default_factory=dict)
-    """For each scanned folder, maps the relative path of each entry that is not copied to the reason."""
+    """The reason why each skipped entry is not copied, by scanned folder and then by relative path."""
 
     @property
     def files(self) -> Mapping[str, AuxFile]:
@@ -184,9 +184,9 @@ def select_aux_files(
     Args:
         candidates: The merge coefficient and auxiliary files of each input. The input with the largest coefficient is
             chosen. Ties go to the smallest `AuxFolder.digest`.
-        preferred: A folder that takes precedence over the candidates, unless it has no files to copy.
-        base: The base model's files. They are used only to report which of them differ from the chosen files or are
-            not copied. To copy them, also pass them as `preferred`.
+        preferred: A folder that is chosen instead of any candidate, provided that this folder has files to copy.
+        base: The base model's files. This argument is used only to report which base files are not copied, or differ
+            from the copied files. To copy the base's files, also pass them as `preferred`.
         single_file: Whether the output is a single file, in which case nothing is copied.
     """
     ranked = [(-weight, aux.digest, os.fsencode(aux.folder), aux) for weight, aux in candidates if aux.files]
@@ -248,8 +248,8 @@ def find_aux_files(checkpoint: Checkpoint) -> AuxFolder | None:
     """Scan a checkpoint's folder for auxiliary files.
 
     Returns:
-        The scan result, or None if the checkpoint was given as a file. Its folder is then not scanned, because the
-        other files there could be unrelated and private.
+        The scan result, or None if the checkpoint was given as a file. The folder around such a file is not scanned,
+        because its other files could be unrelated and private.
     """
     if not checkpoint.path.is_dir():
         return None
@@ -360,8 +360,8 @@ def _find_cache_blobs(root: Path) -> list[Path]:
 
     Files in `models--*/snapshots/*` are symlinks into `models--*/blobs`, so links into that folder must be allowed.
 
-    Symlinks in the returned path are deliberately not resolved. Otherwise, an attacker could make `blobs` a symlink to
-    a private folder, and links into that private folder would be allowed.
+    Symlinks in the returned path are deliberately not resolved. If they were, an attacker could make `blobs` a symlink
+    to a private folder, and links into that private folder would be allowed.
     """
     return [
         folder.parent / "blobs"

@@ -70,7 +70,7 @@ def update_config(
 ) -> tuple[bytes, tuple[ConfigChange, ...]]:
     """Correct `dtype`, `tie_word_embeddings`, `vocab_size` and `num_labels` in a config.
 
-    If the config names a dtype that no tensor has, that dtype is replaced by the one that takes up the most bytes in
+    If the config names a dtype that no tensor has, that name is replaced by the dtype that takes up the most bytes in
     `tensors`. `num_labels` is updated only if the merge added or removed a classifier head.
 
     Args:
@@ -100,8 +100,9 @@ def update_config(
         text = DTYPE.sub(lambda m: change("dtype", m, m[2] if m[2] in sizes else dominant), text)
     tied = _infer_tied([tensor.name for tensor in tensors], are_same, input_configs, added_or_removed)
     if tied is not None:
-        # If the merge added or removed the LM head, the config needs the key, as its default varies by architecture.
-        # A missing key is inserted with the wrong value, so that `TIED.sub` below corrects it and records a change.
+        # The default of `tie_word_embeddings` varies by architecture, so the config must state the value if the merge
+        # added or removed the LM head. A missing key is deliberately inserted with the wrong value, so that `TIED.sub`
+        # below corrects the value and records a change.
         if any(map(HEAD.fullmatch, added_or_removed)) and TIED.search(text) is None:
             opposite = b"false" if tied == b"true" else b"true"
             text = OBJECT_START.sub(rb'\1"tie_word_embeddings": ' + opposite + b", ", text)
@@ -144,8 +145,8 @@ def _infer_tied(
     """Return the correct JSON value of `tie_word_embeddings`, or None if it cannot be determined.
 
     The value is false if the LM head differs from the embedding. It is true if the merge removed the head, because a
-    loader would otherwise initialize a head at random. In other cases, the value of the input configs is used if they
-    agree.
+    loader would otherwise initialize a head at random. In other cases, the value comes from the input configs,
+    provided that they agree with each other.
     """
     heads = [name for name in names if HEAD.fullmatch(name)]
     embeddings = [name for name in names if EMBEDDING.fullmatch(name)]

@@ -30,7 +30,8 @@ COMPILE_MARKER = "_orig_mod."
 MAX_WRAPPERS, MAX_PARTS = 4, 16
 """`MAX_WRAPPERS` is the largest number of consecutive wrapper prefixes that are recognized in one name.
 
-`MAX_PARTS` limits how many rules, such as "replace `model.module.` with `model.`", are inferred for one checkpoint.
+`MAX_PARTS` is the largest number of renaming rules that `strip_nested_wrappers` infers for one checkpoint. An example
+of a rule is "replace the prefix `model.module.` with `model.`".
 """
 LEGACY_SUFFIXES = (
     (".LayerNorm.gamma", ".LayerNorm.weight"),
@@ -60,7 +61,7 @@ def compile_patterns(patterns: Iterable[str]) -> re.Pattern[str]:
 
 @dataclass(frozen=True)
 class Renaming:
-    """How a checkpoint's tensors were renamed: the prefix `old` became `new`. It is falsy if nothing changed."""
+    """How a checkpoint's tensors were renamed: the prefix `old` became `new`. Falsy if no name changed."""
 
     old: str = ""
     new: str = ""
@@ -99,7 +100,7 @@ def align_prefixes(checkpoints: Sequence[Checkpoint]) -> list[TensorTable]:
 
 
 def rename_to_match(checkpoint: Checkpoint, known: Collection[str], suffixes: Sequence[str] = ()) -> TensorTable:
-    """Replace a checkpoint's wrapper prefix if that makes more of its names match `known`.
+    """Replace a checkpoint's wrapper prefix if that makes more of the checkpoint's names match `known`.
 
     Args:
         checkpoint: The checkpoint to rename.
@@ -144,7 +145,8 @@ def strip_nested_wrappers(tables: Sequence[TensorTable], references: Sequence[Te
         for name_map in name_maps
     ]
     # Extend each replacement to the table's other names. If `model.module.w` became `model.w`, then `model.module.b`
-    # becomes `model.b`, even if no reference has that name. If the tables disagree on such a new name, it is not used.
+    # becomes `model.b`, even if no reference has that name. If two tables would give `model.module.b` different names,
+    # it keeps its old name in all tables.
     proposals: dict[str, set[str]] = {}
     for name_map, replacements in zip(name_maps, all_replacements, strict=True):
         parts = [part for part, _ in replacements.most_common(MAX_PARTS) if part[0]]
@@ -169,7 +171,7 @@ def _shorten(name: str, shortest: Mapping[str, str]) -> str:
     """Return the shortest known name that differs from `name` only by wrappers.
 
     `shortest` maps a name without its wrappers to the shortest known form of that name. If the only difference is one
-    of the `AMBIGUOUS_PREFIXES`, `name` is kept: in `net.w`, `net` may be a real submodule.
+    of the `AMBIGUOUS_PREFIXES`, return `name` unchanged: in `net.w`, `net` may be a real submodule.
     """
     other = shortest.get(_strip_all_wrappers(name), name)
     return name if "".join(_strip_common_suffix(name, other)) in AMBIGUOUS_PREFIXES else other
@@ -194,7 +196,7 @@ def unify_names(tables: Sequence[TensorTable], *, disjoint: bool = False) -> lis
     Args:
         tables: The tables of all inputs.
         disjoint: Whether the inputs are meant to hold different parts of a model. If so, no backbone prefix is added,
-            because their names are not supposed to match.
+            because the tensor names of such inputs are not supposed to match.
     """
     if all(table.tensors.keys() == tables[0].tensors.keys() for table in tables[1:]):
         return [*tables]
@@ -206,7 +208,7 @@ def unify_names(tables: Sequence[TensorTable], *, disjoint: bool = False) -> lis
 def _add_backbone_prefix(tables: Sequence[TensorTable]) -> Sequence[TensorTable]:
     """If one table holds a complete model (`bert.w`) and others only its backbone (`w`), add the missing prefix.
 
-    The tables are tried as the complete model from largest to smallest, so their order does not affect the result.
+    Each table is tried as the complete model, starting with the largest, so the input order does not affect the result.
     """
     name_sets = sorted({frozenset(table.tensors) for table in tables}, key=lambda names: (-len(names), sorted(names)))
     for whole in name_sets:
@@ -298,7 +300,7 @@ def _strip_wrappers(name: str) -> str:
 
 
 def _replace_prefix(name: str, old: str, new: str, known: Collection[str]) -> str:
-    """Replace the prefix `old` with `new`. Also drop `COMPILE_MARKER`, unless `known` has the new name with it."""
+    """Replace the prefix `old` with `new`. Also drop `COMPILE_MARKER`, unless the name in `known` contains it."""
     if not name.startswith(old) or (not old and name in known):
         return name
     rest = name[len(old) :]

@@ -1,7 +1,8 @@
 """Give tied and pruned weights the same form in all inputs of a merge.
 
-A *tied* weight has several names, as when an LM head shares the embedding matrix. `torch.save` stores it under each
-name, but safetensors files store it under only one. A *pruned* weight is stored as two tensors, its values and a mask.
+A *tied* weight has several names, as when an LM head shares the embedding matrix. `torch.save` stores the weight
+under each name, but safetensors files use only one of the names. A *pruned* weight is stored as two tensors: the values
+and a mask.
 
 Both cases are detected from tensor names and data, never from the file format, so that the format of an input cannot
 affect the result. A *table* (`TensorTable`) holds the tensors of one checkpoint by name.
@@ -27,7 +28,7 @@ VALUES_SUFFIX, MASK_SUFFIX = "_orig", "_mask"
 MAX_TIEABLE = 32
 """Tied weights are not detected if more than this many tensors are named like an embedding or an LM head.
 
-Detection compares every pair of these tensors, so it would be slow.
+Detection compares every pair of these tensors, so it would be too slow for more of them.
 """
 
 
@@ -55,7 +56,7 @@ def _has_submodel(table: TensorTable, name: str) -> bool:
     """Return whether the table has any tensor of the submodel that `name` belongs to.
 
     For example, `teacher.lm_head.weight` belongs to the submodel `teacher.`. A checkpoint that holds only a student
-    model must not be given that name, even if other checkpoints tie the teacher's head to the student's embedding.
+    model must not get this tensor, even if other checkpoints tie the teacher's head to the student's embedding.
     """
     prefix = ".".join([*name.split(".")[:-2], ""])
     return any(other.startswith(prefix) for other in table.tensors)

@@ -1,12 +1,12 @@
 """Align the rows of embeddings and LM heads by token, for merging models with different vocabularies.
 
 The output uses the token ids of one *reference* vocabulary. Normally this is the vocabulary of the *base*, the model
-that the inputs were fine-tuned from. Without a base, it is the input vocabulary with the smallest hash, so that the
-input order does not matter. In `union` mode, tokens that an input has but the reference lacks are appended to the
-output vocabulary. A checkpoint that lacks a token does not contribute to that token's row.
+that the inputs were fine-tuned from. Without a base, the reference is the input vocabulary with the smallest hash, so
+that the input order does not matter. In `union` mode, tokens that an input has but the reference lacks are appended to
+the output vocabulary. A checkpoint that lacks a token does not contribute to that token's row.
 
-An embedding can have more rows than there are tokens. These *padding* rows have no token by which to match them. They
-are merged by row number among the checkpoints that have the reference vocabulary, and dropped from all others.
+An embedding can have more rows than there are tokens. These *padding* rows cannot be matched by token. The padding
+rows of checkpoints with the reference vocabulary are merged by row number. Those of other checkpoints are dropped.
 
 The functions work on *tables*, each of which holds the tensors of one checkpoint by name. Rows are reordered as they
 are read, one *tile* (a contiguous range of elements) at a time, so no tensor is copied in full.
@@ -37,7 +37,7 @@ MISSING = -1
 LAYER_OR_POSITION = re.compile(r"(^|\.)\d+\.|pos|wpe")
 """Matches the names of tensors in numbered layers, and of position embeddings.
 
-Their rows never stand for tokens, even if their number happens to equal the vocabulary size.
+The rows of such a tensor never stand for tokens, even if the number of rows happens to equal the vocabulary size.
 """
 
 
@@ -46,12 +46,12 @@ class AlignedTensor(TensorView):
     """A view of a tensor with its rows in output order. Rows that the tensor lacks read as zeros."""
 
     has_row: npt.NDArray[np.bool_] = field(compare=False, repr=False)
-    """For each output row, whether the stored tensor has it."""
+    """For each output row, whether the stored tensor has that row."""
 
 
 @dataclass(frozen=True)
 class RowRun:
-    """A range of a tensor's elements in which each checkpoint has either all of the rows or none of them."""
+    """A range of a tensor's elements (`tile`). Each checkpoint has either all rows in the range or none of them."""
 
     tile: Tile
     sources: tuple[int, ...]
@@ -72,7 +72,7 @@ class AlignmentReport:
     added: tuple[str, ...]
     """The tokens appended to the reference vocabulary in `union` mode."""
     dropped: Mapping[str, tuple[str, ...]]
-    """For each checkpoint path, its tokens that are absent from the output."""
+    """The tokens of each checkpoint that are absent from the output, by checkpoint path."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,8 +95,8 @@ class VocabAlignment:
     def reference(self) -> Vocabulary:
         """The vocabulary whose token ids the output uses.
 
-        In `union` mode, a vocabulary that already has all tokens is chosen if there is one, even over the base's. The
-        output can then use that vocabulary's tokenizer files unchanged.
+        In `union` mode, if one vocabulary already contains the tokens of all others, it is chosen even if it is not the
+        base's. The output can then use that vocabulary's tokenizer files unchanged.
         """
         inputs = sorted(self.inputs, key=lambda vocabulary: (vocabulary.digest, str(vocabulary.path)))
         ranked = inputs if self.base is None else [self.base, *inputs]
@@ -153,7 +153,7 @@ class VocabAlignment:
             The aligned tables, the aligned base, and a report.
 
         Raises:
-            CheckpointError: If there is no embedding or head, or one has too few rows for its tokenizer.
+            CheckpointError: If there is no embedding or head, or if such a tensor has too few rows for its tokenizer.
         """
         pairs = list(zip(tables, self.inputs, strict=True))
         if base is not None and self.base is not None:
@@ -207,7 +207,7 @@ class VocabAlignment:
         rows = np.full(num_rows, MISSING, np.int64)
         if vocabulary.digest == self.reference.digest:
             rows[: min(height, num_rows)] = np.arange(min(height, num_rows))
-            # The reference's first padding rows now belong to the appended tokens, which this checkpoint lacks.
+            # Appended tokens take over the ids of the first padding rows. This checkpoint lacks these tokens.
             rows[self.reference.num_ids :][: len(self.tokens) - len(self.reference.tokens)] = MISSING
             return rows
         for token, token_id in self.tokens.items():
@@ -240,7 +240,8 @@ def _find_vocab_sized(table: TensorTable, vocabulary: Vocabulary, known: set[str
     floats = {name: t for name, t in table.tensors.items() if t.dtype.kind == "float" and t.shape}
     matrices = [t for name, t in floats.items() if name in known or name.endswith(".embeddings.weight")]
     heights = {t.shape[0] for t in matrices if t.shape[0] >= vocabulary.num_ids}
-    # A row count that is also some layer's column count could be the hidden size, so do not match tensors by it.
+    # Ignore a row count that is also some layer's column count. It could be the hidden size, which many unrelated
+    # tensors have as their row count too.
     heights -= {width for t in floats.values() if not _is_row_vector(t) for width in t.shape[1:]}
     return [
         name
@@ -309,7 +310,7 @@ class RowCoverage:
     row_elements: int
 
     def iter_runs(self, tile: Tile) -> Iterator[RowRun]:
-        """Split a tile into runs. A new run starts where a row is not in the same checkpoints as the previous row."""
+        """Split a tile into runs. A new run starts wherever the set of checkpoints that have the row changes."""
         first, end = tile.start // self.row_elements, tile.start + tile.count
         last = -(-end // self.row_elements)
         flags = np.array([has_row[first:last] for has_row in (*self.sources, *self._base_masks)])
@@ -333,7 +334,7 @@ class RowCoverage:
 
 
 def compute_row_coverage(sources: Sequence[Tensor], base: Tensor | None) -> RowCoverage | None:
-    """Return which tensors have which rows, or None in the usual case that all of them have every row."""
+    """Return which tensors have which rows, or None in the usual case that every tensor has every row."""
     bases = [] if base is None else [base]
     if not any(isinstance(tensor, AlignedTensor) and not tensor.has_row.all() for tensor in (*sources, *bases)):
         return None

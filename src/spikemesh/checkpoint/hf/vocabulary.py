@@ -3,8 +3,8 @@
 If two models have different tokenizers, the same embedding row can represent different tokens. A merge then needs both
 vocabularies to find the rows that represent the same token.
 
-A tokenizer has *regular* tokens, which it learned from text, and *added* tokens, such as `<|im_start|>`, which it lists
-separately.
+A tokenizer has *regular* tokens, which were learned from text, and *added* tokens, such as `<|im_start|>`, which are
+listed separately in its files.
 """
 
 from __future__ import annotations
@@ -81,12 +81,13 @@ def load_vocabulary(copies: Sequence[Checkpoint]) -> Vocabulary:
     if not by_digest:
         raise CheckpointError(
             f"--vocab aligns rows by token, but there is no {TOKENIZER_JSON}, {VOCAB_JSON} or {VOCAB_TXT} next to "
-            f"{copies[0].path}. Copy the model's tokenizer there."
+            f"{copies[0].path}. Copy the model's tokenizer files next to the weights."
         )
     if len(by_digest) > 1:
         first, second = sorted(str(vocabulary.path) for vocabulary in by_digest.values())[:2]
         raise CheckpointError(
-            f"{first} and {second} differ but belong to identical checkpoints. Remove one of these inputs."
+            f"{first} and {second} differ, but their checkpoints have identical tensors. Pass only one of the "
+            "two checkpoints."
         )
     return next(iter(by_digest.values()))
 
@@ -95,7 +96,7 @@ def load_vocabulary(copies: Sequence[Checkpoint]) -> Vocabulary:
 class TokenConflicts:
     """Token ids that stand for different tokens in different inputs.
 
-    Unless a merge aligns the embedding rows by token, it mixes unrelated tokens in these rows.
+    Unless a merge aligns the embedding rows by token, the merge mixes unrelated tokens in the rows with these ids.
     """
 
     num_rows: int
@@ -105,7 +106,7 @@ class TokenConflicts:
 
 
 def find_token_conflicts(checkpoints: Sequence[Checkpoint]) -> TokenConflicts | None:
-    """Find ids that map to different tokens. Return None if there are none, or if a tokenizer cannot be parsed."""
+    """Find ids that map to different tokens. Return None if no ids do, or if a tokenizer cannot be parsed."""
     folders = {one.files[0].path.parent for one in checkpoints if one.files}
     tokens_by_id: dict[int, dict[str, str]] = {}
     # The caller uses the result only for a warning, so an unreadable tokenizer must not stop the merge.
@@ -180,8 +181,8 @@ def _build_added_entries(
     replaced = next((token for token in new_tokens if token in model or token not in definitions), None)
     if replaced is not None:
         raise CheckpointError(
-            f"One tokenizer replaced {replaced[:50]!r} with an added token while another still uses it, so a union "
-            "cannot contain both. Use --vocab base to keep a single vocabulary."
+            f"One tokenizer replaced {replaced[:50]!r} with an added token, but another still uses {replaced[:50]!r}. "
+            "A union cannot contain both tokens. Use --vocab base to keep a single vocabulary."
         )
     return [{**definitions[token], "id": token_id} for token, token_id in new_tokens.items()]
 

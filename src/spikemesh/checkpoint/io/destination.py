@@ -37,18 +37,18 @@ REPLACEABLE_TEXT_FILES = re.compile(
 )
 """Matches the config and tokenizer files that `--force` may delete.
 
-Any other text file could be the user's notes, so it may be deleted only if the output has a file of the same name.
+Other text files could be the user's notes. Such a file may be deleted only if the output has one of the same name.
 """
 SAME_MODEL_STEMS = re.compile(
     rf"({'|'.join(STEMS)})(\.(fp16|bf16|fp32|f16|f32|non_ema|ema|\d\d))?"
     r"|open_clip_pytorch_model|openvino_model|(v|value|reward)_head|mm_projector|learned_embeds|gptq_model.*"
 )
-"""Matches the stems of weight files that are assumed to belong to the same model if they share a folder.
+"""Matches common stems. All weight files in a folder that have one of these stems count as parts of one model.
 
 A model's folder often holds its weights in several dtypes (`model.fp16`) or formats, and extra heads (`value_head`).
 """
 SPARE_BYTES = 16 << 20
-"""The disk space that must remain free after writing. If the output is smaller than this, its size is the margin."""
+"""The disk space that must remain free after writing. A smaller output needs only its own size as a margin."""
 
 
 def check_destination(out: Path, *, force: bool, shard_bytes: int | None = None) -> None:
@@ -66,7 +66,9 @@ def check_destination(out: Path, *, force: bool, shard_bytes: int | None = None)
         raise CheckpointError(f"{out} is not a valid output name. Choose a name for a file or a folder.")
     check_output_suffix(out)
     if shard_bytes is not None and is_single_file(out):
-        raise CheckpointError(f"{out} is a single file, but shards need a folder. Remove {SUFFIX} or --shard-size.")
+        raise CheckpointError(
+            f"{out} is a single file, but shards need a folder. Remove {SUFFIX} from the name, or omit --shard-size."
+        )
     with os_errors("writing", out):
         if not out.parent.is_dir():
             raise CheckpointError(f"The folder {out.parent} does not exist. Create it, or choose another output path.")
@@ -82,8 +84,8 @@ def check_destination(out: Path, *, force: bool, shard_bytes: int | None = None)
 def check_replaceable(out: Path, new_names: Collection[str] | None) -> None:
     """Check that replacing the folder `out` would delete nothing but a single checkpoint.
 
-    With `--force`, a mistyped output path could delete an unrelated folder. Therefore only top-level weight, index,
-    config, tokenizer and license files may be deleted. Any other file must have a same-named replacement in the output.
+    With `--force`, a mistyped output path could delete an unrelated folder. A file may therefore be deleted only if it
+    is a top-level weight, index, config, tokenizer or license file, or if the output has a file of the same name.
 
     Args:
         out: The output path. The check passes if this path is missing, a file or a symlink.
@@ -117,7 +119,7 @@ def _require_same_kind(out: Path, names: Collection[str], new_names: Collection[
     is_adapter = any(map(_is_adapter_file, new_names))
     for name in names:
         if _has_weight_suffix(name) and _is_adapter_file(name) != is_adapter:
-            kind = "an adapter, because no --base was given" if is_adapter else "a full model"
+            kind = "an adapter (without --base, the output is an adapter)" if is_adapter else "a full model"
             raise CheckpointError(f"--force would replace {out / name} with {kind}. Choose another name.")
 
 
@@ -139,7 +141,7 @@ def _walk_names(folder: Path, prefix: str = "") -> Iterator[str]:
 
 
 def _find_distinct_checkpoints(names: Collection[str]) -> list[str]:
-    """If the files `names` seem to belong to several models, return one weight file of each. Otherwise return []."""
+    """If the files `names` seem to belong to several models, return one weight file per model, or else []."""
     weights = [name for name in sorted(filter(_is_checkpoint_file, names)) if _has_weight_suffix(name)]
     standard = [name for name in weights if SAME_MODEL_STEMS.fullmatch(parse_stem(name))]
     custom = {(parse_stem(name), Path(name).suffix): name for name in reversed(weights) if name not in standard}
@@ -150,8 +152,8 @@ def _find_distinct_checkpoints(names: Collection[str]) -> list[str]:
 def _can_remove(name: str, new_names: Collection[str] | None) -> bool:
     """Return whether `--force` may delete the existing file `name`.
 
-    If `new_names` is None, the output's files are not known yet. Then also return True for every type of file that a
-    merge can copy into its output. The check is repeated once the names are known.
+    If `new_names` is None, the output's files are not known yet. In that case, also return True for every type of file
+    that a merge can copy, because the output might replace that file. The writer checks again once it knows the names.
     """
     basename = name.rsplit("/", 1)[-1]
     if new_names is None:
@@ -176,7 +178,7 @@ def _is_checkpoint_file(name: str) -> bool:
 
 
 def _require_no_conflicts(out: Path) -> None:
-    """Refuse to write a single file next to an adapter config, index or shard that loaders would combine with it."""
+    """Refuse to write `out` next to an adapter config, index or shard that loaders would combine with `out`."""
     stem = parse_stem(out.name)
     if _is_adapter_file(out.name) and path_exists(out.with_name("adapter_config.json")):
         raise CheckpointError(f"{out} is reserved for an adapter's weights. Choose another name, or write to a folder.")
@@ -188,8 +190,8 @@ def _require_no_conflicts(out: Path) -> None:
     if conflicts:
         raise CheckpointError(
             f"{out} would be next to {' and '.join(conflicts)} from another checkpoint of the same name, and loaders "
-            f"would mix them up. Delete those files, choose another name, or replace all of {out.parent} with "
-            "-o FOLDER --force."
+            "would mix up the two checkpoints. Delete the other checkpoint, choose another name, or replace the whole "
+            f"folder by passing -o {out.parent} --force."
         )
 
 

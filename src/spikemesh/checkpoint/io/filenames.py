@@ -34,8 +34,8 @@ def is_index(name: str) -> bool:
 def rank_index(name: str) -> tuple[int, bool, bool, str]:
     """Return a sort key that puts the best shard index of a folder first.
 
-    The order of `STEMS` decides first. Then an index without a variant beats one with a variant, and safetensors beats
-    `.bin`.
+    An index whose stem comes earlier in `STEMS` is better. For equal stems, an index without a variant is better than
+    one with a variant. If that is a tie too, safetensors is better than `.bin`.
     """
     match = INDEX.fullmatch(name)
     stem = match["stem"] if match is not None else None
@@ -71,8 +71,8 @@ def parse_stem(name: str) -> str:
 def choose_output_stem(names: Iterable[tuple[str, bool]]) -> str:
     """Choose the stem for the output's files.
 
-    The output keeps the inputs' stem if they all have the same one, and either it is a standard stem (see `STEMS`) or
-    all inputs were given as folders. Otherwise the stem is `model`.
+    If all inputs share a standard stem (see `STEMS`), the output keeps that stem. A shared nonstandard stem is kept
+    only if all inputs were given as folders. In every other case, the stem is `model`.
 
     Args:
         names: For each input, the name of its weight file or index, and whether the input was given as a folder.

@@ -1,4 +1,4 @@
-"""Hash the tensors of a checkpoint, independently of its file format.
+"""Hash the tensors of a checkpoint, independently of the file format.
 
 The hash is a tree with three levels:
 
@@ -42,8 +42,8 @@ CONTENT = HashKind("content", lambda data: blake3(data).digest())
 CHECKSUM = HashKind("checksum", xxh3_128_digest)
 """The checksum, which detects whether a merged file has changed since it was written.
 
-It is ten times as fast as the content hash, but it is not cryptographic. It does not need to be: it is stored in the
-file's own metadata, so an attacker who can edit the tensors could replace any kind of hash too.
+The checksum is ten times as fast as the content hash, but not cryptographic. A cryptographic hash would not be safer:
+the value is stored in the file's own metadata, so an attacker who can edit the tensors can replace the value too.
 """
 
 
@@ -113,7 +113,7 @@ def hash_sample(checkpoint: Checkpoint) -> bytes:
     """Hash the names, dtypes and shapes of all tensors, and a few kilobytes from the middle of the largest tensors.
 
     This costs only a few disk seeks. Different sample hashes prove that two checkpoints differ. Equal sample hashes do
-    not prove that they are the same.
+    not prove that the checkpoints are the same.
     """
     header = [[name, tensor.dtype.name, list(tensor.shape)] for name, tensor in checkpoint.tensors.items()]
     hasher = blake3(msgspec.json.encode(header))

@@ -62,8 +62,8 @@ def open_checkpoint(path: Path) -> Checkpoint:
     """Open a checkpoint for reading, without loading its tensors.
 
     Args:
-        path: A safetensors file, a PyTorch file, a shard index, or a folder that contains one of these. It can also be
-            the name of a model that has already been downloaded from the Hugging Face Hub.
+        path: A safetensors file, a PyTorch file, a shard index, or a folder that contains one of these. `path` can also
+            be the name of a model that has already been downloaded from the Hugging Face Hub.
 
     Returns:
         The open checkpoint. The caller must close it.
@@ -149,7 +149,7 @@ def _find_only_safetensors_file(folder: Path, names: Collection[str]) -> Path:
         found = ", ".join(files[:5]) or "no .safetensors file"
         raise CheckpointError(
             f"{folder}: expected {PREFERRED_NAMES[0]}, a shard index (*.index.json) or exactly one .safetensors file, "
-            f"found {found}. Pass the path of the file instead."
+            f"found {found}. Pass the path of the weight file instead of the folder."
         )
     return folder / files[0]
 

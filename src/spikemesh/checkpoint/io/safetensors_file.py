@@ -18,7 +18,7 @@ from spikemesh.files.os_errors import os_errors
 from spikemesh.kernels import ALL_DTYPES
 
 LENGTH_BYTES = 8
-"""A safetensors file starts with an integer of this many bytes, which gives the length of its JSON header."""
+"""A safetensors file starts with an integer of this many bytes, which is the length of the JSON header."""
 
 
 def open_safetensors(path: Path) -> Checkpoint:
@@ -42,7 +42,7 @@ def _read_header(path: Path, fd: int) -> tuple[dict[str, Tensor], dict[str, str]
         raise InvalidData(
             f"{path} is not a valid safetensors file ({error!s:.200}). Download or copy it again."
         ) from error
-    # The library has verified that the tensors follow the header without gaps, so their sizes give their offsets.
+    # The library has verified that the tensors follow the header without gaps, so the sizes give the offsets.
     offset = LENGTH_BYTES + int.from_bytes(os.pread(fd, LENGTH_BYTES, 0), "little")
     tensors = {}
     for name, dtype, shape in entries:

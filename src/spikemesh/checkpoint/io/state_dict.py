@@ -33,7 +33,7 @@ def open_state_dict(tensors: StateDict, name: str) -> Checkpoint:
 
     Args:
         tensors: The state dict. It must not be modified during the merge.
-        name: The label that replaces the file path in reports and errors.
+        name: The label that reports and errors show in place of a file path.
 
     Raises:
         ValueError: If a value is not an array or tensor with a supported dtype.
@@ -59,14 +59,14 @@ def _copy(data: Bytes, start: int, out: memoryview) -> None:
 
 
 class MemorySink:
-    """Collect the output of a merge in memory. It replaces `CheckpointWriter` when the output is a state dict."""
+    """Collect the output of a merge in memory. This class stands in for `CheckpointWriter` to build a state dict."""
 
     def __init__(self, outputs: Sequence[TensorInfo]) -> None:
         self._tensors = outputs
         self._data = {result.name: np.empty(result.size_bytes, np.uint8) for result in outputs}
 
     def get_page_offset(self, name: str, start: int) -> int:
-        """Return 0. `CheckpointWriter` uses this method to align buffers for disk writes, which is unnecessary here."""
+        """Return 0. Callers use this method to align their buffers for disk writes, but memory needs no alignment."""
         return 0
 
     def write(self, name: str, start: int, data: Bytes) -> None:

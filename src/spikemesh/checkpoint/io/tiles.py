@@ -53,7 +53,8 @@ class Buffers:
     def __call__(self, slot: int, size: int, *, page_offset: int = 0) -> Bytes:
         """Return a buffer of `size` bytes that starts `page_offset` bytes after a memory page boundary.
 
-        Writes that bypass the OS's cache (direct I/O) need the same page offset in memory as in the file.
+        For writes that bypass the OS's cache (direct I/O), the data must have the same offset from a page boundary in
+        memory as it will have in the file.
         """
         buffer = self._slots.get(slot)
         if buffer is None or len(buffer) < size + 2 * PAGE_BYTES:

@@ -47,8 +47,8 @@ RESERVED_NAME = "__metadata__"
 
 
 def open_torch(path: Path) -> Checkpoint:
-    """Open a file written by `torch.save`. Raise `InvalidData` if it has unsafe objects or unsupported tensors."""
-    if path.suffix == ".safetensors":  # torch.load would misread it as safetensors, because of the suffix.
+    """Open a file written by `torch.save`. Raise `InvalidData` if the file has unsafe or unsupported contents."""
+    if path.suffix == ".safetensors":  # With this suffix, torch.load would misread the file as safetensors.
         raise InvalidData(f"{path} is a PyTorch file with a .safetensors suffix. Rename it to end in .pt.")
     stamp = FileStamp.read(path)
     entry_sizes = _read_zip_entry_sizes(path, stamp.size)
@@ -56,7 +56,7 @@ def open_torch(path: Path) -> Checkpoint:
 
 
 def open_legacy_torch(path: Path) -> Checkpoint:
-    """Open a file written by PyTorch before 1.6. That format cannot be memory-mapped, so it is loaded in full."""
+    """Open a file written by PyTorch before 1.6. That format cannot be memory-mapped, so all of it is loaded."""
     stamp = FileStamp.read(path)
     return _build_checkpoint(path, stamp, _load(path, mmap=False), None)
 
@@ -107,8 +107,8 @@ def _build_checkpoint(path: Path, stamp: FileStamp, loaded: Any, entry_sizes: fr
             raise InvalidData(f"{path} has two tensors named {name[:200]!r} after nested keys are joined with dots.")
         else:
             tensors[name] = wrap_torch_tensor(path, name, value, stamp.size)
-            # Each storage should be one ZIP entry. If no entry has its size, the file misstates that size, and
-            # reading the memory-mapped tensor could run past the end of its entry.
+            # Each tensor storage should be one ZIP entry. If no entry has the size that the storage claims, the
+            # claimed size is wrong, and reading the memory-mapped tensor could run past the end of its entry.
             if entry_sizes is not None and value.untyped_storage().nbytes() not in entry_sizes:
                 raise InvalidData(f"{path} contains only part of tensor {name[:200]!r}. Download or copy it again.")
     return Checkpoint(
@@ -139,7 +139,7 @@ def _read_zip_entry_sizes(path: Path, size: int) -> frozenset[int]:
     for entry in entries:
         if entry.compress_type != zipfile.ZIP_STORED or entry.file_size > size:
             raise InvalidData(
-                f"{path}: expected uncompressed records as written by torch.save, but {entry.filename[:200]!r} "
+                f"{path}: expected uncompressed entries as written by torch.save, but {entry.filename[:200]!r} "
                 f"expands from {entry.compress_size} to {entry.file_size} bytes. If this is a ZIP archive of "
                 "checkpoints, extract it first."
             )
@@ -191,7 +191,7 @@ def wrap_torch_tensor(path: Path, name: str, tensor: TorchTensor, max_bytes: int
     if wrapped.size_bytes > max_bytes:
         raise InvalidData(
             f"{path} has {max_bytes} bytes, but its tensor {name[:200]!r} expands to {wrapped.size_bytes} bytes. Save "
-            "the tensor without expanding it."
+            "the tensor without calling expand() on it."
         )
     return wrapped
 

@@ -2,11 +2,11 @@
 
 Everything is written under a name that ends in `.unfinished`, and renamed when it is complete.
 
-An output that fits comfortably in RAM is written through the OS's page cache, so that it loads quickly afterwards.
-To save time, it is flushed to disk before the rename only if it replaces an existing checkpoint.
+An output that fits comfortably in RAM is written through the OS's page cache, so that the new checkpoint loads fast.
+Flushing is slow, so such an output is flushed to disk before the rename only if it replaces an existing checkpoint.
 
-A larger output would evict everything else from the page cache. It therefore bypasses the cache with *direct I/O*, if
-the file system supports that, and is always flushed before the rename.
+A larger output would evict everything else from the page cache. Such an output therefore bypasses the cache with
+*direct I/O*, if the file system supports that, and is always flushed before the rename.
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ class CheckpointWriter:
         out: A single file if it ends in `.safetensors`, otherwise a folder. Only a folder can hold shards and
             `aux_files`.
         tensors: The tensors to write, in file order.
-        placeholder: Dummy metadata that reserves space in the header. Its encoded size must equal that of the
+        placeholder: Dummy metadata that reserves space in the header. When encoded, it must be exactly as long as the
             metadata that is later passed to `finish`.
         shard_bytes: Maximum size of a shard, or None for a single weight file.
         stem: The start of the weight file names in a folder, such as `model` in `model.safetensors`.
@@ -182,9 +182,9 @@ class CheckpointWriter:
             offset += tensor.size_bytes
 
     def get_page_offset(self, name: str, start: int) -> int:
-        """Return the offset within a page of the file at which byte `start` of tensor `name` will be stored.
+        """Return the file offset of byte `start` of tensor `name`, modulo the page size.
 
-        `write` can use direct I/O only if its `data` starts at the same offset within a page of memory.
+        `write` can use direct I/O only if the memory address of its `data`, modulo the page size, equals this value.
         """
         return (self._locations[name].offset + start) % PAGE_BYTES
 
@@ -197,8 +197,8 @@ class CheckpointWriter:
     def finish(self, metadata: Mapping[str, str], aux_updates: Mapping[str, bytes] | None = None) -> None:
         """Write the headers and the shard index, and rename the output to its final path.
 
-        Before the rename, each weight file is reopened to check its header. If the output replaces an existing
-        checkpoint, it is also flushed to disk first, so that a crash cannot lose both versions.
+        Before the rename, each weight file is reopened to check its header. If an existing checkpoint will be replaced,
+        the new files are also flushed to disk first, so that a crash cannot lose both versions.
 
         Args:
             metadata: The safetensors metadata for each weight file.
@@ -226,7 +226,7 @@ class CheckpointWriter:
         self._close()
 
     def _copy_aux_files(self) -> None:
-        """Copy the auxiliary files. This is done first, so that an unreadable file is noticed before the merge runs."""
+        """Copy the auxiliary files. Doing so before the merge runs reveals an unreadable file early."""
         for name, aux_file in self._aux_files.items():
             target = self._temporary / name
             target.parent.mkdir(parents=True, exist_ok=True)
