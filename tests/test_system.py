@@ -172,6 +172,7 @@ def test_spikes_use_huge_pages_without_allocator_settings() -> None:
 
 WITHOUT_LINUX_CALLS = """
 import json, os, sys, time
+import spikemesh
 from spikemesh import system
 from spikemesh.__main__ import main
 
@@ -187,6 +188,9 @@ for sys.argv[1:] in json.loads(sys.argv[1]):
         main()
     except SystemExit as end:
         assert not end.code, sys.argv
+with spikemesh.join("run", bind="127.0.0.1:0", threads=1) as node:
+    node.wait()
+assert node.statistics().num_contributions == 1
 """
 
 
@@ -199,12 +203,10 @@ def test_commands_work_without_linux_only_calls(tmp_path: Path) -> None:
         ["verify", merged, *inputs],
         ["inspect", merged],
         ["init", folder, "--preset", "tiny", "--rounds", "1"],
-        ["join", folder, "--bind", "127.0.0.1:0", "--for", "1s"],
-        ["status", folder],
     ]
     command = [sys.executable, "-c", WITHOUT_LINUX_CALLS, json.dumps(commands, default=str)]
     environment = {**os.environ, "XDG_CACHE_HOME": str(tmp_path / "cache")}
-    result = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, env=environment)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, env=environment, cwd=tmp_path)
     assert result.returncode == 0, result.stderr
 
 

@@ -2,8 +2,10 @@
 
 A delta updates the flat vector of all trainable parameters. A *coordinate* is an index into that vector, and a *chunk*
 is a block of `CHUNK_COORDINATES` consecutive coordinates. A delta contains values for only some coordinates (the *sent*
-values). Each sent value is stored as a 4-bit *code*, which selects one of 16 fixed integers (the *levels* of a
-*codebook*). That level is multiplied by a *scale*, which a group of up to 64 values shares. See `quantizer` for more.
+values).
+
+The values are block-quantized: value = codebook[code] * scale. The *code* has 4 bits, and the *codebook* is a constant
+table of 16 integers, called *levels*. Up to 64 values share one *scale*, which is encoded in one byte. See `quantizer`.
 
 An encoded delta is a safetensors file with two byte arrays. "chunks" is a table with one entry per chunk. "sections"
 holds one *section* per chunk. A section has three parts, in this order: the codes of the chunk's sent values, the
@@ -64,7 +66,7 @@ class QuantizedDelta:
         num_coordinates: Length of the parameter vector.
         indices: Strictly ascending coordinates of the sent values [K].
         codes: The codebook index of each sent value [K].
-        scales: One scale byte for each group of up to 64 sent values within a chunk [G].
+        scales: The encoded scale of each group of up to 64 sent values within a chunk [G].
         codebook: The levels that the codes refer to.
     """
 

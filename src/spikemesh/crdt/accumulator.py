@@ -5,8 +5,8 @@ a block of `CHUNK_COORDINATES` consecutive coordinates. A *delta* is a sparse up
 fixed-point numbers, which are integers that count multiples of a small step. A *contribution* is a published delta plus
 an integer multiplier called `weight`. At each coordinate of the delta, `weight * value` is added to the accumulator.
 
-The sum cannot overflow, so the order of the additions does not matter. A weight is at most 2**12, and the magnitude of
-a value is below 2**27. The sum of up to 2**20 contributions therefore stays below 2**59.
+The sum cannot overflow, so the order of the additions does not matter. The multiplier is at most 2**12 (which stands
+for 1.0), and a value's magnitude is below 2**27. The sum of up to 2**20 contributions therefore stays below 2**59.
 
 See Hallberg and Adcroft 2014 (order-invariant fixed-point sums) and Sapio et al. 2019 (SwitchML, integer gradients).
 """
@@ -38,7 +38,7 @@ ChunkValues = npt.NDArray[np.int64]
 class Addend(Protocol):
     """A delta in any storage format that can be added to an accumulator.
 
-    The delta has one fixed-point value per coordinate. Each value's magnitude is below `2**FIXED_POINT_BITS`.
+    The delta's values are fixed-point numbers with magnitudes below `2**FIXED_POINT_BITS`.
     """
 
     @property

@@ -78,7 +78,7 @@ def mark_in_use(path: Path) -> Iterator[None]:
     """Lock a temporary file or folder during a long write, so that it is not removed as abandoned."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        # If locking is unsupported, `is_unused` cannot lock `path` either and returns False, so `path` is still kept.
+        # Ignoring an error is safe: on a file system without locks, nothing is ever removed as abandoned.
         with contextlib.suppress(OSError):
             lock_file(fd)
         yield

@@ -70,8 +70,8 @@ def _parse_metadata(metadata: Mapping[str, str]) -> ModelConfig:
     text = metadata.get(MODEL_KEY)
     if text is None:
         raise InvalidData(
-            f"the file's metadata has no model config under {MODEL_KEY!r}. spikemesh writes a config into its model "
-            "files, but into a merged file only if all inputs have the same config. Use a file from `spikemesh export`"
+            f"the file's metadata has no model config under {MODEL_KEY!r}. A merged file has a config only if all of "
+            "its inputs had the same one. Use a file from `spikemesh export`"
         )
     try:
         if len(text) > MAX_CONFIG_BYTES:

@@ -151,7 +151,7 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer |
 
 
 def _find_duplicate_shards(session: NodeSession, fingerprint: DatasetFingerprint, data_shard: str) -> Iterator[Path]:
-    """Yield the folders, next to this node's folder, of other running nodes with this node's run and data shard."""
+    """Yield the sibling folders in which a running node trains on the same data shard of the same run."""
     here, run_id = session.folder.path.absolute(), session.node.ledger.run_id.hex()
     for path in here.parent.glob("*/dataset.json"):
         other = RunFolder(path.parent)

@@ -64,8 +64,9 @@ def arctan_surrogate(distance: Tensor, surrogate_slope: float) -> Tensor:
 def _compute_distance(u: Tensor, threshold: Tensor, bursts: bool) -> Tensor:
     """Return the argument of the surrogate gradient: how far the potential `u` is from the threshold.
 
-    With bursts, the spike count grows with `u` over a whole range, taken to be [threshold, 3.5 * threshold]. The result
-    is then the distance from that range, so the surrogate gradient is constant within the range and falls off outside.
+    With bursts, a neuron fires at 1, 2 and 3 times the threshold. The result is then the distance from the interval
+    [threshold, 3.5 * threshold], which includes a margin beyond the last spike. The surrogate gradient is constant
+    within that interval and falls off outside it.
     """
     if not bursts:
         return u - threshold
@@ -75,7 +76,7 @@ def _compute_distance(u: Tensor, threshold: Tensor, bursts: bool) -> Tensor:
 class _Lif(torch.autograd.Function):
     """Reference implementation of `lif`. The backward pass treats the reset as a constant (Zenke & Vogels 2021).
 
-    The notation follows `lif_step`. g is the loss gradient of u, and ds, dx etc. are the loss gradients of s, x etc.:
+    The notation follows `lif_step`. Below, ds, dx, dbeta and dthreshold are loss gradients, and g is that of u:
 
     g[t] = ds[t] * surrogate(u[t] - threshold) + beta * (1 - s[t]) * g[t+1]
     dx[t] = g[t]

@@ -1,7 +1,7 @@
 """The store: one folder with everything that a node must keep across restarts. One process at a time can open it.
 
 - *Blobs* are large immutable byte strings named by their hash, such as weight updates.
-- *Records* are the signed statements that add an update to the model (contributions) or remove one.
+- *Records* are signed statements. A *contribution* adds an update to the model, and a *retraction* removes one.
 - The *accumulator* is the exact sum of the updates. It is saved in fixed-size slices (*chunks*). The IDs of the
   contributions in the sum are saved with it.
 - *Values* are small byte strings stored under a key.
@@ -127,7 +127,7 @@ class Store:
         """Store all `rows` in one transaction, skipping those whose ID is already stored.
 
         The caller must first put each contribution's weight update in `blobs`, so that a crash cannot leave a record
-        without its update. The caller may skip updates that the saved accumulator already includes.
+        without its update. An update need not be in `blobs` if the saved accumulator already includes it.
         """
         rows = list(rows)
         with self._database.transaction("adding records to") as connection:

@@ -104,8 +104,8 @@ class Trainer:
         self._runner, self._held_out = TBPTTRunner(text, train_config, seed=seed), held_out
         self._step = self._round_steps = 0
         self._progress = 0.0
-        # With `in_swarm`, AdamW uses `swarm_beta1`, which is tuned for training alongside other workers and helps most
-        # in the first round. We learn only after that round whether other workers exist, so assume that they do.
+        # AdamW can use a different beta1 when other workers train too (`in_swarm`), which matters most in the first
+        # round. We learn only after that round whether other workers exist, so assume that they do.
         self._optimizer.in_swarm = True
 
     @property
@@ -181,9 +181,11 @@ class Trainer:
         Args:
             num_authors: The expected number of workers in this round, including this one. The more workers there are,
                 the less each update counts.
-            staleness: How many rounds this worker fell behind the others during this round. A late update counts less.
-            is_alone: Whether no other worker has published recently. This can be True even if `num_authors` is above 1.
-                True turns off the options for training with others, such as `swarm_beta1` and `update_ema_gain`.
+            staleness: How much slower this worker was than the others. It is 2.0 if they each published three updates
+                during this one round. A stale update counts less.
+            is_alone: Whether no other worker has published recently. `num_authors` can still be above 1, because it
+                may count peers that have not published yet. A lone worker does not use the optimizer settings that
+                are meant for training with others.
 
         Raises:
             ValueError: If no step was taken in this round.

@@ -101,8 +101,8 @@ def update_config(
     tied = _infer_tied([tensor.name for tensor in tensors], are_same, input_configs, added_or_removed)
     if tied is not None:
         # The default of `tie_word_embeddings` varies by architecture, so the config must state the value if the merge
-        # added or removed the LM head. A missing key is deliberately inserted with the wrong value, so that `TIED.sub`
-        # below corrects the value and records a change.
+        # added or removed the LM head. If the key is missing, insert it with the wrong value. `TIED.sub` below then
+        # corrects the value and records the change.
         if any(map(HEAD.fullmatch, added_or_removed)) and TIED.search(text) is None:
             opposite = b"false" if tied == b"true" else b"true"
             text = OBJECT_START.sub(rb'\1"tie_word_embeddings": ' + opposite + b", ", text)

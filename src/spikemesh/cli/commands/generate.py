@@ -89,9 +89,9 @@ def generate(
     eval_data: Annotated[
         Path | None,
         typer.Option(
-            help="Also measure the model's loss on this dataset (a file or folder), in bits per byte. Training holds "
-            "out about 5% of a dataset for evaluation, and this option uses only that part, up to 200 kB. The loss is "
-            "measured without --datastore.",
+            help="Also measure the model's loss on this dataset (a file or folder), in bits per byte. Only about 5% "
+            "of the dataset is scored, up to 200 kB. If you trained on this dataset, that 5% was held out. The loss "
+            "is measured without --datastore.",
         ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per prompt.")] = False,

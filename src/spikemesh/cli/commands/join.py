@@ -133,8 +133,8 @@ def join(
         _option(
             NODE,
             "Gigabytes of recent weight updates to keep for peers to download. The node deletes older updates, but "
-            "first waits for a peer to confirm that it has merged them. During this wait, the updates can take up to "
-            "twice as much space. Default: 4.",
+            "first waits for a peer to confirm that it has merged them. Disk use can therefore reach twice this "
+            "value. Default: 4.",
             min=0,
             max=MAX_KEEP_GB,
         ),
@@ -143,9 +143,8 @@ def join(
         bool,
         _option(
             NODE,
-            "Let the node that created the run (the founder) replace its signing key. Pass this only if an error "
-            "message asks for it. The new key lacks the founder's extra rights, such as removing other volunteers' "
-            "updates. No command removes updates today.",
+            "Recover the node that created the run after an error that asks for this flag. The node continues as an "
+            "ordinary volunteer with a new identity.",
             "--give-up-founder",
         ),
     ] = False,

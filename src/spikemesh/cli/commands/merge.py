@@ -122,9 +122,8 @@ def merge(
         Path | None,
         _option(
             METHOD,
-            "Choose the positions at which zeros count in the mean. By default, zeros are skipped, so merging 4 and 0 "
-            "gives 4. At a chosen position, it gives 2. Pass a checkpoint with the same tensor names and shapes as "
-            "the inputs. Each nonzero value in that checkpoint marks a chosen position.",
+            "A checkpoint of masks that mark where zeros are real values. Normally zeros are skipped, so merging 4 "
+            "and 0 gives 4. Where the mask is nonzero, it gives 2. Each mask has the name and shape of its tensor.",
         ),
     ] = None,
     calibrate: Annotated[
@@ -188,7 +187,7 @@ def merge(
         _option(
             REPLAY,
             "Treat an input that is itself the output of a merge as an ordinary checkpoint. By default, such an input "
-            "is replaced by the original checkpoints that it was merged from.",
+            "is replaced by the original checkpoints that it was merged from, which must still be on disk.",
             "--no-expand",
         ),
     ] = False,

@@ -1,5 +1,6 @@
 // Python bindings of the kernels that compute a model's input currents: an embedding lookup fused with a causal
-// convolution. `mix` is the convolution kernel and `num_delays` is its length. See currents.hpp.
+// convolution. `mix` is the convolution filter and `num_delays` is its length. `history` holds the input tokens, and `u`
+// holds the resulting currents, with one row per channel and one column per (step, sequence) pair. See currents.hpp.
 #include <algorithm>
 #include <vector>
 
@@ -14,8 +15,8 @@ namespace {
 
 constexpr int64_t kThreadWork = 1 << 16;  // minimum channels * tokens per thread
 
-// Validates the tokens and converts them to table indices. A negative token is padding. It maps to the index
-// `num_values` (the vocabulary size), where the table holds zeros.
+// Validates the tokens and converts them to indices into a padded copy of the embedding table. A negative token is
+// padding. It maps to the index `num_values` (the vocabulary size), which is the copy's extra entry of zeros.
 std::vector<int32_t> to_table_indices(const In<int64_t>& history, int64_t num_values) {
     std::vector<int32_t> result(history.size());
     for (size_t i = 0; i < result.size(); ++i) {
