@@ -135,7 +135,10 @@ def command_lines(draw: Callable[..., Any]) -> CommandLine:
     parameters = SUBCOMMANDS[subcommand].params
     chosen = draw(st.lists(st.sampled_from(parameters), max_size=5, unique_by=id))
     needed = [one for one in parameters if one.required and one not in chosen]
-    for parameter in [*chosen, *(needed if draw(st.integers(0, 9)) else [])]:
+    chosen += needed if draw(st.integers(0, 9)) else []
+    # Positional arguments must keep their declared order, or a value would be checked against the wrong type.
+    positional = iter([one for one in parameters if one in chosen and one.param_type_name == "argument"])
+    for parameter in [next(positional) if one.param_type_name == "argument" else one for one in chosen]:
         if getattr(parameter, "is_flag", False):
             words.append(draw(st.sampled_from([*parameter.opts, *parameter.secondary_opts])))
             continue

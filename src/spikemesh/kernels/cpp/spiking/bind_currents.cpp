@@ -15,8 +15,8 @@ namespace {
 
 constexpr int64_t kThreadWork = 1 << 16;  // minimum channels * tokens per thread
 
-// Validates the tokens and converts them to indices into a padded copy of the embedding table. A negative token is
-// padding. It maps to the index `num_values` (the vocabulary size), which is the copy's extra entry of zeros.
+// Validates the tokens and converts them to indices into the lookup table of currents.hpp. A negative token is
+// padding. It maps to the index `num_values` (the vocabulary size), where that table holds zeros.
 std::vector<int32_t> to_table_indices(const In<int64_t>& history, int64_t num_values) {
     std::vector<int32_t> result(history.size());
     for (size_t i = 0; i < result.size(); ++i) {
