@@ -157,7 +157,7 @@ def parse_duration(text: str) -> float:
     parts = _DURATION_PART.findall(text)
     duration_s = sum(int(number) * SECONDS_PER_UNIT[unit] for number, unit in parts)
     if "".join(map("".join, parts)) != text or not 0 < duration_s <= MAX_DURATION_S:
-        raise ValueError(f"expected a duration such as 2h, 90m or 1h30m, of at most a year (366d), got {text!r:.80}")
+        raise ValueError(f"expected a duration such as 2h, 90m or 1h30m, from 1 minute to 366 days, got {text!r:.80}")
     return float(duration_s)
 
 
