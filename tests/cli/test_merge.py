@@ -195,7 +195,7 @@ def test_output_suffix_of_another_format_is_rejected(run: Run, files: Path) -> N
 def test_long_name_lists_are_truncated(run: Run, files: Path) -> None:
     write_safetensors(files / "c.safetensors", {f"c{i}": f32(i) for i in range(8)})
     _, stdout, _ = run("merge", "a.safetensors", "c.safetensors", "-o", "out.safetensors", "--disjoint")
-    assert "have them (10 of 10 tensors): c0, c1, c2, c3, c4 and 5 more." in stdout
+    assert "Kept 10 of 10 tensors although some inputs lack them: c0, c1, c2, c3, c4 and 5 more." in stdout
 
 
 def test_base_mask_from_and_no_expand(run: Run, files: Path) -> None:

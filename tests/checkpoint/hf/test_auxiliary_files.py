@@ -494,7 +494,7 @@ def test_single_file_is_not_written_next_to_shards(folder: Path) -> None:
     out = merge([folder / "a.safetensors"], out=folder / "M", shard_bytes=4).out
     before = read_folder(out)
     for _ in range(2):
-        with pytest.raises(CheckpointError, match=r"would be next to model.*loaders would mix them.*--force"):
+        with pytest.raises(CheckpointError, match=r"would be next to model.*loaders would mix up.*--force"):
             merge([folder / "a.safetensors"], out=out / "model.safetensors", force=True)
         assert read_folder(out) == before
         (out / "model.safetensors.index.json").unlink(missing_ok=True)
