@@ -28,6 +28,7 @@ CONFIGS: dict[str, ModelConfig] = {
         fast_weight_heads=2,
     ),
 }
+BLOCK_CONFIG = CONFIGS["burst"].replace(block_sparse=True, ascii=False)
 
 
 @pytest.fixture(scope="session", params=CONFIGS)

@@ -6,12 +6,13 @@
 - Copy head: raises the logits of bytes that followed earlier occurrences of the current context (`snn.copy_head`).
 - ASCII mode: bytes that are rare in ASCII text get fewer weights in the embedding and in the output head.
 
-A *population* is a layer of spiking neurons, and a *projection* is a weight matrix. A fixed random mask keeps most
-weights of a projection at zero. docs/findings.md reports how much each feature helps.
+A *population* is a layer of spiking neurons, and a *projection* is a weight matrix. Most weights of a projection stay
+zero. docs/findings.md reports how much each feature helps.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cached_property
@@ -123,8 +124,11 @@ class BurstConfig(ClassicConfig, frozen=True, kw_only=True):
         w_in, hidden = super()._build_block(block, stream, make_population)
         yield w_in
         if self.fast_weight_heads:  # `Graph` requires every projection that reads `stream` to come before `hidden`
-            fan_in = self._compute_fan_in(self.d_model)
-            yield Projection(name=f"{block}.w_memory", sources=(stream,), target=f"{block}.memory", fan_in=fan_in)
+            w_memory = self._make_projection(f"{block}.w_memory", {stream: self.d_model}, f"{block}.memory")
+            if self.block_sparse:  # the keys of one head compete, so a head must not straddle two groups
+                groups = math.gcd(self.num_groups, self.fast_weight_heads)
+                w_memory = replace(w_memory, num_groups=groups, fan_in=self.d_model // groups)
+            yield w_memory
         yield hidden
         if self.fast_weight_heads:
             yield make_population(name=f"{block}.memory", size=HEAD_DIM * self.fast_weight_heads, fast_weights=True)

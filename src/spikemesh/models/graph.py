@@ -4,8 +4,9 @@ The torch module, the inference engine, the initializer and the export to neurom
 `Graph`. The terms come from PyNN (Davison et al. 2009):
 
 - A *population* is a layer of spiking neurons, and a *current* is a real-valued input to such a layer.
-- A *projection* is a sparse weight matrix. A fixed random *mask* keeps most of its weights at zero.
-- A *synapse* is a weight that the mask leaves trainable. The *fan-in* of a row is its number of synapses.
+- A *projection* is a sparse weight matrix. It is either *masked*, with a fixed random mask that keeps most of its
+  weights at zero, or *block-sparse* (see `snn.BlockSparseLinear`).
+- A *synapse* is a trainable weight of a projection. The *fan-in* of a row is its number of synapses.
 
 To process a token, compute the residual stream and then run `Graph.parts` in order:
 
@@ -29,7 +30,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -38,7 +39,7 @@ from spikemesh.coordinates import TensorSpec
 from spikemesh.errors import InvalidData
 from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS
 from spikemesh.kernels.spiking.ngrams import LINE, WORD, context_length, lookup_rows
-from spikemesh.snn.connectivity import COPY_WINDOW, compute_delay_bounds
+from spikemesh.snn.connectivity import COPY_WINDOW, compute_delay_bounds, sample_permutation
 
 VOCAB_SIZE = 256
 """Tokens are bytes."""
@@ -115,10 +116,21 @@ class Projection:
     """Synapses per output. The readout neurons of `Graph.rare_bytes` have fewer."""
     gain: float = 1.0
     """Standard deviation of the output at initialization. For comparison, that of the embedding is 1."""
+    num_groups: int = 0
+    """The number of blocks of a block-sparse projection, or 0 for a masked one. See `Graph.get_block_indices`."""
 
     @property
     def weight_name(self) -> str:
         return f"{self.name}.weight"
+
+
+class BlockIndices(NamedTuple):
+    """Where the blocks lie in the dense matrix: `weight[g, i, o] = dense[rows[g, o], columns[g, i]]`."""
+
+    rows: npt.NDArray[np.int64]
+    """The outputs of each group [groups, outputs / groups]."""
+    columns: npt.NDArray[np.int64]
+    """The inputs of each group [groups, inputs / groups], as indices into the concatenated sources."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -218,11 +230,42 @@ class Graph:
                 _require(part.target in targets, f"no later part reads {part.target!r}, the target of {part.name}")
                 _require(part.target == STREAM or part.target not in driven, f"two projections target {part.target!r}")
                 _require(0 < part.fan_in <= self.shape(part)[1], f"{part.name} has a fan-in of {part.fan_in}")
+                self._check_groups(part)
                 driven.add(part.target)
         _require(READOUT in driven, f"no projection targets {READOUT!r}")
         max_match = 1 if self.copy_head is None else self.copy_head.max_match
         _require(0 < max_match <= MAX_COPY_LENGTH, f"the copy head's max_match must be in 1..{MAX_COPY_LENGTH}")
         _require(self.num_weights <= MAX_WEIGHTS, f"it has {self.num_weights} weights, more than {MAX_WEIGHTS}")
+
+    def _check_groups(self, projection: Projection) -> None:
+        name, groups = projection.name, projection.num_groups
+        _require(bool(groups) == self.is_block_sparse, "either all projections must be block-sparse, or none")
+        if groups:
+            outputs, inputs = self.shape(projection)
+            for size in (outputs, *(self.populations[source].size for source in projection.sources)):
+                _require(size % groups == 0, f"{name} cannot split {size} neurons into {groups} equal groups")
+            _require(projection.fan_in == inputs // groups, f"the fan-in of {name} must be {inputs // groups}")
+
+    @cached_property
+    def is_block_sparse(self) -> bool:
+        """Whether the projections are block-sparse instead of masked."""
+        return any(projection.num_groups for projection in self.projections.values())
+
+    def get_block_indices(self, projection: Projection) -> BlockIndices:
+        """Return where the blocks of a block-sparse projection lie in its dense matrix.
+
+        Each population has one shuffle, which all projections that read the population share. Group g reads the g-th
+        slice of every shuffled source. The outputs of a group are consecutive, except in the readout, where byte b is
+        in group b mod G. With consecutive bytes, all lowercase letters would depend on only two groups of neurons.
+        """
+        groups, offset, columns = projection.num_groups, 0, []
+        for name in projection.sources:
+            size = self.populations[name].size
+            columns.append(offset + sample_permutation(size, seed=self.mask_seed, name=name).reshape(groups, -1))
+            offset += size
+        outputs = np.arange(self.num_channels(projection.target))
+        rows = outputs.reshape(-1, groups).T if projection.target == READOUT else outputs.reshape(groups, -1)
+        return BlockIndices(rows, np.concatenate(columns, axis=1))
 
     @cached_property
     def populations(self) -> Mapping[str, Population]:
@@ -253,9 +296,19 @@ class Graph:
         return max([self.conv_size, copy_context, *ngram_lengths]) - 1
 
     @property
+    def num_layers(self) -> int:
+        """The number of residual blocks."""
+        return sum(projection.target == STREAM for projection in self.projections.values())
+
+    @property
     def num_weights(self) -> int:
         """The dense weight count: all tensor elements, including masked ones."""
         return sum(math.prod(shape) for shape in self.tensor_shapes.values())
+
+    @property
+    def num_parameters(self) -> int:
+        """The number of trainable parameters."""
+        return sum(math.prod(shape) for shape in self.compact_shapes.values())
 
     @property
     def embedding_name(self) -> str:
@@ -264,12 +317,13 @@ class Graph:
 
     @cached_property
     def fan_ins(self) -> Mapping[str, npt.NDArray[np.int64]]:
-        """The number of synapses in each row of each masked tensor, by tensor name."""
+        """The number of synapses in each row of each masked tensor, by tensor name. Blocks have no mask."""
         fan_ins = {
             name: self._compute_byte_fan_ins(projection.fan_in)
             if projection.target == READOUT
             else np.full(self.shape(projection)[0], projection.fan_in)
             for name, projection in self.projections.items()
+            if not projection.num_groups
         }
         if self.embedding_fan_out is not None:
             fan_ins[self.embedding_name] = self._compute_byte_fan_ins(self.embedding_fan_out)
@@ -282,7 +336,7 @@ class Graph:
 
     @cached_property
     def tensor_shapes(self) -> Mapping[str, tuple[int, ...]]:
-        """The shape of every tensor in a model file, by name."""
+        """The dense shape of every tensor, by name."""
         shapes: dict[str, tuple[int, ...]] = {
             self.embedding_name: (VOCAB_SIZE, self.d_model),
             "delay_mix": (self.conv_size, self.d_model),
@@ -297,13 +351,26 @@ class Graph:
             shapes |= {f"{name}.leak_logit": (population.size,), f"{name}.threshold": (population.size,)}
         return shapes | {name: self.shape(projection) for name, projection in self.projections.items()}
 
+    @cached_property
+    def compact_shapes(self) -> Mapping[str, tuple[int, ...]]:
+        """The shape of every tensor's trainable parameters, by name.
+
+        A masked matrix is the vector of its synapses in row-major order. A block-sparse matrix has the shape
+        [groups, inputs / groups, outputs / groups]. Other tensors have their dense shape.
+        """
+        shapes = {**self.tensor_shapes, **{name: (int(counts.sum()),) for name, counts in self.fan_ins.items()}}
+        for name, projection in self.projections.items():
+            if groups := projection.num_groups:
+                shapes[name] = groups, projection.fan_in, self.num_channels(projection.target) // groups
+        return shapes
+
     def tensor_specs(self) -> tuple[TensorSpec, ...]:
         """Return the layout of the flat parameter vector: tensors in name order, counting only unmasked weights."""
         return tuple(
-            TensorSpec(name, shape, int(self.fan_ins[name].sum()), True)
+            TensorSpec(name, self.tensor_shapes[name], math.prod(shape), True)
             if name in self.fan_ins
             else TensorSpec(name, shape, math.prod(shape), False)
-            for name, shape in sorted(self.tensor_shapes.items())
+            for name, shape in sorted(self.compact_shapes.items())
         )
 
     def validate_tensors(self, tensors: Mapping[str, npt.NDArray[Any]]) -> None:

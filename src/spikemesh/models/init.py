@@ -1,7 +1,7 @@
 """Data-dependent weight initialization for spiking models.
 
-A *population* is a layer of spiking neurons, and a *current* is its real-valued input. A *projection* is a weight
-matrix with a fixed random mask, and its unmasked weights are *synapses*. Layers are initialized in order on a sample of
+A *population* is a layer of spiking neurons, and a *current* is its real-valued input. A *projection* is a sparse
+weight matrix, and its trainable weights are *synapses*. Layers are initialized in order on a sample of
 real text, because each layer's input depends on the layers before it. Each layer takes three steps:
 
 1. Fluctuation-driven weights (Rossbroich, Gygax & Zenke 2022). Weights have zero mean, so that spikes are caused by
@@ -120,9 +120,10 @@ def write_initial_weights(
     Raises:
         ValueError: `seed` is outside 0..2**64-1, or `tokens` is not a non-empty array [B, L].
     """
-    num_synapses = sum(tensor.num_coordinates for tensor in config.graph.tensor_specs() if tensor.masked)
+    graph = config.graph
+    num_synapses = sum(math.prod(graph.compact_shapes[name]) for name in {*graph.projections, *graph.fan_ins})
     progress.begin("initializing weights", num_synapses, "synapses")
-    writer = WeightWriter(config.graph, sink, seed=seed, num_threads=num_threads, progress=progress)
+    writer = WeightWriter(graph, sink, seed=seed, num_threads=num_threads, progress=progress)
     _Initializer(writer, tokens, window or StdpWindow()).write()
 
 
@@ -248,7 +249,7 @@ class _Initializer:
                 calibrate_bursts(calibration, x, thresholds, spikes=spikes, first_neuron=rows.start, num_neurons=size)
             self.writer.put(f"{population.name}.threshold", rows.start, thresholds)
             if source is not None and incoming is not None:
-                self.writer.put(source[0].weight_name, rows.start * fan_in, incoming.weights[:, :fan_in])
+                self.writer.put_rows(source[0].weight_name, rows, incoming.weights[:, :fan_in])
         self.writer.put(f"{population.name}.leak_logit", 0, np.full(size, _logit(population.beta), np.float32))
         delayed = tuple(self._apply_delays(population, bits, calibration) for bits in spikes)
         return _RecordedSpikes(delayed, size, population.target_rate)
@@ -265,7 +266,7 @@ class _Initializer:
             ((rows, columns),) = self.writer.write_mask(name, tile)
             weights = self.writer.sample_normals(name, rows, fan_in, projection.gain / math.sqrt(fan_in * source.rate))
             weights[np.arange(rows.start, rows.stop) % HEAD_INPUTS == HEAD_INPUTS - 1] *= GATE_WEIGHT_SCALE
-            self.writer.put(name, rows.start * fan_in, weights)
+            self.writer.put_rows(name, rows, weights)
             currents = np.zeros((len(rows), self.tokens.size), np.float32)
             for k in range(fan_in):  # a fixed summation order keeps the result reproducible
                 currents += weights[:, k, None] * spikes[columns[:, k]]

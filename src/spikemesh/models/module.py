@@ -1,7 +1,7 @@
 """The PyTorch implementation of a model `Graph`: a byte-level spiking language model with one time step per token.
 
 A model consists of *populations* (layers of spiking neurons) and *projections* (weight matrices that multiply spikes).
-A fixed random *mask* keeps most weights of a projection at zero. The real-valued input of a population is its
+A projection either is block-sparse or has a fixed random *mask*. The real-valued input of a population is its
 *current*. The *readout* is a final layer of non-spiking neurons that produces the logits.
 
 There is no attention. Earlier tokens affect later ones only through a state of fixed size, so the model is causal by
@@ -19,24 +19,27 @@ their order in memory depends on the kernels in use (see `snn.memory_format`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 import numpy as np
 import numpy.typing as npt
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
 
 from spikemesh.models.config import ModelConfig
-from spikemesh.models.graph import READOUT, STREAM, VOCAB_SIZE, Graph, Population
+from spikemesh.models.graph import READOUT, STREAM, VOCAB_SIZE, Graph, Population, Projection
 from spikemesh.snn import (
     LIF,
     AnyLinear,
     AxonDelay,
+    BlockSparseLinear,
     FusedProjections,
     LeakyReadout,
     MaskedLinear,
+    Shuffle,
     SparseLinear,
     Spikes,
     make_balanced_mask,
@@ -68,24 +71,48 @@ class ModelState:
     def reset_rows(self, rows: Tensor) -> ModelState:
         """Return a copy in which the batch rows selected by the boolean mask `rows` [B] have their initial state."""
 
-        def reset(values: Tensor, batch_axis: int, fill: int = 0) -> Tensor:
+        def reset(tensors: list[Tensor], batch_axis: int) -> Tensor:
+            (values,) = tensors
+            fill = -1 if values is self.last_tokens else 0
             return values.masked_fill(rows.view(-1, *[1] * (values.ndim - batch_axis - 1)), fill)
 
-        return ModelState(
-            reset(self.last_tokens, 1, -1),
-            {name: reset(values, 0) for name, values in self.potentials.items()},
-            {name: reset(values, 1) for name, values in self.delay_buffers.items()},
-            {name: reset(values, 0) for name, values in self.fast_weights.items()},
-        )
+        return _combine_states([self], reset)
+
+    def select_rows(self, rows: slice) -> ModelState:
+        """Return the state of some rows of the batch."""
+        return _combine_states([self], lambda tensors, axis: tensors[0][(slice(None),) * axis + (rows,)])
+
+    @staticmethod
+    def concat(states: Sequence[ModelState]) -> ModelState:
+        """Join the states of several batches into the state of one batch. This inverts `select_rows`."""
+        return _combine_states(states, torch.cat)
 
     def detach(self) -> ModelState:
         """Return a copy that is detached from the autograd graph, for truncated backpropagation."""
-        return ModelState(
-            self.last_tokens,
-            {name: values.detach() for name, values in self.potentials.items()},
-            {name: values.detach() for name, values in self.delay_buffers.items()},
-            {name: values.detach() for name, values in self.fast_weights.items()},
-        )
+        return _combine_states([self], lambda tensors, _: tensors[0].detach())
+
+
+def _combine_states(states: Sequence[ModelState], combine: Callable[[list[Tensor], int], Tensor]) -> ModelState:
+    """Build a state by calling `combine(tensors, batch axis)` on the corresponding tensors of `states`."""
+    first = states[0]
+    return ModelState(
+        combine([state.last_tokens for state in states], 1),
+        {name: combine([state.potentials[name] for state in states], 0) for name in first.potentials},
+        {name: combine([state.delay_buffers[name] for state in states], 1) for name in first.delay_buffers},
+        {name: combine([state.fast_weights[name] for state in states], 0) for name in first.fast_weights},
+    )
+
+
+@dataclass(frozen=True)
+class _Activations:
+    """What one block of the model passes to the next."""
+
+    currents: Mapping[str, Tensor]
+    """The residual stream, and any other currents that no population has read yet."""
+    spikes: Mapping[str, Spikes]
+    """The outputs of the populations that later projections read."""
+    state: ModelState
+    """The state after the last token for the blocks that have run, and before the first token for the others."""
 
 
 MaskSource = Callable[[str, int, int], npt.NDArray[np.bool_]]
@@ -104,13 +131,18 @@ class SpikingLM(nn.Module):
 
     The constructor leaves the weights at zero. Use `initialize` or `model_from_file` to get a usable model.
 
-    On a GPU, use dense layers. Under `torch.autocast`, the matrix products run in half precision while the potentials,
-    the residual stream and the logits stay in float32.
+    Under `torch.autocast`, the matrix products run in half precision while the potentials, the residual
+    stream and the logits stay in float32.
 
     Args:
-        sparse: Store only the unmasked weights. This is faster on a CPU if the compiled kernels are installed. The
-            choice does not affect tensor names or parameter values, and affects the outputs only through rounding.
+        sparse: Store only the unmasked weights of masked layers. This is faster on a CPU if the compiled kernels are
+            installed, and slower on a GPU. The choice does not affect tensor names or parameter values, and affects
+            the outputs only through rounding.
         masks: Supplies the sparsity masks. By default they are sampled from the config's `mask_seed`.
+
+    Attributes:
+        activation_checkpointing: If set to True, the backward pass recomputes each block's activations. This roughly
+            halves the memory for activations, and costs a second forward pass.
     """
 
     def __init__(self, config: ModelConfig, *, sparse: bool = False, masks: MaskSource | None = None) -> None:
@@ -128,12 +160,18 @@ class SpikingLM(nn.Module):
         self._sources = {name for projection in self.graph.projections.values() for name in projection.sources}
         self._fused: dict[tuple[str, ...], FusedProjections] = {}
         self._axons: dict[str, AxonDelay] = {}
+        self._blocks = _split_into_blocks(self.graph.parts)
+        self.activation_checkpointing = False
         for part in self.graph.parts:
             if isinstance(part, Population):
                 neurons = LIF(part.size, beta=part.beta, surrogate_slope=part.surrogate_slope, bursts=part.bursts)
                 self._register(part.name, neurons)
                 if part.num_axon_delays > 1:
                     self._axons[part.name] = AxonDelay(part.size, num_delays=part.num_axon_delays)
+                if self.graph.is_block_sparse:
+                    neurons.shuffle = Shuffle(part.size, seed=self.graph.mask_seed, name=part.name)
+            elif part.num_groups:
+                self._register(part.name, _make_block_layer(self.graph, part))
             else:
                 self._register(part.name, linear_cls(get_mask(part.weight_name, *self.graph.shape(part))))
         self.readout = LeakyReadout(VOCAB_SIZE, beta=self.graph.readout_beta)
@@ -157,19 +195,18 @@ class SpikingLM(nn.Module):
         if not isinstance(self.embedding, nn.Parameter):
             yield "embedding", self.embedding
         for projection in self.graph.projections.values():
-            layer = self.get_submodule(projection.name)
-            assert isinstance(layer, MaskedLinear | SparseLinear)
-            yield projection.name, layer
+            if isinstance(layer := self.get_submodule(projection.name), MaskedLinear | SparseLinear):
+                yield projection.name, layer
 
     def to_sparse(self) -> SpikingLM:
-        """Convert all layers to `SparseLinear` in place. This replaces their parameters, so rebuild any optimizer."""
+        """Convert masked layers to `SparseLinear` in place. This replaces parameters, so rebuild any optimizer."""
         for name, layer in [*self.layers()]:
             if isinstance(layer, MaskedLinear):
                 self._register(name, layer.to_sparse())
         return self
 
     def to_dense(self) -> SpikingLM:
-        """Convert all layers to `MaskedLinear` in place. This replaces their parameters, so rebuild any optimizer."""
+        """Convert masked layers to `MaskedLinear` in place. This replaces parameters, so rebuild any optimizer."""
         for name, layer in [*self.layers()]:
             if isinstance(layer, SparseLinear):
                 self._register(name, layer.to_dense())
@@ -201,42 +238,67 @@ class SpikingLM(nn.Module):
             The logits [B, L, 256] and the state after the last token.
         """
         previous = self.initial_state(tokens.shape[0]) if state is None else state
-        potentials, delay_buffers, fast_states = dict[str, Tensor](), dict[str, Tensor](), dict[str, Tensor]()
         u, last_tokens = self.embed(tokens.T, previous.last_tokens)
-        packed = self._is_sparse() and has_kernels(u)
-        currents, outputs = {STREAM: u}, dict[str, Spikes]()
+        activations = _Activations({STREAM: u}, {}, replace(previous, last_tokens=last_tokens))
+        for parts in self._blocks:
+            if self.activation_checkpointing and torch.is_grad_enabled():
+                activations = checkpoint(
+                    self._run_block, parts, activations, use_reentrant=False, preserve_rng_state=False
+                )
+            else:
+                activations = self._run_block(parts, activations)
+        logits, readout = self.readout(activations.currents[READOUT], previous.potentials[READOUT])
+        logits = to_time_major(logits)  # the memory format that the loss reads
+        if self.graph.copy_head is not None:
+            context = tokens.T if state is None else torch.cat([state.last_tokens, tokens.T])
+            logits = self.recall(context, len(logits), previous.num_generated) + logits
+        potentials = {**activations.state.potentials, READOUT: readout}
+        return logits.transpose(0, 1), replace(activations.state, potentials=potentials)
+
+    def _run_block(self, parts: Sequence[Population | Projection], inputs: _Activations) -> _Activations:
+        """Run `parts` without modifying `inputs`, so that activation checkpointing can run them again."""
+        currents, outputs, state = {**inputs.currents}, {**inputs.spikes}, inputs.state
         projected = dict[str, Tensor]()
-        for part in self.graph.parts:
-            module = self.get_submodule(part.name)
+        for part in parts:
             if isinstance(part, Population):
                 # A current other than the residual stream has only one reader, so pop it to free memory.
                 x = currents[part.reads] if part.reads else currents.pop(part.name)
-                if part.fast_weights:
-                    x, fast_states[part.name] = fast_weights(x, previous.fast_weights[part.name])
-                as_bits = packed and part.name in self._sources
-                spikes, potentials[part.name] = module(x, previous.potentials[part.name], packed=as_bits)
-                if part.name in self._axons:
-                    spikes, delay_buffers[part.name] = self._axons[part.name](spikes, previous.delay_buffers[part.name])
-                outputs[part.name] = spikes
+                outputs[part.name], state = self._run_population(part, x, state)
             else:
                 if part.name not in projected:  # projections with the same sources are computed together
                     projected |= self._project(part.sources, outputs)
                 x = projected.pop(part.name)
                 currents[part.target] = currents[part.target] + x if part.target in currents else x
-        logits, potentials[READOUT] = self.readout(currents[READOUT], previous.potentials[READOUT])
-        logits = to_time_major(logits)  # the memory format that the loss reads
-        if self.graph.copy_head is not None:
-            context = tokens.T if state is None else torch.cat([state.last_tokens, tokens.T])
-            logits = self.recall(context, len(logits), previous.num_generated) + logits
-        state = ModelState(last_tokens, potentials, delay_buffers, fast_states, previous.num_generated)
-        return logits.transpose(0, 1), state
+        later_parts = self.graph.parts[self.graph.parts.index(parts[-1]) + 1 :]
+        needed = {name for part in later_parts if isinstance(part, Projection) for name in part.sources}
+        return _Activations(currents, {name: outputs[name] for name in outputs.keys() & needed}, state)
+
+    def _run_population(self, population: Population, x: Tensor, state: ModelState) -> tuple[Spikes, ModelState]:
+        """Turn the currents `x` [L, B, N] into spikes, ready for the projections. Also return the updated state."""
+        name, neurons = population.name, self.get_submodule(population.name)
+        compiled = self._is_sparse() and has_kernels(self.delay_mix)
+        if compiled:
+            x = x.float()  # under autocast, projections return half precision, which the compiled kernels do not read
+        if population.fast_weights:
+            x, memory = fast_weights(x, state.fast_weights[name])
+            state = replace(state, fast_weights={**state.fast_weights, name: memory})
+        packed = compiled and name in self._sources and not self.graph.is_block_sparse
+        spikes, potentials = neurons(x, state.potentials[name], packed=packed)
+        state = replace(state, potentials={**state.potentials, name: potentials})
+        if name in self._axons:
+            spikes, buffer = self._axons[name](spikes, state.delay_buffers[name])
+            state = replace(state, delay_buffers={**state.delay_buffers, name: buffer})
+        return (neurons.get_submodule("shuffle")(spikes) if self.graph.is_block_sparse else spikes), state
 
     def _project(self, sources: tuple[str, ...], outputs: Mapping[str, Spikes]) -> dict[str, Tensor]:
         """Return the output of every projection whose inputs are exactly `sources`, by projection name."""
         names = [projection.name for projection in self.graph.projections.values() if projection.sources == sources]
+        spikes = [outputs[name] for name in sources]
+        if self.graph.is_block_sparse:
+            return {name: self.get_submodule(name)(*spikes) for name in names}
         layers = [layer for name, layer in self.layers() if name in names]
         fused = self._fused.setdefault(sources, FusedProjections())
-        return dict(zip(names, fused.project(layers, [outputs[name] for name in sources]), strict=True))
+        return dict(zip(names, fused.project(layers, spikes), strict=True))
 
     def _is_sparse(self) -> bool:
         return all(isinstance(layer, SparseLinear) for _, layer in self.layers())
@@ -273,3 +335,24 @@ class SpikingLM(nn.Module):
             rows = F.embedding(table.lookup_rows(context, length), self.get_parameter(table.name))
             total = total + F.pad(rows, (table.first_channel, end - table.channels.stop))
         return total
+
+
+def _make_block_layer(graph: Graph, projection: Projection) -> BlockSparseLinear:
+    """Create a block-sparse layer with zero weights. It has no shuffle, because each source population has its own."""
+    outputs, inputs = graph.shape(projection)
+    with torch.device("meta"):  # skips the random initialization
+        layer = BlockSparseLinear(
+            inputs, outputs, projection.num_groups, seed=None, interleave=projection.target == READOUT
+        )
+    layer.weight = nn.Parameter(torch.zeros(layer.weight.shape))
+    return layer
+
+
+def _split_into_blocks(parts: Sequence[Population | Projection]) -> list[list[Population | Projection]]:
+    """Split `parts` before every population that reads the residual stream."""
+    blocks: list[list[Population | Projection]] = []
+    for part in parts:
+        if isinstance(part, Population) and part.reads == STREAM:
+            blocks.append([])
+        blocks[-1].append(part)
+    return blocks

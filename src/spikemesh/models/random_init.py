@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -62,6 +62,18 @@ class InMemorySink:
         self.tensors[name][start : start + len(values)] = values
 
 
+class _PendingBlocks(NamedTuple):
+    """A block-sparse matrix that is being filled. It is stored by input, so it can be written only once it is full."""
+
+    weight: Floats
+    columns: Columns
+    """The inputs of each group [groups, K]."""
+    groups: npt.NDArray[np.int64]
+    """The group of each row of the dense matrix."""
+    positions: npt.NDArray[np.int64]
+    """The position of each row within its group."""
+
+
 class WeightWriter:
     """Samples a graph's masks and weights, and writes them to a sink.
 
@@ -75,6 +87,7 @@ class WeightWriter:
         self.graph, self.sink, self.seed = graph, sink, seed
         self.num_threads, self.progress = num_threads, progress
         self.tensors = {tensor.name: tensor for tensor in graph.tensor_specs()}
+        self._blocks: dict[str, _PendingBlocks] = {}
         self._offsets: dict[str, int] = {}
         end = 0
         for name, tensor in self.tensors.items():
@@ -85,16 +98,38 @@ class WeightWriter:
         """Write `values` to the model tensor `name`, starting at its `start`-th trainable value."""
         self.sink.put(INITIAL_WEIGHTS_KEY, self._offsets[name] + start, values.reshape(-1))
 
+    def put_rows(self, name: str, rows: range, weights: Floats) -> None:
+        """Write the synapses [R, K] of `rows` of the matrix `name`. Rows must be written in ascending order."""
+        if self.tensors[name].masked:
+            self.put(name, int(self.graph.fan_ins[name][: rows.start].sum()), weights)
+            return
+        blocks = self._get_blocks(name)
+        blocks.weight[blocks.groups[rows], :, blocks.positions[rows]] = weights
+        if rows.stop == len(blocks.groups):
+            self.put(name, 0, self._blocks.pop(name).weight)
+
+    def _get_blocks(self, name: str) -> _PendingBlocks:
+        if name not in self._blocks:
+            rows, columns = self.graph.get_block_indices(self.graph.projections[name])
+            groups, positions = np.divmod(rows.reshape(-1).argsort(), rows.shape[1])
+            weight = np.empty(self.tensors[name].shape, np.float32)
+            self._blocks[name] = _PendingBlocks(weight, columns.astype(np.int32), groups, positions)
+        return self._blocks[name]
+
     def sample_normals(self, name: str, rows: range, count: int, std: float) -> Floats:
         """Sample `count` values from N(0, std**2) for each of `rows`, without writing them."""
         return sample_normals(self.seed, name, rows, count=count, std=std, num_threads=self.num_threads)
 
     def write_mask(self, name: str, rows: range) -> list[tuple[range, Columns]]:
-        """Sample and write the mask of `rows`, which must be a tile from `iter_tiles`.
+        """Sample and write the mask of `rows`, which must be a tile from `iter_tiles`. Blocks have no mask to write.
 
         Returns:
             For each group of rows with equal fan-in, the rows and the column indices [R, K] of their synapses.
         """
+        if not self.tensors[name].masked:
+            blocks = self._get_blocks(name)
+            self.progress.advance(len(rows) * blocks.columns.shape[1])
+            return [(rows, blocks.columns[blocks.groups[rows]])]
         num_columns, seed = self.tensors[name].shape[1], self.graph.mask_seed
         sample = partial(sample_columns, seed, name, num_columns=num_columns, num_threads=self.num_threads)
         groups = [(group, sample(group, fan_in=k)) for group, k in group_by_fan_in(self.graph.fan_ins[name], rows)]
@@ -104,21 +139,21 @@ class WeightWriter:
         return groups
 
     def write_matrix(self, name: str, std: Callable[[int], float]) -> Iterator[tuple[range, Columns, Floats]]:
-        """Sample and write a whole masked matrix, yielding (rows, column indices, weights) for each group of rows.
+        """Sample and write a whole sparse matrix, yielding (rows, column indices, weights) for each group of rows.
 
         `std` maps the fan-in of a row to the standard deviation of its weights.
         """
-        start = 0
         for tile in self.iter_tiles(name):
             for rows, columns in self.write_mask(name, tile):
                 weights = self.sample_normals(name, rows, columns.shape[1], std(columns.shape[1]))
-                self.put(name, start, weights)
-                start += weights.size
+                self.put_rows(name, rows, weights)
                 yield rows, columns, weights
 
     def iter_tiles(self, name: str) -> Iterator[range]:
         """Yield the row ranges in which the matrix `name` is processed."""
-        return iter_tiles(self.tensors[name].shape[0], self.graph.fan_ins[name].max())
+        projection = self.graph.projections.get(name)
+        fan_in = self.graph.fan_ins[name].max() if projection is None else projection.fan_in
+        return iter_tiles(self.graph.tensor_shapes[name][0], fan_in)
 
 
 def write_pretrained_weights(

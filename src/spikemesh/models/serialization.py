@@ -17,12 +17,12 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 import torch
-from torch import nn
 
 from spikemesh.coordinates import INITIAL_WEIGHTS_KEY, MASK_PREFIX
 from spikemesh.errors import InvalidData
 from spikemesh.models.config import ModelConfig
 from spikemesh.models.module import SpikingLM
+from spikemesh.models.weights import expand_tensor
 from spikemesh.outer.layout import Floats, Layout, iter_parameters
 
 
@@ -69,13 +69,14 @@ def model_from_flat_tensors(
     return model
 
 
-def to_dense_tensors(model: nn.Module) -> dict[str, Floats]:
+def to_dense_tensors(model: SpikingLM) -> dict[str, Floats]:
     """Return each parameter as a dense float32 array, with zeros where there is no synapse."""
     with torch.no_grad():
-        return {
+        tensors = {
             name: np.array((values if layer is None else layer.to_matrix(values)).cpu().numpy(), np.float32)
             for name, values, layer in iter_parameters(model)
         }
+    return {name: expand_tensor(model.graph, name, values) for name, values in tensors.items()}
 
 
 def model_from_dense_tensors(

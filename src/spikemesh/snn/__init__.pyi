@@ -1,3 +1,4 @@
+from .block_sparse import BlockSparseLinear, Shuffle
 from .compiled import prefers_sparse
 from .connectivity import make_balanced_mask
 from .functional import lif, lif_step
@@ -8,9 +9,11 @@ __all__ = [
     "LIF",
     "AnyLinear",
     "AxonDelay",
+    "BlockSparseLinear",
     "FusedProjections",
     "LeakyReadout",
     "MaskedLinear",
+    "Shuffle",
     "SparseLinear",
     "Spikes",
     "StdpWindow",

@@ -1,4 +1,4 @@
-"""Sparsity masks, axonal delay groups, and the copy head's constants.
+"""Sparsity masks, shuffles, axonal delay groups, and the copy head's constants.
 
 A *mask* is a fixed boolean matrix that selects which weights of a layer exist. Each selected weight is a *synapse*, and
 a neuron's *fan-in* is its number of incoming synapses. An *axonal delay* holds a neuron's spikes back by some tokens.
@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.kernels import sample_columns
+from spikemesh.kernels.spiking.rng import sample_normals
 
 COPY_GAIN_SCALE = 8.0
 """The copy head's output is scaled by this constant times a learned `gain`.
@@ -58,6 +59,11 @@ def make_balanced_mask(
         columns = sample_columns(seed, name, rows, num_columns=num_inputs, fan_in=count)
         np.put_along_axis(mask[rows.start : rows.stop], columns, True, axis=1)
     return mask
+
+
+def sample_permutation(size: int, *, seed: int = 0, name: str = "") -> npt.NDArray[np.int64]:
+    """Sample a random permutation of `range(size)`. The same `seed` and `name` give the same result on any machine."""
+    return np.argsort(sample_normals(seed, f"{name}.shuffle", range(1), count=size, std=1.0)[0], kind="stable")
 
 
 def group_by_fan_in(fan_ins: npt.NDArray[np.int64], rows: range) -> Iterator[tuple[range, int]]:

@@ -40,6 +40,9 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     """
     embedding_lr_mult: Annotated[float, Meta(ge=0, le=100, description="LR multiplier of all embeddings.")] = 2.0
     head_lr_mult: Annotated[float, Meta(ge=0, le=100, description="LR multiplier of the output head.")] = 1.0
+    depth_lr_exponent: Annotated[
+        float, Meta(ge=0, le=2, description="Divide the LR of each block's output matrix by num_layers ** this value.")
+    ] = 0.0
     warmup_ratio: Annotated[float, Meta(ge=0, le=1, description="Fraction of the run spent on linear warmup.")] = 0.05
     min_lr_ratio: Annotated[float, Meta(ge=0, le=1, description="Final LR as a fraction of the peak LR.")] = 0.02
     beta1: Annotated[float, Meta(ge=0, le=0.9999, description="AdamW first-moment decay.")] = 0.9

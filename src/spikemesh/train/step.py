@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.optim.adamw import adamw
 
 from spikemesh.models import Graph, ModelState, SpikingLM
-from spikemesh.models.graph import READOUT
+from spikemesh.models.graph import READOUT, STREAM
 from spikemesh.train.config import TrainConfig
 
 
@@ -100,6 +100,8 @@ def _get_param_group(name: str, graph: Graph, train_config: TrainConfig) -> _Par
         return _ParamGroup(1.0, 0.0)
     projection = graph.projections[name]
     multiplier = train_config.head_lr_mult if projection.target == READOUT else 1.0
+    if projection.target == STREAM:
+        multiplier /= graph.num_layers**train_config.depth_lr_exponent
     if train_config.lr_base_fan_in:
         multiplier *= train_config.lr_base_fan_in / projection.fan_in
     return _ParamGroup(multiplier, train_config.weight_decay)

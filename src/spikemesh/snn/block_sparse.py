@@ -1,0 +1,174 @@
+"""Block-sparse linear layers: a fixed shuffle of the inputs, followed by a block-diagonal matrix.
+
+Shapes: G groups, I inputs, O outputs, T tokens (all leading axes together).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from spikemesh.snn.connectivity import sample_permutation
+from spikemesh.snn.memory_format import is_feature_major
+
+
+class BlockSparseLinear(nn.Module):
+    """A linear layer without bias that has 1 / G of the weights, and of the arithmetic, of `nn.Linear`.
+
+    The layer shuffles its inputs by a fixed random permutation, and splits inputs and outputs into G groups. Each
+    output group reads one input group:
+
+        y[..., g, :] = x[..., permutation].unflatten(-1, (G, I / G))[..., g, :] @ weight[g]
+
+    The shuffle lets information cross between the groups of successive layers, as in ShuffleNet (Zhang et al. 2018) and
+    Monarch matrices (Dao et al. 2022). The product is one `torch.bmm`, so the layer needs no sparse kernels, and works
+    on any device and under `torch.autocast`. The inputs need not be spikes.
+
+    Example:
+        >>> layer = BlockSparseLinear(64, 256, num_groups=16)
+        >>> layer(torch.rand(10, 64)).shape, layer.weight.shape
+        (torch.Size([10, 256]), torch.Size([16, 4, 16]))
+
+    Args:
+        in_features: The number of inputs, I.
+        out_features: The number of outputs, O.
+        num_groups: The number of blocks, G. It must divide both I and O.
+        seed: The seed of the permutation, which is the same on every machine and is not part of `state_dict()`. None
+            turns the shuffle off. Use None if several layers read one input that you pass through `Shuffle` yourself.
+        interleave: Put output n in group n mod G. By default, each group is a run of consecutive outputs.
+
+    Attributes:
+        weight: The blocks [G, I / G, O / G], initialized as `nn.Linear` initializes a layer with I / G inputs.
+
+    Raises:
+        ValueError: `num_groups` does not divide `in_features` and `out_features`.
+    """
+
+    def __init__(
+        self, in_features: int, out_features: int, num_groups: int, *, seed: int | None = 0, interleave: bool = False
+    ) -> None:
+        super().__init__()
+        if min(in_features, out_features, num_groups) < 1 or in_features % num_groups or out_features % num_groups:
+            raise ValueError(
+                "in_features and out_features must be positive multiples of num_groups, "
+                f"got {in_features}, {out_features} and {num_groups}"
+            )
+        self.in_features, self.out_features = in_features, out_features
+        self.num_groups, self.interleave = num_groups, interleave
+        self.shuffle = None if seed is None else Shuffle(in_features, seed=seed)
+        self.weight = nn.Parameter(torch.empty(num_groups, in_features // num_groups, out_features // num_groups))
+        self.reset_parameters()
+
+    def reset_parameters(self) -> None:
+        """Draw new weights uniformly from the range ±1 / sqrt(I / G)."""
+        bound = 1 / math.sqrt(self.weight.shape[1])
+        nn.init.uniform_(self.weight, -bound, bound)
+
+    def forward(self, *inputs: Tensor) -> Tensor:
+        """Project an input [..., I] to [..., O].
+
+        Without a shuffle, the input can come in several parts whose sizes are multiples of G and add up to I. Each
+        group then reads 1 / G of every part, and the parts are never concatenated.
+
+        Raises:
+            ValueError: The inputs have the wrong sizes.
+        """
+        sizes, groups = [x.shape[-1] for x in inputs], self.num_groups
+        if sum(sizes) != self.in_features or any(size % groups for size in sizes):
+            raise ValueError(f"expected {self.in_features} input features in multiples of {groups}, got {sizes}")
+        if self.shuffle is not None:
+            if len(inputs) > 1:
+                raise ValueError("a layer with a shuffle takes one input; concatenate the inputs or pass seed=None")
+            inputs = (self.shuffle(inputs[0]),)
+        weight = self.weight.to(get_compute_dtype(self.weight))
+        blocks = weight.split([size // groups for size in sizes], 1) if len(inputs) > 1 else [weight]
+        leading_shape = inputs[0].shape[:-1]
+        if all(map(_has_features_outermost, inputs)):  # Keep this memory format, which the CPU's neuron kernels use.
+            columns = [
+                x.movedim(-1, 0).reshape(groups, size // groups, -1) for x, size in zip(inputs, sizes, strict=True)
+            ]
+            y = _sum_products([block.mT for block in blocks], columns)  # [G, O / G, T]
+            y = y.transpose(0, 1) if self.interleave else y
+            return y.reshape(self.out_features, *leading_shape).movedim(0, -1)
+        rows = [x.reshape(-1, groups, size // groups).transpose(0, 1) for x, size in zip(inputs, sizes, strict=True)]
+        y = _sum_products(rows, blocks)  # [G, T, O / G]
+        y = y.permute(1, 2, 0) if self.interleave else y.transpose(0, 1)
+        return y.reshape(*leading_shape, self.out_features)
+
+    def to_matrix(self) -> Tensor:
+        """Return the dense matrix [O, I] for which `self(x)` equals `F.linear(x, matrix)`."""
+        matrix: Tensor = torch.block_diag(*self.weight.mT)  # type: ignore[no-untyped-call]
+        if self.interleave:
+            matrix = matrix.view(self.num_groups, -1, self.in_features).transpose(0, 1).flatten(0, 1)
+        return matrix if self.shuffle is None else matrix[:, self.shuffle.inverse]
+
+    def extra_repr(self) -> str:
+        return f"in_features={self.in_features}, out_features={self.out_features}, num_groups={self.num_groups}"
+
+
+def _sum_products(left: Sequence[Tensor], right: Sequence[Tensor]) -> Tensor:
+    """Return the sum of the batched matrix products `left[k] @ right[k]`."""
+    y = torch.bmm(left[0], right[0])
+    for a, b in zip(left[1:], right[1:], strict=True):
+        y = torch.baddbmm(y, a, b)
+    return y
+
+
+class Shuffle(nn.Module):
+    """Permutes the last axis by a fixed random permutation: y = x[..., permutation].
+
+    Under `torch.autocast`, the output has the autocast dtype, so that all layers that read it share one converted copy.
+
+    Args:
+        size: The length of the last axis.
+        seed: The seed of the permutation.
+        name: Shuffles with different names have independent permutations.
+    """
+
+    permutation: Tensor
+    inverse: Tensor
+
+    def __init__(self, size: int, *, seed: int = 0, name: str = "") -> None:
+        super().__init__()
+        permutation = sample_permutation(size, seed=seed, name=name)
+        self.register_buffer("permutation", torch.tensor(permutation), persistent=False)
+        self.register_buffer("inverse", torch.tensor(permutation.argsort()), persistent=False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Shuffle `x` [..., size], keeping its memory format."""
+        y: Tensor = _Permute.apply(x.to(get_compute_dtype(x)), self.permutation, self.inverse)  # type: ignore[no-untyped-call]
+        return y
+
+
+class _Permute(torch.autograd.Function):
+    """Indexes the last axis. The backward pass is a gather too, where autograd would fill with zeros and scatter."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, permutation: Tensor, inverse: Tensor) -> Tensor:
+        ctx.inverse = inverse
+        return _gather(x, permutation)
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, None, None]:
+        return _gather(grads[0], ctx.inverse), None, None
+
+
+def _gather(x: Tensor, indices: Tensor) -> Tensor:
+    if _has_features_outermost(x):
+        return x.movedim(-1, 0).index_select(0, indices).movedim(0, -1)
+    return x.index_select(-1, indices)
+
+
+def _has_features_outermost(x: Tensor) -> bool:
+    return x.ndim == 3 and is_feature_major(x)
+
+
+def get_compute_dtype(x: Tensor) -> torch.dtype:
+    """Return the dtype to which `torch.autocast` would convert `x` for a matrix product."""
+    device = x.device.type
+    is_enabled = torch.amp.is_autocast_available(device) and torch.is_autocast_enabled(device)
+    return torch.get_autocast_dtype(device) if is_enabled and x.dtype != torch.float64 else x.dtype
