@@ -27,10 +27,11 @@ from torch import Tensor, nn
 
 from spikemesh.snn.compiled import CompiledCopyHead, has_kernels
 from spikemesh.snn.connectivity import COPY_GAIN_SCALE, COPY_WINDOW, MAX_MATCH_LOGIT, MIN_LOG_PRIOR
+from spikemesh.snn.functional import call_with_recomputation
 
 NUM_BYTES = 256
 CHUNK_TOKENS = 256
-"""Tokens that the torch implementation processes at once. Memory use grows with `CHUNK_TOKENS * COPY_WINDOW`."""
+"""Tokens that the torch implementation processes at once. Peak memory grows with `CHUNK_TOKENS * COPY_WINDOW`."""
 
 
 class CopyHead(nn.Module):
@@ -69,26 +70,41 @@ class CopyHead(nn.Module):
             return logits
         first, args = len(tokens) - num_steps, (num_generated, weight, decay, prior, gain)
         ends = [*range(first + CHUNK_TOKENS, len(tokens), CHUNK_TOKENS), len(tokens)]
-        parts = [self._forward_torch(tokens[:n], (n - first - 1) % CHUNK_TOKENS + 1, *args) for n in ends]
-        return torch.cat(parts)
+        chunks = [(tokens[:end], (end - first - 1) % CHUNK_TOKENS + 1) for end in ends]
+        return torch.cat([call_with_recomputation(_forward_torch, *chunk, *args) for chunk in chunks])
 
-    def _forward_torch(self, tokens: Tensor, num_steps: int, num_generated: int, *params: Tensor) -> Tensor:
-        """Compute the logits in plain torch, for all steps and distances at once."""
-        weight, decay, prior, gain = params
-        max_match = len(self.agreement)
-        first = max(0, len(tokens) - num_steps - max_match + 1)  # a match can start before the first step
-        positions = torch.arange(first, len(tokens), device=tokens.device)
-        sources = positions.unsqueeze(1) - torch.arange(1, len(decay) + 1, device=tokens.device)
-        source_tokens = tokens[sources.clamp_min(0)]  # [positions, D, B]
-        is_equal = (source_tokens == tokens[first:].unsqueeze(1)) & (sources >= 0).unsqueeze(2) & (source_tokens >= 0)
-        match_lengths, still_matching = is_equal.long(), is_equal
-        for _ in range(1, max_match):
-            still_matching = is_equal & torch.cat([torch.zeros_like(still_matching[:1]), still_matching[:-1]])
-            match_lengths = match_lengths + still_matching
-        if num_generated:
-            match_lengths = match_lengths * (match_lengths > match_lengths[:, :num_generated].amax(1, keepdim=True))
-        scores = (weight[match_lengths] * decay.unsqueeze(1))[-num_steps:]
-        scores = scores * (gain / (prior + scores.sum(1, keepdim=True)))
-        next_tokens = tokens[(sources + 1).clamp_min(0)][-num_steps:].clamp_min(0)
-        logits = scores.new_zeros(num_steps, tokens.shape[1], NUM_BYTES)
-        return logits.scatter_add(2, next_tokens.transpose(1, 2), scores.transpose(1, 2))
+
+def _forward_torch(tokens: Tensor, num_steps: int, num_generated: int, *params: Tensor) -> Tensor:
+    """Compute the logits in plain torch, for all steps and distances at once."""
+    weight, decay, prior, gain = params
+    max_match, batch = len(weight) - 1, tokens.shape[1]
+    # A match can start before the first step.
+    history = _look_back(tokens, min(len(tokens), num_steps + max_match - 1), len(decay))
+    match_lengths = _measure_matches(history, max_match)
+    if num_generated:
+        match_lengths = match_lengths * (match_lengths > match_lengths[:, :num_generated].amax(1, keepdim=True))
+    # The backward pass of `weight[match_lengths]` would add millions of numbers to the same K elements, which a GPU
+    # does one at a time. Gathering from one view of the weights per step and batch row spreads these additions out.
+    weights = weight.unsqueeze(1).expand(len(history), -1, batch).gather(1, match_lengths.long())
+    scores = (weights * decay.unsqueeze(1))[-num_steps:]
+    scores = scores * (gain / (prior + scores.sum(1, keepdim=True)))
+    next_tokens = history[-num_steps:, :-1].clamp_min(0).long()
+    logits = scores.new_zeros(num_steps, batch, NUM_BYTES)
+    return logits.scatter_add(2, next_tokens.transpose(1, 2), scores.transpose(1, 2))
+
+
+def _look_back(tokens: Tensor, num_positions: int, max_distance: int) -> Tensor:
+    """Return token[t - d] for the last positions t and d in 0..D, as int16 [positions, D + 1, B], padded with -1."""
+    padded = torch.cat([tokens.new_full((max_distance, tokens.shape[1]), -1), tokens]).to(torch.int16)
+    return padded.unfold(0, max_distance + 1, 1)[-num_positions:].transpose(1, 2).flip(1).contiguous()
+
+
+def _measure_matches(history: Tensor, max_match: int) -> Tensor:
+    """Return the match lengths n[t, d] as int16 [positions, D, B], given the result of `_look_back`."""
+    current, earlier = history[:, :1], history[:, 1:]
+    is_equal = (earlier == current) & (current >= 0)
+    match_lengths, still_matching = is_equal.to(torch.int16), is_equal
+    for shift in range(1, min(max_match, len(history))):
+        still_matching = is_equal[shift:] & still_matching[:-1]
+        match_lengths[shift:] += still_matching
+    return match_lengths

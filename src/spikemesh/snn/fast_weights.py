@@ -23,6 +23,7 @@ Shapes: L tokens (time), B batch, H heads.
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -41,6 +42,7 @@ from spikemesh.kernels.spiking.fast_weights import (
     fast_weights_forward,
 )
 from spikemesh.snn.compiled import has_kernels
+from spikemesh.snn.functional import call_with_recomputation
 from spikemesh.snn.memory_format import is_feature_major, to_feature_major, to_time_major
 
 CHUNK_TOKENS = 128
@@ -56,18 +58,20 @@ def fast_weights(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
             winners. The shape is [B, H, 2112]. `initial_state` creates an empty state.
 
     Returns:
-        The output [L, B, H * 32] in the memory format of `x`, and the new state.
+        The output [L, B, H * 32] with the dtype and memory format of `x`, and the new state. The arithmetic uses the
+        dtype of `state`, also under autocast.
     """
     restore_format = to_feature_major if is_feature_major(x) else to_time_major
     x = to_time_major(x)
     if has_kernels(x):
         y, state = _CompiledFastWeights.apply(x, state)  # type: ignore[no-untyped-call]
         return restore_format(y), state
-    with torch.autocast(x.device.type, enabled=False):
-        outputs = []
-        for part in torch.split(x.to(state.dtype), CHUNK_TOKENS):
-            y, state = _forward_chunk(part, state)
-            outputs.append(y)
+    outputs, device_type = [], x.device.type
+    with torch.autocast(device_type, enabled=False) if torch.amp.is_autocast_available(device_type) else nullcontext():
+        for part in torch.split(x, CHUNK_TOKENS):
+            # A chunk's intermediate results are over ten times as large as its input, and take few kernels to compute.
+            y, state = call_with_recomputation(_forward_chunk, part, state)
+            outputs.append(y.to(x.dtype))
         return restore_format(torch.cat(outputs)), state
 
 
@@ -82,7 +86,7 @@ def _forward_chunk(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
     An *update* is the vector that a write adds to its rows. Each token's update depends linearly on the updates of
     earlier tokens, so all updates can be found by solving one triangular system.
     """
-    heads = x.reshape(*x.shape[:2], -1, HEAD_INPUTS).permute(1, 2, 0, 3)  # [B, H, L, 97]
+    heads = x.to(state.dtype).reshape(*x.shape[:2], -1, HEAD_INPUTS).permute(1, 2, 0, 3)  # [B, H, L, 97]
     key_scores, values, gate = torch.split(heads, [NUM_KEYS, HEAD_DIM, 1], 3)
     keys = _select_winners(key_scores)
     matrix, last_winners = torch.split(state, [NUM_KEYS * HEAD_DIM, NUM_KEYS], 2)

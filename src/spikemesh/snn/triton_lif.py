@@ -7,7 +7,8 @@ Each gradient overwrites a potential that is no longer needed.
 
 Currents and spikes may be bfloat16 or float16. Potentials, parameters and sums are float32.
 
-These kernels have been tested only in Triton's interpreter, never on a GPU.
+These kernels have never run on a GPU. The tests run them in Triton's interpreter and compile them for sm_75 and sm_80.
+`functional.find_fused_lif_problem` checks them on the user's GPU before their first use.
 
 Shapes: L tokens (time), B batch, N neurons. A lane is one neuron in one batch row. All arrays are contiguous.
 """
@@ -27,19 +28,27 @@ from spikemesh.kernels import MAX_BURST
 
 BLOCK_SIZE = 128
 """Lanes per Triton program. Small blocks give enough programs to occupy the whole GPU even with a small batch."""
+NUM_WARPS = BLOCK_SIZE // 32
+"""One thread per lane. The thread that overwrites a potential with its gradient is then the only one that reads it."""
+
+# By default, Triton compiles separate kernels for sizes of 1 and for multiples of 16. With one lane per thread there is
+# nothing to vectorize, and the start-up test would not cover those kernels.
+_SIZES = ("num_steps", "num_lanes", "num_neurons")
+
+# Triton reads a kernel's annotations as its own types and rejects `Any`, so run-time arguments have none.
 
 
-@triton.jit  # type: ignore[untyped-decorator]
-def _forward(
-    x: Any,
-    v0: Any,
-    beta: Any,
-    threshold: Any,
-    y: Any,
-    v_last: Any,
-    num_steps: Any,
-    num_lanes: Any,
-    num_neurons: Any,
+@triton.jit(do_not_specialize=_SIZES)  # type: ignore[untyped-decorator]
+def _forward(  # type: ignore[no-untyped-def]
+    x,
+    v0,
+    beta,
+    threshold,
+    y,
+    v_last,
+    num_steps,
+    num_lanes,
+    num_neurons,
     max_spikes: tl.constexpr,
     block_size: tl.constexpr,
 ) -> None:
@@ -48,15 +57,17 @@ def _forward(
     `max_spikes` is the most spikes that a neuron emits per step: 1, or 3 for bursting neurons. If it is 0, the neurons
     never fire and `y` receives their potentials.
     """
-    lane = tl.program_id(0) * block_size + tl.arange(0, block_size)
+    lane = tl.program_id(0).to(tl.int64) * block_size + tl.arange(0, block_size)
     in_bounds = lane < num_lanes
     decay = tl.load(beta + lane % num_neurons)
     theta = tl.load(threshold + lane % num_neurons)
     v = tl.load(v0 + lane, mask=in_bounds, other=0.0)
+    # Advance the 64-bit pointers, because an offset `step * num_lanes` could overflow 32 bits.
     x += lane
     y += lane
     for _ in range(num_steps):
-        v = tl.load(x, mask=in_bounds, other=0.0).to(tl.float32) + decay * v
+        # An explicit fma rounds the same way in both kernels, so the backward pass recomputes the same spikes.
+        v = tl.fma(decay, v, tl.load(x, mask=in_bounds, other=0.0).to(tl.float32))
         if max_spikes > 0:
             spikes = tl.where(v >= theta, 1.0, 0.0)
             for k in tl.static_range(2, max_spikes + 1):
@@ -70,24 +81,24 @@ def _forward(
     tl.store(v_last + lane, v, mask=in_bounds)
 
 
-@triton.jit  # type: ignore[untyped-decorator]
-def _backward(
-    x: Any,
-    v0: Any,
-    beta: Any,
-    threshold: Any,
-    grad_y: Any,
-    grad_v: Any,
-    potentials: Any,
-    grad_x: Any,
-    grad_v0: Any,
-    grad_beta: Any,
-    grad_threshold: Any,
-    slope: Any,
-    height: Any,
-    num_steps: Any,
-    num_lanes: Any,
-    num_neurons: Any,
+@triton.jit(do_not_specialize=_SIZES)  # type: ignore[untyped-decorator]
+def _backward(  # type: ignore[no-untyped-def]
+    x,
+    v0,
+    beta,
+    threshold,
+    grad_y,
+    grad_v,
+    potentials,
+    grad_x,
+    grad_v0,
+    grad_beta,
+    grad_threshold,
+    slope,
+    height,
+    num_steps,
+    num_lanes,
+    num_neurons,
     max_spikes: tl.constexpr,
     block_size: tl.constexpr,
 ) -> None:
@@ -96,7 +107,7 @@ def _backward(
     `potentials` is scratch space and may be the same buffer as `grad_x`. With `distance` as the potential's distance
     from the threshold, the surrogate gradient of a spike is `height / (1 + (slope * distance)**2)`.
     """
-    lane = tl.program_id(0) * block_size + tl.arange(0, block_size)
+    lane = tl.program_id(0).to(tl.int64) * block_size + tl.arange(0, block_size)
     in_bounds = lane < num_lanes
     decay = tl.load(beta + lane % num_neurons)
     theta = tl.load(threshold + lane % num_neurons)
@@ -108,7 +119,7 @@ def _backward(
     u = v_initial
     v = v_initial
     for _ in range(num_steps):
-        u = tl.load(x, mask=in_bounds, other=0.0).to(tl.float32) + decay * v
+        u = tl.fma(decay, v, tl.load(x, mask=in_bounds, other=0.0).to(tl.float32))
         tl.store(potentials, u, mask=in_bounds)
         v = tl.where(u >= theta, 0.0, u) if max_spikes > 0 else u
         x += num_lanes
@@ -168,11 +179,9 @@ class TritonLif(torch.autograd.Function):
         x, v0, beta = x.contiguous(), v0.contiguous(), beta.contiguous()
         # The kernel always loads a threshold. If there is none, pass `beta` as a dummy, which the kernel then ignores.
         theta = beta if threshold is None else threshold.contiguous()
-        y, v = torch.empty_like(x), torch.empty_like(v0)
+        y, v = torch.empty_like(x, dtype=v0.dtype if threshold is None else x.dtype), torch.empty_like(v0)
         ctx.max_spikes = 0 if threshold is None else MAX_BURST if bursts else 1
-        if v0.numel() > 0:
-            sizes = (len(x), v0.numel(), v0.shape[1])
-            _forward[_make_grid(v0)](x, v0, beta, theta, y, v, *sizes, ctx.max_spikes, BLOCK_SIZE)
+        _launch(_forward, x, v0, beta, theta, y, v, max_spikes=ctx.max_spikes)
         ctx.save_for_backward(x, v0, beta, theta)
         ctx.surrogate_slope = surrogate_slope
         return y, v
@@ -181,17 +190,23 @@ class TritonLif(torch.autograd.Function):
     @once_differentiable
     def backward(ctx: Any, grad_y: Tensor, grad_v: Tensor) -> tuple[Tensor | None, ...]:
         x, v0, beta, theta = ctx.saved_tensors
-        grad_x, grad_v0, lane_grad_beta, lane_grad_threshold = (torch.zeros_like(like) for like in (x, v0, v0, v0))
-        if v0.numel() > 0:
-            potentials = grad_x if grad_x.dtype == v0.dtype else torch.empty_like(x, dtype=v0.dtype)
-            arrays = (x, v0, beta, theta, grad_y.contiguous(), grad_v.contiguous(), potentials)
-            slope, height = math.pi / 2 * ctx.surrogate_slope, ctx.surrogate_slope / 2
-            sizes = (len(x), v0.numel(), v0.shape[1])
-            grads = (grad_x, grad_v0, lane_grad_beta, lane_grad_threshold)
-            _backward[_make_grid(v0)](*arrays, *grads, slope, height, *sizes, ctx.max_spikes, BLOCK_SIZE)
+        grad_x, grad_v0, lane_grad_beta, lane_grad_threshold = (torch.empty_like(like) for like in (x, v0, v0, v0))
+        potentials = grad_x if grad_x.dtype == v0.dtype else torch.empty_like(x, dtype=v0.dtype)
+        arrays = (x, v0, beta, theta, grad_y.contiguous(), grad_v.contiguous(), potentials)
+        grads = (grad_x, grad_v0, lane_grad_beta, lane_grad_threshold)
+        slope, height = math.pi / 2 * ctx.surrogate_slope, ctx.surrogate_slope / 2
+        _launch(_backward, *arrays, *grads, slope, height, max_spikes=ctx.max_spikes)
         grad_threshold = lane_grad_threshold.sum(0) if ctx.max_spikes else None
         return grad_x, grad_v0, lane_grad_beta.sum(0), grad_threshold, None, None
 
 
-def _make_grid(v0: Tensor) -> tuple[int]:
-    return (triton.cdiv(v0.numel(), BLOCK_SIZE),)
+def _launch(kernel: Any, x: Tensor, *args: Tensor | float, max_spikes: int) -> None:
+    """Run a kernel with one thread per lane of the currents `x` [L, B, N]."""
+    num_steps, batch, num_neurons = x.shape
+    num_lanes = batch * num_neurons
+    if num_lanes == 0:
+        return
+    launch = kernel[(triton.cdiv(num_lanes, BLOCK_SIZE),)]
+    # Triton launches on the current GPU, wherever the tensors are.
+    with torch.cuda.device_of(x):  # type: ignore[no-untyped-call]
+        launch(x, *args, num_steps, num_lanes, num_neurons, max_spikes, BLOCK_SIZE, num_warps=NUM_WARPS)
