@@ -36,7 +36,8 @@ def test_all_subcommands_support_family(
             (volunteer,) = alone
             volunteer.start(str(folder))
             wait_for(lambda alone=volunteer: have_converged([alone.statistics()]), [volunteer])
-        models.append(folder / "model.safetensors")
+        models.append(folder.with_suffix(".safetensors"))
+        run_ok("export", folder, "-o", models[-1])
         assert "training needs about" in run_ok("doctor", folder, "--bind", "127.0.0.1:0")
         assert json.loads(run_ok("status", folder, "--json"))["volunteer"]["state"] == "done"
         assert run_ok("generate", folder, "--prompt", "def ", "--length", "9").startswith("def ")
@@ -46,8 +47,8 @@ def test_all_subcommands_support_family(
     assert str(image) in run_ok("watch", models[1], "--length", "3", "-o", image)
     assert run("watch", models[1], "-o", image)[0] == 11 and image.read_text().endswith("</svg>\n")
 
-    exported, merged = tmp_path / "exported.safetensors", tmp_path / "merged.safetensors"
-    run_ok("export", folders[0], "-o", exported)
+    exported, merged = models[0], tmp_path / "merged.safetensors"
+    assert f"spikemesh export {folders[0]}" in run("merge", *folders, "-o", merged)[2]
     run_ok("merge", exported, models[1], "-o", merged)
     run_ok("verify", merged)
     assert str(exported) in run_ok("inspect", merged)

@@ -115,15 +115,14 @@ def test_future_timestamp_warns_about_clock() -> None:
     assert describe_state(is_running=False, age_s=-0.5) == "stopped, last seen 0 s ago"
 
 
-def test_finished_run_shows_model_and_next_steps(node: RunFolder, run: Run) -> None:
+def test_finished_run_shows_next_steps(node: RunFolder, run: Run) -> None:
     done = make_worst_case_statistics(time.time())
     assert "spikemesh generate" not in run("status", node.path)[1]
     node.write_statistics(
         msgspec.structs.replace(done, volunteer=msgspec.structs.replace(done.volunteer, state="done"))
     )
-    node.model_path.touch()
     output = "".join(run("status", node.path)[1].split())
-    assert f"{node.model_path},saved0sago" in output and f"spikemeshgenerate{node.path}" in output
+    assert f"spikemeshgenerate{node.path}" in output
 
 
 def test_status_imports_neither_torch_nor_numpy(node: RunFolder) -> None:

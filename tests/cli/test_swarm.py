@@ -22,6 +22,8 @@ from spikemesh.errors import StoreBusy
 from spikemesh.models import FAMILIES
 from spikemesh.node import Identity
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import read_merged_weights
+from spikemesh.run.model_file import read_model
 from spikemesh.store import Store
 from tests import hang
 from tests.hang import HANG_S
@@ -83,8 +85,8 @@ def finished_run(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Iterat
 
 
 def test_models_are_identical_after_kill_and_late_join(finished_run: Path) -> None:
-    models = [(finished_run / f"node-{n}" / "model.safetensors").read_bytes() for n in range(4)]
-    assert len(set(models)) == 1  # The model files are bit-identical.
+    models = [read_merged_weights(finished_run / f"node-{n}").theta.tobytes() for n in range(4)]
+    assert len(set(models)) == 1
 
 
 def test_masked_weights_are_exactly_zero_through_training_merging_and_export(finished_run: Path) -> None:
@@ -92,7 +94,7 @@ def test_masked_weights_are_exactly_zero_through_training_merging_and_export(fin
     genesis = run.read_genesis()
     with Store.open(run.path, create=False) as store:
         start = read_tensor_file(store.blobs.get(genesis.init_hash))
-    model = read_tensor_file(run.model_path.read_bytes())
+    _, model = read_model(run.path)
     masked = [spec for spec in genesis.tensors if spec.masked]
     assert masked
     for spec in masked:
@@ -101,14 +103,15 @@ def test_masked_weights_are_exactly_zero_through_training_merging_and_export(fin
         assert not model[spec.name][~bits].any()
 
 
-def test_status_and_generate_print_text_and_json(finished_run: Path) -> None:
+def test_status_and_generate_print_text_and_json(finished_run: Path, tmp_path: Path) -> None:
     folder = str(finished_run / "node-1")
     status = json.loads(spikemesh("status", folder, "--json").stdout)
     assert status["volunteer"]["state"] == "done" and len(status["digest"]) == 64
     assert status["digest"] in spikemesh("status", folder, env={**os.environ, "COLUMNS": "200"}).stdout
     texts = [spikemesh("generate", folder, "--prompt", "def ", "--length", "40").stdout for _ in range(2)]
     assert texts[0] == texts[1] and texts[0].startswith("def ")
-    file = str(finished_run / "node-1" / "model.safetensors")
+    file = str(tmp_path / "model.safetensors")
+    spikemesh("export", folder, "-o", file)
     assert spikemesh("generate", file, "--prompt", "def ", "--length", "40").stdout == texts[0]
     assert json.loads(spikemesh("generate", folder, "--length", "5", "--json").stdout)["prompt"] == "def "
 

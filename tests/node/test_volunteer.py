@@ -153,6 +153,20 @@ def test_restart_resumes_after_the_last_published_round(tmp_path: Path, lost: st
     run_in_cluster(tmp_path, scenario)
 
 
+def test_folder_holds_two_optimizer_states_during_a_save_and_one_at_rest(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        worker, trainer = make_volunteer(cluster, await cluster.start(1), 1, num_rounds=3)
+        folder, get_state, before_saves = tmp_path / "node-1" / "optimizer", trainer.state, []
+        folder.mkdir()
+        (folder / "1.safetensors").write_bytes(b"saved just before a crash, and never published")
+        trainer.state = lambda: before_saves.append([path.stem for path in folder.iterdir()]) or get_state()
+        await worker.run()
+        assert before_saves == [[], ["1"], ["2"]]
+        assert [path.stem for path in folder.iterdir()] == ["3"]
+
+    run_in_cluster(tmp_path, scenario)
+
+
 class Died(BaseException):
     """Simulates a kill. No `except Exception` clause catches it."""
 

@@ -11,6 +11,8 @@ import pytest
 
 import spikemesh
 from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
+from spikemesh.coordinates import CHUNK_COORDINATES
+from spikemesh.crdt import Accumulator
 from spikemesh.errors import InvalidData
 from spikemesh.run.config.presets import load_preset
 from spikemesh.run.folder import RunFolder
@@ -26,13 +28,21 @@ def read_initial_weights(folder: RunFolder) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory: pytest.TempPathFactory) -> Any:
-    """A run whose exported model has weights far from the initial ones."""
+    """A run whose merged weights are far from the initial ones, and its exported model."""
     folder = RunFolder(tmp_path_factory.mktemp("runs") / "old")
     spikemesh.create(folder.path, preset="tiny", rounds=7, overrides={"train.batch_size": 3})
     genesis, initial_weights = folder.read_genesis(), read_initial_weights(folder)
-    theta = np.random.default_rng(1).standard_normal(genesis.num_coordinates).astype(np.float32)
-    save_model(folder.model_path, genesis, initial_weights, theta, bytes(32))
-    return SimpleNamespace(folder=folder, genesis=genesis, initial_weights=initial_weights, theta=theta)
+    values = (
+        np.random.default_rng(1).integers(-1 << 12, 1 << 12, genesis.num_coordinates) << -genesis.fixed_point_exponent
+    )
+    chunks = np.split(values.astype("<i8"), range(CHUNK_COORDINATES, len(values), CHUNK_COORDINATES))
+    accumulator = Accumulator.from_bytes(len(values), [chunk.tobytes() for chunk in chunks])
+    with Store.open(folder.path) as store:
+        store.save_accumulator({n: chunk.data for n, chunk in enumerate(accumulator.chunks)}, (), accumulator.digest)
+    theta = accumulator.materialize(initial_weights["theta0"], genesis.fixed_point_exponent)
+    file = folder.path.with_suffix(".safetensors")
+    save_model(file, genesis, initial_weights, theta, accumulator.digest)
+    return SimpleNamespace(folder=folder, file=file, genesis=genesis, initial_weights=initial_weights, theta=theta)
 
 
 def test_init_from_run_copies_weights_and_configs(trained: Any, tmp_path: Path, run: Run) -> None:  # noqa: F811
@@ -50,7 +60,7 @@ def test_init_from_run_copies_weights_and_configs(trained: Any, tmp_path: Path, 
 
 def test_init_from_file_takes_train_config_from_preset(trained: Any, tmp_path: Path, run: Run) -> None:  # noqa: F811
     options = ("--preset", "140m", "--set", "model.surrogate_slope=0.75")
-    assert run("init", tmp_path / "new", "--from", trained.folder.model_path, *options)[0] == 0
+    assert run("init", tmp_path / "new", "--from", trained.file, *options)[0] == 0
     genesis = RunFolder(tmp_path / "new").read_genesis()
     assert [genesis.train, genesis.outer] == [config.to_dict() for config in load_preset("140m")[1:]]
     assert genesis.model == {**trained.genesis.model, "surrogate_slope": 0.75}
@@ -79,16 +89,15 @@ def test_init_from_rejects_overrides_that_change_the_layout(
 
 def test_generate_accepts_a_single_stop_string(trained: Any) -> None:
     """A single string must not be split into one stop sequence per character."""
-    full_text, stopped_text = (
-        spikemesh.generate(trained.folder.path, temperature=0, num_bytes=40, stop=stop) for stop in ((), "e, and never")
-    )
-    assert stopped_text == full_text and "e" in full_text
+    full_text = spikemesh.generate(trained.folder.path, temperature=0, num_bytes=40)
+    stop = f"{min(full_text)}, and never"
+    assert spikemesh.generate(trained.folder.path, temperature=0, num_bytes=40, stop=stop) == full_text
     with pytest.raises(ValueError, match="quantize must be 'int8', 'int4' or None, got 'int5'"):
         spikemesh.generate(trained.folder.path, quantize="int5")  # type: ignore[arg-type]
 
 
 def test_init_from_rejects_model_with_different_masks(trained: Any, tmp_path: Path) -> None:
-    data = trained.folder.model_path.read_bytes()
+    data = trained.file.read_bytes()
     tensors = {name: np.ones_like(values) for name, values in read_tensor_file(data).items()}
     (tmp_path / "merged.safetensors").write_bytes(write_tensors(tensors, read_metadata(data)))
     with pytest.raises(InvalidData, match="different masks"):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -16,9 +15,8 @@ from spikemesh.coordinates import table
 from spikemesh.files import write_file_atomic
 from spikemesh.models import build_model_metadata, to_dense_tensors
 from spikemesh.outer import Layout
-from spikemesh.run import volunteer
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.model_file import build_model, read_saved_digest, save_model
+from spikemesh.run.model_file import build_model, save_model
 from spikemesh.store import Store
 
 
@@ -43,27 +41,6 @@ def test_streamed_export_matches_in_memory_export(run: Any, tmp_path: Path, monk
         to_dense_tensors(model), {"digest": bytes(32).hex(), **build_model_metadata(model.config)}
     )
     assert (tmp_path / "model").read_bytes() == in_memory
-
-
-def test_unchanged_model_is_not_rewritten(run: Any, tmp_path: Path) -> None:
-    path, accumulators = tmp_path / "model", [SimpleNamespace(digest=bytes([n]) * 32) for n in range(2)]
-    ledger = SimpleNamespace(genesis=run.genesis, materialize=lambda _: run.theta)
-    session: Any = SimpleNamespace(
-        export_lock=nullcontext(),
-        node=SimpleNamespace(ledger=ledger),
-        folder=SimpleNamespace(model_path=path),
-        initial_weights=run.initial_weights,
-    )
-    inodes = []
-    for number in (0, 0, 1):
-        ledger.replica = SimpleNamespace(accumulator=accumulators[number])
-        volunteer.export_model(session)
-        inodes.append(path.stat().st_ino)
-    assert inodes[0] == inodes[1] != inodes[2]
-    assert read_saved_digest(path) == accumulators[1].digest.hex()
-    path.write_bytes(b"damaged")
-    volunteer.export_model(session)
-    assert read_saved_digest(path) == accumulators[1].digest.hex()
 
 
 def test_failed_streamed_write_keeps_the_old_file(tmp_path: Path) -> None:

@@ -148,8 +148,6 @@ def _count_periods(session: NodeSession) -> None:
 def instrument(*, cheap: bool) -> None:
     """Install the test hooks in this process."""
     training_side.make_volunteer = _add_hooks(_make_fake_volunteer if cheap else training_side.make_volunteer)
-    if cheap:
-        training_side.export_model = lambda session: None
 
 
 if __name__ == "__main__":

@@ -49,7 +49,7 @@ FOLDER_ARGUMENT: Any = typer.Argument(
     metavar="FOLDER", help="The node's folder, created by `spikemesh init` or `spikemesh join`."
 )
 MODEL_ARGUMENT: Any = typer.Argument(
-    metavar="MODEL", help="A spikemesh model file, or a node's folder to use that node's last saved model."
+    metavar="MODEL", help="A spikemesh model file, or a node's folder to use that node's current model."
 )
 JSON_OPTION = typer.Option("--json", help="Print the result as JSON.")
 PROMPT_OPTION = typer.Option(help='Text for the model to continue. Default: "def ".', show_default=False)

@@ -16,7 +16,7 @@ Shape letters: K is the number of sent values, C the number of chunks, and G the
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -152,6 +152,16 @@ class PackedDelta:
         """Write `before + weight * delta` to `after`, as described in `Addend.add_to`."""
         encoded = self.num_sent, self.num_bytes, self.num_coordinates, self.positions, self.sections
         accumulate(*encoded, self.codebook.level_array, weight, before, after)
+
+    def split_chunks(self) -> Iterator[PackedDelta]:
+        """Yield each chunk as a delta of its own, without copying, so that a sum can be computed chunk by chunk."""
+        positions, sections = self.positions, self.sections
+        section_bytes = -(-self.num_sent // 2) + self.num_bytes + num_groups(self.num_sent)
+        for chunk, size in enumerate(compute_chunk_sizes(self.num_coordinates).tolist()):
+            num_sent, num_bytes = self.num_sent[chunk : chunk + 1], self.num_bytes[chunk : chunk + 1]
+            num_positions, end = 0 if num_sent[0] == size else num_sent[0], section_bytes[chunk]
+            yield PackedDelta(size, num_sent, num_bytes, positions[:num_positions], sections[:end], self.codebook)
+            positions, sections = positions[num_positions:], sections[end:]
 
     def unpack(self) -> QuantizedDelta:
         """Unpack the indices, codes and scales into separate arrays."""

@@ -111,16 +111,22 @@ def decode_record(wire: bytes, *, run_id: bytes) -> Record:
         InvalidData: If the record is malformed, not canonical, out of range, from another run, or not signed by its
             author.
     """
+    record = decode_stored_record(wire, run_id=run_id)
+    author = record.body.author
+    if not is_valid_signature(wire[:SIGNATURE_BYTES], DOMAIN + wire[SIGNATURE_BYTES:], author=author):
+        raise InvalidData(f"the record has no valid signature from its author {author.hex()[:8]}")
+    return record
+
+
+def decode_stored_record(wire: bytes, *, run_id: bytes) -> Record:
+    """Decode a record without verifying its signature. Use it only for records that a local node has admitted."""
     if not SIGNATURE_BYTES < len(wire) <= MAX_RECORD_BYTES:
         raise InvalidData(f"a record must have {SIGNATURE_BYTES + 1}..{MAX_RECORD_BYTES} bytes, got {len(wire)}")
-    signature, data = wire[:SIGNATURE_BYTES], wire[SIGNATURE_BYTES:]
-    body = parse_canonical(_BODY_DECODER, data, "record")
+    body = parse_canonical(_BODY_DECODER, wire[SIGNATURE_BYTES:], "record")
     if body.run_id != run_id:
         raise InvalidData(f"the record belongs to another run: {body.run_id[:4].hex()} instead of {run_id[:4].hex()}")
     for problem in _find_body_problems(body):
         raise InvalidData(problem)
-    if not is_valid_signature(signature, DOMAIN + data, author=body.author):
-        raise InvalidData(f"the record has no valid signature from its author {body.author.hex()[:8]}")
     return Record(blake3(wire).digest(), body, wire)
 
 

@@ -23,7 +23,7 @@ from spikemesh.report.report import write_report
 from spikemesh.report.schema import LossReport, NodeReport, Report, RunLength, WireReport
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.hardware import detect_hardware
-from spikemesh.run.model_file import load_model
+from spikemesh.run.model_file import load_model_file
 from spikemesh.store import Store
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ def make_report(
 
     genesis = folder.read_genesis()
     train_config, corpus = TrainConfig.from_dict(genesis.train), Corpus.load(data)
-    model = load_model(folder.model_path, genesis)
+    model = load_model_file(folder.path)
     densities = compute_weight_densities(model)
     progress.begin("generating a sample", 0)
     sample = generate(model, SAMPLE_PROMPT, num_bytes=SAMPLE_BYTES, temperature=SAMPLE_TEMPERATURE, seed=state.seed)

@@ -269,6 +269,7 @@ class RoundManager:
             self._node.events.emit(ImportantFailure(summary="the run is full", reason=str(error)))
             return False
         self._round_start_counts = (self._round_start_counts[1], self._counts)
+        await self._node.offload(self._delete_stale_states)
         return True
 
     async def _may_sign(self) -> bool:
@@ -288,16 +289,19 @@ class RoundManager:
         return self._node.ledger.replica.records.last_seq(self._node.id)
 
     def _save_state(self, seq: int) -> None:
-        """Save the optimizer state under the sequence number `seq`, and delete older saved states.
+        """Save the optimizer state under the sequence number `seq`.
 
-        The state saved for the last published record is kept too. A restart needs it if `seq` is never published.
+        The state of the last published record stays on disk, because a restart needs it if `seq` is never published.
+        Any other state is deleted first, so that the folder never holds more than two.
         """
+        self._delete_stale_states()
         write_file_atomic(self._state_path(seq), iter_tensor_file_parts(self._optimizer.state()))
-        needed = self._state_path(seq), self._state_path(self._last_seq)
+
+    def _delete_stale_states(self) -> None:
+        """Delete all saved states except that of the last published record, which is the one that a restart loads."""
         with os_errors("cleaning up", self._folder):
-            for path in self._folder.glob("*.safetensors"):
-                if path not in needed:
-                    path.unlink(missing_ok=True)
+            for path in set(self._folder.glob("*.safetensors")) - {self._state_path(self._last_seq)}:
+                path.unlink(missing_ok=True)
 
     def _state_path(self, seq: int) -> Path:
         return self._folder / f"{seq}.safetensors"

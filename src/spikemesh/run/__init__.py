@@ -11,7 +11,7 @@ Creating and joining a run:
     bootstrap: Downloads the genesis and the initial weights for a joining node.
 
 Training:
-    volunteer: Loads the dataset, builds the trainer and exports the merged model.
+    volunteer: Loads the dataset and builds the trainer.
     custom_loop: Runs a training loop that the user supplies.
     dataset: Recognizes a dataset across restarts.
     pause: Decides when training is paused.
@@ -20,7 +20,8 @@ Training:
 Files and configuration:
     folder: Reads and writes the files in a node's folder.
     identity: Loads or replaces the node's signing key.
-    model_file: Saves and loads the merged model.
+    merged_weights: Computes the current merged weights from a node's folder.
+    model_file: Saves and loads model files.
     config: Presets and the node's saved options.
 
 Reporting:

@@ -62,7 +62,7 @@ class Run:
 
     @property
     def path(self) -> Path:
-        """The node's folder, which holds its secret key, the run's updates and the merged model."""
+        """The node's folder, which holds its secret key, the initial weights and the run's updates."""
         return self._folder.path
 
     @property
@@ -86,14 +86,6 @@ class Run:
         from spikemesh.run.session import get_current_ticket
 
         return get_current_ticket(self._folder)
-
-    @property
-    def model_path(self) -> Path:
-        """The path of the merged model, a safetensors file.
-
-        The file appears once a node trains in this folder. That node rewrites the file every minute and at shutdown.
-        """
-        return self._folder.model_path
 
     def statistics(self) -> NodeStatistics | None:
         """Return the node's latest statistics, such as its peers, contributions, traffic and loss.
@@ -377,13 +369,13 @@ def generate(
         The generated text, without the prompt. Invalid UTF-8 is replaced with U+FFFD.
 
     Raises:
-        TicketError: If `source` does not exist, or the run has not written a model yet.
+        TicketError: If `source` is neither a file nor a run's folder.
         InvalidData: If the file does not contain a spikemesh model.
 
     Example:
         >>> import spikemesh
         >>> text = spikemesh.generate("runs/mine", "def ", num_bytes=20)
-        >>> text == spikemesh.generate("runs/mine/model.safetensors", "def ", num_bytes=20)
+        >>> text == spikemesh.generate(spikemesh.open("runs/mine"), "def ", num_bytes=20)
         True
     """
     from spikemesh.inference import sample

@@ -16,7 +16,6 @@ pause.json          Exists while the user has paused training.
 ticket              The string with which others join the run through this node. Exists only while the node runs.
 status.json         The node's statistics, updated twice a second.
 events.jsonl        The event log, rotated to events.older.jsonl at 8 MiB.
-model.safetensors   The model with all nodes' updates merged in, refreshed every minute and at shutdown.
 """
 
 from __future__ import annotations
@@ -86,10 +85,6 @@ class RunFolder:
     @property
     def genesis_path(self) -> Path:
         return self.path / "genesis.msgpack"
-
-    @property
-    def model_path(self) -> Path:
-        return self.path / "model.safetensors"
 
     @property
     def ticket_path(self) -> Path:

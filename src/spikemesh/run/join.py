@@ -116,7 +116,7 @@ async def run_node(
     until: Callable[[Coroutine[None, None, None]], Awaitable[None]],
     listeners: Sequence[Listener] = (),
 ) -> None:
-    """Run a node until it is stopped, then shut it down cleanly. A node that trains also writes its model file.
+    """Run a node until it is stopped, then shut it down cleanly.
 
     A disk error stops the node and is raised. The node survives failed connections and invalid messages from peers.
 
@@ -135,8 +135,6 @@ async def run_node(
         cleanup=plan.cleanup,
     ) as session:
         await until(_run_tasks(session, contact, training))
-        if training is not None:
-            await asyncio.to_thread(training_side.export_model, session)
         replica = session.node.ledger.replica
         session.node.events.emit(
             NodeStopped(num_contributions=len(replica.records.visible), digest=replica.accumulator.digest.hex())
@@ -167,9 +165,7 @@ async def _run_tasks(session: NodeSession, contact: Contact | None, training: Tr
                 volunteer = await asyncio.to_thread(training_side.make_volunteer, session, training)
             group.create_task(session.write_status_forever(volunteer))
             if volunteer is not None:
-                group.create_task(training_side.export_forever(session))
                 await volunteer.run()
-                await asyncio.to_thread(training_side.export_model, session)
                 if session.signer.foreign_seq is None:  # If set, training ended early: another node uses this key.
                     folder, num_own = str(session.folder.path), session.statistics().num_own_contributions
                     session.node.events.emit(TrainingFinished(folder=folder, num_own_contributions=num_own))

@@ -26,13 +26,12 @@ from spikemesh.codec import (
     LazyTensor,
     iter_tensor_file_parts,
     read_metadata,
-    read_tensor_file,
     read_weights,
     write_tensors,
 )
 from spikemesh.coordinates import MASK_PREFIX, iter_dense_tiles
 from spikemesh.crdt import Genesis
-from spikemesh.errors import DataError, InvalidData, SpikemeshError, TicketError, require_extras
+from spikemesh.errors import DataError, InvalidData, TicketError, require_extras
 from spikemesh.files import write_file_atomic
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.config.parsing import suggest_run_folder
@@ -47,7 +46,6 @@ if TYPE_CHECKING:
 Tensors = Mapping[str, npt.NDArray[Any]]
 
 DIGEST_KEY = "digest"
-NOT_EXPORTED_YET = "does not exist yet. It appears within a minute after a node starts training in this folder."
 CALIBRATED_KEY = "spikemesh.calibrated"
 """The metadata key under which `calibrate_model_file` stores the factor applied to each population's thresholds."""
 
@@ -96,17 +94,6 @@ def save_model(
     write_file_atomic(path, iter_tensor_file_parts(tensors, metadata))
 
 
-def read_saved_digest(path: Path) -> str | None:
-    """Return the accumulator digest stored in a model file, or None if it cannot be read."""
-    from spikemesh.checkpoint import open_checkpoint
-
-    try:
-        with closing(open_checkpoint(path)) as checkpoint:
-            return checkpoint.metadata.get(DIGEST_KEY)
-    except SpikemeshError:
-        return None
-
-
 def read_model(source: Path) -> tuple[ModelConfig, Tensors]:
     """Read a model's config and dense tensors without importing torch.
 
@@ -114,7 +101,7 @@ def read_model(source: Path) -> tuple[ModelConfig, Tensors]:
         source: A run's folder, a file written by `save_model`, or a merge of such files.
 
     Raises:
-        TicketError: If `source` does not exist, or the run has not exported a model yet.
+        TicketError: If `source` is neither a file nor a run's folder.
         InvalidData: If the file does not contain a spikemesh model.
     """
     from spikemesh.models import config_from_file
@@ -122,12 +109,10 @@ def read_model(source: Path) -> tuple[ModelConfig, Tensors]:
     if not source.exists():
         raise TicketError(f"there is no model file or run folder at {source}{suggest_run_folder(source)}.")
     if not source.is_file():
-        from spikemesh.run.folder import RunFolder  # Imported late, because it loads the networking code.
+        from spikemesh.run.merged_weights import read_dense_tensors  # Slow to import, and not needed for a file.
 
-        run = RunFolder.open_existing(source)
-        if not run.model_path.is_file():
-            raise TicketError(f"{run.model_path} {NOT_EXPORTED_YET}")
-        return read_model_config(run.read_genesis()), read_tensor_file(run.model_path.read_bytes())
+        genesis, merged = read_dense_tensors(source)
+        return read_model_config(genesis), merged
     data = source.read_bytes()
     try:
         tensors = read_weights(data)
@@ -187,17 +172,6 @@ def build_datastore(corpus: Corpus, progress: Progress = SILENT) -> Datastore:
         )
     progress.begin("indexing the datastore", 0)
     return Datastore(b"".join(map(bytes, texts)).replace(b"\r\n", b"\n"))
-
-
-def load_model(path: Path, genesis: Genesis) -> SpikingLM:
-    """Load a run's exported model as a torch module."""
-    from spikemesh.models import model_from_dense_tensors
-    from spikemesh.snn import prefers_sparse
-
-    if not path.is_file():
-        raise TicketError(f"{path} {NOT_EXPORTED_YET}")
-    tensors = read_tensor_file(path.read_bytes())
-    return model_from_dense_tensors(read_model_config(genesis), tensors, sparse=prefers_sparse())
 
 
 def load_model_file(path: Path) -> SpikingLM:

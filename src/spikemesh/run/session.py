@@ -14,11 +14,10 @@ import asyncio
 import contextlib
 import random
 import shutil
-import threading
 import time
 from collections.abc import AsyncIterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 
 import msgspec
@@ -87,8 +86,6 @@ class NodeSession:
     relay: RelayMonitor
     deadline_s: float | None
     """The value of `Clock.boottime_s()` at which the node stops. None means no time limit."""
-    export_lock: threading.Lock = field(default_factory=threading.Lock)
-    """Held while writing `model.safetensors`, so that a slow write of old weights cannot replace newer ones."""
 
     @property
     def ticket(self) -> str:

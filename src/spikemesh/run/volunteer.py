@@ -1,13 +1,11 @@
-"""Set up the training side of a node: load the dataset, build the trainer, and export the merged model.
+"""Set up the training side of a node: load the dataset and build the trainer.
 
-A *volunteer* is a node that trains. The *merged model* combines the weight updates of all nodes. A dataset's
-*fingerprint* is a set of hashes by which a restarted node recognizes the dataset. Importing this module does not import
-torch.
+A *volunteer* is a node that trains. A dataset's *fingerprint* is a set of hashes by which a restarted node recognizes
+the dataset. Importing this module does not import torch.
 """
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -23,15 +21,13 @@ from spikemesh.run.custom_loop import CustomLoopVolunteer, TrainingLoop
 from spikemesh.run.dataset import RESTORE_DATASET_HINT, DatasetFingerprint
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.idle import IdleDetector
-from spikemesh.run.model_file import read_model_config, read_saved_digest, save_model
+from spikemesh.run.model_file import read_model_config
 from spikemesh.run.monitor.events import DatasetLoaded, DuplicateDataShard, TrainingStarted
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
 
 if TYPE_CHECKING:
     from spikemesh.train import Corpus
-
-EXPORT_PERIOD_S = 60.0
 
 MIN_SHARD_BYTES = 1000
 """The size of the smallest usable data shard (a node's part of the dataset), enough for a few training sequences."""
@@ -169,20 +165,3 @@ def _resume_dataset_statistics(
     if previous is not None and (previous.path, previous.data_shard) == (config.data, config.data_shard):
         return previous.resize(num_bytes)
     return DatasetStatistics(path=config.data, data_shard=config.data_shard, num_bytes=num_bytes)
-
-
-async def export_forever(session: NodeSession) -> None:
-    """Export the merged model every `EXPORT_PERIOD_S` until canceled."""
-    while True:
-        await asyncio.to_thread(export_model, session)
-        await asyncio.sleep(EXPORT_PERIOD_S)
-
-
-def export_model(session: NodeSession) -> None:
-    """Write the current merged model to the node's folder, unless the model file is already up to date."""
-    ledger, path = session.node.ledger, session.folder.model_path
-    with session.export_lock:
-        replica = ledger.replica
-        digest = replica.accumulator.digest
-        if read_saved_digest(path) != digest.hex():
-            save_model(path, ledger.genesis, session.initial_weights, ledger.materialize(replica), digest)

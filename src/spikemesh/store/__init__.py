@@ -7,7 +7,8 @@ The store treats all of these as opaque bytes. `docs/design/store.md` lists the 
 order of writes preserves those invariants in a crash.
 """
 
-from spikemesh.store.blobs import BlobStore
+from spikemesh.store.blobs import BlobStore, get_blob_path
 from spikemesh.store.store import RecordRow, SavedAccumulator, Store
+from spikemesh.store.view import StoreView, open_store_view
 
-__all__ = ["BlobStore", "RecordRow", "SavedAccumulator", "Store"]
+__all__ = ["BlobStore", "RecordRow", "SavedAccumulator", "Store", "StoreView", "get_blob_path", "open_store_view"]

@@ -133,10 +133,7 @@ class BlobStore:
             yield from map(bytes.fromhex, names)
 
     def _path(self, digest: bytes) -> Path:
-        if len(digest) != HASH_BYTES:
-            raise ValueError(f"a hash has {HASH_BYTES} bytes, not {len(digest)}")
-        name = digest.hex()
-        return self._folder / name[:2] / name
+        return get_blob_path(self._folder, digest)
 
     def _write(self, digest: bytes, data: bytes) -> None:
         path = self._path(digest)
@@ -200,6 +197,14 @@ class BlobStore:
         raise StoreCorrupt(
             f"The blob {digest.hex()} is damaged; it was moved to {self._corrupt_folder}. Fetch it from a peer again."
         )
+
+
+def get_blob_path(folder: Path, digest: bytes) -> Path:
+    """Return the path of the blob with this hash in a `BlobStore`'s folder."""
+    if len(digest) != HASH_BYTES:
+        raise ValueError(f"a hash has {HASH_BYTES} bytes, not {len(digest)}")
+    name = digest.hex()
+    return folder / name[:2] / name
 
 
 @contextlib.contextmanager

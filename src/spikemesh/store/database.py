@@ -16,12 +16,15 @@ import sqlite3
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from weakref import WeakValueDictionary
 
 from blake3 import blake3
 
 from spikemesh.errors import StoreError
 from spikemesh.files.atomic import fsync_path
 from spikemesh.files.os_errors import corruption_error, os_errors, sqlite_errors
+
+FILE_NAME = "node.sqlite"
 
 FORMAT = 4
 """The schema version, stored as SQLite's `user_version`. Any other version is refused."""
@@ -53,6 +56,9 @@ CREATE TABLE value (
 );
 """
 
+OPEN_DATABASES: WeakValueDictionary[Path, Database] = WeakValueDictionary()
+"""The databases that this process has open, by resolved path."""
+
 
 class Database:
     """The `node.sqlite` file. Failures raise a `StoreError`, and any use after `close` raises `ValueError`."""
@@ -74,6 +80,8 @@ class Database:
             except BaseException:
                 self._connection.close()
                 raise
+        self._resolved_path = path.parent.resolve() / path.name
+        OPEN_DATABASES[self._resolved_path] = self
 
     def _prepare(self) -> None:
         connection = self._connection
@@ -83,11 +91,8 @@ class Database:
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("PRAGMA synchronous = FULL")
         (version,) = connection.execute("PRAGMA user_version").fetchone()
-        if version not in (0, FORMAT):
-            raise StoreError(
-                f"{self.path} has format {version}, but this spikemesh reads format {FORMAT}. Install the version "
-                "that wrote this file, or join the run in a new folder."
-            )
+        if version:
+            check_format(self.path, version)
         problem = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
         if problem != b"ok":
             raise corruption_error(self.path, problem.decode(errors="replace"))
@@ -129,12 +134,23 @@ class Database:
     def close(self) -> None:
         with self._lock, sqlite_errors("closing", self.path):
             self._is_open = False
+            OPEN_DATABASES.pop(self._resolved_path, None)
             self._connection.close()
 
-    def verify_checksum(self, description: str, checksum: object, *columns: object) -> None:
-        """Raise `StoreCorrupt` unless `checksum` matches the columns. `description` names the row."""
-        if checksum != compute_checksum(*columns):
-            raise corruption_error(self.path, f"{description} does not match its checksum")
+
+def check_format(path: Path, version: int) -> None:
+    """Raise `StoreError` unless the schema version of the database at `path` is `FORMAT`."""
+    if version != FORMAT:
+        raise StoreError(
+            f"{path} has format {version}, but this spikemesh reads format {FORMAT}. Install the version "
+            "that wrote this file, or join the run in a new folder."
+        )
+
+
+def verify_checksum(path: Path, description: str, checksum: object, *columns: object) -> None:
+    """Raise `StoreCorrupt` unless `checksum` matches the columns. `description` names the row."""
+    if checksum != compute_checksum(*columns):
+        raise corruption_error(path, f"{description} does not match its checksum")
 
 
 def _read_schema(connection: sqlite3.Connection) -> list[tuple[bytes, bytes, bytes]]:

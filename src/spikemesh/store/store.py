@@ -24,7 +24,7 @@ from spikemesh.files.atomic import fsync_path, make_folder, remove_temp_files
 from spikemesh.files.lock import folder_lock
 from spikemesh.files.os_errors import corruption_error, os_errors
 from spikemesh.store.blobs import BlobStore
-from spikemesh.store.database import Database, compute_checksum
+from spikemesh.store.database import FILE_NAME, Database, compute_checksum, verify_checksum
 
 ID_BYTES = 32
 MAX_INTEGER = (1 << 63) - 1
@@ -91,7 +91,7 @@ class Store:
             StoreCorrupt: If the database is damaged.
             StoreError: If the store cannot be used. Also if `create` is false and the store does not exist.
         """
-        path = folder / "node.sqlite"
+        path = folder / FILE_NAME
         with os_errors("opening", folder):
             if not create and not path.is_file():
                 raise StoreError(f"{folder} holds no spikemesh node. Check the path, or join a run there first.")
@@ -138,7 +138,7 @@ class Store:
         after = 0
         while page := self._read_page(after):
             for position, record_id, author, seq, wire, checksum in page:
-                self._database.verify_checksum(f"record {position}", checksum, record_id, author, seq, wire)
+                verify_checksum(self._database.path, f"record {position}", checksum, record_id, author, seq, wire)
                 yield RecordRow(id=record_id, author=author, seq=seq, wire=wire)
             after = page[-1][0]
 
@@ -205,10 +205,10 @@ class Store:
             chunks = tuple(data for (data,) in connection.execute("SELECT data FROM chunk ORDER BY number"))
             record_ids = {record_id for (record_id,) in connection.execute("SELECT id FROM record")}
         digest, ids, checksum = row
-        self._database.verify_checksum("the accumulator's list of contributions", checksum, digest, ids)
+        verify_checksum(self._database.path, "the accumulator's list of contributions", checksum, digest, ids)
         if not all(isinstance(chunk, bytes) for chunk in chunks) or _compute_digest(chunks) != digest:
             raise corruption_error(self._database.path, "the saved accumulator does not match its digest")
-        contribution_ids = frozenset(ids[start : start + ID_BYTES] for start in range(0, len(ids), ID_BYTES))
+        contribution_ids = split_ids(ids)
         if not contribution_ids <= record_ids:
             raise corruption_error(self._database.path, "the saved accumulator includes records that are missing")
         return SavedAccumulator(chunks=chunks, contribution_ids=contribution_ids, digest=digest)
@@ -223,7 +223,7 @@ class Store:
         if row is None:
             return None
         value: bytes = row[0]
-        self._database.verify_checksum(f"the value {key!r}", row[1], name, value)
+        verify_checksum(self._database.path, f"the value {key!r}", row[1], name, value)
         return value
 
     def set_value(self, key: str, value: bytes) -> None:
@@ -234,6 +234,11 @@ class Store:
                 "INSERT OR REPLACE INTO value (key, value, checksum) VALUES (?, ?, ?)",
                 (name, value, compute_checksum(name, value)),
             )
+
+
+def split_ids(ids: bytes) -> frozenset[bytes]:
+    """Split concatenated record IDs."""
+    return frozenset(ids[start : start + ID_BYTES] for start in range(0, len(ids), ID_BYTES))
 
 
 def _insert(connection: sqlite3.Connection, rows: list[RecordRow]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection
 from contextlib import ExitStack
 from dataclasses import replace
@@ -129,6 +130,11 @@ def _is_pickle(head: bytes) -> bool:
 def _open_folder(folder: Path) -> Checkpoint:
     with os_errors("reading", folder):
         names = {path.name for path in folder.iterdir() if path.is_file()}
+    if "genesis.msgpack" in names:
+        raise CheckpointError(
+            f"{folder} is a node's folder, not a checkpoint. Save its current model first: "
+            f"spikemesh export {shlex.quote(str(folder))} -o model.safetensors"
+        )
     single = next((folder / name for name in PREFERRED_NAMES if name in names), None)
     indexes = sorted(filter(is_index, names), key=rank_index)
     if single is None and not indexes:

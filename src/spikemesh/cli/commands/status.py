@@ -148,9 +148,6 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
     if volunteer is not None:
         for regression in volunteer.regressions:
             yield "regression", _describe_regression(regression)
-    model = folder / "model.safetensors"
-    if model.is_file():
-        yield "model", f"{model}, saved {format_duration(time.time() - model.stat().st_mtime)} ago"
     if volunteer is not None and volunteer.state == "done":
         commands = f"generate {folder}", f"export {folder} -o model.safetensors", f"init NEW --from {folder}"
         yield "next steps", "\n".join(f"spikemesh {line}" for line in commands)

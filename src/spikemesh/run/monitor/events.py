@@ -233,7 +233,7 @@ class TrainingFinished(Event, frozen=True):
         note = " by other nodes, so none is left for you (`spikemesh init --from` continues in a new run)"
         return (
             f"all rounds have been trained{'' if self.num_own_contributions else note}; still serving peers, press "
-            f"Ctrl-C to stop\nthe model is in {self.folder}/model.safetensors: try "
+            f"Ctrl-C to stop\nto try the model, run "
             f"`spikemesh generate {quote_path(self.folder)}`"
         )
 

@@ -47,8 +47,8 @@ The bytes per parameter cover the weight, its gradient, the optimizer state and 
 BASE_DISK_BYTES, DISK_PER_COORDINATE = 64 << 20, 64
 """The estimated disk space for a node: a fixed amount, and bytes per trainable parameter.
 
-The bytes per parameter cover the initial weights, the sum of all updates, two training checkpoints, the model file and
-a few recent updates.
+The bytes per parameter cover the initial weights, the sum of all updates, two training checkpoints and a few recent
+updates.
 """
 
 SLOW_SYNC_S = 0.1

@@ -1,0 +1,170 @@
+"""Tests for reading the current merged weights from a node's folder (case R1)."""
+
+from __future__ import annotations
+
+import shutil
+import sqlite3
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import spikemesh
+from spikemesh.errors import StoreCorrupt, StoreError
+from spikemesh.run import merged_weights
+from spikemesh.run.merged_weights import read_merged_weights
+from spikemesh.store import get_blob_path, view
+from spikemesh.store.database import OPEN_DATABASES
+from tests.hang import HANG_S, wait_until
+from tests.run.pruning_node import THETA0, contribute, create_run, describe, describe_ledger, open_ledger, retract
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    create_run(path := tmp_path / "a node?#%")  # These characters are special in SQLite's URIs.
+    return path
+
+
+def read_state(folder: Path) -> str:
+    _, theta, digest = read_merged_weights(folder)
+    return describe(digest, theta)
+
+
+def list_files(folder: Path) -> dict[Path, tuple[int, bytes]]:
+    paths = [folder, *folder.rglob("*")]
+    return {path: (path.stat().st_mtime_ns, path.read_bytes() if path.is_file() else b"") for path in paths}
+
+
+def test_new_run_has_its_initial_weights_and_is_not_modified(folder: Path) -> None:
+    before = list_files(folder)
+    assert np.array_equal(read_merged_weights(folder).theta, THETA0)
+    assert list_files(folder) == before
+
+
+@pytest.mark.parametrize("max_packed_bytes", [0, 2])
+def test_every_state_matches_the_ledger(folder: Path, monkeypatch: pytest.MonkeyPatch, max_packed_bytes: int) -> None:
+    monkeypatch.setattr(merged_weights, "MAX_PACKED_BYTES_PER_COORDINATE", max_packed_bytes)
+    with open_ledger(folder) as ledger:
+        first = contribute(ledger)
+        for change in (contribute, type(ledger).save, contribute, lambda _: retract(ledger, first), contribute):
+            change(ledger)
+            assert read_state(folder) == describe_ledger(ledger)
+    assert read_state(folder) == describe_ledger(ledger)
+
+
+def test_reading_a_node_that_publishes_and_prunes_and_is_then_killed(folder: Path, tmp_path: Path) -> None:
+    log, seen = tmp_path / "states", list[str]()
+    with log.open("w") as out:
+        node = subprocess.Popen([sys.executable, "-m", "tests.run.pruning_node", folder], stdout=out, cwd=ROOT)
+    try:
+        wait_until(
+            lambda: node.poll() is not None or len(set(seen)) >= 30,
+            lambda: f"30 different states, got {len(set(seen))}",
+            lambda: seen.append(read_state(folder)),
+        )
+        assert node.poll() is None
+    finally:
+        node.kill()
+        node.wait()
+    before = list_files(folder)
+    seen.append(read_state(folder))
+    assert list_files(folder) == before and folder / "node.sqlite-wal" in before
+    with open_ledger(folder) as ledger:
+        states = [*log.read_text().split(), describe_ledger(ledger)]
+    assert sum(1 for _ in (folder / "blobs").glob("*/*")) < 10
+    positions = [states.index(state) for state in seen]
+    assert positions == sorted(positions) and seen[-1] == states[-1]
+
+
+@pytest.mark.parametrize(("module", "name"), [(merged_weights, "_read_delta"), (view, "_iter_current_wal")])
+def test_save_and_prune_in_the_middle_of_a_read(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, module: Any, name: str
+) -> None:
+    with open_ledger(folder) as ledger:
+        OPEN_DATABASES.clear()  # Read as another process would.
+        contribute(ledger)
+        original, ledger.retention_bytes = getattr(module, name), 0
+
+        def interfere(*arguments: Any) -> Any:
+            monkeypatch.setattr(module, name, original)
+            for _ in range(8):  # Enough for SQLite to checkpoint and reuse its log.
+                contribute(ledger)
+            return original(*arguments)
+
+        monkeypatch.setattr(module, name, interfere)
+        assert read_state(folder) == describe_ledger(ledger) and not caplog.records
+
+
+def test_reading_in_the_nodes_process_keeps_the_database_locked(folder: Path) -> None:
+    code = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute('SELECT * FROM record')"
+    with open_ledger(folder):
+        read_merged_weights(folder)
+        command = [sys.executable, "-c", code, folder / "node.sqlite"]
+        assert b"locked" in subprocess.run(command, capture_output=True, timeout=HANG_S, check=False).stderr
+
+
+def test_damaged_pending_delta_is_left_out_as_at_a_restart(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with open_ledger(folder) as ledger:
+        records = [contribute(ledger) for _ in range(3)]
+    get_blob_path(folder / "blobs", records[1].body.delta_hash).write_bytes(b"damaged")
+    state = read_state(folder)
+    assert "leaving out an update" in caplog.text and not (folder / "corrupt").exists()
+    with open_ledger(folder) as ledger:
+        assert state == describe_ledger(ledger)
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "UPDATE chunk SET data = zeroblob(length(data)) WHERE number = 2",
+        "UPDATE chunk SET data = x'00'",
+        "DELETE FROM chunk WHERE number = 3",
+        "UPDATE record SET seq = 9",
+        "DELETE FROM record",
+        "UPDATE accumulator SET ids = x''",
+    ],
+)
+def test_damaged_database_is_reported(folder: Path, damage: str) -> None:
+    with open_ledger(folder) as ledger:
+        contribute(ledger)
+        ledger.save()
+    connection = sqlite3.connect(folder / "node.sqlite", isolation_level=None)
+    connection.execute(damage)
+    connection.close()
+    with pytest.raises(StoreCorrupt, match=r"node\.sqlite is damaged"):
+        read_merged_weights(folder)
+
+
+def test_missing_files_are_reported(folder: Path) -> None:
+    (folder / "node.sqlite").unlink()
+    with pytest.raises(StoreError, match=r"node\.sqlite is missing"):
+        read_merged_weights(folder)
+    next((folder / "blobs").glob("*/*")).write_bytes(b"damaged")
+    with pytest.raises(StoreCorrupt, match=r"initial weights .* are damaged"):
+        read_merged_weights(folder)
+    shutil.rmtree(folder / "blobs")
+    with pytest.raises(StoreCorrupt, match="initial weights are missing"):
+        read_merged_weights(folder)
+
+
+def test_node_that_does_not_train_has_a_model_without_optional_packages(tmp_path: Path) -> None:
+    run = spikemesh.create(tmp_path / "a", preset="tiny", rounds=2)
+    initial_text = spikemesh.generate(run)
+    with spikemesh.join(run, bind="127.0.0.1:0", threads=1) as trainer:
+        trainer.wait(HANG_S)
+        with spikemesh.join(trainer.ticket, tmp_path / "b", train=False, bind="127.0.0.1:0") as relay:
+            wait_until(lambda: read_state(relay.path) == read_state(run.path), lambda: "the updates")
+            code = (
+                "import sys; sys.modules.update(dict.fromkeys(['torch', 'iroh', 'fsspec', 'cryptography']));"
+                "from spikemesh.cli import main; main()"
+            )
+            command = [sys.executable, "-c", code, "export", relay.path, "-o", tmp_path / "model.safetensors"]
+            subprocess.run(command, check=True, timeout=HANG_S)
+    assert read_merged_weights(relay.path).digest.hex() == trainer.statistics().digest
+    assert spikemesh.generate(tmp_path / "model.safetensors") == spikemesh.generate(run) != initial_text
+    assert not [*tmp_path.glob("[ab]/*.safetensors")]
