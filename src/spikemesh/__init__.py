@@ -1,7 +1,7 @@
 """Train one sparse spiking language model together with other people, without a cluster or a server.
 
 - Train with others: `create`, `join`, `open` and `Run`.
-- Run a model: `generate`.
+- Run a model: `generate` and `evaluate`.
 - Merge checkpoints of any model: `merge`, `unmerge`, `verify` and `inspect`.
 
 All expected errors derive from `spikemesh.errors.SpikemeshError`. Names are imported lazily, on first use.

@@ -2,6 +2,7 @@ from . import errors
 from .checkpoint import inspect, merge, unmerge, verify
 from .run.api import Run, create, generate, join, open
 from .run.custom_loop import TrainingContext
+from .run.evaluation import evaluate
 
 __version__: str
 
@@ -10,6 +11,7 @@ __all__ = [
     "TrainingContext",
     "create",
     "errors",
+    "evaluate",
     "generate",
     "inspect",
     "join",

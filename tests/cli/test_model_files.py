@@ -24,7 +24,6 @@ from spikemesh.models import ClassicConfig, build_model_metadata, initialize, me
 from spikemesh.outer import Layout
 from spikemesh.run.model_file import calibrate_model_file, load_model_file
 from spikemesh.train import take_calibration_tokens
-from spikemesh.units import nats_to_bits
 from tests.cli.conftest import Run
 from tests.hang import HANG_S
 
@@ -182,24 +181,10 @@ def test_calibration_with_foreign_parent_leaves_file_unchanged(parents: list[Pat
     assert merged.read_bytes() == before
 
 
-def test_generate_quantizes_and_reports_loss(run: Run, parents: list[Path]) -> None:
-    arguments = ("generate", parents[0], "--length", "20", "--temperature", "0", "--eval-data", TEXT)
-    results = {}
-    for quantize in ("none", "int8", "int4"):
-        code, out, _ = run(*arguments, "--quantize", quantize, "--json")
-        assert code == 0
-        results[quantize] = json.loads(out)
-    assert results["none"]["quantized_loss_bpb"] is None
-    float_bpb = results["none"]["loss_bpb"]
-    assert nats_to_bits(2) < float_bpb < nats_to_bits(12)
-    for quantize, tolerance_nats in (("int8", 0.05), ("int4", 0.5)):
-        assert results[quantize]["loss_bpb"] == float_bpb
-        assert 0 < abs(results[quantize]["quantized_loss_bpb"] - float_bpb) < nats_to_bits(tolerance_nats)
-    code, out, _ = run(*arguments, "--quantize", "int4")
-    expected = f"bits per byte: {float_bpb:.4f} with float weights, {results['int4']['quantized_loss_bpb']:.4f} ("
-    assert code == 0 and expected in out.splitlines()[-1] and out.splitlines()[-1].endswith(" with int4")
+def test_generate_quantizes(run: Run, parents: list[Path]) -> None:
+    texts = {run("generate", parents[0], "--quantize", quantize)[1] for quantize in ("none", "int4")}
+    assert len(texts) == 2 and all(texts)
     assert run("generate", parents[0], "--quantize", "int2")[0] == 2
-    assert run(*arguments[:-1], TEXT.parent / "nowhere.txt")[0] == 8
 
 
 @pytest.mark.skipif(native is None, reason="without compiled kernels, generation uses torch")

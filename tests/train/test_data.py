@@ -107,7 +107,7 @@ def test_load_files_and_folders(tmp_path: Path) -> None:
     [
         ("no.txt", None, "does not exist"),
         ("x.pdf", b"%PDF", "binary data, not text; convert"),
-        ("x.txt", b"", "cannot train on .*: empty"),
+        ("x.txt", b"", "cannot use .*: empty"),
         ("x.txt", b"abc", "longer text|at least"),
         ("x.jsonl", b'{"text": "ok"}\n{oops\n', "line 2"),
         ("x.jsonl", b'{"words": 1}\n', 'no string field "text"'),

@@ -27,7 +27,7 @@ from spikemesh.errors import first_expected_error
 SECTIONS = {
     "Train together": ("demo", "init", "join", "ticket"),
     "Manage a node": ("status", "pause", "resume", "config", "identity", "service"),
-    "Use a model": ("generate", "watch", "export"),
+    "Use a model": ("generate", "eval", "watch", "export"),
     "Merge checkpoints": ("merge", "unmerge", "verify", "inspect"),
     "Diagnose": ("doctor", "simulate"),
 }

@@ -38,10 +38,11 @@ def check_threads(num_threads: int | None) -> int | None:
     return num_threads
 
 
-DATA_HELP = (
+DATA_FORMATS_HELP = (
     "Give a file or a folder of files. Supported files are UTF-8 text (plain, .gz or .zst), such as source code, and "
-    "tables (.jsonl or .parquet). Default: the source code of Python's standard library."
+    "tables (.jsonl or .parquet)."
 )
+DATA_HELP = f"{DATA_FORMATS_HELP} Default: the source code of Python's standard library."
 
 COLUMN_HELP = "Column that holds the text in .jsonl and .parquet files."
 

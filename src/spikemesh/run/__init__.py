@@ -26,6 +26,7 @@ Files and configuration:
 
 Reporting:
     monitor: Events, alerts and statistics of a running node.
+    evaluation: Scores a model on a dataset.
     size: Estimates a model's size and cost without building it.
     hardware: Describes the machine that a result was measured on.
 """

@@ -1,6 +1,7 @@
 from .calibration import CalibrationReport, average_rates, calibrate, take_calibration_tokens
 from .config import TrainConfig
 from .data.corpus import Corpus, sample_batch, take_eval_sequences, take_eval_spans, take_spaced_sequences
+from .data.discovery import DocumentStream
 from .data.documents import Text
 from .evaluation import EVAL_BYTES, EVAL_SEQ_LEN, evaluate_loss, held_out_loss, streaming_loss
 from .ngram_baseline import bigram_loss, unigram_loss
@@ -14,6 +15,7 @@ __all__ = [
     "AdamW",
     "CalibrationReport",
     "Corpus",
+    "DocumentStream",
     "TBPTTRunner",
     "Text",
     "TrainConfig",

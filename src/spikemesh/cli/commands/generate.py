@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 import typer
-from msgspec.structs import asdict
 
 from spikemesh.cli.options import (
     MODEL_ARGUMENT,
@@ -27,20 +26,10 @@ from spikemesh.cli.render.text import escape_name
 from spikemesh.files.os_errors import os_errors
 from spikemesh.report.formatting import sanitize_text
 from spikemesh.report.progress import show_progress
-from spikemesh.run.model_file import Tensors, build_datastore, get_default_temperature, make_inference_model, read_model
-from spikemesh.units import nats_to_bits
+from spikemesh.run.model_file import build_datastore, get_default_temperature, make_inference_model, read_model
 
 if TYPE_CHECKING:
     from spikemesh.inference import Datastore
-    from spikemesh.models import ModelConfig
-    from spikemesh.train import Text
-
-
-class Losses(msgspec.Struct, frozen=True, kw_only=True):
-    """Held-out losses in bits per byte. `quantized_loss_bpb` is None without `--quantize`."""
-
-    loss_bpb: float
-    quantized_loss_bpb: float | None
 
 
 def _check_stop_strings(stop: list[str] | None) -> list[str] | None:
@@ -86,14 +75,6 @@ def generate(
         ),
     ] = None,
     quantize: Annotated[Quantization, QUANTIZE_OPTION] = Quantization.NONE,
-    eval_data: Annotated[
-        Path | None,
-        typer.Option(
-            help="Also measure the model's loss on this dataset (a file or folder), in bits per byte. Only about 5% "
-            "of the dataset is scored, up to 200 kB. If you trained on this dataset, that 5% was held out. The loss "
-            "is measured without --datastore.",
-        ),
-    ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per prompt.")] = False,
 ) -> None:
     """Generate text with a trained model.
@@ -103,9 +84,8 @@ def generate(
     \b
     Examples:
       spikemesh generate my-run --prompt "import " --length 400
-      spikemesh generate model.safetensors --quantize int4 --eval-data ./books
+      spikemesh generate model.safetensors --quantize int4
     """
-    text = None if eval_data is None else _load_held_out(eval_data)
     config, tensors = read_model(source)
     model = make_inference_model(config, tensors, quantize.weight_format)
     datastore = None if datastore_path is None else _load_datastore(datastore_path, hidden=as_json)
@@ -118,17 +98,13 @@ def generate(
     complete = partial(sampler, model, num_bytes=length, stop=stops, datastore=datastore)
     all_prompts = _read_lines(prompts) if prompts is not None else iter([prompt.encode()])
     if as_json:
-        losses = {} if text is None else asdict(_measure_losses(config, tensors, quantize, text, hidden=True))
         for prompt_bytes in all_prompts:
             completion = bytes(complete(prompt_bytes)).decode(errors="replace")
             result = {"prompt": prompt_bytes.decode(errors="replace"), "text": completion}
-            print(msgspec.json.encode({**result, **losses}).decode(), flush=True)
+            print(msgspec.json.encode(result).decode(), flush=True)
         return
     for prompt_bytes in all_prompts:
         _stream_text(prompt_bytes, complete(prompt_bytes))
-    if text is not None:
-        print(flush=True)
-        _print_losses(_measure_losses(config, tensors, quantize, text, hidden=False), quantize)
 
 
 def _load_datastore(path: Path, *, hidden: bool) -> Datastore:
@@ -162,37 +138,3 @@ def _stream_text(prompt: bytes, completion: Iterator[int]) -> None:
         if characters := decoder.decode(part):
             print(sanitize(characters), end="", flush=True)
     print(sanitize(decoder.decode(b"", final=True)))
-
-
-def _load_held_out(data: Path) -> Text:
-    from spikemesh.train import Corpus
-
-    return Corpus.load(data).held_out_text
-
-
-def _measure_losses(
-    config: ModelConfig, tensors: Tensors, quantize: Quantization, text: Text, *, hidden: bool
-) -> Losses:
-    """Measure the loss on `text` with float weights and, if requested, with quantized weights."""
-    from spikemesh.inference import EventEngine, compute_engine_loss
-    from spikemesh.train import EVAL_BYTES, EVAL_SEQ_LEN, take_eval_sequences
-
-    sequences = take_eval_sequences(text, num_bytes=EVAL_BYTES, seq_len=EVAL_SEQ_LEN)
-    formats = dict.fromkeys([Quantization.NONE, quantize])
-    with show_progress(hidden=hidden) as progress:
-        losses_nats = {
-            kind: compute_engine_loss(
-                EventEngine(config, tensors, weight_format=kind.weight_format), sequences, progress
-            )
-            for kind in formats
-        }
-    quantized = None if quantize is Quantization.NONE else nats_to_bits(losses_nats[quantize])
-    return Losses(loss_bpb=nats_to_bits(losses_nats[Quantization.NONE]), quantized_loss_bpb=quantized)
-
-
-def _print_losses(losses: Losses, quantize: Quantization) -> None:
-    print(f"held-out loss, bits per byte: {losses.loss_bpb:.4f}", end="")
-    if losses.quantized_loss_bpb is not None:
-        difference = losses.quantized_loss_bpb - losses.loss_bpb
-        print(f" with float weights, {losses.quantized_loss_bpb:.4f} ({difference:+.4f}) with {quantize.value}", end="")
-    print()

@@ -12,10 +12,10 @@ import os
 import stat
 import zlib
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO
+from typing import IO, TypeVar
 
 from spikemesh.errors import DataError, MissingPackage
 from spikemesh.progress import SILENT, Progress
@@ -28,6 +28,8 @@ from spikemesh.train.data.extraction import (
     read_jsonl_column,
     read_parquet_column,
 )
+
+T = TypeVar("T")
 
 SAMPLE_BYTES = 16 << 10
 MAX_CONTROL_FRACTION = 0.02
@@ -70,25 +72,70 @@ def find_documents(path: Path, column: str, progress: Progress = SILENT) -> Scan
     Raises:
         DataError: If `path` does not exist, or is a single file that cannot be used.
     """
-    result, scratch = ScanResult(), ScratchFile()
-    if path.is_dir():
-        files = list(_iter_files(path, result.skipped))
-        progress.begin("scanning the dataset", len(files), "files")
-        for name, file in files:
+    skipped, scratch = dict[str, str](), ScratchFile()
+    files = _scan_files(path, lambda file, name: [*_iter_documents(file, name, column, scratch)], skipped, progress)
+    return _deduplicate(ScanResult([document for documents in files for document in documents], skipped))
+
+
+@dataclass(frozen=True)
+class DocumentStream:
+    """All documents at a path, including duplicates. Iterating reads the files again, so no list of rows is kept."""
+
+    files: Sequence[tuple[Path, str]]
+    """The path and the name of each usable file."""
+    column: str
+    num_bytes: int
+    skipped: Mapping[str, str]
+    """The reason why each other file is not used."""
+
+    @classmethod
+    def scan(cls, path: str | Path, column: str, progress: Progress = SILENT) -> DocumentStream:
+        """Validate and measure the files that `find_documents` would read. Raise `DataError` if they have no text."""
+
+        def measure(file: Path, name: str) -> tuple[Path, str, int]:
+            return (
+                file,
+                name,
+                sum(len(document.text) for document in _iter_documents(file, name, column, ScratchFile())),
+            )
+
+        if path == "":
+            raise DataError("the dataset path is empty. Specify a text file or a folder.")
+        skipped = dict[str, str]()
+        files = _scan_files(Path(path), measure, skipped, progress)
+        if not (num_bytes := sum(size for *_, size in files)):
+            reasons = "".join(f"; skipped {name}: {reason}" for name, reason in list(skipped.items())[:3])
+            raise DataError(f"{path} has no non-empty document, so check the path{reasons}")
+        return cls([(file, name) for file, name, size in files if size], column, num_bytes, skipped)
+
+    def __iter__(self) -> Iterator[Document]:
+        scratch = ScratchFile()
+        for file, name in self.files:
             try:
-                result.documents.extend(_read_documents(file, name, column, scratch))
-            except (DataError, MissingPackage) as error:
-                result.skipped[name] = str(error)
-            progress.advance(1)
-    elif path.exists():
+                yield from _iter_documents(file, name, self.column, scratch)
+            except DataError as error:
+                raise DataError(f"{file} changed after the dataset was scanned: {error}") from error
+
+
+def _scan_files(path: Path, read: Callable[[Path, str], T], skipped: dict[str, str], progress: Progress) -> list[T]:
+    """Return `read(file, name)` for each file at `path`. In a folder, an unusable file is added to `skipped`."""
+    if not path.exists():
+        raise DataError(f"the dataset {path} does not exist. Specify a text file or a folder.")
+    if not path.is_dir():
         progress.begin(f"scanning {path.name}", 0)
         try:
-            result.documents.extend(_read_documents(path, path.name, column, scratch))
+            return [read(path, path.name)]
         except DataError as error:
-            raise DataError(f"cannot train on {path}: {error}") from error
-    else:
-        raise DataError(f"the dataset {path} does not exist. Specify a text file or a folder.")
-    return _deduplicate(result)
+            raise DataError(f"cannot use {path}: {error}") from error
+    files, results = list(_iter_files(path, skipped)), []
+    progress.begin("scanning the dataset", len(files), "files")
+    for name, file in files:
+        try:
+            results.append(read(file, name))
+        except (DataError, MissingPackage) as error:
+            skipped[name] = str(error)
+        progress.advance(1)
+    return results
 
 
 def _iter_files(root: Path, skipped: dict[str, str]) -> Iterator[tuple[str, Path]]:
@@ -131,8 +178,8 @@ def _describe_os_error(error: OSError) -> str:
     return f"unreadable ({error.strerror or error})"
 
 
-def _read_documents(path: Path, name: str, column: str, scratch: ScratchFile) -> list[Document]:
-    """Return the documents in one file. Text that must be decompressed or parsed is written to `scratch`.
+def _iter_documents(path: Path, name: str, column: str, scratch: ScratchFile) -> Iterator[Document]:
+    """Yield the documents in one file. Text that must be decompressed or parsed is written to `scratch`.
 
     If the file is unusable, raise `DataError` with only the reason. The caller adds the file name.
     """
@@ -146,7 +193,9 @@ def _read_documents(path: Path, name: str, column: str, scratch: ScratchFile) ->
             head = file.read(SAMPLE_BYTES)
             middle = os.pread(file.fileno(), SAMPLE_BYTES, info.st_size // 2)
         if head.startswith(PARQUET_MAGIC):
-            return [Document(f"{name}#{n}", text) for n, text in scratch.append_rows(read_parquet_column(path, column))]
+            rows = scratch.append_rows(read_parquet_column(path, column))
+            yield from (Document(f"{name}#{n}", row) for n, row in rows)
+            return
         if (stream := open_compressed(path, head)) is not None:
             with stream:
                 text = scratch.append(_iter_text_blocks(stream))
@@ -156,9 +205,10 @@ def _read_documents(path: Path, name: str, column: str, scratch: ScratchFile) ->
             _check_text(head)
             _check_text(middle)
         if inner_name.suffix.lower() != ".jsonl":
-            return [Document(name, text)]
+            yield Document(name, text)
+            return
         rows = scratch.append_rows(read_jsonl_column(text.iter_lines(), column))
-        return [Document(f"{name}#{n}", row) for n, row in rows]
+        yield from (Document(f"{name}#{n}", row) for n, row in rows)
     except OSError as error:
         raise DataError(_describe_os_error(error)) from error
     except (EOFError, zlib.error) as error:
