@@ -120,7 +120,7 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
         arrays = {}
         for name in names:
             file.seek(layout.offsets[name])
-            arrays[name] = np.fromfile(file, np.dtype(shapes[name][0]).newbyteorder("<"), *shapes[name][1])
+            arrays[name] = np.fromfile(file, np.dtype(shapes[name][0]).newbyteorder("<"), shapes[name][1][0])
     return arrays
 
 
