@@ -4,9 +4,12 @@ A model consists of *populations* (layers of spiking neurons) and sparse weight 
 *synapses*. Every matrix takes spikes as its input, so the engine needs no matrix multiplication. For each neuron that
 fired, the engine adds the weight of each outgoing synapse to the input of that synapse's target neuron.
 
-Batches of fewer than 8 texts use *push* mode, which does this for one text at a time. Larger batches use *pull* mode,
-in which each target neuron sums over its incoming synapses for 32 texts at once (see `kernels.spiking.events`). A
-text's logits are bit-identical in both modes and do not depend on the rest of the batch.
+In a block-sparse model, a neuron's synapses are one contiguous row of a block. The engine reads the blocks in place, so
+a memory-mapped model file needs no other memory. Such models run one text at a time, which is called *push* mode.
+
+Other models are converted to lists of synapses. For them, batches of 8 or more texts use *pull* mode, in which each
+target neuron sums over its incoming synapses for 32 texts at once (see `kernels.spiking.events`). A text's logits are
+bit-identical in both modes and do not depend on the rest of the batch.
 
 Some models have a *copy head*. It finds earlier occurrences of the most recent bytes, and raises the logits of the
 bytes that followed those occurrences. In tensor names, the copy head is called `recall`.
@@ -21,62 +24,46 @@ Example:
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Literal, get_args
+from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.kernels.spiking.events import (
-    NUM_LANES,
-    TO_READOUT,
-    TO_STREAM,
-    EventCopyHead,
-    EventMatrix,
-    EventNetwork,
-    EventNgrams,
-    EventPopulation,
-    EventRunner,
-    EventState,
-    TracingEventRunner,
-    build_event_network,
-)
-from spikemesh.kernels.spiking.synapses import WeightDType
+from spikemesh.inference.network import Tensors, build_network
+from spikemesh.kernels.spiking.events import NUM_LANES, EventRunner, EventState, TracingEventRunner, get_values
 from spikemesh.models.config import ModelConfig
-from spikemesh.models.graph import READOUT, STREAM, VOCAB_SIZE, Graph, sigmoid
+from spikemesh.models.graph import VOCAB_SIZE
+from spikemesh.models.quantization import WeightFormat
 from spikemesh.progress import SILENT, Progress
-from spikemesh.snn.connectivity import COPY_GAIN_SCALE, COPY_WINDOW, MAX_MATCH_LOGIT, MIN_LOG_PRIOR
+
+__all__ = ["EventEngine", "Session", "Tensors", "TracingSession", "WeightFormat", "compute_engine_loss"]
 
 Floats = npt.NDArray[np.float32]
-Tensors = Mapping[str, npt.NDArray[Any]]
-WeightFormat = Literal["float", "int8", "int4"]
 
 MIN_PULL_BATCH = 8
 """The smallest batch for which pull mode is faster than push mode."""
 
 
 class EventEngine:
-    """A model's weights, stored as lists of synapses. The engine is read-only, so threads can share it."""
+    """A model's weights, as blocks or lists of synapses. The engine is read-only, so threads can share it."""
 
     def __init__(self, config: ModelConfig, tensors: Tensors, *, weight_format: WeightFormat = "float") -> None:
-        """Convert a model's dense tensors to lists of synapses.
+        """Prepare a model for inference. Blocks and n-gram tables are not copied, so do not modify them afterwards.
 
         Args:
-            tensors: The dense tensors of a model file, with zeros where there is no synapse.
-            weight_format: How the weights are stored. `int8` and `int4` quantize them with one scale per neuron. The
-                scale is chosen so that the neuron's largest weight stays exact.
+            tensors: The tensors by name. Each is a dense or compact float32 array, or a `QuantizedTensor`, and may be
+                read-only. If a dense matrix has weights outside its blocks, the whole model runs as lists of synapses.
+            weight_format: `int8` and `int4` quantize float tensors as a model file does (see `models.quantization`).
+                Tensors that are already quantized are used as they are.
 
         Raises:
-            InvalidData: The tensors do not match `config`.
+            InvalidData: The tensors do not match `config`, or are not finite.
+            ValueError: `weight_format` is unknown.
         """
-        config.graph.validate_tensors(tensors)
         self.config = config
-        if weight_format not in get_args(WeightFormat):
-            raise ValueError(
-                f"the weight format must be one of {', '.join(get_args(WeightFormat))}, got {weight_format!r}"
-            )
         self.weight_format: WeightFormat = weight_format
-        self._push = EventRunner(_build_network(config.graph, tensors, WeightDType[weight_format.upper()]))
+        self._push = EventRunner(build_network(config.graph, tensors, weight_format))
         self._pull: EventRunner | None = None
         self._names = [*config.graph.populations]
 
@@ -84,7 +71,7 @@ class EventEngine:
         """Start `batch_size` new texts."""
         if batch_size < 1:
             raise ValueError(f"batch_size must be at least 1, got {batch_size}")
-        if batch_size < MIN_PULL_BATCH:
+        if batch_size < MIN_PULL_BATCH or self._push.network.is_block_sparse:
             return Session(self._push, self._names, batch_size)
         if self._pull is None:
             self._pull = EventRunner(self._push.network.to_pull())
@@ -96,19 +83,31 @@ class EventEngine:
 
     @property
     def num_synapses(self) -> int:
-        """The number of stored synapses. With `int4`, this includes dummy synapses that fill half-used bytes."""
-        return sum(len(synapses.indices) for synapses in self._push.network.synapses)
+        """The number of stored synapses. Lists of 4-bit weights include dummy synapses that fill half-used bytes."""
+        return sum(self._count_outgoing_synapses())
 
     @property
     def num_bytes(self) -> int:
         """The bytes of memory that the synapses use. After the first use of pull mode, this includes a second copy."""
         runners = [runner for runner in (self._push, self._pull) if runner is not None]
-        return sum(synapses.num_bytes for runner in runners for synapses in runner.network.synapses)
+        list_bytes = sum(synapses.num_bytes for runner in runners for synapses in runner.network.synapses)
+        projections = self._push.network.projections
+        return list_bytes + sum(get_values(p.blocks).nbytes for p in projections if p.blocks is not None)
 
     def fan_outs(self) -> dict[str, float]:
         """Return the mean number of outgoing synapses per neuron, by population name."""
-        synapse_lists = self._push.network.synapses
-        return {name: len(s.indices) / (len(s.starts) - 1) for name, s in zip(self._names, synapse_lists, strict=True)}
+        counts = zip(self.config.graph.populations.values(), self._count_outgoing_synapses(), strict=True)
+        return {population.name: count / population.size for population, count in counts}
+
+    def _count_outgoing_synapses(self) -> list[int]:
+        graph, network = self.config.graph, self._push.network
+        if not network.is_block_sparse:
+            return [len(synapses.indices) for synapses in network.synapses]
+        row_lengths = [graph.compact_shapes[name][2] for name in graph.projections]
+        return [
+            population.size * sum(row_lengths[i] for i in outgoing)
+            for population, outgoing in zip(graph.populations.values(), network.outgoing, strict=True)
+        ]
 
 
 class Session:
@@ -221,53 +220,3 @@ def compute_engine_loss(
             total -= float((logits[np.arange(len(rows)), targets] - np.log(np.exp(logits).sum(axis=1))).sum())
             progress.advance(len(rows))
     return total / sequences[:, 1:].size
-
-
-def _build_network(graph: Graph, tensors: Tensors, dtype: WeightDType) -> EventNetwork:
-    index = {name: i for i, name in enumerate(graph.populations)}
-    targets = index | {STREAM: TO_STREAM, READOUT: TO_READOUT}
-    populations = [
-        EventPopulation(
-            sigmoid(tensors[f"{name}.leak_logit"]),
-            _copy_float32(tensors[f"{name}.threshold"]),
-            population.reads == STREAM,
-            population.num_axon_delays,
-            population.bursts,
-            population.fast_weights,
-        )
-        for name, population in graph.populations.items()
-    ]
-    matrices = [
-        EventMatrix(tuple(index[source] for source in projection.sources), targets[projection.target], tensors[name])
-        for name, projection in graph.projections.items()
-    ]
-    return build_event_network(
-        dtype,
-        populations,
-        matrices,
-        embedding=_copy_float32(tensors[graph.embedding_name]),
-        delay_mix=_copy_float32(tensors["delay_mix"]),
-        readout_leak=sigmoid(tensors["readout.leak_logit"]) if graph.readout_beta else np.zeros(VOCAB_SIZE, np.float32),
-        bias=_copy_float32(tensors["readout.bias"]),
-        ngrams=[
-            EventNgrams(table.order, table.first_channel, _copy_float32(tensors[table.name])) for table in graph.ngrams
-        ],
-        copy_head=None if graph.copy_head is None else _build_copy_head(tensors),
-    )
-
-
-def _build_copy_head(tensors: Tensors) -> EventCopyHead:
-    """Precompute the copy head's constants from the `recall.*` tensors. `snn.copy_head` has the equations."""
-    params = {
-        name: tensors[f"recall.{name}"].astype(np.float64) for name in ("agreement", "decay_logit", "prior", "gain")
-    }
-    with np.errstate(over="ignore", under="ignore"):
-        match_weights = np.exp(np.minimum(np.pad(params["agreement"], (1, 0)), MAX_MATCH_LOGIT)).astype(np.float32)
-        decay = (sigmoid(params["decay_logit"]).astype(np.float64) ** np.arange(1, COPY_WINDOW + 1)).astype(np.float32)
-        prior = np.exp(np.maximum(params["prior"], MIN_LOG_PRIOR)).astype(np.float32)
-    return EventCopyHead(match_weights, decay, float(prior[0]), float(np.float32(COPY_GAIN_SCALE * params["gain"][0])))
-
-
-def _copy_float32(values: npt.NDArray[Any]) -> Floats:
-    """Copy an array, so that the engine does not depend on the buffer of the model file."""
-    return np.array(values, np.float32, order="C")

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -20,7 +20,7 @@ import numpy.typing as npt
 from spikemesh.progress import SILENT, Progress
 
 if TYPE_CHECKING:
-    from spikemesh.inference.engine import Tensors
+    from spikemesh.inference.engine import Tensors, WeightFormat
     from spikemesh.models import ModelConfig
 
 MAX_BYTES = 1000
@@ -81,7 +81,7 @@ def watch(
     num_bytes: int,
     temperature: float = 0.7,
     seed: int = 0,
-    weight_format: Literal["float", "int8", "int4"] = "float",
+    weight_format: WeightFormat = "float",
     progress: Progress = SILENT,
 ) -> SpikeTrace:
     """Generate `num_bytes` bytes after `prompt` and record the model's activity.
@@ -90,7 +90,7 @@ def watch(
     of the compiled kernels, so large models are slow.
 
     Args:
-        tensors: The dense tensors of a model file.
+        tensors: The tensors of a model file, in any form that `EventEngine` accepts.
         prompt: The start of the text. An empty prompt is treated as a newline.
         weight_format: `int8` or `int4` quantizes the weights before the model runs. `float` leaves them unchanged.
 

@@ -50,7 +50,8 @@ def get_weight_dtype(graph: Graph, name: str, weight_format: WeightFormat) -> We
     if (projection := graph.projections.get(name)) is None:
         return min(dtype, WeightDType.INT8) if any(table.name == name for table in graph.ngrams) else WeightDType.FLOAT
     target = graph.populations.get(projection.target)
-    # These blocks are a small part of a large model, and no spike threshold absorbs their rounding errors.
+    # These blocks are a small part of a large model, and their rounding errors do not pass through a spike threshold
+    # before they reach the logits or the memory.
     is_sensitive = projection.target == READOUT or (target is not None and target.fast_weights)
     return min(dtype, WeightDType.INT8) if projection.num_groups and is_sensitive else dtype
 

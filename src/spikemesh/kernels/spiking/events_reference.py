@@ -22,10 +22,10 @@ import numpy.typing as npt
 
 from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS, HEAD_STATE_SIZE, step_fast_weights
 from spikemesh.kernels.spiking.ngrams import lookup_rows
+from spikemesh.kernels.spiking.quantization import WeightDType, unpack_int4
 
 Array = npt.NDArray[Any]
 Floats = npt.NDArray[np.float32]
-INT4 = 2
 TO_STREAM, TO_READOUT = -1, -2
 
 
@@ -38,20 +38,29 @@ class EventRunner:
         pull: bool,
         embedding: Floats,
         delay_mix: Floats,
-        populations: Sequence[tuple[Floats, Floats, bool, bool, bool, int, tuple[Array, Array, Array], Sequence[int]]],
+        populations: Sequence[tuple[Floats, Floats, bool, bool, bool, int, Any, Sequence[int]]],
         projections: Sequence[tuple[int, int, Floats | None]],
         readout_leak: Floats,
         bias: Floats,
-        ngrams: Sequence[tuple[int, int, int, Floats]],
+        ngrams: Sequence[tuple[int, int, int, Array, Floats | None]],
         copy_head: tuple[Floats, Floats, float, float] | None,
+        blocks: tuple[Sequence[Array], Sequence[tuple[int, int, Array]]] | None,
     ) -> None:
         self._lanes = 32 if pull else 1
         self._embedding = embedding.reshape(256, -1)
         self._delay_mix = delay_mix.reshape(-1, self._embedding.shape[1])
         self._populations, self._projections = populations, projections
-        self._matrices = [_Matrix(synapses, weight_dtype, pull) for *_, synapses, _ in populations]
+        self._matrices: Sequence[_Matrix | _Blocks]
+        if blocks is None:
+            self._matrices, self._readout_groups = [_Matrix(p[6], weight_dtype, pull) for p in populations], 1
+        else:
+            self._matrices = _split_blocks(*blocks, [p[7] for p in populations], [size for size, *_ in projections])
+            self._readout_groups = blocks[1][[target for _, target, _ in projections].index(TO_READOUT)][1]
         self._readout_leak, self._bias = readout_leak, bias
-        self._ngrams = [(order, first, rows.reshape(-1, width)) for order, first, width, rows in ngrams]
+        self._ngrams = [
+            (order, first, raw.view(np.float32 if scale is None else np.int8).reshape(-1, width), scale)
+            for order, first, width, raw, scale in ngrams
+        ]
         self._copy_head = None if copy_head is None else CopyHead(*copy_head)
         self.fired: list[npt.NDArray[np.uint32]] = []
         """Each population's spike counts [N, lanes] at the last step. The compiled class does not record them."""
@@ -109,6 +118,7 @@ class EventRunner:
                 if self._projections[i][1] == TO_STREAM and self._is_complete(i, index):
                     u = u + self._currents(i, sums)
         x = next(self._currents(i, sums) for i, (_, target, _) in enumerate(self._projections) if target == TO_READOUT)
+        x = x.reshape(self._readout_groups, -1, lanes).swapaxes(0, 1).reshape(-1, lanes)  # byte b is in group b mod G
         y[:] = fused_multiply_add(self._readout_leak[:, None], y, x)
         logits.reshape(lanes, -1)[:] = (y + self._bias[:, None]).T
         if self._copy_head is not None:
@@ -137,9 +147,9 @@ class EventRunner:
             u = np.where(past_token >= 0, u + delayed, u)
         u = np.asarray(u, np.float32)
         history = np.roll(tokens, -1 - position, axis=0).astype(np.int64)
-        for order, first, rows in self._ngrams:
+        for order, first, rows, scale in self._ngrams:
             (chosen,) = lookup_rows(order, len(rows), history, length=1)
-            u[first : first + rows.shape[1]] += rows[chosen].T
+            u[first : first + rows.shape[1]] += rows[chosen].T if scale is None else scale[chosen] * rows[chosen].T
         return u
 
 
@@ -246,8 +256,8 @@ class _Matrix:
     def __init__(self, synapses: tuple[Array, Array, Array], dtype: int, pull: bool) -> None:
         starts, indices, raw = synapses
         values: Array = raw.view(np.float32) if dtype == 0 else raw.view(np.int8)
-        if dtype == INT4:
-            values = np.stack([(values << 4) >> 4, values >> 4], axis=1).reshape(-1)
+        if dtype == WeightDType.INT4:
+            values = unpack_int4(raw[:, None], 2).reshape(-1)
         counts: Array = np.diff(starts.astype(np.int64))
         owners, others = np.repeat(np.arange(len(counts)), counts), indices.astype(np.int64)
         self._sources: Array = others if pull else owners
@@ -265,6 +275,50 @@ class _Matrix:
             active = counts > 0
             np.add.at(sums[:, lane], self._targets[active], counts[active] * self._values[active])
         return sums
+
+
+class _Blocks:
+    """A population's rows in its block-sparse projections, as (rows [G, N / G, bytes or floats], row length) each."""
+
+    def __init__(self, slots: Array, parts: Sequence[tuple[Array, int]]) -> None:
+        self._slots, self._parts = slots, parts
+
+    def propagate(self, spikes: Array, initial: Array) -> Array:
+        """Return `initial` [outputs, 1] plus the rows of the neurons that spiked, added in shuffled order."""
+        shuffled = np.zeros(len(spikes), np.int8)
+        shuffled[self._slots] = spikes[:, 0]
+        sums: list[Array] = []
+        offset = 0
+        for blocks, length in self._parts:
+            dtype = np.float32 if blocks.dtype == np.float32 else np.int32
+            for block, counts in zip(blocks, shuffled.reshape(len(blocks), -1), strict=True):
+                rows = unpack_int4(block[counts > 0], length) if block.dtype == np.uint8 else block[counts > 0]
+                start = initial[offset : (offset := offset + length)].T.astype(dtype)
+                terms = np.concatenate([start, counts[counts > 0, None].astype(dtype) * rows])
+                # Unlike `np.sum`, `accumulate` always adds floats in order.
+                sums.append(np.add.accumulate(terms)[-1] if dtype is np.float32 else terms.sum(axis=0, dtype=dtype))
+        return np.concatenate(sums)[:, None] if sums else initial
+
+
+def _split_blocks(
+    slots: Sequence[Array],
+    blocks: Sequence[tuple[int, int, Array]],
+    outgoing: Sequence[Sequence[int]],
+    sizes: Sequence[int],
+) -> list[_Blocks]:
+    """Split each projection's blocks by source population. `sizes` are the projections' numbers of outputs."""
+    remaining = []
+    for (dtype, groups, raw), size in zip(blocks, sizes, strict=True):
+        length = (size // groups + 1) // 2 if dtype == WeightDType.INT4 else size // groups
+        remaining.append(raw.view((np.float32, np.int8, np.uint8)[dtype]).reshape(groups, -1, length))
+    matrices = []
+    for own_slots, projections in zip(slots, outgoing, strict=True):
+        parts = []
+        for i in projections:
+            rows, remaining[i] = np.split(remaining[i], [len(own_slots) // len(remaining[i])], axis=1)
+            parts.append((rows, sizes[i] // len(rows)))
+        matrices.append(_Blocks(own_slots, parts))
+    return matrices
 
 
 def fused_multiply_add(a: Floats, b: Floats, c: Floats) -> Floats:

@@ -1,4 +1,4 @@
-"""Convert dense weight matrices to the sparse, optionally quantized format that the inference kernels (`events`) read.
+"""Convert sparse weight matrices to the lists of synapses that the inference kernels (`events`) read.
 
 A *synapse* is a nonzero weight, from a source (presynaptic) neuron to a target (postsynaptic) neuron.
 
@@ -9,29 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from enum import IntEnum
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-Floats = npt.NDArray[np.float32]
+from spikemesh.kernels.spiking.quantization import WeightDType, pack_int4, unpack_int4
 
 _CACHE_LINE_BYTES = 64
-
-
-class WeightDType(IntEnum):
-    """The storage type of synaptic weights."""
-
-    FLOAT = 0
-    INT8 = 1
-    INT4 = 2
-    """Two weights per byte, low nibble first. Each neuron's list of weights is padded to an even length."""
-
-    @property
-    def max_value(self) -> int:
-        """The largest integer weight. The range is symmetric around zero."""
-        return {WeightDType.INT8: 127, WeightDType.INT4: 7}[self]
 
 
 @dataclass(frozen=True, eq=False)
@@ -47,17 +32,14 @@ class SynapseLists:
     indices: npt.NDArray[np.uint16]
     """The neuron at the other end of each synapse [S]. Each list ascends, apart from any `INT4` padding entry."""
     weights: npt.NDArray[Any]
-    """Weights as float32 or int8 [S], or as pairs of 4-bit weights in uint8 [S / 2]."""
+    """Weights as float32 or int8 [S], or as pairs of consecutive 4-bit weights in uint8 [S / 2], low nibble first.
+
+    Each list of 4-bit weights is padded to an even length.
+    """
 
     @property
     def num_bytes(self) -> int:
         return self.starts.nbytes + self.indices.nbytes + self.weights.nbytes
-
-
-def group_by_source(weights: npt.NDArray[Any], dtype: WeightDType) -> SynapseLists:
-    """Convert a dense float32 or int8 matrix [N, I] to one list per source neuron."""
-    targets, sources = np.nonzero(weights)
-    return _group_by_owner(sources, targets, weights[targets, sources], weights.shape[1], dtype)
 
 
 def group_by_target(by_source: SynapseLists, num_targets: int, dtype: WeightDType) -> SynapseLists:
@@ -67,10 +49,10 @@ def group_by_target(by_source: SynapseLists, num_targets: int, dtype: WeightDTyp
     targets: npt.NDArray[Any] = by_source.indices
     weights: npt.NDArray[Any] = by_source.weights
     if dtype is WeightDType.INT4:
-        weights = unpack_int4(weights)
+        weights = unpack_int4(weights[:, None], 2).reshape(-1)
         is_nonzero = weights != 0
         sources, targets, weights = sources[is_nonzero], targets[is_nonzero], weights[is_nonzero]
-    return _group_by_owner(targets, sources, weights, num_targets, dtype)
+    return group_by_owner(targets, sources, weights, num_targets, dtype)
 
 
 def copy_to_one_block(matrices: Sequence[SynapseLists]) -> tuple[SynapseLists, ...]:
@@ -96,7 +78,7 @@ def copy_to_one_block(matrices: Sequence[SynapseLists]) -> tuple[SynapseLists, .
     return tuple(SynapseLists(move(s.starts), move(s.indices), move(s.weights)) for s in matrices)
 
 
-def _group_by_owner(
+def group_by_owner(
     owners: npt.NDArray[Any],
     others: npt.NDArray[Any],
     weights: npt.NDArray[Any],
@@ -116,32 +98,6 @@ def _group_by_owner(
         ends = np.cumsum(counts)[odd]
         others, weights = np.insert(others, ends, 0), np.insert(weights, ends, 0)
         counts += counts % 2
-        weights = pack_int4(weights)
+        weights = pack_int4(weights.reshape(-1, 2)).reshape(-1)
     starts = np.concatenate([[0], np.cumsum(counts)]).astype(np.uint32)
     return SynapseLists(starts, others, np.ascontiguousarray(weights))
-
-
-def pack_int4(weights: npt.NDArray[np.int8]) -> npt.NDArray[np.uint8]:
-    """Pack an even number of weights in -8..7 into two per byte."""
-    halves: npt.NDArray[Any] = weights.view(np.uint8) & 15
-    joined: npt.NDArray[np.uint8] = halves[::2] | halves[1::2] << 4
-    return joined
-
-
-def unpack_int4(pairs: npt.NDArray[np.uint8]) -> npt.NDArray[np.int8]:
-    """Invert `pack_int4`."""
-    halves = np.stack([pairs & 15, pairs >> 4], axis=1).reshape(-1)
-    signed: npt.NDArray[np.int8] = (halves ^ 8).view(np.int8) - np.int8(8)
-    return signed
-
-
-def quantize_rows(weights: Floats, dtype: WeightDType) -> tuple[npt.NDArray[np.int8], Floats]:
-    """Quantize a matrix [N, I] with symmetric per-row (absmax) scaling, rounding to nearest.
-
-    Returns:
-        The integer weights [N, I] and the scale of each row [N].
-    """
-    largest = np.abs(weights).max(axis=1, initial=0.0)
-    scale = np.where(largest > 0, largest / np.float32(dtype.max_value), 1.0).astype(np.float32)
-    integers = np.rint(weights / scale[:, None]).clip(-dtype.max_value, dtype.max_value).astype(np.int8)
-    return integers, scale

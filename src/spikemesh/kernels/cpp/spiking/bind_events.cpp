@@ -27,9 +27,13 @@ namespace {
 using SynapseArrays = std::tuple<In<uint32_t>, In<uint16_t>, In<uint8_t>>;  // starts, indices, weights as raw bytes
 // leak, threshold, reads_stream, bursts, fast_weights, number of axon delays, outgoing synapses, outgoing projection
 // indices
-using PopulationArrays = std::tuple<In<float>, In<float>, bool, bool, bool, int, SynapseArrays, std::vector<int>>;
+using PopulationArrays = std::tuple<In<float>, In<float>, bool, bool, bool, int, std::optional<SynapseArrays>, std::vector<int>>;
 using ProjectionArrays = std::tuple<int, int, std::optional<In<float>>>;  // size, target, scale per output
-using NgramArrays = std::tuple<int, int, int, In<float>>;                 // order, first channel, width, rows
+// order, first channel, width, rows as raw bytes, scale per row if the rows are int8
+using NgramArrays = std::tuple<int, int, int, In<uint8_t>, std::optional<In<float>>>;
+using BlockArrays = std::tuple<int, int, In<uint8_t>>;  // weight dtype, number of groups, weights as raw bytes
+// each population's slots (positions after its shuffle), each projection's blocks
+using BlockNetworkArrays = std::tuple<std::vector<In<uint16_t>>, std::vector<BlockArrays>>;
 using CopyHeadArrays = std::tuple<In<float>, In<float>, float, float>;    // weight, decay, prior, gain
 
 // Validates the synapses from `pre` to `post` neurons. There is one list per presynaptic neuron in push mode, and one
@@ -58,10 +62,10 @@ class EventRunner {
   public:
     EventRunner(int weights, bool pull, In<float> embedding, In<float> delay_mix, std::vector<PopulationArrays> populations,
                 std::vector<ProjectionArrays> projections, In<float> readout_leak, In<float> bias,
-                std::vector<NgramArrays> ngrams, std::optional<CopyHeadArrays> copy_head)
+                std::vector<NgramArrays> ngrams, std::optional<CopyHeadArrays> copy_head, std::optional<BlockNetworkArrays> blocks)
         : embedding_(embedding), delay_mix_(delay_mix), readout_leak_(readout_leak), bias_(bias),
           population_arrays_(std::move(populations)), projection_arrays_(std::move(projections)),
-          ngram_arrays_(std::move(ngrams)), copy_head_arrays_(std::move(copy_head)) {
+          ngram_arrays_(std::move(ngrams)), copy_head_arrays_(std::move(copy_head)), block_arrays_(std::move(blocks)) {
         require(weights >= 0 && weights <= 2, "unknown weight dtype");
         require(embedding.size() > 0 && embedding.size() % kVocab == 0, "expected an embedding of 256 rows");
         network_.weights = static_cast<WeightDType>(weights);
@@ -78,6 +82,7 @@ class EventRunner {
         for (const auto& arrays : projection_arrays_) add(arrays);
         for (const auto& arrays : population_arrays_) add(arrays);
         check_data_flow();
+        if (block_arrays_) add(*block_arrays_);
         for (const auto& arrays : ngram_arrays_) add(arrays);
         if (copy_head_arrays_) add(*copy_head_arrays_);
         network_.num_ngrams = static_cast<int>(ngrams_.size());
@@ -135,9 +140,11 @@ class EventRunner {
             if (projection.first < 0) projection.first = index;
             projection.last = index;
             outputs += projection.size;
-            require(outputs <= kMaxNeurons, "expected a population to reach at most 65,536 neurons");
+            // Only lists of synapses have 16-bit indices. The limit for blocks keeps the sum from overflowing.
+            require(outputs <= (block_arrays_ ? INT32_MAX / 2 : kMaxNeurons), "expected a population to reach at most 65,536 neurons");
         }
-        const SynapseLists lists = make_synapse_lists(synapses, network_.weights, network_.pull, size, outputs);
+        require(synapses.has_value() != block_arrays_.has_value(), "expected either lists of synapses or blocks");
+        const SynapseLists lists = synapses ? make_synapse_lists(*synapses, network_.weights, network_.pull, size, outputs) : SynapseLists{};
         populations_.push_back({size, leak.data(), threshold.data(), reads_stream, bursts, fast_weights,
                                 num_axon_delays, lists, static_cast<int>(projections.size()), projections.data(),
                                 network_.num_neurons, static_cast<int64_t>(delay_buffer_size_), 0, network_.num_heads});
@@ -152,16 +159,61 @@ class EventRunner {
         if (outputs > network_.max_outputs) network_.max_outputs = outputs;
     }
 
+    // Points each population at its rows in the blocks, and checks that the sources' rows exactly fill the blocks.
+    void add(const BlockNetworkArrays& arrays) {
+        const auto& [slots, blocks] = arrays;
+        require(!network_.pull, "blocks run only in push mode");
+        require(slots.size() == populations_.size() && blocks.size() == projections_.size(),
+                "expected a shuffle per population and blocks per projection");
+        std::vector<BlockRows> layouts;
+        for (size_t i = 0; i < blocks.size(); ++i) layouts.push_back(make_block_rows(blocks[i], projections_[i]));
+        std::vector<int64_t> used_bytes(blocks.size());  // per block
+        block_rows_.resize(populations_.size());
+        for (size_t i = 0; i < populations_.size(); ++i) {
+            EventPopulation& population = populations_[i];
+            require(slots[i].size() == static_cast<size_t>(population.size), "expected a slot per neuron");
+            for (int n = 0; n < population.size; ++n) require(slots[i](n) < population.size, "a neuron's slot is out of range");
+            for (int j = 0; j < population.num_projections; ++j) {
+                BlockRows rows = layouts[population.projections[j]];
+                int64_t& used = used_bytes[population.projections[j]];
+                require(population.size % rows.num_groups == 0, "expected a population to split into equal groups");
+                rows.weights += used;
+                used += static_cast<int64_t>(population.size / rows.num_groups) * rows.row_bytes;
+                require(used <= rows.block_bytes, "expected a row of weights per source neuron");
+                block_rows_[i].push_back(rows);
+            }
+            population.slots = slots[i].data();
+            population.blocks = block_rows_[i].data();
+        }
+        for (size_t i = 0; i < blocks.size(); ++i)
+            require(used_bytes[i] == layouts[i].block_bytes, "expected a row of weights per source neuron");
+    }
+
+    BlockRows make_block_rows(const BlockArrays& arrays, EventProjection& projection) const {
+        const auto& [type, groups, weights] = arrays;
+        require(type >= 0 && type <= 2, "unknown weight dtype");
+        const auto dtype = static_cast<WeightDType>(type);
+        require((dtype == WeightDType::Float) == (network_.weights == WeightDType::Float), "expected all blocks to be floats, or none");
+        require(groups > 0 && projection.size % groups == 0 && weights.size() % groups == 0, "expected blocks of equal size");
+        projection.num_groups = groups;
+        const int length = projection.size / groups;
+        const int row_bytes = dtype == WeightDType::Float ? 4 * length : dtype == WeightDType::Int8 ? length : (length + 1) / 2;
+        return {dtype, groups, length, row_bytes, static_cast<int64_t>(weights.size() / groups), weights.data()};
+    }
+
     void add(const NgramArrays& arrays) {
-        const auto& [order, first, width, rows] = arrays;
+        const auto& [order, first, width, rows, scale] = arrays;
         require(order >= kByLine && order <= network_.num_input_delays, "an n-gram order is invalid or exceeds the number of input delays");
         require(first >= 0 && width > 0 && first <= network_.width - width, "an n-gram table's channels are outside the stream");
-        require(rows.size() > 0 && rows.size() % width == 0 && rows.size() / width <= INT32_MAX,
+        const size_t row_bytes = static_cast<size_t>(width) * (scale ? 1 : sizeof(float));
+        require(rows.size() > 0 && rows.size() % row_bytes == 0 && rows.size() / row_bytes <= INT32_MAX,
                 "expected an n-gram table of shape [rows, width]");
-        const int num_rows = static_cast<int>(rows.size() / width);
+        const int num_rows = static_cast<int>(rows.size() / row_bytes);
+        require(scale ? scale->size() == static_cast<size_t>(num_rows) : reinterpret_cast<uintptr_t>(rows.data()) % alignof(float) == 0,
+                "expected an n-gram table of aligned floats, or of integers with one scale per row");
         require(order != kByLine || (num_rows > 1 && num_rows <= kMaxNeurons), "expected a line table of 2 to 65,536 rows");
         network_.history_length = std::max(network_.history_length, order == kByLine ? num_rows - 1 : order == kByWord ? kMaxWord : order);
-        ngrams_.push_back({order, num_rows, first, width, rows.data()});
+        ngrams_.push_back({order, num_rows, first, width, rows.data(), scale ? scale->data() : nullptr});
     }
 
     void add(const CopyHeadArrays& arrays) {
@@ -224,6 +276,8 @@ class EventRunner {
     std::vector<ProjectionArrays> projection_arrays_;
     std::vector<NgramArrays> ngram_arrays_;
     std::optional<CopyHeadArrays> copy_head_arrays_;
+    std::optional<BlockNetworkArrays> block_arrays_;
+    std::vector<std::vector<BlockRows>> block_rows_;  // per population
     std::vector<EventPopulation> populations_;
     std::vector<EventProjection> projections_;
     std::vector<EventNgrams> ngrams_;
@@ -237,7 +291,7 @@ class EventRunner {
 void bind_events(nb::module_& m) {
     nb::class_<EventRunner>(m, "EventRunner")
         .def(nb::init<int, bool, In<float>, In<float>, std::vector<PopulationArrays>, std::vector<ProjectionArrays>, In<float>, In<float>,
-                      std::vector<NgramArrays>, std::optional<CopyHeadArrays>>())
+                      std::vector<NgramArrays>, std::optional<CopyHeadArrays>, std::optional<BlockNetworkArrays>>())
         // The outputs must not be converted, or the results would go to a temporary copy.
         .def("step", &EventRunner::step, nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg().noconvert(), nb::arg().noconvert(),
              nb::arg().noconvert(), nb::arg().noconvert(), nb::arg().noconvert(), nb::arg().noconvert(), nb::arg().noconvert(),

@@ -18,7 +18,9 @@ namespace {
 // Returns leak * v + x with a single rounding, like torch.addcmul.
 INLINE float integrate(float leak, float v, float x) { return __builtin_fmaf(leak, v, x); }
 
-// Per-dtype weight access. `Sum` is the type that weights are summed in, and at() returns the weight at index j + k.
+// Per-dtype weight access. `Sum` is the type that weights are summed in, and `Product` holds a weight times a spike
+// count. at() returns the weight at index j + k of a list of synapses.
+//
 // The index j must be even, so that k alone determines which half of a byte holds a 4-bit weight. Every neuron's list
 // of 4-bit weights is padded to an even length, so each list starts at an even index.
 template <WeightDType dtype>
@@ -26,18 +28,21 @@ struct WeightTraits;
 template <>
 struct WeightTraits<WeightDType::Float> {
     using Sum = float;
+    using Product = float;
     static constexpr int bits = 32;
     INLINE float at(const void* weights, uint32_t j, uint32_t k) { return static_cast<const float*>(weights)[j + k]; }
 };
 template <>
 struct WeightTraits<WeightDType::Int8> {
     using Sum = int32_t;
+    using Product = int16_t;
     static constexpr int bits = 8;
     INLINE int32_t at(const void* weights, uint32_t j, uint32_t k) { return static_cast<const int8_t*>(weights)[j + k]; }
 };
 template <>
 struct WeightTraits<WeightDType::Int4> {
     using Sum = int32_t;
+    using Product = int16_t;
     static constexpr int bits = 4;
     INLINE int32_t at(const void* weights, uint32_t j, uint32_t k) {
         const int32_t pair = static_cast<const int8_t*>(weights)[(j >> 1) + (k >> 1)];
@@ -49,6 +54,13 @@ template <WeightDType dtype>
 INLINE const void* address(const void* weights, uint32_t j) {
     return static_cast<const uint8_t*>(weights) + static_cast<uint64_t>(j) * WeightTraits<dtype>::bits / 8;
 }
+
+// The neurons that spiked in push mode, in ascending order.
+struct SpikeList {
+    uint16_t* neurons;
+    uint8_t* num_spikes;  // spike count per entry; used only for bursting populations and for blocks
+    int count;
+};
 
 // Converts the summed weights of output n to a current.
 INLINE float current(float sum, const float*, int) { return sum; }
@@ -109,8 +121,15 @@ INLINE void input_currents(const EventNetwork& net, const EventState& state, int
     }
     for (int i = 0; i < net.num_ngrams; ++i) {
         const EventNgrams& table = net.ngrams[i];
-        const float* __restrict row = table.rows + lookup_row(table, net, state, lane) * table.width;
-        for (int d = 0; d < table.width; ++d) u[(table.first + d) * stride] += row[d];
+        const int64_t index = lookup_row(table, net, state, lane);
+        if (table.scale) {
+            const int8_t* __restrict row = static_cast<const int8_t*>(table.rows) + index * table.width;
+            const float scale = table.scale[index];
+            for (int d = 0; d < table.width; ++d) u[(table.first + d) * stride] += scale * static_cast<float>(row[d]);
+        } else {
+            const float* __restrict row = static_cast<const float*>(table.rows) + index * table.width;
+            for (int d = 0; d < table.width; ++d) u[(table.first + d) * stride] += row[d];
+        }
     }
 }
 

@@ -6,17 +6,11 @@
 #pragma once
 #include <cstring>
 
+#include "event_blocks.hpp"
 #include "event_common.hpp"
 
 namespace spikemesh::ISA {
 namespace {
-
-// The neurons that spiked, in ascending order.
-struct SpikeList {
-    uint16_t* neurons;
-    uint8_t* num_spikes;  // spike count per entry; used only for bursting populations
-    int count;
-};
 
 // Appends the neurons that spiked to `events` and returns the number of spikes.
 template <bool bursts>
@@ -120,6 +114,33 @@ INLINE int64_t append(const EventPopulation& p, const EventState& state, const u
     return p.num_axon_delays > 1 ? append_delayed<bursts>(p, state, fired, events) : append_spikes<bursts>(fired, p.size, events);
 }
 
+// Adds the rows of all neurons in `events` to the `sums` of the population's block-sparse projections. Overwrites
+// the arrays of `events`. `scratch` is the unused end of the scratch buffer.
+template <class Sum>
+__attribute__((noinline)) static void push_blocks(const EventPopulation& p, const SpikeList& events, uint8_t* scratch, Sum* sums) {
+    const int padded_size = (p.size + 63) / 64 * 64;
+    uint8_t* __restrict shuffled = take_scratch<uint8_t>(scratch, padded_size);
+    const uint8_t** rows = take_scratch<const uint8_t*>(scratch, p.size);
+    std::memset(shuffled, 0, static_cast<size_t>(padded_size));
+    for (int i = 0; i < events.count; ++i) shuffled[p.slots[events.neurons[i]]] = p.bursts ? events.num_spikes[i] : 1;
+    SpikeList sorted{events.neurons, events.num_spikes, 0};
+    append_spikes<true>(shuffled, p.size, sorted);
+    for (int j = 0; j < p.num_projections; ++j) {
+        add_rows(p.blocks[j], p.size, sorted, rows, sums);
+        sums += p.blocks[j].num_groups * p.blocks[j].row_length;
+    }
+}
+
+// Writes the readout's input currents to x [256], in the order of the bytes. Blocks are summed group by group.
+template <class Sum>
+INLINE void readout_currents(const EventProjection& projection, const Sum* __restrict sums, float* __restrict x) {
+    const int groups = projection.num_groups;
+    if (groups)
+        for (int n = 0, length = kVocab / groups; n < kVocab; ++n) x[n % length * groups + n / length] = current(sums[n], projection.scale, n);
+    else
+        for (int n = 0; n < kVocab; ++n) x[n] = current(sums[n], projection.scale, n);
+}
+
 template <WeightDType dtype>
 static void step_push(const EventNetwork& net, const EventState& state) {
     using Sum = typename WeightTraits<dtype>::Sum;
@@ -151,7 +172,10 @@ static void step_push(const EventNetwork& net, const EventState& state) {
                 std::memcpy(sum, partial, projection.size * sizeof(Sum));
             sum += projection.size;
         }
-        p.bursts ? push<dtype, true>(p.synapses, events, sums) : push<dtype, false>(p.synapses, events, sums);
+        if (p.slots)
+            push_blocks(p, events, scratch, sums);
+        else
+            p.bursts ? push<dtype, true>(p.synapses, events, sums) : push<dtype, false>(p.synapses, events, sums);
         sum = sums;
         for (int j = 0; j < p.num_projections; ++j) {
             const EventProjection& projection = net.projections[p.projections[j]];
@@ -162,9 +186,10 @@ static void step_push(const EventNetwork& net, const EventState& state) {
             } else if (projection.target == kToStream) {
                 for (int n = 0; n < outputs; ++n) u[n] += current(sum[n], projection.scale, n);
             } else if (projection.target == kToReadout) {
-                float* y = v + net.num_neurons;
+                float *y = v + net.num_neurons, currents[kVocab];
+                readout_currents(projection, sum, currents);
                 for (int n = 0; n < kVocab; ++n) {
-                    y[n] = integrate(net.readout_leak[n], y[n], current(sum[n], projection.scale, n));
+                    y[n] = integrate(net.readout_leak[n], y[n], currents[n]);
                     state.logits[n] = y[n] + net.bias[n];
                 }
             } else {

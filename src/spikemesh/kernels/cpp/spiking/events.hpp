@@ -14,6 +14,9 @@
 // Both modes and the NumPy reference implementation add a neuron's inputs in source order, so their results are
 // bit-identical.
 //
+// A *block-sparse* network has no lists of synapses, and runs only in push mode. Each population's neurons are shuffled
+// and split into G groups, and a spike adds one contiguous row of its group's block. Inputs are added in shuffled order.
+//
 // A *bursting* neuron emits up to three spikes per token. A burst of n spikes adds the single product n * weight, so
 // each synapse is read only once. In pull mode, a bursting neuron needs two bits per lane.
 //
@@ -29,8 +32,8 @@
 
 namespace spikemesh {
 
-// Must match WeightDType in kernels/spiking/synapses.py. Int4 packs two weights per byte, low nibble first, and pads
-// each list to an even length.
+// Must match WeightDType in kernels/spiking/quantization.py. Int4 packs two weights per byte. Lists of synapses put
+// consecutive weights in a byte, low nibble first, and are padded to an even length. For blocks, see BlockRows.
 enum class WeightDType : int { Float = 0, Int8 = 1, Int4 = 2 };
 
 constexpr int kVocab = 256;
@@ -47,6 +50,15 @@ struct SynapseLists {
     const void* weights;
 };
 
+// The rows of a block-sparse projection [G, inputs / G, outputs / G] that belong to one source population. In a row of
+// 4-bit weights, byte j holds the outputs j (low nibble) and row_bytes + j (high nibble).
+struct BlockRows {
+    WeightDType dtype;
+    int num_groups, row_length, row_bytes;
+    int64_t block_bytes;     // distance between blocks, which also hold the rows of the other sources
+    const uint8_t* weights;  // the population's first row in the first block
+};
+
 // Special projection targets. Any other target is the index of a population. That population is updated as soon as all
 // sources of the projection have been processed.
 constexpr int kToStream = -1, kToReadout = -2;
@@ -59,6 +71,7 @@ struct EventProjection {
     const float* scale;      // per output, converts summed integer weights to a current; null for float weights
     int first, last;         // indices of the first and last source populations
     int64_t partial_offset;  // offset in the partial sums, if it has several sources
+    int num_groups = 0;      // of a block-sparse projection. In the readout, byte b is in group b mod G.
 };
 
 struct EventPopulation {
@@ -76,6 +89,9 @@ struct EventPopulation {
     int64_t delay_offset;  // offset of its ring buffer in EventState::delay_buffer
     int64_t sum_offset;    // offset of its output sums; see compute_sum_offset
     int64_t first_head;    // offset among all fast-weight heads
+    // A block-sparse network has these two instead of `synapses`.
+    const uint16_t* slots = nullptr;    // [size]: each neuron's position after the shuffle
+    const BlockRows* blocks = nullptr;  // [num_projections]
 };
 
 // An n-gram embedding table. The last `order` tokens select a row, which is added to the stream channels starting at
@@ -83,11 +99,12 @@ struct EventPopulation {
 constexpr int kByWord = 0, kByLine = -1;
 struct EventNgrams {
     int order, num_rows, first, width;
-    const float* rows;  // [num_rows, width]
+    const void* rows;              // [num_rows, width], as int8 if there is a scale, and otherwise as float
+    const float* scale = nullptr;  // [num_rows]
 };
 
 struct EventNetwork {
-    WeightDType weights;
+    WeightDType weights;  // in a block-sparse network, both integer types allow blocks of either integer type
     bool pull;
     int width, num_input_delays;
     int history_length;      // T
@@ -151,7 +168,8 @@ INLINE size_t event_scratch_size(const EventNetwork& net) {
     const size_t pull = 4 * ((width + partials + head_floats) * kLanes + 2 * (neurons + max_population));
     const size_t flags = neurons + 64 * static_cast<size_t>(net.num_populations);
     const size_t push = 4 * (width + max_population + head_floats + static_cast<size_t>(net.max_outputs) + partials) + flags + 3 * (max_population + 1);
-    return (net.pull ? pull : push) + 8 * 64;
+    const size_t blocks = max_population * (1 + sizeof(void*)) + 64;
+    return (net.pull ? pull : push + blocks) + 10 * 64;
 }
 
 #define SPIKEMESH_DECLARE(isa)                                              \
