@@ -5,7 +5,9 @@ from __future__ import annotations
 import argparse
 import subprocess
 import sys
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -17,11 +19,13 @@ from hypothesis import strategies as st
 
 from spikemesh.errors import InvalidData
 from spikemesh.inference import EventEngine, compute_engine_loss, generate
-from spikemesh.inference.engine import WeightFormat
+from spikemesh.inference.engine import Tensors, WeightFormat
 from spikemesh.inference.sampling import sample_token
 from spikemesh.models import FAMILIES, ClassicConfig, SpikingLM, initialize, measure_spike_rates, to_dense_tensors
 from spikemesh.models.burst import BurstConfig
 from spikemesh.models.config import ModelConfig
+from spikemesh.models.quantization import QuantizedTensor, dequantize_tensor, quantize_tensor
+from spikemesh.models.weights import compact_tensor, expand_tensor
 from spikemesh.snn import MaskedLinear
 from spikemesh.train import AdamW, TrainConfig, evaluate_loss, train_step
 from tests.hang import HANG_S
@@ -58,6 +62,13 @@ burst_configs = st.builds(
     fast_weight_heads=st.sampled_from([0, 1, 3]),
     mask_seed=st.integers(0, 1000),
 )
+block_configs = st.builds(
+    lambda config, groups: config.replace(
+        block_sparse=True, density=1 / groups, d_model=config.d_model * groups, d_ff=config.d_ff * groups
+    ),
+    st.one_of(classic_configs, burst_configs),
+    st.sampled_from([1, 2, 8]),
+)
 
 
 def make_exact_model(config: ModelConfig) -> SpikingLM:
@@ -86,8 +97,8 @@ def run_engine(engine: EventEngine, tokens: npt.NDArray[np.int64]) -> tuple[npt.
     return np.stack([session.step(token).copy() for token in tokens.T], axis=1), session.rates()
 
 
-@settings(max_examples=25, deadline=None)
-@given(st.one_of(classic_configs, burst_configs), st.sampled_from([1, 2, 9, 33]))
+@settings(max_examples=35, deadline=None)
+@given(st.one_of(classic_configs, burst_configs, block_configs), st.sampled_from([1, 2, 9, 33]))
 def test_spikes_and_logits_match_torch_exactly(config: ModelConfig, num_texts: int) -> None:
     model = make_exact_model(config)
     tokens = np.random.default_rng(1).integers(0, 256, (num_texts, 7))
@@ -115,7 +126,7 @@ def test_copy_head_matches_torch(num_texts: int) -> None:
     assert np.abs(logits - run_engine(without_copy_head, tokens)[0]).max() > 1
 
 
-@pytest.fixture(scope="module", params=[*FAMILIES, "memory"])
+@pytest.fixture(scope="module", params=[*FAMILIES, "memory", "blocks"])
 def trained(request: pytest.FixtureRequest) -> SpikingLM:
     """Train a tiny model briefly, so that its weights, betas and thresholds are arbitrary floats."""
     torch.set_num_threads(1)
@@ -123,6 +134,7 @@ def trained(request: pytest.FixtureRequest) -> SpikingLM:
     config = (
         FAMILIES[request.param](**shape) if request.param in FAMILIES else BurstConfig(**shape, fast_weight_heads=1)
     )
+    config = config.replace(block_sparse=request.param == "blocks")
     model = initialize(config, TEXT[: 16 * 65].reshape(16, 65)[:, :-1].astype(np.int64), seed=0)
     train_config = TrainConfig(num_rounds=40, inner_steps=1, batch_size=8, seq_len=48)
     optimizer, rng = AdamW(model, train_config), np.random.default_rng(0)
@@ -174,16 +186,70 @@ def test_loss_matches_torch_and_quantization_costs_little(trained: SpikingLM) ->
     assert len(set(losses)) == 3
 
 
+def quantize_tensors(config: ModelConfig, dense: Tensors, weight_format: WeightFormat) -> Tensors:
+    """Return the read-only tensors that a compact model file would hold."""
+    graph = config.graph
+    compact = {name: compact_tensor(graph, name, tensor.copy()) for name, tensor in dense.items()}
+    stored = {name: quantize_tensor(graph, name, tensor, weight_format) for name, tensor in compact.items()}
+    for tensor in stored.values():
+        for array in (tensor.values, tensor.scale) if isinstance(tensor, QuantizedTensor) else (tensor,):
+            array.flags.writeable = False
+    return stored
+
+
+@pytest.mark.parametrize("weight_format", FORMATS)
+def test_all_forms_of_the_tensors_give_identical_logits(trained: SpikingLM, weight_format: WeightFormat) -> None:
+    config, dense, text = trained.config, to_dense_tensors(trained), TEXT[:20].tobytes()
+    engine = EventEngine(config, dense, weight_format=weight_format)
+    stored = quantize_tensors(config, dense, weight_format)
+    sessions = [
+        engine.new_tracing_session(),
+        EventEngine(config, quantize_tensors(config, dense, "float"), weight_format=weight_format).new_session(),
+        EventEngine(config, stored).new_session(),
+        EventEngine(config, stored, weight_format="float" if weight_format == "float" else "int4").new_session(),
+    ]
+    expected = engine.new_session().feed(text)
+    for session in sessions:
+        assert np.array_equal(session.feed(text), expected)
+
+
+@pytest.mark.parametrize("weight_format", FORMATS)
+def test_blocks_and_tables_are_not_copied(weight_format: WeightFormat) -> None:
+    config = BurstConfig(d_model=512, d_ff=8192, density=0.5, block_sparse=True, ngram_rows=8192, ngram_dim=256)
+    graph = config.graph
+    tensors = {
+        n: quantize_tensor(graph, n, np.ones(s, np.float32), weight_format) for n, s in graph.compact_shapes.items()
+    }
+    tracemalloc.start()
+    engine = EventEngine(config, tensors)
+    used = tracemalloc.get_traced_memory()[0]
+    tracemalloc.stop()
+    assert used < 1e6 < engine.num_bytes / 2
+
+
+@pytest.mark.parametrize("weight_format", ["float", "int8"])
+def test_weights_outside_the_blocks_run_as_lists_of_synapses(weight_format: WeightFormat) -> None:
+    config = BurstConfig(d_model=24, d_ff=40, density=0.25, block_sparse=True, ngram_rows=50, ngram_dim=12)
+    tensors = to_dense_tensors(make_exact_model(config))
+    tensors["head.weight"] = tensors["head.weight"] + np.float32(0.125)
+    engines = [
+        EventEngine(c, tensors, weight_format=weight_format) for c in (config, config.replace(block_sparse=False))
+    ]
+    assert np.array_equal(*(engine.new_session().feed(b"def f(") for engine in engines))
+
+
 def test_quantized_engine_matches_quantized_weights_and_is_smaller(trained: SpikingLM) -> None:
     tensors = to_dense_tensors(trained)
     full = EventEngine(trained.config, tensors)
     full.new_session(32)
     sizes = [full.num_bytes]
     for weight_format, largest in zip(FORMATS[1:], (127, 7), strict=True):
-        quantized = dict(tensors)
-        for name in trained.graph.projections:
+        stored = quantize_tensors(trained.config, tensors, weight_format)
+        quantized = {name: dequantize_tensor(trained.graph, name, tensor) for name, tensor in stored.items()}
+        for name in trained.graph.projections.keys() & trained.graph.fan_ins.keys():  # masks use absmax scaling
             scale = np.abs(tensors[name]).max(axis=1, keepdims=True) / largest
-            quantized[name] = (np.rint(tensors[name] / scale) * scale).astype(np.float32)
+            expected = np.rint(tensors[name] / scale) * scale
+            assert np.array_equal(expand_tensor(trained.graph, name, quantized[name]), expected)
         engine = EventEngine(trained.config, tensors, weight_format=weight_format)
         text = generate(EventEngine(trained.config, quantized), b"def ", num_bytes=50, temperature=0.0)
         assert generate(engine, b"def ", num_bytes=50, temperature=0.0) == text
@@ -228,12 +294,17 @@ def test_invalid_tensors_are_rejected(trained: SpikingLM) -> None:
     tensors = to_dense_tensors(trained)
     bad = tensors["output.threshold"].copy()
     bad[3] = np.nan
+    head = quantize_tensors(trained.config, tensors, "int4")["head.weight"]
     broken = [
         {name: array for name, array in tensors.items() if name != trained.graph.embedding_name},
         tensors | {"extra": bad},
         tensors | {"output.threshold": bad},
         tensors | {"output.threshold": bad[:-1]},
         tensors | {"head.weight": tensors["head.weight"].astype(np.float64)},
+        tensors | {"head.weight": replace(head, values=head.values[..., :-1])},
+        tensors | {"head.weight": replace(head, scale=head.scale[:-1])},
+        tensors | {"head.weight": replace(head, scale=head.scale + np.float32("inf"))},
+        tensors | {"output.threshold": QuantizedTensor(np.ones(len(bad), np.int8), np.ones_like(bad))},
     ]
     for case in broken:
         with pytest.raises(InvalidData):

@@ -249,6 +249,9 @@ struct Network {
     Array<uint32_t> delay_buffer;
     Array<int64_t> spikes = Array<int64_t>(3);
     Array<uint8_t> scratch;
+    Array<float> weights[3];
+    Array<uint16_t> slots[3];
+    BlockRows blocks[4]{};
 
     // `bursts` also enables the n-gram, word and line tables and the copy head.
     Network(WeightDType dtype, bool pull, bool bursts, float rate, Random random = Random(15))
@@ -281,6 +284,23 @@ struct Network {
         context.resize(lanes * 2 * kSpan), match_lengths.resize(lanes * (kSpan + 8));
         scratch.resize(event_scratch_size(network));
     }
+    // Replaces the lists with blocks of 8 groups. Each projection has its own allocation, so that valgrind sees overruns.
+    void use_blocks(Random random = Random(17)) {
+        constexpr int kGroups = 8, inputs[3] = {kWidth, kHidden, kHidden + kWidth};
+        const WeightDType dtype = network.weights;
+        for (int i = 0; i < 3; ++i) {
+            const int length = projections[i].size / kGroups;
+            const int row_bytes = dtype == WeightDType::Float ? 4 * length : dtype == WeightDType::Int8 ? length : length / 2;
+            weights[i] = random.normals(inputs[i] * row_bytes / 4, 0.25f);  // integer weights reuse the bytes
+            blocks[i] = {dtype, kGroups, length, row_bytes, inputs[i] / kGroups * row_bytes, reinterpret_cast<uint8_t*>(weights[i].data())};
+            projections[i].num_groups = kGroups;
+            for (int n = 0; n < populations[i].size; ++n) slots[i].push_back(static_cast<uint16_t>(n * 37 % populations[i].size));
+            populations[i].slots = slots[i].data();
+            populations[i].blocks = blocks + (i == 2 ? 3 : i);
+        }
+        blocks[3] = blocks[2];  // the head's second source
+        blocks[3].weights += kHidden / kGroups * blocks[3].row_bytes;
+    }
     int lanes() const { return network.pull ? kLanes : 1; }
     void step(const Kernels& kernels, int position) {
         kernels.step_events(network, {lanes(), position, token.data() + position * lanes(), ~0u, 0, tokens.data(), potentials.data(),
@@ -289,8 +309,9 @@ struct Network {
     }
 };
 
-Case events(const Kernels& kernels, WeightDType dtype, bool pull, bool bursts, float rate) {
+Case events(const Kernels& kernels, WeightDType dtype, bool pull, bool bursts, float rate, bool blocks = false) {
     auto n = std::make_shared<Network>(dtype, pull, bursts, rate);
+    if (blocks) n->use_blocks();
     return {[=] {
                 for (int position = 0; position < Network::kEventTokens; ++position) n->step(kernels, position);
             },
@@ -320,6 +341,7 @@ void add_spiking(Cases& cases, float rate) {
     for (const auto& [name, dtype] : kinds) {
         cases["push_" + name] = [=, dtype = dtype](const Kernels& kernels) { return events(kernels, dtype, false, false, rate); };
         cases["pull_" + name] = [=, dtype = dtype](const Kernels& kernels) { return events(kernels, dtype, true, false, rate); };
+        cases["push_blocks_" + name] = [=, dtype = dtype](const Kernels& kernels) { return events(kernels, dtype, false, true, rate, true); };
     }
     cases["push_bursts"] = [=](const Kernels& kernels) { return events(kernels, WeightDType::Float, false, true, rate); };
     cases["pull_bursts"] = [=](const Kernels& kernels) { return events(kernels, WeightDType::Float, true, true, rate); };

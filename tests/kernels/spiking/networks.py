@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -21,12 +21,13 @@ from spikemesh.kernels.spiking.events import (
     EventNgrams,
     EventPopulation,
     EventState,
+    SparseRows,
     build_event_network,
 )
 from spikemesh.kernels.spiking.events_reference import EventRunner as ReferenceRunner
 from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS
 from spikemesh.kernels.spiking.ngrams import LINE, WORD
-from spikemesh.kernels.spiking.synapses import WeightDType
+from spikemesh.kernels.spiking.quantization import QuantizedTensor, WeightDType, quantize_blocks, quantize_rows
 from tests.kernels.implementations import using
 
 
@@ -46,6 +47,8 @@ class NetworkSpec:
     """Probability that a population bursts."""
     decay: float = 0.98
     """Decay of the copy head per token of distance."""
+    num_groups: int = 0
+    """The most groups that a block-sparse projection can have, or 0 for lists of synapses."""
 
 
 specs = st.builds(
@@ -61,6 +64,14 @@ specs = st.builds(
     dtype=st.sampled_from(WeightDType),
     bursting=st.sampled_from([0.0, 0.5, 1.0]),
     decay=st.sampled_from([0.0, 1e-12, 0.5, 0.98, 1.0]),
+)
+block_specs = st.builds(
+    lambda spec, groups, width: replace(
+        spec, num_groups=groups, width=width * groups, sizes=tuple(size and size * groups for size in spec.sizes)
+    ),
+    specs,
+    st.sampled_from([1, 2, 4, 16]),
+    st.integers(1, 150),
 )
 
 
@@ -79,8 +90,18 @@ def make_network(spec: NetworkSpec, *, pull: bool = False) -> EventNetwork:
         last = len(populations) - 1
         sources = (*(source for source in range(last) if rng.random() < 0.4), last)
         num_inputs = sum(len(populations[source].leak) for source in sources)
-        mask = rng.random((size, num_inputs)) < spec.density
-        matrices.append(EventMatrix(sources, target, floats(size, num_inputs) * mask))
+        weights: Any
+        if spec.num_groups:
+            groups = int(np.gcd(size, spec.num_groups >> rng.integers(2) or 1))
+            weights = floats(groups, num_inputs // groups, size // groups)
+            if spec.dtype is not WeightDType.FLOAT:  # 4-bit networks keep some projections in 8 bits
+                weights = quantize_blocks(weights, spec.dtype if rng.random() < 0.7 else WeightDType.INT8)
+        else:
+            mask = rng.random((size, num_inputs)) < spec.density
+            weights = SparseRows.from_dense(floats(size, num_inputs) * mask)
+            if spec.dtype is not WeightDType.FLOAT:
+                weights = replace(weights, weights=quantize_rows(weights.weights, weights.counts, spec.dtype))
+        matrices.append(EventMatrix(sources, target, size, weights))
 
     for index, own_size in enumerate(spec.sizes):
         fast = own_size is not None and own_size % HEAD_DIM == 0 and bool(rng.random() < 0.7)
@@ -91,16 +112,19 @@ def make_network(spec: NetworkSpec, *, pull: bool = False) -> EventNetwork:
         delays = int(rng.integers(1, spec.num_axon_delays + 1))
         leak, threshold = rng.random(size, np.float32), floats(size, scale=0.5) + np.float32(0.3)
         bursts = bool(rng.random() < spec.bursting)
-        populations.append(EventPopulation(leak, threshold, own_size is None, delays, bursts, fast))
+        slots = rng.permutation(size).astype(np.uint16) if spec.num_groups else None
+        populations.append(EventPopulation(leak, threshold, own_size is None, delays, bursts, fast, slots))
         if rng.random() < 0.5:
             project(TO_STREAM, spec.width)
     project(TO_READOUT, NUM_READOUTS)
     ngrams = []
     for order in (LINE, WORD, *range(2, spec.num_input_delays + 1)):
         first, end = np.sort(rng.choice(spec.width + 1, 2, replace=False)).tolist()
-        ngrams.append(EventNgrams(order, first, floats(int(rng.integers(2, 50)), end - first)))
+        rows: Any = floats(int(rng.integers(2, 50)), end - first)
+        if spec.dtype is not WeightDType.FLOAT:
+            rows = QuantizedTensor((rows * 20).astype(np.int8), floats(len(rows), scale=0.05))
+        ngrams.append(EventNgrams(order, first, rows))
     network = build_event_network(
-        spec.dtype,
         populations,
         matrices,
         embedding=floats(256, spec.width),

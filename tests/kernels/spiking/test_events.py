@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import fields
+from dataclasses import fields, replace
 
 import numpy as np
 import numpy.typing as npt
@@ -14,17 +14,10 @@ from hypothesis.extra import numpy as hnp
 from spikemesh.kernels import native
 from spikemesh.kernels.spiking.events import NUM_LANES, TO_READOUT, TO_STREAM, EventNetwork, EventRunner, EventState
 from spikemesh.kernels.spiking.events_reference import fused_multiply_add
-from spikemesh.kernels.spiking.synapses import (
-    SynapseLists,
-    WeightDType,
-    group_by_source,
-    group_by_target,
-    pack_int4,
-    quantize_rows,
-    unpack_int4,
-)
+from spikemesh.kernels.spiking.quantization import QuantizedTensor, WeightDType, unpack_int4
+from spikemesh.kernels.spiking.synapses import SynapseLists, group_by_owner, group_by_target
 from tests.kernels.implementations import COMPILED
-from tests.kernels.spiking.networks import NetworkSpec, backend_arguments, make_network, run, specs
+from tests.kernels.spiking.networks import NetworkSpec, backend_arguments, block_specs, make_network, run, specs
 
 NUM_TOKENS = 6
 EXAMPLE = NetworkSpec(
@@ -48,7 +41,28 @@ def _tokens(spec: NetworkSpec, lanes: int) -> npt.NDArray[np.int32]:
 @given(specs, st.booleans(), st.sampled_from([1, 9, NUM_LANES]))
 def test_compiled_step_matches_reference(spec: NetworkSpec, pull: bool, num_sequences: int) -> None:
     network = make_network(spec, pull=pull)
-    tokens = _tokens(spec, network.num_lanes)
+    _assert_matches_reference(network, _tokens(spec, network.num_lanes), num_sequences)
+
+
+@settings(max_examples=40, deadline=None)
+@given(block_specs)
+def test_compiled_blocks_match_reference(spec: NetworkSpec) -> None:
+    _assert_matches_reference(make_network(spec), _tokens(spec, 1), 1)
+
+
+@pytest.mark.parametrize("dtype", [WeightDType.INT8, WeightDType.INT4])
+def test_extreme_integers_do_not_overflow(dtype: WeightDType) -> None:
+    """Every neuron emits three spikes, and every weight is -128 or -8, which only a hostile file contains."""
+    network = make_network(replace(EXAMPLE, dtype=dtype, num_groups=1, width=300, bursting=1.0))
+    populations = [replace(p, threshold=np.full_like(p.threshold, -1e30)) for p in network.populations]
+    for projection in network.projections:
+        blocks = projection.blocks
+        assert isinstance(blocks, QuantizedTensor)
+        blocks.values[:] = 0x88 if blocks.weight_dtype is WeightDType.INT4 else -128
+    _assert_matches_reference(replace(network, populations=tuple(populations)), _tokens(EXAMPLE, 1), 1)
+
+
+def _assert_matches_reference(network: EventNetwork, tokens: npt.NDArray[np.int32], num_sequences: int) -> None:
     expected, state = run("numpy", network, tokens, num_sequences=num_sequences)
     assert np.isfinite(expected).all()
     for name in COMPILED:
@@ -121,7 +135,7 @@ matrices = hnp.arrays(
 
 def _dense(synapses: SynapseLists, dtype: WeightDType, num_others: int) -> npt.NDArray[np.float64]:
     """Convert synapse lists to a dense matrix [lists, num_others]."""
-    weights = unpack_int4(synapses.weights) if dtype is WeightDType.INT4 else synapses.weights
+    weights = unpack_int4(synapses.weights[:, None], 2).ravel() if dtype is WeightDType.INT4 else synapses.weights
     dense = np.zeros((len(synapses.starts) - 1, num_others))
     for i, (start, stop) in enumerate(zip(synapses.starts[:-1], synapses.starts[1:], strict=True)):
         indices = synapses.indices[start:stop][weights[start:stop] != 0]
@@ -133,30 +147,14 @@ def _dense(synapses: SynapseLists, dtype: WeightDType, num_others: int) -> npt.N
 @settings(deadline=None)
 @given(matrices, st.sampled_from(WeightDType))
 def test_synapse_lists_reproduce_the_matrix(matrix: npt.NDArray[np.float32], dtype: WeightDType) -> None:
-    weights = matrix if dtype is WeightDType.FLOAT else quantize_rows(matrix, dtype)[0]
-    by_source = group_by_source(weights, dtype)
+    weights = matrix if dtype is WeightDType.FLOAT else matrix.astype(np.int8)
+    targets, sources = np.nonzero(weights)
+    by_source = group_by_owner(sources, targets, weights[targets, sources], weights.shape[1], dtype)
     by_target = group_by_target(by_source, len(weights), dtype)
     assert np.array_equal(_dense(by_source, dtype, len(weights)).T, weights)
     assert np.array_equal(_dense(by_target, dtype, weights.shape[1]), weights)
     if dtype is not WeightDType.INT4:
         assert len(by_source.indices) == len(by_target.indices) == np.count_nonzero(weights)
-
-
-@settings(deadline=None)
-@given(matrices, st.sampled_from([WeightDType.INT8, WeightDType.INT4]))
-def test_quantize_rows_rounds_to_nearest(matrix: npt.NDArray[np.float32], dtype: WeightDType) -> None:
-    integers, scale = quantize_rows(matrix, dtype)
-    assert np.abs(integers.astype(int)).max(initial=0) <= dtype.max_value
-    restored = integers * scale[:, None].astype(np.float64)
-    assert np.all(np.abs(restored - matrix) <= scale[:, None] * 0.5000001)
-    rows = np.abs(matrix).max(axis=1)
-    assert np.allclose(np.abs(restored).max(axis=1), rows, rtol=1e-6, atol=1e-37)
-
-
-@given(hnp.arrays(np.int8, st.integers(0, 10).map(lambda n: 2 * n), elements=st.integers(-8, 7)))
-def test_int4_packing_round_trips(weights: npt.NDArray[np.int8]) -> None:
-    assert len(pack_int4(weights)) == len(weights) // 2
-    assert np.array_equal(unpack_int4(pack_int4(weights)), weights)
 
 
 # Only the compiled class validates its arguments, because only it could access invalid memory.
@@ -208,6 +206,7 @@ def test_rejects_inconsistent_networks(dtype: WeightDType, pull: bool) -> None:
         (4, first(reads_stream=False)),
         (4, first(fast_weights=True)),
         (4, first(delays=0)),
+        (4, first(synapses=None)),
         (4, first(outgoing=[*outgoing, len(projections)])),
         (4, first(outgoing=[*outgoing, -1])),
         (4, first(outgoing=[*outgoing, outgoing[0]])),
@@ -230,10 +229,12 @@ def test_rejects_inconsistent_networks(dtype: WeightDType, pull: bool) -> None:
         (6, valid[6][:-1]),
         (7, valid[7][:-1]),
         *((8, [(order, *table[1:])]) for order in (-2, 4)),
-        *((8, [(2, 0, width, table[3])]) for width in (0, 13, len(table[3]) + 1)),
-        *((8, [(2, first, 1, table[3])]) for first in (-1, 12)),
-        (8, [(2, 0, table[2], table[3][:0])]),
-        *((8, [(-1, 0, 1, np.ones(num_rows, np.float32))]) for num_rows in (1, 65_537)),
+        *((8, [(2, 0, width, *table[3:])]) for width in (0, 13, len(table[3]) + 1)),
+        *((8, [(2, first, 1, *table[3:])]) for first in (-1, 12)),
+        (8, [(2, 0, table[2], table[3][:0], None)]),
+        *((8, [(-1, 0, 1, np.ones(4 * num_rows, np.uint8), None)]) for num_rows in (1, 65_537)),
+        (8, [(2, 0, 1, np.ones(8, np.uint8), np.ones(7, np.float32))]),
+        (8, [(2, 0, 1, np.ones(9, np.uint8)[1:], None)]),
         (9, (weight[:1], decay, *others)),
         (9, (np.ones(257, np.float32), decay, *others)),
         (9, (weight, decay[:0], *others)),
@@ -249,6 +250,25 @@ def test_rejects_inconsistent_networks(dtype: WeightDType, pull: bool) -> None:
         with pytest.raises(ValueError):
             native.EventRunner(*[value if i == argument_index else argument for i, argument in enumerate(valid)])
             pytest.fail(f"accepted: {argument_index}, {value!s:.300}")
+
+
+@needs_compiled
+@pytest.mark.parametrize("dtype", WeightDType)
+def test_rejects_inconsistent_blocks(dtype: WeightDType) -> None:
+    *others, (slots, blocks) = backend_arguments(make_network(replace(EXAMPLE, dtype=dtype, num_groups=2)))
+    native.EventRunner(*others, (slots, blocks))
+    own_dtype, groups, raw = blocks[-1]
+    bad_blocks = [(3, groups, raw), (int(dtype is WeightDType.FLOAT), groups, raw)]
+    bad_blocks += [(own_dtype, bad_groups, raw) for bad_groups in (-1, 0, 3, 256)]
+    bad_blocks += [(own_dtype, groups, bad) for bad in (raw[:0], raw[:-1], raw[:-groups], np.tile(raw, 2))]
+    cases = [None, (slots[:-1], blocks), (slots, blocks[:-1])]
+    cases += [([bad, *slots[1:]], blocks) for bad in (slots[0][:-1], slots[0] + np.uint16(1))]
+    cases += [(slots, [*blocks[:-1], bad]) for bad in bad_blocks]
+    for case in cases:
+        with pytest.raises(ValueError):
+            native.EventRunner(*others, case)
+    with pytest.raises(ValueError, match="push mode"):
+        native.EventRunner(others[0], True, *others[2:], (slots, blocks))
 
 
 @needs_compiled
