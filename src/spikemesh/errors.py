@@ -14,6 +14,7 @@ weight update that a node has published. A *blob* is a file identified by its ha
     ├── InvariantViolation     a simulated network of nodes behaved incorrectly
     ├── MissingPackage         an optional dependency is not installed (also an ImportError)
     ├── UnsupportedPlatform    the operating system is not supported (also an ImportError)
+    ├── InsufficientMemory     the model does not fit in the memory of this machine or its GPU
     ├── TicketError            a ticket or a run's folder is not usable
     ├── DataError              a dataset cannot be read
     ├── CheckpointError        checkpoints are incompatible or missing
@@ -79,6 +80,10 @@ class MissingPackage(SpikemeshError, ImportError):
 
 class UnsupportedPlatform(SpikemeshError, ImportError):
     """The operating system lacks POSIX features that spikemesh needs."""
+
+
+class InsufficientMemory(SpikemeshError):
+    """The model does not fit in the memory of this machine or of its GPU."""
 
 
 class TicketError(SpikemeshError):

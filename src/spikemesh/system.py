@@ -164,6 +164,9 @@ def available_memory_bytes(root: Path = Path("/")) -> int:
     try:
         cgroup = root / "sys/fs/cgroup"
         limits.append(int((cgroup / "memory.max").read_text()) - int((cgroup / "memory.current").read_text()))
+        # `memory.current` includes cached files, which the kernel drops when it needs the memory.
+        counters = dict(line.split() for line in (cgroup / "memory.stat").read_text().splitlines())
+        limits[-1] += sum(int(counters.get(name, 0)) for name in ("active_file", "inactive_file"))
     except (OSError, ValueError):  # There is no cgroup, or its limit is "max".
         pass
     return max(0, min(limits, default=0))

@@ -29,6 +29,7 @@ from spikemesh.cli import build_app, main
 from spikemesh.cli.arguments import PATH_TYPES
 from spikemesh.cli.exit_codes import EXIT_CODES
 from spikemesh.codec import encode_ticket, write_tensors
+from spikemesh.errors import InsufficientMemory
 from spikemesh.inference import sample
 from spikemesh.models import ClassicConfig, build_model_metadata, initialize, to_dense_tensors
 from spikemesh.sim.simulate import SimulationResult
@@ -64,7 +65,8 @@ VALID_VALUES = {
     "bind": "127.0.0.1:0 [::1]:0",
     "bucket": "folder s3://bucket/folder",
     "assignments": "model.d_model=32 train.num_rounds=2",
-    "device": "cpu cuda",
+    "device": "auto cpu cuda mps",
+    "precision": "auto fp32 bf16 fp16",
     "dtype": "keep bf16 f32",
     "hours": "22-7 0-24,12:30-13",
     "integers": "counters max first refuse",
@@ -218,6 +220,9 @@ def stub_networking_and_training(patch: pytest.MonkeyPatch) -> None:
     async def nothing(*_: object, **__: object) -> tuple[()]:
         return ()
 
+    def refuse(*_: object, **__: object) -> None:
+        raise InsufficientMemory("the test does not train")
+
     def fake_simulation(scenario: Any) -> SimulationResult:
         scenario.close()
         return SimulationResult(**dict.fromkeys(SimulationResult.__dataclass_fields__, 0) | {"metrics": {}})
@@ -229,6 +234,7 @@ def stub_networking_and_training(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Corpus, "standard_library", lambda: library)
     patch.setattr("spikemesh.cli.commands.join.run_node", nothing)
     patch.setattr("spikemesh.cli.commands.doctor.network.check_network", nothing)
+    patch.setattr("spikemesh.train.benchmark.measure_device", refuse)
     patch.setattr("spikemesh.demo.runner._train_and_report", lambda *_, **__: None)
     patch.setattr(sys.modules["spikemesh.sim.simulate"], "run_in_virtual_time", fake_simulation)
     patch.setattr(spikemesh.inference, "sample", sample_one_byte)

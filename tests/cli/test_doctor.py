@@ -121,6 +121,8 @@ def test_too_little_memory(tmp_path: Path) -> None:
     (tmp_path / "sys/fs/cgroup/memory.max").write_text("5000000\n")
     (tmp_path / "sys/fs/cgroup/memory.current").write_text("1000000\n")
     assert available_memory_bytes(tmp_path) == 4_000_000
+    (tmp_path / "sys/fs/cgroup/memory.stat").write_text("anon 700000\nactive_file 100000\ninactive_file 200000\n")
+    assert available_memory_bytes(tmp_path) == 4_300_000
     (tmp_path / "sys/fs/cgroup/memory.max").write_text("max\n")
     assert available_memory_bytes(tmp_path) == 8000 * 1024
 

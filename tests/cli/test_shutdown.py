@@ -80,7 +80,7 @@ HANGS = "(lambda *_: print('now', flush=True) or time.sleep(3600))"
 def test_shutdown_does_not_wait_for_slow_startup(tmp_path: Path, text: Path) -> None:
     folder = create_fake_run(tmp_path / "node").path
     process = start_join(
-        f"volunteer.make_volunteer = {HANGS}",
+        f"volunteer.plan_device = lambda training, _: training; volunteer.make_volunteer = {HANGS}",
         *(str(folder), "--data", str(text)),
     )
     read_until(process, "now")
@@ -92,7 +92,7 @@ def test_shutdown_does_not_wait_for_slow_startup(tmp_path: Path, text: Path) -> 
 def test_second_signal_exits_immediately(tmp_path: Path, text: Path) -> None:
     folder = create_fake_run(tmp_path / "node").path
     process = start_join(
-        f"volunteer.make_volunteer = lambda *_: time.sleep(3600); "
+        "volunteer.plan_device = lambda training, _: training; volunteer.make_volunteer = lambda *_: time.sleep(3600); "
         f"import spikemesh.node; spikemesh.node.Ledger.save = {HANGS}",
         *(str(folder), "--data", str(text)),
     )

@@ -147,6 +147,8 @@ def _count_periods(session: NodeSession) -> None:
 
 def instrument(*, cheap: bool) -> None:
     """Install the test hooks in this process."""
+    if cheap:
+        training_side.plan_device = lambda training, genesis: training
     training_side.make_volunteer = _add_hooks(_make_fake_volunteer if cheap else training_side.make_volunteer)
 
 

@@ -29,7 +29,7 @@ SECTIONS = {
     "Manage a node": ("status", "pause", "resume", "config", "identity", "service"),
     "Use a model": ("generate", "eval", "watch", "export"),
     "Merge checkpoints": ("merge", "unmerge", "verify", "inspect"),
-    "Diagnose": ("doctor", "simulate"),
+    "Diagnose": ("doctor", "bench", "simulate"),
 }
 """The subcommands under each heading of `--help`. For example, `join` is the function `join` in `commands/join.py`."""
 

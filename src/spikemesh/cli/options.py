@@ -87,7 +87,36 @@ PRESET_HELP = (
     "A preset sets the model size and the training hyperparameters. Give the path of a TOML file or one of these "
     f"names: {', '.join(PRESET_NAMES)}. `tiny` trains in seconds and is meant for testing. `nano`, `small` and `base` "
     "have about 0.25, 1 and 10 million trainable parameters. The `classic` presets use a simpler architecture. `140m`, "
-    "`618m` and `1b` are meant only for estimating memory use with `spikemesh inspect --preset`."
+    "`618m` and `1b` are named after their dense weight counts, and have 12, 51 and 82 million trainable parameters. "
+    "`spikemesh inspect --preset NAME` shows what a preset needs."
+)
+
+
+class Device(StrEnum):
+    AUTO = "auto"
+    CPU = "cpu"
+    CUDA = "cuda"
+    MPS = "mps"
+
+
+class Precision(StrEnum):
+    AUTO = "auto"
+    FP32 = "fp32"
+    BF16 = "bf16"
+    FP16 = "fp16"
+
+
+DEVICE_HELP = (
+    "Device to train on: `cuda` is an NVIDIA GPU, and `mps` an Apple GPU. `auto` uses a GPU if there is one and the "
+    "model is block-sparse, like the presets `base`, `140m`, `618m` and `1b`."
+)
+PRECISION_HELP = (
+    "Number format of the matrix products. Weights always stay in fp32. `auto` uses bf16 if the hardware has it, fp16 "
+    "on other GPUs such as the T4, and fp32 otherwise."
+)
+MICRO_BATCH_HELP = (
+    "Sequences per forward pass. A smaller value needs less memory and does not change the batch size, because "
+    "gradients are accumulated. 0 uses as many as fit."
 )
 
 BUCKET_HELP = (

@@ -310,6 +310,10 @@ class Graph:
         """The number of trainable parameters."""
         return sum(math.prod(shape) for shape in self.compact_shapes.values())
 
+    def describe_size(self) -> str:
+        """Return a phrase with both the dense weight count and the number of trainable parameters."""
+        return f"{self.num_weights:,} weights, of which {self.num_parameters:,} are trainable"
+
     @property
     def embedding_name(self) -> str:
         """The name of the embedding tensor [256, d_model]."""

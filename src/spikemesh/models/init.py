@@ -87,7 +87,13 @@ MAX_OFFSET = 2.0
 
 
 def initialize(
-    config: ModelConfig, tokens: Tokens, *, seed: int, window: StdpWindow | None = None, num_threads: int = 1
+    config: ModelConfig,
+    tokens: Tokens,
+    *,
+    seed: int,
+    window: StdpWindow | None = None,
+    num_threads: int = 1,
+    progress: Progress = SILENT,
 ) -> SpikingLM:
     """Create a model with calibrated initial weights.
 
@@ -99,7 +105,9 @@ def initialize(
     from spikemesh.models.serialization import model_from_flat_tensors
 
     sink = InMemorySink(config.graph)
-    write_initial_weights(config, tokens, seed=seed, sink=sink, window=window, num_threads=num_threads)
+    write_initial_weights(
+        config, tokens, seed=seed, sink=sink, window=window, num_threads=num_threads, progress=progress
+    )
     return model_from_flat_tensors(config, sink.tensors)
 
 

@@ -1,6 +1,6 @@
 """Measure the two kinds of sparsity in a model: weight density and spike rate.
 
-The *density* of a weight matrix is the fraction of its weights that are trainable. A fixed mask keeps the others at
+The *density* of a weight matrix is the fraction of its weights that are trainable. The others are always
 zero. The *spike rate* of a population (a layer of spiking neurons) is its mean number of spikes per neuron and token.
 """
 
@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from spikemesh.models.module import SpikingLM
-from spikemesh.snn import LIF, MaskedLinear, SparseLinear, Spikes
+from spikemesh.snn import LIF, BlockSparseLinear, Spikes
 from spikemesh.snn.packed import PackedSpikes
 
 
@@ -30,7 +30,12 @@ class SpikeMeter:
     def __init__(self, model: nn.Module) -> None:
         self._populations = {name: m for name, m in model.named_modules() if isinstance(m, LIF)}
         self._handles: list[torch.utils.hooks.RemovableHandle] = []
-        self.rates: dict[str, float] = {}
+        self._rates: dict[str, float | Tensor] = {}  # Tensors, because reading a value makes the CPU wait for a GPU.
+
+    @property
+    def rates(self) -> dict[str, float]:
+        """The spike rate of each population, by name."""
+        return {name: float(rate) for name, rate in self._rates.items()}
 
     @property
     def mean_rate(self) -> float:
@@ -53,7 +58,9 @@ class SpikeMeter:
     def _make_hook(self, name: str) -> Any:
         def hook(_module: nn.Module, _inputs: tuple[Tensor, ...], outputs: tuple[Spikes, Tensor]) -> None:
             spikes = outputs[0]
-            self.rates[name] = spikes.rate if isinstance(spikes, PackedSpikes) else float(spikes.detach().mean())
+            self._rates[name] = (
+                spikes.rate if isinstance(spikes, PackedSpikes) else spikes.detach().mean(dtype=torch.float32)
+            )
 
         return hook
 
@@ -65,9 +72,10 @@ def measure_spike_rates(model: SpikingLM, tokens: Tensor) -> dict[str, float]:
     return meter.rates
 
 
-def compute_weight_densities(model: nn.Module) -> dict[str, float]:
+def compute_weight_densities(model: SpikingLM) -> dict[str, float]:
     """Return the density of each weight matrix by name. The key "total" has the density of all matrices together."""
-    layers = {name: m for name, m in model.named_modules() if isinstance(m, MaskedLinear | SparseLinear)}
-    densities = {name: layer.num_synapses / math.prod(layer.shape) for name, layer in layers.items()}
-    num_synapses = sum(layer.num_synapses for layer in layers.values())
-    return densities | {"total": num_synapses / sum(math.prod(layer.shape) for layer in layers.values())}
+    synapses = {name: layer.num_synapses for name, layer in model.layers()}
+    synapses |= {name: m.weight.numel() for name, m in model.named_modules() if isinstance(m, BlockSparseLinear)}
+    sizes = {name: math.prod(model.graph.tensor_shapes[f"{name}.weight"]) for name in synapses}
+    densities = {name: synapses[name] / sizes[name] for name in synapses}
+    return densities | {"total": sum(synapses.values()) / sum(sizes.values())}

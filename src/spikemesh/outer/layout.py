@@ -71,8 +71,7 @@ class Layout:
 
     def unflatten_(self, model: nn.Module, vector: Floats) -> None:
         """Set the model's parameters to `vector` [A] in place. Masked-out weights become exactly zero."""
-        self._check_shape(vector)
-        self.update_(model, lambda span, _: vector[span])
+        self.unflatten_values_(model, vector, dict(model.named_parameters()))
 
     def update_(self, model: nn.Module, transform: Callable[[slice, Floats], Floats]) -> None:
         """Transform the model's parameters in place, one tensor at a time.
@@ -95,15 +94,14 @@ class Layout:
         if vector.shape != (self.num_coordinates,):
             raise ValueError(f"expected {self.num_coordinates} coordinates, got shape {vector.shape}")
 
-    def unflatten_values(self, model: nn.Module, vector: Floats) -> dict[str, Tensor]:
-        """Split `vector` [A] into tensors named and shaped like the parameters. This inverts `flatten_values`."""
+    def unflatten_values_(self, model: nn.Module, vector: Floats, values: Mapping[str, Tensor]) -> None:
+        """Copy `vector` [A] into `values`, which are named and shaped like the parameters. See `flatten_values`."""
         self._check_shape(vector)
-        parts = torch.split(torch.from_numpy(np.array(vector, np.float32)), [t.num_coordinates for t in self.tensors])
-        tensors = {}
-        for (name, weights, layer), part in zip(iter_parameters(model), parts, strict=True):
-            values = part.to(weights)
-            tensors[name] = values.reshape(weights.shape).clone() if layer is None else layer.from_synapses(values)
-        return tensors
+        start = 0
+        with torch.no_grad():
+            for (name, _, layer), spec in zip(iter_parameters(model), self.tensors, strict=True):
+                part = torch.tensor(vector[start : (start := start + spec.num_coordinates)]).to(values[name])
+                values[name].copy_(part.view(values[name].shape) if layer is None else layer.from_synapses(part))
 
 
 def iter_parameters(model: nn.Module) -> Iterator[tuple[str, Tensor, AnyLinear | None]]:

@@ -178,8 +178,8 @@ class OuterOptimizer:
         for name, values in tracker_state.items():
             np.copyto(values, state[name])
         self.layout.unflatten_(self.model, state["live"])
-        self._base = state["base"].copy()
-        self._state = OuterState(state["momentum"].copy(), state["error"].copy())
+        for name, vector in (("base", self._base), ("momentum", self._state.momentum), ("error", self._state.error)):
+            np.copyto(vector, state[name])
         self.num_tokens = int(state["num_tokens"][0])
 
 

@@ -241,6 +241,8 @@ def join(
     train: bool | Callable[[TrainingContext], None] | None = None,
     threads: int | None = None,
     device: str | None = None,
+    precision: str | None = None,
+    micro_batch: int | None = None,
     bind: str | None = None,
     buckets: Sequence[str | Path] = (),
     relay: str | None = None,
@@ -273,7 +275,9 @@ def join(
             updates of others. You can also pass your own training loop: a function that receives a `TrainingContext`
             and uses its own optimizer and data, as in `examples/custom_loop.py`.
         threads: The number of CPU threads for training. The default, 0, lets torch decide.
-        device: `"cpu"` (the default) or `"cuda"`.
+        device: `"cpu"`, `"cuda"` or `"mps"`. The default, `"auto"`, uses a GPU for a block-sparse model.
+        precision: The number format of matrix products: `"fp32"`, `"bf16"` or `"fp16"`. The default is `"auto"`.
+        micro_batch: The number of sequences per forward pass. The default, 0, uses as many as fit in memory.
         bind: The `ip:port` to listen on. Port 0 picks a free port. The default is `"0.0.0.0:0"`.
         buckets: Shared folders or object storage URLs to exchange updates through, in addition to the saved buckets.
         relay: The URL of a relay server, for peers that cannot connect directly. The default is the ticket's relay.
@@ -320,6 +324,8 @@ def join(
         "train": train if isinstance(train, bool) else None,
         "threads": threads,
         "device": device,
+        "precision": precision,
+        "micro-batch": micro_batch,
         "bind": bind,
         "bucket": normalize_bucket_urls(buckets),
         "relay": relay,

@@ -45,16 +45,25 @@ T = TypeVar("T")
 
 
 async def load_or_fetch_genesis(
-    folder: RunFolder, transport: Transport, buckets: Sequence[BucketClient], contact: Contact | None
+    folder: RunFolder,
+    transport: Transport,
+    buckets: Sequence[BucketClient],
+    contact: Contact | None,
+    accept: Callable[[Genesis], None] = lambda _: None,
 ) -> Genesis:
-    """Return the folder's genesis. If there is none, download it from a bucket or the ticket's peer and save it."""
+    """Return the folder's genesis. If there is none, download it from a bucket or the ticket's peer and save it.
+
+    `accept` is called with the genesis before anything is saved, and can refuse the run by raising an exception.
+    """
     if folder.has_genesis or contact is None:
-        return folder.read_genesis()
+        await run_in_thread(accept, genesis := folder.read_genesis())
+        return genesis
     run_id, peer = contact
     sources = [partial(bucket.fetch_genesis, run_id) for bucket in buckets]
     if peer.addresses or peer.relay_url:
         sources.append(partial(_fetch_genesis_from_peer, transport, peer, run_id))
     genesis = await _try_in_order(*sources)
+    await run_in_thread(accept, genesis)
     folder.write_genesis(genesis)
     return genesis
 

@@ -32,6 +32,15 @@ def detect_hardware() -> Hardware:
     )
 
 
+def get_device_name(device: str) -> str:
+    """Return the model name of the torch device "cpu", "cuda" or "mps"."""
+    if device == "cuda":
+        import torch
+
+        return torch.cuda.get_device_name()
+    return "Apple GPU" if device == "mps" else _read_cpu_name()
+
+
 def _read_cpu_name() -> str:
     lines = read_proc("cpuinfo").splitlines()
     names = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from spikemesh.codec import decode_ticket
+from spikemesh.crdt import Genesis
 from spikemesh.errors import TicketError, missing_packages, require_extras
 from spikemesh.node import Listener, to_peer_address
 from spikemesh.progress import SILENT, Progress
@@ -126,6 +127,11 @@ async def run_node(
         listeners: Callbacks that receive the node's events.
     """
     contact, training = plan.contact, plan.training
+
+    def plan_device(genesis: Genesis) -> None:
+        nonlocal training
+        training = training and training_side.plan_device(training, genesis)
+
     async with open_node(
         plan.folder,
         plan.config,
@@ -133,6 +139,7 @@ async def run_node(
         listeners=listeners,
         give_up_founder=plan.give_up_founder,
         cleanup=plan.cleanup,
+        accept_run=plan_device,
     ) as session:
         await until(_run_tasks(session, contact, training))
         replica = session.node.ledger.replica

@@ -15,7 +15,7 @@ import contextlib
 import random
 import shutil
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -23,6 +23,7 @@ from functools import partial
 import msgspec
 
 from spikemesh.codec import compute_run_id, encode_ticket, is_portable_url
+from spikemesh.crdt import Genesis
 from spikemesh.errors import PeerUnreachable, TicketError
 from spikemesh.files import write_file_atomic
 from spikemesh.files.lock import find_unsafe_filesystem
@@ -166,6 +167,7 @@ async def open_node(
     listeners: Sequence[Listener] = (),
     give_up_founder: bool = False,
     cleanup: FolderCleanup | None = None,
+    accept_run: Callable[[Genesis], None] = lambda _: None,
 ) -> AsyncIterator[NodeSession]:
     """Open the node in `folder` for the duration of an `async with` block.
 
@@ -181,6 +183,7 @@ async def open_node(
             sign, because its log of past signatures is lost. The new key lacks the founder's special rights. If False,
             `StoreError` is raised instead.
         cleanup: Deletes the newly created files if this call fails before the genesis has been downloaded.
+        accept_run: Called with the genesis before any weights are downloaded. It can refuse the run by raising.
     """
     from spikemesh.transport.p2p import P2PTransport
 
@@ -216,7 +219,7 @@ async def open_node(
         try:
             expected_run_id = folder.read_run_id() if contact is None else contact.run_id
             buckets = [open_bucket(url, expected_run_id, rate_limiter) for url in config.bucket]
-            genesis = await load_or_fetch_genesis(folder, transport, buckets, contact)
+            genesis = await load_or_fetch_genesis(folder, transport, buckets, contact, accept_run)
             initial_weights = await load_or_fetch_initial_weights(store, transport, buckets, genesis, contact, events)
             initial_parameters, retention_bytes = initial_weights["theta0"], round(config.keep_gb * 1e9)
             ledger = await asyncio.to_thread(

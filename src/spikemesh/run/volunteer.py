@@ -12,7 +12,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from spikemesh.errors import DataError, SpikemeshError
+from spikemesh.crdt import Genesis
+from spikemesh.errors import DataError
 from spikemesh.node import DatasetStatistics, SystemClock, TrainingPlan, Volunteer, make_low_priority_offload
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.config.node_config import NodeConfig, decode_path
@@ -22,12 +23,18 @@ from spikemesh.run.dataset import RESTORE_DATASET_HINT, DatasetFingerprint
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.idle import IdleDetector
 from spikemesh.run.model_file import read_model_config
-from spikemesh.run.monitor.events import DatasetLoaded, DuplicateDataShard, TrainingStarted
+from spikemesh.run.monitor.events import (
+    DatasetLoaded,
+    DeviceChosen,
+    DuplicateDataShard,
+    RanOutOfMemory,
+    TrainingStarted,
+)
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
 
 if TYPE_CHECKING:
-    from spikemesh.train import Corpus
+    from spikemesh.train import Corpus, DevicePlan
 
 MIN_SHARD_BYTES = 1000
 """The size of the smallest usable data shard (a node's part of the dataset), enough for a few training sequences."""
@@ -44,6 +51,8 @@ class TrainingSetup:
     """The dataset, once `load_dataset` has loaded it."""
     fingerprint: DatasetFingerprint | None = None
     """The fingerprint of the dataset that this node last trained on."""
+    plan: DevicePlan | None = None
+    """The device, precision and micro-batch size, once `plan_device` has chosen them."""
     is_data_explicit: bool = True
     """True if the user passed the dataset's path at this start, and False if the path comes from the saved options.
 
@@ -66,7 +75,10 @@ def load_dataset(training: TrainingSetup, progress: Progress = SILENT) -> Traini
     """
     if training.loop is not None:
         return training
-    check_device(training.config.device)
+    if training.config.device not in ("auto", "cpu"):
+        from spikemesh.train.device import select_device
+
+        select_device(training.config.device)
     from spikemesh.train import Corpus
 
     config, fingerprint = training.config, training.fingerprint
@@ -90,13 +102,25 @@ def load_dataset(training: TrainingSetup, progress: Progress = SILENT) -> Traini
     return replace(training, corpus=corpus, fingerprint=None)
 
 
-def check_device(name: str) -> None:
-    """Raise `SpikemeshError` if `name` is "cuda" and torch finds no GPU."""
-    if name == "cuda":
-        import torch
+def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
+    """Return a copy of `training` with a device, precision and micro-batch size that suit the run's model.
 
-        if not torch.cuda.is_available():
-            raise SpikemeshError("torch found no GPU; pass --device cpu to train on the CPU")
+    Raises:
+        InsufficientMemory: If the model does not fit on this machine.
+    """
+    if training.loop is not None:
+        return training
+    from spikemesh.train import TrainConfig, plan_training
+
+    config, graph = training.config, read_model_config(genesis).graph
+    plan = plan_training(
+        graph,
+        TrainConfig.from_dict(genesis.train),
+        device=config.device,
+        precision=config.precision,
+        micro_batch=config.micro_batch,
+    )
+    return replace(training, plan=plan)
 
 
 def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer | CustomLoopVolunteer:
@@ -122,8 +146,10 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer |
     session.folder.write_fingerprint(fingerprint)
     for folder in _find_duplicate_shards(session, fingerprint, config.data_shard):
         session.node.events.emit(DuplicateDataShard(folder=str(folder)))
+    model_config = read_model_config(genesis)
+    session.node.events.emit(DeviceChosen(size=model_config.graph.describe_size(), plan=str(training.plan)))
     trainer = Trainer(
-        read_model_config(genesis),
+        model_config,
         train_config,
         OuterConfig.from_dict(genesis.outer),
         session.initial_weights,
@@ -131,7 +157,8 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer |
         seed=config.seed,
         held_out=corpus.held_out_text,
         fixed_point_exponent=genesis.fixed_point_exponent,
-        device=config.device,
+        plan=training.plan,
+        on_shrink=lambda plan: session.node.events.emit(RanOutOfMemory(plan=str(plan))),
     )
     return Volunteer(
         node=session.node,

@@ -85,7 +85,7 @@ class BlockSparseLinear(nn.Module):
                 raise ValueError("a layer with a shuffle takes one input; concatenate the inputs or pass seed=None")
             inputs = (self.shuffle(inputs[0]),)
         weight = self.weight.to(get_compute_dtype(self.weight))
-        blocks = weight.split([size // groups for size in sizes], 1) if len(inputs) > 1 else [weight]
+        blocks = torch.split(weight, [size // groups for size in sizes], 1) if len(inputs) > 1 else (weight,)
         leading_shape = inputs[0].shape[:-1]
         if all(map(_has_features_outermost, inputs)):  # Keep this memory format, which the CPU's neuron kernels use.
             columns = [
@@ -169,6 +169,6 @@ def _has_features_outermost(x: Tensor) -> bool:
 
 def get_compute_dtype(x: Tensor) -> torch.dtype:
     """Return the dtype to which `torch.autocast` would convert `x` for a matrix product."""
-    device = x.device.type
-    is_enabled = torch.amp.is_autocast_available(device) and torch.is_autocast_enabled(device)
+    device = "cpu" if x.is_meta else x.device.type  # `meta` has no autocast, but is used to count memory under it.
+    is_enabled = torch.is_autocast_enabled(device)
     return torch.get_autocast_dtype(device) if is_enabled and x.dtype != torch.float64 else x.dtype

@@ -3,6 +3,7 @@ from .config import TrainConfig
 from .data.corpus import Corpus, sample_batch, take_eval_sequences, take_eval_spans, take_spaced_sequences
 from .data.discovery import DocumentStream
 from .data.documents import Text
+from .device import DevicePlan, plan_training
 from .evaluation import EVAL_BYTES, EVAL_SEQ_LEN, evaluate_loss, held_out_loss, streaming_loss
 from .ngram_baseline import bigram_loss, unigram_loss
 from .step import AdamW, train_step
@@ -16,6 +17,7 @@ __all__ = [
     "CalibrationReport",
     "Corpus",
     "DocumentStream",
+    "DevicePlan",
     "TBPTTRunner",
     "Text",
     "TrainConfig",
@@ -25,6 +27,7 @@ __all__ = [
     "calibrate",
     "evaluate_loss",
     "held_out_loss",
+    "plan_training",
     "sample_batch",
     "streaming_loss",
     "take_calibration_tokens",

@@ -22,7 +22,6 @@ from spikemesh.train.step import next_byte_loss, tbptt_loss
 EVAL_BYTES = 200_000
 EVAL_SEQ_LEN = 1024
 """Bytes per evaluation sequence. Training sequences are usually shorter, so this tests longer contexts."""
-_BATCH_SIZE = 16
 
 
 def held_out_loss(model: SpikingLM, corpus: Corpus, progress: Progress = SILENT) -> float:
@@ -31,13 +30,15 @@ def held_out_loss(model: SpikingLM, corpus: Corpus, progress: Progress = SILENT)
     return evaluate_loss(model, sequences, progress)
 
 
-def evaluate_loss(model: SpikingLM, sequences: npt.NDArray[np.int64], progress: Progress = SILENT) -> float:
+def evaluate_loss(
+    model: SpikingLM, sequences: npt.NDArray[np.int64], progress: Progress = SILENT, *, batch_size: int = 16
+) -> float:
     """Return the mean loss on `sequences` [B, L + 1], starting each from the initial neuron state."""
     total = 0.0
     progress.begin("measuring the held-out loss", len(sequences), "sequences")
     with torch.no_grad():
-        for start in range(0, len(sequences), _BATCH_SIZE):
-            batch = sequences[start : start + _BATCH_SIZE]
+        for start in range(0, len(sequences), batch_size):
+            batch = sequences[start : start + batch_size]
             total += next_byte_loss(model, torch.from_numpy(batch)).item() * len(batch)
             progress.advance(len(batch))
     return total / len(sequences)

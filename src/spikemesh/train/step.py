@@ -8,6 +8,7 @@ Shape letters: B is the batch size and L is the sequence length.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import NamedTuple
@@ -120,10 +121,19 @@ def backward_and_step(
 ) -> StepResult:
     """Backpropagate `loss`, clip the gradients and step the optimizer. `loss` is a mean over `num_tokens` tokens."""
     loss.backward()  # type: ignore[no-untyped-call]
-    grad_norm = nn.utils.clip_grad_norm_(model.parameters(), train_config.grad_clip)
+    grad_norm = nn.utils.get_total_norm([values.grad for values in model.parameters() if values.grad is not None])
+    clip_and_step(model, optimizer, grad_norm, lr, train_config)
+    return StepResult(loss.item(), float(grad_norm), num_tokens)
+
+
+def clip_and_step(model: SpikingLM, optimizer: AdamW, grad_norm: Tensor, lr: float, train_config: TrainConfig) -> None:
+    """Clip the gradients, whose norm is `grad_norm`, and step the optimizer. Discard gradients that are not finite."""
+    if not math.isfinite(grad_norm):
+        model.zero_grad()
+        return
+    nn.utils.clip_grads_with_norm_(model.parameters(), train_config.grad_clip, grad_norm)
     with torch.no_grad():
         optimizer.step(lr)
-    return StepResult(loss.item(), float(grad_norm), num_tokens)
 
 
 def next_byte_loss(model: SpikingLM, sequences: Tensor) -> Tensor:
@@ -161,9 +171,9 @@ def forward_with_resets(
 
     The forward pass is split at every position where any row resets, so batches with many short documents are slower.
     """
-    resets = resets.to(tokens.device)
     state = model.initial_state(len(tokens)) if state is None else state
     boundaries = {0, tokens.shape[1], *resets.any(0).nonzero().flatten().tolist()}
+    resets = resets.to(tokens.device)
     segment_logits = []
     for start, stop in pairwise(sorted(boundaries)):
         logits, state = model(tokens[:, start:stop], state.reset_rows(resets[:, start]))

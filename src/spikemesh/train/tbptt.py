@@ -14,10 +14,12 @@ import torch
 from torch import Tensor
 
 from spikemesh.models import ModelState, SpikingLM
+from spikemesh.train.accumulation import Batch, GradientAccumulator
 from spikemesh.train.config import TrainConfig
 from spikemesh.train.data.corpus import INTERLEAVE_STEPS, sample_batch, sample_tbptt_batch
 from spikemesh.train.data.documents import Text
-from spikemesh.train.step import AdamW, StepResult, backward_and_step, next_byte_loss, tbptt_loss
+from spikemesh.train.device import DevicePlan
+from spikemesh.train.step import AdamW, StepResult, clip_and_step
 
 
 class TBPTTRunner:
@@ -25,25 +27,40 @@ class TBPTTRunner:
 
     Batches depend only on `(seed, step)`, so a restart does not change which bytes a worker reads. The carried state is
     not saved to disk, so a restarted worker begins from the initial neuron state.
+
+    `accumulator` computes the gradients. By default, it runs the whole batch at once in float32.
     """
 
-    def __init__(self, text: Text, config: TrainConfig, *, seed: int) -> None:
+    def __init__(
+        self, text: Text, config: TrainConfig, *, seed: int, accumulator: GradientAccumulator | None = None
+    ) -> None:
         self._text, self._config, self._seed = text, config, seed
+        self._accumulator = accumulator or GradientAccumulator(DevicePlan(micro_batch=config.batch_size))
         self._states: dict[int, ModelState] = {}
         """The carried neuron states, keyed by the step that will continue from them."""
 
     def train_step(self, model: SpikingLM, optimizer: AdamW, step: int, lr: float) -> StepResult:
         """Take one optimizer step with learning rate `lr` on the batch for `step`."""
-        config, loss = self._config, self.compute_loss(model, step)
-        return backward_and_step(model, optimizer, loss, lr, config, config.batch_size * config.seq_len)
+        loss, grad_norm, state = self._accumulator.backward(model, self._sample(step))
+        self._carry(step, state)
+        clip_and_step(model, optimizer, grad_norm, lr, self._config)
+        return StepResult(loss.item(), float(grad_norm), self._config.batch_size * self._config.seq_len)
 
     def compute_loss(self, model: SpikingLM, step: int) -> Tensor:
-        """Return the next-byte loss on the batch for `step`. Keep the final state to continue this batch later."""
+        """Return the next-byte loss on the whole batch for `step`, for a caller that takes the optimizer step."""
+        loss, state = self._sample(step).compute_loss(model)
+        self._carry(step, state)
+        return loss
+
+    def _sample(self, step: int) -> Batch:
         config = self._config
         options = {"seed": self._seed, "step": step, "batch_size": config.batch_size, "seq_len": config.seq_len}
         if config.tbptt_sequences == 1:
-            return next_byte_loss(model, torch.from_numpy(sample_batch(self._text, **options)))
-        tbptt_batch = sample_tbptt_batch(self._text, **options, span_sequences=config.tbptt_sequences)
-        tokens, resets = torch.from_numpy(tbptt_batch.tokens), torch.from_numpy(tbptt_batch.resets)
-        loss, self._states[step + INTERLEAVE_STEPS] = tbptt_loss(model, tokens, resets, self._states.pop(step, None))
-        return loss
+            return Batch(torch.from_numpy(sample_batch(self._text, **options)))
+        batch = sample_tbptt_batch(self._text, **options, span_sequences=config.tbptt_sequences)
+        return Batch(torch.from_numpy(batch.tokens), torch.from_numpy(batch.resets), self._states.get(step))
+
+    def _carry(self, step: int, state: ModelState | None) -> None:
+        self._states.pop(step, None)
+        if state is not None:
+            self._states[step + INTERLEAVE_STEPS] = state

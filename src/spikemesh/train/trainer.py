@@ -15,17 +15,17 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-import torch
 
 from spikemesh.codec import LazyTensor
 from spikemesh.models import ModelConfig, SpikeMeter, SpikingLM, model_from_flat_tensors
 from spikemesh.outer.config import OuterConfig
 from spikemesh.outer.optimizer import Floats, OuterOptimizer, State, StateSpec, Update, check_state
-from spikemesh.snn import prefers_sparse
 from spikemesh.system import keep_freed_memory
+from spikemesh.train.accumulation import GradientAccumulator
 from spikemesh.train.config import TrainConfig
 from spikemesh.train.data.corpus import take_eval_sequences
 from spikemesh.train.data.documents import Text
+from spikemesh.train.device import DevicePlan
 from spikemesh.train.evaluation import evaluate_loss
 from spikemesh.train.step import AdamW
 from spikemesh.train.tbptt import TBPTTRunner
@@ -69,7 +69,9 @@ class Trainer:
         fixed_point_exponent: Every value in an update is an integer multiple of `2 ** fixed_point_exponent`.
         sparse: Whether to store only the unmasked weights instead of dense matrices. None picks the faster form.
             Updates and saved states have the same format either way.
-        device: The PyTorch device to train on.
+        plan: The device, precision and micro-batch size (see `plan_training`). None runs whole batches on the CPU in
+            float32.
+        on_shrink: Called with the smaller plan that the trainer switches to after running out of memory.
 
     Raises:
         InvalidData: If `tensors` does not match `config`.
@@ -87,12 +89,14 @@ class Trainer:
         held_out: Text | None = None,
         fixed_point_exponent: int = -26,
         sparse: bool | None = None,
-        device: str = "cpu",
+        plan: DevicePlan | None = None,
+        on_shrink: Callable[[DevicePlan], None] | None = None,
     ) -> None:
         keep_freed_memory()
-        self.train_config, self._device = train_config, torch.device(device)
-        sparse = self._device.type == "cpu" and prefers_sparse() if sparse is None else sparse
-        self.model: SpikingLM = model_from_flat_tensors(config, tensors, sparse=sparse).to(self._device)
+        plan = plan or DevicePlan(micro_batch=train_config.batch_size)
+        self.train_config, self._accumulator = train_config, GradientAccumulator(plan, on_shrink)
+        sparse = plan.is_compiled if sparse is None else sparse
+        self.model: SpikingLM = model_from_flat_tensors(config, tensors, sparse=sparse).to(plan.device)
         self._optimizer = AdamW(self.model, train_config)
         self.outer_optimizer = OuterOptimizer(
             self.model,
@@ -101,12 +105,18 @@ class Trainer:
             lr_multipliers=self._optimizer.lr_multipliers,
             embedding_tables={table.name for table in self.model.graph.ngrams},
         )
-        self._runner, self._held_out = TBPTTRunner(text, train_config, seed=seed), held_out
+        self._runner = TBPTTRunner(text, train_config, seed=seed, accumulator=self._accumulator)
+        self._held_out = held_out
         self._step = self._round_steps = 0
         self._progress = 0.0
         # AdamW can use a different beta1 when other workers train too (`in_swarm`), which matters most in the first
         # round. We learn only after that round whether other workers exist, so assume that they do.
         self._optimizer.in_swarm = True
+
+    @property
+    def plan(self) -> DevicePlan:
+        """The current plan. Its micro-batch shrinks if the device runs out of memory."""
+        return self._accumulator.plan
 
     @property
     def step(self) -> int:
@@ -127,7 +137,9 @@ class Trainer:
         if self._held_out is None:
             return None
         seq_len, num_bytes = self.train_config.seq_len, self.train_config.seq_len * self.train_config.batch_size
-        return evaluate_loss(self.model, take_eval_sequences(self._held_out, num_bytes=num_bytes, seq_len=seq_len))
+        sequences = take_eval_sequences(self._held_out, num_bytes=num_bytes, seq_len=seq_len)
+        with self.plan.autocast():
+            return evaluate_loss(self.model, sequences, batch_size=self.plan.micro_batch)
 
     def rebase(self, theta: Floats) -> None:
         """Switch to the merged weights `theta` [A], and keep this worker's unpublished changes on top of them."""
@@ -232,5 +244,5 @@ class Trainer:
         optimizer = self._optimizer
         self._progress, optimizer.in_swarm = float(state["round"][0]), bool(state["round"][1])
         optimizer.num_steps = self._step
-        optimizer.exp_avg = self.outer_optimizer.layout.unflatten_values(self.model, state["adam.exp_avg"])
-        optimizer.exp_avg_sq = self.outer_optimizer.layout.unflatten_values(self.model, state["adam.exp_avg_sq"])
+        self.outer_optimizer.layout.unflatten_values_(self.model, state["adam.exp_avg"], optimizer.exp_avg)
+        self.outer_optimizer.layout.unflatten_values_(self.model, state["adam.exp_avg_sq"], optimizer.exp_avg_sq)

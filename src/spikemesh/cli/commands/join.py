@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import selectors
 import sys
-from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -14,7 +13,12 @@ from spikemesh.cli.options import (
     BUCKET_HELP,
     COLUMN_HELP,
     DATA_HELP,
+    DEVICE_HELP,
     MAX_SEED,
+    MICRO_BATCH_HELP,
+    PRECISION_HELP,
+    Device,
+    Precision,
     check_threads,
     parse_bucket_urls,
     parse_option,
@@ -39,11 +43,6 @@ from spikemesh.transport.rate_limit import check_max_mbit
 DATA, COMPUTE, SCHEDULE, NETWORK = "Data", "Compute", "Schedule", "Network"
 NODE, OUTPUT = "Node", "Output"
 """Section headings in the help."""
-
-
-class Device(StrEnum):
-    CPU = "cpu"
-    CUDA = "cuda"
 
 
 def _check_stdin_pollable(requested: bool) -> bool:
@@ -87,7 +86,9 @@ def join(
         ),
     ] = None,
     seed: Annotated[int | None, _option(DATA, "Seed for the batch order. Default: 0.", min=0, max=MAX_SEED)] = None,
-    device: Annotated[Device | None, _option(COMPUTE, "Device to train on. Default: cpu.")] = None,
+    device: Annotated[Device | None, _option(COMPUTE, f"{DEVICE_HELP} Default: auto.")] = None,
+    precision: Annotated[Precision | None, _option(COMPUTE, f"{PRECISION_HELP} Default: auto.")] = None,
+    micro_batch: Annotated[int | None, _option(COMPUTE, f"{MICRO_BATCH_HELP} Default: 0.", min=0, max=1 << 16)] = None,
     threads: Annotated[
         int | None, _option(COMPUTE, "CPU threads for training. Default: 0 (torch decides).", callback=check_threads)
     ] = None,
@@ -187,6 +188,8 @@ def join(
         "for": duration and parse_option(parse_duration, duration, "--for") and duration,
         "threads": threads,
         "device": device,
+        "precision": precision,
+        "micro-batch": micro_batch,
         "bind": bind and parse_option(check_bind, bind, "--bind"),
         "bucket": parse_bucket_urls(bucket),
         "relay": parse_option(check_relay, relay, "--relay"),

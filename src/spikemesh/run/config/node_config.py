@@ -59,7 +59,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     seed: Annotated[int, Meta(description="random seed for the order of the training data", ge=0)] = 0
     train: Annotated[bool, Meta(description="false: only store and forward the updates of others")] = True
     threads: Annotated[int, Meta(description="CPU threads for training; 0 lets torch decide", ge=0)] = 0
-    device: Annotated[str, Meta(description="cpu, or cuda for a GPU", pattern="^(cpu|cuda)$")] = "cpu"
+    device: Annotated[str, Meta(description="auto, cpu, cuda or mps", pattern="^(auto|cpu|cuda|mps)$")] = "auto"
+    precision: Annotated[str, Meta(description="auto, fp32, bf16 or fp16", pattern="^(auto|fp32|bf16|fp16)$")] = "auto"
+    micro_batch: Annotated[int, Meta(description="sequences per forward pass; 0 uses as many as fit", ge=0)] = 0
     hours: Annotated[str, Meta(description="local hours to train in, such as 22-7; default: always")] = ""
     only_idle: Annotated[bool, Meta(description="true: train only while the machine is otherwise idle")] = False
     nice: Annotated[int, Meta(description="nice value of the training thread", ge=0, le=MAX_NICENESS)] = NICENESS

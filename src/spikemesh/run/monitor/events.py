@@ -135,6 +135,28 @@ class DatasetLoaded(Event, frozen=True):
         return "\n".join(lines)
 
 
+class DeviceChosen(Event, frozen=True):
+    """The node has decided how to train the model on this machine."""
+
+    is_important: ClassVar[bool] = True
+    size: str
+    plan: str
+    """The device, precision and micro-batch size."""
+
+    def __str__(self) -> str:
+        return f"model  {self.size}\ndevice {self.plan}"
+
+
+class RanOutOfMemory(Event, frozen=True):
+    """A training step ran out of memory, and is repeated with settings that need less."""
+
+    is_important: ClassVar[bool] = True
+    plan: str
+
+    def __str__(self) -> str:
+        return f"ran out of memory; repeating the step with: {self.plan}"
+
+
 class TrainingStarted(Event, frozen=True):
     """Training is starting on one shard of the dataset."""
 

@@ -1,0 +1,74 @@
+"""Run a training step on torch's `meta` device, which has shapes but no data, to learn what a GPU would do."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+from spikemesh.models import ModelConfig, SpikeMeter, SpikingLM
+from spikemesh.train import AdamW, DevicePlan, TrainConfig
+from spikemesh.train.accumulation import Batch, accumulate_gradients
+
+TRANSFERS = torch.ops.aten._to_copy.default, torch.ops.aten.copy_.default
+
+
+class MetaGpu(TorchDispatchMode):
+    """Treats `meta` as a GPU: rejects operations that mix it with the CPU, and counts the bytes of its live tensors.
+
+    As on a GPU, transfers and zero-dimensional CPU tensors are allowed.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.live_bytes = self.peak_bytes = 0
+        self._storages: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
+
+    def __torch_dispatch__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Any = None
+    ) -> Any:
+        devices = {
+            x.device.type for x in tree_leaves((args, kwargs)) if isinstance(x, Tensor) and (x.ndim or x.is_meta)
+        }
+        if len(devices) > 1 and func not in TRANSFERS:
+            raise RuntimeError(f"{func} mixes the devices {sorted(devices)}")
+        result = func(*args, **(kwargs or {}))
+        for x in tree_leaves(result):
+            if isinstance(x, Tensor) and x.is_meta and (storage := x.untyped_storage()) not in self._storages:
+                self._storages.add(storage)
+                self._add_bytes(storage.nbytes())
+                weakref.finalize(storage, self._add_bytes, -storage.nbytes())
+        return result
+
+    def _add_bytes(self, num_bytes: int) -> None:
+        self.live_bytes += num_bytes
+        self.peak_bytes = max(self.peak_bytes, self.live_bytes)
+
+
+def step_on_meta(config: ModelConfig, train_config: TrainConfig, plan: DevicePlan) -> int:
+    """Take one step as the trainer does, and return the peak bytes of live tensors.
+
+    Gradients are allocated beforehand, as they are for every micro-batch but the first.
+
+    Raises:
+        RuntimeError: An operation mixed devices, or read a value and so would have made the CPU wait for a GPU.
+    """
+    model, shape = SpikingLM(config), (train_config.batch_size, train_config.seq_len)
+    resets = torch.zeros(shape, dtype=torch.bool) if train_config.tbptt_sequences > 1 else None
+    batch = Batch(torch.zeros(shape[0], shape[1] + 1, dtype=torch.int64), resets)
+    with MetaGpu() as gpu:
+        optimizer = AdamW(model.to("meta"), train_config)
+        for values in model.parameters():
+            values.grad = torch.zeros_like(values)
+        with SpikeMeter(model):
+            accumulate_gradients(model, batch, replace(plan, device="meta"))
+        nn.utils.clip_grad_norm_(model.parameters(), train_config.grad_clip)
+        with torch.no_grad():
+            optimizer.step(train_config.learning_rate)
+    return gpu.peak_bytes

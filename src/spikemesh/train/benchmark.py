@@ -1,0 +1,149 @@
+"""Measure training on one device: its speed, its peak memory, and its agreement with the CPU."""
+
+from __future__ import annotations
+
+import math
+import statistics
+import time
+from dataclasses import replace
+
+import msgspec
+import torch
+from torch import Tensor
+
+from spikemesh.models import ModelConfig, SpikingLM, initialize
+from spikemesh.progress import SILENT, Progress
+from spikemesh.snn.functional import find_fused_lif_problem
+from spikemesh.system import keep_freed_memory, peak_rss_bytes, usable_cores
+from spikemesh.train.accumulation import Batch, GradientAccumulator
+from spikemesh.train.config import TrainConfig
+from spikemesh.train.data.corpus import sample_batch
+from spikemesh.train.data.documents import Text
+from spikemesh.train.device import DevicePlan
+from spikemesh.train.step import AdamW
+from spikemesh.train.tbptt import TBPTTRunner
+from spikemesh.units import nats_to_bits
+
+SAMPLE_SEQUENCES, SAMPLE_SEQ_LEN = 2, 128
+"""The shape of the batch for calibrating the model and comparing gradients. It is small, because a CPU runs both."""
+MAX_LOSS_DIFFERENCE_BPB, MIN_GRADIENT_COSINE = 0.05, 0.9
+"""The limits within which a device agrees with the CPU.
+
+They are loose, because rounding makes a few neurons near their threshold fire differently, and each such spike changes
+the input of all later layers.
+"""
+
+
+class Agreement(msgspec.Struct, frozen=True, kw_only=True):
+    """One batch on the device, compared with the same batch on the CPU in fp32."""
+
+    precision: str
+    loss_difference_bpb: float
+    gradient_cosine: float
+    """The cosine similarity of the two gradients, which is 1 if they point in the same direction."""
+
+    @property
+    def is_close(self) -> bool:
+        return abs(self.loss_difference_bpb) <= MAX_LOSS_DIFFERENCE_BPB and self.gradient_cosine >= MIN_GRADIENT_COSINE
+
+
+class DeviceReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of `measure_device`."""
+
+    plan: DevicePlan
+    """The plan of the last step. It is smaller than the requested plan if the device ran out of memory."""
+    neuron_kernel: str
+    bytes_per_s: float
+    """Bytes of text per second, from the median step. It does not include synchronizing with other workers."""
+    peak_bytes: int
+    """The peak of allocated tensors on CUDA, of the driver's allocations on MPS, and of the whole process on a CPU."""
+    estimated_bytes: int
+    first_loss_bpb: float
+    last_loss_bpb: float
+    agreements: tuple[Agreement, ...]
+
+
+def measure_device(
+    config: ModelConfig,
+    train_config: TrainConfig,
+    text: Text,
+    plan: DevicePlan,
+    *,
+    num_steps: int,
+    progress: Progress = SILENT,
+) -> DeviceReport:
+    """Initialize a model, compare one gradient with the CPU's, and time `num_steps` steps after one untimed step.
+
+    Raises:
+        InsufficientMemory: The device ran out of memory even with the smallest plan.
+    """
+    keep_freed_memory()
+    sample = sample_batch(text, seed=0, step=0, batch_size=SAMPLE_SEQUENCES, seq_len=SAMPLE_SEQ_LEN)
+    model = initialize(config, sample[:, :-1], seed=0, num_threads=usable_cores(), progress=progress)
+    progress.begin("comparing gradients with the CPU", 0)
+    agreements = _move_and_compare(model, Batch(torch.from_numpy(sample)), plan)
+
+    accumulator, optimizer = GradientAccumulator(plan), AdamW(model, train_config)
+    runner, losses, seconds = TBPTTRunner(text, train_config, seed=0, accumulator=accumulator), [], []
+    progress.begin("training", 1 + num_steps, "steps")
+    for step in range(1 + num_steps):
+        start_s = time.perf_counter()
+        # Reading the loss waits for the device to finish the step.
+        losses.append(
+            runner.train_step(model, optimizer, step, train_config.lr_at((1 + step) / train_config.num_steps)).loss
+        )
+        seconds.append(time.perf_counter() - start_s)
+        progress.advance(1)
+    return DeviceReport(
+        plan=accumulator.plan,
+        neuron_kernel=_describe_neuron_kernel(plan),
+        bytes_per_s=train_config.batch_size * train_config.seq_len / statistics.median(seconds[1:]),
+        peak_bytes=_get_peak_bytes(plan.device),
+        estimated_bytes=accumulator.plan.estimate_bytes(config.graph, train_config.seq_len),
+        first_loss_bpb=nats_to_bits(losses[0]),
+        last_loss_bpb=nats_to_bits(losses[-1]),
+        agreements=agreements,
+    )
+
+
+def _move_and_compare(model: SpikingLM, batch: Batch, plan: DevicePlan) -> tuple[Agreement, ...]:
+    """Move a CPU model to the plan's device, and compare it there in fp32 and in the plan's precision."""
+    reference = DevicePlan(micro_batch=plan.micro_batch)
+    if plan.is_compiled:
+        model.to_sparse()
+    expected_loss, expected = _compute_gradient(model, batch, reference)
+    model.to(plan.device)
+    agreements = []
+    for precision in dict.fromkeys(("fp32", plan.precision)):
+        if (plan.device, precision) != (reference.device, reference.precision):
+            loss, actual = _compute_gradient(model, batch, replace(plan, precision=precision))
+            difference, cosine = nats_to_bits(loss - expected_loss), _compute_cosine(actual, expected)
+            agreements.append(Agreement(precision=precision, loss_difference_bpb=difference, gradient_cosine=cosine))
+    return (*agreements,)
+
+
+def _compute_gradient(model: SpikingLM, batch: Batch, plan: DevicePlan) -> tuple[float, list[Tensor]]:
+    loss, _, _ = GradientAccumulator(plan).backward(model, batch)
+    gradient = [values.grad.cpu() for values in model.parameters() if values.grad is not None]
+    model.zero_grad()
+    return float(loss), gradient
+
+
+def _compute_cosine(first: list[Tensor], second: list[Tensor]) -> float:
+    def dot(a: list[Tensor], b: list[Tensor]) -> float:
+        return sum(float((x * y).sum()) for x, y in zip(a, b, strict=True))
+
+    return dot(first, second) / math.sqrt(dot(first, first) * dot(second, second))
+
+
+def _describe_neuron_kernel(plan: DevicePlan) -> str:
+    if plan.device == "cpu":
+        return "C++" if plan.is_compiled else "plain torch"
+    problem = find_fused_lif_problem(torch.device(plan.device))
+    return "Triton" if problem is None else f"plain torch ({problem})"
+
+
+def _get_peak_bytes(device: str) -> int:
+    if device == "cuda":
+        return torch.cuda.max_memory_allocated()
+    return torch.mps.driver_allocated_memory() if device == "mps" else peak_rss_bytes()

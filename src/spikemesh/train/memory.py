@@ -1,0 +1,63 @@
+"""Estimate the memory that training needs, from a model's graph alone. This module does not need torch.
+
+The coefficients are checked against live tensors on the `meta` device (tests/train/test_gpu_path.py), and against real
+processes (`python -m benchmarks billion` and `python -m benchmarks volunteer_memory`).
+"""
+
+from __future__ import annotations
+
+import math
+
+from spikemesh.models.graph import VOCAB_SIZE, Graph
+from spikemesh.snn.connectivity import COPY_WINDOW
+
+PROCESS_BYTES = 330_000_000
+"""The memory of a volunteer's process with torch loaded and no model."""
+HOST_BYTES_PER_PARAMETER = 24
+"""What a volunteer keeps outside the device: initial weights, accumulator and the outer optimizer's vectors."""
+DEVICE_BYTES_PER_PARAMETER = 16
+"""The float32 weight, its gradient and Adam's two moments."""
+DEVICE_BYTES_PER_MASKED_WEIGHT = 24
+"""Without the compiled kernels, a masked matrix is dense. Besides 16 bytes, it needs the mask and masked copies."""
+PACKED_BYTES_PER_CURRENT = 35
+"""The activations of a masked model under the compiled kernels, per token and per input of a neuron."""
+
+
+def estimate_host_bytes(graph: Graph) -> int:
+    """Estimate the main memory that a volunteer needs in addition to `PROCESS_BYTES` and `estimate_device_bytes`."""
+    return HOST_BYTES_PER_PARAMETER * graph.num_parameters
+
+
+def estimate_device_bytes(
+    graph: Graph, num_tokens: int, *, compiled: bool, half: bool = False, checkpointing: bool = False
+) -> int:
+    """Estimate the peak memory of weights, gradients, Adam's moments and activations during a training step.
+
+    Args:
+        graph: The model's graph.
+        num_tokens: The tokens in one micro-batch.
+        compiled: True for a CPU with the compiled kernels, and False for plain torch, as on a GPU.
+        half: Whether matrix products use 16-bit floats.
+        checkpointing: Whether the backward pass recomputes each block's activations.
+    """
+    num_bytes = DEVICE_BYTES_PER_PARAMETER * graph.num_parameters
+    if not compiled:
+        num_bytes += DEVICE_BYTES_PER_MASKED_WEIGHT * sum(
+            math.prod(graph.tensor_shapes[name]) for name in graph.fan_ins
+        )
+    if half and not checkpointing:
+        num_bytes += 2 * graph.num_parameters  # The backward pass keeps a 16-bit copy of each matrix.
+    return num_bytes + num_tokens * _estimate_token_bytes(graph, compiled, 2 if half else 4, checkpointing)
+
+
+def _estimate_token_bytes(graph: Graph, compiled: bool, spike_bytes: int, checkpointing: bool) -> int:
+    """Estimate the bytes of activations per token."""
+    currents = [graph.num_channels(population.current) for population in graph.populations.values()]
+    if compiled and not graph.is_block_sparse:
+        return PACKED_BYTES_PER_CURRENT * (sum(currents) + VOCAB_SIZE)
+    # The output head reads the spikes of every block, so these spikes and their gradients are never recomputed.
+    num_bytes = 2 * spike_bytes * sum(currents) + 16 * max(currents)
+    num_bytes += 4 * (sum(currents) // graph.num_layers if checkpointing else sum(currents))
+    if graph.copy_head is not None and not compiled:
+        num_bytes += 8 * COPY_WINDOW
+    return num_bytes
