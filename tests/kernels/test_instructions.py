@@ -48,6 +48,9 @@ MEASURED: dict[str, tuple[float, float]] = {
     "pull_float": (26792, 63751),
     "pull_int4": (29021, 67008),
     "pull_int8": (25922, 63234),
+    "push_blocks_float": (28249, 53659),
+    "push_blocks_int4": (22336, 47043),
+    "push_blocks_int8": (41166, 72479),
     "push_bursts": (26443, 50431),
     "push_float": (14105, 29586),
     "push_int4": (12952, 29655),
@@ -62,7 +65,7 @@ MEASURED: dict[str, tuple[float, float]] = {
 - lif, pack_spikes, currents: one neuron (or channel) and token
 - fast_weights: one head and token
 - push, pull: one token of one sequence, with 128 channels, 512 hidden neurons and 7% density; the `bursts` cases also
-  include n-grams and the copy head
+  include n-grams and the copy head, and so do the `blocks` cases, which have 8 groups
 - select_largest: one value
 - quantize, encode_positions, decode_sections, accumulate: one sent value
 - combine, scan: one coordinate of one input

@@ -71,7 +71,7 @@ class EventEngine:
         """Start `batch_size` new texts."""
         if batch_size < 1:
             raise ValueError(f"batch_size must be at least 1, got {batch_size}")
-        if batch_size < MIN_PULL_BATCH or self._push.network.is_block_sparse:
+        if batch_size < MIN_PULL_BATCH or self.is_block_sparse:
             return Session(self._push, self._names, batch_size)
         if self._pull is None:
             self._pull = EventRunner(self._push.network.to_pull())
@@ -80,6 +80,11 @@ class EventEngine:
     def new_tracing_session(self) -> TracingSession:
         """Start one new text, and record which neurons fire at each token."""
         return TracingSession(TracingEventRunner(self._push.network), self._names)
+
+    @property
+    def is_block_sparse(self) -> bool:
+        """Whether the engine reads blocks. If so, a batch is no faster than its texts one after another."""
+        return self._push.network.is_block_sparse
 
     @property
     def num_synapses(self) -> int:

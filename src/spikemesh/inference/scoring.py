@@ -55,7 +55,7 @@ def score_documents(engine: EventEngine, documents: Iterable[LazyBytes], progres
     Documents are scored in batches. The engine's logits for one document do not depend on the rest of its batch.
     """
     score = Score()
-    for batch in _iter_batches(iter(documents)):
+    for batch in _iter_batches(iter(documents), 1 if engine.is_block_sparse else MAX_BATCH):
         for logits, inputs, targets, is_text in _iter_blocks(engine, batch):
             losses = _compute_losses_(logits, targets)[is_text]
             score.total_nats += float(losses.sum(dtype=np.float64))
@@ -66,11 +66,11 @@ def score_documents(engine: EventEngine, documents: Iterable[LazyBytes], progres
     return score
 
 
-def _iter_batches(documents: Iterator[LazyBytes]) -> Iterator[list[LazyBytes]]:
+def _iter_batches(documents: Iterator[LazyBytes], max_size: int) -> Iterator[list[LazyBytes]]:
     """Group documents of similar length, longest first. A document that is much longer than the rest stays alone."""
     while waiting := sorted(islice(documents, SORTED_DOCUMENTS), key=len, reverse=True):
         while waiting:
-            size = MAX_BATCH if sum(map(len, waiting[:MAX_BATCH])) >= MIN_BATCH * len(waiting[0]) else 1
+            size = max_size if sum(map(len, waiting[:max_size])) >= MIN_BATCH * len(waiting[0]) else 1
             yield waiting[:size]
             del waiting[:size]
 

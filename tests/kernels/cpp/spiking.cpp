@@ -284,7 +284,7 @@ struct Network {
         context.resize(lanes * 2 * kSpan), match_lengths.resize(lanes * (kSpan + 8));
         scratch.resize(event_scratch_size(network));
     }
-    // Replaces the lists with blocks of 8 groups. Each projection has its own allocation, so that valgrind sees overruns.
+    // Replaces the lists with blocks of 8 groups.
     void use_blocks(Random random = Random(17)) {
         constexpr int kGroups = 8, inputs[3] = {kWidth, kHidden, kHidden + kWidth};
         const WeightDType dtype = network.weights;

@@ -13,7 +13,7 @@ namespace {
 
 constexpr int kBatch = 8;  // 8 rows times 3 spikes times an 8-bit weight fit in 16 bits
 constexpr int kLineBytes = 64;
-constexpr int kPrefetchBytes = 4096;  // how far ahead rows are prefetched
+constexpr int kPrefetchBytes = 8192;  // how far ahead rows are prefetched
 
 // Rows of one block that are added together.
 struct RowBatch {
@@ -92,9 +92,10 @@ INLINE void add_tail(const RowBatch& batch, const Count* counts, int j, int end,
     if constexpr (lanes > 1) add_tail<dtype, (lanes > 8 ? lanes / 2 : 1)>(batch, counts, j, end, half, sums);
 }
 
+// Prefetches into the L2 cache, which can wait for more lines at once than L1. That makes large models much faster.
 INLINE void prefetch_rows(const RowBatch& batch, int offset) {
 #pragma GCC unroll 8
-    for (int r = 0; r < kBatch; ++r) __builtin_prefetch(batch.later[r] + offset);
+    for (int r = 0; r < kBatch; ++r) __builtin_prefetch(batch.later[r] + offset, 0, 2);
 }
 
 template <WeightDType dtype>
