@@ -63,7 +63,7 @@ def pack_int4(integers: Integers) -> npt.NDArray[np.uint8]:
     """
     half = (integers.shape[-1] + 1) // 2
     raw = integers.view(np.uint8)
-    packed: npt.NDArray[np.uint8] = raw[..., :half] & 15
+    packed: npt.NDArray[np.uint8] = raw[..., :half] & np.uint8(15)
     packed[..., : integers.shape[-1] - half] |= raw[..., half:] << 4
     return packed
 
