@@ -93,6 +93,7 @@ nav:
       - Specifications:
           - design/wire-format.md
           - design/store.md
+          - design/model-file.md
           - design/bucket.md
           - design/limits.md
   - Results:

@@ -57,8 +57,8 @@ LAYERS: Mapping[str, Layer] = {
         "the outer optimizer does not depend on any model", "config coordinates crdt codec snn", "numpy torch msgspec"
     ),
     "models": _layer(
-        "a model needs neither a network nor a disk",
-        "config coordinates kernels outer snn",
+        "a model needs no network, and no file but its own",
+        "config coordinates kernels codec files outer snn",
         "numpy torch msgspec",
         "nir",
     ),
@@ -100,7 +100,7 @@ LAYERS: Mapping[str, Layer] = {
         "torch numpy msgspec typer rich",
         "nir",
     ),
-    "__init__": _layer("importing the package must be cheap", "checkpoint run"),
+    "__init__": _layer("importing the package must be cheap", "checkpoint models run"),
     "__main__": _layer("the entry point only starts the command line", "cli"),
 }
 

@@ -2,6 +2,7 @@
 
 - Train with others: `create`, `join`, `open` and `Run`.
 - Run a model: `generate` and `evaluate`.
+- Load a model in PyTorch: `SpikingLM`.
 - Merge checkpoints of any model: `merge`, `unmerge`, `verify` and `inspect`.
 
 All expected errors derive from `spikemesh.errors.SpikemeshError`. Names are imported lazily, on first use.

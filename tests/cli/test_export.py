@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
-from spikemesh.models import build_model_metadata, to_dense_tensors
+from spikemesh.models import SpikingLM, build_model_metadata, to_dense_tensors
 from spikemesh.run.model_file import load_model_file
 from tests.cli.conftest import Run
 from tests.cli.test_model_files import CONFIG, parents
@@ -27,15 +27,40 @@ def source(parents: list[Path], tmp_path: Path) -> Path:
 
 
 def test_safetensors(run: Run, source: Path, tmp_path: Path) -> None:
-    out = tmp_path / "out.safetensors"
-    code, output, _ = run("export", source, "--out", out)
-    assert code == 0 and output.startswith(f"{out}: dense weights")
-    assert read_metadata(out.read_bytes()) == build_model_metadata(CONFIG)
+    compact, out = tmp_path / "compact.safetensors", tmp_path / "out.safetensors"
+    code, output, _ = run("export", source, "--out", compact)
+    assert code == 0 and f"{CONFIG.graph.num_weights:,} weights ({CONFIG.graph.num_parameters:,} trainable" in output
+    assert output.splitlines()[1].rpartition(", ")[0] in run("inspect", compact)[1]
+    assert run("export", compact, "--out", out, "--dense")[0] == 0
+    assert read_metadata(out.read_bytes()) == {"format": "pt", **build_model_metadata(CONFIG)}
     tensors = read_tensor_file(out.read_bytes())
     expected = read_tensor_file(source.read_bytes())
     assert tensors.keys() == expected.keys()
     assert all(np.array_equal(tensors[name], expected[name]) for name in expected)
     assert run("generate", out, "--length", "3")[0] == 0
+
+
+def test_quantized_file_is_not_quantized_again(run: Run, source: Path, tmp_path: Path) -> None:
+    out, other = tmp_path / "int4.safetensors", tmp_path / "other.safetensors"
+    assert run("export", source, "-o", out, "--quantize", "int4")[0] == 0
+    expected = run("generate", source, "--length", "30", "--quantize", "int4")
+    assert run("generate", out, "--length", "30") == expected
+    assert run("generate", out, "--length", "30", "--quantize", "int4") == expected
+    for command in (("generate", out), ("watch", out), ("eval", out, "--data", __file__), ("export", out, "-o", other)):
+        code, _, err = run(*command, "--quantize", "int8")
+        assert code == 11 and "already quantized to int4" in err
+    assert run("export", source, "-o", other, "--quantize", "int8", "--dense")[0] == 2
+    assert not other.exists()
+
+
+def test_block_sparse_nir_has_the_matrices_of_the_torch_model(run: Run, tmp_path: Path) -> None:
+    nir = pytest.importorskip("nir", reason="pip install '.[nir]'")
+    model = SpikingLM(CONFIG.replace(block_sparse=True))
+    layer = model.get_submodule("blocks.0.w_in")
+    layer.reset_parameters()
+    assert run("export", model.save_pretrained(tmp_path), "-o", tmp_path / "out.nir", "--format", "nir")[0] == 0
+    expected = layer.to_matrix()[:, model.get_submodule("blocks.0.stream.shuffle").inverse]
+    np.testing.assert_array_equal(nir.read(tmp_path / "out.nir").nodes["blocks_0_w_in"].weight, expected.detach())
 
 
 @pytest.mark.parametrize(("form", "size"), [("nir", 256), ("nir-core", 2 * 32)])

@@ -20,7 +20,7 @@ from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
 from spikemesh.errors import DataError, InvalidData
 from spikemesh.inference import generate
 from spikemesh.kernels import native
-from spikemesh.models import ClassicConfig, build_model_metadata, initialize, measure_spike_rates, to_dense_tensors
+from spikemesh.models import ClassicConfig, initialize, measure_spike_rates
 from spikemesh.outer import Layout
 from spikemesh.run.model_file import calibrate_model_file, load_model_file
 from spikemesh.train import take_calibration_tokens
@@ -44,7 +44,7 @@ def parents(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
         noise = np.random.default_rng(number).standard_normal(len(start)).astype(np.float32)
         layout.unflatten_(model, start + np.float32(0.2) * noise)
         paths.append(folder / f"parent-{number}.safetensors")
-        paths[-1].write_bytes(write_tensors(to_dense_tensors(model), build_model_metadata(CONFIG)))
+        model.save_pretrained(paths[-1])
     return paths
 
 
@@ -111,7 +111,7 @@ def test_terminal_output_is_whole_characters_without_control_codes(run: Run, mon
 
     pieces = list[str]()
     monkeypatch.setattr("spikemesh.inference.sample", written)
-    monkeypatch.setattr("spikemesh.cli.commands.generate.read_model", lambda _: (None, None))
+    monkeypatch.setattr("spikemesh.cli.commands.generate.read_model", lambda *_: (None, None))
     monkeypatch.setattr("spikemesh.cli.commands.generate.make_inference_model", lambda *_: None)
     monkeypatch.setattr(sys, "stdout", SimpleNamespace(isatty=lambda: True, write=pieces.append, flush=lambda: None))
     run("generate", ".", "--prompt", ">")
@@ -120,7 +120,7 @@ def test_terminal_output_is_whole_characters_without_control_codes(run: Run, mon
 
 def test_generate_reads_a_merged_file(run: Run, parents: list[Path], merged: Path) -> None:
     tensors = [read_tensor_file(path.read_bytes()) for path in (*parents, merged)]
-    for name, values in to_dense_tensors(load_model_file(merged)).items():
+    for name, values in load_model_file(merged).to_weights().tensors.items():
         assert np.array_equal(values, tensors[2][name])
         assert np.allclose(values, (tensors[0][name] + tensors[1][name]) / 2, atol=1e-6)
     assert run("generate", merged, "--length", "5")[0] == 0
@@ -135,8 +135,8 @@ def test_a_model_merged_in_half_precision_still_generates(
     assert run("generate", out, "--length", "5")[0] == 0
     whole = merge(parents, out=None).tensors
     assert whole is not None
-    read = to_dense_tensors(load_model_file(out))
-    assert all(np.allclose(read[name], whole[name], rtol=1e-2, atol=1e-3) for name in whole)
+    read = load_model_file(out).to_weights().tensors
+    assert all(np.allclose(read[name], whole[name], rtol=1e-2, atol=1e-3) for name in read)
 
 
 def test_calibration_rewrites_thresholds_and_nothing_else(parents: list[Path], merged: Path) -> None:

@@ -94,7 +94,7 @@ def test_masked_weights_are_exactly_zero_through_training_merging_and_export(fin
     genesis = run.read_genesis()
     with Store.open(run.path, create=False) as store:
         start = read_tensor_file(store.blobs.get(genesis.init_hash))
-    _, model = read_model(run.path)
+    model = read_model(run.path).to_dense()
     masked = [spec for spec in genesis.tensors if spec.masked]
     assert masked
     for spec in masked:

@@ -14,9 +14,10 @@ from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
 from spikemesh.coordinates import CHUNK_COORDINATES
 from spikemesh.crdt import Accumulator
 from spikemesh.errors import InvalidData
+from spikemesh.models import ModelWeights, write_model_file
 from spikemesh.run.config.presets import load_preset
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.model_file import save_model
+from spikemesh.run.model_file import read_model_config
 from spikemesh.store import Store
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
 
@@ -41,7 +42,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Any:
         store.save_accumulator({n: chunk.data for n, chunk in enumerate(accumulator.chunks)}, (), accumulator.digest)
     theta = accumulator.materialize(initial_weights["theta0"], genesis.fixed_point_exponent)
     file = folder.path.with_suffix(".safetensors")
-    save_model(file, genesis, initial_weights, theta, accumulator.digest)
+    write_model_file(file, ModelWeights.from_flat(read_model_config(genesis), theta), dense=True)
     return SimpleNamespace(folder=folder, file=file, genesis=genesis, initial_weights=initial_weights, theta=theta)
 
 

@@ -10,13 +10,18 @@ import numpy as np
 import pytest
 
 import spikemesh
-from spikemesh.codec import read_tensor_file, write_tensors
-from spikemesh.coordinates import table
+from spikemesh.codec import read_tensor_file
+from spikemesh.errors import CheckpointError
 from spikemesh.files import write_file_atomic
-from spikemesh.models import build_model_metadata, to_dense_tensors
-from spikemesh.outer import Layout
+from spikemesh.models import (
+    ModelWeights,
+    SpikingLM,
+    to_dense_tensors,
+    to_flat_tensors,
+    write_model_file,
+)
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.model_file import build_model, save_model
+from spikemesh.run.model_file import build_model, read_model_config
 from spikemesh.store import Store
 
 
@@ -32,15 +37,15 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Any:
     return SimpleNamespace(genesis=genesis, initial_weights=initial_weights, theta=theta)
 
 
-def test_streamed_export_matches_in_memory_export(run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(table, "TILE_ELEMENTS", 1 << 7)
-    save_model(tmp_path / "model", run.genesis, run.initial_weights, run.theta, bytes(32))
-    model = build_model(run.genesis, run.initial_weights)
-    Layout.from_model(model).unflatten_(model, run.theta)
-    in_memory = write_tensors(
-        to_dense_tensors(model), {"digest": bytes(32).hex(), **build_model_metadata(model.config)}
-    )
-    assert (tmp_path / "model").read_bytes() == in_memory
+def test_run_with_other_masks_has_no_compact_form(run: Any, tmp_path: Path) -> None:
+    config = read_model_config(run.genesis)
+    assert ModelWeights.from_flat(config, run.theta, run.initial_weights).is_compact
+    foreign = to_flat_tensors(SpikingLM(config.replace(mask_seed=5))) | {"theta0": run.theta}
+    weights = ModelWeights.from_flat(config, run.theta, foreign)
+    np.testing.assert_equal(weights.to_dense(), to_dense_tensors(build_model(run.genesis, foreign)))
+    with pytest.raises(CheckpointError, match="no compact form"):
+        write_model_file(tmp_path / "model", weights)
+    assert not [*tmp_path.iterdir()]
 
 
 def test_failed_streamed_write_keeps_the_old_file(tmp_path: Path) -> None:

@@ -14,10 +14,9 @@ from pathlib import Path
 import spikemesh
 from spikemesh.codec import iter_tensor_file_parts, read_tensor_file
 from spikemesh.files import write_file_atomic
-from spikemesh.models import ClassicConfig
+from spikemesh.models import ClassicConfig, ModelWeights, write_model_file
 from spikemesh.outer import OuterConfig
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.model_file import save_model
 from spikemesh.store import Store
 from spikemesh.train import Corpus, TrainConfig, Trainer
 
@@ -52,11 +51,9 @@ def write(folder: Path) -> dict[str, int]:
         seed=0,
     )
     trainer.train(1, 0.0)
-    theta = initial_tensors["theta0"]
+    weights = ModelWeights.from_flat(ClassicConfig.from_dict(genesis.model), initial_tensors["theta0"])
     return {
-        "model": measure_added_bytes(
-            lambda: save_model(folder / "copy.safetensors", genesis, initial_tensors, theta, bytes(32))
-        ),
+        "model": measure_added_bytes(lambda: write_model_file(folder / "copy.safetensors", weights)),
         "state": measure_added_bytes(
             lambda: write_file_atomic(folder / "state.safetensors", iter_tensor_file_parts(trainer.state()))
         ),

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Unpack
 
+from spikemesh.checkpoint.full.conversion import Converter, refuse_compact_files
 from spikemesh.checkpoint.full.merge import Input, open_full_job
 from spikemesh.checkpoint.full.options import MergeKwargs, MergeOptions
 from spikemesh.checkpoint.full.weights import Weight
@@ -24,6 +25,7 @@ def preview(
     mask_from: Input | None = None,
     weights: Sequence[Weight] | None = None,
     aux_from: PathLike | None = None,
+    converter: Converter = refuse_compact_files,
     **options: Unpack[MergeKwargs],
 ) -> Preview:
     """Describe what a merge with the same arguments would do. Nothing is written.
@@ -41,7 +43,7 @@ def preview(
     check_is_list(inputs, "inputs")
     spec = OutputSpec(out=Path(out), aux_from=aux_from)
     paths = [Path(item) for item in inputs if not isinstance(item, Mapping)]
-    with JobContext(dry_run=True) as context:
+    with JobContext(dry_run=True, converter=converter) as context:
         if not paths or len(paths) < len(inputs) or not all(map(is_adapter, paths)):
             return open_full_job(context, inputs, base, mask_from, weights, MergeOptions(**options)).preview(spec)
         method, dtype = options.pop("method", None) or "sum", options.pop("dtype", None) or "keep"

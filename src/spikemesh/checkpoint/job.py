@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Literal, Protocol, TypeVar
 
 from spikemesh.checkpoint.file_index import FileIndex
+from spikemesh.checkpoint.full.conversion import Converter, refuse_compact_files
 from spikemesh.checkpoint.hf.auxiliary_files import AuxSelection
 from spikemesh.checkpoint.hf.tensor_names import Renaming
 from spikemesh.checkpoint.hf.vocab_alignment import AlignmentReport
@@ -77,10 +78,19 @@ class JobContext(ExitStack):
     Args:
         num_threads: Number of worker threads. None chooses a number based on the available cores.
         dry_run: If true, `compute_hash` hashes only a small sample of a checkpoint instead of reading all of it.
+        converter: Converts the sources of a full merge before it is planned.
     """
 
-    def __init__(self, progress: Progress = SILENT, num_threads: int | None = None, *, dry_run: bool = False) -> None:
+    def __init__(
+        self,
+        progress: Progress = SILENT,
+        num_threads: int | None = None,
+        *,
+        dry_run: bool = False,
+        converter: Converter = refuse_compact_files,
+    ) -> None:
         super().__init__()
+        self.converter = converter
         self.progress = progress
         self.num_threads = num_threads
         self.dry_run = dry_run

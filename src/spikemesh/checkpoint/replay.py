@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from spikemesh.checkpoint.file_index import FileIndex, FileKey, locate_files
+from spikemesh.checkpoint.full.conversion import Converter, refuse_compact_files
 from spikemesh.checkpoint.full.inputs import InputResolver
 from spikemesh.checkpoint.full.merge import FullMergeJob, MergeReport
 from spikemesh.checkpoint.io.destination import check_destination
@@ -43,6 +44,7 @@ def replay(
     force: bool = False,
     progress: Progress = SILENT,
     num_threads: int | None = None,
+    converter: Converter = refuse_compact_files,
 ) -> AnyReport:
     """Repeat the merge that a recipe describes.
 
@@ -66,7 +68,7 @@ def replay(
     check_is_list(search_dirs, "search folders")
     spec = OutputSpec(out=Path(out), aux_from=aux_from, shard_bytes=shard_bytes, force=force)
     check_destination(spec.out, force=force, shard_bytes=shard_bytes)
-    with JobContext(progress, num_threads) as context:
+    with JobContext(progress, num_threads, converter=converter) as context:
         source_keys = sorted(source.key for source in recipe.sources)
         keys = {*source_keys, *((digest,) for digest in (recipe.base, recipe.mask) if digest)}
         compute_key = partial(_compute_key, context)

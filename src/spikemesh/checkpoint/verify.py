@@ -13,6 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
+from spikemesh.checkpoint.full.conversion import Converter, refuse_compact_files
 from spikemesh.checkpoint.io.filenames import is_index
 from spikemesh.checkpoint.io.safetensors_file import open_safetensors
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
@@ -67,6 +68,7 @@ def verify(
     mask_from: PathLike | None = None,
     progress: Progress = SILENT,
     num_threads: int | None = None,
+    converter: Converter = refuse_compact_files,
 ) -> VerifyReport:
     """Recompute a merge from the recipe in its metadata and compare the result with the file, bit for bit.
 
@@ -88,7 +90,7 @@ def verify(
         ()
     """
     check_is_list(inputs, "inputs")
-    with JobContext(progress, num_threads) as context:
+    with JobContext(progress, num_threads, converter=converter) as context:
         adapter = open_adapter(Path(merged), context) if is_adapter(Path(merged)) else None
         if adapter is not None and (base is not None or mask_from is not None):
             raise CheckpointError(f"{merged} is an adapter, so it has no base or mask. Omit --base and --mask-from.")

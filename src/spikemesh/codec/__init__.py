@@ -49,7 +49,7 @@ from spikemesh.codec.tensors import (
     read_metadata,
     read_tensor_file,
     read_tensors,
-    read_weights,
+    view_weights,
     write_tensors,
 )
 from spikemesh.codec.ticket import Ticket, decode_ticket, encode_ticket, is_portable_url
@@ -104,11 +104,11 @@ __all__ = [
     "read_metadata",
     "read_tensor_file",
     "read_tensors",
-    "read_weights",
     "select_top_k",
     "sign_attestation",
     "sign_record",
     "truncate_context",
     "verify_attestation",
+    "view_weights",
     "write_tensors",
 ]

@@ -9,11 +9,12 @@ from __future__ import annotations
 import json
 import math
 import struct
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Any
+from typing import Annotated, Any
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 from safetensors import SafetensorError, deserialize
@@ -24,6 +25,8 @@ from spikemesh.kernels import ALL_DTYPES
 
 Array = npt.NDArray[Any]
 
+MAX_HEADER_BYTES = 100_000_000
+"""The limit of the safetensors library."""
 DTYPES = {name: dtype.numpy for name, dtype in ALL_DTYPES.items() if dtype.numpy}
 _DTYPE_NAMES = {np.dtype(code): name for name, code in DTYPES.items()}
 
@@ -107,34 +110,57 @@ def read_tensor_file(data: bytes) -> dict[str, Array]:
     Raises:
         InvalidData: If the file is malformed or has an unsupported dtype.
     """
-    return {name: array for name, (array, _) in _deserialize(data, DTYPES).items()}
-
-
-def _deserialize(data: bytes, dtypes: Mapping[str, str]) -> dict[str, tuple[Array, str]]:
-    """Return each array with its safetensors dtype name, accepting only the dtypes in `dtypes`."""
     try:
         views = deserialize(data)  # type: ignore[no-untyped-call]
     except SafetensorError as error:
         raise InvalidData(f"not a safetensors file: {error!s:.200}") from error
-    tensors: dict[str, tuple[Array, str]] = {}
-    for name, view in views:
-        if view["dtype"] not in dtypes:
-            raise InvalidData(f"tensor {name:.64} has dtype {view['dtype']}, expected one of {', '.join(dtypes)}")
-        array = np.frombuffer(view["data"], dtypes[view["dtype"]])
-        if array.dtype == np.bool_ and (array.view(np.uint8) > 1).any():
-            raise InvalidData(f"boolean tensor {name:.64} must hold only 0 and 1, got {array.view(np.uint8).max()}")
-        try:
-            tensors[name] = array.reshape(view["shape"]), view["dtype"]
-        except ValueError as error:  # NumPy limits the number of dimensions and, even for empty arrays, their size.
-            raise InvalidData(f"tensor {name:.64} has an unsupported shape: {view['shape']!s:.100}") from error
+    return {name: _to_array(name, view["dtype"], view["shape"], view["data"], DTYPES) for name, view in views}
+
+
+def _to_array(name: str, dtype: str, shape: Sequence[int], data: memoryview, dtypes: Mapping[str, str]) -> Array:
+    """View `data` as an array, accepting only the safetensors dtypes in `dtypes`."""
+    if dtype not in dtypes:
+        raise InvalidData(f"tensor {name:.64} has dtype {dtype:.64}, expected one of {', '.join(dtypes)}")
+    try:
+        array = np.frombuffer(data, dtypes[dtype]).reshape(shape)
+    except ValueError as error:  # NumPy limits the number of dimensions and, even for empty arrays, their size.
+        raise InvalidData(f"tensor {name:.64} has an unsupported shape: {shape!s:.100}") from error
+    if array.dtype == np.bool_ and (array.view(np.uint8) > 1).any():
+        raise InvalidData(f"boolean tensor {name:.64} must hold only 0 and 1, got {array.view(np.uint8).max()}")
+    return array
+
+
+class _Entry(msgspec.Struct):
+    """The description of one tensor in a safetensors header."""
+
+    dtype: str
+    shape: list[Annotated[int, msgspec.Meta(ge=0)]]
+    data_offsets: tuple[int, int]
+
+
+def view_weights(data: bytes | memoryview) -> dict[str, Array]:
+    """Return the tensors of an untrusted safetensors file as views of `data`, which may be a memory map.
+
+    The safetensors library would copy every tensor. This function copies only float16 and bfloat16 tensors, which it
+    converts to float32, and tensors that are not aligned to their element size.
+
+    Raises:
+        InvalidData: If the file is malformed or has an unsupported dtype.
+    """
+    header, body = _split_file(data)
+    header.pop("__metadata__", None)
+    try:
+        entries = msgspec.convert(header, dict[str, _Entry])
+    except (msgspec.ValidationError, UnicodeError) as error:
+        raise InvalidData(f"the safetensors header is damaged: {error!s:.200}") from error
+    bounds = [0, *(offset for pair in sorted(e.data_offsets for e in entries.values()) for offset in pair), len(body)]
+    if bounds[::2] != bounds[1::2] or bounds != sorted(bounds):
+        raise InvalidData("the tensors overlap or do not fill the file, which may be truncated")
+    dtypes, tensors = {**DTYPES, "F16": "<f2", "BF16": "<u2"}, {}
+    for name, entry in entries.items():
+        array = _to_array(name, entry.dtype, entry.shape, body[slice(*entry.data_offsets)], dtypes)
+        tensors[name] = _upcast_half(np.require(array, requirements="A"), entry.dtype)
     return tensors
-
-
-def read_weights(data: bytes) -> dict[str, Array]:
-    """Deserialize like `read_tensor_file`, and convert float16 and bfloat16 tensors to float32."""
-    half_dtypes = {"F16": "<f2", "BF16": "<u2"}
-    tensors = _deserialize(data, {**DTYPES, **half_dtypes})
-    return {name: _upcast_half(array, dtype_name) for name, (array, dtype_name) in tensors.items()}
 
 
 def _upcast_half(array: Array, dtype_name: str) -> Array:
@@ -143,20 +169,27 @@ def _upcast_half(array: Array, dtype_name: str) -> Array:
     return array.astype(np.float32) if dtype_name == "F16" else array
 
 
-def read_metadata(data: bytes) -> dict[str, str]:
+def _split_file(data: bytes | memoryview) -> tuple[dict[str, Any], memoryview]:
+    """Return the parsed header of a safetensors file, and the bytes that follow it."""
+    try:
+        (length,) = HEADER_LENGTH.unpack_from(data)
+        if length > min(len(data) - HEADER_LENGTH.size, MAX_HEADER_BYTES):
+            raise ValueError(f"the header length is {length} bytes, and the file has {len(data)} bytes")
+        header = json.loads(bytes(data[HEADER_LENGTH.size : HEADER_LENGTH.size + length]))
+    except (struct.error, ValueError, RecursionError) as error:
+        raise InvalidData(f"not a safetensors file: {error!s:.200}") from error
+    if not isinstance(header, dict):
+        raise InvalidData("the safetensors header is damaged: it must be a JSON object")
+    return header, memoryview(data)[HEADER_LENGTH.size + length :]
+
+
+def read_metadata(data: bytes | memoryview) -> dict[str, str]:
     """Return the string metadata in the header of a safetensors file.
 
     Raises:
         InvalidData: If the header is malformed.
     """
-    try:
-        (length,) = HEADER_LENGTH.unpack_from(data)
-        if length > len(data) - HEADER_LENGTH.size:
-            raise ValueError(f"the header length is {length} bytes, but the file has only {len(data)} bytes")
-        header = json.loads(data[HEADER_LENGTH.size : HEADER_LENGTH.size + length])
-    except (struct.error, ValueError, RecursionError) as error:
-        raise InvalidData(f"not a safetensors file: {error!s:.200}") from error
-    metadata = header.get("__metadata__", {}) if isinstance(header, dict) else None
+    metadata = _split_file(data)[0].get("__metadata__", {})
     if not isinstance(metadata, dict) or not all(isinstance(text, str) for text in metadata.values()):
         raise InvalidData("the safetensors header is damaged: __metadata__ must be a JSON object of strings")
     return metadata

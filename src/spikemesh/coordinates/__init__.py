@@ -13,7 +13,6 @@ from spikemesh.coordinates.table import (
     MASK_PREFIX,
     TensorSpec,
     get_initial_shapes,
-    iter_dense_tiles,
 )
 
 __all__ = [
@@ -26,5 +25,4 @@ __all__ = [
     "count_chunks",
     "find_chunk_bounds",
     "get_initial_shapes",
-    "iter_dense_tiles",
 ]

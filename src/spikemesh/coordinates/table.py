@@ -10,7 +10,7 @@ trainable and appear in the vector. A tensor without a mask appears in full.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 import msgspec
 import numpy as np
@@ -20,8 +20,6 @@ INITIAL_WEIGHTS_KEY = "theta0"
 """Name of the flat parameter vector in a run's initial weights file."""
 MASK_PREFIX = "mask."
 """The initial weights file stores the mask of the tensor `name` under the key `MASK_PREFIX + name`."""
-TILE_ELEMENTS = 1 << 22
-"""Number of elements that `iter_dense_tiles` holds in memory at a time."""
 
 
 class TensorSpec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -38,29 +36,6 @@ class TensorSpec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     shape: tuple[int, ...]
     num_coordinates: int
     masked: bool
-
-
-def iter_dense_tiles(
-    spec: TensorSpec, mask: npt.NDArray[np.uint8], values: npt.NDArray[np.float32]
-) -> Iterator[npt.NDArray[np.float32]]:
-    """Expand a masked tensor to its dense form without holding all of it in memory.
-
-    Args:
-        spec: The tensor's entry in the table.
-        mask: The tensor's connectivity mask, packed with `np.packbits`.
-        values: The tensor's trainable parameters [spec.num_coordinates].
-
-    Yields:
-        Consecutive pieces (tiles) of the flattened dense tensor, with zeros where the mask is 0.
-    """
-    size, offset = math.prod(spec.shape), 0
-    for start in range(0, size, TILE_ELEMENTS):
-        packed = mask[start // 8 : (start + TILE_ELEMENTS) // 8]
-        bits = np.unpackbits(packed, count=min(TILE_ELEMENTS, size - start)).view(np.bool_)
-        tile, num_synapses = np.zeros(len(bits), np.float32), int(np.count_nonzero(bits))
-        tile[bits] = values[offset : offset + num_synapses]
-        offset += num_synapses
-        yield tile
 
 
 def get_initial_shapes(tensors: Sequence[TensorSpec]) -> dict[str, tuple[npt.DTypeLike, tuple[int, ...]]]:

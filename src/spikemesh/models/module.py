@@ -21,6 +21,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Literal, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -29,8 +31,18 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from spikemesh.files.capacity import require_memory
 from spikemesh.models.config import ModelConfig
+from spikemesh.models.file_format import read_model_file, save_weights
 from spikemesh.models.graph import READOUT, STREAM, VOCAB_SIZE, Graph, Population, Projection
+from spikemesh.models.state_dict import (
+    add_mask_seed,
+    convert_state_dict,
+    estimate_model_bytes,
+    extract_weights,
+    load_weights_,
+)
+from spikemesh.models.weights import ModelWeights, make_seed_mask
 from spikemesh.snn import (
     LIF,
     AnyLinear,
@@ -42,7 +54,6 @@ from spikemesh.snn import (
     Shuffle,
     SparseLinear,
     Spikes,
-    make_balanced_mask,
 )
 from spikemesh.snn.compiled import InputCurrents, has_kernels
 from spikemesh.snn.copy_head import CopyHead
@@ -121,15 +132,16 @@ MaskSource = Callable[[str, int, int], npt.NDArray[np.bool_]]
 
 def make_random_masks(graph: Graph) -> MaskSource:
     """Return a `MaskSource` that samples each mask from `graph.mask_seed`. A new training run uses these masks."""
-    return lambda name, rows, columns: make_balanced_mask(
-        rows, columns, graph.fan_ins[name], seed=graph.mask_seed, name=name
-    )
+    return lambda name, _rows, _columns: make_seed_mask(graph, name)
 
 
 class SpikingLM(nn.Module):
     """A spiking language model over bytes.
 
-    The constructor leaves the weights at zero. Use `initialize` or `model_from_file` to get a usable model.
+    The constructor leaves the weights at zero. Use `initialize` or `from_pretrained` to get a usable model.
+
+    `load_state_dict` accepts the state dict of any model with the same config, and the tensors of a float32 model file.
+    It raises `RuntimeError` for weights that belong to other synapses, such as those of another `mask_seed`.
 
     Under `torch.autocast`, the matrix products run in half precision while the potentials, the residual
     stream and the logits stay in float32.
@@ -154,7 +166,7 @@ class SpikingLM(nn.Module):
         if self.graph.embedding_fan_out is None:
             self.embedding = nn.Parameter(torch.zeros(VOCAB_SIZE, self.graph.d_model))
         else:
-            self.embedding = linear_cls(get_mask(self.graph.embedding_name, VOCAB_SIZE, self.graph.d_model))
+            self._register("embedding", linear_cls(get_mask(self.graph.embedding_name, VOCAB_SIZE, self.graph.d_model)))
         # The kernel of a causal convolution over the embeddings. Do not rename it: its name seeds its initial weights.
         self.delay_mix = nn.Parameter(torch.zeros(self.graph.conv_size, self.graph.d_model))
         self._sources = {name for projection in self.graph.projections.values() for name in projection.sources}
@@ -179,6 +191,51 @@ class SpikingLM(nn.Module):
             self._register(table.name, nn.Parameter(torch.zeros(table.num_rows, table.width)))
         if self.graph.copy_head is not None:
             self.recall = CopyHead(self.graph.copy_head.max_match)  # do not rename: model files call it "recall"
+        self.register_state_dict_post_hook(add_mask_seed)  # type: ignore[no-untyped-call]
+        self.register_load_state_dict_pre_hook(convert_state_dict)  # type: ignore[no-untyped-call]
+
+    @classmethod
+    def from_pretrained(cls, path: str | Path, *, sparse: bool = False) -> Self:
+        """Load a model onto the CPU, with trainable float32 parameters. Quantized weights are dequantized.
+
+        Args:
+            path: A file from `save_pretrained`, `spikemesh export` or `spikemesh merge`, or a folder that holds it as
+                `model.safetensors`. To load the model of a run, export it first.
+            sparse: As for the constructor.
+
+        Raises:
+            CheckpointError: If there is no model file at `path`.
+            InvalidData: If the file does not contain a spikemesh model.
+        """
+        return cls.from_weights(read_model_file(Path(path)), sparse=sparse)
+
+    def save_pretrained(self, path: str | Path, *, quantize: Literal["int8", "int4"] | None = None) -> Path:
+        """Save the config and the trainable parameters in one safetensors file, replacing any old file atomically.
+
+        Args:
+            path: The file, if the name ends in .safetensors. Otherwise a folder, which gets `model.safetensors`.
+            quantize: Store the weight matrices in 8 or 4 bits instead of float32.
+
+        Returns:
+            The path of the file.
+
+        Raises:
+            InvalidData: If a weight is not finite.
+            CheckpointError: If `quantize` is set for a merge of models with different masks, which is saved densely.
+        """
+        return save_weights(Path(path), self.to_weights(), quantize or "float")
+
+    @classmethod
+    def from_weights(cls, weights: ModelWeights, *, sparse: bool = False) -> Self:
+        """Build a model with a copy of `weights`. Raise `SpikemeshError` if it would not fit in memory."""
+        require_memory(estimate_model_bytes(weights.config.graph, sparse=sparse), "this model")
+        model = cls(weights.config, sparse=sparse, masks=lambda name, *_: weights.get_mask(name))
+        load_weights_(model, weights)
+        return model
+
+    def to_weights(self) -> ModelWeights:
+        """Return a copy of the parameters as NumPy arrays."""
+        return extract_weights(self, self.config)
 
     def _register(self, name: str, module: nn.Module | nn.Parameter) -> None:
         """Register a module or parameter under a dotted name, creating empty parent modules as needed."""
@@ -189,6 +246,9 @@ class SpikingLM(nn.Module):
                 parent.add_module(parent_name, nn.Module())
             parent = parent.get_submodule(parent_name)
         setattr(parent, attribute, module)
+        if isinstance(module, MaskedLinear | SparseLinear):  # masks follow from the seed, so state dicts omit them
+            for buffer_name, buffer in [*module.named_buffers()]:
+                module.register_buffer(buffer_name, buffer, persistent=False)
 
     def layers(self) -> Iterator[tuple[str, AnyLinear]]:
         """Yield the masked layers with their names: the embedding if it is masked, then the projections in order."""

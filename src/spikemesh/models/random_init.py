@@ -13,7 +13,7 @@ Shapes: R rows (neurons) in a tile, K synapses per row.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
@@ -24,8 +24,8 @@ from spikemesh.coordinates import INITIAL_WEIGHTS_KEY, MASK_PREFIX, get_initial_
 from spikemesh.errors import InvalidData
 from spikemesh.kernels import sample_columns
 from spikemesh.kernels.spiking.rng import sample_normals
-from spikemesh.models.config import ModelConfig
 from spikemesh.models.graph import Graph
+from spikemesh.models.weights import ModelWeights
 from spikemesh.progress import SILENT, Progress
 from spikemesh.snn.connectivity import group_by_fan_in
 
@@ -157,40 +157,28 @@ class WeightWriter:
 
 
 def write_pretrained_weights(
-    config: ModelConfig,
-    tensors: Mapping[str, npt.NDArray[Any]],
-    *,
-    sink: WeightSink,
-    num_threads: int = 1,
-    progress: Progress = SILENT,
+    weights: ModelWeights, *, sink: WeightSink, num_threads: int = 1, progress: Progress = SILENT
 ) -> None:
-    """Write the dense `tensors` of a model file to `sink`, as the initial weights of a new run.
+    """Write `weights` to `sink` in float32, as the initial weights of a new run.
 
     Raises:
-        InvalidData: The tensors do not match `config`, or have non-zero weights outside the masks of `config`.
+        InvalidData: The model is unstructured.
     """
-    config.graph.validate_tensors(tensors)
-    progress.begin("writing initial weights", sum(t.num_coordinates for t in config.graph.tensor_specs()), "weights")
-    writer = WeightWriter(config.graph, sink, num_threads=num_threads, progress=progress)
+    if not weights.is_compact:
+        raise InvalidData(
+            "the model has non-zero weights outside the mask of its config. It was merged from models with different "
+            "masks, so it cannot be used to initialize a run. Use one of the original models"
+        )
+    graph = weights.config.graph
+    progress.begin("writing initial weights", graph.num_parameters, "weights")
+    writer = WeightWriter(graph, sink, num_threads=num_threads, progress=progress)
     for name, tensor in writer.tensors.items():
-        values = tensors[name]
-        if not tensor.masked:
-            writer.put(name, 0, np.ascontiguousarray(values))
+        writer.put(name, 0, weights.get_floats(name))
+        if tensor.masked:
+            for rows in writer.iter_tiles(name):
+                writer.write_mask(name, rows)
+        else:
             progress.advance(tensor.num_coordinates)
-            continue
-        start = 0
-        for rows in writer.iter_tiles(name):
-            num_copied = 0
-            for group, columns in writer.write_mask(name, rows):
-                weights = np.take_along_axis(values[group.start : group.stop], columns, axis=1)
-                writer.put(name, start, weights)
-                start += weights.size
-                num_copied += int(np.count_nonzero(weights))
-            if num_copied != np.count_nonzero(values[rows.start : rows.stop]):
-                raise InvalidData(
-                    f"{name} has non-zero weights outside the mask of this config. The model was merged from models "
-                    "with different masks, so it cannot be used to initialize a run. Use one of the original models"
-                )
 
 
 def iter_tiles(size: int, fan_in: int) -> Iterator[range]:

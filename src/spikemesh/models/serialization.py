@@ -5,8 +5,7 @@ row is that neuron's *fan-in*. The dictionaries come in two forms:
 
 - The *flat* form stores the initial weights of a training run. It holds all trainable parameters in one vector named
   "theta0" (see `spikemesh.outer.layout`), and each mask as packed bits.
-- The *dense* form is used for model files. It holds each parameter in its full shape, with zeros where there is no
-  synapse.
+- The *dense* form holds each parameter in its full shape, with zeros where there is no synapse.
 """
 
 from __future__ import annotations
@@ -16,13 +15,12 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-import torch
 
 from spikemesh.coordinates import INITIAL_WEIGHTS_KEY, MASK_PREFIX
 from spikemesh.errors import InvalidData
 from spikemesh.models.config import ModelConfig
 from spikemesh.models.module import SpikingLM
-from spikemesh.models.weights import expand_tensor
+from spikemesh.models.weights import ModelWeights
 from spikemesh.outer.layout import Floats, Layout, iter_parameters
 
 
@@ -71,37 +69,14 @@ def model_from_flat_tensors(
 
 def to_dense_tensors(model: SpikingLM) -> dict[str, Floats]:
     """Return each parameter as a dense float32 array, with zeros where there is no synapse."""
-    with torch.no_grad():
-        tensors = {
-            name: np.array((values if layer is None else layer.to_matrix(values)).cpu().numpy(), np.float32)
-            for name, values, layer in iter_parameters(model)
-        }
-    return {name: expand_tensor(model.graph, name, values) for name, values in tensors.items()}
+    return model.to_weights().to_dense()
 
 
 def model_from_dense_tensors(
     config: ModelConfig, tensors: Mapping[str, npt.NDArray[Any]], *, sparse: bool = False
 ) -> SpikingLM:
-    """Build a model from the result of `to_dense_tensors`, treating each nonzero weight as a synapse.
-
-    Unlike `model_from_flat_tensors`, this function does not check the fan-ins. It can therefore load a merge of models
-    with different masks. Such a merge has more synapses per neuron than the config specifies.
-
-    Raises:
-        InvalidData: If the tensors do not match `config`.
-    """
-    config.graph.validate_tensors(tensors)
-
-    def get_mask(name: str, _rows: int, _columns: int) -> npt.NDArray[np.bool_]:
-        mask: npt.NDArray[np.bool_] = tensors[name] != 0
-        return mask
-
-    model = SpikingLM(config, sparse=sparse, masks=get_mask)
-    with torch.no_grad():
-        for name, values, layer in iter_parameters(model):
-            dense = torch.from_numpy(np.array(tensors[name]))
-            values.copy_(dense if layer is None else layer.from_synapses(dense[layer.mask]))
-    return model
+    """Build a model from the result of `to_dense_tensors`. See `ModelWeights.from_dense`."""
+    return SpikingLM.from_weights(ModelWeights.from_dense(config, tensors), sparse=sparse)
 
 
 def _unpack_mask(

@@ -22,6 +22,7 @@ Files and configuration:
     identity: Loads or replaces the node's signing key.
     merged_weights: Computes the current merged weights from a node's folder.
     model_file: Saves and loads model files.
+    merging: Merges checkpoints, including compact model files.
     config: Presets and the node's saved options.
 
 Reporting:

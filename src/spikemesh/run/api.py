@@ -391,7 +391,7 @@ def generate(
     if quantize not in ("int8", "int4", None):
         raise ValueError(f"quantize must be 'int8', 'int4' or None, got {quantize!r}")
     path = source.path if isinstance(source, Run) else Path(source)
-    model = make_inference_model(*read_model(path), quantize or "float")
+    model = make_inference_model(*read_model(path, quantize or "float"), quantize or "float")
     if temperature is None:
         temperature = get_default_temperature(has_datastore=datastore is not None)
     prompt_bytes = prompt.encode() if isinstance(prompt, str) else prompt

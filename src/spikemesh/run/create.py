@@ -23,7 +23,7 @@ import numpy.typing as npt
 from spikemesh.codec import TensorFileLayout
 from spikemesh.coordinates import get_initial_shapes
 from spikemesh.crdt import Genesis
-from spikemesh.models import ModelConfig, write_initial_weights, write_pretrained_weights
+from spikemesh.models import ModelConfig, ModelWeights, write_initial_weights, write_pretrained_weights
 from spikemesh.node import Identity, Signer
 from spikemesh.outer import OuterConfig
 from spikemesh.progress import SILENT, Progress
@@ -31,7 +31,7 @@ from spikemesh.run.config.node_config import decode_path
 from spikemesh.run.config.parsing import check_separate_folders
 from spikemesh.run.config.presets import DEFAULT_PRESET, build_preset, flatten_sections, load_preset
 from spikemesh.run.folder import FolderCleanup, RunFolder
-from spikemesh.run.model_file import Tensors, read_model
+from spikemesh.run.model_file import is_run_folder, read_model
 from spikemesh.run.session import make_ticket, open_bucket
 from spikemesh.store import Store
 from spikemesh.store.writer import BlobWriter
@@ -94,10 +94,9 @@ def create_run(
 class PretrainedModel:
     """The trained weights that a new run starts from, and the configs that the new run will use."""
 
-    config: ModelConfig
+    weights: ModelWeights
     train_config: TrainConfig
     outer_config: OuterConfig
-    tensors: Tensors
 
     @classmethod
     def read(
@@ -118,7 +117,7 @@ class PretrainedModel:
         """
         config, tensors = read_model(source)
         source_values = flatten_sections({"model": {"family": config.family, **config.to_dict()}})
-        if preset is None and source.is_dir():
+        if preset is None and is_run_folder(source):
             genesis = RunFolder(source).read_genesis()
             source_values |= flatten_sections({"train": genesis.train, "outer": genesis.outer})
         else:
@@ -133,7 +132,7 @@ class PretrainedModel:
             raise ValueError(
                 f"the weights of {source} are for {_format_values(old)} and do not fit {_format_values(new)}"
             )
-        return cls(new_config, train_config, outer_config, tensors)
+        return cls(ModelWeights(new_config, tensors), train_config, outer_config)
 
 
 def _format_values(values: Mapping[str, object]) -> str:
@@ -148,8 +147,8 @@ def _get_layout_key(config: ModelConfig) -> tuple[object, ...]:
 def create_run_from_model(folder: RunFolder, model: PretrainedModel, *, name: str, progress: Progress = SILENT) -> None:
     """Create a run in `folder` that starts from the weights of `model`. See `create_run`."""
     folder.require_new()
-    store_weights = partial(_store_pretrained_weights, tensors=model.tensors, progress=progress)
-    _write_run_folder(folder, name, model.config, model.train_config, model.outer_config, store_weights)
+    store_weights = partial(_store_pretrained_weights, weights=model.weights, progress=progress)
+    _write_run_folder(folder, name, model.weights.config, model.train_config, model.outer_config, store_weights)
 
 
 def _write_run_folder(
@@ -214,8 +213,8 @@ def store_initial_weights(
     return _write_weights_blob(store, config, write, num_threads)
 
 
-def _store_pretrained_weights(store: Store, config: ModelConfig, *, tensors: Tensors, progress: Progress) -> bytes:
-    return _write_weights_blob(store, config, partial(write_pretrained_weights, config, tensors, progress=progress))
+def _store_pretrained_weights(store: Store, config: ModelConfig, *, weights: ModelWeights, progress: Progress) -> bytes:
+    return _write_weights_blob(store, config, partial(write_pretrained_weights, weights, progress=progress))
 
 
 def _write_weights_blob(

@@ -81,7 +81,7 @@ def evaluate(
     documents = DocumentStream.scan(data, column, progress)
     path = Path(source) if isinstance(source, str | Path) else source.path
     progress.begin(f"reading {path.name}", 0)
-    engine = EventEngine(*read_model(path), weight_format=quantize or "float")
+    engine = EventEngine(*read_model(path, quantize or "float"), weight_format=quantize or "float")
     progress.begin("scoring", documents.num_bytes)
     score = score_documents(engine, (document.text for document in documents), progress)
     nats_per_word = score.total_nats / score.num_words if score.num_words else math.inf

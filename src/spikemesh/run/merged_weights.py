@@ -22,11 +22,9 @@ from spikemesh.codec import PackedDelta, TensorFileLayout, compute_run_id, decod
 from spikemesh.coordinates import (
     CHUNK_COORDINATES,
     INITIAL_WEIGHTS_KEY,
-    MASK_PREFIX,
     compute_chunk_sizes,
     compute_merkle_root,
     get_initial_shapes,
-    iter_dense_tiles,
 )
 from spikemesh.crdt import Accumulator, Contribution, Genesis, RecordSet
 from spikemesh.errors import InvalidData, StoreBusy, StoreCorrupt
@@ -122,20 +120,6 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
             file.seek(layout.offsets[name])
             arrays[name] = np.fromfile(file, np.dtype(shapes[name][0]).newbyteorder("<"), shapes[name][1][0])
     return arrays
-
-
-def read_dense_tensors(folder: Path) -> tuple[Genesis, dict[str, Floats]]:
-    """Return the genesis and the merged weights by tensor name, with zeros where a matrix has no synapse."""
-    genesis, theta, _ = read_merged_weights(folder)
-    masks = read_initial_tensors(folder, genesis, [MASK_PREFIX + spec.name for spec in genesis.tensors if spec.masked])
-    ends = np.cumsum([spec.num_coordinates for spec in genesis.tensors])
-    tensors = {}
-    for spec, values in zip(genesis.tensors, np.split(theta, ends[:-1]), strict=True):
-        flat = (
-            np.concatenate([*iter_dense_tiles(spec, masks[MASK_PREFIX + spec.name], values)]) if spec.masked else values
-        )
-        tensors[spec.name] = flat.reshape(spec.shape)
-    return genesis, tensors
 
 
 def _find_pending_terms(view: StoreView, genesis: Genesis, damaged: Set[bytes]) -> list[Term]:

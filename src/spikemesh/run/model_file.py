@@ -1,11 +1,8 @@
-"""Save and load a run's model, with the updates of all nodes merged in, as a plain safetensors file.
+"""Load a model from a file or a run's folder, and prepare it for generation or calibration.
 
-Each sparse weight matrix has a fixed *mask* that says which of its entries exist. The file stores matrices densely,
-with zeros for the entries that do not exist. The file's metadata contains the model's config, so the file can be loaded
-without the run's folder. If `spikemesh merge` combines several such files, its output can be loaded like any of them.
+`models.file_format` reads and writes the files themselves.
 
-The *genesis* is the run's immutable description, which includes the model config and the list of tensors. The
-*accumulator* is the exact sum of all weight updates, so its digest (hash) identifies one version of the weights. A
+The *genesis* is the run's immutable description, which includes the model config and the list of tensors. A
 *population* is a layer of spiking neurons.
 """
 
@@ -14,25 +11,16 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from contextlib import closing
-from functools import partial
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import numpy.typing as npt
 
-from spikemesh.codec import (
-    LazyTensor,
-    iter_tensor_file_parts,
-    read_metadata,
-    read_weights,
-    write_tensors,
-)
-from spikemesh.coordinates import MASK_PREFIX, iter_dense_tiles
+from spikemesh.coordinates import MASK_PREFIX
 from spikemesh.crdt import Genesis
 from spikemesh.errors import DataError, InvalidData, TicketError, require_extras
-from spikemesh.files import write_file_atomic
+from spikemesh.files.safetensors_header import WEIGHT_FORMAT_KEY
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.config.parsing import suggest_run_folder
 from spikemesh.system import available_memory_bytes
@@ -40,12 +28,13 @@ from spikemesh.units import format_bytes
 
 if TYPE_CHECKING:
     from spikemesh.inference import Datastore, EventEngine
-    from spikemesh.models import ModelConfig, SpikingLM
+    from spikemesh.models import ModelConfig, ModelWeights, SpikingLM
+    from spikemesh.models.quantization import WeightFormat
+    from spikemesh.models.weights import ModelTensors
     from spikemesh.train import CalibrationReport, Corpus
 
 Tensors = Mapping[str, npt.NDArray[Any]]
 
-DIGEST_KEY = "digest"
 CALIBRATED_KEY = "spikemesh.calibrated"
 """The metadata key under which `calibrate_model_file` stores the factor applied to each population's thresholds."""
 
@@ -68,76 +57,57 @@ def build_model(genesis: Genesis, initial_weights: Tensors) -> SpikingLM:
     return model_from_flat_tensors(read_model_config(genesis), initial_weights, sparse=prefers_sparse())
 
 
-def save_model(
-    path: Path, genesis: Genesis, initial_weights: Tensors, theta: npt.NDArray[np.float32], digest: bytes
-) -> None:
-    """Write a model file atomically. To save memory, sparse matrices are made dense piece by piece.
+def is_run_folder(source: Path) -> bool:
+    """Return whether `source` is a folder, other than one that only holds a saved model."""
+    from spikemesh.models.file_format import MODEL_FILE_NAME
+
+    # `RunFolder` is slow to import, and not needed for a file.
+    return source.is_dir() and ((source / "genesis.msgpack").exists() or not (source / MODEL_FILE_NAME).exists())
+
+
+def read_model(source: Path, weight_format: WeightFormat = "float") -> ModelWeights:
+    """Read a model's config and tensors without importing torch.
 
     Args:
-        path: The file to write.
-        genesis: The run's description, which defines the tensors.
-        initial_weights: The run's initial tensors, which include the sparsity masks.
-        theta: The merged weights as a flat vector of all trainable parameters.
-        digest: The digest of the accumulator that `theta` was computed from. It is stored in the metadata.
-    """
-    from spikemesh.models import build_model_metadata
-
-    ends = np.cumsum([tensor.num_coordinates for tensor in genesis.tensors])
-    tensors = dict[str, npt.NDArray[np.float32] | LazyTensor]()
-    for tensor, values in zip(genesis.tensors, np.split(theta, ends[:-1]), strict=True):
-        if tensor.masked:
-            make = partial(iter_dense_tiles, tensor, initial_weights[MASK_PREFIX + tensor.name], values)
-            tensors[tensor.name] = LazyTensor(theta.dtype, tensor.shape, make)
-        else:
-            tensors[tensor.name] = values.reshape(tensor.shape)
-    metadata = {DIGEST_KEY: digest.hex(), **build_model_metadata(read_model_config(genesis))}
-    write_file_atomic(path, iter_tensor_file_parts(tensors, metadata))
-
-
-def read_model(source: Path) -> tuple[ModelConfig, Tensors]:
-    """Read a model's config and dense tensors without importing torch.
-
-    Args:
-        source: A run's folder, a file written by `save_model`, or a merge of such files.
+        source: A run's folder, a model file, or a folder that holds `model.safetensors`.
+        weight_format: The format to which the caller will quantize the model. It is only checked here.
 
     Raises:
-        TicketError: If `source` is neither a file nor a run's folder.
+        TicketError: If `source` is none of these.
         InvalidData: If the file does not contain a spikemesh model.
+        CheckpointError: If the file is already quantized, and `weight_format` is the other quantized format.
     """
-    from spikemesh.models import config_from_file
+    from spikemesh.models import ModelWeights, read_model_file
 
     if not source.exists():
         raise TicketError(f"there is no model file or run folder at {source}{suggest_run_folder(source)}.")
-    if not source.is_file():
-        from spikemesh.run.merged_weights import read_dense_tensors  # Slow to import, and not needed for a file.
+    if not is_run_folder(source):
+        weights = read_model_file(source)
+        weights.check_quantizable(weight_format)
+        return weights
+    from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights  # Slow to import.
 
-        genesis, merged = read_dense_tensors(source)
-        return read_model_config(genesis), merged
-    data = source.read_bytes()
-    try:
-        tensors = read_weights(data)
-        config = config_from_file(tensors, read_metadata(data))
-        config.graph.validate_tensors(tensors)
-    except InvalidData as error:
-        raise InvalidData(f"{source} does not contain a usable model: {error}") from error
-    return config, tensors
+    genesis, theta, _ = read_merged_weights(source)
+    masks = read_initial_tensors(source, genesis, [MASK_PREFIX + spec.name for spec in genesis.tensors if spec.masked])
+    return ModelWeights.from_flat(read_model_config(genesis), theta, masks)
 
 
 def make_inference_model(
-    config: ModelConfig, tensors: Tensors, weights: Literal["float", "int8", "int4"] = "float"
+    config: ModelConfig, tensors: ModelTensors, weights: WeightFormat = "float"
 ) -> SpikingLM | EventEngine:
     """Return a model for generating text, with its weights in the number format `weights`.
 
     The result is normally an `EventEngine`, which runs on compiled (C++) kernels and does not need torch. If those
-    kernels are not installed and `weights` is "float", the result is the torch module instead.
+    kernels are not installed and `weights` is "float", the result is the torch module instead. A model that is already
+    quantized keeps its format.
     """
     from spikemesh.kernels import native
 
     if native is None and weights == "float":
         require_extras("train")
-        from spikemesh.models import model_from_dense_tensors
+        from spikemesh.models import ModelWeights, SpikingLM
 
-        return model_from_dense_tensors(config, tensors)
+        return SpikingLM.from_weights(ModelWeights(config, tensors))
     from spikemesh.inference import EventEngine
 
     return EventEngine(config, tensors, weight_format=weights)
@@ -176,10 +146,10 @@ def build_datastore(corpus: Corpus, progress: Progress = SILENT) -> Datastore:
 
 def load_model_file(path: Path) -> SpikingLM:
     """Load a model file or a run's folder as a torch module. See `read_model`."""
-    from spikemesh.models import model_from_dense_tensors
+    from spikemesh.models import SpikingLM
     from spikemesh.snn import prefers_sparse
 
-    return model_from_dense_tensors(*read_model(path), sparse=prefers_sparse())
+    return SpikingLM.from_weights(read_model(path), sparse=prefers_sparse())
 
 
 def calibrate_model_file(
@@ -200,7 +170,8 @@ def calibrate_model_file(
     Raises:
         InvalidData: If a file does not contain a spikemesh model. `path` is then left unchanged.
     """
-    from spikemesh.models import measure_spike_rates, to_dense_tensors
+    from spikemesh.checkpoint import open_checkpoint
+    from spikemesh.models import ModelWeights, measure_spike_rates, write_model_file
     from spikemesh.train import Corpus, average_rates, calibrate, take_calibration_tokens
 
     tokens = take_calibration_tokens(Corpus.load(data).train_text)
@@ -212,8 +183,12 @@ def calibrate_model_file(
     model = load_model_file(path)
     report = calibrate(model, average_rates(rates, list(parents.values())), tokens, progress=progress)
     factors = json.dumps({refit.name: refit.factor for refit in report.populations})
-    metadata = read_metadata(path.read_bytes()) | {CALIBRATED_KEY: factors}
-    write_file_atomic(path, write_tensors(to_dense_tensors(model), metadata))
+    with closing(open_checkpoint(path)) as checkpoint:
+        metadata, stored = {**checkpoint.metadata, CALIBRATED_KEY: factors}, read_model(path)
+    names = [f"{refit.name}.threshold" for refit in report.populations]
+    thresholds = {name: model.get_parameter(name).detach().numpy() for name in names}
+    calibrated = ModelWeights(stored.config, {**stored.tensors, **thresholds})
+    write_model_file(path, calibrated, dense=WEIGHT_FORMAT_KEY not in metadata, metadata=metadata)
     return report
 
 

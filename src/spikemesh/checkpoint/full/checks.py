@@ -18,6 +18,7 @@ from spikemesh.checkpoint.io.filenames import STANDARD_STEM, parse_stem
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
 from spikemesh.errors import CheckpointError, StoreError
 from spikemesh.files.os_errors import os_errors
+from spikemesh.files.safetensors_header import MASK_SEED_NAME
 
 LORA_FACTOR = re.compile(r"(?P<module>.+)\.lora[_.](embedding_)?(?P<side>A|B|down|up)(\..*)?", re.S)
 """Matches the name of a LoRA factor as PEFT, diffusers or kohya save it."""
@@ -43,6 +44,7 @@ def check_plan(plan: Plan, *, disjoint: bool, recorded: bool = False) -> None:
         _require_shared_names(plan)
     _reject_lora_factors(plan)
     _require_equal_scales(plan)
+    _require_equal_mask_seeds(plan)
     _require_consistent_tying(plan, None if recorded else plan.base)
 
 
@@ -92,6 +94,19 @@ def _describe_disjoint(table: TensorTable, others: Collection[str], others_label
 
 def _format_first_names(names: Collection[str]) -> str:
     return ", ".join(name[:200] for name in sorted(names)[:3]) + (", …" if len(names) > 3 else "")
+
+
+def _require_equal_mask_seeds(plan: Plan) -> None:
+    """Reject state dicts of spikemesh models in which equal indices stand for different synapses."""
+    tables = plan.inputs if plan.base is None else [*plan.inputs, plan.base]
+    for name in (tensor.name for tensor in plan.tensors if tensor.name.rpartition(".")[2] == MASK_SEED_NAME):
+        paths = {_read_scale(table.tensors[name]): table.checkpoint.path for table in tables if name in table.tensors}
+        if len(paths) > 1:
+            first, second, *_ = paths.values()
+            raise CheckpointError(
+                f"{first} and {second} have different values of {name[:200]!r}, so their weights belong to different "
+                "synapses. Save the models with `save_pretrained`, and merge those files."
+            )
 
 
 # ---- LoRA factors ----------------------------------------------------------------------------------------------------

@@ -21,9 +21,10 @@ from functools import partial
 from pathlib import Path
 
 from spikemesh.checkpoint.full.checks import check_plan
+from spikemesh.checkpoint.full.conversion import Converter
 from spikemesh.checkpoint.full.engine import EngineInputs
 from spikemesh.checkpoint.full.options import MergeOptions, TensorSelection, parse_selection
-from spikemesh.checkpoint.full.plan import plan_merge
+from spikemesh.checkpoint.full.plan import Plan, ResolvedOptions, plan_merge
 from spikemesh.checkpoint.full.resolve import (
     TensorRules,
     TensorWeightResolver,
@@ -111,7 +112,8 @@ class InputResolver:
                 new_recipe, [Fraction(1)] * len(opened), get_provisional_rules(selection)
             )
             if new_recipe.vocab is None:  # fail early, before any file is hashed
-                check_plan(plan_merge(opened, provisional, **extras), disjoint=new_recipe.disjoint)
+                plan, _ = _convert_and_plan(self._context.converter, opened, provisional, **extras)
+                check_plan(plan, disjoint=new_recipe.disjoint)
             sources = self._deduplicate(opened, weights)
         else:
             sources = self._expand_merged_inputs(opened, recipes, weights, extras, new_recipe, options)
@@ -179,7 +181,7 @@ class InputResolver:
                 for source in sources
             ]
         rules = resolve_take_rules(sources, new_recipe, selection), overrides
-        return _plan_and_check(new_recipe, sources, extras, rules, rounded=rounded)
+        return _plan_and_check(self._context.converter, new_recipe, sources, extras, rules, rounded=rounded)
 
     def resolve_recorded(
         self,
@@ -212,7 +214,8 @@ class InputResolver:
                 raise CheckpointError(f"{checkpoint.path} is not a source of this merge. Remove it from the inputs.")
         sources = self._open_sources(recipe, copies)
         indices = {str(source.content_hash): i for i, source in enumerate(sources)}
-        return _plan_and_check(recipe, sources, extras, get_recorded_rules(recipe, indices), recorded=True)
+        rules = get_recorded_rules(recipe, indices)
+        return _plan_and_check(self._context.converter, recipe, sources, extras, rules, recorded=True)
 
     def _open_extra(self, name: str, path: Path | Checkpoint | None, content_hash: str | None) -> Checkpoint | None:
         """Open the base or the mask. If `path` is None, find the file by its `content_hash` in the file index.
@@ -351,7 +354,23 @@ class InputResolver:
         return [] if path is None else [self._open(path)]
 
 
+def _convert_and_plan(
+    converter: Converter,
+    inputs: Sequence[Checkpoint],
+    options: ResolvedOptions,
+    *,
+    base: Checkpoint | None,
+    mask: Checkpoint | None,
+) -> tuple[Plan, Mapping[str, str | None]]:
+    """Plan the merge of the converted files. Also return the changes to the output's metadata."""
+    conversion = converter([*inputs] if base is None else [*inputs, base], mask)
+    converted = conversion.checkpoints
+    base, mask = base and converted[len(inputs)], mask and converted[-1]
+    return plan_merge(converted[: len(inputs)], options, base=base, mask=mask), conversion.metadata
+
+
 def _plan_and_check(
+    converter: Converter,
     recipe: MergeRecipe,
     sources: Sequence[SourceCheckpoint],
     extras: Mapping[str, Checkpoint | None],
@@ -374,11 +393,16 @@ def _plan_and_check(
         raise ValueError("--vocab cannot be combined with slerp or --mask-from, which need every row in every input")
     if alignment is not None and alignment.mode == "union" and resolved.method == "sum" and alignment.base is not None:
         raise ValueError("a sum with a base needs a base row for every token: use --vocab base instead of union")
-    plan = plan_merge(inputs, resolved, **extras)
+    plan, metadata = _convert_and_plan(converter, inputs, resolved, **extras)
     check_plan(plan, disjoint=resolved.disjoint, recorded=recorded)
     engine_inputs = EngineInputs(
         inputs=inputs, tensors=plan.tensors, allow_non_finite=resolved.allow_non_finite, **extras
     )
     return PreparedMerge(
-        engine_inputs=engine_inputs, sources=sources, plan=plan, options=resolved, weights_rounded=rounded
+        engine_inputs=engine_inputs,
+        sources=sources,
+        plan=plan,
+        options=resolved,
+        metadata=metadata,
+        weights_rounded=rounded,
     )

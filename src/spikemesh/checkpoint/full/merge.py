@@ -15,18 +15,19 @@ from pathlib import Path
 from typing import Any, Unpack
 
 from spikemesh.checkpoint.full.auxiliary import choose_aux_files
+from spikemesh.checkpoint.full.conversion import Converter, refuse_compact_files
 from spikemesh.checkpoint.full.engine import Engine
 from spikemesh.checkpoint.full.inputs import InputResolver
 from spikemesh.checkpoint.full.options import MergeKwargs, MergeOptions
 from spikemesh.checkpoint.full.plan import BASE_INDEX, MergedTensor, Plan
-from spikemesh.checkpoint.full.sources import PreparedMerge, SourceCheckpoint
+from spikemesh.checkpoint.full.sources import PreparedMerge
 from spikemesh.checkpoint.full.weights import Weight, to_fraction
 from spikemesh.checkpoint.hf import model_config
 from spikemesh.checkpoint.hf.auxiliary_files import AuxSelection
 from spikemesh.checkpoint.hf.tensor_names import Renaming
 from spikemesh.checkpoint.hf.vocab_alignment import AlignmentReport, VocabAlignment
 from spikemesh.checkpoint.hf.vocabulary import TokenConflicts
-from spikemesh.checkpoint.io.destination import check_destination, check_space, is_single_file
+from spikemesh.checkpoint.io.destination import check_destination, is_single_file
 from spikemesh.checkpoint.io.filenames import choose_output_stem
 from spikemesh.checkpoint.io.hashing import PLACEHOLDER_HASH
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
@@ -48,6 +49,7 @@ from spikemesh.checkpoint.recipe import (
     MergeRecipe,
 )
 from spikemesh.errors import CheckpointError, InvalidData, check_is_list
+from spikemesh.files.capacity import check_space, require_memory
 from spikemesh.progress import SILENT, Progress
 
 Input = PathLike | StateDict
@@ -124,6 +126,7 @@ def merge(
     force: bool = False,
     progress: Progress = SILENT,
     num_threads: int | None = None,
+    converter: Converter = refuse_compact_files,
     **options: Unpack[MergeKwargs],
 ) -> MergeReport:
     """Merge checkpoints exactly, rounding each value only once, to the output dtype.
@@ -150,6 +153,7 @@ def merge(
             the base. If there is no base, or if an input has layers that the base lacks, the files come from an input.
         shard_bytes: Maximum size of each output shard.
         force: Overwrite `out` if it exists.
+        converter: Converts compact spikemesh model files. `spikemesh.merge` sets it, so leave it out.
         **options: The fields of `MergeOptions`, such as `method="mean"` or `dtype="bf16"`.
 
     Raises:
@@ -171,7 +175,7 @@ def merge(
     merge_options = MergeOptions(**options)
     if out is not None:
         check_destination(Path(out), force=force, shard_bytes=shard_bytes)
-    with JobContext(progress, num_threads) as context:
+    with JobContext(progress, num_threads, converter=converter) as context:
         job = open_full_job(context, inputs, base, mask_from, weights, merge_options)
         if out is None:
             return job.write_to_memory(as_torch=any(map(_has_torch_tensors, [*inputs, base, mask_from])))
@@ -243,13 +247,14 @@ class FullMergeJob:
 
     def recompute(self, sink: Sink) -> Mapping[str, str]:
         engine, recipe = self._run(sink, "verifying")
-        common = find_common_metadata(self.prepared.sources)
+        common = find_common_metadata(self.prepared)
         return build_metadata(common, self.recorded or recipe, engine.checksum.hexdigest())
 
     def write_to_memory(self, *, as_torch: bool) -> MergeReport:
         """Run the merge and return the output tensors in the report."""
         if not as_torch:
             require_numpy_dtypes(self.outputs)
+        require_memory(sum(result.size_bytes for result in self.outputs), "the merged state dict")
         sink = MemorySink(self.outputs)
         engine, recipe = self._run(sink, "merging")
         return replace(self._build_report(engine, recipe, None), tensors=sink.state_dict(as_torch=as_torch))
@@ -258,7 +263,7 @@ class FullMergeJob:
         prepared, outputs = self.prepared, self.outputs
         aux_files = choose_aux_files(prepared, spec)
         tokenizer = _build_tokenizer_files(prepared.options.alignment, aux_files, spec.out)
-        common = find_common_metadata(prepared.sources)
+        common = find_common_metadata(prepared)
         check_space(spec.out.parent, sum(result.size_bytes for result in outputs) + aux_files.size_bytes)
         inputs = prepared.engine_inputs.inputs
         stem = choose_output_stem((c.files[0].path.name, c.path.is_dir()) for c in inputs if c.files)
@@ -355,11 +360,11 @@ def build_metadata(common: Mapping[str, str], recipe: MergeRecipe, checksum: str
     return {**common, METADATA_KEY: recipe.to_metadata(), CHECKSUM_KEY: checksum}
 
 
-def find_common_metadata(sources: Sequence[SourceCheckpoint]) -> dict[str, str]:
+def find_common_metadata(prepared: PreparedMerge) -> dict[str, str]:
     """Return the metadata on which all sources agree, plus the `format` entry that model loaders require."""
-    per_source = [_combine_metadata([source.checkpoint, *source.aliases]) for source in sources]
+    per_source = [_combine_metadata([source.checkpoint, *source.aliases]) for source in prepared.sources]
     common = {key: text for key, text in per_source[0].items() if all(other.get(key) == text for other in per_source)}
-    return {"format": "pt", **common}
+    return {key: text for key, text in {"format": "pt", **common, **prepared.metadata}.items() if text is not None}
 
 
 def _combine_metadata(copies: Sequence[Checkpoint]) -> dict[str, str]:

@@ -51,6 +51,8 @@ class PreparedMerge:
     sources: Sequence[SourceCheckpoint]
     plan: Plan
     options: ResolvedOptions
+    metadata: Mapping[str, str | None]
+    """See `Conversion.metadata`."""
     weights_rounded: bool = False
     """Whether the merge weights had too many digits and were rounded. The recipe has the rounded weights."""
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 from collections.abc import Collection, Iterator
 from itertools import islice
 from pathlib import Path
@@ -24,9 +23,8 @@ from spikemesh.checkpoint.io.filenames import (
     make_index_name,
     parse_stem,
 )
-from spikemesh.errors import CheckpointError, StoreFull
+from spikemesh.errors import CheckpointError
 from spikemesh.files.os_errors import os_errors
-from spikemesh.units import format_bytes
 
 REPLACEABLE_WEIGHT_SUFFIXES = frozenset((".safetensors", ".bin", ".pt", ".pth"))
 """Suffixes of the weight files that `--force` may delete."""
@@ -47,8 +45,6 @@ SAME_MODEL_STEMS = re.compile(
 
 A model's folder often holds its weights in several dtypes (`model.fp16`) or formats, and extra heads (`value_head`).
 """
-SPARE_BYTES = 16 << 20
-"""The disk space that must remain free after writing. A smaller output needs only its own size as a margin."""
 
 
 def check_destination(out: Path, *, force: bool, shard_bytes: int | None = None) -> None:
@@ -203,14 +199,3 @@ def is_single_file(out: Path) -> bool:
 def path_exists(path: Path) -> bool:
     """Return whether `path` exists. A broken symlink counts as existing."""
     return path.exists() or path.is_symlink()
-
-
-def check_space(folder: Path, needed_bytes: int) -> None:
-    """Raise `StoreFull` unless the disk that holds `folder` has room for `needed_bytes` plus a safety margin."""
-    free = shutil.disk_usage(folder).free
-    spare = min(SPARE_BYTES, needed_bytes)
-    if free < needed_bytes + spare:
-        raise StoreFull(
-            f"The output needs {format_bytes(needed_bytes)} plus a margin of {format_bytes(spare)}, but the disk of "
-            f"{folder} has only {format_bytes(free)} free. Free up space, or write to another disk."
-        )

@@ -15,10 +15,11 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 
+from spikemesh.checkpoint.full.conversion import refuse_compact_files
 from spikemesh.checkpoint.full.weights import Weight
 from spikemesh.checkpoint.hf import model_config
 from spikemesh.checkpoint.hf.auxiliary_files import AuxSelection, build_selection, find_aux_files
-from spikemesh.checkpoint.io.destination import check_destination, check_space, is_single_file
+from spikemesh.checkpoint.io.destination import check_destination, is_single_file
 from spikemesh.checkpoint.io.filenames import choose_output_stem
 from spikemesh.checkpoint.io.hashing import PLACEHOLDER_HASH
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
@@ -39,6 +40,7 @@ from spikemesh.checkpoint.lora.residual import (
     require_base_recoverable,
 )
 from spikemesh.checkpoint.recipe import TASK_ARITHMETIC
+from spikemesh.files.capacity import check_space
 from spikemesh.progress import SILENT, Progress
 
 
@@ -128,6 +130,7 @@ def open_adapter_job(
     """Open and check the base and the adapters of a new merge."""
     validate_options("sum" if method == TASK_ARITHMETIC else method, dtype)
     base, adapter_set = context.open(base_path), load_adapters(context, inputs, weights, method)
+    refuse_compact_files([base])
     check_adapters(adapter_set, base, has_weights=weights is not None)
     return AdapterMergeJob(context, base, adapter_set, dtype)
 

@@ -26,7 +26,7 @@ import numpy as np
 
 from spikemesh.checkpoint.full.weights import Weight
 from spikemesh.checkpoint.hf.auxiliary_files import AuxSelection, select_aux_files
-from spikemesh.checkpoint.io.destination import check_destination, check_space
+from spikemesh.checkpoint.io.destination import check_destination
 from spikemesh.checkpoint.io.hashing import CHECKSUM, TreeHash
 from spikemesh.checkpoint.io.source import Tensor, TensorInfo
 from spikemesh.checkpoint.io.tiles import Bytes
@@ -39,6 +39,7 @@ from spikemesh.checkpoint.lora.inputs import AdapterSet, load_adapters
 from spikemesh.checkpoint.lora.recipe import StackRecipe, validate_options
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY, STACK_KEY
 from spikemesh.errors import CheckpointError
+from spikemesh.files.capacity import check_space
 from spikemesh.kernels import ALL_DTYPES, FloatArray
 from spikemesh.progress import SILENT, Progress
 

@@ -9,14 +9,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from spikemesh.cli.options import FORCE_OPTION, MODEL_ARGUMENT, require_new_file
-from spikemesh.codec import write_tensors
+from spikemesh.cli.options import FORCE_OPTION, MODEL_ARGUMENT, Quantization, require_new_file
+from spikemesh.cli.render.text import format_model_size
 from spikemesh.files import write_file_atomic
 from spikemesh.report.progress import show_progress
-from spikemesh.run.model_file import Tensors, read_model
+from spikemesh.run.model_file import read_model
+from spikemesh.units import format_bytes
 
 if TYPE_CHECKING:
-    from spikemesh.models import ModelConfig
+    from spikemesh.models import ModelWeights
 
 
 class Format(StrEnum):
@@ -26,7 +27,6 @@ class Format(StrEnum):
 
 
 CONTENTS = {
-    Format.SAFETENSORS: "dense weights, with zeros where there is no synapse. The metadata holds the model config",
     Format.NIR: (
         "the whole model. The input is one byte, as a spike on one of 256 channels, and the output is the logits of "
         "the next byte. If the model's neurons can spike several times per byte, simulate two time steps per byte, "
@@ -35,10 +35,10 @@ CONTENTS = {
     Format.NIR_CORE: (
         "only the spiking layers, which turn input currents into spikes. The embedding, the spike delays and the "
         "output layer are omitted, because most simulators cannot load them. To get the omitted weights, export with "
-        "--format safetensors"
+        "--dense"
     ),
 }
-"""What each format contains, printed after the export."""
+"""What each NIR format contains, printed after the export."""
 
 
 def export(
@@ -48,11 +48,22 @@ def export(
         Format,
         typer.Option(
             "--format",
-            help="`safetensors`: dense weight tensors. `nir`: the whole model in the NIR format. `nir-core`: only the "
+            help="`safetensors`: a model file. `nir`: the whole model in the NIR format. `nir-core`: only the "
             "spiking layers in the NIR format, without the embedding and the output layer. `nir-core` uses only basic "
             "operations, so more simulators can load it, including SpikingJelly.",
         ),
     ] = Format.SAFETENSORS,
+    quantize: Annotated[
+        Quantization, typer.Option(help="Store the weights in 8 or 4 bits, with one scale per neuron, not in float32.")
+    ] = Quantization.NONE,
+    dense: Annotated[
+        bool,
+        typer.Option(
+            "--dense",
+            help="Write full float32 matrices for other tools, with zeros where there is no synapse. By default, the "
+            "file holds only the trainable parameters.",
+        ),
+    ] = False,
     force: Annotated[bool, FORCE_OPTION] = False,
 ) -> None:
     """Export a model as safetensors or for a spiking network simulator.
@@ -63,25 +74,34 @@ def export(
     \b
     Examples:
       spikemesh export my-run -o model.safetensors
+      spikemesh export my-run -o model-int8.safetensors --quantize int8
       spikemesh export my-run -o model.nir --format nir
     """
+    if quantize is not Quantization.NONE and (dense or file_format is not Format.SAFETENSORS):
+        raise typer.BadParameter("dense files and NIR graphs are always float32", param_hint="--quantize")
     require_new_file(out, force=force)
+    from spikemesh.models import write_model_file
+
     with show_progress() as progress:
         progress.begin(f"reading {source.name}", 0)
-        config, tensors = read_model(source)
+        weights = read_model(source)
+        size = format_model_size(weights.config.graph.num_weights, weights.num_parameters)
         progress.begin(f"writing {out.name}", 0)
-        write_file_atomic(out, _serialize(file_format, config, tensors))
-    print(f"{out}: {CONTENTS[file_format]}.")
+        if file_format is Format.SAFETENSORS:
+            write_model_file(out, weights if dense else weights.quantize(quantize.weight_format), dense=dense)
+            number_format = "float32" if quantize is Quantization.NONE else quantize.value
+            contents = f"{'dense matrices' if dense else 'the trainable parameters'} in {number_format}"
+        else:
+            write_file_atomic(out, _serialize_nir(file_format, weights))
+            contents = CONTENTS[file_format]
+    print(f"{out}: {contents}.")
+    print(f"{size}, {format_bytes(out.stat().st_size)}")
 
 
-def _serialize(file_format: Format, config: ModelConfig, tensors: Tensors) -> bytes:
-    from spikemesh.models import build_model_metadata
-
-    if file_format is Format.SAFETENSORS:
-        return write_tensors(tensors, build_model_metadata(config))
+def _serialize_nir(file_format: Format, weights: ModelWeights) -> bytes:
     from spikemesh.models.nir import to_nir_core, to_nir_graph
 
-    graph = (to_nir_core if file_format is Format.NIR_CORE else to_nir_graph)(config, tensors)
+    graph = (to_nir_core if file_format is Format.NIR_CORE else to_nir_graph)(weights.config, weights.to_dense())
     import nir  # Safe to import: building the graph above fails with a clear error if `nir` is not installed.
 
     data = io.BytesIO()

@@ -86,7 +86,7 @@ def generate(
       spikemesh generate my-run --prompt "import " --length 400
       spikemesh generate model.safetensors --quantize int4
     """
-    config, tensors = read_model(source)
+    config, tensors = read_model(source, quantize.weight_format)
     model = make_inference_model(config, tensors, quantize.weight_format)
     datastore = None if datastore_path is None else _load_datastore(datastore_path, hidden=as_json)
     from spikemesh.inference import sample

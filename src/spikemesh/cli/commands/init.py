@@ -18,13 +18,14 @@ from spikemesh.cli.options import (
     parse_bucket_urls,
     parse_option,
 )
-from spikemesh.cli.render.text import escape_name
+from spikemesh.cli.render.text import escape_name, format_model_size
 from spikemesh.errors import require_extras
 from spikemesh.report.progress import show_progress
 from spikemesh.run.config.node_config import make_dataset_options
 from spikemesh.run.config.parsing import check_run_name, quote_path
 from spikemesh.run.config.presets import DEFAULT_PRESET, format_preset, load_preset, parse_overrides, with_rounds
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.model_file import read_model_config
 from spikemesh.run.monitor.events import DatasetLoaded
 
 
@@ -105,6 +106,8 @@ def init(
         preset = preset or DEFAULT_PRESET
         _create_from_scratch(run, data, column=column, preset=preset, overrides=overrides, name=name, seed=seed)
     print(f"run {run.read_run_id().hex()} in {folder}")
+    graph = read_model_config(run.read_genesis()).graph
+    print(f"the model has {format_model_size(graph.num_weights, graph.num_parameters)}")
     print(f"start its first node with: spikemesh join {quote_path(folder)}")
     if buckets:
         from spikemesh.run.create import upload_to_buckets

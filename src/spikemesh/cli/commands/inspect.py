@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
 
-from spikemesh.cli.render.text import encode_json_value, escape_name, format_count, select_fields
+from spikemesh.cli.render.text import encode_json_value, escape_name, format_count, format_model_size, select_fields
+from spikemesh.errors import InvalidData
 from spikemesh.report.formatting import format_percent
 from spikemesh.report.progress import show_progress
 from spikemesh.run.config.presets import PRESET_NAMES, load_preset
@@ -63,10 +65,34 @@ def inspect(
         return
     with show_progress(hidden=as_json) as progress:
         report = run(path, progress=progress)
+    model = _describe_model(report.path)
     if as_json:
-        print(msgspec.json.encode(_build_json(report), enc_hook=encode_json_value).decode())
-    else:
-        _print_report(report)
+        print(msgspec.json.encode({**_build_json(report), "model": model}, enc_hook=encode_json_value).decode())
+        return
+    _print_report(report)
+    if model is not None:
+        size = format_model_size(model["num_weights"], model["num_parameters"])
+        print(f"A spikemesh {model['family']} model with {size}. Weight format: {model['weight_format']}.")
+
+
+def _describe_model(path: Path) -> dict[str, Any] | None:
+    """Return the family, sizes and weight format of a spikemesh model, or None if `path` holds no usable one."""
+    from spikemesh.checkpoint import open_checkpoint
+    from spikemesh.models import MODEL_KEY, read_model_file
+
+    with closing(open_checkpoint(path)) as checkpoint:
+        if MODEL_KEY not in checkpoint.metadata:
+            return None
+    try:
+        weights = read_model_file(checkpoint.files[0].path)
+    except InvalidData:  # `inspect` is how users examine damaged files.
+        return None
+    return {
+        "family": weights.config.family,
+        "num_weights": weights.config.graph.num_weights,
+        "num_parameters": weights.num_parameters,
+        "weight_format": weights.weight_format,
+    }
 
 
 def _inspect_preset(preset: str, *, as_json: bool) -> None:

@@ -255,7 +255,8 @@ def merge(
         return
     if search_dir is not None:
         raise typer.BadParameter("--search-dir requires --recipe or --replay. Otherwise, pass the inputs directly.")
-    from spikemesh.checkpoint import check_destination, preview
+    from spikemesh.checkpoint import check_destination
+    from spikemesh.run.merging import preview
 
     check_destination(out, force=force or dry_run)
     if has_adapters := are_adapters(inputs):
@@ -297,7 +298,7 @@ def merge(
                 common |= {"dtype": dtype or "keep", "shard_bytes": shard_bytes, "keep_residual": keep_residual}
                 print_adapter_report(merge_adapters(inputs, base=base, progress=progress, **common), as_json=as_json)
         return
-    from spikemesh.checkpoint import merge as run
+    from spikemesh.run.merging import merge as run
 
     if calibrate is not None:
         check_calibration(inputs, out, calibrate, dtype)
@@ -355,8 +356,9 @@ def replay_merge(
     The recipe comes from the checkpoint `merged` if that is given, and otherwise from the TOML file `recipe_file`. The
     recipe's inputs are looked for in `inputs` and `search_dir`. `spec` says where and how to write the output.
     """
-    from spikemesh.checkpoint import MergeRecipe, MergeReport, load_recipe, read_recipe_file, replay
+    from spikemesh.checkpoint import MergeRecipe, MergeReport, load_recipe, read_recipe_file
     from spikemesh.checkpoint.lora import StackRecipe, StackReport
+    from spikemesh.run.merging import replay
     from spikemesh.run.model_file import read_calibrated_names
 
     if merged is not None and read_calibrated_names(merged):

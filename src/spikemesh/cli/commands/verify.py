@@ -34,7 +34,7 @@ def verify(
     A merged checkpoint records which inputs and options produced it. This command repeats that merge and compares the
     result with MERGED, bit for bit. If the two differ, the exit code is 9. No checkpoint is written.
     """
-    from spikemesh.checkpoint import verify as run
+    from spikemesh.run.merging import verify as run
     from spikemesh.run.model_file import read_calibrated_names
 
     with show_progress(hidden=as_json) as progress:

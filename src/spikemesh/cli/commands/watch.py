@@ -66,7 +66,7 @@ def watch(
     if out is not None:
         require_new_file(out, force=force)
         require_extras("report", what="saving an image")
-    config, tensors = read_model(source)
+    config, tensors = read_model(source, quantize.weight_format)
     text, weight_format = prompt.encode(), quantize.weight_format
     with show_progress() as progress, usage_errors():
         recording = run(

@@ -57,3 +57,8 @@ def select_fields(report: object, *names: str) -> dict[str, object]:
 def encode_json_value(value: object) -> str:
     """Convert a path or fraction to a JSON string. Bytes that are not valid UTF-8 become U+FFFD."""
     return str(value).encode(errors="surrogateescape").decode(errors="replace")
+
+
+def format_model_size(num_weights: int, num_parameters: int) -> str:
+    """Format a model's dense weight count together with its number of trainable parameters."""
+    return f"{num_weights:,} weights ({num_parameters:,} trainable parameters)"

@@ -1,0 +1,44 @@
+"""Let the caller convert checkpoints whose stored tensors cannot be merged element by element.
+
+A compact spikemesh model file is such a checkpoint: its values may be quantized, and their positions in the weight
+matrices follow from its config. This subpackage does not depend on any model, so `spikemesh.merge` supplies a
+`Converter`. Without one, compact files are refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from spikemesh.checkpoint.io.source import Checkpoint
+from spikemesh.errors import CheckpointError
+from spikemesh.files.safetensors_header import WEIGHT_FORMAT_KEY
+
+
+@dataclass(frozen=True)
+class Conversion:
+    """The result of a `Converter`."""
+
+    checkpoints: Sequence[Checkpoint]
+    """What to merge in place of each checkpoint. A converted tensor must be a `TensorView`."""
+    metadata: Mapping[str, str | None] = field(default_factory=dict)
+    """Changes to the output's metadata. None removes an entry."""
+
+
+Converter = Callable[[Sequence[Checkpoint], Checkpoint | None], Conversion]
+"""Takes the sources of a merge followed by its base, and the mask file. Returns them in this order, omitting None.
+
+The result must not depend on the order of the sources.
+"""
+
+
+def refuse_compact_files(models: Sequence[Checkpoint], mask: Checkpoint | None = None) -> Conversion:
+    """The default `Converter`, which converts nothing. Raise `CheckpointError` for a compact model file."""
+    checkpoints = [*models] if mask is None else [*models, mask]
+    for checkpoint in checkpoints:
+        if WEIGHT_FORMAT_KEY in checkpoint.metadata:
+            raise CheckpointError(
+                f"{checkpoint.path} is a compact spikemesh model, which only `spikemesh.merge` and `spikemesh merge` "
+                "can merge, and only with other models. Convert it with `spikemesh export --dense`."
+            )
+    return Conversion(checkpoints)

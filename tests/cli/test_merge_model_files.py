@@ -1,0 +1,113 @@
+"""Tests that merging compact model files gives the same weights as merging their dense forms."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import spikemesh
+from spikemesh import checkpoint
+from spikemesh.codec import read_metadata, read_tensor_file
+from spikemesh.errors import CheckpointError, InvalidData
+from spikemesh.files.safetensors_header import WEIGHT_FORMAT_KEY
+from spikemesh.models import MODEL_KEY, ModelConfig, SpikingLM, read_model_file, write_model_file
+from spikemesh.run.model_file import read_model
+from tests.cli.conftest import Run
+from tests.cli.test_model_files import TEXT
+from tests.models.conftest import BLOCK_CONFIG
+from tests.models.test_file_format import make_weights
+
+CONFIG = BLOCK_CONFIG.replace(num_layers=1)
+
+
+@pytest.fixture(autouse=True)
+def _work_in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SPIKEMESH_CACHE", str(tmp_path / "cache"))
+    monkeypatch.chdir(tmp_path)
+
+
+def save(seed: int, config: ModelConfig = CONFIG, weight_format: Any = "float") -> Path:
+    path = Path(f"{seed}.safetensors")
+    write_model_file(path, make_weights(config, seed).quantize(weight_format))
+    return path
+
+
+def expand(path: Path) -> Path:
+    write_model_file(out := Path(f"dense-{path}"), read_model_file(path), dense=True)
+    return out
+
+
+def merge(name: str, *inputs: Path, **options: Any) -> Path:
+    spikemesh.merge(inputs, out=(out := Path(f"{name}.safetensors")), **options)
+    return out
+
+
+def read_bits(path: Path) -> dict[str, bytes]:
+    return {name: values.tobytes() for name, values in read_tensor_file(path.read_bytes()).items()}
+
+
+def test_equal_masks_give_a_compact_file_that_starts_a_run(run: Run) -> None:
+    inputs = [save(0), save(1, weight_format="int8"), save(2, CONFIG.replace(surrogate_slope=2.0), "int4")]
+    merged = merge("merged", *inputs)
+    assert read_metadata(merged.read_bytes())[WEIGHT_FORMAT_KEY] == "float"
+    assert read_bits(expand(merged)) == read_bits(merge("expected", *map(expand, inputs)))
+    assert run("verify", merged)[0] == 0
+    for source in (merged, inputs[2]):
+        assert run("init", source.stem, "--from", source)[0] == 0
+        np.testing.assert_equal(read_model(Path(source.stem)).to_dense(), read_model(source).to_dense())
+
+
+@pytest.mark.parametrize(
+    "changes", [{"mask_seed": 1}, {"density": 0.5}, {"block_sparse": False}, {"block_sparse": False, "ascii": True}]
+)
+def test_different_masks_are_merged_by_dense_indices(run: Run, changes: dict[str, Any]) -> None:
+    a, b, c = save(0), save(1, weight_format="int4"), save(2, CONFIG.replace(**changes), "int8")
+    merged, expected = merge("merged", a, b, c), merge("expected", *map(expand, (a, b, c)))
+    assert read_bits(merged) == read_bits(expected) == read_bits(merge("mixed", expand(a), b, c))
+    assert merge("grouped", c, merge("ba", b, a)).read_bytes() == merged.read_bytes()
+    assert merge("regrouped", merge("cb", c, b), a).read_bytes() == merged.read_bytes()
+    assert not spikemesh.verify(merged, []).differences
+    assert run("merge", "--replay", merged, "-o", "again.safetensors")[0] == 0
+    assert Path("again.safetensors").read_bytes() == merged.read_bytes()
+    assert run("generate", merged, "--length", "3")[0] == 0
+    with_base = merge("with-base", a, b, base=c, method="sum")
+    assert read_bits(with_base) == read_bits(merge("dense-base", expand(a), expand(b), base=expand(c), method="sum"))
+
+
+def test_tiles_need_not_end_at_rows() -> None:
+    config = CONFIG.replace(d_model=348, d_ff=1000)  # more than one tile of 2**18 elements
+    inputs = [save(0, config), save(1, config.replace(block_sparse=False))]
+    assert read_bits(merge("merged", *inputs)) == read_bits(merge("expected", *map(expand, inputs)))
+
+
+def test_merge_of_different_masks_is_calibrated_but_not_made_compact(run: Run) -> None:
+    inputs = save(0), save(1, CONFIG.replace(mask_seed=1))
+    assert run("merge", *inputs, "-o", "merged.safetensors", "--calibrate", TEXT)[0] == 0
+    assert run("verify", "merged.safetensors")[0] == 0
+    code, _, err = run("init", "run", "--from", "merged.safetensors")
+    assert code == 10 and "different masks" in err and not Path("run").exists()
+    code, _, err = run("export", "merged.safetensors", "-o", "out")
+    assert code == 11 and "--dense" in err
+
+
+def test_different_architectures_give_a_dense_file_without_a_config() -> None:
+    merged = merge("merged", save(0), save(1, CONFIG.replace(bursts=False)))
+    assert not {MODEL_KEY, WEIGHT_FORMAT_KEY} & read_metadata(merged.read_bytes()).keys()
+    with pytest.raises(InvalidData, match="same architecture"):
+        read_model_file(merged)
+
+
+def test_no_entry_point_averages_the_values_of_different_synapses() -> None:
+    inputs = [save(0), save(1, CONFIG.replace(mask_seed=1))]
+    with pytest.raises(CheckpointError, match="compact spikemesh model"):
+        checkpoint.merge(inputs, out=None)
+    state_dicts = [SpikingLM.from_pretrained(path, sparse=True).state_dict() for path in inputs]
+    with pytest.raises(CheckpointError, match="different values of 'mask_seed'"):
+        spikemesh.merge(state_dicts, out=None, integers="max")
+    with pytest.raises(CheckpointError, match="different values of 'mask_seed'"):
+        spikemesh.merge(state_dicts[:1], base=state_dicts[1], out=None)
+    with pytest.raises(CheckpointError, match="incompatible tensors"):
+        spikemesh.merge([inputs[0], state_dicts[1]], out=None)
