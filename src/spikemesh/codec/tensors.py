@@ -173,8 +173,10 @@ def _split_file(data: bytes | memoryview) -> tuple[dict[str, Any], memoryview]:
     """Return the parsed header of a safetensors file, and the bytes that follow it."""
     try:
         (length,) = HEADER_LENGTH.unpack_from(data)
-        if length > min(len(data) - HEADER_LENGTH.size, MAX_HEADER_BYTES):
-            raise ValueError(f"the header length is {length} bytes, and the file has {len(data)} bytes")
+        if length > len(data) - HEADER_LENGTH.size:
+            raise ValueError(f"the header length is {length} bytes, but the file has only {len(data)} bytes")
+        if length > MAX_HEADER_BYTES:
+            raise ValueError(f"the header length is {length} bytes, more than {MAX_HEADER_BYTES}")
         header = json.loads(bytes(data[HEADER_LENGTH.size : HEADER_LENGTH.size + length]))
     except (struct.error, ValueError, RecursionError) as error:
         raise InvalidData(f"not a safetensors file: {error!s:.200}") from error

@@ -45,8 +45,8 @@ def read_model_file(path: Path) -> ModelWeights:
     file_path = path / MODEL_FILE_NAME if path.is_dir() else path
     if not file_path.is_file():
         raise CheckpointError(
-            f"there is no model file at {file_path}. To save the current model of a run, use: spikemesh export FOLDER "
-            f"-o {MODEL_FILE_NAME}"
+            f"there is no model file at {file_path}. For a run's folder, call spikemesh.open(FOLDER).load_model(), "
+            f"or save its model first: spikemesh export FOLDER -o {MODEL_FILE_NAME}"
         )
     with os_errors("reading", file_path), file_path.open("rb") as file:
         data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if file.peek(1) else b"")

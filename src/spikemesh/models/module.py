@@ -200,7 +200,7 @@ class SpikingLM(nn.Module):
 
         Args:
             path: A file from `save_pretrained`, `spikemesh export` or `spikemesh merge`, or a folder that holds it as
-                `model.safetensors`. To load the model of a run, export it first.
+                `model.safetensors`. For the folder of a run, use `spikemesh.open(folder).load_model()`.
             sparse: As for the constructor.
 
         Raises:

@@ -35,6 +35,7 @@ from spikemesh.run.pause import Pause
 
 if TYPE_CHECKING:
     from spikemesh.inference import Datastore
+    from spikemesh.models import SpikingLM
     from spikemesh.node import Event, NodeStatistics
     from spikemesh.run.custom_loop import TrainingContext
     from spikemesh.run.join import JoinPlan
@@ -94,6 +95,13 @@ class Run:
             The statistics, which are at most half a second old while the node runs, or None if it has never run.
         """
         return self._folder.read_statistics()
+
+    def load_model(self) -> SpikingLM:
+        """Return the run's current merged model as a new torch module. This also works while a node is training."""
+        from spikemesh.run.model_file import load_model_file
+
+        require_extras("train", what="load_model")
+        return load_model_file(self.path)
 
     def wait(self, timeout_s: float | None = None) -> None:
         """Block until this node has finished the run's training rounds.
