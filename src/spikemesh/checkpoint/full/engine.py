@@ -75,6 +75,12 @@ class EngineInputs:
         return sum(checkpoint.size_bytes for checkpoint in (*self.inputs, *self.extras))
 
     @property
+    def progress_bytes(self) -> int:
+        """The bytes that the engine reports as progress. A view can be far larger than its stored tensor."""
+        read = (source for tensor in self.tensors for source in _list_input_tensors(tensor))
+        return self.input_bytes + sum(source.size_bytes for source in read if isinstance(source, TensorView))
+
+    @property
     def extras(self) -> Sequence[Checkpoint]:
         """The checkpoints that are read in addition to the inputs: the base and the mask, if present."""
         return [checkpoint for checkpoint in (self.base, self.mask) if checkpoint is not None]
@@ -132,7 +138,7 @@ class Engine:
         # `_hash_only` reads and hashes the original bytes separately.
         if not isinstance(tensor, TensorView):
             hasher.add(tensor.name, start, buffer)
-            self._progress.advance(size)
+        self._progress.advance(size)
         return buffer
 
     def _merge_tile(self, tensor: MergedTensor, tile: Tile, buffers: Buffers) -> None:

@@ -290,7 +290,7 @@ class FullMergeJob:
         """Run the engine, check that the files it read have the expected hashes, and build the recipe."""
         context, inputs = self.context, self.prepared.engine_inputs
         engine = Engine(inputs, sink, context.progress)
-        context.progress.begin(label, inputs.input_bytes)
+        context.progress.begin(label, inputs.progress_bytes)
         engine.run(context.num_threads)
         content_hashes = [hasher.hexdigest() for hasher in engine.input_hashes]
         for source, actual in zip(self.prepared.sources, content_hashes, strict=True):
