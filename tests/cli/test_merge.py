@@ -371,7 +371,7 @@ def test_python_api_exports_the_same_functions(files: Path) -> None:
     report = spikemesh.merge(["a.safetensors", "b.safetensors"], out="out.safetensors")
     assert spikemesh.verify("out.safetensors", ["a.safetensors", "b.safetensors"]).differences == ()
     assert spikemesh.inspect("out.safetensors").checksum == report.checksum
-    assert spikemesh.merge is merge_files
+    assert spikemesh.merge.__wrapped__ is merge_files
     assert spikemesh.unmerge is unmerge and "bit-identical" in (unmerge.__doc__ or "")
 
 
