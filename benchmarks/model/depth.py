@@ -45,7 +45,9 @@ def main() -> int:
     report, losses = Report(__file__, parser=parser), {}
     for name, run in iter_runs():
         report.begin(name)
-        result = load_or_measure("depth", name, run.describe(), lambda run=run: train(run), rerun=report.arguments.rerun)
+        result = load_or_measure(
+            "depth", name, run.describe(), lambda run=run: train(run), rerun=report.arguments.rerun
+        )
         losses[name] = nats_to_bits(result["loss"])
         note = f"{result['num_parameters']:,} parameters; highest spike rate {max(result['rates'].values()):.2f}"
         report.record(name, losses[name], "bits per byte", note=note)

@@ -56,6 +56,12 @@ LONG_RATES = (*BEST_RATES, 8e-3)
 TARGETS = {"prose.1500": 1.015, "prose.4000": 1.04, "code.1500": 0.93, "code.4000": 1.0}
 TARGETS |= {"small.prose.1500": 1.015, "small.code.1500": 1.0}
 """The maximum ratio of our loss to the transformer's."""
+MASKED_BASE = {"model.block_sparse": False, "model.density": 0.0645, "model.d_ff": 12000, "model.ascii": True}
+"""The committed runs of `base` took hours, and used random masks and ASCII mode, unlike today's preset."""
+LARGER_MODELS = {
+    "small": SpikingSpec(preset="small"),
+    "base": SpikingSpec(preset="base", overrides=(*MASKED_BASE.items(),)),
+}
 LARGER_BASELINES = {
     "small": [
         TransformerSpec(shape=Shape(width=128, hidden=320, num_layers=5), learning_rate=rate)
@@ -169,7 +175,7 @@ def compare(dataset: str, num_steps: int, report: Report) -> dict[str, dict[str,
 def compare_larger(preset: str, dataset: str, report: Report, *, rerun: Rerun) -> dict[str, Any]:
     """Compare a larger preset, at the learning rate of `nano`, with its transformer. Return the preset's result."""
     key, baseline_name = f"{preset}.{dataset}.{SHORT_STEPS}", f"{preset}.transformer"
-    models: dict[str, Sequence[SpikingSpec | TransformerSpec]] = {preset: [SpikingSpec(preset=preset)]}
+    models: dict[str, Sequence[SpikingSpec | TransformerSpec]] = {preset: [LARGER_MODELS[preset]]}
     if preset not in report.arguments.no_baseline:
         models[baseline_name] = LARGER_BASELINES[preset]
     results = {}
@@ -182,7 +188,7 @@ def compare_larger(preset: str, dataset: str, report: Report, *, rerun: Rerun) -
     if baseline_name in results:
         report_ratios(key, results[preset], results[baseline_name], report)
         if preset in EQUAL_TIME_STEPS and report.arguments.matched:
-            compare_equal_time(SpikingSpec(preset=preset), dataset, results[preset], results[baseline_name], report)
+            compare_equal_time(LARGER_MODELS[preset], dataset, results[preset], results[baseline_name], report)
     return results[preset]
 
 

@@ -65,6 +65,7 @@ def test_every_key_can_be_overridden(tmp_path: Path, text: Path, run: Run) -> No
     sections = [config.to_dict() for config in load_preset("tiny")]
     changed = [{name: change_value(value) for name, value in section.items()} for section in sections]
     changed[2]["outer_momentum"] = 0.0  # momentum cannot be combined with the update EMA
+    changed[0] |= {"d_model": 40, "d_ff": 80}  # blocks need sizes that are multiples of 1 / density
     changes = [
         f"--set={section}.{name}={str(value).lower()}"
         for section, values in zip(("model", "train", "outer"), changed, strict=True)

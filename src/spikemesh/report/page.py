@@ -100,8 +100,9 @@ def _describe_run(report: Report) -> str:
     killed = sum(node.killed for node in report.nodes)
     late = sum(node.late for node in report.nodes)
     sentences = [
-        f"Peer-to-peer nodes, called volunteers, trained a spiking language model with {report.num_parameters:,} "
-        f"trainable parameters for {report.num_rounds} rounds of {report.inner_steps} steps, without a server. They "
+        f"Peer-to-peer nodes, called volunteers, trained a spiking language model with {report.num_weights:,} "
+        f"weights ({report.num_parameters:,} trainable parameters) "
+        f"for {report.num_rounds} rounds of {report.inner_steps} steps, without a server. They "
         "exchanged their weight updates after each round and combined them into the merged model."
     ]
     if killed:

@@ -105,7 +105,8 @@ def _highlight(text: str) -> Text:
 def _make_rows(report: Report) -> list[tuple[str, str]]:
     """Return the summary's (label, text) rows. A continuation row has an empty label."""
     return [
-        ("run", f"{sanitize_line(report.run_id, 64)} · seed {report.seed} · {report.num_parameters:,} parameters"),
+        ("run", f"{sanitize_line(report.run_id, 64)} · seed {report.seed}"),
+        ("model", f"{report.num_weights:,} weights, of which {report.num_parameters:,} are trainable"),
         *([("length", describe_shortening(report.length))] if report.length and report.shortened else []),
         *_make_digest_rows(report),
         *_make_loss_rows(report),

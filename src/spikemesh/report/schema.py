@@ -179,6 +179,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         spikemesh: The package version.
+        num_weights: The dense weight count, which includes the weights that are always 0.
         density: The fraction of the entries of the sparse weight matrices that are trainable. The others are always 0.
         spike_rate: Spikes per neuron per token, by layer.
         train_seconds: All training time, including the baselines.
@@ -195,6 +196,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     hardware: Hardware
     seed: int
     run_id: str
+    num_weights: int
     num_parameters: int
     num_rounds: int
     inner_steps: int

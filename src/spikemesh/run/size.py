@@ -4,7 +4,7 @@ Everything is derived from the training config and the model's *graph*. The grap
 (*populations*) and the weight matrices between them (*projections*). No weights are allocated, so the estimate is fast
 for any model size.
 
-Weight matrices are sparse: a fixed *mask* selects the entries that exist, and each such entry is a *synapse*. A token
+Weight matrices are sparse, with a fixed random *mask* or in blocks. Each entry that exists is a *synapse*. A token
 is one byte. A *volunteer* is a machine that takes part in training.
 
 Some models have two more components. *Fast weights* are small key-value memories that are updated at every token. Each
@@ -16,16 +16,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, get_args
 
 import msgspec
 import numpy as np
 
 from spikemesh.codec import TOP_K, QuantizedDelta, encode_delta
 from spikemesh.coordinates import CHUNK_COORDINATES
-from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_STATE_SIZE, NUM_KEY_GROUPS
-from spikemesh.models.graph import STREAM, VOCAB_SIZE
+from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, NUM_KEY_GROUPS
+from spikemesh.models.graph import VOCAB_SIZE
+from spikemesh.models.quantization import WeightFormat, get_stored_shapes
 from spikemesh.snn.connectivity import COPY_WINDOW
+from spikemesh.train.memory import PROCESS_BYTES, estimate_device_bytes, estimate_disk_bytes, estimate_host_bytes
 
 if TYPE_CHECKING:
     from spikemesh.models import Graph, ModelConfig
@@ -33,8 +35,8 @@ if TYPE_CHECKING:
     from spikemesh.outer import OuterConfig
     from spikemesh.train import TrainConfig
 
-FLOAT_BYTES, SYNAPSE_BYTES = 4, 6
-"""`SYNAPSE_BYTES` covers what the inference engine stores per synapse: a float32 weight and a 16-bit neuron index."""
+FLOAT_BYTES, INDEX_BYTES = 4, 2
+"""For a masked matrix, the inference engine stores a neuron index of `INDEX_BYTES` with each synapse."""
 SAMPLE_CHUNKS = 16
 """The number of chunks (fixed-size slices of a weight update) that are encoded to estimate an update's size."""
 BYTE_MATCH_RATE = 1 / 16
@@ -48,11 +50,8 @@ ROWS_PER_HEAD = 3 * NUM_KEY_GROUPS
 A key selects `NUM_KEY_GROUPS` rows. The head reads the rows of the current token's key, and both reads and writes the
 rows of the previous token's key.
 """
-BASE_BYTES, BYTES_PER_PARAMETER, BYTES_PER_ACTIVATION = 330_000_000, 40, 35
-"""A volunteer's peak memory is a fixed cost, plus a cost per trainable parameter, plus a cost per activation.
-
-An activation is one neuron's input, or one logit, at one token of a batch. See docs/findings.md for the measurements.
-"""
+INFERENCE_PROCESS_BYTES = 50_000_000
+"""The memory of `spikemesh generate` with no model loaded."""
 
 
 class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
@@ -61,19 +60,23 @@ class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
     family: str
     num_layers: int
     num_neurons: int
-    num_dense_weights: int
-    """The number of entries in all weight matrices, including those that the masks remove."""
+    num_weights: int
+    """The dense weight count: the entries of all tensors, including those that are always zero."""
     num_synapses: int
     num_other_parameters: int
     """Trainable parameters other than synapses: embedding tables, firing thresholds and membrane decay factors."""
     num_parameters: int
     """The number of trainable parameters: `num_synapses + num_other_parameters`."""
-    file_bytes: int
-    """The size of a model file, which stores the matrices densely."""
-    inference_bytes: int
-    """The memory that the inference engine needs for the weights and for the state of one sequence."""
+    file_bytes: dict[str, int]
+    """The size of a model file in each weight format: "float", "int8" and "int4"."""
+    inference_bytes: dict[str, int]
+    """The peak memory of `spikemesh generate` with each of these files."""
     train_bytes: int
-    """The peak memory of a volunteer that trains on a CPU."""
+    """The peak memory of a volunteer that trains on a CPU, one sequence at a time. Larger micro-batches need more."""
+    gpu_bytes: int
+    """The peak memory of tensors on a GPU that trains on a whole batch at once in half precision."""
+    folder_bytes: int
+    """The peak size of a volunteer's folder, without the updates that it keeps for peers."""
     synaptic_events: int
     """The number of times per token that a spike crosses a synapse, at the spike rates of an untrained model."""
     operations: int
@@ -84,25 +87,24 @@ class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
 
 def estimate_size(config: ModelConfig, train_config: TrainConfig, outer_config: OuterConfig) -> SizeEstimate:
     """Estimate the size and cost of a model from its config."""
-
-    graph = config.graph
-    specs = graph.tensor_specs()
-    num_synapses = sum(tensor.num_coordinates for tensor in specs if tensor.masked)
-    num_parameters = sum(tensor.num_coordinates for tensor in specs)
-    num_neurons = sum(population.size for population in graph.populations.values())
-    num_currents = sum(graph.num_channels(population.current) for population in graph.populations.values())
-    operations = count_operations(graph)
+    graph, formats = config.graph, get_args(WeightFormat)
+    num_synapses = sum(math.prod(graph.compact_shapes[name]) for name in {*graph.projections, *graph.fan_ins})
+    num_parameters, seq_len, operations = graph.num_parameters, train_config.seq_len, count_operations(graph)
     return SizeEstimate(
         family=config.family,
-        num_layers=sum(projection.target == STREAM for projection in graph.projections.values()),
-        num_neurons=num_neurons,
-        num_dense_weights=sum(math.prod(graph.tensor_shapes[name]) for name in graph.fan_ins),
+        num_layers=graph.num_layers,
+        num_neurons=sum(population.size for population in graph.populations.values()),
+        num_weights=graph.num_weights,
         num_synapses=num_synapses,
         num_other_parameters=num_parameters - num_synapses,
         num_parameters=num_parameters,
-        file_bytes=FLOAT_BYTES * graph.num_weights,
-        inference_bytes=_estimate_inference_bytes(graph),
-        train_bytes=_estimate_train_bytes(num_parameters, train_config.batch_size * train_config.seq_len, num_currents),
+        file_bytes={kind: _count_file_bytes(graph, kind) for kind in formats},
+        inference_bytes={kind: _estimate_inference_bytes(graph, kind) for kind in formats},
+        train_bytes=PROCESS_BYTES
+        + estimate_host_bytes(num_parameters)
+        + estimate_device_bytes(graph, seq_len, compiled=True),
+        gpu_bytes=estimate_device_bytes(graph, train_config.batch_size * seq_len, compiled=False, half=True),
+        folder_bytes=estimate_disk_bytes(num_parameters),
         synaptic_events=round(operations.synaptic_events),
         operations=round(sum(operations)),
         contribution_bytes=estimate_contribution_bytes(num_parameters, outer_config.topk_fraction),
@@ -146,24 +148,22 @@ def count_operations(graph: Graph, rates: Mapping[str, float] | None = None) -> 
 
 
 def _count_synapses(graph: Graph, projection: Projection) -> int:
-    return int(graph.fan_ins[projection.weight_name].sum())
+    return math.prod(graph.compact_shapes[projection.weight_name])
 
 
-def _estimate_train_bytes(num_parameters: int, num_tokens: int, num_currents: int) -> int:
-    num_activations = num_tokens * (num_currents + VOCAB_SIZE)
-    return BASE_BYTES + BYTES_PER_PARAMETER * num_parameters + BYTES_PER_ACTIVATION * num_activations
+def _count_file_bytes(graph: Graph, weight_format: WeightFormat) -> int:
+    """Return the size of a model file's tensors. The header adds a few kilobytes."""
+    return sum(dtype.itemsize * math.prod(shape) for dtype, shape in get_stored_shapes(graph, weight_format).values())
 
 
-def _estimate_inference_bytes(graph: Graph) -> int:
-    """Add up the sparse weight matrices, all other tensors (stored densely) and the state of one sequence."""
-    matrices = {name: math.prod(graph.tensor_shapes[name]) for name in graph.projections}
-    synapses = sum(_count_synapses(graph, projection) for projection in graph.projections.values())
-    copy_head_bytes = 0 if graph.copy_head is None else 3 * COPY_WINDOW
-    populations = graph.populations.values()
-    delay_buffers = sum(pop.size * pop.num_axon_delays for pop in populations if pop.num_axon_delays > 1)
-    state = sum(pop.size + pop.num_heads * HEAD_STATE_SIZE for pop in populations) + VOCAB_SIZE + delay_buffers
-    num_floats = graph.num_weights - sum(matrices.values()) + state
-    return SYNAPSE_BYTES * synapses + FLOAT_BYTES * num_floats + copy_head_bytes
+def _estimate_inference_bytes(graph: Graph, weight_format: WeightFormat) -> int:
+    """Add up the process, the mapped file, and what the engine builds from it."""
+    file_bytes = _count_file_bytes(graph, weight_format)
+    num_bytes = INFERENCE_PROCESS_BYTES + file_bytes + FLOAT_BYTES * VOCAB_SIZE * graph.d_model  # a dense embedding
+    if not graph.is_block_sparse:  # The engine reads blocks in place, but copies masked matrices into lists.
+        num_synapses = sum(_count_synapses(graph, projection) for projection in graph.projections.values())
+        num_bytes += file_bytes + INDEX_BYTES * num_synapses
+    return num_bytes
 
 
 def estimate_contribution_bytes(num_coordinates: int, topk_fraction: float) -> int:

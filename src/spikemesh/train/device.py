@@ -92,7 +92,7 @@ def plan_training(
     plan = DevicePlan(
         device=device, precision=precision, micro_batch=min(micro_batch or config.batch_size, config.batch_size)
     )
-    host_bytes, available_bytes = estimate_host_bytes(graph), available_memory_bytes()
+    host_bytes, available_bytes = estimate_host_bytes(graph.num_parameters), available_memory_bytes()
     free_bytes = _get_free_device_bytes(device, available_bytes - host_bytes)
     if micro_batch:
         return replace(plan, checkpointing=plan.estimate_bytes(graph, config.seq_len) > free_bytes)

@@ -1,4 +1,4 @@
-"""Estimate the memory that training needs, from a model's graph alone. This module does not need torch.
+"""Estimate the memory and disk space that training needs, from a model's graph alone. This module does not need torch.
 
 The coefficients are checked against live tensors on the `meta` device (tests/train/test_gpu_path.py), and against real
 processes (`python -m benchmarks billion` and `python -m benchmarks volunteer_memory`).
@@ -15,6 +15,8 @@ PROCESS_BYTES = 330_000_000
 """The memory of a volunteer's process with torch loaded and no model."""
 HOST_BYTES_PER_PARAMETER = 24
 """What a volunteer keeps outside the device: initial weights, accumulator and the outer optimizer's vectors."""
+DISK_BYTES_PER_PARAMETER = 4 + 8 + 2 * 24
+"""The initial weights, the accumulator, and two copies of the trainer's state while a new one is being saved."""
 DEVICE_BYTES_PER_PARAMETER = 16
 """The float32 weight, its gradient and Adam's two moments."""
 DEVICE_BYTES_PER_MASKED_WEIGHT = 24
@@ -23,9 +25,14 @@ PACKED_BYTES_PER_CURRENT = 35
 """The activations of a masked model under the compiled kernels, per token and per input of a neuron."""
 
 
-def estimate_host_bytes(graph: Graph) -> int:
+def estimate_disk_bytes(num_parameters: int) -> int:
+    """Estimate the peak size of a volunteer's folder, without the updates that it keeps for peers."""
+    return DISK_BYTES_PER_PARAMETER * num_parameters
+
+
+def estimate_host_bytes(num_parameters: int) -> int:
     """Estimate the main memory that a volunteer needs in addition to `PROCESS_BYTES` and `estimate_device_bytes`."""
-    return HOST_BYTES_PER_PARAMETER * graph.num_parameters
+    return HOST_BYTES_PER_PARAMETER * num_parameters
 
 
 def estimate_device_bytes(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -110,13 +110,19 @@ def _inspect_preset(preset: str, *, as_json: bool) -> None:
 
 
 def _iter_size_rows(size: SizeEstimate) -> Iterator[tuple[str, str]]:
-    density = format_percent(size.num_synapses / size.num_dense_weights)
-    yield "dense weights", f"{size.num_dense_weights:,}"
-    yield "synapses", f"{size.num_synapses:,} ({density} of the dense weights)"
-    yield "other parameters", f"{size.num_other_parameters:,} (embedding tables, thresholds, leaks)"
+    def by_format(sizes: Mapping[str, int]) -> str:
+        return f"{format_bytes(sizes['float'])} in fp32, {format_bytes(sizes['int8'])} in int8, {format_bytes(sizes['int4'])} in int4"
+
+    zeros = format_percent(1 - size.num_parameters / size.num_weights)
+    yield "dense weights", f"{size.num_weights:,} ({zeros} are always zero)"
     yield "trainable parameters", f"{size.num_parameters:,}"
-    yield "training memory", f"{format_bytes(size.train_bytes)} (one volunteer on a CPU)"
-    yield "inference memory", f"{format_bytes(size.inference_bytes)} (model file: {format_bytes(size.file_bytes)})"
+    yield "  synapses", f"{size.num_synapses:,}"
+    yield "  others", f"{size.num_other_parameters:,} (embedding tables, thresholds, leaks)"
+    yield "training on a CPU", f"{format_bytes(size.train_bytes)} of memory, one sequence at a time"
+    yield "training on a GPU", f"{format_bytes(size.gpu_bytes)} of GPU memory for a whole batch in half precision"
+    yield "volunteer's folder", f"{format_bytes(size.folder_bytes)}, plus recent updates"
+    yield "model file", by_format(size.file_bytes)
+    yield "generation memory", by_format(size.inference_bytes)
     yield "operations per byte", f"{size.operations:,} ({size.synaptic_events:,} synaptic events)"
     yield "update size", f"{format_bytes(size.contribution_bytes)} per round"
 
