@@ -1,7 +1,8 @@
 """Compare seven block-sparse layers with one, and tune the rule that scales learning rates with depth.
 
-The proxies for `1b` have about 2 million trainable parameters, and train for 600 steps of 1,024 bytes on prose. The rule
-divides the learning rate of each block's output matrix by `num_layers ** depth_lr_exponent`. With Adam, an exponent of
+The proxies for `1b` have about 2 million trainable parameters, and train for 600 steps of 1,024 bytes on prose.
+
+The rule divides the learning rate of each block's output matrix by `num_layers ** depth_lr_exponent`. An exponent of
 0.5 resembles Depth-muP (Yang et al. 2023), and 1 resembles CompleteP (Dey et al. 2025). Both depths get the same three
 learning rates. Each result comes from one seed, so differences below 0.015 bits per byte are noise.
 

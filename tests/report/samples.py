@@ -69,6 +69,7 @@ def make_report(**changes: object) -> Report:
         hardware=Hardware(cpu="A CPU", cores=2, memory_bytes=8_000_000_000, python="3.11.9", torch="2.13.0"),
         seed=7,
         run_id="9b" * 32,
+        num_weights=1_638_400,
         num_parameters=114_688,
         num_rounds=24,
         inner_steps=20,

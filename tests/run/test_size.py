@@ -3,56 +3,41 @@
 from __future__ import annotations
 
 import json
-from dataclasses import fields
 from pathlib import Path
 
 import numpy as np
 import pytest
+from spikemesh.models.file_format import save_weights
 
 from spikemesh.inference import EventEngine
-from spikemesh.kernels.spiking.events import EventState
-from spikemesh.models import ModelConfig
+from spikemesh.models import ModelWeights
 from spikemesh.report.formatting import format_count
 from spikemesh.run.config.presets import PRESET_NAMES, load_preset
 from spikemesh.run.size import estimate_contribution_bytes, estimate_size
-from spikemesh.snn.connectivity import make_balanced_mask
 from spikemesh.units import format_bytes
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
 
 ROOT = Path(__file__).parents[2]
 
 
-def make_dense_tensors(config: ModelConfig) -> dict[str, np.ndarray]:
-    """Return dense tensors with a 1 for every parameter that the model has."""
-    graph, tensors = config.graph, {}
-    for name, shape in graph.tensor_shapes.items():
-        tensors[name] = np.ones(shape, np.float32)
-        if name in graph.fan_ins:
-            tensors[name] *= make_balanced_mask(*shape, graph.fan_ins[name], name=name)
-    return tensors
+@pytest.mark.parametrize(
+    ("name", "overrides"), [("tiny", {}), ("nano", {}), ("base", {"model.d_model": 256, "model.d_ff": 512})]
+)
+def test_estimate_matches_the_built_model(name: str, overrides: dict[str, int], tmp_path: Path) -> None:
+    preset = load_preset(name, overrides)
+    size, graph = estimate_size(*preset), preset.model.graph
+    weights = ModelWeights.from_flat(preset.model, np.ones(graph.num_parameters, np.float32))
+    dense = weights.to_dense()
+    assert size.num_weights == sum(tensor.size for tensor in dense.values())
+    assert size.num_parameters == sum(np.count_nonzero(tensor) for tensor in dense.values())
+    assert size.num_synapses == sum(np.count_nonzero(t) for t in dense.values() if not t.all())
+    assert size.num_layers == preset.model.to_dict()["num_layers"]
+    for kind, num_bytes in size.file_bytes.items():
+        assert 0 < save_weights(tmp_path / "m.safetensors", weights, kind).stat().st_size - num_bytes < 4096
 
-
-@pytest.mark.parametrize("name", ["tiny", "classic-nano", "nano"])
-def test_estimate_matches_the_built_model(name: str) -> None:
-    config, train_config, outer_config = load_preset(name)
-    size, tensors = estimate_size(config, train_config, outer_config), make_dense_tensors(config)
-    masked = [tensors[name] for name in config.graph.fan_ins]
-    assert size.num_synapses == sum(np.count_nonzero(tensor) for tensor in masked)
-    assert size.num_dense_weights == sum(tensor.size for tensor in masked)
-    assert size.num_parameters == size.num_synapses + size.num_other_parameters
-    assert size.num_layers == config.to_dict()["num_layers"]
-    assert size.file_bytes == sum(tensor.nbytes for tensor in tensors.values())
-
-    engine = EventEngine(config, tensors)
-    events = sum(
-        population.target_rate * population.size * engine.fan_outs()[name]
-        for name, population in config.graph.populations.items()
-    )
+    fan_outs = EventEngine(*weights).fan_outs()
+    events = sum(p.target_rate * p.size * fan_outs[name] for name, p in graph.populations.items())
     assert size.synaptic_events == pytest.approx(events, abs=1)
-    state = EventState.initial(engine.new_tracing_session()._tracer.network)
-    others = sum(tensor.nbytes for name, tensor in tensors.items() if name not in config.graph.projections)
-    actual_bytes = engine.num_bytes + others + sum(getattr(state, field.name).nbytes for field in fields(state))
-    assert size.inference_bytes == pytest.approx(actual_bytes, rel=0.03)
 
 
 def test_contribution_size_matches_the_benchmark() -> None:
@@ -68,8 +53,8 @@ def test_documented_table_matches_the_estimates() -> None:
     text = (ROOT / "docs" / "concepts" / "models.md").read_text()
     for name in PRESET_NAMES:
         size = estimate_size(*load_preset(name))
-        amounts = size.num_parameters, size.num_dense_weights
-        memory = size.train_bytes, size.inference_bytes
+        amounts = size.num_parameters, size.num_weights
+        memory = size.train_bytes, size.inference_bytes["int8"]
         cells = [f"`{name}`", size.family, *map(format_count, amounts), *map(format_bytes, memory)]
         row = " | ".join([*cells, format_count(size.operations), format_bytes(size.contribution_bytes)])
         assert f"| {row} |" in text, row

@@ -64,7 +64,7 @@ def make_report(
         hardware=detect_hardware(),
         seed=state.seed,
         run_id=compute_run_id(genesis).hex(),
-        num_weights=read_model_config(genesis).graph.num_weights,
+        num_weights=model.graph.num_weights,
         num_parameters=genesis.num_coordinates,
         num_rounds=train_config.num_rounds,
         inner_steps=train_config.inner_steps,

@@ -111,7 +111,7 @@ def _inspect_preset(preset: str, *, as_json: bool) -> None:
 
 def _iter_size_rows(size: SizeEstimate) -> Iterator[tuple[str, str]]:
     def by_format(sizes: Mapping[str, int]) -> str:
-        return f"{format_bytes(sizes['float'])} in fp32, {format_bytes(sizes['int8'])} in int8, {format_bytes(sizes['int4'])} in int4"
+        return ", ".join(f"{format_bytes(size)} in {kind.replace('float', 'fp32')}" for kind, size in sizes.items())
 
     zeros = format_percent(1 - size.num_parameters / size.num_weights)
     yield "dense weights", f"{size.num_weights:,} ({zeros} are always zero)"
