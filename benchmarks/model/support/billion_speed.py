@@ -94,9 +94,13 @@ def make_step(
 
 
 def report_profile(report: Report, step: Callable[[], object], precision: str) -> None:
-    with torch.profiler.profile() as profile:
-        step()
-    times = Counter({event.key: event.self_cpu_time_total for event in profile.key_averages()})
+    """Report the operations that take the most time, using each one's fastest of three steps to exclude page faults."""
+    profiles = []
+    for _ in range(3):
+        with torch.profiler.profile() as profile:
+            step()
+        profiles.append({event.key: event.self_cpu_time_total for event in profile.key_averages()})
+    times = Counter({name: min(profile.get(name, 0) for profile in profiles) for name in profiles[0]})
     for name, microseconds in times.most_common(PROFILE_ROWS):
         report.record(f"profile.{name}", microseconds / times.total(), "of a step", note=f"blocks in {precision}")
 
