@@ -17,12 +17,11 @@ import argparse
 import tempfile
 from pathlib import Path
 
-from spikemesh.files.capacity import check_space
-
 from benchmarks.common.report import Report
 from benchmarks.model.support.billion_processes import measure_swarm, measure_volunteer
 from benchmarks.model.support.billion_speed import measure_speed
 from benchmarks.model.support.meta_device import step_on_meta
+from spikemesh.files.capacity import check_space
 from spikemesh.run.config.presets import load_preset
 from spikemesh.run.size import estimate_size
 from spikemesh.train import DevicePlan

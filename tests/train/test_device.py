@@ -54,7 +54,7 @@ def test_automatic_choices(machine: Machine, preset: str, expected: str) -> None
 
 
 def test_less_memory_never_gives_a_larger_micro_batch() -> None:
-    sizes = [Machine(host_gb=gb).plan().micro_batch for gb in (4.7, 8, 12, 16)]
+    sizes = [Machine(host_gb=gb).plan().micro_batch for gb in (6, 8, 12, 20)]
     assert sizes == sorted(sizes) and (sizes[0], sizes[-1]) == (1, 8)
 
 

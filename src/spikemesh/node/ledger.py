@@ -70,7 +70,8 @@ class Ledger:
     ) -> None:
         self.genesis, self.run_id, self.theta0 = genesis, run_id, theta0
         self.store, self.replica = store, replica
-        self._saved_chunks: tuple[object, ...] = (None,) * len(replica.accumulator.chunks)
+        self._saved_digests = [b""] * len(replica.accumulator.chunks)
+        """The digest of each chunk on disk. Keeping the chunks instead would hold a second accumulator in memory."""
         self._num_unsaved = 0
         self._last_stored_seq: dict[bytes, int] = {}
         # Record set digest -> (accumulator digest, number of deltas received, number of records).
@@ -120,7 +121,7 @@ class Ledger:
         accumulator = ledger.replica.accumulator
         if saved_accumulator is not None:
             accumulator = Accumulator.from_bytes(genesis.num_coordinates, saved_accumulator.chunks)
-            ledger._saved_chunks = accumulator.chunks
+            ledger._saved_digests = [chunk.digest for chunk in accumulator.chunks]
         stored_records = list(ledger._read_records())
         record_set = empty.insert(stored_records)
         ledger._displaced_ids = {record.id for record in stored_records if record not in record_set}
@@ -302,12 +303,12 @@ class Ledger:
 
     def _save_accumulator(self, replica: Replica, rows: list[RecordRow]) -> None:
         chunks = replica.accumulator.chunks
-        dirty = {i: c.data for i, c in enumerate(chunks) if c is not self._saved_chunks[i]}
+        dirty = {i: c.data for i, c in enumerate(chunks) if c.digest != self._saved_digests[i]}
         accumulated_ids = frozenset(replica.records.visible)
         self.store.save_accumulator(
             dirty, accumulated_ids, replica.accumulator.digest, records=rows, removed=self._displaced_ids
         )
-        self._saved_chunks, self._num_unsaved, self._displaced_ids = chunks, 0, set()
+        self._saved_digests, self._num_unsaved, self._displaced_ids = [chunk.digest for chunk in chunks], 0, set()
 
     def lookup_digest(self, set_digest: bytes) -> bytes | None:
         """Return the digest that the accumulator had when the digest of this node's records was `set_digest`.

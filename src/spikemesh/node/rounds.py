@@ -31,7 +31,7 @@ import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from spikemesh.codec import Tensors, iter_tensor_file_parts, read_tensor_file, truncate_context
+from spikemesh.codec import Tensors, iter_tensor_file_parts, truncate_context, view_weights
 from spikemesh.crdt import Contribution, RecordSet, Replica
 from spikemesh.errors import AccumulatorFull
 from spikemesh.files import write_file_atomic
@@ -92,7 +92,8 @@ class OuterOptimizer(Protocol):
     def state(self) -> Tensors:
         """Return the tensors that `load_state` needs. They need not be copies: the caller saves them immediately."""
 
-    def load_state(self, state: Mapping[str, npt.NDArray[Any]], /) -> None: ...
+    def load_state(self, state: Mapping[str, npt.NDArray[Any]], /) -> None:
+        """Restore the result of `state`. The arrays are read-only views of one buffer, so copy them."""
 
 
 class TrainingInterrupted(BaseException):
@@ -164,7 +165,7 @@ class RoundManager:
             make_folder(self._folder)
         path = self._state_path(self._last_seq)
         if path.exists():
-            self._optimizer.load_state(read_tensor_file(path.read_bytes()))
+            self._optimizer.load_state(view_weights(path.read_bytes()))
         with contextlib.suppress(TrainingInterrupted):
             self.rebase()
         reachable_ids = {peer.address.id for peer in self._node.peers.reachable()}

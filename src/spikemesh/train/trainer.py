@@ -20,7 +20,7 @@ from spikemesh.codec import LazyTensor
 from spikemesh.models import ModelConfig, SpikeMeter, SpikingLM, model_from_flat_tensors
 from spikemesh.outer.config import OuterConfig
 from spikemesh.outer.optimizer import Floats, OuterOptimizer, State, StateSpec, Update, check_state
-from spikemesh.system import keep_freed_memory
+from spikemesh.system import keep_freed_memory, trim_heap
 from spikemesh.train.accumulation import GradientAccumulator
 from spikemesh.train.config import TrainConfig
 from spikemesh.train.data.corpus import take_eval_sequences
@@ -204,6 +204,7 @@ class Trainer:
         """
         if self._round_steps == 0:
             raise ValueError("there is no update to publish: call train() first")
+        trim_heap()  # Publishing needs model-sized arrays, which do not fit in the gaps left by the activations.
         midpoint = min(self._progress - (self._round_steps - 1) / 2 / self.train_config.num_steps, 1.0)
         self._round_steps, self._optimizer.in_swarm = 0, num_authors > 1 and not is_alone
         return self.outer_optimizer.compute_update(
