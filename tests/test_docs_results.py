@@ -91,7 +91,7 @@ ROWS = {
     "Plain transformer, 8 MB": ("quality:{prose,code}.4000.transformer", "bpb"),
     "`small` (1 M parameters), 3 MB": ("quality:small.{prose,code}.1500.small", "bpb"),
     "Plain transformer (1 M parameters), 3 MB": ("quality:small.{prose,code}.1500.transformer", "bpb"),
-    "`base` (10 M parameters), 3 MB": ("quality:base.prose.1500.base", "bpb"),
+    "`base` with random masks (10 M parameters), 3 MB": ("quality:base.prose.1500.base", "bpb"),
     "Plain transformer (10 M parameters), 3 MB": ("quality:base.prose.1500.transformer", "bpb"),
     "Full `nano` (mean of two seeds)": (f"{QUALITY}.nano", "bpb"),
     "Binary spikes": (f"{QUALITY}.nano.no_bursts", "bpb"),

@@ -13,7 +13,7 @@ from spikemesh.run.create import create_run
 from spikemesh.run.folder import RunFolder
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
 
-TINY_RUN_ID = "7227ea9e2e44fe670fbdfa7ff5369154e62b3bdc99f46852c3717d6271d278c5"
+TINY_RUN_ID = "603907d0866878c34b4ec2a6e6dc0033c287309766ecb33ba0a1e678b9dac579"
 TINY_INIT_HASH = "852552f5899fdaeaac8b837ebed84d5b71d8006b7b34039928266b0999f91ff5"
 
 
