@@ -14,6 +14,8 @@ The benchmark has four parts, and saves each as its own result file:
 from __future__ import annotations
 
 import argparse
+import shutil
+import sys
 import tempfile
 from pathlib import Path
 
@@ -46,12 +48,15 @@ def run_part(report: Report, part: str) -> None:
     if part in ("speed", "device"):
         (measure_speed if part == "speed" else measure_device)(report, preset)
         return
-    with tempfile.TemporaryDirectory(prefix="billion-") as name:
-        check_space(Path(name), (4 if part == "swarm" else 2) * estimate_size(*load_preset(preset)).folder_bytes)
-        if part == "swarm":
-            measure_swarm(report, Path(name), preset, 60 * report.arguments.minutes)
-        else:
-            measure_volunteer(report, Path(name), preset)
+    needed_bytes = (4 if part == "swarm" else 2) * estimate_size(*load_preset(preset)).folder_bytes
+    check_space(Path(tempfile.gettempdir()), needed_bytes)
+    root = Path(tempfile.mkdtemp(prefix="billion-"))
+    print(f"working in {root}, which is kept if the benchmark fails", file=sys.stderr)
+    if part == "swarm":
+        measure_swarm(report, root, preset, 60 * report.arguments.minutes)
+    else:
+        measure_volunteer(report, root, preset)
+    shutil.rmtree(root)
 
 
 def main() -> int:

@@ -49,7 +49,8 @@ def test_bench_fails_if_the_device_computes_a_wrong_gradient(
 
     def faulty(self: BlockSparseLinear, *inputs: torch.Tensor) -> torch.Tensor:
         y = forward(self, *inputs)
-        return y if y.dtype == torch.float32 else 2 * y.detach() - y
+        is_faulty = y.dtype != torch.float32 and self.out_features == 128  # `w_in` has a tiny share of the gradient.
+        return y.detach() + 0 * y if is_faulty else y
 
     monkeypatch.setattr(BlockSparseLinear, "forward", faulty)
     code, _, err = run("bench", "--preset", preset, "--device", "cpu", "--precision", "fp16", "--steps", "1")

@@ -116,6 +116,18 @@ def test_the_smallest_plan_running_out_of_memory_is_a_clear_error(make_trainer: 
     assert trainer.step == 0 and np.array_equal(get_weights(trainer), before)
 
 
+def test_evaluation_also_recovers_from_running_out_of_memory(make_trainer: MakeTrainer, text: Bytes) -> None:
+    trainer = make_trainer(held_out=text[:999])
+    expected = trainer.evaluate()
+
+    def refuse_large_batches(_: object, inputs: tuple[torch.Tensor]) -> None:
+        if len(inputs[0]) > 2:
+            raise OUT_OF_MEMORY[0]
+
+    trainer.model.register_forward_pre_hook(refuse_large_batches)
+    assert trainer.evaluate() == pytest.approx(expected) and trainer.plan.micro_batch == 2
+
+
 def test_other_errors_are_not_retried(make_trainer: MakeTrainer) -> None:
     trainer = make_trainer()
     fail_in_backward(trainer.model, lambda: True, RuntimeError("illegal memory access"))

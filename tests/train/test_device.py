@@ -18,6 +18,7 @@ class Machine:
     gpu: str = ""
     gpu_gb: float = 15
     capability: tuple[int, int] = (7, 5)
+    has_gpu_kernels: bool = True
     has_triton: bool = False
     has_cpu_bf16: bool = False
 
@@ -26,6 +27,7 @@ class Machine:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(device, "available_memory_bytes", lambda: int(self.host_gb * 1e9))
             patch.setattr(device, "find_fused_lif_problem", lambda _: None if self.has_triton else "not supported")
+            patch.setattr(device, "_can_compute", lambda _: self.has_gpu_kernels)
             patch.setattr(torch.cuda, "is_available", lambda: self.gpu == "cuda")
             patch.setattr(torch.cuda, "get_device_capability", lambda: self.capability)
             patch.setattr(torch.cuda, "get_device_name", lambda: "Tesla T4")
@@ -44,6 +46,7 @@ class Machine:
         (Machine(gpu="cuda", gpu_gb=8), "1b", "cuda, fp16, micro-batch 8, activation checkpointing"),
         (Machine(gpu="cuda", gpu_gb=8, has_triton=True), "1b", "cuda, fp16, micro-batch 4"),
         (Machine(gpu="mps", host_gb=32), "1b", "mps, fp16, micro-batch 8"),
+        (Machine(host_gb=32, gpu="cuda", has_gpu_kernels=False), "1b", "cpu, fp32, micro-batch 8"),
         (Machine(host_gb=32), "1b", "cpu, fp32, micro-batch 8"),
         (Machine(host_gb=32, has_cpu_bf16=True), "1b", "cpu, bf16, micro-batch 8"),
         (Machine(gpu="cuda", has_cpu_bf16=True), "nano", "cpu, fp32, micro-batch 8"),
@@ -54,7 +57,7 @@ def test_automatic_choices(machine: Machine, preset: str, expected: str) -> None
 
 
 def test_less_memory_never_gives_a_larger_micro_batch() -> None:
-    sizes = [Machine(host_gb=gb).plan().micro_batch for gb in (6, 8, 12, 20)]
+    sizes = [Machine(host_gb=gb).plan().micro_batch for gb in (6, 8, 12, 24)]
     assert sizes == sorted(sizes) and (sizes[0], sizes[-1]) == (1, 8)
 
 
@@ -75,8 +78,8 @@ def test_a_model_that_cannot_fit_is_refused_with_the_numbers(machine: Machine, m
 @pytest.mark.parametrize(
     ("machine", "options", "message"),
     [
-        (Machine(), {"device": "cuda"}, "no NVIDIA GPU; pass --device cpu"),
-        (Machine(), {"device": "mps"}, "no Apple GPU"),
+        (Machine(), {"device": "cuda"}, "no usable NVIDIA GPU; pass --device cpu"),
+        (Machine(), {"device": "mps"}, "no usable Apple GPU"),
         (Machine(gpu="cuda"), {"precision": "bf16"}, "Tesla T4 does not support bf16"),
         (Machine(), {"precision": "bf16", "preset": "nano"}, "only block-sparse models"),
     ],

@@ -153,7 +153,8 @@ def start_volunteers(root: Path, preset: str, num_rounds: int) -> list[Volunteer
     create_run(root / "first", preset, SWARM_TRAIN | {"train.num_rounds": num_rounds}, "--data", data)
     first, second = (
         VolunteerProcess(
-            RunFolder(root / name), [*LOCAL, "--data", data, "--data-shard", f"{shard}/2", "--seed", str(shard)]
+            RunFolder(root / name),
+            [*LOCAL, "--micro-batch", "2", "--data", data, "--data-shard", f"{shard}/2", "--seed", str(shard)],
         )
         for shard, name in enumerate(("first", "second"))
     )

@@ -302,8 +302,9 @@ class SpikingLM(nn.Module):
         activations = _Activations({STREAM: u}, {}, replace(previous, last_tokens=last_tokens))
         for parts in self._blocks:
             if self.activation_checkpointing and torch.is_grad_enabled():
+                # `checkpoint` needs a plain tensor argument, `u`, to know which device's autocast state to restore.
                 activations = checkpoint(
-                    self._run_block, parts, activations, use_reentrant=False, preserve_rng_state=False
+                    self._run_block, parts, activations, u, use_reentrant=False, preserve_rng_state=False
                 )
             else:
                 activations = self._run_block(parts, activations)
@@ -315,7 +316,7 @@ class SpikingLM(nn.Module):
         potentials = {**activations.state.potentials, READOUT: readout}
         return logits.transpose(0, 1), replace(activations.state, potentials=potentials)
 
-    def _run_block(self, parts: Sequence[Population | Projection], inputs: _Activations) -> _Activations:
+    def _run_block(self, parts: Sequence[Population | Projection], inputs: _Activations, *_: Tensor) -> _Activations:
         """Run `parts` without modifying `inputs`, so that activation checkpointing can run them again."""
         currents, outputs, state = {**inputs.currents}, {**inputs.spikes}, inputs.state
         projected = dict[str, Tensor]()

@@ -6,6 +6,7 @@ these steps into one update. The *merged* weights include the updates of all nod
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -165,4 +166,5 @@ class Volunteer:
         self._step += 1
         self._num_tokens += report.num_tokens
         self._spike_rate = report.spike_rate
-        self._loss = report.loss if self._loss is None else 0.9 * self._loss + 0.1 * report.loss
+        if math.isfinite(report.loss):  # The trainer discards such a step, and one NaN would stay in the average.
+            self._loss = report.loss if self._loss is None else 0.9 * self._loss + 0.1 * report.loss

@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import gc
 import math
-from collections.abc import Callable
-from typing import NamedTuple
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import NamedTuple, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -26,6 +28,9 @@ LOSS_SCALE_GROWTH_STEPS = 2000
 """The loss scale doubles after this many steps without an overflow. Both values are those of `torch.amp.GradScaler`."""
 MAX_NON_FINITE_STEPS = 20
 """Training stops after this many consecutive batches whose gradient is not finite at any loss scale."""
+ADVICE = "Close other programs, or choose another --device."
+
+T = TypeVar("T")
 
 
 class Batch(NamedTuple):
@@ -99,7 +104,9 @@ class GradientAccumulator:
         """
         initial_scale = self.loss_scale
         while True:
-            loss, state = self._accumulate_within_memory(model, batch)
+            loss, state = self.run_within_memory(
+                model, partial(accumulate_gradients, model, batch, loss_scale=self.loss_scale)
+            )
             gradients = [values.grad for values in model.parameters() if values.grad is not None]
             if self.loss_scale != 1:
                 torch._foreach_div_(gradients, self.loss_scale)
@@ -113,20 +120,28 @@ class GradientAccumulator:
                 return loss, norm, None
             self.loss_scale, self._steps_at_scale = self.loss_scale / 2, 0
 
-    def _accumulate_within_memory(self, model: SpikingLM, batch: Batch) -> tuple[Tensor, ModelState | None]:
+    def run_within_memory(self, model: SpikingLM, function: Callable[[DevicePlan], T]) -> T:
+        """Clear the model's gradients and return `function(plan)`, shrinking the plan until the call fits in memory.
+
+        Raises:
+            InsufficientMemory: Even the smallest plan ran out of memory.
+        """
         while True:
             model.zero_grad()
             try:
-                return accumulate_gradients(model, batch, self.plan, self.loss_scale)
+                return function(self.plan)
             except (RuntimeError, MemoryError) as error:
                 if not _is_out_of_memory(error):
                     raise
                 if (smaller := self.plan.shrink()) is None:
                     raise InsufficientMemory(
-                        f"training ran out of memory with its smallest settings ({self.plan}). Close other programs, "
-                        "choose another --device, or join with --no-train."
+                        f"out of memory with the smallest settings ({self.plan}). {ADVICE}"
                     ) from error
-            gc.collect()  # This is outside the `except` block, because the traceback refers to the activations.
+            # Free memory outside the `except` block, because the traceback refers to the activations.
+            model.zero_grad()
+            gc.collect()
+            if self.plan.device in ("cuda", "mps"):  # cuBLAS and Triton cannot allocate from torch's cache.
+                getattr(torch, self.plan.device).empty_cache()
             self.plan = smaller
             if self._on_shrink is not None:
                 self._on_shrink(smaller)
@@ -146,6 +161,17 @@ class GradientAccumulator:
                 f"training has diverged: the gradient was not finite for {MAX_NON_FINITE_STEPS} batches in a row. "
                 f"These batches did not change the weights. {remedy}."
             )
+
+
+@contextmanager
+def explain_out_of_memory() -> Iterator[None]:
+    """Raise `InsufficientMemory` if an allocation fails. Use this where a smaller micro-batch would not help."""
+    try:
+        yield
+    except (RuntimeError, MemoryError) as error:
+        if not _is_out_of_memory(error):
+            raise
+        raise InsufficientMemory(f"the model's weights and optimizer state do not fit in memory. {ADVICE}") from error
 
 
 def _is_out_of_memory(error: Exception) -> bool:

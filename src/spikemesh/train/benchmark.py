@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import statistics
 import time
 from dataclasses import replace
@@ -15,7 +14,7 @@ from spikemesh.models import ModelConfig, SpikingLM, initialize
 from spikemesh.progress import SILENT, Progress
 from spikemesh.snn.functional import find_fused_lif_problem
 from spikemesh.system import keep_freed_memory, peak_rss_bytes, usable_cores
-from spikemesh.train.accumulation import Batch, GradientAccumulator
+from spikemesh.train.accumulation import Batch, GradientAccumulator, explain_out_of_memory
 from spikemesh.train.config import TrainConfig
 from spikemesh.train.data.corpus import sample_batch
 from spikemesh.train.data.documents import Text
@@ -26,12 +25,14 @@ from spikemesh.units import nats_to_bits
 
 SAMPLE_SEQUENCES, SAMPLE_SEQ_LEN = 2, 128
 """The shape of the batch for calibrating the model and comparing gradients. It is small, because a CPU runs both."""
-MAX_LOSS_DIFFERENCE_BPB, MIN_GRADIENT_COSINE = 0.05, 0.9
+MAX_LOSS_DIFFERENCE_BPB, MAX_GRADIENT_ERROR = 0.05, 0.5
 """The limits within which a device agrees with the CPU.
 
-They are loose, because rounding makes a few neurons near their threshold fire differently, and each such spike changes
-the input of all later layers.
+They are loose, because rounding makes a few neurons near their threshold fire differently. Each such spike changes the
+input of all later layers, so the comparison uses a model with only one layer.
 """
+MIN_COMPARED_SIZE = 64
+"""Smaller tensors are not compared, because a single spike can decide their gradient."""
 
 
 class Agreement(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,12 +40,13 @@ class Agreement(msgspec.Struct, frozen=True, kw_only=True):
 
     precision: str
     loss_difference_bpb: float
-    gradient_cosine: float
-    """The cosine similarity of the two gradients, which is 1 if they point in the same direction."""
+    gradient_error: float
+    """The norm of the gradients' difference, divided by that of the CPU's gradient, for the worst tensor."""
+    worst_tensor: str
 
     @property
     def is_close(self) -> bool:
-        return abs(self.loss_difference_bpb) <= MAX_LOSS_DIFFERENCE_BPB and self.gradient_cosine >= MIN_GRADIENT_COSINE
+        return abs(self.loss_difference_bpb) <= MAX_LOSS_DIFFERENCE_BPB and self.gradient_error <= MAX_GRADIENT_ERROR
 
 
 class DeviceReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,11 +81,15 @@ def measure_device(
     """
     keep_freed_memory()
     sample = sample_batch(text, seed=0, step=0, batch_size=SAMPLE_SEQUENCES, seq_len=SAMPLE_SEQ_LEN)
-    model = initialize(config, sample[:, :-1], seed=0, num_threads=usable_cores(), progress=progress)
-    progress.begin("comparing gradients with the CPU", 0)
-    agreements = _move_and_compare(model, Batch(torch.from_numpy(sample)), plan)
 
-    accumulator, optimizer = GradientAccumulator(plan), AdamW(model, train_config)
+    def make_model(config: ModelConfig) -> SpikingLM:
+        model = initialize(config, sample[:, :-1], seed=0, num_threads=usable_cores(), progress=progress)
+        return model.to_sparse() if plan.is_compiled else model
+
+    with explain_out_of_memory():
+        agreements = _compare_with_cpu(make_model(config.replace(num_layers=1)), Batch(torch.from_numpy(sample)), plan)
+        model = make_model(config).to(plan.device)
+        accumulator, optimizer = GradientAccumulator(plan), AdamW(model, train_config)
     runner, losses, seconds = TBPTTRunner(text, train_config, seed=0, accumulator=accumulator), [], []
     progress.begin("training", 1 + num_steps, "steps")
     for step in range(1 + num_steps):
@@ -106,34 +112,37 @@ def measure_device(
     )
 
 
-def _move_and_compare(model: SpikingLM, batch: Batch, plan: DevicePlan) -> tuple[Agreement, ...]:
+def _compare_with_cpu(model: SpikingLM, batch: Batch, plan: DevicePlan) -> tuple[Agreement, ...]:
     """Move a CPU model to the plan's device, and compare it there in fp32 and in the plan's precision."""
     reference = DevicePlan(micro_batch=plan.micro_batch)
-    if plan.is_compiled:
-        model.to_sparse()
     expected_loss, expected = _compute_gradient(model, batch, reference)
     model.to(plan.device)
     agreements = []
     for precision in dict.fromkeys(("fp32", plan.precision)):
         if (plan.device, precision) != (reference.device, reference.precision):
             loss, actual = _compute_gradient(model, batch, replace(plan, precision=precision))
-            difference, cosine = nats_to_bits(loss - expected_loss), _compute_cosine(actual, expected)
-            agreements.append(Agreement(precision=precision, loss_difference_bpb=difference, gradient_cosine=cosine))
+            errors = {
+                name: float(((actual[name] - gradient).norm() / gradient.norm()).nan_to_num(torch.inf))
+                for name, gradient in expected.items()
+                if gradient.numel() >= MIN_COMPARED_SIZE and gradient.any()
+            }
+            worst, difference = max(errors, key=errors.__getitem__), nats_to_bits(loss - expected_loss)
+            agreements.append(
+                Agreement(
+                    precision=precision,
+                    loss_difference_bpb=difference,
+                    gradient_error=errors[worst],
+                    worst_tensor=worst,
+                )
+            )
     return (*agreements,)
 
 
-def _compute_gradient(model: SpikingLM, batch: Batch, plan: DevicePlan) -> tuple[float, list[Tensor]]:
+def _compute_gradient(model: SpikingLM, batch: Batch, plan: DevicePlan) -> tuple[float, dict[str, Tensor]]:
     loss, _, _ = GradientAccumulator(plan).backward(model, batch)
-    gradient = [values.grad.cpu() for values in model.parameters() if values.grad is not None]
+    gradient = {name: values.grad.cpu() for name, values in model.named_parameters() if values.grad is not None}
     model.zero_grad()
     return float(loss), gradient
-
-
-def _compute_cosine(first: list[Tensor], second: list[Tensor]) -> float:
-    def dot(a: list[Tensor], b: list[Tensor]) -> float:
-        return sum(float((x * y).sum()) for x, y in zip(a, b, strict=True))
-
-    return dot(first, second) / math.sqrt(dot(first, first) * dot(second, second))
 
 
 def _describe_neuron_kernel(plan: DevicePlan) -> str:

@@ -5,6 +5,7 @@ These choices are local. They change a worker's results only through rounding, s
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
@@ -23,7 +24,7 @@ from spikemesh.units import format_bytes
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 
 USABLE_FRACTION = 0.85
-"""The part of a GPU's free memory that a plan may use. The rest is left for fragmentation and library workspaces."""
+"""The part of the free memory that a plan may use. The rest is left for fragmentation and library workspaces."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,7 +73,13 @@ class DevicePlan:
 
 
 def plan_training(
-    graph: Graph, config: TrainConfig, *, device: str = "auto", precision: str = "auto", micro_batch: int = 0
+    graph: Graph,
+    config: TrainConfig,
+    *,
+    device: str = "auto",
+    precision: str = "auto",
+    micro_batch: int = 0,
+    is_volunteer: bool = True,
 ) -> DevicePlan:
     """Choose the fastest plan that is expected to fit in the memory that is free now.
 
@@ -82,6 +89,7 @@ def plan_training(
         device: "cpu", "cuda", "mps" or "auto". See `select_device`.
         precision: "fp32", "bf16", "fp16" or "auto". See `select_precision`.
         micro_batch: Sequences per pass. 0 chooses the most that fit. Any other value is used even if it may not fit.
+        is_volunteer: Whether to reserve main memory for exchanging updates with other workers.
 
     Raises:
         SpikemeshError: The machine lacks the device, or the device lacks the precision.
@@ -92,25 +100,29 @@ def plan_training(
     plan = DevicePlan(
         device=device, precision=precision, micro_batch=min(micro_batch or config.batch_size, config.batch_size)
     )
-    host_bytes, available_bytes = estimate_host_bytes(graph.num_parameters), available_memory_bytes()
+    host_bytes, available_bytes = estimate_host_bytes(graph.num_parameters) * is_volunteer, available_memory_bytes()
     free_bytes = _get_free_device_bytes(device, available_bytes - host_bytes)
     if micro_batch:
         return replace(plan, checkpointing=plan.estimate_bytes(graph, config.seq_len) > free_bytes)
     for candidate in _iter_candidates(plan):
         needed_bytes = candidate.estimate_bytes(graph, config.seq_len)
-        if needed_bytes <= free_bytes and host_bytes <= available_bytes:
+        # A process that exhausts the main memory is killed and cannot retry, so only the last resort may use it all.
+        margin = (1 - USABLE_FRACTION) * available_bytes if device == "cpu" and candidate.micro_batch > 1 else 0
+        if needed_bytes + margin <= free_bytes and host_bytes <= available_bytes:
             return candidate
     if device == "cuda" and needed_bytes > free_bytes:
         needs = f"{format_bytes(needed_bytes)} of GPU memory, but only {format_bytes(free_bytes)} is usable"
-        advice = "Close other programs that use the GPU, pass --device cpu"
+        advice = "Close other programs that use the GPU, or pass --device cpu."
     else:
         total_bytes = host_bytes + (0 if device == "cuda" else needed_bytes)
         usable_bytes = available_bytes if device == "cuda" else host_bytes + free_bytes
         needs = f"{format_bytes(total_bytes)} of memory, but only {format_bytes(usable_bytes)} is available"
-        advice = "Close other programs"
+        advice = "Close other programs."
+    if is_volunteer:
+        advice += " With --no-train, a node only forwards updates and needs less."
     raise InsufficientMemory(
         f"this model has {graph.describe_size()}. Training it on one sequence of {config.seq_len} bytes at a time "
-        f"needs about {needs}. {advice}, or join with --no-train. To try anyway, pass --micro-batch 1."
+        f"needs about {needs}. {advice} To try anyway, pass --micro-batch 1."
     )
 
 
@@ -141,7 +153,9 @@ def select_device(name: str, graph: Graph | None = None) -> str:
         return next((gpu for gpu in ("cuda", "mps") if suits_gpu and _has_device(gpu)), "cpu")
     if name != "cpu" and not _has_device(name):
         kind = "NVIDIA" if name == "cuda" else "Apple"
-        raise SpikemeshError(f"torch {torch.__version__} found no {kind} GPU; pass --device cpu to train on the CPU")
+        raise SpikemeshError(
+            f"torch {torch.__version__} found no usable {kind} GPU; pass --device cpu to train on the CPU"
+        )
     return name
 
 
@@ -166,7 +180,16 @@ def select_precision(name: str, device: str, graph: Graph) -> str:
 
 
 def _has_device(name: str) -> bool:
-    return torch.cuda.is_available() if name == "cuda" else torch.backends.mps.is_available()
+    return (torch.cuda.is_available() if name == "cuda" else torch.backends.mps.is_available()) and _can_compute(name)
+
+
+def _can_compute(device: str) -> bool:
+    """Try one operation. A GPU can be available although this build of torch has no kernels for it."""
+    try:
+        return bool(torch.ones(2, device=device).sum() == 2)
+    except RuntimeError as error:
+        logging.getLogger("spikemesh").warning("cannot use the %s device: %s", device, str(error).partition("\n")[0])
+        return False
 
 
 def _has_native_bf16(device: str) -> bool:

@@ -9,6 +9,7 @@ Shape letters: A is the number of trainable parameters.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -21,7 +22,7 @@ from spikemesh.models import ModelConfig, SpikeMeter, SpikingLM, model_from_flat
 from spikemesh.outer.config import OuterConfig
 from spikemesh.outer.optimizer import Floats, OuterOptimizer, State, StateSpec, Update, check_state
 from spikemesh.system import keep_freed_memory, trim_heap
-from spikemesh.train.accumulation import GradientAccumulator
+from spikemesh.train.accumulation import GradientAccumulator, explain_out_of_memory
 from spikemesh.train.config import TrainConfig
 from spikemesh.train.data.corpus import take_eval_sequences
 from spikemesh.train.data.documents import Text
@@ -75,6 +76,7 @@ class Trainer:
 
     Raises:
         InvalidData: If `tensors` does not match `config`.
+        InsufficientMemory: If the model does not fit on the device.
     """
 
     def __init__(
@@ -96,8 +98,9 @@ class Trainer:
         plan = plan or DevicePlan(micro_batch=train_config.batch_size)
         self.train_config, self._accumulator = train_config, GradientAccumulator(plan, on_shrink)
         sparse = plan.is_compiled if sparse is None else sparse
-        self.model: SpikingLM = model_from_flat_tensors(config, tensors, sparse=sparse).to(plan.device)
-        self._optimizer = AdamW(self.model, train_config)
+        with explain_out_of_memory():
+            self.model: SpikingLM = model_from_flat_tensors(config, tensors, sparse=sparse).to(plan.device)
+            self._optimizer = AdamW(self.model, train_config)
         self.outer_optimizer = OuterOptimizer(
             self.model,
             outer_config,
@@ -129,7 +132,7 @@ class Trainer:
         return self._round_steps
 
     def evaluate(self) -> float | None:
-        """Return the loss on one batch of held-out text in nats per byte, or None if there is no such text.
+        """Return the loss on one batch of held-out text in nats per byte, or None if there is no finite loss.
 
         To measure the merged weights, call this before the first step of a round. After that step, the model also
         contains this worker's unpublished changes.
@@ -138,8 +141,13 @@ class Trainer:
             return None
         seq_len, num_bytes = self.train_config.seq_len, self.train_config.seq_len * self.train_config.batch_size
         sequences = take_eval_sequences(self._held_out, num_bytes=num_bytes, seq_len=seq_len)
-        with self.plan.autocast():
-            return evaluate_loss(self.model, sequences, batch_size=self.plan.micro_batch)
+
+        def compute_loss(plan: DevicePlan) -> float:
+            with plan.autocast():
+                return evaluate_loss(self.model, sequences, batch_size=plan.micro_batch)
+
+        loss = self._accumulator.run_within_memory(self.model, compute_loss)
+        return loss if math.isfinite(loss) else None
 
     def rebase(self, theta: Floats) -> None:
         """Switch to the merged weights `theta` [A], and keep this worker's unpublished changes on top of them."""

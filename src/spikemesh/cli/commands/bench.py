@@ -38,8 +38,8 @@ def bench(
 ) -> None:
     """Measure training speed and memory on this machine.
 
-    The command trains a new model for a few steps on Python's standard library, and writes no files. It also computes
-    one gradient both on the chosen device and on the CPU in fp32, and fails if the two disagree.
+    The command trains a new model for a few steps on Python's standard library, and writes no files. Unless it runs
+    on the CPU in fp32, it also compares a one-layer model's gradient with that setting, and fails if they disagree.
 
     \b
     Examples:
@@ -52,7 +52,12 @@ def bench(
     from spikemesh.train.benchmark import measure_device
 
     plan = plan_training(
-        config.graph, train_config, device=device.value, precision=precision.value, micro_batch=micro_batch
+        config.graph,
+        train_config,
+        device=device.value,
+        precision=precision.value,
+        micro_batch=micro_batch,
+        is_volunteer=False,
     )
     with show_progress(hidden=as_json) as progress:
         text = Corpus.load(None).train_text
@@ -87,7 +92,6 @@ def _iter_rows(report: DeviceReport) -> Iterator[tuple[str, str]]:
     )
     yield "training loss", f"{report.first_loss_bpb:.3f} -> {report.last_loss_bpb:.3f} bits per byte"
     for agreement in report.agreements:
-        yield (
-            f"{agreement.precision} against CPU",
-            f"loss {agreement.loss_difference_bpb:+.4f} bits per byte, gradient cosine {agreement.gradient_cosine:.4f}",
-        )
+        difference = f"loss {agreement.loss_difference_bpb:+.4f} bits per byte"
+        error = f"gradients within {agreement.gradient_error:.1%} (worst: {agreement.worst_tensor})"
+        yield f"{agreement.precision} against CPU", f"{difference}, {error}"
