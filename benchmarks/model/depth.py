@@ -3,7 +3,7 @@
 The proxies for `1b` have about 2 million trainable parameters, and train for 600 steps of 1,024 bytes on prose.
 
 The rule divides the learning rate of each block's output matrix by `num_layers ** depth_lr_exponent`. An exponent of
-0.5 resembles Depth-muP (Yang et al. 2023), and 1 resembles CompleteP (Dey et al. 2025). Both depths get the same three
+0.5 resembles Depth-muP (Yang et al. 2023), and 1 resembles CompleteP (Dey et al. 2025). Both depths get the same two
 learning rates. Each result comes from one seed, so differences below 0.015 bits per byte are noise.
 
 Runs are cached in benchmarks/results/depth. All of them together take about 45 minutes on one core.
@@ -19,7 +19,7 @@ from benchmarks.common.report import Report
 from benchmarks.model.support.training import Run, SpikingSpec, train
 from spikemesh.units import nats_to_bits
 
-NUM_STEPS, LEARNING_RATES = 600, (0.035, 0.07, 0.0175)
+NUM_STEPS, LEARNING_RATES = 600, (0.035, 0.07)
 PROXY = {"model.ngram_rows": 2048, "model.ngram_dim": 64, "model.embedding_density": 0.25, "train.batch_size": 4}
 DEEP = {"model.num_layers": 7, "model.d_model": 512, "model.d_ff": 2048, "model.fast_weight_heads": 2}
 SHALLOW = {"model.num_layers": 1, "model.d_model": 1024, "model.d_ff": 9600, "model.fast_weight_heads": 8}
@@ -34,7 +34,7 @@ def iter_runs() -> Iterator[tuple[str, Run]]:
     for rate in LEARNING_RATES:
         yield f"seven_layers.exponent_1.lr_{rate}", make_run(DEEP | {"train.depth_lr_exponent": 1.0}, rate)
         yield f"one_layer.lr_{rate}", make_run(SHALLOW, rate)
-    for exponent in (0.0, 0.5, 1.5):
+    for exponent in (0.0, 0.5):
         run = make_run(DEEP | {"train.depth_lr_exponent": exponent})
         yield f"seven_layers.exponent_{exponent:g}.lr_{LEARNING_RATES[0]}", run
     yield "random_masks", make_run(SHALLOW | {"model.block_sparse": False})

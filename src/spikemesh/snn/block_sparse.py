@@ -6,11 +6,12 @@ Shapes: G groups, I inputs, O outputs, T tokens (all leading axes together).
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from functools import reduce
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.function import once_differentiable
 
 from spikemesh.snn.connectivity import sample_permutation
 from spikemesh.snn.memory_format import is_feature_major
@@ -84,20 +85,15 @@ class BlockSparseLinear(nn.Module):
             if len(inputs) > 1:
                 raise ValueError("a layer with a shuffle takes one input; concatenate the inputs or pass seed=None")
             inputs = (self.shuffle(inputs[0]),)
-        weight = self.weight.to(get_compute_dtype(self.weight))
-        blocks = torch.split(weight, [size // groups for size in sizes], 1) if len(inputs) > 1 else (weight,)
-        leading_shape = inputs[0].shape[:-1]
-        if all(map(_has_features_outermost, inputs)):  # Keep this memory format, which the CPU's neuron kernels use.
-            columns = [
-                x.movedim(-1, 0).reshape(groups, size // groups, -1) for x, size in zip(inputs, sizes, strict=True)
-            ]
-            y = _sum_products([block.mT for block in blocks], columns)  # [G, O / G, T]
-            y = y.transpose(0, 1) if self.interleave else y
+        dtype, leading_shape = get_compute_dtype(self.weight), inputs[0].shape[:-1]
+        # The output gets the memory format of the inputs, so that the CPU's neuron kernels need no transposes.
+        feature_major = all(map(_has_features_outermost, inputs))
+        parts = [x.to(get_compute_dtype(x)).movedim(-1, 0).reshape(groups, x.shape[-1] // groups, -1) for x in inputs]
+        y: Tensor = _BlockProduct.apply(self.weight, dtype, feature_major, *parts)  # type: ignore[no-untyped-call]
+        y = y.transpose(0, 1) if self.interleave else y
+        if feature_major:
             return y.reshape(self.out_features, *leading_shape).movedim(0, -1)
-        rows = [x.reshape(-1, groups, size // groups).transpose(0, 1) for x, size in zip(inputs, sizes, strict=True)]
-        y = _sum_products(rows, blocks)  # [G, T, O / G]
-        y = y.permute(1, 2, 0) if self.interleave else y.transpose(0, 1)
-        return y.reshape(*leading_shape, self.out_features)
+        return y.permute(2, 0, 1).reshape(*leading_shape, self.out_features)
 
     def to_matrix(self) -> Tensor:
         """Return the dense matrix [O, I] for which `self(x)` equals `F.linear(x, matrix)`."""
@@ -110,12 +106,41 @@ class BlockSparseLinear(nn.Module):
         return f"in_features={self.in_features}, out_features={self.out_features}, num_groups={self.num_groups}"
 
 
-def _sum_products(left: Sequence[Tensor], right: Sequence[Tensor]) -> Tensor:
-    """Return the sum of the batched matrix products `left[k] @ right[k]`."""
-    y = torch.bmm(left[0], right[0])
-    for a, b in zip(left[1:], right[1:], strict=True):
-        y = torch.baddbmm(y, a, b)
-    return y
+class _BlockProduct(torch.autograd.Function):
+    """Multiplies `weight` [G, I / G, O / G] in `dtype` by the parts of an input [G, I / G, T], giving [G, O / G, T].
+
+    Autograd could derive the backward pass, but would transpose, concatenate and convert the weight's gradient in
+    separate copies. Here each part's gradient is converted straight into place.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, weight: Tensor, dtype: torch.dtype, feature_major: bool, *parts: Tensor) -> Tensor:
+        blocks = [block.to(dtype) for block in torch.split(weight, [x.shape[1] for x in parts], 1)]
+        ctx.save_for_backward(*blocks, *parts)
+        ctx.feature_major, ctx.weight_dtype = feature_major, weight.dtype
+        products = (_multiply(block.mT, x, feature_major) for block, x in zip(blocks, parts, strict=True))
+        return reduce(Tensor.add_, products)
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
+        saved = ctx.saved_tensors
+        blocks, parts = saved[: len(saved) // 2], saved[len(saved) // 2 :]
+        sizes, grad_weight = [x.shape[1] for x in parts], None
+        if ctx.needs_input_grad[0]:
+            grad_weight = grad.new_empty(len(grad), sum(sizes), grad.shape[1], dtype=ctx.weight_dtype)
+            for grad_block, x in zip(torch.split(grad_weight, sizes, 1), parts, strict=True):
+                grad_block.copy_(torch.bmm(x, grad.mT))
+        grad_parts = [
+            _multiply(block, grad, ctx.feature_major) if is_needed else None
+            for block, is_needed in zip(blocks, ctx.needs_input_grad[3:], strict=True)
+        ]
+        return grad_weight, None, None, *grad_parts
+
+
+def _multiply(matrices: Tensor, x: Tensor, feature_major: bool) -> Tensor:
+    """Return `matrices @ x`. In memory, the tokens (the last axis) are innermost only if `feature_major`."""
+    return torch.bmm(matrices, x) if feature_major else torch.bmm(x.mT, matrices.mT).mT
 
 
 class Shuffle(nn.Module):
