@@ -76,6 +76,7 @@ def in_virtual_time(rng: random.Random, watch: Callable[[NodeSession], None] | N
     with (
         mock.patch("spikemesh.transport.p2p.P2PTransport", transport),
         mock.patch("spikemesh.run.session.SystemClock", VirtualClock),
+        mock.patch("spikemesh.run.volunteer.plan_device", lambda training, _: training),
         mock.patch("spikemesh.run.volunteer.make_volunteer", volunteer),
         mock.patch.object(
             Ed25519PrivateKey, "generate", lambda: Ed25519PrivateKey.from_private_bytes(rng.randbytes(32))

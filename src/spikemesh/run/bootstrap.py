@@ -10,6 +10,7 @@ as a *blob*, a file that is identified by its hash.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -56,14 +57,14 @@ async def load_or_fetch_genesis(
     `accept` is called with the genesis before anything is saved, and can refuse the run by raising an exception.
     """
     if folder.has_genesis or contact is None:
-        await run_in_thread(accept, genesis := folder.read_genesis())
+        await asyncio.to_thread(accept, genesis := folder.read_genesis())
         return genesis
     run_id, peer = contact
     sources = [partial(bucket.fetch_genesis, run_id) for bucket in buckets]
     if peer.addresses or peer.relay_url:
         sources.append(partial(_fetch_genesis_from_peer, transport, peer, run_id))
     genesis = await _try_in_order(*sources)
-    await run_in_thread(accept, genesis)
+    await asyncio.to_thread(accept, genesis)
     folder.write_genesis(genesis)
     return genesis
 
