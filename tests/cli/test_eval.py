@@ -116,7 +116,8 @@ def test_output_and_skipped_files(run: Run, model: Path, tmp_path: Path) -> None
 def test_memory_does_not_grow_with_the_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for module, name in ((documents, "BLOCK_BYTES"), (extraction, "READ_BYTES"), (scoring, "SORTED_DOCUMENTS")):
         monkeypatch.setattr(module, name, 256)
-    engine, peaks = SimpleNamespace(new_session=lambda _: SimpleNamespace(step=lambda _: 0.0)), []
+    engine = SimpleNamespace(is_block_sparse=False, new_session=lambda _: SimpleNamespace(step=lambda _: 0.0))
+    peaks = []
     for size in (1000, 10_000):
         write_rows(tmp_path / "rows.jsonl", ["ab"] * size)
         (tmp_path / "long.txt").write_bytes(b"ab " * size)
