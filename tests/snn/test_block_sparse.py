@@ -57,7 +57,15 @@ def test_shuffle_is_golden_and_depends_on_seed_and_name() -> None:
     """Model files store no permutations, so any change to them would silently ruin every saved model."""
     assert Shuffle(8, seed=1, name="a").permutation.tolist() == [0, 6, 1, 3, 2, 4, 7, 5]
     assert len({(*Shuffle(64, seed=seed, name=name).permutation.tolist(),) for seed in (0, 1) for name in "ab"}) == 4
-    assert [*BlockSparseLinear(4, 4, 2).state_dict()] == ["weight"]
+
+
+@pytest.mark.parametrize("assign", [False, True])
+def test_state_dict_restores_a_layer_built_on_meta_with_another_seed(assign: bool) -> None:
+    source, x = torch.nn.Sequential(BlockSparseLinear(16, 8, 4, seed=1)), torch.randn(5, 16)
+    with torch.device("meta"):
+        target = torch.nn.Sequential(BlockSparseLinear(16, 8, 4, seed=2))
+    (target if assign else target.to_empty(device="cpu")).load_state_dict(source.state_dict(), assign=assign)
+    assert torch.equal(target(x), source(x))
 
 
 def test_autocast_keeps_float32_weights_and_gradients() -> None:
@@ -74,6 +82,8 @@ def test_wrong_sizes_are_rejected() -> None:
         BlockSparseLinear(10, 8, 4)
     with pytest.raises(ValueError, match=r"expected 8 input features .* got \[12\]"):
         BlockSparseLinear(8, 8, 4)(torch.zeros(2, 12))
+    with pytest.raises(ValueError, match=r"\[\.\.\., 8\], got \[2, 12\]"):
+        Shuffle(8)(torch.zeros(2, 12))
     with pytest.raises(ValueError, match="takes one input"):
         BlockSparseLinear(8, 8, 4)(torch.zeros(2, 4), torch.zeros(2, 4))
 

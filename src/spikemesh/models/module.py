@@ -143,8 +143,8 @@ class SpikingLM(nn.Module):
     `load_state_dict` accepts the state dict of any model with the same config, and the tensors of a float32 model file.
     It raises `RuntimeError` for weights that belong to other synapses, such as those of another `mask_seed`.
 
-    Under `torch.autocast`, the matrix products run in half precision while the potentials, the residual
-    stream and the logits stay in float32.
+    Under `torch.autocast`, the matrix products run in half precision while the potentials and the residual stream
+    stay in float32. Do not convert the model itself to half precision.
 
     Args:
         sparse: Store only the unmasked weights of masked layers. This is faster on a CPU if the compiled kernels are
@@ -296,7 +296,12 @@ class SpikingLM(nn.Module):
 
         Returns:
             The logits [B, L, 256] and the state after the last token.
+
+        Raises:
+            ValueError: `tokens` is empty or does not have two axes.
         """
+        if tokens.ndim != 2 or tokens.numel() == 0:
+            raise ValueError(f"expected non-empty tokens [batch, length], got the shape {[*tokens.shape]}")
         previous = self.initial_state(tokens.shape[0]) if state is None else state
         u, last_tokens = self.embed(tokens.T, previous.last_tokens)
         activations = _Activations({STREAM: u}, {}, replace(previous, last_tokens=last_tokens))

@@ -27,7 +27,8 @@ class BlockSparseLinear(nn.Module):
 
     The shuffle lets information cross between the groups of successive layers, as in ShuffleNet (Zhang et al. 2018) and
     Monarch matrices (Dao et al. 2022). The product is one `torch.bmm`, so the layer needs no sparse kernels, and works
-    on any device and under `torch.autocast`. The inputs need not be spikes.
+    on any device and under `torch.autocast`. The inputs need not be spikes. Second derivatives and the transforms of
+    `torch.func` are not supported.
 
     Example:
         >>> layer = BlockSparseLinear(64, 256, num_groups=16)
@@ -38,7 +39,7 @@ class BlockSparseLinear(nn.Module):
         in_features: The number of inputs, I.
         out_features: The number of outputs, O.
         num_groups: The number of blocks, G. It must divide both I and O.
-        seed: The seed of the permutation, which is the same on every machine and is not part of `state_dict()`. None
+        seed: The seed of the permutation, which is the same on every machine. `load_state_dict` restores it. None
             turns the shuffle off. Use None if several layers read one input that you pass through `Shuffle` yourself.
         interleave: Put output n in group n mod G. By default, each group is a run of consecutive outputs.
 
@@ -102,6 +103,17 @@ class BlockSparseLinear(nn.Module):
             matrix = matrix.view(self.num_groups, -1, self.in_features).transpose(0, 1).flatten(0, 1)
         return matrix if self.shuffle is None else matrix[:, self.shuffle.inverse]
 
+    def _save_to_state_dict(self, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
+        super()._save_to_state_dict(destination, prefix, keep_vars)  # type: ignore[no-untyped-call]
+        if self.shuffle is not None:
+            destination[f"{prefix}seed"] = torch.tensor(self.shuffle.seed, device="cpu")
+
+    def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any) -> None:
+        """Load the seed too, because weights are meaningless under another permutation."""
+        if self.shuffle is not None and (seed := state_dict.pop(f"{prefix}seed", None)) is not None:
+            self.shuffle = Shuffle(self.in_features, seed=int(seed))
+        super()._load_from_state_dict(state_dict, prefix, *args)
+
     def extra_repr(self) -> str:
         return f"in_features={self.in_features}, out_features={self.out_features}, num_groups={self.num_groups}"
 
@@ -154,19 +166,25 @@ class Shuffle(nn.Module):
         name: Shuffles with different names have independent permutations.
     """
 
-    permutation: Tensor
-    inverse: Tensor
-
     def __init__(self, size: int, *, seed: int = 0, name: str = "") -> None:
         super().__init__()
-        permutation = sample_permutation(size, seed=seed, name=name)
-        self.register_buffer("permutation", torch.tensor(permutation), persistent=False)
-        self.register_buffer("inverse", torch.tensor(permutation.argsort()), persistent=False)
+        self.size, self.seed = size, seed
+        # These are not buffers, because `to_empty` would erase buffers that no state dict restores.
+        self.permutation = torch.from_numpy(sample_permutation(size, seed=seed, name=name))
+        self.inverse = self.permutation.argsort()
+        self._indices_by_device: dict[torch.device, tuple[Tensor, Tensor]] = {}
 
     def forward(self, x: Tensor) -> Tensor:
-        """Shuffle `x` [..., size], keeping its memory format."""
-        y: Tensor = _Permute.apply(x.to(get_compute_dtype(x)), self.permutation, self.inverse)  # type: ignore[no-untyped-call]
+        """Shuffle `x` [..., size], keeping its memory format. Raise `ValueError` if its last axis has another size."""
+        if x.shape[-1:] != (self.size,):
+            raise ValueError(f"expected a tensor [..., {self.size}], got {[*x.shape]}")
+        if x.device not in self._indices_by_device:
+            self._indices_by_device[x.device] = self.permutation.to(x.device), self.inverse.to(x.device)
+        y: Tensor = _Permute.apply(x.to(get_compute_dtype(x)), *self._indices_by_device[x.device])  # type: ignore[no-untyped-call]
         return y
+
+    def extra_repr(self) -> str:
+        return f"{self.size}, seed={self.seed}"
 
 
 class _Permute(torch.autograd.Function):

@@ -49,7 +49,8 @@ def init(
             "--from",
             help="Start from a trained model: another run's folder or a model file. The new run keeps the model's "
             "architecture. If you give a run's folder, the new run also keeps that run's training hyperparameters, "
-            "unless you pass --preset.",
+            "unless you pass --preset. A model file has none, so pass the --preset that it was trained with. "
+            "Otherwise those of the default preset apply.",
         ),
     ] = None,
     preset: Annotated[str | None, typer.Option(help=f"{PRESET_HELP} Default: {DEFAULT_PRESET}.")] = None,
@@ -64,7 +65,12 @@ def init(
         typer.Option("--show", metavar="PRESET", help="Print all values of a preset as TOML and exit."),
     ] = None,
     seed: Annotated[
-        int, typer.Option(min=0, max=MAX_SEED, help="Seed for the initial weights and the sparse connectivity.")
+        int,
+        typer.Option(
+            min=0,
+            max=MAX_SEED,
+            help="Seed for the initial weights. To change the sparse connectivity, use --set model.mask_seed=N.",
+        ),
     ] = 0,
     rounds: Annotated[
         int | None,
