@@ -10,16 +10,17 @@ it ends.
 
 from __future__ import annotations
 
-import math
 import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import msgspec
 import pytest
 
+import spikemesh
 from spikemesh.demo.processes import LocalSwarm
 from spikemesh.node.backends.gossip import GossipConfig
 from spikemesh.run.create import create_run
@@ -121,12 +122,14 @@ def scenario(lab: Lab, tmp_path: Path) -> Iterator[Scenario]:
 
 @pytest.mark.long
 def test_five_volunteers_converge_through_network_faults(
-    scenario: Scenario, capsys: pytest.CaptureFixture[str]
+    scenario: Scenario, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     start_all(scenario.crew)
     wait_for(lambda: all(count >= 1 for count in scenario.count_published()), scenario.crew)
     scenario.train_and_converge("NAT on both sides")
-    losses = [member.statistics().volunteer.loss_nats for member in scenario.crew]  # type: ignore[union-attr]
+    # A volunteer's running loss covers too few bytes to show progress reliably, so score a whole file.
+    evaluate = partial(spikemesh.evaluate, scenario.crew[0].folder.path, tmp_path / "text" / "ast.py")
+    loss_before = evaluate().bits_per_byte
 
     scenario.lab.set_faults(loss=0.3)
     scenario.train_and_converge("30 % loss")
@@ -154,14 +157,10 @@ def test_five_volunteers_converge_through_network_faults(
         print(f"\nseconds to equal digests of five volunteers; a gossip period is {PERIOD_S:g} s")  # noqa: T201
         for label, took_s in scenario.took_s:
             print(f"  {took_s:5.2f}  {label}")  # noqa: T201
-    ended = [member.statistics() for member in scenario.crew]
-    for statistics, loss in zip(ended, losses, strict=True):
-        assert (
-            statistics is not None and statistics.volunteer is not None and statistics.volunteer.loss_nats is not None
-        )
-        assert statistics.num_diverged == statistics.num_rejected == 0
+    for statistics in (member.statistics() for member in scenario.crew):
+        assert statistics is not None and statistics.num_diverged == statistics.num_rejected == 0
         assert statistics.num_starts == 1  # No node had to be restarted.
-        assert statistics.volunteer.loss_nats < min(loss, math.log(256))  # Training made progress.
+    assert evaluate().bits_per_byte < loss_before  # Training made progress.
 
 
 class SilentPeer:
