@@ -104,7 +104,7 @@ class BlockSparseLinear(nn.Module):
         return matrix if self.shuffle is None else matrix[:, self.shuffle.inverse]
 
     def _save_to_state_dict(self, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
-        super()._save_to_state_dict(destination, prefix, keep_vars)  # type: ignore[no-untyped-call]
+        super()._save_to_state_dict(destination, prefix, keep_vars)
         if self.shuffle is not None:
             destination[f"{prefix}seed"] = torch.tensor(self.shuffle.seed, device="cpu")
 
