@@ -1,4 +1,4 @@
-"""Check that the disk or the memory has room, before an operation that would fail late or get the process killed."""
+"""Check free disk space and memory before an operation that would otherwise fail late or be killed."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ SPARE_BYTES = 16 << 20
 
 
 def check_space(folder: Path, needed_bytes: int) -> None:
-    """Raise `StoreFull` unless the disk that holds `folder` has room for `needed_bytes` plus a safety margin."""
+    """Raise `StoreFull` unless the disk that holds `folder` has `needed_bytes` free, plus a safety margin."""
     free = shutil.disk_usage(folder).free
     spare = min(SPARE_BYTES, needed_bytes)
     if free < needed_bytes + spare:
