@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
+import shutil
 import signal
+import tempfile
 import threading
 
 from hypothesis import HealthCheck, settings
@@ -23,6 +26,10 @@ settings.load_profile("spikemesh")
 # A shell starts background jobs with SIGINT ignored, and every process that a test starts would inherit that.
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN and threading.current_thread() is threading.main_thread():
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# Every run that a test creates has an admin key, which must not end up in the developer's home folder.
+os.environ["SPIKEMESH_ADMIN_KEYS"] = tempfile.mkdtemp(prefix="spikemesh-admin-keys-")
+atexit.register(shutil.rmtree, os.environ["SPIKEMESH_ADMIN_KEYS"], ignore_errors=True)
 
 # The pytest-xdist workers already use all cores. This must be set before torch is imported, also in subprocesses.
 if "PYTEST_XDIST_WORKER" in os.environ:

@@ -10,7 +10,9 @@ weight update that a node has published. A *blob* is a file identified by its ha
     ├── InvalidData            untrusted bytes failed validation
     │   └── UnsupportedFormat  the data was written by another version of spikemesh
     ├── Divergence             repeating a checkpoint merge produced a different file
-    ├── AccumulatorFull        the run has reached its maximum number of contributions
+    ├── ModerationError        an admin's command cannot be carried out
+    ├── DuplicateKey           another node signs with this node's key
+    ├── UpdateWithheld         a volunteer's own update failed the self-check
     ├── InvariantViolation     a simulated network of nodes behaved incorrectly
     ├── MissingPackage         an optional dependency is not installed (also an ImportError)
     ├── UnsupportedPlatform    the operating system is not supported (also an ImportError)
@@ -25,8 +27,7 @@ weight update that a node has published. A *blob* is a file identified by its ha
     │   └── BlobMissing        this node does not have the blob
     └── TransportError         communication with a peer failed
         └── PeerUnreachable    the peer is unavailable for now
-            ├── PeerRefused    the peer declined the request
-            └── BlobPruned     the peer no longer has the blob
+            └── PeerRefused    the peer declined the request
 """
 
 from __future__ import annotations
@@ -52,8 +53,16 @@ class Divergence(SpikemeshError):
     """A merged file differs from the result of merging its inputs again."""
 
 
-class AccumulatorFull(SpikemeshError):
-    """The integer sum of all weight updates (the accumulator) could overflow if another contribution were added."""
+class ModerationError(SpikemeshError):
+    """An invite, ban, retraction or rollback cannot be carried out. Nothing was changed."""
+
+
+class DuplicateKey(SpikemeshError):
+    """Another node publishes updates with this node's key, because this node's folder was copied."""
+
+
+class UpdateWithheld(SpikemeshError):
+    """A round's update is not finite, far out of scale or clearly harmful, and must not be published."""
 
 
 class InvariantViolation(SpikemeshError):
@@ -132,13 +141,6 @@ class PeerRefused(PeerUnreachable):
     def __init__(self, message: str, reason: str) -> None:
         super().__init__(message)
         self.reason = reason
-
-
-class BlobPruned(PeerUnreachable):
-    """The peer has deleted the requested weight update, because it is old and the peer needs the space.
-
-    To catch up, the caller must download the sum of all updates from a peer, instead of the individual updates.
-    """
 
 
 def check_is_list(value: object, what: str) -> None:

@@ -12,22 +12,17 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from blake3 import blake3
 
-from spikemesh.codec import TOP_K, QuantizedDelta, encode_delta, select_top_k
-from spikemesh.crdt import Record
-from spikemesh.node import RETENTION_BYTES, Ledger, Node, Signer
+from spikemesh.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, select_top_k
+from spikemesh.crdt import Genesis
+from spikemesh.node import BUDGET_BYTES, Identity, Ledger, Node
 from spikemesh.node.clock import run_inline
 from spikemesh.node.storage import NodeStorage
 from spikemesh.sim import VirtualClock, run_in_virtual_time
 from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, make_identity
+from spikemesh.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, THETA0, make_identity
 from spikemesh.store import Store
 from tests.transport.memory import Link, MemoryNetwork, MemoryTransport
-
-
-async def publish(node: Node, record: Record, delta: bytes | None = None) -> None:
-    await node.publish(record, {} if delta is None else {blake3(delta).digest(): delta})
 
 
 def get_digests(node: Node) -> tuple[bytes, bytes]:
@@ -38,14 +33,15 @@ def get_digests(node: Node) -> tuple[bytes, bytes]:
 class Cluster:
     """Starts nodes, and stops them all on exit. If `folder` is None, their stores are in memory."""
 
-    def __init__(self, folder: Path | None, link: Link | None = None, seed: int = 0) -> None:
-        self.folder = folder
+    def __init__(
+        self, folder: Path | None, link: Link | None = None, seed: int = 0, genesis: Genesis = GENESIS
+    ) -> None:
+        self.folder, self.genesis, self.run_id = folder, genesis, compute_run_id(genesis)
         self.clock = VirtualClock()
         rng = random.Random(seed)
         self.network = MemoryNetwork(rng=rng) if link is None else MemoryNetwork(link=link, rng=rng)
         self.running: dict[int, asyncio.Task[None]] = {}
         """The `Node.run` task of each node. It must end only when the node is stopped."""
-        self.signers: dict[int, Signer] = {}
         self._open: dict[int, AsyncExitStack] = {}
         self._disks: dict[str, MemoryStore] = {}
 
@@ -62,27 +58,30 @@ class Cluster:
         *contacts: Node,
         folder: str | None = None,
         prepare: Callable[[Node], None] = lambda node: None,
-        retention_bytes: int = RETENTION_BYTES,
+        budget_bytes: int = BUDGET_BYTES,
+        invite: Identity | None = INVITE,
+        has_admin_key: bool | None = None,
+        **options: Any,
     ) -> Node:
-        """Start or restart node `number`, and bootstrap it from `contacts`. `prepare` can modify it first."""
+        """Start or restart node `number`, and bootstrap it from `contacts`. `prepare` can modify it first.
+
+        By default, only node 0 has the admin key. `options` are passed to `Node`.
+        """
         stack = AsyncExitStack()
         store = self._store(folder or f"node-{number}", stack)
-        signer = None
-        if self.folder is not None:
-            path = self.folder / (folder or f"node-{number}")
-            signer = Signer.open(path, make_identity(number)) or Signer.create(path, make_identity(number))
-            self.signers[number] = signer
         transport = MemoryTransport(
             self.network, id=make_identity(number).id, addresses=(f"127.0.0.1:{1000 + number}",)
         )
         node = Node(
             identity=make_identity(number),
-            ledger=Ledger.open(store, GENESIS, RUN_ID, THETA0, retention_bytes, signer.last_record if signer else b""),
+            ledger=Ledger(store, self.genesis, self.run_id, THETA0, budget_bytes),
             transport=transport,
             clock=self.clock,
             rng=random.Random(number),
             offload=run_inline,
-            signer=signer,
+            invite=invite,
+            admin_key=ADMIN_KEY if (number == 0 if has_admin_key is None else has_admin_key) else None,
+            **options,
         )
         prepare(node)
         # Look up the handler on each request, because tests replace it.
@@ -126,6 +125,7 @@ class FakeUpdate:
     delta: bytes
     weight: int
     num_tokens: int = 8
+    loss_change: float | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -143,7 +143,7 @@ class NumpyTrainer:
         self.base = THETA0.copy()
         self.live = THETA0.copy()
         self.step = 0
-        self.round_steps = 0
+        self.round_steps = self.num_resets = 0
         self.rebased_on: list[npt.NDArray[np.float32]] = []
         self.updates: list[tuple[int, float]] = []
         self.start_progress: list[float] = []
@@ -155,6 +155,10 @@ class NumpyTrainer:
     def rebase(self, theta: npt.NDArray[np.float32]) -> None:
         self.live, self.base = theta + (self.live - self.base), theta.copy()
         self.rebased_on.append(theta)
+
+    def reset(self, theta: npt.NDArray[np.float32]) -> None:
+        self.live, self.base, self.round_steps = theta.copy(), theta.copy(), 0
+        self.num_resets += 1
 
     def train(self, num_steps: int, progress: float, poll: Any, on_step: Any) -> None:
         self.start_progress.append(progress)

@@ -65,7 +65,6 @@ def in_virtual_time(rng: random.Random, watch: Callable[[NodeSession], None] | N
             watch(session)
         return Volunteer(
             node=session.node,
-            signer=session.signer,
             trainer=NumpyTrainer(rng.getrandbits(32)),  # A new seed makes a round that is signed again differ.
             plan=TrainingPlan(num_rounds=NUM_ROUNDS, inner_steps=1),
             folder=session.folder.path,

@@ -26,6 +26,7 @@ from spikemesh.errors import first_expected_error
 
 SECTIONS = {
     "Train together": ("demo", "init", "join", "ticket"),
+    "Moderate a run": ("invite", "members", "log", "ban", "retract", "rollback", "sync"),
     "Manage a node": ("status", "pause", "resume", "config", "identity", "service"),
     "Use a model": ("generate", "eval", "watch", "export"),
     "Merge checkpoints": ("merge", "unmerge", "verify", "inspect"),

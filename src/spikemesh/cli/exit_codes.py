@@ -7,6 +7,7 @@ from spikemesh.errors import (
     DataError,
     Divergence,
     InvalidData,
+    ModerationError,
     SpikemeshError,
     StoreCorrupt,
     StoreError,
@@ -26,6 +27,7 @@ EXIT_CODES: tuple[tuple[int, type[BaseException], str], ...] = (
     (9, Divergence, "`verify` found that a merged checkpoint does not match its inputs"),
     (10, InvalidData, "a file or a peer's data is invalid"),
     (11, CheckpointError, "checkpoints are incompatible or missing"),
+    (12, ModerationError, "an admin's command cannot be carried out; nothing was changed"),
     (1, SpikemeshError, "other error"),
     (2, ValueError, "invalid arguments"),
 )

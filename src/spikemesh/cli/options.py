@@ -53,6 +53,12 @@ MODEL_ARGUMENT: Any = typer.Argument(
     metavar="MODEL", help="A spikemesh model file, or a node's folder to use that node's current model."
 )
 JSON_OPTION = typer.Option("--json", help="Print the result as JSON.")
+YES_OPTION = typer.Option("--yes", "-y", help="Do not ask for confirmation.")
+PREVIEW_OPTION = typer.Option("--dry-run", help="Show what would happen, and change nothing.")
+EVAL_DATA_HELP = (
+    "Private text on which the admin's node validates guests' updates, and on which `log --measure`, `retract` and "
+    "`rollback` measure the loss. Default: the held-out part of the dataset."
+)
 PROMPT_OPTION = typer.Option(help='Text for the model to continue. Default: "def ".', show_default=False)
 TEMPERATURE_HELP = "Sampling temperature. 0 always picks the most likely byte."
 TEMPERATURE_OPTION = typer.Option(min=0.0, help=TEMPERATURE_HELP)

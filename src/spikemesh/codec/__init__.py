@@ -1,31 +1,29 @@
 """Binary encodings of the data that nodes exchange and store, and the 4-bit quantizer.
 
-The package encodes weight updates (deltas), the signed records that publish those updates, network messages, tensor
-files, and tickets (the strings that invite a node to a run).
+The package encodes weight updates (deltas), the signed records that publish those updates, the admin's manifests,
+network messages, tensor files, and tickets (the strings that invite a node to a run).
 
 Input is untrusted. Each format has one decoder, which validates everything before it returns a value. The formats are
 specified in docs/design/wire-format.md.
 """
 
-from spikemesh.codec.attestation import sign_attestation, verify_attestation
 from spikemesh.codec.delta import PackedDelta, QuantizedDelta, decode_delta, encode_delta, max_delta_bytes, read_delta
+from spikemesh.codec.manifests import decode_manifest, decode_page, decode_stored_head, sign_manifest
 from spikemesh.codec.messages import (
     MAX_PART_BYTES,
     PART_BYTES,
-    Attestations,
     BlobPart,
     GenesisReply,
-    GetAttestations,
     GetBlob,
     GetGenesis,
     GetPartHashes,
-    GetSnapshot,
     Hello,
     Message,
     PartHashes,
     PeerInfo,
     Refusal,
-    Snapshot,
+    Submission,
+    Verdict,
     Welcome,
     decode_message,
     encode_message,
@@ -38,8 +36,9 @@ from spikemesh.codec.records import (
     decode_record,
     decode_stored_record,
     encode_genesis,
+    is_valid_proof,
+    sign_proof,
     sign_record,
-    truncate_context,
 )
 from spikemesh.codec.tensors import (
     LazyTensor,
@@ -62,15 +61,12 @@ __all__ = [
     "PART_BYTES",
     "TOP_K",
     "WEIGHT_ONE",
-    "Attestations",
     "BlobPart",
     "Codebook",
     "GenesisReply",
-    "GetAttestations",
     "GetBlob",
     "GetGenesis",
     "GetPartHashes",
-    "GetSnapshot",
     "Hello",
     "LazyTensor",
     "Message",
@@ -79,16 +75,20 @@ __all__ = [
     "PeerInfo",
     "QuantizedDelta",
     "Refusal",
-    "Snapshot",
+    "Submission",
     "TensorFileLayout",
     "Tensors",
     "Ticket",
+    "Verdict",
     "Welcome",
     "compute_run_id",
     "decode_delta",
     "decode_genesis",
+    "decode_manifest",
     "decode_message",
+    "decode_page",
     "decode_record",
+    "decode_stored_head",
     "decode_stored_record",
     "decode_ticket",
     "dequantize",
@@ -97,6 +97,7 @@ __all__ = [
     "encode_message",
     "encode_ticket",
     "is_portable_url",
+    "is_valid_proof",
     "iter_tensor_file_parts",
     "max_delta_bytes",
     "quantize",
@@ -105,10 +106,9 @@ __all__ = [
     "read_tensor_file",
     "read_tensors",
     "select_top_k",
-    "sign_attestation",
+    "sign_manifest",
+    "sign_proof",
     "sign_record",
-    "truncate_context",
-    "verify_attestation",
     "view_weights",
     "write_tensors",
 ]

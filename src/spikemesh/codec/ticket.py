@@ -3,12 +3,15 @@
 A ticket can be pasted, emailed or read aloud. It has this structure:
 
     ticket  = "spikemesh3" + base32(checksum + payload), in lowercase and without padding
-    payload = MessagePack [run id, peer id, addresses, relay URL, bucket URLs]
+    payload = MessagePack [run id, peers, bucket URLs, private key of an invite or nil]
+    peer    = [peer id, addresses, relay URL]
 
-The peer id, addresses and relay URL describe how to reach one node of the run. A *relay* is a server that forwards
-traffic when a direct connection fails. A *bucket* is shared cloud storage through which nodes can also exchange
-updates. The checksum is the first 4 bytes of a BLAKE3 hash. Later versions may append elements to the payload. This
-version ignores such extra elements.
+Each peer is a node of the run that a newcomer can contact. A *relay* is a server that forwards traffic when a direct
+connection fails. A *bucket* is shared cloud storage through which nodes can also exchange updates. A ticket with an
+invite is a secret, because it makes its holder a member.
+
+The checksum is the first 4 bytes of a BLAKE3 hash. Later versions may append elements to the payload. This version
+ignores such extra elements.
 """
 
 from __future__ import annotations
@@ -16,7 +19,9 @@ from __future__ import annotations
 import base64
 import binascii
 import re
-from typing import Annotated, NamedTuple, Protocol
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Annotated, Protocol
 
 import msgspec
 from blake3 import blake3
@@ -28,7 +33,7 @@ from spikemesh.errors import InvalidData, TicketError
 
 PREFIX = "spikemesh3"
 CHECKSUM_BYTES = 4
-MAX_TICKET_CHARS = 4096
+MAX_TICKET_CHARS = 8192
 MAX_BUCKETS = 4
 MAX_BUCKET_CHARS = 256
 
@@ -43,20 +48,27 @@ allow the same attack, so they are excluded too.
 _BUCKET_URL = re.compile(r"([a-z0-9]+)://[A-Za-z0-9._~/-]+")
 
 
+MAX_TICKET_PEERS = 3
+
+
 class _Payload(msgspec.Struct, frozen=True, array_like=True):
     run_id: Hash
-    id: Id
-    addresses: Annotated[tuple[Address, ...], Meta(max_length=MAX_ADDRESSES)]
-    relay_url: Relay | None
+    peers: Annotated[
+        tuple[tuple[Id, Annotated[tuple[Address, ...], Meta(max_length=MAX_ADDRESSES)], Relay | None], ...],
+        Meta(min_length=1, max_length=MAX_TICKET_PEERS),
+    ]
     buckets: Annotated[tuple[Annotated[str, Meta(max_length=MAX_BUCKET_CHARS)], ...], Meta(max_length=MAX_BUCKETS)]
+    invite: Id | None
 
 
-class Ticket(NamedTuple):
-    """A decoded ticket: the run id, a first peer to contact, and the URLs of the run's buckets."""
+@dataclass(frozen=True)
+class Ticket:
+    """A decoded ticket: the run id, the peers to contact, the run's buckets, and an invite's private key."""
 
     run_id: bytes
-    peer: PeerInfo
+    peers: tuple[PeerInfo, ...]
     buckets: tuple[str, ...] = ()
+    invite: bytes | None = field(default=None, repr=False)
 
 
 class Contact(Protocol):
@@ -79,13 +91,16 @@ def is_portable_url(url: str) -> bool:
     return match is not None and match[1] in BUCKET_SCHEMES and ".." not in url and len(url) <= MAX_BUCKET_CHARS
 
 
-def encode_ticket(run_id: bytes, peer: Contact, buckets: tuple[str, ...] = ()) -> str:
-    """Create a ticket for a run, with `peer` as the first node to contact.
+def encode_ticket(
+    run_id: bytes, peers: Sequence[Contact], buckets: tuple[str, ...] = (), invite: bytes | None = None
+) -> str:
+    """Create a ticket for a run, with up to `MAX_TICKET_PEERS` nodes to contact and an invite's private key.
 
     Raises:
         ValueError: If the run id, an address or a bucket URL is invalid.
     """
-    payload = encode(_Payload(run_id, peer.id, peer.addresses, peer.relay_url, buckets))
+    contacts = tuple((peer.id, peer.addresses, peer.relay_url) for peer in peers)
+    payload = encode(_Payload(run_id, contacts, buckets, invite))
     text = PREFIX + base64.b32encode(_compute_checksum(payload) + payload).decode().rstrip("=").lower()
     try:
         decode_ticket(text)
@@ -104,7 +119,7 @@ def decode_ticket(text: str) -> Ticket:
     if not compact.startswith(PREFIX) or len(text) > MAX_TICKET_CHARS:
         raise TicketError(
             f"{text[:40]!r} is not a ticket. A ticket is one long word that starts with {PREFIX}. "
-            "A running node prints its ticket."
+            "`spikemesh ticket FOLDER` prints one."
         )
     data = _decode_base32(compact.removeprefix(PREFIX))
     checksum, payload = data[:CHECKSUM_BYTES], data[CHECKSUM_BYTES:]
@@ -114,11 +129,12 @@ def decode_ticket(text: str) -> Ticket:
         ticket = parse(_PAYLOAD_DECODER, payload, "ticket")
         if not all(map(is_portable_url, ticket.buckets)):
             raise InvalidData(f"expected plain bucket URLs ({', '.join(BUCKET_SCHEMES)}), got {ticket.buckets}")
-        peer = PeerInfo(id=ticket.id, addresses=ticket.addresses, relay_url=ticket.relay_url)
-        check_peer(peer)
+        peers = tuple(PeerInfo(id=key, addresses=addresses, relay_url=relay) for key, addresses, relay in ticket.peers)
+        for peer in peers:
+            check_peer(peer)
     except InvalidData as error:
         raise TicketError(f"the ticket is intact, but from an incompatible version of spikemesh: {error}") from error
-    return Ticket(ticket.run_id, peer, ticket.buckets)
+    return Ticket(ticket.run_id, peers, ticket.buckets, ticket.invite)
 
 
 def _decode_base32(text: str) -> bytes:

@@ -1,43 +1,50 @@
 """The conflict-free replicated data type (CRDT) that merges the updates of all nodes.
 
-Each node publishes its weight updates (*deltas*) through small signed *records*. A record either adds a delta to the
-model (a contribution) or removes earlier contributions (a retraction).
+A member publishes each weight update (a *delta*) through a small signed *record*. The run's admin signs *manifests*,
+which state who is a member and which updates were removed. docs/design/membership.md specifies the rules.
 
-A `Replica` is one node's copy of the shared state. It consists of a `RecordSet`, which holds the records, and an
-`Accumulator`, which is the exact integer sum of the deltas. Nodes that hold the same records have bit-identical
-accumulators, regardless of the order in which the records arrived. With the `sync` module, two nodes send each other
-the records that the other lacks.
+A `Replica` is one node's copy of the shared state. It consists of a `RecordSet`, which holds the records and the newest
+manifest, and an `Accumulator`, which is the exact integer sum of the deltas. Nodes with equal record sets have
+bit-identical accumulators, regardless of the order of arrival. With the `sync` module, two nodes send each other what
+the other lacks.
 
 This package is pure: it uses no files, sockets, clocks or randomness.
 """
 
-from spikemesh.crdt.accumulator import FIXED_POINT_BITS, MAX_CONTRIBUTIONS, Accumulator, Addend, Chunk, Delta
-from spikemesh.crdt.context import CausalContext
-from spikemesh.crdt.orset import RecordSet
-from spikemesh.crdt.records import WEIGHT_ONE, ContextEntry, Contribution, Genesis, Record, Retraction
-from spikemesh.crdt.replica import Replica
-from spikemesh.crdt.sync import Branch, LogSummary, SyncMessage, SyncState, generate_sync_message, receive_sync_message
+from spikemesh.crdt.accumulator import FIXED_POINT_BITS, Accumulator, Addend, Chunk, Delta, RunningSum
+from spikemesh.crdt.manifest import DEFAULT_INVITE, Head, Invite, Manifest, Page, Rank, Removal, SignedManifest
+from spikemesh.crdt.record_set import RecordSet
+from spikemesh.crdt.records import WEIGHT_ONE, Contribution, Genesis, Guest, Proof, Record
+from spikemesh.crdt.replica import Replica, Term, find_terms
+from spikemesh.crdt.sync import SyncMessage, make_push, respond, start_comparison
 
 __all__ = [
+    "DEFAULT_INVITE",
     "FIXED_POINT_BITS",
-    "MAX_CONTRIBUTIONS",
     "WEIGHT_ONE",
     "Accumulator",
     "Addend",
-    "Branch",
-    "CausalContext",
     "Chunk",
-    "ContextEntry",
     "Contribution",
     "Delta",
     "Genesis",
-    "LogSummary",
+    "Guest",
+    "Head",
+    "Invite",
+    "Manifest",
+    "Page",
+    "Proof",
+    "Rank",
     "Record",
     "RecordSet",
+    "Removal",
     "Replica",
-    "Retraction",
+    "RunningSum",
+    "SignedManifest",
     "SyncMessage",
-    "SyncState",
-    "generate_sync_message",
-    "receive_sync_message",
+    "Term",
+    "find_terms",
+    "make_push",
+    "respond",
+    "start_comparison",
 ]

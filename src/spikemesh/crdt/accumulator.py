@@ -5,8 +5,9 @@ a block of `CHUNK_COORDINATES` consecutive coordinates. A *delta* is a sparse up
 fixed-point numbers, which are integers that count multiples of a small step. A *contribution* is a published delta plus
 an integer multiplier called `weight`. At each coordinate of the delta, `weight * value` is added to the accumulator.
 
-The sum cannot overflow, so the order of the additions does not matter. The multiplier is at most 2**12 (which stands
-for 1.0), and a value's magnitude is below 2**27. The sum of up to 2**20 contributions therefore stays below 2**59.
+Integer addition is associative and commutative even if it wraps around, so the order of the additions never matters. It
+does not wrap in practice: the multiplier is at most 2**12 (which stands for 1.0), and a value's magnitude is below
+2**27, so it would take 2**24 extreme contributions.
 
 See Hallberg and Adcroft 2014 (order-invariant fixed-point sums) and Sapio et al. 2019 (SwitchML, integer gradients).
 """
@@ -15,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Protocol
 
 import numpy as np
@@ -27,9 +28,6 @@ from spikemesh.crdt.records import WEIGHT_ONE
 
 FIXED_POINT_BITS = 27
 """The magnitude of a fixed-point value in a delta is below `2**FIXED_POINT_BITS`."""
-
-MAX_CONTRIBUTIONS = 1 << 20
-"""The accumulator is guaranteed not to overflow while it holds at most this many contributions."""
 
 
 ChunkValues = npt.NDArray[np.int64]
@@ -117,6 +115,19 @@ class Chunk:
         return self.data.tobytes()
 
 
+@cache
+def hash_zero_chunk(num_coordinates: int) -> bytes:
+    """Return the digest of a chunk of zeros."""
+    return blake3(bytes(8 * num_coordinates)).digest()
+
+
+def _check_term(addend: Addend, weight: int, num_coordinates: int) -> None:
+    if addend.num_coordinates != num_coordinates:
+        raise ValueError(f"a delta has {addend.num_coordinates} coordinates, but the accumulator has {num_coordinates}")
+    if not 0 < abs(weight) <= WEIGHT_ONE:
+        raise ValueError(f"the magnitude of a weight must be in 1..{WEIGHT_ONE}, got {weight}")
+
+
 def _freeze_chunk(values: ChunkValues) -> Chunk:
     values.flags.writeable = False
     return Chunk(values)
@@ -162,12 +173,7 @@ class Accumulator:
         """
         new_values: dict[int, ChunkValues] = {}
         for addend, weight in terms:
-            if addend.num_coordinates != self.num_coordinates:
-                raise ValueError(
-                    f"a delta has {addend.num_coordinates} coordinates, but the accumulator has {self.num_coordinates}"
-                )
-            if not 0 < abs(weight) <= WEIGHT_ONE:
-                raise ValueError(f"the magnitude of a weight must be in 1..{WEIGHT_ONE}, got {weight}")
+            _check_term(addend, weight, self.num_coordinates)
             chunk_indices = addend.touched_chunks()
             before = [new_values.get(index, self.chunks[index].values) for index in chunk_indices]
             for index in chunk_indices:
@@ -214,3 +220,30 @@ class Accumulator:
 
     def __hash__(self) -> int:
         return hash(self.digest)
+
+
+class RunningSum:
+    """An accumulator under construction. It adds in place, and so needs half the memory of `Accumulator.accumulate`.
+
+    Args:
+        num_coordinates: Length of the parameter vector.
+        chunks: The initial content of each chunk, as `Chunk.to_bytes` returns it. None stands for zeros.
+    """
+
+    def __init__(self, num_coordinates: int, chunks: Iterable[bytes | None]) -> None:
+        self._num_coordinates = num_coordinates
+        self._values = [
+            np.zeros(size, np.int64) if data is None else np.frombuffer(data, "<i8", size).astype(np.int64)
+            for size, data in zip(compute_chunk_sizes(num_coordinates).tolist(), chunks, strict=True)
+        ]
+
+    def add(self, addend: Addend, weight: int) -> None:
+        """Add `weight * addend`. See `Accumulator.accumulate`."""
+        _check_term(addend, weight, self._num_coordinates)
+        touched = [self._values[index] for index in addend.touched_chunks()]
+        addend.add_to(weight, touched, touched)
+
+    def finish(self) -> Accumulator:
+        """Return the sum. Nothing can be added afterward."""
+        values, self._values = self._values, []
+        return Accumulator(self._num_coordinates, tuple(map(_freeze_chunk, values)))

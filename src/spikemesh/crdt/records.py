@@ -1,17 +1,13 @@
 """The immutable data of a training run: its description (the *genesis*) and the signed records that nodes publish.
 
-A record is either a *contribution*, which adds a weight update (a *delta*) to the model, or a *retraction*, which
-removes earlier contributions. The exact integer sum of the deltas is the *accumulator*.
-
-The *author* of a record is the Ed25519 public key that signed it. Each author numbers its records consecutively with a
-sequence number, `seq`. A *causal context* lists the sequence numbers that a node has seen from each author.
+A *record* is a signed *contribution*, which adds a weight update (a *delta*) to the model. Its *author* is the Ed25519
+public key that signed it. The exact integer sum of the deltas is the *accumulator*.
 
 This module defines only the types. `spikemesh.codec` encodes, signs and validates them.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from dataclasses import dataclass
 
 import msgspec
@@ -21,13 +17,13 @@ from spikemesh.coordinates import TensorSpec
 WEIGHT_ONE = 4096
 """The value of `Contribution.weight` that multiplies a delta by 1.0. No larger value is allowed."""
 
-MAX_SEQ = 1 << 20
-"""The largest sequence number. Each author starts at 1."""
+MAX_COUNTER = 1 << 48
+"""The largest sequence number, clock, epoch, revision or Unix time."""
 
 Scalar = bool | int | float | str
 
 
-FORMAT = 3
+FORMAT = 4
 """The format version of records, deltas, accumulators and the genesis. It never changes during a run."""
 
 
@@ -39,13 +35,16 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     Attributes:
         format: The run's format version.
         name: A human-readable name.
-        founder: Public key of the run's creator.
+        admin: Public key that signs the run's manifests, which state who may contribute.
+        founder: Public key of the run's first node.
+        default_invite: Public key of the run's first invite.
+        guest_slots: In a public run, the number of volunteers that all guests together count as. 0 in a private run.
         family: Name of the model family.
         model: The model configuration.
         train: The configuration of local training.
         outer: The configuration of the outer optimizer.
-        rules: Reserved for additional validation rules that every node must enforce, such as a limit on who may
-            contribute. If a node does not know one of these rules, it refuses to join the run.
+        rules: Reserved for additional validation rules that every node must enforce. If a node does not know one of
+            these rules, it refuses to join the run.
         tensors: The name and shape of each trainable tensor, sorted by name. The flat parameter vector concatenates the
             tensors in this order.
         init_hash: BLAKE3 hash of the initial weights file.
@@ -56,7 +55,10 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     format: int = FORMAT
     name: str
+    admin: bytes
     founder: bytes
+    default_invite: bytes
+    guest_slots: int = 0
     family: str
     model: dict[str, Scalar]
     train: dict[str, Scalar]
@@ -73,89 +75,76 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         return sum(spec.num_coordinates for spec in self.tensors)
 
 
-class ContextEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """One author's part of a causal context.
+class Proof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """An invite's public key, and its signature of the run id and a node's key. It shows that the node holds it."""
 
-    Attributes:
-        author: The author's public key.
-        prefix: All sequence numbers from 1 to this one were seen.
-        extras: The sequence numbers that were seen after the first gap, ascending. {1, 2, 3, 7} has the extra 7.
-    """
-
-    author: bytes
-    prefix: int
-    extras: tuple[int, ...] = ()
-
-    def covers(self, seq: int) -> bool:
-        """Return whether the sequence number `seq` was seen."""
-        if seq <= self.prefix:
-            return seq > 0
-        index = bisect_left(self.extras, seq)
-        return index < len(self.extras) and self.extras[index] == seq
+    invite: bytes
+    signature: bytes
 
 
-class Contribution(msgspec.Struct, frozen=True, kw_only=True, tag="contribution", forbid_unknown_fields=True):
-    """A record body that adds a weighted delta to the accumulator.
+class Guest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The public key of the guest who trained an update, and the slot (from 0) that the update counts toward."""
+
+    key: bytes
+    slot: int
+
+
+class Contribution(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
+    """The body of a record. It adds a weighted delta to the accumulator.
+
+    The fields from `seq` on do not affect merging.
 
     Attributes:
         run_id: Hash of the run's genesis.
         author: Public key of the signer.
-        seq: The author's sequence number for this record.
-        past: The author's causal context at the time of signing. It does not affect merging. It is signed evidence of
-            which records the author had seen.
-        round: The training round in which the author produced the delta, counted from 1. It does not affect merging. A
-            joining node uses this number to estimate how far the run has progressed.
+        proof: The author's invite, if it has one.
+        guest: Set if the author is the admin's node, which has validated this update on behalf of a guest.
+        epoch: The epoch of the weights that the round started from. A rollback starts a new epoch.
         weight: Multiplier of the delta, in units of `1 / WEIGHT_ONE`.
         delta_hash: BLAKE3 hash of the encoded delta, which is transferred separately.
         delta_bytes: Size of the encoded delta.
-        num_tokens: Number of tokens that the author trained on to produce the delta.
+        seq: The number of this update among those of the node that trained it, counted from 1. It need not be unique.
+        round: The training round that produced the delta, counted from 1. A joining node uses this number to estimate
+            how far the run has progressed.
+        clock: A Lamport clock, which exceeds that of every update that the author had merged. It orders the history.
+        num_tokens: Number of tokens that the round trained on.
+        time_s: Unix time of signing, by the author's clock.
+        name: The display name of the node that trained the update. It is untrusted text.
+        loss_change: The held-out loss with this update minus the loss without it, as measured by the author.
     """
 
     run_id: bytes
     author: bytes
-    seq: int
-    past: tuple[ContextEntry, ...]
-    round: int
+    proof: Proof | None = None
+    guest: Guest | None = None
+    epoch: int = 0
     weight: int
     delta_hash: bytes
     delta_bytes: int
-    num_tokens: int
-
-
-class Retraction(msgspec.Struct, frozen=True, kw_only=True, tag="retraction", forbid_unknown_fields=True):
-    """A record body that removes contributions from the accumulator.
-
-    `targets` holds the record ids of the contributions to remove. The other fields mean the same as in `Contribution`.
-    """
-
-    run_id: bytes
-    author: bytes
     seq: int
-    past: tuple[ContextEntry, ...]
-    targets: tuple[bytes, ...]
+    round: int
+    clock: int = 0
+    num_tokens: int
+    time_s: int = 0
+    name: str = ""
+    loss_change: float | None = None
 
-
-Body = Contribution | Retraction
+    @property
+    def credited(self) -> bytes:
+        """The key of the node that trained the update."""
+        return self.author if self.guest is None else self.guest.key
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A record whose signature has been verified.
+    """A contribution whose signatures have been verified.
 
     Attributes:
         id: BLAKE3 hash of `wire`.
-        body: The decoded contribution or retraction.
+        body: The decoded contribution.
         wire: The signature and the encoded body, as they are sent and stored.
     """
 
     id: bytes
-    body: Body
+    body: Contribution
     wire: bytes
-
-    @property
-    def author(self) -> bytes:
-        return self.body.author
-
-    @property
-    def seq(self) -> int:
-        return self.body.seq

@@ -12,8 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from spikemesh import __version__
-from spikemesh.codec import compute_run_id, decode_record
-from spikemesh.crdt import Contribution
+from spikemesh.codec import compute_run_id
 from spikemesh.demo.baselines import Baselines
 from spikemesh.demo.state import DemoState
 from spikemesh.errors import SpikemeshError
@@ -23,8 +22,8 @@ from spikemesh.report.report import write_report
 from spikemesh.report.schema import LossReport, NodeReport, Report, RunLength, WireReport
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.hardware import detect_hardware
+from spikemesh.run.merged_weights import read_records
 from spikemesh.run.model_file import load_model_file
-from spikemesh.store import Store
 
 if TYPE_CHECKING:
     from spikemesh.models import SpikingLM
@@ -112,7 +111,6 @@ def make_node_report(name: str, statistics: NodeStatistics | None, *, killed: bo
         killed=killed,
         late=late,
         started_from_snapshot=statistics.started_from_snapshot,
-        num_attestations=statistics.num_attestations,
     )
 
 
@@ -149,9 +147,7 @@ def _measure_spike_rates(model: SpikingLM, corpus: Corpus, seq_len: int) -> dict
 
 def _measure_traffic(folder: RunFolder, num_coordinates: int, nodes: Sequence[NodeReport]) -> WireReport:
     """Measure the encoded contribution sizes in one node's store, and the traffic that all nodes received."""
-    with Store.open(folder.path, create=False) as store:
-        rows = [(row, decode_record(row.wire, run_id=folder.read_run_id()).body) for row in store.records()]
-    sizes = [len(row.wire) + body.delta_bytes for row, body in rows if isinstance(body, Contribution)]
+    sizes = [len(record.wire) + record.body.delta_bytes for record in read_records(folder.path)]
     received = sum(node.received_bytes for node in nodes)
     fetched = sum(node.num_deltas_fetched for node in nodes)
     return WireReport(

@@ -3,18 +3,18 @@ from .backends.bucket_client import BucketClient
 from .backends.gossip import GossipConfig
 from .clock import Clock, SystemClock, make_low_priority_offload
 from .events import Event, EventBus, Listener
+from .guests import Validation
 from .identity import Identity
-from .ledger import RETENTION_BYTES, Ledger
+from .ledger import BUDGET_BYTES, Ledger
 from .node import Node
 from .peers import to_peer_address, to_peer_info
 from .rounds import RoundManager
 from .rpc import call_peer
-from .signer import Signer
 from .statistics import DatasetStatistics, NodeStatistics, PeerStatistics, VolunteerStatistics
 from .volunteer import TrainingPlan, Volunteer
 
 __all__ = [
-    "RETENTION_BYTES",
+    "BUDGET_BYTES",
     "BucketBackend",
     "BucketClient",
     "BucketConfig",
@@ -30,9 +30,9 @@ __all__ = [
     "NodeStatistics",
     "PeerStatistics",
     "RoundManager",
-    "Signer",
     "SystemClock",
     "TrainingPlan",
+    "Validation",
     "Volunteer",
     "VolunteerStatistics",
     "call_peer",

@@ -1,14 +1,14 @@
 """Validate incoming records and add them to the ledger, which is this node's stored copy of the run.
 
-A *record* is a signed contribution, which adds a weight update to the model, or a signed retraction, which removes
-contributions. Its *author* is the key that signed it. A contribution contains only the hash of its encoded update (its
-*delta*). The delta is downloaded separately as a *blob*, which means data that is identified by its hash.
+A *record* is a signed contribution, which adds a weight update to the model. Its *author* is the key that signed it. A
+record contains only the hash of its encoded update (its *delta*). The delta is downloaded separately as a *blob*, which
+means data that is identified by its hash.
 
 Records come from peers or from *buckets* (shared storage). Each record is *admitted* in these steps:
 
-1. Decode the record and verify its signature.
-2. Download and validate the deltas that must be added to the model or subtracted from it.
-3. Write the deltas and the record to disk.
+1. Decode the record, check that it counts under this node's manifest, and verify its signatures.
+2. Download and validate its delta, if the disk budget has room for it.
+3. Write the delta and the record to disk.
 4. Add the record to the node's in-memory state (its *replica*). Only now can it be forwarded to other peers.
 
 A *wire* is the signed, encoded form of a record, and its BLAKE3 hash is the record's id. The *announcer* of a record is
@@ -24,31 +24,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence, Set
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import islice
-from typing import Literal, Protocol
+from itertools import accumulate, islice
+from typing import Any, Literal, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 from blake3 import blake3
 
-from spikemesh.codec import PART_BYTES, decode_record, max_delta_bytes
-from spikemesh.crdt import Contribution, Record, Replica
-from spikemesh.errors import (
-    AccumulatorFull,
-    BlobMissing,
-    BlobPruned,
-    InvalidData,
-    PeerUnreachable,
-    StoreCorrupt,
-    TransportError,
-)
+from spikemesh.codec import PART_BYTES, decode_record, decode_stored_record
+from spikemesh.crdt import Contribution, Head, Record
+from spikemesh.errors import InvalidData, PeerUnreachable, TransportError
 from spikemesh.node.clock import Offload
-from spikemesh.node.events import DeltaMissing, EventBus, ImportantFailure, RecordRejected, SnapshotUnverified
+from spikemesh.node.events import DeltaMissing, EventBus, RecordRejected
 from spikemesh.node.ledger import Ledger
 from spikemesh.node.peers import PeerTable
 from spikemesh.node.transfer import Downlink, MemoryPartCache, fetch_blob, wait_for_batch
 from spikemesh.transport import FairSlots, PeerAddress, Transport
+
+Result = TypeVar("Result")
 
 MAX_FETCHES = 8
 """Maximum number of concurrent delta downloads, not counting overdue ones."""
@@ -62,7 +56,7 @@ MAX_OVERDUE_BYTES = 256 << 20
 MAX_BATCH_RECORDS = 64
 """Maximum number of records per database transaction. Batching speeds up downloading a long history."""
 MAX_OTHER_SOURCES = 3
-"""Number of random peers to ask for a delta, in addition to the record's announcer and author."""
+"""Number of random peers to ask for a blob, in addition to those that are expected to have it."""
 MAX_REJECTED = 65_536
 """Maximum number of invalid records to remember, so that they are not validated again."""
 MAX_MISSING_DELTAS = 1024
@@ -79,6 +73,9 @@ class BlobSource(Protocol):
 
     async def fetch_blob(self, digest: bytes, num_bytes: int) -> bytes:
         """Download the blob with this hash and length, or raise `TransportError` if it is unavailable."""
+
+
+Source = PeerAddress | BlobSource
 
 
 class OverdueFetches:
@@ -129,10 +126,7 @@ class Admission:
 
     Args:
         offload: Runs blocking work outside the event loop.
-        on_insert: Called with the inserted records after each insert.
-        on_behind: Called with the announcer of a record when peers reply that they no longer store the record's delta.
-            Without the delta, this node needs a *snapshot*, which is a copy of a peer's records and merged weights.
-        on_seen: Called with valid records as soon as they arrive, before their deltas are downloaded.
+        on_change: Called with the inserted records after each insert, and with no records after each new head.
     """
 
     def __init__(
@@ -143,111 +137,102 @@ class Admission:
         peers: PeerTable,
         offload: Offload,
         events: EventBus,
-        on_insert: Callable[[list[Record]], None],
-        on_behind: Callable[[PeerAddress], None],
-        on_seen: Callable[[Iterable[Record]], None],
+        on_change: Callable[[Sequence[Record]], None],
     ) -> None:
         self._ledger, self._transport, self._peers = ledger, transport, peers
-        self._offload, self._events, self._on_insert, self._on_behind = offload, events, on_insert, on_behind
-        self._on_seen = on_seen
-        self._lock = asyncio.Lock()
+        self._offload, self._events, self._on_change = offload, events, on_change
+        self._changed = asyncio.Condition()
         self._fetch_slots = FairSlots(MAX_FETCHES)
         self._sender_limits: WeakValueDictionary[tuple[bytes, bool], asyncio.Semaphore] = WeakValueDictionary()
         self._overdue = OverdueFetches(MAX_OVERDUE_BYTES)
         self._claimed = set[bytes]()
-        self._rejected: OrderedDict[bytes, RejectedPart] = OrderedDict()
+        self._rejected: OrderedDict[bytes, None] = OrderedDict()
         self._part_cache = MemoryPartCache()
-        self._not_suspended = asyncio.Event()
-        self._not_suspended.set()
+        self.head_listeners: list[Callable[[Head, Head], None]] = []
+        """Called with the old and the new head after each change of the head."""
         self.buckets: list[BlobSource] = []
         self.missing_deltas = dict[bytes, bytes]()
         """The latest contributions whose deltas could not be downloaded, as a map from record id to author."""
         self.downlink = Downlink()
-        self.num_rejected = 0
-        self.num_deltas_fetched = 0
+        self.num_rejected = self.num_deltas_fetched = 0
+        self.num_waiting = 0
+        """The number of valid records that are waiting for their deltas."""
 
-    async def admit(self, wires: Iterable[bytes], source: PeerAddress | BlobSource) -> None:
+    async def admit(self, wires: Iterable[bytes], source: Source) -> None:
         """Validate the encoded records that `source` sent, download their deltas, and insert them.
 
-        Invalid records are dropped. A record whose delta is unavailable is skipped, and is tried again when it next
-        arrives.
+        Records that are invalid or do not count are dropped. A record whose delta is unavailable or does not fit in the
+        disk budget is skipped, and is tried again when it next arrives.
         """
-        await self.wait_until_open()
         remaining, timed_out = iter(wires), set[bytes]()
-        while batch := [*islice(remaining, MAX_BATCH_RECORDS)]:
-            await self._fetch_and_insert(await self._decode_new(batch, source), source, timed_out)
+        while (batch := [*islice(remaining, MAX_BATCH_RECORDS)]) and not self._ledger.is_full:
+            records = await self._decode_new(batch, source)
+            self.num_waiting += len(records)
+            try:
+                await self._fetch_and_insert(records, source, timed_out)
+            finally:
+                self.num_waiting -= len(records)
 
-    @contextlib.contextmanager
-    def suspend(self, timeout_s: float) -> Iterator[None]:
-        """Make `admit` wait until the `with` block ends or `timeout_s` has passed.
+    async def change(self, work: Callable[..., Result], *args: Any) -> Result:
+        """Run `work(*args)`, which changes the ledger, outside the event loop and with no other change in progress."""
+        async with self._changed:
+            try:
+                return await self._offload(work, *args)
+            finally:  # `work` also completes if this task is canceled.
+                self._changed.notify_all()
 
-        Only `admit` waits. `adopt` and `publish` still change the ledger immediately.
-        """
-        self._not_suspended.clear()
-        timer = asyncio.get_running_loop().call_later(timeout_s, self._not_suspended.set)
-        try:
-            yield
-        finally:
-            timer.cancel()
-            self._not_suspended.set()
+    async def wait_for(self, condition: Callable[[], bool]) -> None:
+        """Wait until `condition` holds. It is tested after each change of the ledger."""
+        async with self._changed:
+            await self._changed.wait_for(condition)
 
-    async def wait_until_open(self) -> None:
-        """Wait until admission is no longer suspended."""
-        await self._not_suspended.wait()
+    async def insert(self, records: Sequence[Record], deltas: dict[bytes, bytes]) -> list[Record]:
+        """Insert those of `records` that count, and return them. `deltas` holds their validated deltas by hash."""
+        if inserted := await self.change(self._ledger.insert, records, deltas):
+            self._on_change(inserted)
+        return inserted
 
-    async def publish(self, record: Record, blobs: dict[bytes, bytes]) -> None:
-        """Insert a record that this node has signed.
+    async def adopt(self, make_head: Callable[[], Head]) -> None:
+        """Switch to the head that `make_head` returns, with no other change in between. See `Ledger.adopt`."""
 
-        `blobs` holds deltas by hash. If the record is a retraction, any missing delta to subtract is downloaded first.
+        def switch() -> tuple[Head, Head] | None:
+            old, new = self._ledger.head, make_head()
+            return (old, new) if self._ledger.adopt(new) else None
 
-        Raises:
-            BlobMissing: The record retracts a contribution whose delta is unavailable and so cannot be subtracted.
-        """
-        for contribution in self._ledger.find_required_deltas([record]).values():
-            if contribution.delta_hash not in blobs:
-                try:
-                    blob = await self._download_blob(contribution, None)
-                except TransportError as error:
-                    raise BlobMissing(
-                        f"Cannot retract the contribution with delta {contribution.delta_hash.hex()[:8]}: the delta "
-                        "must be subtracted, but no reachable peer still stores it. Retract earlier, or raise "
-                        "--keep-gb to keep deltas longer."
-                    ) from error
-                await self._offload(self._ledger.check_blob, contribution, blob)
-                blobs = {**blobs, contribution.delta_hash: blob}
-        await self.insert([record], blobs)
+        if (heads := await self.change(switch)) is not None:
+            self.missing_deltas.clear()
+            for listener in self.head_listeners:
+                listener(*heads)
+            self._on_change(())
 
-    async def insert(self, records: list[Record], blobs: dict[bytes, bytes]) -> None:
-        """Write validated records and blobs to disk and add the records to the replica."""
-        async with self._lock:
-            await self._offload(self._ledger.insert, records, blobs)
-        self._on_insert(records)
+    async def download(
+        self, digest: bytes, num_bytes: int, sources: Sequence[Source], *, ask_others: bool = True
+    ) -> bytes:
+        """Download a blob and verify its hash.
 
-    async def ensure_delta(self, record_id: bytes, contribution: Contribution) -> bool:
-        """Make sure that the delta of an already merged contribution is on disk, by downloading it if necessary.
-
-        Returns:
-            False if the blob is not a valid delta, and True otherwise.
+        With `ask_others`, some random peers and all buckets are asked as well if `sources` do not deliver.
 
         Raises:
-            TransportError: No reachable peer or bucket has the blob.
+            TransportError: Nobody delivered the blob.
         """
-        blob = await self._load_checked_delta(record_id, contribution, None)
-        if blob is not None and not self._ledger.store.blobs.has(contribution.delta_hash):
-            await self.store_deltas({contribution.delta_hash: blob})
-        return blob is not None
-
-    async def store_deltas(self, blobs: dict[bytes, bytes]) -> None:
-        """Write validated deltas, keyed by hash, to disk."""
-        async with self._lock:
-            await self._offload(self._ledger.store_deltas, blobs)
-
-    async def recompute(self, excluded_ids: Set[bytes]) -> bool:
-        """Add up all deltas again, dropping the records in `excluded_ids`. Return True if the sum changed."""
-        async with self._lock:
-            was_corrected = await self._offload(self._ledger.recompute, excluded_ids)
-        self._on_insert([])
-        return was_corrected
+        peers = [source for source in sources if isinstance(source, PeerAddress)]
+        stores = [source for source in sources if not isinstance(source, PeerAddress)]
+        if ask_others:
+            peers += self._peers.sample(MAX_OTHER_SOURCES, exclude=peers[0].id if peers else b"")
+            stores += self.buckets
+        if len(self.downlink.slow_peers) > MAX_SLOW_PEERS:
+            self.downlink.slow_peers.clear()
+        unique_peers = [*{peer.id: peer for peer in peers}.values()]
+        from_peers = partial(fetch_blob, self._transport, unique_peers, cache=self._part_cache, downlink=self.downlink)
+        fetchers: list[Callable[[bytes, int], Awaitable[bytes]]] = [store.fetch_blob for store in dict.fromkeys(stores)]
+        fetchers.insert(0 if isinstance(sources[0], PeerAddress) else len(fetchers), from_peers)
+        errors = []
+        for fetch in fetchers:
+            try:
+                return await fetch(digest, num_bytes)
+            except TransportError as error:
+                errors.append(error)
+        raise errors[0]
 
     @contextlib.contextmanager
     def _claim_scope(self) -> Iterator[_Claims]:
@@ -258,112 +243,60 @@ class Admission:
         finally:
             claims.release(*claims.own)
 
-    async def _decode_new(self, wires: Sequence[bytes], source: PeerAddress | BlobSource) -> list[Record]:
-        """Return the valid records that are new to this node. Signatures are verified off the event loop."""
-        wires_by_id = {
-            record_id: wire for wire in wires if self._rejected.get(record_id := blake3(wire).digest()) != "record"
-        }
-        with self._claim_scope() as claims:
-            new_ids = [record_id for record_id in wires_by_id if claims.try_claim(record_id)]
-            results = await self._offload(self._decode, [wires_by_id[record_id] for record_id in new_ids])
-        for record_id, result in zip(new_ids, results, strict=True):
+    async def _decode_new(self, wires: Sequence[bytes], source: Source) -> list[Record]:
+        """Return the valid records that are new to this node and count. They are decoded off the event loop."""
+        by_id, known = {blake3(wire).digest(): wire for wire in wires}, self._ledger.records
+        new = {key: wire for key, wire in by_id.items() if key not in known and key not in self._rejected}
+        results = await self._offload(lambda: [*map(self._decode, new.values())]) if new else []
+        for record_id, result in zip(new, results, strict=True):
             if isinstance(result, InvalidData):
-                self._reject(record_id, "record", _describe_source(source), result)
+                self._reject(record_id, "record", describe_source(source), result)
                 if isinstance(source, PeerAddress):
                     self._peers.throttle(source.id)
-        known = self._ledger.replica.records
-        new_records = [result for result in results if isinstance(result, Record) and result not in known]
-        self._on_seen(new_records)
-        return new_records
+        return [result for result in results if isinstance(result, Record)]
 
-    def _decode(self, wires: Sequence[bytes]) -> list[Record | InvalidData]:
-        limit, results = max_delta_bytes(self._ledger.num_coordinates), list[Record | InvalidData]()
-        for wire in wires:
-            try:
-                record = decode_record(wire, run_id=self._ledger.run_id)
-                if isinstance(record.body, Contribution) and record.body.delta_bytes > limit:
-                    raise InvalidData(f"the delta has {record.body.delta_bytes} bytes, but this run allows {limit}")
-                results.append(record)
-            except InvalidData as error:
-                results.append(error)
-        return results
+    def _decode(self, wire: bytes) -> Record | InvalidData | None:
+        """Return None for a record that does not count. Its sender may be honest, and have another manifest."""
+        ledger = self._ledger
+        try:
+            record = decode_stored_record(wire, run_id=ledger.run_id)
+            if (size := record.body.delta_bytes) > ledger.max_delta_bytes:
+                raise InvalidData(f"the delta has {size} bytes, but this run allows {ledger.max_delta_bytes}")
+            # Signatures are checked last, so that an outsider's records cost little.
+            return decode_record(wire, run_id=ledger.run_id) if ledger.records.accepts(record) else None
+        except InvalidData as error:
+            return error
 
-    async def adopt(self, snapshot: Replica) -> None:
-        """Merge a validated snapshot into the ledger and write the result to disk."""
-        self._on_seen(snapshot.records.iter_records(self._transport.address.id))
-        async with self._lock:
-            await self._offload(self._ledger.adopt, snapshot)
-        if self._ledger.has_unverified_snapshot:
-            self._events.emit(SnapshotUnverified(num_contributions=len(snapshot.records.visible)))
-
-    async def _fetch_and_insert(
-        self, records: list[Record], source: PeerAddress | BlobSource, timed_out: set[bytes]
-    ) -> None:
-        """Download the required deltas concurrently, and insert each record as soon as its deltas are present.
+    async def _fetch_and_insert(self, records: list[Record], source: Source, timed_out: set[bytes]) -> None:
+        """Download the deltas concurrently, and insert each record as soon as its delta is present.
 
         A delta that never arrives does not block other records. A slow sender that fails to deliver a delta is added to
         `timed_out`. That sender's other deltas are skipped for the rest of the current `admit` call.
         """
-        required = self._ledger.find_required_deltas(records)
         with self._claim_scope() as claims:
-            start_fetch = partial(self._fetch_in_slot, source=source, claims=claims, timed_out=timed_out)
-            fetches = {asyncio.ensure_future(start_fetch(key, body)): key for key, body in required.items()}
-            checked, blobs = set[bytes](), dict[bytes, bytes]()
+            fetches = {
+                asyncio.ensure_future(self._fetch_in_slot(record, source, claims, timed_out)): record
+                for record in records
+            }
             try:
-                while records:
-                    missing, ready = required.keys() - checked, records
-                    if missing:
-                        ready = await self._offload(self._select_insertable, records, missing, checked)
-                    if ready:
-                        await self._try_insert(ready, blobs, source)
-                        inserted, blobs = {record.id for record in ready}, {}
-                        records = [record for record in records if record.id not in inserted]
-                    if not fetches:
-                        return
-                    for fetch in await wait_for_batch(fetches):
-                        record_id = fetches.pop(fetch)
-                        if (blob := fetch.result()) is not None:
-                            checked.add(record_id)
-                            blobs[required[record_id].delta_hash] = blob
+                while fetches:
+                    done = await wait_for_batch(fetches)
+                    results = [(fetches.pop(fetch), fetch.result()) for fetch in [*fetches] if fetch in done]
+                    ready = [(record, blob) for record, blob in results if blob is not None]
+                    if ready and (inserted := await self.change(self._insert_within_budget, ready)):
+                        self._on_change(inserted)
             finally:
                 for fetch in fetches:
                     fetch.cancel()
 
-    async def _try_insert(
-        self, records: list[Record], blobs: dict[bytes, bytes], source: PeerAddress | BlobSource
-    ) -> None:
-        try:
-            await self.insert(records, blobs)
-        except (BlobMissing, StoreCorrupt, InvalidData) as error:
-            self._events.emit(DeltaMissing(peer=_describe_source(source), count=len(records), reason=str(error)))
-        except AccumulatorFull as error:
-            self._events.emit(
-                ImportantFailure(peer=_describe_source(source), summary="the run is full", reason=str(error))
-            )
-
-    def _select_insertable(self, records: list[Record], missing: Set[bytes], checked: Set[bytes]) -> list[Record]:
-        """Return the records that can be inserted now, because all deltas that they require have been validated.
-
-        `checked` holds the ids of the contributions whose deltas are validated. `missing` holds the ids of those whose
-        deltas have not arrived.
-        """
-        ready = [record for record in records if record.id not in missing]
-        if not ready or self._ledger.find_required_deltas(ready).keys() <= checked:
-            return ready
-        # A record in `ready` still needs a missing delta, e.g. a retraction must subtract it. Test each record.
-        ready = []
-        for record in records:
-            if self._ledger.find_required_deltas([*ready, record]).keys() <= checked:
-                ready.append(record)
-        return ready
+    def _insert_within_budget(self, ready: list[tuple[Record, bytes]]) -> list[Record]:
+        free_bytes = self._ledger.budget_bytes - self._ledger.records.tail_bytes
+        totals = accumulate(len(blob) for _, blob in ready)
+        fitting = [record for (record, _), total in zip(ready, totals, strict=True) if total <= free_bytes]
+        return self._ledger.insert(fitting, {record.body.delta_hash: blob for record, blob in ready})
 
     async def _fetch_in_slot(
-        self,
-        record_id: bytes,
-        contribution: Contribution,
-        source: PeerAddress | BlobSource,
-        claims: _Claims,
-        timed_out: set[bytes],
+        self, record: Record, source: Source, claims: _Claims, timed_out: set[bytes]
     ) -> bytes | None:
         """Get a validated delta, or None if it is invalid, unavailable or claimed by another task.
 
@@ -373,8 +306,7 @@ class Admission:
         To avoid blocking other downloads, an overdue download releases its slot and continues without one. A download
         from a slow sender releases its slot immediately.
         """
-        if record_id in self._rejected:
-            return None
+        record_id, contribution = record.id, record.body
         sender = self._choose_sender(contribution, source)
         was_slow = sender in self.downlink.slow_peers
         sender_limit = self._sender_limits.setdefault(
@@ -384,10 +316,11 @@ class Admission:
             if sender in timed_out:
                 return None
             async with self._fetch_slots.slot(is_contributor=self._ledger.is_contributor(contribution.author)):
-                if not claims.try_claim(record_id):
+                is_needed = self._ledger.records.accepts(record) and not self._ledger.is_full
+                if not is_needed or not claims.try_claim(record_id):
                     return None
                 deadline_s = self.downlink.deadline_s(contribution.delta_bytes)
-                fetch = asyncio.ensure_future(self._load_checked_delta(record_id, contribution, source))
+                fetch = asyncio.ensure_future(self._load_checked_delta(record, source))
                 try:
                     await asyncio.wait([fetch], timeout=0 if sender in self.downlink.slow_peers else deadline_s)
                 except asyncio.CancelledError:
@@ -405,11 +338,9 @@ class Admission:
                 self.missing_deltas[record_id] = contribution.author
                 if len(self.missing_deltas) > MAX_MISSING_DELTAS:
                     del self.missing_deltas[next(iter(self.missing_deltas))]
-                if isinstance(error, BlobPruned) and isinstance(source, PeerAddress):
-                    self._on_behind(source)
                 return None
 
-    def _choose_sender(self, contribution: Contribution, source: PeerAddress | BlobSource) -> bytes:
+    def _choose_sender(self, contribution: Contribution, source: Source) -> bytes:
         """Return the id of the delta's sender.
 
         The sender is the announcer, unless the announcer is slow and the author is a known peer that is not slow.
@@ -418,56 +349,29 @@ class Admission:
         author, slow = contribution.author, self.downlink.slow_peers
         return author if announcer in slow and author not in slow and self._peers.get(author) else announcer
 
-    async def _load_checked_delta(
-        self, record_id: bytes, contribution: Contribution, source: PeerAddress | BlobSource | None
-    ) -> bytes | None:
-        """Read or download a contribution's delta. If the delta is invalid, reject it permanently and return None."""
-        local_blob = await self._offload(self._ledger.read_blob, contribution)
-        blob = local_blob or await self._download_blob(contribution, source)
+    async def _load_checked_delta(self, record: Record, source: Source) -> bytes | None:
+        """Read or download a record's delta. If the delta is invalid, reject the record and return None."""
+        body, author = record.body, self._peers.get(record.body.author)
+        stored = await self._offload(self._ledger.read_blob, body.delta_hash)
+        sources = [source] if author is None else [source, author.address]
+        blob = stored or await self.download(body.delta_hash, body.delta_bytes, sources)
         try:
-            await self._offload(self._ledger.check_blob, contribution, blob)
+            await self._offload(self._ledger.check_delta, body, blob)
         except InvalidData as error:
-            self._reject(record_id, "delta", contribution.author.hex(), error)
+            self._reject(record.id, "delta", body.author.hex(), error)
             return None
-        self.num_deltas_fetched += local_blob is None
+        self.num_deltas_fetched += stored is None
         return blob
 
-    async def _download_blob(self, contribution: Contribution, source: PeerAddress | BlobSource | None) -> bytes:
-        """Download a delta. Try the record's announcer, then its author, then other peers, then the buckets."""
-        announcers = [source] if isinstance(source, PeerAddress) else []
-        author = self._peers.get(contribution.author)
-        others = self._peers.sample(MAX_OTHER_SOURCES, exclude=announcers[0].id if announcers else b"")
-        peers = [*{peer.id: peer for peer in (*announcers, *([author.address] if author else []), *others)}.values()]
-        if len(self.downlink.slow_peers) > MAX_SLOW_PEERS:
-            self.downlink.slow_peers.clear()
-        from_peers = partial(fetch_blob, self._transport, peers, cache=self._part_cache, downlink=self.downlink)
-        fetchers: list[Callable[[bytes, int], Awaitable[bytes]]] = [from_peers]
-        if source is not None and not isinstance(source, PeerAddress):
-            fetchers.insert(0, source.fetch_blob)
-        fetchers += [bucket.fetch_blob for bucket in self.buckets if bucket is not source]
-        failure: TransportError | None = None
-        for fetch in fetchers:
-            try:
-                return await fetch(contribution.delta_hash, contribution.delta_bytes)
-            except TransportError as error:
-                failure = failure if isinstance(failure, BlobPruned) else error
-        assert failure is not None
-        raise failure
-
     def _reject(self, record_id: bytes, kind: RejectedPart, peer: str, error: InvalidData) -> None:
-        """Mark a record or its delta as invalid, so that it is not processed again.
-
-        Validation is deterministic, so every node rejects the same data.
-
-        If only the delta is invalid, the record is still decoded when it arrives again. The record may prove that its
-        author cheated by giving two records the same sequence number. Both records must then be left out of the model.
-        """
+        """Mark a record as invalid, so that it is not processed again. Every node rejects the same records."""
         self._events.emit(RecordRejected(peer=peer, kind=kind, reason=str(error)))
         self.num_rejected += 1
-        self._rejected[record_id] = kind
+        self._rejected[record_id] = None
         while len(self._rejected) > MAX_REJECTED:
             self._rejected.popitem(last=False)
 
 
-def _describe_source(source: PeerAddress | BlobSource) -> str:
+def describe_source(source: Source) -> str:
+    """Return a peer's key in hex or a bucket's URL, for `Event.peer`."""
     return source.id.hex() if isinstance(source, PeerAddress) else str(source)

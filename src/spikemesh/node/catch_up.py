@@ -1,184 +1,224 @@
-"""Catch up with a run by downloading a snapshot instead of every individual weight update (*delta*).
+"""Adopt the admin's newer manifests, whether this node is one manifest behind or has just joined.
 
-A *snapshot* is a copy of a peer's records and its accumulator. A *record* is a signed contribution of a delta, or a
-retraction of one. The *accumulator* is the exact sum of the deltas. A node needs a snapshot when it first joins. It
-also needs a snapshot after a long absence, because its peers delete old deltas to save space.
+To adopt a manifest, a node needs the *pages* of its history and the *chunks* of its sealed accumulator. The manifest
+holds the hashes of both, so no source has to be trusted. The node gets the chunks in one of two ways, and prefers the
+one that downloads less:
 
-This module decides when to download a snapshot and from which peer. `node.snapshot` does the download and validation.
+- It adds the newly sealed deltas to the chunks of an older manifest, and subtracts the removed ones.
+- It downloads the chunks, which is called loading a *snapshot*.
 
-An *offer* is a peer's description of its snapshot. An *attestation* is another node's signed statement of which
-accumulator it has for the snapshot's records. The *founder* is the node that created the run. A snapshot is *trusted*
-if the founder attests to it, or if the attesting nodes signed most of the contributions that this node knows. A node
-that knows no contributions trusts every snapshot that no attestation contradicts. `is_trusted` implements this rule.
+The older manifest may itself be only partly downloaded. A download therefore survives both a restart and a newer
+manifest. See docs/design/membership.md.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import chain
+from typing import TypeVar
 
-from spikemesh.codec import Snapshot as Offer
-from spikemesh.errors import AccumulatorFull, BlobMissing, InvalidData, PeerUnreachable
-from spikemesh.node.backends.base import NodeContext
-from spikemesh.node.backends.bucket import BucketBackend
-from spikemesh.node.events import DownloadingSnapshot, Failure, FellBehind, ImportantFailure
-from spikemesh.node.peers import PeerTable
-from spikemesh.node.snapshot import (
-    MAX_ATTESTERS,
-    MAX_SOURCES,
-    SnapshotDownload,
-    Votes,
-    collect_votes,
-    fetch_snapshot,
-    find_sources,
-    get_pending_snapshot,
-    is_trusted,
-    request_offer,
-)
-from spikemesh.transport import PeerAddress, Transport
+from spikemesh.codec import decode_manifest, decode_page
+from spikemesh.crdt import Head, Record, SignedManifest, Term, find_terms
+from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportError
+from spikemesh.node.admission import Admission, Source, describe_source
+from spikemesh.node.clock import Clock, Offload
+from spikemesh.node.events import DownloadingSnapshot, EventBus, ImportantFailure, Recomputed
+from spikemesh.node.ledger import Ledger
+from spikemesh.transport import PeerAddress
 
-SNAPSHOT_TRIES = 5
-"""Maximum number of offers to request from one peer. If nobody attests to an offer, a newer offer may fare better."""
-SNAPSHOT_SOURCES = 3
-"""Number of peers that a new node asks for a snapshot, in turn. If it gets no snapshot, it downloads every delta."""
+Item = TypeVar("Item")
 
-CATCH_UP_PAUSE_S = 5.0
-MAX_CATCH_UP_PAUSE_S = 320.0
-"""Upper limit of the pause between two snapshot downloads.
+MAX_DOWNLOADS = 4
+"""Number of blobs that are downloaded concurrently."""
 
-The pause starts at `CATCH_UP_PAUSE_S` and doubles after each download. It is reset once no snapshot has been needed for
-`MAX_CATCH_UP_PAUSE_S`. Without the pause, a malicious peer could trigger constant snapshot downloads by sending records
-and withholding their deltas.
-"""
+MAX_CANDIDATES = 4
+"""Number of manifests that wait to be adopted. The highest one is not enough, because its data may be withheld."""
 
-MIN_SNAPSHOT_RECORD_BYTES = 2048
-"""A new node skips a snapshot whose records take fewer bytes than this (about eight records).
+MAX_SOURCES = 4
+"""Number of peers and buckets that are remembered as having a manifest."""
 
-Downloading so few deltas is cheaper than downloading the snapshot. A snapshot takes 8 bytes per model parameter, while
-a typical compressed delta takes about 0.23 bytes per parameter.
-"""
-
-
-UNTRUSTED_MESSAGE = (
-    "the snapshot is not trusted: neither the run's founder nor the authors of most contributions attest to it. "
-    "If this node was offline for a long time, join again in an empty folder with a ticket from someone you trust."
-)
-
-CONFLICT_MESSAGE = (
-    "two peers report different merged weights for the same records, so the snapshot is not used. This node will "
-    "instead download, one by one, the contributions that are still available."
-)
+RETRY_S = 1.0
+RECOMPUTE_PAUSE_S = 3600.0
+"""Shortest time between two recomputations, so that a peer cannot keep this node busy with false digests."""
 
 
 class CatchUp:
-    """Downloads and merges a trusted snapshot, at startup and whenever the node falls behind."""
+    """Adopts the manifests that peers and buckets offer, and repairs the accumulator if a peer disagrees with it."""
 
-    def __init__(self, context: NodeContext, transport: Transport, peers: PeerTable) -> None:
-        self._context, self._transport, self._peers = context, transport, peers
-        self._own_id = context.identity.id
-        self._peers_ahead: dict[bytes, PeerAddress] = {}
-        self._is_behind = asyncio.Event()
-        self.num_attestations = 0
+    def __init__(self, ledger: Ledger, admission: Admission, clock: Clock, events: EventBus, offload: Offload) -> None:
+        self._ledger, self._admission = ledger, admission
+        self._clock, self._events, self._offload = clock, events, offload
+        self._candidates: dict[bytes, tuple[SignedManifest, list[Source]]] = {}
+        self._has_candidates, self._is_idle, self._has_mismatch = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._is_idle.set()
+        self._lock = asyncio.Lock()
         self.started_from_snapshot = False
 
-    async def load_first_snapshot(self, contacts: Sequence[PeerAddress], buckets: Sequence[BucketBackend]) -> None:
-        """Load a new node's first snapshot. Try the peers in `contacts`, then shared storage, until one succeeds."""
-        for address in contacts[:SNAPSHOT_SOURCES]:
-            try:
-                return await self._adopt(address)
-            except (PeerUnreachable, InvalidData, BlobMissing, AccumulatorFull) as error:
-                self._context.events.emit(
-                    Failure(peer=address.id.hex(), summary="snapshot download failed", reason=str(error))
-                )
-        for bucket in buckets:
-            if await bucket.adopt_snapshot():
-                self.started_from_snapshot, self.num_attestations = True, bucket.num_attestations
-                return
+    async def verify(self, wire: bytes) -> SignedManifest:
+        """Decode an untrusted manifest. Raise `InvalidData` unless the admin has signed it."""
+        ledger = self._ledger
+        return await self._offload(lambda: decode_manifest(wire, ledger.genesis, run_id=ledger.run_id))
 
-    def report_behind(self, peer: PeerAddress) -> None:
-        """Schedule a snapshot download, because `peer` has contributions whose deltas are unavailable."""
-        self._peers_ahead[peer.id] = peer
-        self._is_behind.set()
+    def offer(self, signed: SignedManifest, source: Source) -> None:
+        """Schedule the adoption of a verified manifest that `source` has, if it outranks this node's head."""
+        if signed.rank <= self._ledger.head.rank:
+            return
+        _, sources = self._candidates.setdefault(signed.id, (signed, []))
+        sources[:] = sorted(dict.fromkeys((source, *sources)), key=self._is_trusted, reverse=True)[:MAX_SOURCES]
+        for dropped, _ in self._rank_candidates()[MAX_CANDIDATES:]:
+            del self._candidates[dropped.id]
+        self._is_idle.clear()
+        self._has_candidates.set()
+
+    def report_mismatch(self) -> None:
+        """Schedule a recomputation, because a peer has the same records as this node but a different accumulator."""
+        self._has_mismatch.set()
+
+    async def wait_until_idle(self) -> None:
+        """Wait until every offered manifest has been adopted or has failed."""
+        await self._is_idle.wait()
 
     async def run(self) -> None:
-        """Download a snapshot whenever `report_behind` has been called. Run until canceled."""
-        pause_s, clock = CATCH_UP_PAUSE_S, self._context.clock
-        while True:
-            start_s = clock.monotonic_s()
-            await self._is_behind.wait()
-            if clock.monotonic_s() - start_s > MAX_CATCH_UP_PAUSE_S:
-                pause_s = CATCH_UP_PAUSE_S
-            self._is_behind.clear()
-            peer = self._rank_by_trust(self._peers_ahead.values())[0]
-            self._peers_ahead = {}  # If we are still behind afterwards, syncing calls `report_behind` again.
-            self._context.events.emit(FellBehind(peer=peer.id.hex()))
-            try:
-                await self._adopt(peer)
-            except (PeerUnreachable, InvalidData, BlobMissing, AccumulatorFull) as error:
-                summary = f"could not use the snapshot from {peer.id.hex()[:10]}"
-                self._context.events.emit(ImportantFailure(peer=peer.id.hex(), summary=summary, reason=str(error)))
-            await clock.sleep(pause_s)
-            pause_s = min(2 * pause_s, MAX_CATCH_UP_PAUSE_S)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._adopt_forever())
+            group.create_task(self._recompute_forever())
 
-    async def _adopt(self, peer: PeerAddress) -> None:
-        """Download the peer's snapshot and merge it into this node, if the snapshot is trusted."""
-        ledger, offload = self._context.ledger, self._context.offload
-        others = self._rank_by_trust(address for address in self._peers.addresses() if address.id != peer.id)
-        if not is_trusted(ledger, self._own_id, Votes(frozenset(p.id for p in (peer, *others[:MAX_ATTESTERS])))):
-            raise InvalidData(UNTRUSTED_MESSAGE)  # It would not be trusted even if all of these peers attested to it.
-        chosen = await self._choose_offer(peer, others)
-        if chosen is None:
-            return
-        offer, others, self.num_attestations = chosen
-        num_bytes = offer.records_bytes + 8 * ledger.num_coordinates
-        self._context.events.emit(
-            DownloadingSnapshot(peer=peer.id.hex(), num_bytes=num_bytes, num_attestations=self.num_attestations)
-        )
-        mirrors = await find_sources(self._transport, others[: MAX_SOURCES - 1], ledger, offer)
-        download = SnapshotDownload(ledger, self._transport, offload, offer, (peer, *mirrors))
-        await download.start()
-        await self._context.admission.adopt(await fetch_snapshot(download.fetch, ledger, offer))
-        await download.finish()
+    async def _adopt_forever(self) -> None:
+        while True:
+            await self._has_candidates.wait()
+            self._has_candidates.clear()
+            has_failed = False
+            for signed, sources in self._rank_candidates():
+                has_failed |= not await self.adopt(signed, sources)
+                self._candidates.pop(signed.id, None)  # A peer that still has it will offer it again.
+            if not self._candidates:
+                self._is_idle.set()
+            if has_failed:
+                await self._clock.sleep(RETRY_S)
+
+    async def _recompute_forever(self) -> None:
+        while True:
+            await self._has_mismatch.wait()
+            self._events.emit(Recomputed(was_corrected=await self._admission.change(self._ledger.recompute)))
+            self._has_mismatch.clear()
+            await self._clock.sleep(RECOMPUTE_PAUSE_S)
+
+    def _rank_candidates(self) -> list[tuple[SignedManifest, list[Source]]]:
+        """Sort by rank, but put the manifests that only strangers offer last, so that they cannot delay a ban."""
+        candidates = self._candidates.values()
+        return sorted(candidates, key=lambda pair: (self._is_trusted(pair[1][0]), pair[0].rank), reverse=True)
+
+    def _is_trusted(self, source: Source) -> bool:
+        return not isinstance(source, PeerAddress) or self._ledger.is_contributor(source.id)
+
+    async def adopt(self, signed: SignedManifest, sources: Sequence[Source]) -> bool:
+        """Make a verified manifest this node's head, unless the head is higher. Return False if data is unavailable."""
+        async with self._lock:
+            try:
+                if signed.rank > self._ledger.head.rank:
+                    head = await self._fetch_history(signed, sources)
+                    await self._get_chunks(head, sources)
+                    await self._admission.adopt(lambda: head)
+            except (TransportError, InvalidData, BlobMissing, StoreCorrupt) as error:
+                summary = "could not catch up with the admin's newest manifest yet"
+                self._events.emit(
+                    ImportantFailure(peer=describe_source(sources[0]), summary=summary, reason=str(error))
+                )
+                return False
+        return True
+
+    async def _fetch_history(self, signed: SignedManifest, sources: Sequence[Source]) -> Head:
+        pages: dict[bytes, Sequence[Record]] = {
+            page.hash: head.get_page(index)
+            for head in filter(None, (self._ledger.head, self._ledger.staged))
+            for index, page in enumerate(head.manifest.pages)
+        }
+
+        async def fetch(index: int) -> None:
+            page = signed.body.pages[index]
+            data = await self._admission.download(page.hash, page.num_bytes, sources)
+            pages[page.hash] = await self._offload(decode_page, data, signed.body, index)
+
+        await _for_each([n for n, page in enumerate(signed.body.pages) if page.hash not in pages], fetch)
+        return Head(signed, tuple(chain.from_iterable(pages[page.hash] for page in signed.body.pages)))
+
+    async def _get_chunks(self, head: Head, sources: Sequence[Source]) -> None:
+        """Store every chunk of the head's sealed accumulator."""
+        ledger = self._ledger
+        interrupted, current = ledger.staged, ledger.head
+        await self._admission.change(ledger.stage, head)
+        has_tried_deltas = False
+        for base in filter(None, (interrupted, current)):
+            if await self._offload(self._are_deltas_cheaper, base, head):
+                has_tried_deltas |= base is current
+                await self._try_deltas(base, head, sources)
+        if missing := await self._offload(ledger.find_missing_chunks, head):
+            await self._admission.change(ledger.collect_garbage)  # Drop the chunks of the interrupted download.
+            try:
+                await self._download_chunks(missing, sources)
+            except TransportError:
+                # A bucket has the chunks of only some manifests. Peers have them all, so with peers a failure means
+                # that there is a newer manifest, or that the network is down.
+                is_bucket = not isinstance(sources[0], PeerAddress)
+                if has_tried_deltas or not is_bucket or not await self._try_deltas(current, head, sources):
+                    raise
+
+    def _are_deltas_cheaper(self, base: Head, head: Head) -> bool:
+        """Return whether the deltas from `base` to `head` cost less to download than the chunks that they yield."""
+        ledger = self._ledger
+        needed, lacking = ledger.find_missing_chunks(head), ledger.find_missing_chunks(base)
+        pairs = zip(head.manifest.chunk_hashes, base.manifest.chunk_hashes, strict=True)
+        chunk_bytes = sum(needed.get(new, 0) for new, old in pairs if old not in lacking)
+        bodies = (body for body, _ in find_terms(base.sealed, head.sealed))
+        return sum(body.delta_bytes for body in bodies if not ledger.store.blobs.has(body.delta_hash)) < chunk_bytes
+
+    async def _try_deltas(self, base: Head, head: Head, sources: Sequence[Source]) -> bool:
+        """Compute the chunks of `head` from those of `base`. Return False if a delta is unavailable."""
+        ledger, lock = self._ledger, asyncio.Lock()
+        total = await self._offload(ledger.start_sum, base)
+
+        async def add(term: Term) -> None:
+            body, weight = term
+            stored = await self._offload(ledger.read_blob, body.delta_hash)
+            blob = stored or await self._admission.download(body.delta_hash, body.delta_bytes, sources)
+            async with lock:
+                await self._offload(lambda: total.add(ledger.check_delta(body, blob), weight))
+            if stored is None:
+                self._admission.num_deltas_fetched += 1
+                await self._admission.change(ledger.archive_delta, body.delta_hash, blob)
+
+        try:
+            await _for_each(find_terms(base.sealed, head.sealed), add)
+        except (TransportError, InvalidData):
+            return False
+        await self._offload(ledger.store_chunks, head, total.finish())
+        return True
+
+    async def _download_chunks(self, sizes: dict[bytes, int], sources: Sequence[Source]) -> None:
+        self._events.emit(DownloadingSnapshot(peer=describe_source(sources[0]), num_bytes=sum(sizes.values())))
+
+        async def fetch(numbered: tuple[int, bytes]) -> None:
+            number, digest = numbered
+            first = number % len(sources)  # The sources take turns, to share the load.
+            data = await self._admission.download(digest, sizes[digest], [*sources[first:], *sources[:first]])
+            await self._offload(self._ledger.store.blobs.put_verified, digest, data)
+
+        await _for_each([*enumerate(sizes)], fetch)
         self.started_from_snapshot = True
 
-    async def _choose_offer(
-        self, peer: PeerAddress, others: tuple[PeerAddress, ...]
-    ) -> tuple[Offer, tuple[PeerAddress, ...], int] | None:
-        """Request a snapshot offer from `peer` and collect attestations for it from `others`.
 
-        A node that knows no contributions yet prefers an offer that at least one of `others` attests to. It requests up
-        to `SNAPSHOT_TRIES` offers. If none of them gets an attestation, it accepts the last offer anyway.
+async def _for_each(items: Sequence[Item], process: Callable[[Item], Awaitable[None]]) -> None:
+    """Process `items`, `MAX_DOWNLOADS` at a time. The first error cancels the rest and is re-raised."""
+    remaining = iter(items)
 
-        Returns:
-            The offer, those of `others` that responded, and the number of attestations. None if the snapshot has so few
-            records that downloading their deltas is cheaper.
+    async def work() -> None:
+        for item in remaining:
+            await process(item)
 
-        Raises:
-            InvalidData: The offer is not trusted.
-        """
-        ledger, has_history = self._context.ledger, len(self._context.ledger.replica.records.visible) > 0
-        pending_digest = await self._context.offload(get_pending_snapshot, ledger.store)
-        for attempt in range(SNAPSHOT_TRIES):
-            offer = await request_offer(self._transport, peer, ledger, pending_digest)
-            if offer.records_bytes < MIN_SNAPSHOT_RECORD_BYTES and not len(ledger.replica.records):
-                return None
-            attesters = others[:MAX_ATTESTERS]
-            votes, others = await collect_votes(self._transport, attesters, ledger, offer)
-            trusted = is_trusted(ledger, self._own_id, Votes(votes.agreeing | {peer.id}, votes.contradicting))
-            if not trusted and not has_history:
-                raise InvalidData(CONFLICT_MESSAGE)
-            if trusted and has_history:
-                break
-            if len(others) < len(attesters):
-                continue  # The offer may have expired while we waited for unresponsive peers.
-            if votes.agreeing or not others:
-                break
-            await self._context.clock.sleep(0.2 * 2**attempt)
-        if not trusted:
-            raise InvalidData(UNTRUSTED_MESSAGE)
-        return offer, others, len(votes.agreeing)
-
-    def _rank_by_trust(self, addresses: Iterable[PeerAddress]) -> tuple[PeerAddress, ...]:
-        """Sort peers with the founder first, then by how many contributions they have in the model, descending."""
-        founder, num_visible = self._context.ledger.genesis.founder, self._context.ledger.replica.records.num_visible
-        return tuple(sorted(addresses, key=lambda peer: (peer.id != founder, -num_visible.get(peer.id, 0))))
+    try:
+        async with asyncio.TaskGroup() as group:
+            for _ in items[:MAX_DOWNLOADS]:
+                group.create_task(work())
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None

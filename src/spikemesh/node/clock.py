@@ -33,6 +33,9 @@ class Clock(Protocol):
     def boottime_s(self) -> float:
         """Return seconds since a fixed moment, including time spent in system suspend."""
 
+    def time_s(self) -> float:
+        """Return the Unix time. It is used only for display, because the clocks of different machines disagree."""
+
     async def sleep(self, duration_s: float) -> None:
         """Sleep for `duration_s`. Time spent in system suspend counts toward the duration."""
 
@@ -45,6 +48,9 @@ class SystemClock:
 
     def boottime_s(self) -> float:
         return uptime_s()
+
+    def time_s(self) -> float:
+        return time.time()
 
     async def sleep(self, duration_s: float) -> None:
         end_s = self.boottime_s() + duration_s

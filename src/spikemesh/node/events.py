@@ -4,9 +4,9 @@ The bus is rate limited, so that peers cannot flood the log. Per minute, it deli
 about each peer, and at most `MAX_EVENTS_PER_TYPE` of each type overall. Events beyond these limits are dropped, but are
 counted in the `count` field of the next delivered event with the same type and peer.
 
-The events use these terms. A *record* is a signed contribution of a weight update (a *delta*), or a retraction of one.
-The *accumulator* is the exact sum of the deltas, and determines the merged weights. A *snapshot* is a copy of another
-node's records and accumulator. A *ticket* is the invitation string that a user needs to join a run.
+The events use these terms. A *record* is a signed contribution of a weight update (a *delta*). The *accumulator* is the
+exact sum of the deltas, and determines the merged weights. A *manifest* is the admin's signed statement of who may
+contribute and which updates count. A *snapshot* is the accumulator that a manifest describes.
 """
 
 from __future__ import annotations
@@ -101,48 +101,16 @@ class PeerDiverged(Event, frozen=True):
         return f"peer {_shorten_id(self.peer)} has the same records as this node but different merged weights"
 
 
-class SnapshotUnverified(Event, frozen=True):
-    """The node adopted a snapshot, and has not checked that the snapshot's accumulator is the sum of the deltas."""
-
-    is_important: ClassVar[bool] = True
-    num_contributions: int
-
-    def __str__(self) -> str:
-        return (
-            f"loaded {self.num_contributions} contributions from a snapshot without verifying them one by one. This "
-            "node will recompute the merged weights if a peer reports different weights. If you do not trust the "
-            "source of your ticket, join again in an empty folder with another ticket"
-        )
-
-
 class Recomputed(Event, frozen=True):
-    """The node added up all deltas again, because its peers gave it reason to doubt its accumulator."""
+    """The node rebuilt its accumulator from its disk, because a peer disagreed with it."""
 
     is_important: ClassVar[bool] = True
-    num_contributions: int
     was_corrected: bool
 
     def __str__(self) -> str:
         if self.was_corrected:
-            return (
-                f"this node's merged weights did not match its {self.num_contributions} contributions, so the weights "
-                "were recomputed and corrected"
-            )
-        return f"recomputed the merged weights from {self.num_contributions} contributions and found no error"
-
-
-class RecomputeFailed(Event, frozen=True):
-    """The node tried to check its accumulator by adding up all deltas again, but could not get all of them."""
-
-    is_important: ClassVar[bool] = True
-    reason: str
-
-    def __str__(self) -> str:
-        return (
-            "peers disagree with the snapshot that this node loaded, and the snapshot cannot be verified: "
-            f"{self.reason}. Training continues. If you do not trust the source of your ticket, join again in an "
-            "empty folder with another ticket"
-        )
+            return "this node's merged weights were wrong and have been recomputed. Its memory may be faulty"
+        return "recomputed the merged weights and found no error"
 
 
 class LossRegressed(Event, frozen=True):
@@ -157,46 +125,70 @@ class LossRegressed(Event, frozen=True):
         return (
             f"the merged model's held-out loss rose from {nats_to_bits(self.loss_before_nats):.3f} to "
             f"{nats_to_bits(self.loss_after_nats):.3f} bpb after {self.num_contributions} new contributions; "
-            "run `spikemesh status` to list those contributions"
+            "run `spikemesh log --measure` to find the cause"
         )
-
-
-class FellBehind(Event, frozen=True):
-    """A peer has contributions whose deltas were deleted or never sent, so this node needs the peer's snapshot."""
-
-    is_important: ClassVar[bool] = True
-
-    def __str__(self) -> str:
-        return f"peer {_shorten_id(self.peer)} has contributions whose deltas are unavailable; requesting a snapshot"
 
 
 class DownloadingSnapshot(Event, frozen=True):
-    """A snapshot download started. `num_attestations` is the number of other peers that confirmed the snapshot."""
+    """A snapshot download started."""
 
     num_bytes: int
-    num_attestations: int
 
     def __str__(self) -> str:
-        return (
-            f"downloading a {format_bytes(self.num_bytes)} snapshot from {_shorten_id(self.peer)} "
-            f"(attestations: {self.num_attestations})"
-        )
+        return f"downloading a {format_bytes(self.num_bytes)} snapshot from {_shorten_id(self.peer)}"
 
 
-class DuplicateKeyDetected(Event, frozen=True):
-    """Another node is using this node's key. That other node signed the record with sequence number `seq`."""
+class DecisionsLost(Event, frozen=True):
+    """The admin key has signed on another machine, and that manifest has replaced one with these decisions."""
 
     is_important: ClassVar[bool] = True
-    seq: int
-    folder: str
+    decisions: tuple[str, ...]
 
     def __str__(self) -> str:
         return (
-            f"this node's key is in use elsewhere (contribution {self.seq} was not signed here): either another node "
-            "runs from a copy of this node's folder, or the folder was restored from a backup. Two nodes with one key "
-            "invalidate each other's contributions, so this node has stopped training and only serves peers. To train "
-            f"again, stop this node and run `spikemesh identity new {self.folder}`"
+            "the admin key also signed on another machine, and that machine's manifest has won. These decisions were "
+            f"lost and must be repeated: {', '.join(self.decisions)}"
         )
+
+
+class RolledBack(Event, frozen=True):
+    """The admin has rolled the run back, so this volunteer has discarded its unfinished round and optimizer state."""
+
+    is_important: ClassVar[bool] = True
+    round: int
+
+    def __str__(self) -> str:
+        return f"the admin rolled the run back; continuing after round {self.round} with a fresh optimizer state"
+
+
+class OwnUpdateWithheld(Event, frozen=True):
+    """This volunteer's update failed the self-check and was not published."""
+
+    is_important: ClassVar[bool] = True
+    reason: str
+
+    def __str__(self) -> str:
+        return f"withheld this round's update and went back to the merged weights, because {self.reason}"
+
+
+class OwnUpdateRefused(Event, frozen=True):
+    """The admin's node has refused this guest's update."""
+
+    is_important: ClassVar[bool] = True
+    reason: str
+
+    def __str__(self) -> str:
+        return f"the admin's node refused this round's update: {self.reason}"
+
+
+class GuestUpdateJudged(Event, frozen=True):
+    """This node has validated an update from the guest `peer`. `state` is "accepted" or "refused"."""
+
+    state: str
+    reason: str
+
+    def __str__(self) -> str:
+        return f"{self.state} an update from guest {_shorten_id(self.peer)}{self.reason and f': {self.reason}'}"
 
 
 class Failure(Event, frozen=True):

@@ -1,19 +1,20 @@
-"""A node's identity, which is an Ed25519 key stored in the node's folder.
+"""Ed25519 key pairs: a node's identity, a run's admin key, and invites.
 
-The public key identifies the node, both on the network and as the author of the updates that the node signs. A file
-next to the key holds the *signing log*, which lists every record (published update) that the key has signed.
+A node's public key identifies it both on the network and as the author of the updates that it signs.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+from blake3 import blake3
 
 from spikemesh.errors import StoreCorrupt
 from spikemesh.files import write_file_atomic
 from spikemesh.files.os_errors import os_errors
-from spikemesh.node.signing_log import SigningLog
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -26,60 +27,57 @@ NAME_DIGITS = 16
 
 @dataclass(frozen=True)
 class Identity:
-    """An Ed25519 key pair. `secret` never leaves the node's folder, and `id` is the 32-byte public key."""
+    """An Ed25519 key pair. `secret` is the private key, and `id` is the 32-byte public key."""
 
-    secret: bytes
+    secret: bytes = field(repr=False)
 
-    @property
+    @cached_property
     def private_key(self) -> Ed25519PrivateKey:
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
         return Ed25519PrivateKey.from_private_bytes(self.secret)
 
-    @property
+    @cached_property
     def id(self) -> bytes:
         return self.private_key.public_key().public_bytes_raw()
 
-    @classmethod
-    def load_or_create(cls, folder: Path) -> Identity:
-        """Load the folder's identity, or create one if there is none.
+    @property
+    def short_id(self) -> str:
+        """The start of the public key in hex, for file names."""
+        return self.id.hex()[:NAME_DIGITS]
 
-        Raises:
-            StoreCorrupt: The key file has the wrong size.
-        """
-        path = folder / KEY_FILE_NAME
-        if not path.exists():
-            return cls.create(folder)
+    @classmethod
+    def generate(cls) -> Identity:
+        """Return a new random key pair."""
+        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+        return cls(Ed25519PrivateKey.generate().private_bytes_raw())
+
+    @classmethod
+    def load(cls, path: Path) -> Identity | None:
+        """Read a key file, or return None if there is none. Raise `StoreCorrupt` if it has the wrong size."""
         with os_errors("reading", path):
+            if not path.exists():
+                return None
             secret = path.read_bytes()
         if len(secret) != SECRET_BYTES:
             raise StoreCorrupt(
                 f"{path} has {len(secret)} bytes, but a key has {SECRET_BYTES}. Restore the file from a backup, or "
-                "delete it to continue with a new identity."
+                "delete it to continue without that key."
             )
         return cls(secret)
 
-    @classmethod
-    def create(cls, folder: Path) -> Identity:
-        """Generate a key and save it in `folder`, in a file that only its owner can read. Replace any existing key."""
-        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+    def save(self, path: Path) -> None:
+        """Write the private key to a file that only its owner can read."""
+        write_file_atomic(path, self.secret, mode=0o600)
 
-        identity = cls(Ed25519PrivateKey.generate().private_bytes_raw())
-        # A key without a log may never sign. Write the log first, so that a crash cannot leave such a key behind.
-        write_file_atomic(identity.signing_log_path(folder), SigningLog().to_bytes())
-        write_file_atomic(folder / KEY_FILE_NAME, identity.secret, mode=0o600)
+    @classmethod
+    def load_or_create(cls, folder: Path) -> Identity:
+        """Load the identity of the node in `folder`, or create one if there is none."""
+        if (identity := cls.load(folder / KEY_FILE_NAME)) is None:
+            (identity := cls.generate()).save(folder / KEY_FILE_NAME)
         return identity
 
-    def back_up(self, folder: Path) -> Path:
-        """Copy the key to a backup file in `folder`, and return that file's path."""
-        path = folder / f"identity-{self._short_id}.key"
-        write_file_atomic(path, self.secret, mode=0o600)
-        return path
-
-    def signing_log_path(self, folder: Path) -> Path:
-        """Return the path of the log of the records that this key has signed."""
-        return folder / f"identity-{self._short_id}.signed"
-
-    @property
-    def _short_id(self) -> str:
-        return self.id.hex()[:NAME_DIGITS]
+    def derive_invite(self, name: str) -> Identity:
+        """Return the invite with this name of the run whose admin key this is. The admin thus stores no invites."""
+        return Identity(blake3(b"spikemesh/4 invite\0" + name.encode(), key=self.secret).digest())

@@ -1,62 +1,75 @@
 """The ledger: a node's copy of the run's shared state, both in memory and on disk.
 
-The state is called a *replica*, and consists of a set of records and an accumulator. A *record* is a signed
-contribution of a weight update (a *delta*), or a signed retraction of contributions. A contribution is *visible* if it
-counts toward the model. It becomes *hidden* if it is retracted, or if its *author* (signing key) signs a second record
-with the same sequence number. The *accumulator* is the exact integer sum of the deltas of all visible contributions.
-Deltas are stored as *blobs*, which are files named by their hash. A *snapshot* is a replica downloaded from a peer.
+The state is a `Replica`. See docs/design/membership.md for its parts, and docs/design/store.md for crash safety.
 
-Write order: blobs are written first, then the records that refer to them. The in-memory replica, which is what peers
-see, is updated last. The accumulator is saved only every few inserts, together with the ids of the contributions that
-it includes. After a crash, the ledger loads the saved accumulator and adds the deltas that are missing from that sum.
+On disk, the database holds the head (the newest manifest) and the records of the tail. Everything large is a *blob*, a
+file named by its hash: the pages of the history, the chunks of the sealed accumulator, and the deltas. In memory, the
+ledger holds the sum of the sealed accumulator and the tail.
 
-Retention: once a delta is part of the saved accumulator, this node keeps the delta mainly to serve it to other nodes.
-The newest deltas are always kept, up to a total of `retention_bytes`. An older delta is deleted (*pruned*) once a peer
-reports the same accumulator for the same records, which confirms that the delta was added correctly. Once all deltas
-take over twice `retention_bytes`, pruning does not wait for confirmation. See docs/decisions/012-delta-retention.md.
+Blobs are written first, then the database, and the in-memory replica, which is what peers see, is updated last. A new
+head takes effect in one transaction, so a crash leaves either the old state or the new one.
+
+The tail's deltas must be kept. The rest of the disk budget holds the *archive*, the newest deltas of the history. They
+let peers follow a new manifest without downloading chunks, and let the admin undo updates.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
-from itertools import islice
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import takewhile
 
 import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from spikemesh.codec import PackedDelta, decode_record, max_delta_bytes, read_delta
-from spikemesh.crdt import Accumulator, Contribution, Genesis, Record, RecordSet, Replica
-from spikemesh.crdt.orset import diff_keys
-from spikemesh.errors import AccumulatorFull, BlobMissing, InvalidData, StoreCorrupt
-from spikemesh.node.storage import NodeStorage
-from spikemesh.store import RecordRow
+from spikemesh.codec import PackedDelta, decode_stored_head, decode_stored_record, max_delta_bytes, read_delta
+from spikemesh.crdt import (
+    Accumulator,
+    Contribution,
+    Genesis,
+    Head,
+    Record,
+    RecordSet,
+    Replica,
+    RunningSum,
+    Term,
+    find_terms,
+)
+from spikemesh.crdt.manifest import pack_records
+from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
+from spikemesh.node.storage import HEAD_KEY, NodeStorage
 
-SAVE_EVERY = 16
-"""Number of inserts between two saves of the accumulator. This bounds the work of recovering from a crash."""
+BUDGET_BYTES = 4 << 30
+"""Default total size of the stored deltas."""
 
-MAX_HISTORY = 256
+MIN_BUDGET_DELTAS = 16
+"""A node's budget is raised if necessary, so that it holds this many deltas of the maximum size."""
+
+MAX_DIGESTS = 256
 """Number of past accumulator digests that the ledger remembers, so that it can compare them with those of peers."""
 
-RETENTION_BYTES = 4 << 30
-"""Default total size of the deltas that are kept for other nodes."""
-
-MAX_SCANNED_SEQS = 64
-"""`Ledger.is_contributor` examines at most this many records per author, which bounds its cost."""
-
-UNVERIFIED_SNAPSHOT_KEY = "unverified snapshot"
-"""Database key of a flag that is set while the accumulator comes from a snapshot and has not been recomputed."""
-
-MIN_RETAINED_DELTAS = 16
-"""`retention_bytes` is raised if necessary, so that at least this many deltas of the maximum size are kept."""
+STAGED_KEY = "staged manifest"
+"""Database key of the manifest whose chunks are being downloaded."""
 
 
 class Ledger:
-    """A replica backed by a store on disk. Create one with `Ledger.open`.
+    """A replica backed by a store on disk.
 
     It is not thread-safe. A running node changes it only through `Admission`, which holds a lock.
+
+    A record whose delta is missing or corrupt is skipped at startup. Peers will send both again.
+
+    Args:
+        store: The node's storage.
+        genesis: The run's immutable description.
+        run_id: The hash of `genesis`.
+        theta0: The initial weights, float32 with one entry per trainable parameter.
+        budget_bytes: Total size of the deltas to keep.
+
+    Raises:
+        StoreCorrupt: A page of the history or a chunk of the sealed accumulator is missing or damaged.
     """
 
     def __init__(
@@ -65,320 +78,254 @@ class Ledger:
         genesis: Genesis,
         run_id: bytes,
         theta0: npt.NDArray[np.float32],
-        replica: Replica,
-        retention_bytes: int,
+        budget_bytes: int = BUDGET_BYTES,
     ) -> None:
-        self.genesis, self.run_id, self.theta0 = genesis, run_id, theta0
-        self.store, self.replica = store, replica
-        self._saved_digests = [b""] * len(replica.accumulator.chunks)
-        """The digest of each chunk on disk. Keeping the chunks instead would hold a second accumulator in memory."""
-        self._num_unsaved = 0
-        self._last_stored_seq: dict[bytes, int] = {}
-        # Record set digest -> (accumulator digest, number of deltas received, number of records).
-        self._history: OrderedDict[bytes, tuple[bytes, int, int]] = OrderedDict()
-        self.retention_bytes = max(retention_bytes, MIN_RETAINED_DELTAS * max_delta_bytes(genesis.num_coordinates))
-        self._arrivals: dict[bytes, tuple[int, int]] = {}  # Delta hash -> (arrival index, size), oldest first.
-        self._num_arrived = self._num_confirmed = self._delta_bytes = 0
-        self.num_collected = 0
+        self.store, self.genesis, self.run_id, self.theta0 = store, genesis, run_id, theta0
+        self.num_coordinates = genesis.num_coordinates
+        self.max_delta_bytes = max_delta_bytes(self.num_coordinates)
+        self.budget_bytes = max(budget_bytes, MIN_BUDGET_DELTAS * self.max_delta_bytes)
+        self.pinned: set[bytes] = set()
+        """Hashes of blobs to keep although no record refers to them, such as a guest's submitted delta."""
         self.load_errors: list[str] = []
-        """The reason for each stored record that was skipped at startup because its delta was unusable."""
-        self.has_unverified_snapshot = bool(store.get_value(UNVERIFIED_SNAPSHOT_KEY))
-        """Whether the accumulator came from another node's snapshot and has not been recomputed."""
-        # Ids of stored records to delete at the next save. If an author gives one sequence number to many records, the
-        # replica keeps only two of those records, and the others are displaced.
-        self._displaced_ids: set[bytes] = set()
-        self._append_history()
-
-    @classmethod
-    def open(
-        cls,
-        store: NodeStorage,
-        genesis: Genesis,
-        run_id: bytes,
-        theta0: npt.NDArray[np.float32],
-        retention_bytes: int = RETENTION_BYTES,
-        last_signed: bytes = b"",
-    ) -> Ledger:
-        """Load the saved accumulator and all records from `store`, and bring the accumulator up to date.
-
-        If a contribution is not yet in the saved accumulator and its delta is missing or corrupt, the contribution is
-        skipped. Peers will send the record and the delta again later.
-
-        Args:
-            store: The node's storage.
-            genesis: The run's immutable description.
-            run_id: The hash of `genesis`.
-            theta0: The initial weights, float32 with one entry per trainable parameter.
-            retention_bytes: Total size of the deltas to keep for other nodes.
-            last_signed: The last record that this node signed, encoded. It is inserted now, because the node may have
-                crashed between signing and storing it.
-        """
-        empty = RecordSet(frozenset((genesis.founder,)))
-        zero = Replica(empty, Accumulator.zero(genesis.num_coordinates))
-        ledger = cls(store, genesis, run_id, theta0, zero, retention_bytes)
-        saved_accumulator = store.load_accumulator()
-        accumulated_ids = frozenset[bytes]() if saved_accumulator is None else saved_accumulator.contribution_ids
-        accumulator = ledger.replica.accumulator
-        if saved_accumulator is not None:
-            accumulator = Accumulator.from_bytes(genesis.num_coordinates, saved_accumulator.chunks)
-            ledger._saved_digests = [chunk.digest for chunk in accumulator.chunks]
-        stored_records = list(ledger._read_records())
-        record_set = empty.insert(stored_records)
-        ledger._displaced_ids = {record.id for record in stored_records if record not in record_set}
-        pending_ids = record_set.visible.keys() - accumulated_ids
-        usable = [record for record in stored_records if record.id not in pending_ids or ledger._has_delta(record)]
-        ledger.replica = Replica.restore(
-            empty.insert(usable), accumulator, accumulated_ids, ledger.load_delta, history=stored_records
-        )
-        own_records = [decode_record(last_signed, run_id=run_id)] if last_signed else []
-        ledger._restore_arrivals([*stored_records, *own_records])
-        ledger._append_history()
-        with contextlib.suppress(BlobMissing, StoreCorrupt, AccumulatorFull):
-            ledger.insert(own_records, {})
-        return ledger
-
-    def _read_records(self) -> Iterator[Record]:
-        for row in self.store.records():
-            self._last_stored_seq[row.author] = max(row.seq, self._last_stored_seq.get(row.author, 0))
-            yield decode_record(row.wire, run_id=self.run_id)
-
-    def _has_delta(self, record: Record) -> bool:
-        if not isinstance(record.body, Contribution):
-            return True
+        """The reason for each record that was dropped because its delta was unusable."""
+        self.staged: Head | None = None
+        """The head whose chunks are being downloaded. Its blobs survive a restart."""
+        self.num_reversible = 0
+        """How many of the newest sealed updates still have their deltas in the archive."""
+        self.zero_hashes = frozenset(Head.initial(genesis, run_id).manifest.chunk_hashes)
+        """The hashes of chunks of zeros, which are never stored."""
+        self._archive: OrderedDict[bytes, int] = OrderedDict()  # Delta hash -> size, oldest first.
+        self._archive_bytes = 0
+        self._digests: OrderedDict[bytes, tuple[bytes, int]] = OrderedDict()
         try:
-            self.check_blob(record.body, self.store.blobs.get(record.body.delta_hash))
-        except (BlobMissing, StoreCorrupt, InvalidData) as error:
-            self.load_errors.append(str(error))
-            return False
-        return True
-
-    def next_seq(self, author: bytes) -> int:
-        """Return the author's next sequence number, skipping those of stored records that could not be loaded."""
-        return 1 + max(self.replica.records.last_seq(author), self._last_stored_seq.get(author, 0))
-
-    def is_contributor(self, author: bytes) -> bool:
-        """Return whether `author` has a visible contribution among its first `MAX_SCANNED_SEQS` records."""
-        records = self.replica.records
-        visible = records.visible
-        for versions in islice(records.logs.get(author, {}).values(), MAX_SCANNED_SEQS):
-            for record in versions:
-                if record.id in visible:
-                    return True
-        return False
+            head = self._load_head(HEAD_KEY)
+            tail = (decode_stored_record(wire, run_id=run_id) for wire in store.records())
+            self._set_replica(self._build_replica(RecordSet(head).insert(tail)))
+        except (BlobMissing, StoreCorrupt) as error:
+            raise StoreCorrupt(
+                f"This node's copy of the model is damaged. Join the run again in a new folder. Cause: {error}"
+            ) from error
+        if store.get_value(STAGED_KEY):
+            with contextlib.suppress(BlobMissing, StoreCorrupt):
+                self.staged = self._load_head(STAGED_KEY)
+        self.collect_garbage()
 
     @property
-    def num_coordinates(self) -> int:
-        return self.genesis.num_coordinates
+    def records(self) -> RecordSet:
+        return self.replica.records
 
-    def materialize(self, replica: Replica) -> npt.NDArray[np.float32]:
-        """Return the merged weights of `replica`, as float32 with one entry per trainable parameter."""
-        return replica.accumulator.materialize(self.theta0, self.genesis.fixed_point_exponent)
+    @property
+    def head(self) -> Head:
+        return self.replica.records.head
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the tail leaves no room for another delta. Only a new manifest from the admin can free space."""
+        return self.records.tail_bytes + self.max_delta_bytes > self.budget_bytes
+
+    def is_contributor(self, key: bytes) -> bool:
+        """Return whether `key` is a member that has a visible update, or is the admin's node."""
+        return self.records.is_contributor(key)
+
+    def materialize(self, accumulator: Accumulator) -> npt.NDArray[np.float32]:
+        """Return the initial weights plus `accumulator`, as float32 with one entry per trainable parameter."""
+        return accumulator.materialize(self.theta0, self.genesis.fixed_point_exponent)
+
+    # --- Deltas and the tail
 
     def load_delta(self, contribution: Contribution) -> PackedDelta:
-        """Read and parse a contribution's delta. Raise `BlobMissing` if it is not stored."""
-        blob = self.store.blobs.get(contribution.delta_hash)
-        return read_delta(blob, num_coordinates=self.num_coordinates)
+        """Read and parse a contribution's delta. Raise `BlobMissing` or `StoreCorrupt` if that fails."""
+        return read_delta(self.store.blobs.get(contribution.delta_hash), num_coordinates=self.num_coordinates)
 
-    def find_required_deltas(self, records: Iterable[Record]) -> dict[bytes, Contribution]:
-        """Return the contributions, by record id, whose deltas must pass `check_blob` before inserting `records`.
+    def read_blob(self, digest: bytes) -> bytes | None:
+        """Return a stored blob, or None if it is missing or corrupt."""
+        with contextlib.suppress(BlobMissing, StoreCorrupt):
+            return self.store.blobs.get(digest)
+        return None
 
-        Inserting a record can make a contribution visible, so that its delta must be added. Such a contribution is
-        always returned, even if its blob is already stored. The stored blob might not be a delta at all: a malicious
-        record could give the hash of the initial weights as the hash of its delta.
-
-        Inserting a record can also hide a contribution, so that its delta must be subtracted. That delta was validated
-        when it arrived, so the contribution is returned only if the delta is no longer stored.
-        """
-        current, extended = self.replica.records, self.replica.records.insert(records)
-        if extended is current:
-            return {}
-        before, after = current.visible, extended.visible
-        added, removed = diff_keys(before, after)
-        required = {record_id: after[record_id] for record_id in added}
-        required |= {
-            record_id: before[record_id]
-            for record_id in removed
-            if not self.store.blobs.has(before[record_id].delta_hash)
-        }
-        return dict(sorted(required.items()))
-
-    def read_blob(self, contribution: Contribution) -> bytes | None:
-        """Return a contribution's blob without validating it, or None if it is missing or corrupt."""
-        try:
-            return self.store.blobs.get(contribution.delta_hash)
-        except (BlobMissing, StoreCorrupt):
-            return None
-
-    def check_blob(self, contribution: Contribution, blob: bytes) -> None:
-        """Raise `InvalidData` unless `blob` matches the contribution and is a valid delta for this run."""
+    def check_delta(self, contribution: Contribution, blob: bytes) -> PackedDelta:
+        """Parse `blob`. Raise `InvalidData` unless it matches the contribution and is a valid delta for this run."""
         if len(blob) != contribution.delta_bytes or blake3(blob).digest() != contribution.delta_hash:
             raise InvalidData(
                 f"the blob ({len(blob)} bytes) is not the record's delta ({contribution.delta_bytes} bytes)"
             )
-        read_delta(blob, num_coordinates=self.num_coordinates)
+        return read_delta(blob, num_coordinates=self.num_coordinates)
 
-    def insert(self, records: Sequence[Record], blobs: Mapping[bytes, bytes]) -> None:
-        """Write `records` and validated `blobs` (keyed by hash) to disk, then add the records to the replica.
-
-        Raises:
-            BlobMissing: A delta that must be added or subtracted is not stored. No record is inserted.
-            AccumulatorFull: The number of visible contributions would exceed the accumulator's capacity.
-        """
-        self.store_deltas(blobs)
-        replica = self.replica.insert(records, self._load_and_touch)
-        self.store.add_records(_to_row(record) for record in records if record in replica.records)
-        before = (self.replica.records.logs.get(record.author, {}).get(record.seq, ()) for record in records)
-        self._displaced_ids.update(
-            record.id for versions in before for record in versions if record not in replica.records
+    def insert(self, records: Sequence[Record], deltas: Mapping[bytes, bytes]) -> list[Record]:
+        """Add those of `records` that count to the tail, and return them. `deltas` holds their validated deltas."""
+        new = [*{record.id: record for record in records if self.records.accepts(record)}.values()]
+        if not new:
+            return []
+        for record in new:
+            self.store.blobs.put_verified(record.body.delta_hash, deltas[record.body.delta_hash])
+        replica = self.replica.insert(
+            new, lambda body: read_delta(deltas[body.delta_hash], num_coordinates=self.num_coordinates)
         )
-        self.replica = replica
-        self._append_history()
-        self._num_unsaved += 1
-        if self._num_unsaved >= SAVE_EVERY or self._delta_bytes > 2 * self.retention_bytes:
-            self.save()
+        self.store.add_records(record.wire for record in new)
+        self._set_replica(replica)
+        self._trim_archive()
+        return new
 
-    def store_deltas(self, blobs: Mapping[bytes, bytes]) -> None:
-        """Write validated deltas, keyed by hash, to disk. They may later be pruned like any other delta."""
-        for digest, blob in blobs.items():
-            self.store.blobs.put_verified(digest, blob)
-            self._record_arrival(digest, len(blob))
+    def archive_delta(self, digest: bytes, blob: bytes) -> None:
+        """Store a validated delta of the history, as far as the budget allows."""
+        self.store.blobs.put_verified(digest, blob)
+        self._archive_bytes += len(blob) - self._archive.pop(digest, 0)
+        self._archive[digest] = len(blob)
+        self._trim_archive()
 
-    def recompute(self, excluded_ids: Set[bytes] = frozenset()) -> bool:
-        """Rebuild the accumulator from zero using all visible contributions. Save it if it differs from the old one.
+    def recompute(self) -> bool:
+        """Rebuild the in-memory accumulator from the disk. Return whether that changed it."""
+        old = self.replica
+        self._digests.clear()
+        self._set_replica(self._build_replica(old.records))
+        return self.replica.accumulator != old.accumulator
 
-        Args:
-            excluded_ids: Records to drop, because their blobs are not valid deltas.
+    # --- Changing the head
 
-        Returns:
-            True if the previous accumulator was wrong.
+    def find_missing_chunks(self, head: Head) -> dict[bytes, int]:
+        """Return the size in bytes of each chunk of the head's sealed accumulator that is not stored, by hash."""
+        return {
+            digest: chunk.values.nbytes
+            for digest, chunk in zip(head.manifest.chunk_hashes, self.replica.accumulator.chunks, strict=True)
+            if digest not in self.zero_hashes and not self.store.blobs.has(digest)
+        }
 
-        Raises:
-            BlobMissing: A delta is not stored. Nothing is changed.
-        """
-        records = self.replica.records
-        if excluded_ids:
-            records = RecordSet(records.retractors).insert(item for item in records if item.id not in excluded_ids)
-        zero = Accumulator.zero(self.num_coordinates)
-        rebuilt = Replica.restore(records, zero, frozenset(), self.load_delta)
-        was_corrected = rebuilt.accumulator != self.replica.accumulator
-        if was_corrected:
-            self._save_accumulator(rebuilt, [])
-            self.replica = rebuilt
-            self._history.clear()
-            self._append_history()
-        self._set_unverified(False)
-        return was_corrected
+    def start_sum(self, head: Head) -> RunningSum:
+        """Load the head's sealed accumulator. A chunk that is not stored is zero, and so ends up with a wrong hash."""
+        return RunningSum(self.num_coordinates, map(self.read_blob, head.manifest.chunk_hashes))
 
-    def adopt(self, snapshot: Replica) -> None:
-        """Merge a snapshot into the replica and save the result. The caller must have verified the snapshot's digests.
-
-        The local replica and the snapshot may each have records that the other lacks. This method normally starts from
-        the snapshot's accumulator and applies the records that only this node has. If their deltas have been pruned, it
-        instead starts from the local accumulator and applies the records that only the snapshot has.
+    def compute_sealed(self, head: Head) -> Accumulator:
+        """Return the sum of the updates that `head` seals, from this node's deltas.
 
         Raises:
-            BlobMissing: Both approaches need a delta that is not stored. Nothing is changed.
+            BlobMissing: A delta that must be added or subtracted is not stored.
         """
-        records = self.replica.records.join(snapshot.records)
-        if records is self.replica.records:
-            return
         try:
-            joined = snapshot.advance_to(records, self.load_delta)
-            self._set_unverified(True)
-        except BlobMissing:
-            joined = self.replica.advance_to(records, self.load_delta)
-        self._save_accumulator(joined, [_to_row(record) for record in joined.records])
-        self.replica = joined
-        self._append_history()
-        self._prune_deltas()
+            # Starting from the disk keeps a bit that has flipped in memory from being signed.
+            total, terms = self._load_sealed(self.head), find_terms(self.head.sealed, head.sealed)
+            return self._add_terms(total, terms)
+        except (BlobMissing, StoreCorrupt):
+            total = RunningSum(self.num_coordinates, (chunk.to_bytes() for chunk in self.replica.accumulator.chunks))
+            return self._add_terms(total, find_terms(self.records.visible, head.sealed))
 
-    def _set_unverified(self, is_unverified: bool) -> None:
-        self.store.set_value(UNVERIFIED_SNAPSHOT_KEY, b"1" if is_unverified else b"")
-        self.has_unverified_snapshot = is_unverified
+    def store_chunks(self, head: Head, accumulator: Accumulator) -> None:
+        """Store those chunks of `accumulator` that have the hash that `head` lists for them."""
+        for digest, chunk in zip(head.manifest.chunk_hashes, accumulator.chunks, strict=True):
+            if chunk.digest == digest and digest not in self.zero_hashes:
+                self.store.blobs.put_verified(digest, chunk.to_bytes())
 
-    def save(self) -> None:
-        """Save the accumulator, so that a restart need not add any deltas again. Then prune old deltas."""
-        self._save_accumulator(self.replica, [])
-        self._prune_deltas()
+    def stage(self, head: Head) -> None:
+        """Store the head's history, and keep its blobs until another head is staged or adopted."""
+        self._store_pages(head)
+        self.store.set_value(STAGED_KEY, head.signed.wire)
+        self.staged = head
 
-    def _save_accumulator(self, replica: Replica, rows: list[RecordRow]) -> None:
-        chunks = replica.accumulator.chunks
-        dirty = {i: c.data for i, c in enumerate(chunks) if c.digest != self._saved_digests[i]}
-        accumulated_ids = frozenset(replica.records.visible)
-        self.store.save_accumulator(
-            dirty, accumulated_ids, replica.accumulator.digest, records=rows, removed=self._displaced_ids
+    def adopt(self, head: Head) -> bool:
+        """Switch to `head`, whose chunks must be stored. Return False if it does not outrank the current head.
+
+        Raises:
+            BlobMissing: A chunk is not stored. Nothing is changed.
+        """
+        old, records = self.replica, self.records.with_head(head)
+        if records is old.records:
+            return False
+        if missing := self.find_missing_chunks(head):
+            raise BlobMissing(f"{len(missing)} chunks of the sealed accumulator are missing")
+        # A manifest that only seals leaves the sum as it is, so the node need not hold a second copy in memory.
+        is_same_sum = records.visible.keys() == old.records.visible.keys() and all(
+            record_id in old.records.tail for record_id in records.tail
         )
-        self._saved_digests, self._num_unsaved, self._displaced_ids = [chunk.digest for chunk in chunks], 0, set()
+        replica = Replica(records, old.accumulator) if is_same_sum else self._build_replica(records)
+        staged = self.staged if self.staged is not None and self.staged.rank > head.rank else None
+        self._store_pages(head)
+        self.store.replace_records(
+            (record.wire for record in replica.records.tail.values()),
+            {HEAD_KEY: head.signed.wire, STAGED_KEY: b"" if staged is None else staged.signed.wire},
+        )
+        self.staged = staged
+        self._set_replica(replica)
+        self.collect_garbage()
+        return True
+
+    def _store_pages(self, head: Head) -> None:
+        for index, page in enumerate(head.manifest.pages):
+            if not self.store.blobs.has(page.hash):
+                self.store.blobs.put_verified(page.hash, pack_records(head.get_page(index)))
+
+    def _load_head(self, key: str) -> Head:
+        return decode_stored_head(self.store.get_value(key) or b"", self.genesis, self.run_id, self.store.blobs.get)
+
+    def _load_sealed(self, head: Head) -> RunningSum:
+        hashes = head.manifest.chunk_hashes
+        chunks = (None if digest in self.zero_hashes else self.store.blobs.get(digest) for digest in hashes)
+        return RunningSum(self.num_coordinates, chunks)
+
+    def _add_terms(self, total: RunningSum, terms: Iterable[Term]) -> Accumulator:
+        for contribution, weight in terms:
+            total.add(self.load_delta(contribution), weight)
+        return total.finish()
+
+    def _build_replica(self, records: RecordSet) -> Replica:
+        """Add the tail to the stored sealed accumulator, dropping each record whose delta is unusable."""
+        total, usable = self._load_sealed(records.head), []
+        for record in records.tail.values():
+            try:
+                total.add(self.load_delta(record.body), record.body.weight)
+                usable.append(record)
+            except (BlobMissing, StoreCorrupt, InvalidData) as error:
+                self.load_errors.append(str(error))
+        return Replica(RecordSet(records.head).insert(usable), total.finish())
+
+    # --- Comparing with peers
 
     def lookup_digest(self, set_digest: bytes) -> bytes | None:
-        """Return the digest that the accumulator had when the digest of this node's records was `set_digest`.
-
-        Return None unless this node held exactly that record set recently.
-        """
-        entry = self._history.get(set_digest)
+        """Return the accumulator's digest when this node's record set had `set_digest`, if that was recently."""
+        entry = self._digests.get(set_digest)
         return None if entry is None else entry[0]
 
     def count_missing_from(self, set_digest: bytes) -> int | None:
-        """Return how many more records this node has than the record set with this digest.
+        """Return how many records this node has gained since its record set had `set_digest`, if that was recently."""
+        entry = self._digests.get(set_digest)
+        return None if entry is None else max(0, len(self.records) - entry[1])
 
-        Return None unless this node held exactly that set recently.
-        """
-        entry = self._history.get(set_digest)
-        return None if entry is None else len(self.replica.records) - entry[2]
+    def _set_replica(self, replica: Replica) -> None:
+        self._digests[replica.records.digest] = replica.accumulator.digest, len(replica.records)
+        self.replica: Replica = replica
+        while len(self._digests) > MAX_DIGESTS:
+            self._digests.popitem(last=False)
 
-    def confirm(self, set_digest: bytes) -> None:
-        """Note that a peer has the same accumulator for this record set. The deltas in that set may now be pruned."""
-        entry = self._history.get(set_digest)
-        if entry is not None:
-            self._num_confirmed = max(self._num_confirmed, entry[1])
+    # --- Freeing space
 
-    def _append_history(self) -> None:
-        records = self.replica.records
-        self._history[records.digest] = self.replica.accumulator.digest, self._num_arrived, len(records)
-        while len(self._history) > MAX_HISTORY:
-            self._history.popitem(last=False)
-
-    # --- Retention
-
-    def _restore_arrivals(self, stored: Iterable[Record]) -> None:
-        """Rebuild the arrival order of the stored deltas. Delete leftover blobs that no stored record refers to."""
-        on_disk = set(self.store.blobs.hashes())
-        for record in stored:
-            if isinstance(record.body, Contribution) and record.body.delta_hash in on_disk:
-                self._record_arrival(record.body.delta_hash, record.body.delta_bytes)
-        for digest in on_disk - self._arrivals.keys() - {self.genesis.init_hash}:
+    def collect_garbage(self) -> None:
+        """Delete all blobs that are not needed and not in the archive."""
+        heads = [self.head] if self.staged is None else [self.head, self.staged]
+        stored = set(self.store.blobs.hashes())
+        bodies = (record.body for head in heads for record in head.history)
+        self._archive = OrderedDict((b.delta_hash, b.delta_bytes) for b in bodies if b.delta_hash in stored)
+        self._archive_bytes = sum(self._archive.values())
+        stored -= {self.genesis.init_hash, *self._archive, *self._find_required_deltas()}
+        for head in heads:
+            stored -= {*head.manifest.chunk_hashes, *(page.hash for page in head.manifest.pages)}
+        for digest in sorted(stored):
             self.store.blobs.delete(digest)
+        self._trim_archive()
+        self._count_reversible()
 
-    def _load_and_touch(self, contribution: Contribution) -> PackedDelta:
-        """Load a delta to add or subtract. Mark it as newest to delay its pruning, as peers will soon need it too."""
-        delta = self.load_delta(contribution)
-        self._record_arrival(contribution.delta_hash, contribution.delta_bytes)
-        return delta
+    def _find_required_deltas(self) -> set[bytes]:
+        return self.pinned | {record.body.delta_hash for record in self.records.tail.values()}
 
-    def _record_arrival(self, digest: bytes, num_bytes: int) -> None:
-        _, replaced_bytes = self._arrivals.pop(digest, (0, 0))
-        self._num_arrived += 1
-        self._delta_bytes += num_bytes - replaced_bytes
-        self._arrivals[digest] = self._num_arrived, num_bytes
+    def _trim_archive(self) -> None:
+        excess_bytes = self._archive_bytes + self.records.tail_bytes - self.budget_bytes
+        if excess_bytes <= 0:
+            return
+        required = self._find_required_deltas()
+        while self._archive and excess_bytes > 0:
+            digest, num_bytes = self._archive.popitem(last=False)
+            self._archive_bytes, excess_bytes = self._archive_bytes - num_bytes, excess_bytes - num_bytes
+            if digest not in required:
+                self.store.blobs.delete(digest)
+        self._count_reversible()
 
-    def _prune_deltas(self) -> None:
-        """Delete the deltas that are outside the retention limit.
-
-        Call this only directly after a save. A restart needs the deltas that are not yet in the saved accumulator, and
-        directly after a save there are none.
-        """
-        is_over_hard_limit = self._delta_bytes > 2 * self.retention_bytes
-        newer_bytes, expired = 0, []
-        for digest, (arrival_index, num_bytes) in reversed(self._arrivals.items()):
-            newer_bytes += num_bytes
-            if newer_bytes > self.retention_bytes and (is_over_hard_limit or arrival_index <= self._num_confirmed):
-                expired.append((digest, num_bytes))
-        for digest, num_bytes in reversed(expired):
-            self.store.blobs.delete(digest)
-            del self._arrivals[digest]
-            self._delta_bytes -= num_bytes
-            self.num_collected += 1
-
-
-def _to_row(record: Record) -> RecordRow:
-    return RecordRow(id=record.id, author=record.author, seq=record.seq, wire=record.wire)
+    def _count_reversible(self) -> None:
+        newest_first = reversed([*self.head.sealed.values()])
+        self.num_reversible = len([*takewhile(lambda body: body.delta_hash in self._archive, newest_first)])

@@ -1,16 +1,16 @@
 """The `Node` class, which keeps one machine's copy of a run in sync with other nodes.
 
-Nodes exchange *records*, which are signed messages that add or remove a weight update (a *delta*). Each node stores its
-records in its *ledger*, together with the exact sum of the deltas (the *accumulator*).
+Nodes exchange *records*, which are signed messages that add a weight update (a *delta*), and the admin's *manifests*,
+which state who may publish records. Each node stores both in its *ledger*, together with the exact sum of the deltas.
 
 A node does not train. `Volunteer` adds training on top of it. The ledger, transport, clock and random generator are
 passed in, so the same code runs in the simulator. A node consists of these parts:
 
-- Sync backends exchange records with *buckets* (shared storage) and with random peers (*gossip*).
+- Sync backends exchange data with *buckets* (shared storage) and with random peers (*gossip*).
 - `Admission` validates incoming records and writes them to the ledger.
+- `CatchUp` adopts newer manifests.
 - `Service` answers requests from peers.
-- `CatchUp` downloads a *snapshot*, a copy of a peer's records and accumulator, when the node is new or far behind.
-- `Recomputer` rebuilds the accumulator when there is reason to doubt it.
+- With the admin key, `Admin` signs manifests, and `GuestValidator` validates the updates of guests.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ import asyncio
 import contextlib
 import math
 import random
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from spikemesh import __version__
-from spikemesh.codec import Hello
-from spikemesh.crdt import Record
+from spikemesh.codec import Hello, Verdict, sign_proof
+from spikemesh.crdt import Rank, Record
+from spikemesh.node.admin import Admin
 from spikemesh.node.admission import Admission
 from spikemesh.node.backends.base import NodeContext, SyncBackend
 from spikemesh.node.backends.bucket import BucketBackend
 from spikemesh.node.backends.gossip import GossipBackend, GossipConfig
 from spikemesh.node.catch_up import CatchUp
 from spikemesh.node.clock import Clock, Offload, run_in_thread
-from spikemesh.node.events import AccumulatorUpdated, DeltaMissing, DuplicateKeyDetected, EventBus
+from spikemesh.node.events import AccumulatorUpdated, DeltaMissing, EventBus
+from spikemesh.node.guests import GuestValidator, Validation
 from spikemesh.node.identity import Identity
 from spikemesh.node.ledger import Ledger
-from spikemesh.node.peers import PeerTable, to_peer_info
-from spikemesh.node.recompute import Recomputer
+from spikemesh.node.peers import Peer, PeerTable, to_peer_info
 from spikemesh.node.service import Service
-from spikemesh.node.signer import Signer
-from spikemesh.node.snapshot_server import SnapshotServer
+from spikemesh.node.statistics import Role
 from spikemesh.transport import PeerAddress, Transport
 
 MAX_GREETED = 16
@@ -46,11 +46,11 @@ MAX_GREETED = 16
 GREET_GRACE_S = 0.5
 """At startup, how long to wait for the remaining contacts after the first contact has responded."""
 
-SNAPSHOT_TIMEOUT_S = 600.0
-"""Longest time that a new node suspends gossip while it downloads its first snapshot (see `Node.bootstrap`)."""
+EXCHANGE_TIMEOUT_S = 30.0
+"""Longest time that a starting node exchanges records with its contacts. Gossip delivers any remaining records."""
 
-CATCH_UP_TIMEOUT_S = 30.0
-"""Longest time that a starting node syncs with its contacts before it trains. Gossip delivers any remaining records."""
+MAX_CATCH_UP_PASSES = 8
+"""How often a starting node asks its contacts again, because the admin signed another manifest during the download."""
 
 
 class Node:
@@ -60,9 +60,12 @@ class Node:
     `bootstrap` concurrently.
 
     Args:
+        invite: The key pair of the invite that makes this node a member.
+        admin_key: The run's admin key, if this machine has it.
+        validation: Lets a node with `admin_key` validate guests in a public run.
         name: The display name that peers see.
+        is_training: Whether peers should expect updates from this node.
         offload: Runs blocking work outside the event loop.
-        signer: Knows which records this node has signed. If given, this node reports any other node that uses its key.
     """
 
     def __init__(
@@ -73,14 +76,17 @@ class Node:
         transport: Transport,
         clock: Clock,
         rng: random.Random,
+        invite: Identity | None = None,
+        admin_key: Identity | None = None,
+        validation: Validation | None = None,
         name: str = "",
+        is_training: bool = True,
         events: EventBus | None = None,
         gossip: GossipConfig | None = None,
         offload: Offload = run_in_thread,
-        signer: Signer | None = None,
     ) -> None:
         self.ledger, self.transport, self.clock, self.offload = ledger, transport, clock, offload
-        self.id, self.name = transport.address.id, name
+        self.id, self.name, self._is_training = identity.id, name, is_training
         self.events = events or EventBus(clock)
         for reason in ledger.load_errors:
             self.events.emit(DeltaMissing(reason=reason))
@@ -91,22 +97,22 @@ class Node:
             peers=self.peers,
             offload=offload,
             events=self.events,
-            on_insert=self._on_insert,
-            on_behind=lambda peer: self.catch_up.report_behind(peer),
-            on_seen=self._check_for_duplicate_key,
+            on_change=self._on_change,
         )
-        snapshots = SnapshotServer(ledger, clock)
+        self.catch_up = CatchUp(ledger, self.admission, clock, self.events, offload)
         self.context = NodeContext(
             identity=identity,
+            proof=None if invite is None else sign_proof(ledger.run_id, self.id, invite.private_key),
             ledger=ledger,
             admission=self.admission,
-            snapshots=snapshots,
-            recomputer=Recomputer(ledger, self.admission, snapshots, self.events, clock),
+            catch_up=self.catch_up,
             clock=clock,
             events=self.events,
             offload=offload,
         )
-        self.catch_up = CatchUp(self.context, transport, self.peers)
+        self.admin = None if admin_key is None else Admin(self.context, admin_key)
+        if admin_key is not None and validation is not None and ledger.genesis.guest_slots:
+            self.context.validator = GuestValidator(self.context, validation)
         self.gossip = GossipBackend(
             context=self.context,
             config=gossip or GossipConfig(),
@@ -119,23 +125,39 @@ class Node:
         """The sync backends. Add any others before calling `run`."""
         self.buckets: list[BucketBackend] = []
         self.handler = Service(self.context, self.gossip, self.peers)
-        self._signer = signer
-        if signer is not None:
-            signer.detect_duplicate_key(ledger.replica.records.iter_records(self.id))
-            self._report_duplicate_key(signer)
 
     @property
-    def has_duplicate_key(self) -> bool:
-        """Whether another node was found to be signing with this node's key."""
-        return self._signer is not None and self._signer.foreign_seq is not None
+    def role(self) -> Role:
+        """What this node may do under its current head."""
+        head, proof = self.ledger.head, self.context.proof
+        if self.id in head.banned:
+            return "banned"
+        if self.context.is_member:
+            return "admin" if self.admin is not None and self.admin.is_active else "member"
+        if proof is not None and proof.invite not in head.invites:
+            return "invited"
+        if self.ledger.genesis.guest_slots:
+            return "guest"
+        return "follower" if proof is None else "revoked"
+
+    @property
+    def can_replace_key(self) -> bool:
+        """Whether this node would still be a member with a new key."""
+        proof = self.context.proof
+        invite = None if proof is None else self.ledger.head.invites.get(proof.invite)
+        return self.role == "admin" or (invite is not None and invite.is_open)
+
+    def find_members(self) -> list[Peer]:
+        """Return the reachable peers that are members, the most recently seen first."""
+        peers, head = sorted(self.peers.reachable(), key=lambda peer: -peer.last_seen_s), self.ledger.head
+        return [peer for peer in peers if head.is_member(peer.address.id, peer.proof)]
 
     async def run(self) -> None:
         """Sync with other nodes until canceled. Local disk errors propagate, but errors caused by peers do not."""
         async with asyncio.TaskGroup() as group:
-            for backend in self.backends:
-                group.create_task(backend.run())
-            group.create_task(self.catch_up.run())
-            group.create_task(self.context.recomputer.run())
+            for part in (*self.backends, self.catch_up, self.admin, self.context.validator):
+                if part is not None:
+                    group.create_task(part.run())
 
     def add_bucket(self, bucket: BucketBackend) -> None:
         """Add a bucket backend. Call this before `bootstrap` and `run`."""
@@ -143,36 +165,60 @@ class Node:
         self.buckets.append(bucket)
         self.admission.buckets.append(bucket)
 
-    async def publish(self, record: Record, blobs: dict[bytes, bytes]) -> None:
-        """Store a record that this node signed, and the deltas in `blobs` (keyed by hash). Send the record to peers.
+    async def publish(self, record: Record, delta: bytes) -> bool:
+        """Store a record that this node signed and its delta, and send them to peers.
 
-        Raises:
-            BlobMissing: The record removes a delta that no reachable node still stores. Nothing is published.
+        Returns:
+            False if the record does not count, because this node is no member or the run was rolled back.
         """
-        await self.admission.publish(record, blobs)
+        return bool(await self.admission.insert([record], {record.body.delta_hash: delta}))
+
+    async def submit(self, record: Record) -> Verdict | None:
+        """Submit this guest's update, whose delta must be stored. Return None if the admin's node is unreachable."""
+        for backend in self.backends:
+            if (verdict := await backend.submit(record)) is not None:
+                return verdict
+        return None
+
+    def has_delivered(self, rank: Rank) -> bool:
+        """Return whether another node or a bucket is known to have a head of at least this rank."""
+        return any(backend.has_delivered(rank) for backend in self.backends)
 
     async def bootstrap(self, contacts: tuple[PeerAddress, ...]) -> int:
         """Introduce this node to the peers in `contacts`, and catch up with the peers and buckets that respond.
-
-        A node without records downloads a snapshot first. Gossip is suspended meanwhile, because gossip would fetch the
-        deltas that the snapshot already includes. If no snapshot is available, gossip fetches all deltas.
 
         Returns:
             The number of contacts and buckets that responded.
         """
         for address in contacts:
             self.peers.add(address)  # A contact that does not respond now is retried later.
-        if len(self.ledger.replica.records):
-            reachable = await self._greet(contacts[:MAX_GREETED])
-        else:
-            with self.admission.suspend(SNAPSHOT_TIMEOUT_S):
-                reachable = await self._greet(contacts[:MAX_GREETED])
-                await self.catch_up.load_first_snapshot(reachable, self.buckets)
+        reachable = await self._greet(contacts[:MAX_GREETED])
+        await self.sync_with(reachable)
+        num_buckets = sum([await bucket.sync() for bucket in self.buckets])
+        self.context.has_started.set()
+        return len(reachable) + num_buckets
+
+    async def sync_with(self, addresses: Sequence[PeerAddress]) -> None:
+        """Adopt the newest manifest of these peers, and then exchange records with them."""
+        for _ in range(MAX_CATCH_UP_PASSES):
+            peers, rank = [*filter(None, (self.peers.get(address.id) for address in addresses))], self.ledger.head.rank
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
+                    for peer in peers:
+                        await self.gossip.exchange(peer)
+            if all(peer.rank is None or peer.rank <= rank for peer in peers):
+                return
+            await self.catch_up.wait_until_idle()
+
+    async def wait_until_fetched(self) -> None:
+        """Give a peer up to `EXCHANGE_TIMEOUT_S` to download what only this node has. Call this before exiting."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CATCH_UP_TIMEOUT_S):
-                for peer in filter(None, (self.peers.get(address.id) for address in reachable)):
-                    await self.gossip.exchange(peer)
-        return len(reachable) + sum([await bucket.sync() for bucket in self.buckets])
+            async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
+                while not any(bucket.error is None for bucket in self.buckets) and (members := self.find_members()):
+                    if any(peer.set_digest == self.ledger.records.digest for peer in members):
+                        return
+                    await self.gossip.exchange(members[0])
+                    await self.clock.sleep(GREET_GRACE_S)
 
     async def _greet(self, contacts: tuple[PeerAddress, ...]) -> list[PeerAddress]:
         """Return the contacts that respond. Some are usually offline, so wait only briefly after the first reply."""
@@ -190,21 +236,19 @@ class Node:
         return [address for task, address in tasks.items() if task not in pending and task.result()]
 
     def _make_hello(self) -> Hello:
-        address = to_peer_info(self.transport.address)
-        return Hello(run_id=self.ledger.run_id, address=address, name=self.name, software=__version__)
+        return Hello(
+            run_id=self.ledger.run_id,
+            address=to_peer_info(self.transport.address),
+            name=self.name,
+            software=__version__,
+            is_training=self._is_training,
+            proof=self.context.proof,
+        )
 
-    def _check_for_duplicate_key(self, records: Iterable[Record]) -> None:
-        if self._signer is not None and self._signer.detect_duplicate_key(records):
-            self._report_duplicate_key(self._signer)
-
-    def _report_duplicate_key(self, signer: Signer) -> None:
-        if signer.foreign_seq is not None:
-            self.events.emit(DuplicateKeyDetected(seq=signer.foreign_seq, folder=str(signer.folder)))
-
-    def _on_insert(self, records: list[Record]) -> None:
+    def _on_change(self, records: Sequence[Record]) -> None:
         replica = self.ledger.replica
         self.events.emit(
-            AccumulatorUpdated(num_contributions=len(replica.records.visible), digest=replica.accumulator.digest.hex())
+            AccumulatorUpdated(num_contributions=replica.records.num_visible, digest=replica.accumulator.digest.hex())
         )
         for backend in self.backends:
             backend.announce(records)

@@ -1,7 +1,7 @@
 """The peer table: addresses, reachability and retry times of the peers that a node knows.
 
 A peer is *confirmed* once it has responded to this node or has sent this node a `Hello` message (a *greeting*). A peer
-is *lost* if it is confirmed but currently unreachable. A *contributor* is a peer that has published a weight update
+is *lost* if it is confirmed but currently unreachable. A *contributor* is a member that has published an update
 that is part of the merged model. *Records* are the signed messages with which nodes publish such updates.
 """
 
@@ -10,11 +10,11 @@ from __future__ import annotations
 import heapq
 import random
 from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
-from spikemesh.codec import Hello, PeerInfo, Welcome
+from spikemesh.codec import Hello, PeerInfo, Welcome, is_valid_proof
 from spikemesh.codec.messages import MAX_ADDRESSES
-from spikemesh.crdt import SyncState
+from spikemesh.crdt import Proof, Rank
 from spikemesh.node.clock import Clock
 from spikemesh.node.events import EventBus, PeerConnected, PeerLost
 from spikemesh.transport import ContributorCheck, PeerAddress, no_contributors
@@ -42,7 +42,6 @@ class Peer:
     """What this node knows about another node. The `PeerTable` owns these objects."""
 
     address: PeerAddress
-    sync: SyncState = field(default_factory=SyncState)
     failures: int = 0
     retry_at_s: float = 0.0
     is_reachable: bool = False
@@ -54,10 +53,19 @@ class Peer:
     """When the peer last sent a request or a reply."""
     set_digest: bytes = b""
     """A hash of all records that the peer had when it last synced with this node."""
+    rank: Rank | None = None
+    """The rank that the peer last reported for its head (its newest manifest)."""
+    proof: Proof | None = None
+    """The verified proof of the peer's invite."""
+    is_training: bool = False
     name: str = ""
     """The peer's self-reported display name."""
     version: str = ""
     """The peer's self-reported software version."""
+
+    def is_due(self, now_s: float) -> bool:
+        """Return whether it is time to try an unreachable peer again."""
+        return self.retry_at_s <= now_s
 
 
 class PeerTable:
@@ -156,7 +164,7 @@ class PeerTable:
                 chosen += [self._reachable[peer_id] for peer_id in self._pick(self._reachable, remaining)]
             elif remaining:
                 now_s = self._clock.monotonic_s()
-                ready = [peer for peer in self._unreachable.values() if peer.retry_at_s <= now_s]
+                ready = [peer for peer in self._unreachable.values() if peer.is_due(now_s)]
                 chosen += self._rng.sample(ready, min(remaining, len(ready)))
         return chosen
 
@@ -186,12 +194,14 @@ class PeerTable:
             self._unreachable.pop(peer_id, None)
             self._reachable[peer_id] = peer
 
-    def record_greeting(self, peer_id: bytes, greeting: Hello | Welcome) -> None:
-        """Mark a peer as reachable, and store the name and version from its `Hello` or `Welcome`."""
+    def record_greeting(self, peer_id: bytes, greeting: Hello | Welcome, run_id: bytes) -> None:
+        """Mark a peer as reachable, and store what it reports about itself in its `Hello` or `Welcome`."""
         is_new = peer_id not in self._reachable
         self.record_success(peer_id)
         if (peer := self.get(peer_id)) is not None:
             peer.name, peer.version = greeting.name, greeting.software
+            peer.is_training, proof = greeting.is_training, greeting.proof
+            peer.proof = proof if proof is not None and is_valid_proof(proof, run_id, peer_id) else None
             if is_new:
                 self._events.emit(PeerConnected(peer=peer_id.hex(), name=peer.name))
 
@@ -207,13 +217,10 @@ class PeerTable:
         return heapq.nsmallest(limit, confirmed, key=lambda peer: (not peer.is_reachable, -peer.last_seen_s))
 
     def record_failure(self, peer_id: bytes) -> None:
-        """Mark a peer as unreachable, and schedule a retry with exponential backoff and jitter.
-
-        This also forgets which records were exchanged with the peer (`Peer.sync`), because the peer may have restarted.
-        """
+        """Mark a peer as unreachable, and schedule a retry with exponential backoff and jitter."""
         if (peer := self.get(peer_id)) is not None:
             wait_s = min(MAX_RETRY_S, FIRST_RETRY_S * 2.0 ** min(peer.failures, 10)) * self._rng.uniform(0.5, 1.0)
-            peer.failures, peer.is_reachable, peer.sync = peer.failures + 1, False, SyncState()
+            peer.failures, peer.is_reachable = peer.failures + 1, False
             peer.retry_at_s = self._clock.monotonic_s() + wait_s
             if self._reachable.pop(peer_id, None) is not None:
                 self._events.emit(PeerLost(peer=peer_id.hex()))

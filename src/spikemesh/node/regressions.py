@@ -25,17 +25,16 @@ class RegressionDetector:
     """Compares the merged model's held-out loss at the start of each round with that of the previous round."""
 
     def __init__(self, events: EventBus) -> None:
-        self._events, self._last = events, (float("inf"), RecordSet())
+        self._events, self._last = events, (float("inf"), frozenset[bytes]())
         self.regressions: deque[Regression] = deque(maxlen=MAX_REGRESSIONS)
 
     def record_loss(self, loss: float, records: RecordSet) -> None:
         """Log the loss, in nats per byte, of the model merged from `records`. Emit an event if it is a regression."""
-        (previous_loss, previous_records), self._last = self._last, (loss, records)
+        (previous_loss, previous_ids), self._last = self._last, (loss, frozenset(records.visible))
         if loss <= previous_loss + THRESHOLD_NATS:
             return
-        added = (body for record_id, body in records.visible.items() if record_id not in previous_records.visible)
-        new = sorted((body.author.hex(), body.seq) for body in added)
-        labels = tuple(f"{author}:{seq}" for author, seq in new[:MAX_LISTED_CONTRIBUTIONS])
+        new = [record.id.hex() for record in records if record.id in records.visible and record.id not in previous_ids]
+        labels = tuple(new[:MAX_LISTED_CONTRIBUTIONS])
         self.regressions.append(
             Regression(
                 loss_before_nats=previous_loss, loss_after_nats=loss, num_contributions=len(new), contributions=labels

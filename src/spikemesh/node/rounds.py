@@ -1,11 +1,8 @@
 """Manage a node's training rounds: count them, give the optimizer the latest merged weights, and publish its updates.
 
-A *round* is a number of local training steps. After a round, the node publishes a *contribution*, which is a signed
-*record* that refers to the encoded weight update (the *delta*). The *author* of a record is the node that signed it,
-and each author gives its records consecutive sequence numbers.
-
-The *merged weights* are the initial weights plus the deltas of all *visible* contributions. A contribution is visible
-unless a later record withdraws it, or its author has given the contribution's sequence number to a second record too.
+A *round* is a number of local training steps. After a round, a member publishes a *contribution*, which is a signed
+*record* that refers to the encoded weight update (the *delta*). A guest instead submits the record to the admin's node,
+and waits for the verdict. The *merged weights* are the initial weights plus the deltas of all contributions that count.
 
 Training runs in a worker thread, and picks up new merged weights between steps. `theta` is the flat float32 vector of
 trainable parameters.
@@ -13,17 +10,17 @@ trainable parameters.
 The optimizer state is saved before each contribution is published. After a crash, training therefore resumes from the
 last published round. A clean shutdown also saves the state, so training then resumes in the middle of the round.
 
-A key must be used by only one node, because two nodes would repeat each other's sequence numbers. If this node receives
-a record that another node signed with this node's key, the key is *in use elsewhere*, and this node stops training.
+A rollback starts a new *epoch*. The unfinished round and the optimizer state of an older epoch were computed from
+weights that the admin has rejected, so both are discarded.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Mapping, Sequence
+import math
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from statistics import median_low
 from typing import Any, Protocol
 from weakref import ref
 
@@ -31,29 +28,40 @@ import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from spikemesh.codec import Tensors, iter_tensor_file_parts, truncate_context, view_weights
-from spikemesh.crdt import Contribution, RecordSet, Replica
-from spikemesh.errors import AccumulatorFull
+from spikemesh.codec import Tensors, iter_tensor_file_parts, sign_record, view_weights
+from spikemesh.crdt import Contribution, Record, Replica
+from spikemesh.errors import DuplicateKey, UpdateWithheld
 from spikemesh.files import write_file_atomic
 from spikemesh.files.atomic import make_folder
 from spikemesh.files.os_errors import os_errors
 from spikemesh.node.clock import Offload, await_uninterrupted
-from spikemesh.node.events import ImportantFailure
+from spikemesh.node.events import ImportantFailure, OwnUpdateRefused, OwnUpdateWithheld, RolledBack
 from spikemesh.node.node import Node
-from spikemesh.node.signer import Signer
-
-OWN_RECORDS_TIMEOUT_S = 30.0
-"""Timeout for the check that this node's key is not in use elsewhere.
-
-Before its first contribution after startup, the node asks its peers for all records that are signed with this key.
-"""
+from spikemesh.node.participation import Activity, count_activity, estimate_completed_rounds, estimate_participation
+from spikemesh.node.statistics import Role
 
 PAUSE_POLL_S = 1.0
 """Time between two checks of whether paused training may resume."""
 
+VERDICT_POLL_S = 0.25
+"""Time before a guest first asks for the verdict again. It doubles up to `PAUSE_POLL_S`."""
+
+QUIET_WAIT_S = 30.0
+"""A guest reports waiting for a verdict as a pause only after this long."""
+
+ROLE_PAUSES: Mapping[Role, str] = {
+    "follower": "because this node's ticket has no invite. Ask the run's admin for a ticket from `spikemesh invite`",
+    "invited": "until this node receives the admin's confirmation of its invite",
+    "revoked": "because the admin has closed this node's invite. Ask the run's admin for a new ticket",
+    "banned": "because the admin has banned this node",
+}
+
+FULL_PAUSE = (
+    "because this node's disk budget is full of updates that the admin's node has not sealed yet. Training resumes "
+    "when that node is back, or when you raise --keep-gb"
+)
+
 Theta = npt.NDArray[np.float32]
-ContributionCounts = Mapping[bytes, int]
-"""Number of visible contributions per author."""
 
 
 class Update(Protocol):
@@ -63,6 +71,7 @@ class Update(Protocol):
         delta: The encoded weight update.
         weight: The factor by which every node multiplies the delta, in fixed point. 4096 means 1.0.
         num_tokens: The number of tokens that the round trained on.
+        loss_change: The held-out loss with the weighted delta minus the loss without it, if it was measured.
     """
 
     @property
@@ -71,6 +80,8 @@ class Update(Protocol):
     def weight(self) -> int: ...
     @property
     def num_tokens(self) -> int: ...
+    @property
+    def loss_change(self) -> float | None: ...
 
 
 class OuterOptimizer(Protocol):
@@ -86,8 +97,14 @@ class OuterOptimizer(Protocol):
     def compute_update(self, num_authors: int, staleness: float, is_alone: bool) -> Update:
         """Return the update to publish, and reset the live weights to the base.
 
-        `estimate_participation` computes the arguments and explains them.
+        `Participation` explains the arguments.
+
+        Raises:
+            UpdateWithheld: The update failed the self-check. The caller must then call `reset`.
         """
+
+    def reset(self, theta: Theta) -> None:
+        """Make `theta` both the base and the live weights, and forget the unfinished round and all momentum."""
 
     def state(self) -> Tensors:
         """Return the tensors that `load_state` needs. They need not be copies: the caller saves them immediately."""
@@ -118,59 +135,74 @@ class RoundManager:
         self,
         *,
         node: Node,
-        signer: Signer,
         optimizer: OuterOptimizer,
         num_rounds: int,
         folder: Path,
         get_pause_reason: Callable[[], str] = never_pause,
     ) -> None:
-        self._node, self._signer, self._optimizer, self.num_rounds = node, signer, optimizer, num_rounds
-        self._folder = folder / "optimizer"
-        self.get_pause_reason = get_pause_reason
+        self._node, self._ledger, self._optimizer, self.num_rounds = node, node.ledger, optimizer, num_rounds
+        self._folder, self._get_user_pause_reason = folder / "optimizer", get_pause_reason
         self.pause_reason = ""
         """Why training is paused, or "" if it is not."""
-        self._rounds_before_join = 0
-        self._last_replica: Callable[[], Replica | None] = lambda: None
-        """The node's state when `get_new_weights` last read it. The reference is weak, so old states are freed."""
-        self.records = RecordSet()
-        """The records whose deltas make up the weights that `get_new_weights` last returned."""
-        self._stopping = self._has_checked_key = False
-        self._round_start_counts = (self._counts, self._counts)
-        """Contribution counts at the start of the previous round and of the current round."""
-
-    @property
-    def num_completed(self) -> int:
+        self.records = node.ledger.records
+        """The records whose deltas make up the weights that the optimizer last received."""
+        self.num_completed = 0
         """Number of completed rounds, including those that the run had completed when this node joined."""
-        own = self._node.ledger.replica.records.find_latest_contribution(self._node.id)
-        return min(self._rounds_before_join if own is None else own.round, self.num_rounds)
+        self.num_unpublished, self.unpublished_reason = 0, ""
+        """How many updates were withheld or refused, and why the last one was."""
+        self._last_replica: Callable[[], Replica | None] = lambda: None
+        """The node's state when the optimizer last received it. The reference is weak, so old states are freed."""
+        self._stopping = False
+        self._seq = 0  # The sequence number of this node's last update.
+        self._submission: Record | None = None
+        self._published: dict[bytes, int] = {}  # The sequence number of each record that this process has published.
+        self._round_starts: tuple[Activity, Activity] = ({}, {})
+        """The activity at the start of the previous round and of the current round."""
 
     @property
     def is_finished(self) -> bool:
-        """Whether training is over, because all rounds are complete or this node's key is in use elsewhere."""
-        return self._signer.foreign_seq is not None or self.num_completed >= self.num_rounds
+        """Whether all rounds are complete. A rollback can make this False again."""
+        return self.num_completed >= self.num_rounds and not self.is_rolled_back
 
     @property
-    def outcome(self) -> str:
-        """How training ended: "done", or "stopped" if this node's key is in use elsewhere."""
-        return "done" if self._signer.foreign_seq is None else "stopped"
+    def is_rolled_back(self) -> bool:
+        """Whether the run was rolled back since the optimizer last received the merged weights."""
+        return self._ledger.head.manifest.epoch != self.records.head.manifest.epoch
 
     @property
     def progress(self) -> float:
         """Completed fraction of the run, from 0 to 1."""
         return self.num_completed / self.num_rounds
 
+    def get_pause_reason(self) -> str:
+        """Return why training cannot continue now, as a phrase that follows the word "paused", or ""."""
+        run_reason = ROLE_PAUSES.get(self._node.role) or (FULL_PAUSE if self._ledger.is_full else "")
+        return run_reason or self._get_user_pause_reason()
+
     def start(self) -> None:
         """Restore the optimizer state from the previous session, if any, and give the optimizer the merged weights."""
         with os_errors("creating", self._folder):
             make_folder(self._folder)
-        path = self._state_path(self._last_seq)
-        if path.exists():
+        theta = self._take_weights(self._ledger.replica)
+        self._read_position()
+        if self._node.role == "guest":  # Its last update may have been refused, so the run need not have it.
+            saved = (path.stem.partition("-")[2] for path in self._folder.glob(self._state_path("*").name))
+            self._seq = max([self._seq, *(int(seq) for seq in saved if seq.isdecimal())])
+        if (path := self._state_path(self._seq)).exists():
             self._optimizer.load_state(view_weights(path.read_bytes()))
-        with contextlib.suppress(TrainingInterrupted):
-            self.rebase()
-        reachable_ids = {peer.address.id for peer in self._node.peers.reachable()}
-        self._rounds_before_join = estimate_completed_rounds(self._node.ledger.replica.records, reachable_ids)
-        self._round_start_counts = (self._counts, self._counts)
+        self._optimizer.rebase(theta)
+
+    def _read_position(self) -> None:
+        """Continue after this node's last update, or at the run's round if there is none."""
+        records, reachable_ids = self.records, {peer.address.id for peer in self._node.peers.reachable()}
+        own = records.latest.get(self._node.id)
+        if own is not None and own.guest is None:
+            num_completed = own.round
+        else:
+            num_completed = max(estimate_completed_rounds(records, reachable_ids), records.counts.get(self._node.id, 0))
+        self.num_completed = min(num_completed, self.num_rounds)
+        self._seq = max((record.body.seq for record in records if record.body.credited == self._node.id), default=0)
+        self._round_starts = (activity := count_activity(records), activity)
 
     async def wait_until_ready(self) -> bool:
         """Wait while training is paused, then return whether any rounds remain.
@@ -178,44 +210,52 @@ class RoundManager:
         If canceled, save the progress of the current round.
         """
         try:
+            if self._submission is not None:
+                await self._wait_for_verdict(self._submission)
             while not (self._stopping or self.is_finished) and (reason := self.get_pause_reason()):
                 self.pause_reason = reason
                 await self._node.clock.sleep(PAUSE_POLL_S)
         except asyncio.CancelledError:
-            self._save_state(self._last_seq)
+            self._save_state(self._seq)
             raise
         self.pause_reason = ""
         return not self.is_finished
 
     def poll(self) -> Theta | None:
-        """Return `get_new_weights()`, or raise `TrainingInterrupted` if training should pause."""
-        if self.get_pause_reason():
-            raise TrainingInterrupted
-        return self.get_new_weights()
-
-    def get_new_weights(self) -> Theta | None:
         """Return the merged weights if they changed since the last call, or else None. Call this between steps.
 
         Raises:
-            TrainingInterrupted: Training must stop. The caller must let this exception propagate.
+            TrainingInterrupted: Training must pause, stop or start a new epoch. Let this exception propagate.
         """
-        if self._stopping or self._signer.foreign_seq is not None:
+        replica = self._ledger.replica  # It is read first, so that the test below also covers it.
+        if self._stopping or self.is_rolled_back or self.get_pause_reason():
             raise TrainingInterrupted
-        replica = self._node.ledger.replica
-        if replica is self._last_replica():
-            return None
-        self._last_replica, self.records = ref(replica), replica.records
-        return self._node.ledger.materialize(replica)
+        return None if replica is self._last_replica() else self._take_weights(replica)
 
     def rebase(self) -> None:
-        """Pass the merged weights to the optimizer if they have changed."""
-        if (theta := self.get_new_weights()) is not None:
-            self._optimizer.rebase(theta)
+        """Pass the merged weights to the optimizer if they have changed. After a rollback, reset the optimizer.
+
+        Raises:
+            TrainingInterrupted: The node is stopping. The caller must let this exception propagate.
+        """
+        if self._stopping:
+            raise TrainingInterrupted
+        replica = self._ledger.replica
+        if replica.records.head.manifest.epoch != self.records.head.manifest.epoch:
+            self._optimizer.reset(self._take_weights(replica))
+            self._read_position()
+            self._node.events.emit(RolledBack(round=self.num_completed))
+        elif replica is not self._last_replica():
+            self._optimizer.rebase(self._take_weights(replica))
+
+    def _take_weights(self, replica: Replica) -> Theta:
+        self._last_replica, self.records = ref(replica), replica.records
+        return self._ledger.materialize(replica.accumulator)
 
     async def train(self, offload: Offload, work: Callable[..., None], *args: Any) -> None:
         """Run `work(*args)` through `offload` until it returns or raises `TrainingInterrupted`.
 
-        If canceled, stop `work` at its next call of `get_new_weights`, and save the progress of the current round.
+        If canceled, stop `work` at its next call of `poll` or `rebase`, and save the progress of the current round.
         """
         task = asyncio.ensure_future(offload(work, *args))
         try:
@@ -225,69 +265,107 @@ class RoundManager:
             self._stopping = True
             with contextlib.suppress(TrainingInterrupted):
                 await task
-            self._save_state(self._last_seq)
+            self._save_state(self._seq)
             raise
 
-    async def publish(self) -> bool:
-        """End the round: compute the update, then sign and publish it.
+    async def publish(self) -> None:
+        """End the round: compute the update, then sign it and publish or submit it.
 
         Publishing completes even if the caller is canceled. Computing the update discards the round's changes to the
         live weights, so the round's work would be lost if the update were not published.
 
-        Returns:
-            True if the update was published. False if this node's key is in use elsewhere, or if the model already has
-            the maximum number of contributions (about a million). In both of these cases, an event gives the reason.
+        Raises:
+            DuplicateKey: Another node trains with this node's key. The update was published nevertheless.
         """
-        return await await_uninterrupted(asyncio.ensure_future(self._publish()))
+        if not self.is_rolled_back:
+            await await_uninterrupted(asyncio.ensure_future(self._publish()))
+            self._check_for_copy()
 
-    async def _publish(self) -> bool:
-        if not await self._may_sign():
-            return False
+    async def _publish(self) -> None:
+        node, is_guest = self._node, self._node.role == "guest"
+        latest, activity = self.records.latest.get(node.id), await node.offload(count_activity, self._ledger.records)
+        own = node.id if latest is None or latest.guest is None else latest.guest.slot
         participation = estimate_participation(
-            self._round_start_counts, self._counts, self._node.id, self._node.peers.num_reachable()
+            self._round_starts, activity, own, sum(peer.is_training for peer in node.find_members()), is_guest=is_guest
         )
-        update = await self._node.offload(self._optimizer.compute_update, *participation)
-        records = self._node.ledger.replica.records
-        contribution = Contribution(
-            run_id=self._node.ledger.run_id,
+        try:
+            update = await node.offload(self._optimizer.compute_update, *participation)
+        except UpdateWithheld as error:
+            await node.offload(self._withhold, str(error))
+        else:
+            record = sign_record(self._make_contribution(update), node.context.identity.private_key)
+            await node.offload(self._save_state, record.body.seq)
+            if is_guest:
+                self._ledger.pinned = {record.body.delta_hash}
+                await node.offload(self._ledger.store.blobs.put_verified, record.body.delta_hash, update.delta)
+                self._submission = record
+            elif await node.publish(record, update.delta):
+                self._published[record.id] = record.body.seq
+            self._seq = record.body.seq
+            await node.offload(self._delete_stale_states)
+        self.num_completed += 1
+        self._round_starts = (self._round_starts[1], activity)
+
+    def _withhold(self, reason: str) -> None:
+        self.num_unpublished, self.unpublished_reason = self.num_unpublished + 1, f"withheld, because {reason}"
+        self._node.events.emit(OwnUpdateWithheld(reason=reason))
+        replica = self._ledger.replica
+        if not self.is_rolled_back:  # Otherwise `rebase` resets the optimizer.
+            self._optimizer.reset(self._take_weights(replica))
+
+    def _make_contribution(self, update: Update) -> Contribution:
+        return Contribution(
+            run_id=self._ledger.run_id,
             author=self._node.id,
-            seq=max(self._node.ledger.next_seq(self._node.id), self._signer.last_seq + 1),
-            past=truncate_context(records.context, self._node.id),
-            round=self.num_completed + 1,
+            proof=self._node.context.proof,
+            epoch=self.records.head.manifest.epoch,
             weight=update.weight,
             delta_hash=blake3(update.delta).digest(),
             delta_bytes=len(update.delta),
+            seq=self._seq + 1,
+            round=self.num_completed + 1,
+            clock=self.records.next_clock,
             num_tokens=update.num_tokens,
+            time_s=int(self._node.clock.time_s()),
+            name=self._node.name,
+            loss_change=update.loss_change,
         )
-        await self._node.offload(self._save_state, contribution.seq)
-        await self._node.admission.store_deltas({contribution.delta_hash: update.delta})
-        record = await self._node.offload(self._signer.sign, contribution)
-        if record is None:
-            return False
-        try:
-            await self._node.publish(record, {contribution.delta_hash: update.delta})
-        except AccumulatorFull as error:
-            self._node.events.emit(ImportantFailure(summary="the run is full", reason=str(error)))
-            return False
-        self._round_start_counts = (self._round_start_counts[1], self._counts)
-        await self._node.offload(self._delete_stale_states)
-        return True
 
-    async def _may_sign(self) -> bool:
-        """Return False if this node's key is known to be in use elsewhere. The first call asks peers to find out."""
-        if self._signer.foreign_seq is None and not self._has_checked_key:
-            await self._node.gossip.fetch_own_records(OWN_RECORDS_TIMEOUT_S)
-            self._has_checked_key = True
-        return self._signer.foreign_seq is None
+    async def _wait_for_verdict(self, record: Record) -> None:
+        """Submit this guest's update until the run has it or the admin's node has refused it."""
+        node, wait_s, start_s = self._node, VERDICT_POLL_S, self._node.clock.monotonic_s()
 
-    @property
-    def _counts(self) -> ContributionCounts:
-        return self._node.ledger.replica.records.num_visible
+        def is_open() -> bool:
+            is_merged = self._ledger.records.find_by_delta(record.body.delta_hash) is not None
+            return node.role == "guest" and not (is_merged or self.is_rolled_back or self._stopping)
 
-    @property
-    def _last_seq(self) -> int:
-        """The sequence number of this node's last record, or 0 if it has none."""
-        return self._node.ledger.replica.records.last_seq(self._node.id)
+        while is_open():
+            verdict = await node.submit(record)
+            if verdict is not None and verdict.state == "refused":
+                self.num_unpublished, self.unpublished_reason = self.num_unpublished + 1, f"refused: {verdict.reason}"
+                node.events.emit(OwnUpdateRefused(reason=verdict.reason))
+                break
+            if node.clock.monotonic_s() - start_s > QUIET_WAIT_S:
+                detail = "it is unreachable" if verdict is None else verdict.reason
+                self.pause_reason = f"until the admin's node validates the last update{detail and f' ({detail})'}"
+            if is_open():
+                await node.clock.sleep(wait_s)
+                wait_s = min(2 * wait_s, PAUSE_POLL_S)
+        self._submission, self._ledger.pinned = None, set()
+        await node.admission.change(self._ledger.collect_garbage)
+
+    def _check_for_copy(self) -> None:
+        """Raise `DuplicateKey` if another process has published with this key since this process began to.
+
+        Both nodes' updates count. But peers identify a node by its key, so they could reach only one of the two.
+        """
+        first_seq = min(self._published.values(), default=math.inf)
+        own = (r for r in self._ledger.records if r.body.author == self._node.id and r.body.guest is None)
+        if any(record.body.seq >= first_seq and record.id not in self._published for record in own):
+            if self._node.can_replace_key:
+                raise DuplicateKey(f"another node also publishes updates with the key {self._node.id.hex()[:10]}")
+            reason = "stop one of the two, or ask the run's admin for a new ticket and run `spikemesh identity new`"
+            self._node.events.emit(ImportantFailure(summary="another node uses this node's key", reason=reason))
 
     def _save_state(self, seq: int) -> None:
         """Save the optimizer state under the sequence number `seq`.
@@ -301,55 +379,9 @@ class RoundManager:
     def _delete_stale_states(self) -> None:
         """Delete all saved states except that of the last published record, which is the one that a restart loads."""
         with os_errors("cleaning up", self._folder):
-            for path in set(self._folder.glob("*.safetensors")) - {self._state_path(self._last_seq)}:
+            for path in set(self._folder.glob("*.safetensors")) - {self._state_path(self._seq)}:
                 path.unlink(missing_ok=True)
 
-    def _state_path(self, seq: int) -> Path:
-        return self._folder / f"{seq}.safetensors"
-
-
-def estimate_completed_rounds(records: RecordSet, reachable_ids: Collection[bytes]) -> int:
-    """Estimate how many rounds the run has completed, as the median of the authors' latest round numbers.
-
-    Authors with only one visible contribution are ignored. If any of the remaining authors are reachable peers (their
-    ids are in `reachable_ids`), only these peers count.
-    """
-    latest = (records.find_latest_contribution(author) for author, count in records.num_visible.items() if count > 1)
-    rounds = {contribution.author: contribution.round for contribution in latest if contribution is not None}
-    return median_low([rounds[a] for a in rounds.keys() & reachable_ids] or [*rounds.values()] or [0])
-
-
-def estimate_participation(
-    start_counts: Sequence[ContributionCounts], current_counts: ContributionCounts, own_id: bytes, num_reachable: int
-) -> tuple[int, float, bool]:
-    """Estimate how many authors are training, and how far they got ahead while this node trained one round.
-
-    The optimizer uses the result to scale down its update when there are many authors, or when they got far ahead.
-    Another author is *active* if it has published since this node's previous round started.
-
-    Args:
-        start_counts: Contribution counts at the start of this node's previous round and of its current round.
-        current_counts: Contribution counts now, at the end of the current round.
-        own_id: This node's author id.
-        num_reachable: Number of reachable peers.
-
-    Returns:
-        A tuple `(num_authors, staleness, is_alone)`.
-
-        `num_authors` is the number of active authors, plus one for this node. If no other author is active, it is the
-        number of reachable peers plus one, because those peers may be about to publish their first updates.
-
-        `staleness` is the number of extra rounds that the average active author finished during this node's round. It
-        is 0 if they published at most one contribution each, and 2 if they published three each. The average is rounded
-        down, so that timing jitter does not count as staleness.
-
-        `is_alone` is True if no other author is active.
-    """
-    active = [
-        author
-        for author in current_counts
-        if author != own_id and current_counts[author] > start_counts[0].get(author, 0)
-    ]
-    num_published = [current_counts[author] - start_counts[1].get(author, 0) for author in active]
-    whole_rounds = sum(num_published) // len(num_published) if num_published else 0
-    return 1 + (len(active) or num_reachable), max(0.0, whole_rounds - 1.0), not active
+    def _state_path(self, seq: int | str) -> Path:
+        """Return the state's path. It includes the epoch, so a state from before a rollback is never loaded."""
+        return self._folder / f"{self.records.head.manifest.epoch:x}-{seq}.safetensors"

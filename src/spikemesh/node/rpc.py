@@ -18,14 +18,11 @@ from spikemesh.codec import (
     encode_message,
 )
 from spikemesh.crdt import Genesis
-from spikemesh.errors import BlobPruned, InvalidData, PeerRefused
+from spikemesh.errors import InvalidData, PeerRefused
 from spikemesh.node.clock import Offload, run_inline
 from spikemesh.transport import PeerAddress, Transport
 
 Reply = TypeVar("Reply")
-
-MISSING = "missing"
-"""The `Refusal.reason` when the peer does not have a requested blob (data that is identified by its hash)."""
 
 MAX_QUOTED_CHARS = 160
 """Maximum number of characters of a peer's refusal that are quoted in an error message."""
@@ -59,14 +56,13 @@ async def call_peer(
     Raises:
         PeerUnreachable: No reply arrived within `timeout_s`.
         PeerRefused: The peer refused the request.
-        BlobPruned: The peer does not have the requested blob.
         InvalidData: The reply is malformed or has another type.
     """
     data = await transport.request(peer, encode_message(message), timeout_s=timeout_s, max_reply_bytes=MAX_REPLY_BYTES)
     reply = await read_message(data, offload)
     if isinstance(reply, Refusal):
         text = f"peer {peer} refused: {reply.text[:MAX_QUOTED_CHARS]!r}"
-        raise BlobPruned(text) if reply.reason == MISSING else PeerRefused(text, reply.reason)
+        raise PeerRefused(text, reply.reason)
     if not isinstance(reply, expected):
         raise InvalidData(f"peer {peer} replied with {type(reply).__name__}, expected {expected.__name__}")
     return reply

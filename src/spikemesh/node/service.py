@@ -11,18 +11,16 @@ from blake3 import blake3
 from spikemesh.codec import (
     MAX_PART_BYTES,
     PART_BYTES,
-    Attestations,
     BlobPart,
     GenesisReply,
-    GetAttestations,
     GetBlob,
     GetGenesis,
     GetPartHashes,
-    GetSnapshot,
     Hello,
     Message,
     PartHashes,
     Refusal,
+    Submission,
     Welcome,
     encode_genesis,
     encode_message,
@@ -32,7 +30,7 @@ from spikemesh.errors import BlobMissing, InvalidData
 from spikemesh.node.backends.base import NodeContext
 from spikemesh.node.backends.gossip import GossipBackend
 from spikemesh.node.peers import PeerTable, to_peer_address, to_peer_info
-from spikemesh.node.rpc import MISSING, read_message
+from spikemesh.node.rpc import read_message
 from spikemesh.transport import ContributorCheck, Handler, no_contributors
 
 NUM_WELCOME_PEERS = 8
@@ -69,8 +67,8 @@ class Service:
     """The request handler of a running node."""
 
     def __init__(self, context: NodeContext, gossip: GossipBackend, peers: PeerTable) -> None:
-        self._ledger, self._snapshots, self._offload = context.ledger, context.snapshots, context.offload
-        self._attest, self._gossip, self._peers = context.attest, gossip, peers
+        self._context, self._ledger, self._offload = context, context.ledger, context.offload
+        self._gossip, self._peers = gossip, peers
         self._part_lists: dict[bytes, PartHashes] = {}
 
     async def __call__(self, peer_id: bytes, request: bytes) -> bytes:
@@ -85,23 +83,29 @@ class Service:
     async def _answer(self, peer_id: bytes, message: Message) -> Message:
         match message:
             case SyncMessage():
-                return self._gossip.handle_sync(peer_id, message)
+                return await self._gossip.handle_sync(peer_id, message)
             case GetBlob():
                 return await self._offload(self._read_part, message)
             case GetPartHashes():
                 return await self._offload(self._list_parts, message)
             case Hello():
                 return self._welcome(peer_id, message)
-            case GetGenesis() | GetSnapshot() if message.run_id != self._ledger.run_id:
+            case GetGenesis() if message.run_id != self._ledger.run_id:
                 return self._refuse_other_run()
             case GetGenesis():
                 return GenesisReply(data=encode_genesis(self._ledger.genesis))
-            case GetSnapshot():
-                return self._snapshots.offer(message.preferred_set_digest)
-            case GetAttestations():
-                return Attestations(attestations=tuple(filter(None, [self._attest(message.set_digest)])))
+            case Submission():
+                return self._submit(peer_id, message)
             case _:
                 return Refusal(reason="kind", text=f"a {type(message).__name__} is not a request")
+
+    def _submit(self, peer_id: bytes, submission: Submission) -> Message:
+        validator, peer = self._context.validator, self._peers.get(peer_id)
+        if validator is None or not validator.is_active:
+            return Refusal(reason="not admin", text="this node does not validate the updates of guests")
+        if peer is None:
+            return Refusal(reason="unknown peer", text="send a Hello message first")
+        return validator.submit(submission.record, peer.address)
 
     def _refuse_other_run(self) -> Refusal:
         return Refusal(reason="run", text=f"this node belongs to run {self._ledger.run_id.hex()[:8]}")
@@ -112,16 +116,22 @@ class Service:
         if hello.address.id != peer_id:
             return Refusal(reason="identity", text="the key in the Hello message differs from the connection's key")
         neighbors = self._peers.sample(NUM_WELCOME_PEERS, exclude=peer_id)
+        admin_node = self._peers.get(self._ledger.head.manifest.admin_node)
+        if admin_node is not None and self._ledger.genesis.guest_slots:  # Guests must be able to find this node.
+            neighbors.append(admin_node.address)
         self._peers.add(to_peer_address(hello.address))
-        self._peers.record_greeting(peer_id, hello)
+        self._peers.record_greeting(peer_id, hello, hello.run_id)
         own = self._gossip.make_hello()
-        return Welcome(peers=tuple(map(to_peer_info, neighbors)), name=own.name, software=own.software)
+        return Welcome(
+            peers=tuple(map(to_peer_info, neighbors)),
+            name=own.name,
+            software=own.software,
+            is_training=own.is_training,
+            proof=own.proof,
+        )
 
     def _read_part(self, request: GetBlob) -> Message:
         length = min(request.length, MAX_PART_BYTES)
-        piece = self._snapshots.get_piece(request.hash)
-        if piece is not None:
-            return BlobPart(data=piece[request.offset : request.offset + length], total_bytes=len(piece))
         try:
             blobs = self._ledger.store.blobs
             return BlobPart(
@@ -134,15 +144,10 @@ class Service:
         """Return the hashes of a blob's parts. Recent results are cached to avoid reading the blob again."""
         part_list = self._part_lists.get(request.hash)
         if part_list is None:
-            piece = self._snapshots.get_piece(request.hash)
             blobs = self._ledger.store.blobs
             try:
-                num_bytes = blobs.size(request.hash) if piece is None else len(piece)
-                starts = range(0, num_bytes, PART_BYTES)
-                parts = (
-                    blobs.read_range(request.hash, n, PART_BYTES) if piece is None else piece[n : n + PART_BYTES]
-                    for n in starts
-                )
+                num_bytes = blobs.size(request.hash)
+                parts = (blobs.read_range(request.hash, n, PART_BYTES) for n in range(0, num_bytes, PART_BYTES))
                 part_list = PartHashes(total_bytes=num_bytes, hashes=tuple(blake3(part).digest() for part in parts))
             except BlobMissing:
                 return _refuse_missing(request.hash)
@@ -153,4 +158,4 @@ class Service:
 
 
 def _refuse_missing(digest: bytes) -> Refusal:
-    return Refusal(reason=MISSING, text=f"this node does not have blob {digest.hex()[:8]}")
+    return Refusal(reason="missing", text=f"this node does not have blob {digest.hex()[:8]}")

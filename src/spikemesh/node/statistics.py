@@ -1,8 +1,8 @@
 """The statistics that a node reports. `spikemesh status`, the progress display and the demo report read them.
 
-A *record* is a signed contribution of a weight update (a *delta*), or a retraction of one. Its *author* is the node
-that signed it. The *accumulator* is the exact sum of the deltas, and determines the merged model. A *snapshot* is a
-copy of another node's records and accumulator. A *bucket* is shared storage through which nodes sync.
+A *record* is a signed contribution of a weight update (a *delta*). Its *author* is the node that signed it. The
+*accumulator* is the exact sum of the deltas, and determines the merged model. A *bucket* is shared storage through
+which nodes sync. docs/design/membership.md defines the roles, manifests and sealing.
 """
 
 from __future__ import annotations
@@ -10,8 +10,12 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterable
+from typing import Literal
 
 import msgspec
+
+Role = Literal["admin", "member", "guest", "follower", "invited", "revoked", "banned"]
+"""A node's role. "invited" means that its manifest does not list its invite yet, and "revoked" that it is closed."""
 
 MAX_LOSSES = 64
 
@@ -33,7 +37,7 @@ class Regression(msgspec.Struct, frozen=True, kw_only=True):
     loss_after_nats: float
     num_contributions: int
     contributions: tuple[str, ...]
-    """The first few of the new contributions, each as "author id:sequence number"."""
+    """The first few of the new contributions, each as its record id in hex."""
 
 
 class DatasetStatistics(msgspec.Struct, frozen=True, kw_only=True):
@@ -101,7 +105,7 @@ class VolunteerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The training status of a node. Losses are in nats per byte."""
 
     state: str
-    """One of "starting", "training", "paused", "done" or "stopped" (because another node uses this node's key)."""
+    """One of "starting", "training", "paused" or "done"."""
     round: int
     num_rounds: int
     num_tokens: int
@@ -121,6 +125,10 @@ class VolunteerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """Mean number of spikes per neuron and token in the latest training step."""
     regressions: tuple[Regression, ...] = ()
     """The most recent rises in the held-out loss, oldest first."""
+    num_unpublished: int = 0
+    """Number of this node's updates since it started that failed the self-check or that the admin's node refused."""
+    unpublished_reason: str = ""
+    """Why the latest of these updates was not published."""
 
 
 class ThroughputMeter:
@@ -199,22 +207,25 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_starts: int
     """Number of times that this node has been started."""
     started_from_snapshot: bool
-    num_attestations: int
-    """Number of other nodes that confirmed the snapshot that this node loaded."""
-    has_unverified_snapshot: bool = False
-    """Whether the accumulator came from another node's snapshot and has not been recomputed."""
-    is_full: bool = False
-    """Whether the model has the maximum number of contributions (about a million), so that new ones are ignored."""
+    role: Role = "follower"
+    invite: str = ""
+    """The name of this node's invite, if its manifest lists one."""
+    revision: int = 0
+    """The revision of this node's newest manifest."""
+    admin_node: str = ""
+    """The key of the node that seals updates and validates guests."""
+    budget_bytes: int = 0
+    """The disk budget for deltas."""
+    unsealed_bytes: int = 0
+    """The size of the deltas that cannot be deleted until the admin's node has sealed them."""
+    num_reversible: int = 0
+    """How many of the newest updates still have their deltas here. On the admin's node, a rollback reaches this far."""
+    reversible_since_s: float | None = None
+    """When the oldest of these updates was signed, as Unix time."""
     authors_missing_deltas: tuple[str, ...] = ()
     """Authors of contributions that are not applied yet, because their deltas are unavailable."""
-    equivocating_authors: tuple[str, ...] = ()
-    """The first few authors who gave two of their records one sequence number. Nodes ignore both records."""
-    num_equivocating: int = 0
-    """Total number of authors who reused a sequence number, including those that `equivocating_authors` omits."""
-    has_duplicate_key: bool = False
-    """Whether this node stopped training because another node signs records with the same key."""
     excluded_contributions: tuple[str, ...] = ()
-    """This node's contributions that are not in the merged model, each as "sequence number: reason"."""
+    """This node's newest contributions that the admin has retracted, each as its record id in hex."""
     buckets: tuple[BucketStatistics, ...] = ()
     volunteer: VolunteerStatistics | None = None
     dataset: DatasetStatistics | None = None

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Protocol
 
-from spikemesh.store import RecordRow, SavedAccumulator
+HEAD_KEY = "head"
+"""The key under which a node stores its head, as an encoded manifest."""
 
 
 class BlobStorage(Protocol):
@@ -23,7 +24,7 @@ class BlobStorage(Protocol):
 
 
 class NodeStorage(Protocol):
-    """A node's blobs, its signed records of updates, and its last saved accumulator (the sum of all updates).
+    """A node's blobs, its signed records of updates, and its key-value pairs.
 
     Every write is durable when the call returns. `pieces` holds the finished parts of a large download, such as the
     initial weights, so that the download can resume. See `spikemesh.store.Store` for the methods.
@@ -35,15 +36,6 @@ class NodeStorage(Protocol):
     def pieces(self) -> BlobStorage: ...
     def get_value(self, key: str) -> bytes | None: ...
     def set_value(self, key: str, value: bytes) -> None: ...
-    def add_records(self, rows: Iterable[RecordRow]) -> None: ...
-    def records(self) -> Iterator[RecordRow]: ...
-    def load_accumulator(self) -> SavedAccumulator | None: ...
-    def save_accumulator(
-        self,
-        dirty_chunks: Mapping[int, bytes | memoryview],
-        contribution_ids: Iterable[bytes],
-        digest: bytes,
-        *,
-        records: Iterable[RecordRow] = (),
-        removed: Iterable[bytes] = (),
-    ) -> None: ...
+    def add_records(self, records: Iterable[bytes]) -> None: ...
+    def replace_records(self, records: Iterable[bytes], values: Mapping[str, bytes]) -> None: ...
+    def records(self) -> list[bytes]: ...

@@ -27,7 +27,7 @@ from typing import Protocol, TypeVar
 from blake3 import blake3
 
 from spikemesh.codec import PART_BYTES, BlobPart, GetBlob, GetPartHashes, PartHashes
-from spikemesh.errors import BlobMissing, BlobPruned, InvalidData, PeerUnreachable, SpikemeshError, StoreCorrupt
+from spikemesh.errors import BlobMissing, InvalidData, PeerUnreachable, SpikemeshError, StoreCorrupt
 from spikemesh.node.clock import Offload
 from spikemesh.node.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S, call_peer
 from spikemesh.node.storage import BlobStorage
@@ -86,7 +86,7 @@ class DiskPartCache:
     """A `PartCache` on disk, which lets a download resume after a crash.
 
     `discard` does nothing, because the parts are still needed if the node crashes before it has saved the assembled
-    blob. Call `keep_only` to delete them after the blob is saved.
+    blob. Call `clear` to delete them after the blob is saved.
 
     `max_bytes` is the size of the expected download, so only parts from a forged part list can overfill the cache. If
     that happens, the cache is cleared. The running download is unaffected, because it also holds its parts in memory.
@@ -103,20 +103,19 @@ class DiskPartCache:
 
     async def add(self, digest: bytes, data: bytes) -> None:
         if self._pieces.total_bytes + len(data) > self._max_bytes:
-            await self.keep_only()
+            await self.clear()
         await self._offload(self._pieces.put_verified, digest, data)
 
     async def discard(self, digest: bytes) -> None:
         pass
 
-    async def keep_only(self, digests: Collection[bytes] = ()) -> None:
-        """Delete all parts except those in `digests`."""
-        await self._offload(self._delete_others, frozenset(digests))
+    async def clear(self) -> None:
+        """Delete all parts."""
+        await self._offload(self._delete_all)
 
-    def _delete_others(self, digests: frozenset[bytes]) -> None:
+    def _delete_all(self) -> None:
         for digest in [*self._pieces.hashes()]:
-            if digest not in digests:
-                self._pieces.delete(digest)
+            self._pieces.delete(digest)
 
 
 class Downlink:
@@ -190,8 +189,7 @@ async def fetch_blob(
         downlink: The speed estimate and the list of slow peers, shared between downloads.
 
     Raises:
-        BlobPruned: No source delivered the blob, and at least one replied that it does not have it.
-        PeerUnreachable: No source delivered the blob, and none replied that it lacks the blob.
+        PeerUnreachable: No source delivered the blob.
     """
     errors: list[SpikemeshError] = []
     if num_bytes > PART_BYTES:
@@ -201,9 +199,10 @@ async def fetch_blob(
         data = await _fetch_small(transport, digest, num_bytes, sources, errors, downlink or Downlink())
     if data is not None:
         return data
-    error_type = BlobPruned if any(isinstance(error, BlobPruned) for error in errors) else PeerUnreachable
     reason = errors[-1] if errors else "no peers are known"
-    raise error_type(f"none of {len(sources)} peers delivered blob {digest.hex()[:8]} ({num_bytes} bytes): {reason}")
+    raise PeerUnreachable(
+        f"none of {len(sources)} peers delivered blob {digest.hex()[:8]} ({num_bytes} bytes): {reason}"
+    )
 
 
 async def _fetch_small(

@@ -16,7 +16,6 @@ from spikemesh.node.clock import Clock, Offload
 from spikemesh.node.node import Node
 from spikemesh.node.regressions import RegressionDetector
 from spikemesh.node.rounds import OuterOptimizer, RoundManager, Theta, never_pause
-from spikemesh.node.signer import Signer
 from spikemesh.node.statistics import (
     DatasetStatistics,
     LossPoint,
@@ -82,7 +81,6 @@ class Volunteer:
         self,
         *,
         node: Node,
-        signer: Signer,
         trainer: Trainer,
         plan: TrainingPlan,
         folder: Path,
@@ -94,7 +92,6 @@ class Volunteer:
         self._node, self._trainer, self._plan, self._clock = node, trainer, plan, clock
         self._rounds = RoundManager(
             node=node,
-            signer=signer,
             optimizer=trainer,
             num_rounds=plan.num_rounds,
             folder=folder,
@@ -109,20 +106,27 @@ class Volunteer:
         self._dataset, self._losses = dataset, tuple[LossPoint, ...]()
 
     async def run(self) -> None:
-        """Train until the run is complete, or until another node turns out to sign updates with this node's key.
+        """Train until the run is complete. Call this again after `wait_for_rollback`.
 
         If canceled, finish the current inner step and save the optimizer state.
         """
         rounds = self._rounds
-        rounds.start()
+        if self._state == "starting":
+            rounds.start()
         while await rounds.wait_until_ready():
             self._state = "training"
             rounds.rebase()
+            if rounds.is_finished:  # A rollback has left all of this node's updates in place.
+                break
             await self._evaluate()
             await rounds.train(self._training_offload, self._train, rounds.progress)
-            if self._trainer.round_steps >= self._plan.inner_steps and not await rounds.publish():
-                break
-        self._state = rounds.outcome
+            if self._trainer.round_steps >= self._plan.inner_steps:
+                await rounds.publish()
+        self._state = "done"
+
+    async def wait_for_rollback(self) -> None:
+        """Wait until the admin rolls the run back, which may leave rounds to train again."""
+        await self._node.admission.wait_for(lambda: self._rounds.is_rolled_back)
 
     def statistics(self) -> VolunteerStatistics:
         return VolunteerStatistics(
@@ -139,6 +143,8 @@ class Volunteer:
             spike_rate=self._spike_rate,
             progress=self._rounds.progress,
             regressions=tuple(self._detector.regressions),
+            num_unpublished=self._rounds.num_unpublished,
+            unpublished_reason=self._rounds.unpublished_reason,
         )
 
     @property
@@ -152,7 +158,7 @@ class Volunteer:
             records = self._rounds.records
             if (loss := await self._training_offload(self._trainer.evaluate)) is not None:
                 self._detector.record_loss(loss, records)
-                self._losses = downsample_losses((*self._losses, LossPoint(len(records.visible), loss)))
+                self._losses = downsample_losses((*self._losses, LossPoint(records.num_visible, loss)))
 
     def _train(self, progress: float) -> None:
         start_s, tokens_before = self._clock.monotonic_s(), self._num_tokens

@@ -13,7 +13,8 @@ Shape letters: A is the number of trainable parameters.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+import math
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -22,8 +23,8 @@ import numpy as np
 import numpy.typing as npt
 from torch import Tensor, nn
 
-from spikemesh.codec import WEIGHT_ONE, LazyTensor, encode_delta
-from spikemesh.errors import InvalidData
+from spikemesh.codec import WEIGHT_ONE, LazyTensor, QuantizedDelta, encode_delta
+from spikemesh.errors import InvalidData, UpdateWithheld
 from spikemesh.outer.config import OuterConfig
 from spikemesh.outer.exclusive_rows import ExclusiveRowTracker
 from spikemesh.outer.layout import Layout
@@ -35,6 +36,9 @@ StateSpec = Mapping[str, tuple[tuple[int, ...], type[np.generic]]]
 """The required shape and dtype of each array in a saved state."""
 
 STATE_VECTORS = ("live", "base", "momentum", "error")
+
+MAX_LOSS_RATIO = 1.1
+"""An update that raises the held-out loss by more than this factor is withheld. Honest updates stay below 1.01."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,6 +53,8 @@ class Update:
     """The number of tokens trained on in this round."""
     num_sent: int
     """The number of parameters that the delta changes."""
+    loss_change: float | None = None
+    """The held-out loss with the weighted delta minus the loss without it, or None without an evaluator."""
 
 
 class OuterOptimizer:
@@ -66,6 +72,9 @@ class OuterOptimizer:
             a small learning rate would rarely be sent.
         embedding_tables: Names of the 2-D parameters that are embedding tables. With `config.exclusive_rows`, the
             update of a table row is scaled up if no other worker updates that row.
+        max_change: The largest plausible root-mean-square change of the parameters in one round, after dividing each
+            by its learning-rate multiplier. A larger update is withheld.
+        evaluate: Returns the model's current held-out loss. If given, a clearly harmful update is withheld.
 
     Example:
         outer = OuterOptimizer(model, OuterConfig())
@@ -82,12 +91,14 @@ class OuterOptimizer:
         fixed_point_exponent: int = -26,
         lr_multipliers: Mapping[str, float] | None = None,
         embedding_tables: Collection[str] = (),
+        max_change: float = math.inf,
+        evaluate: Callable[[], float] | None = None,
     ) -> None:
         self.model, self.config, self.layout = model, config, Layout.from_model(model)
         self._lr_multipliers = (
             [] if lr_multipliers is None else [(t.num_coordinates, lr_multipliers[t.name]) for t in self.layout.tensors]
         )
-        self._exponent = fixed_point_exponent
+        self._exponent, self._max_change, self._evaluate = fixed_point_exponent, max_change, evaluate
         self._base = self.layout.flatten(model)
         self._state = OuterState.zero(self.layout.num_coordinates)
         self._row_tracker = ExclusiveRowTracker(self.layout.tensors, embedding_tables if config.exclusive_rows else ())
@@ -104,6 +115,14 @@ class OuterOptimizer:
         base = self._base
         self.layout.update_(self.model, lambda span, live: theta[span] + (live - base[span]))
         np.copyto(base, theta)
+
+    def reset(self, theta: Floats) -> None:
+        """Make `theta` [A] both the base and the live weights, and clear the momentum and the unsent changes."""
+        np.copyto(self._base, theta)
+        self.layout.unflatten_(self.model, self._base)
+        for values in (self._state.momentum, self._state.error, *self._row_tracker.state().values()):
+            values.fill(0)
+        self.num_tokens = 0
 
     def compute_update(
         self,
@@ -129,6 +148,9 @@ class OuterOptimizer:
             round_midpoint: The fraction of the run, in [0, 1], that had passed at the middle of this round. Only
                 `config.update_ema_gain` needs this value, and None turns that option off.
             lr_decay: The learning rate at `round_midpoint` as a fraction of its peak, ignoring warmup.
+
+        Raises:
+            UpdateWithheld: If the update is not finite, far out of scale or clearly harmful. Call `reset` afterward.
         """
         weight = compute_contribution_weight(self.config, num_authors, staleness)
         num_active = 1 if is_alone else num_authors
@@ -138,14 +160,58 @@ class OuterOptimizer:
         boost = RowBoost.for_round(self.config, num_active, self._row_tracker.find_exclusive(self._base))
         local_update = self.layout.flatten(self.model)
         local_update -= self._base
+        self._check_scale(local_update)
         delta = self._state.step(local_update, self.config, self._exponent, self._lr_multipliers, ema, boost)
+        loss_change = self._check_loss(delta, weight, scratch=local_update)
         # A lone worker skips the tracking, because it would find every row exclusive (updated by no one else).
         if self.config.exclusive_rows and num_active > 1:
             weighted_values = delta.dequantize(self._exponent) * np.float32(weight / WEIGHT_ONE)
             self._row_tracker.record_update(self._base, delta.indices, weighted_values)
-        self.layout.unflatten_(self.model, self._base)
         num_tokens, self.num_tokens = self.num_tokens, 0
-        return Update(delta=encode_delta(delta), weight=weight, num_tokens=num_tokens, num_sent=len(delta.indices))
+        return Update(
+            delta=encode_delta(delta),
+            weight=weight,
+            num_tokens=num_tokens,
+            num_sent=len(delta.indices),
+            loss_change=loss_change,
+        )
+
+    def _check_scale(self, local_update: Floats) -> None:
+        total, start = 0.0, 0
+        for num_coordinates, multiplier in self._lr_multipliers or [(len(local_update), 1.0)]:
+            part = local_update[start : (start := start + num_coordinates)]
+            total += float(np.einsum("a,a", part, part, dtype=np.float64)) / (multiplier or 1.0) ** 2
+        change = math.sqrt(total / len(local_update))
+        if not math.isfinite(change):
+            raise UpdateWithheld(
+                "the weights are no longer finite. The likely cause is a learning rate that is too high, an overflow "
+                "in fp16 or faulty hardware"
+            )
+        if change > self._max_change:
+            raise UpdateWithheld(
+                f"the weights changed {change / self._max_change:.1f} times as much as the run's learning rate allows. "
+                "The likely cause is an optimizer with a higher learning rate than the run's"
+            )
+
+    def _check_loss(self, delta: QuantizedDelta, weight: int, scratch: Floats) -> float | None:
+        """Return the change of loss that the weighted delta causes, and reset the model to the base weights."""
+        if self._evaluate is None:
+            self.layout.unflatten_(self.model, self._base)
+            return None
+        np.copyto(scratch, self._base)
+        scratch[delta.indices] += delta.dequantize(self._exponent) * np.float32(weight / WEIGHT_ONE)
+        self.layout.unflatten_(self.model, scratch)
+        after = self._evaluate()
+        self.layout.unflatten_(self.model, self._base)
+        before = self._evaluate()
+        if not math.isfinite(before):
+            return None  # The merged model is broken already, so there is nothing to compare with.
+        if not after - before <= (MAX_LOSS_RATIO - 1) * abs(before):  # This is also true if `after` is NaN.
+            raise UpdateWithheld(
+                f"it would raise the held-out loss from {before:.3g} to {after:.3g} nats. The likely cause is a "
+                "learning rate that is too high, or training data that differs greatly from the held-out data"
+            )
+        return after - before
 
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
         """Return the arrays that `load_state` needs to resume bit for bit.

@@ -3,7 +3,7 @@
 In the demo, several *volunteers* (peer-to-peer nodes) train one *merged* model together. The page compares that model
 with two baselines (see `schema.py`). A *digest* is a hash of a volunteer's weights. A *contribution* is one volunteer's
 published weight update from one round. A volunteer that joins late can start from a *snapshot*, which is a copy of a
-peer's merged state. An *attestation* is another peer's confirmation that the snapshot is correct.
+peer's merged state.
 
 Untrusted text must pass through `_escape_line`. The model's text sample must keep its line breaks, so the sample
 passes through `_escape(sanitize_text(...))` instead.
@@ -251,7 +251,7 @@ def _describe_node(node: NodeReport) -> str:
     if node.late:
         notes.append("joined late")
     if node.started_from_snapshot:
-        notes.append(f"snapshot confirmed by {node.num_attestations} of its peers")
+        notes.append("loaded a snapshot")
     return ", ".join(notes)
 
 

@@ -127,7 +127,7 @@ def _make_digest_rows(report: Report) -> list[tuple[str, str]]:
         notes = [
             *(["killed and restarted"] if node.killed else []),
             *(["joined late"] if node.late else []),
-            *([f"snapshot confirmed by {node.num_attestations} of its peers"] if node.started_from_snapshot else []),
+            *(["loaded a snapshot"] if node.started_from_snapshot else []),
         ]
         name = sanitize_line(node.name, LABEL_WIDTH - 3)
         lines.append((f"  {name}", sanitize_line(node.digest, 64) + (f" · {', '.join(notes)}" if notes else "")))

@@ -41,7 +41,6 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
         killed: Whether the demo killed and restarted it.
         late: Whether it joined after training had begun.
         started_from_snapshot: Whether it began by downloading a *snapshot*, a peer's sum of all updates so far.
-        num_attestations: The number of other peers that confirmed that snapshot, if the volunteer started from one.
     """
 
     name: str
@@ -59,7 +58,6 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     killed: bool
     late: bool
     started_from_snapshot: bool
-    num_attestations: int
 
 
 class LossReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,7 +8,13 @@ Creating and joining a run:
     create: Writes a new run's initial weights and its *genesis* (the run's immutable description).
     join: Runs a node, given its existing folder or a *ticket* (a string that says how to reach a run).
     session: Opens and closes the components of one running node.
+    node_thread: Runs a node in the background.
     bootstrap: Downloads the genesis and the initial weights for a joining node.
+
+Membership:
+    keys: Stores the admin key and the node's invite, and builds tickets.
+    moderation: Lists updates and members, and invites, bans, retracts and rolls back.
+    evaluator: Measures the held-out loss by which the admin judges updates.
 
 Training:
     volunteer: Loads the dataset and builds the trainer.
@@ -19,7 +25,6 @@ Training:
 
 Files and configuration:
     folder: Reads and writes the files in a node's folder.
-    identity: Loads or replaces the node's signing key.
     merged_weights: Computes the current merged weights from a node's folder.
     model_file: Saves and loads model files.
     merging: Merges checkpoints, including compact model files.

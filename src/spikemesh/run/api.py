@@ -9,28 +9,24 @@ or through a *bucket*, which is a shared folder or an object store such as S3. T
 
 - `create` starts a new run in a folder.
 - `join` starts a node, from a ticket or from a node's existing folder.
-- `open` inspects a folder without starting a node.
+- `open` inspects or moderates a run without starting a node.
 - `generate` samples text from the merged model.
 """
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import threading
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
-from concurrent.futures import Future
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from spikemesh.errors import SpikemeshError, first_expected_error, require_extras
-from spikemesh.node.events import DuplicateKeyDetected
-from spikemesh.run.config.node_config import encode_path, make_dataset_options
+from spikemesh.errors import require_extras
+from spikemesh.run.config.node_config import encode_path, make_dataset_options, make_eval_options
 from spikemesh.run.config.parsing import check_run_name, normalize_bucket_urls
 from spikemesh.run.config.presets import DEFAULT_PRESET, with_rounds
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.monitor.events import NodeStarted, TrainingFinished
+from spikemesh.run.moderation.api import Moderation
+from spikemesh.run.node_thread import NodeThread
 from spikemesh.run.pause import Pause
 
 if TYPE_CHECKING:
@@ -38,10 +34,9 @@ if TYPE_CHECKING:
     from spikemesh.models import SpikingLM
     from spikemesh.node import Event, NodeStatistics
     from spikemesh.run.custom_loop import TrainingContext
-    from spikemesh.run.join import JoinPlan
 
 
-class Run:
+class Run(Moderation):
     """A handle to a run's folder on this machine, returned by `create`, `open` and `join`.
 
     A handle from `join` also owns a node that runs in a background thread of this process. Stop that node with
@@ -55,7 +50,7 @@ class Run:
         ('mine', 0)
     """
 
-    def __init__(self, folder: RunFolder, node: _NodeThread | None = None) -> None:
+    def __init__(self, folder: RunFolder, node: NodeThread | None = None) -> None:
         self._folder, self._node = folder, node
 
     def __repr__(self) -> str:
@@ -78,15 +73,16 @@ class Run:
 
     @property
     def ticket(self) -> str:
-        """The ticket that other volunteers pass to `join`. Share it only with people you trust (see SECURITY.md).
+        """The ticket that other volunteers pass to `join`.
+
+        It is a secret: it carries this node's invite, so whoever has it becomes a member and can change the model. In
+        a public run it carries no invite, and makes its holder a guest. See also `get_ticket` and `invite`.
 
         Raises:
             TicketError: If no node is running in this folder and the run has no bucket. A joining node would then have
                 nowhere to download the run from.
         """
-        from spikemesh.run.session import get_current_ticket
-
-        return get_current_ticket(self._folder)
+        return self.get_ticket()
 
     def statistics(self) -> NodeStatistics | None:
         """Return the node's latest statistics, such as its peers, contributions, traffic and loss.
@@ -159,11 +155,16 @@ def create(
     seed: int = 0,
     rounds: int | None = None,
     buckets: Sequence[str | Path] = (),
+    public: bool = False,
+    eval_data: str | Path | None = None,
 ) -> Run:
-    """Create a new run in `folder`, with you as its founder.
+    """Create a new run in `folder`, with you as its admin.
 
     This builds the initial weights and fixes the model and the training hyperparameters for all volunteers. It does not
     start training: pass the result to `join` for that.
+
+    The run's admin key is saved outside `folder`, at `Run.admin_key_path`. Back it up, because nobody can moderate the
+    run without it.
 
     Args:
         folder: The folder for the founder's node. It is created if necessary.
@@ -182,6 +183,8 @@ def create(
             `"train.num_rounds"`.
         buckets: Shared folders or object storage URLs to upload the run to. Volunteers can join through a bucket even
             when no node is running.
+        public: Whether anybody may contribute as a guest. Your node validates each guest's update before it counts.
+        eval_data: Private text on which your node judges updates. The default is the held-out part of its dataset.
 
     Returns:
         A handle to the new run, with no node running.
@@ -205,14 +208,23 @@ def create(
     overrides = with_rounds(overrides, rounds)
     if init_from is not None and data is not None:
         raise ValueError("pass either data (to calibrate new weights) or init_from (to reuse trained ones), not both")
+    options = make_eval_options(_to_path(eval_data), column)
     if init_from is not None:
         source = init_from.path if isinstance(init_from, Run) else Path(init_from)
-        create_run_from_model(run_folder, PretrainedModel.read(source, preset, overrides), name=name)
+        model = PretrainedModel.read(source, preset, overrides)
+        create_run_from_model(run_folder, model, name=name, node_options=options, public=public)
     else:
         corpus, preset = Corpus.load(data, column=column), preset or DEFAULT_PRESET
-        options = make_dataset_options(_to_path(data), column)
+        options = {**options, **make_dataset_options(_to_path(data), column)}
         create_run(
-            run_folder, data=corpus, name=name, preset=preset, seed=seed, overrides=overrides, node_options=options
+            run_folder,
+            data=corpus,
+            name=name,
+            preset=preset,
+            seed=seed,
+            overrides=overrides,
+            node_options=options,
+            public=public,
         )
     if urls:
         upload_to_buckets(run_folder, urls)
@@ -257,7 +269,6 @@ def join(
     name: str | None = None,
     keep_bytes: int | None = None,
     options: Mapping[str, object] = {},
-    give_up_founder: bool = False,
     on_event: Callable[[Event], None] | None = None,
 ) -> Run:
     """Start a node in a background thread and take part in a run.
@@ -290,12 +301,8 @@ def join(
         buckets: Shared folders or object storage URLs to exchange updates through, in addition to the saved buckets.
         relay: The URL of a relay server, for peers that cannot connect directly. The default is the ticket's relay.
         name: The name that other volunteers see for this node.
-        keep_bytes: The disk space for recent updates, which peers download to catch up. The default is 4 GB.
+        keep_bytes: The disk budget for updates. The default is 4 GB, and 16 GB for the node that created the run.
         options: Any other option, under the name that `spikemesh config` shows, such as `{"hours": "22-7"}`.
-        give_up_founder: Whether to continue as an ordinary volunteer if the founder's key has become unusable. Every
-            node signs its updates with a key. The key becomes unusable if the node's log of past signatures is lost,
-            and must then be replaced. Only the founder's key can remove other volunteers' contributions, and a new key
-            does not inherit that right. If False, a founder's node with an unusable key refuses to start.
         on_event: A function that receives each event as it happens. It is called in the node's threads, so it must be
             quick and must not raise. `str(event)` is the log line, and the event's class gives its type. The same
             events are written to `events.jsonl` in the folder.
@@ -342,10 +349,10 @@ def join(
     }
     options = {name: value for name, value in arguments.items() if value is not None} | dict(options)
     source, loop = run.path if isinstance(run, Run) else run, train if callable(train) else None
-    plan = prepare_join(source, _to_path(folder), options, loop=loop, give_up_founder=give_up_founder)
+    plan = prepare_join(source, _to_path(folder), options, loop=loop)
     if plan.training is not None:
         keep_freed_memory()
-    return Run(plan.folder, _NodeThread(plan, on_event))
+    return Run(plan.folder, NodeThread(plan, on_event))
 
 
 def generate(
@@ -415,69 +422,6 @@ def generate(
         datastore=build_datastore(Corpus.load(datastore)) if isinstance(datastore, str | Path) else datastore,
     )
     return bytes(output).decode(errors="replace")
-
-
-class _NodeThread:
-    """Runs a node in a background thread with its own event loop."""
-
-    def __init__(self, plan: JoinPlan, on_event: Callable[[Event], None] | None) -> None:
-        """Start the thread and block until the node is listening. Re-raise any startup error."""
-        self._listeners = [self._handle_event] if on_event is None else [on_event, self._handle_event]
-        self._plan = plan
-        self._started: Future[None] = Future()
-        self._ended: Future[None] = Future()
-        self._stop_requested = threading.Event()
-        self._request_stop = self._stop_requested.set
-        self.done: Future[None] = Future()
-        threading.Thread(target=self._run, name="spikemesh node", daemon=True).start()
-        self._started.result()
-
-    def leave(self) -> None:
-        if not self._ended.done():
-            with contextlib.suppress(RuntimeError):  # The event loop may have closed since the check above.
-                self._request_stop()
-        self._ended.result()
-
-    def _run(self) -> None:
-        from spikemesh.run.join import run_node
-
-        work = run_node(self._plan, until=self._run_until_stopped, listeners=self._listeners)
-        error: BaseException | None = None
-        try:
-            asyncio.run(work)
-        except BaseException as caught:  # noqa: BLE001 - passed on to the waiting threads below
-            error = caught
-            while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
-                error = error.exceptions[0]  # Unwrap the group, so that users can catch their training loop's errors.
-            error = first_expected_error(error) or error
-        for future in (self._started, self.done):
-            if not future.done():
-                future.set_exception(error or SpikemeshError("the node stopped before training finished"))
-        if error is None:
-            self._ended.set_result(None)
-        else:
-            self._ended.set_exception(error)
-
-    def _handle_event(self, event: Event) -> None:
-        match event:
-            case NodeStarted():
-                self._started.set_result(None)
-            case TrainingFinished():
-                self.done.set_result(None)
-            case DuplicateKeyDetected() if not self.done.done():
-                self.done.set_exception(SpikemeshError(str(event)))
-
-    async def _run_until_stopped(self, work: Coroutine[None, None, None]) -> None:
-        task, loop = asyncio.ensure_future(work), asyncio.get_running_loop()
-
-        def request_stop() -> None:
-            loop.call_soon_threadsafe(task.cancel)
-
-        self._request_stop = request_stop
-        if self._stop_requested.is_set():
-            task.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await task
 
 
 def _to_path(path: str | Path | None) -> Path | None:

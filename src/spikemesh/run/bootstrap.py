@@ -3,9 +3,9 @@
 The *genesis* is the run's immutable description. The run's ID is the hash of the genesis, and the genesis contains the
 hash of the initial weights. Both downloads can therefore be verified, whoever supplies them.
 
-Both are downloaded from a peer or from a *bucket* (a shared folder or object store). The first peer to ask is named in
-the *ticket*, the string with which a user joins a run. The node keeps the weights in its *store* (its storage on disk)
-as a *blob*, a file that is identified by its hash.
+Both are downloaded from a peer or from a *bucket* (a shared folder or object store). The first peers to ask are named
+in the *ticket*, the string with which a user joins a run. The node keeps the weights in its *store* (its storage on
+disk) as a *blob*, a file that is identified by its hash.
 """
 
 from __future__ import annotations
@@ -22,10 +22,9 @@ from spikemesh.codec import Hello, TensorFileLayout, read_tensors
 from spikemesh.coordinates import get_initial_shapes
 from spikemesh.crdt import Genesis
 from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable, StoreCorrupt, TransportError
-from spikemesh.node import BucketClient, EventBus, to_peer_address, to_peer_info
+from spikemesh.node import BucketClient, EventBus, Identity, to_peer_address, to_peer_info
 from spikemesh.node.clock import run_in_thread
 from spikemesh.node.rpc import fetch_genesis, greet
-from spikemesh.node.snapshot import get_pending_snapshot
 from spikemesh.node.transfer import DiskPartCache, fetch_blob
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.events import DownloadingInitialWeights
@@ -36,10 +35,16 @@ Tensors = Mapping[str, npt.NDArray[Any]]
 
 
 class Contact(NamedTuple):
-    """The run ID from a ticket, and the address of the peer to download the run from."""
+    """The run ID from a ticket, the addresses of the peers to download the run from, and the ticket's invite."""
 
     run_id: bytes
-    peer: PeerAddress
+    peers: tuple[PeerAddress, ...]
+    invite: Identity | None = None
+
+    @property
+    def dialable_peers(self) -> list[PeerAddress]:
+        """The peers that have an address. A ticket that leads only to a bucket has none."""
+        return [peer for peer in self.peers if peer.addresses or peer.relay_url]
 
 
 T = TypeVar("T")
@@ -59,10 +64,8 @@ async def load_or_fetch_genesis(
     if folder.has_genesis or contact is None:
         await asyncio.to_thread(accept, genesis := folder.read_genesis())
         return genesis
-    run_id, peer = contact
-    sources = [partial(bucket.fetch_genesis, run_id) for bucket in buckets]
-    if peer.addresses or peer.relay_url:
-        sources.append(partial(_fetch_genesis_from_peer, transport, peer, run_id))
+    sources = [partial(bucket.fetch_genesis, contact.run_id) for bucket in buckets]
+    sources += [partial(_fetch_genesis_from_peer, transport, peer, contact.run_id) for peer in contact.dialable_peers]
     genesis = await _try_in_order(*sources)
     await asyncio.to_thread(accept, genesis)
     folder.write_genesis(genesis)
@@ -114,9 +117,7 @@ async def load_or_fetch_initial_weights(
             )
         events.emit(DownloadingInitialWeights(num_bytes=genesis.init_bytes))
         await run_in_thread(store.blobs.put_verified, genesis.init_hash, await _try_in_order(*sources))
-    # Empty the cache of downloaded parts, unless the node needs them to resume downloading a snapshot (a peer's state).
-    if not get_pending_snapshot(store):
-        await parts.keep_only()
+    await parts.clear()
     data = await run_in_thread(store.blobs.get, genesis.init_hash)
     return read_tensors(data, expected=get_initial_shapes(genesis.tensors))
 
@@ -128,12 +129,14 @@ async def _fetch_weights_from_peers(
 
     `parts` caches each downloaded part on disk, so that an interrupted download can resume.
     """
-    run_id, peer = contact
-    others: list[PeerAddress] = []
-    with contextlib.suppress(PeerUnreachable, InvalidData):
-        welcome = await greet(transport, peer, Hello(run_id=run_id, address=to_peer_info(transport.address)))
-        others += map(to_peer_address, welcome.peers)
-    return await fetch_blob(transport, [peer, *others], digest, num_bytes, parts)
+    hello = Hello(run_id=contact.run_id, address=to_peer_info(transport.address))
+    for peer in contact.dialable_peers:
+        with contextlib.suppress(PeerUnreachable, InvalidData):
+            others = (await greet(transport, peer, hello)).peers
+            break
+    else:
+        peer, others = contact.peers[0], ()
+    return await fetch_blob(transport, [peer, *map(to_peer_address, others)], digest, num_bytes, parts)
 
 
 async def _try_in_order(*sources: Callable[[], Awaitable[T]]) -> T:

@@ -1,8 +1,8 @@
 """Create a new training run: build its initial weights and write the folder of its first node.
 
 The *founder* is whoever creates the run. The *genesis* is the run's immutable description: the model config, the
-training config, the founder's public key and the hash of the initial weights. The node keeps the weights in its *store*
-(its storage on disk) as a *blob*, a file that is named by its hash.
+training config, the public keys of the admin and the founder, and the hash of the initial weights. The node keeps the
+weights in its *store* (its storage on disk) as a *blob*, a file that is named by its hash.
 
 New weights are *calibrated*: each neuron's firing threshold is set so that, on a sample of the dataset, the neuron
 fires at the spike rate that the model config asks for.
@@ -11,6 +11,7 @@ fires at the spike rate that the model config asks for.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -22,22 +23,28 @@ import numpy.typing as npt
 
 from spikemesh.codec import TensorFileLayout
 from spikemesh.coordinates import get_initial_shapes
-from spikemesh.crdt import Genesis
+from spikemesh.crdt import DEFAULT_INVITE, Genesis
 from spikemesh.models import ModelConfig, ModelWeights, write_initial_weights, write_pretrained_weights
-from spikemesh.node import Identity, Signer
+from spikemesh.node import Identity
 from spikemesh.outer import OuterConfig
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.config.node_config import decode_path
 from spikemesh.run.config.parsing import check_separate_folders
 from spikemesh.run.config.presets import DEFAULT_PRESET, build_preset, flatten_sections, load_preset
 from spikemesh.run.folder import FolderCleanup, RunFolder
+from spikemesh.run.keys import save_admin_key
 from spikemesh.run.model_file import is_run_folder, read_model
-from spikemesh.run.session import make_ticket, open_bucket
+from spikemesh.run.session import open_bucket
 from spikemesh.store import Store
 from spikemesh.store.writer import BlobWriter
 from spikemesh.system import usable_cores
 from spikemesh.train import Corpus, TrainConfig, take_spaced_sequences
-from spikemesh.transport import PeerAddress
+
+GUEST_SLOTS = 4
+"""In a public run, all guests together count as at most this many volunteers."""
+
+ADMIN_KEEP_GB = 16.0
+"""The disk budget of the founder's node. It exceeds the default, because it limits how far a rollback can reach."""
 
 CALIBRATION_SEQUENCES = 16
 """The number of training sequences on which the initial weights are calibrated."""
@@ -54,6 +61,7 @@ def create_run(
     seed: int,
     overrides: Mapping[str, object] = {},
     node_options: Mapping[str, object] = {},
+    public: bool = False,
     progress: Progress = SILENT,
 ) -> ModelConfig:
     """Create a run with newly initialized weights in `folder`.
@@ -66,6 +74,7 @@ def create_run(
         seed: The random seed of the initial weights.
         overrides: Values that replace the preset's, by keys such as `model.d_model`.
         node_options: Options to save in the `config.toml` of the founder's node.
+        public: Whether anybody may contribute as a guest, whose updates the founder's node validates.
         progress: Receives progress updates.
 
     Returns:
@@ -86,7 +95,7 @@ def create_run(
     )
     config = config.adapt_to_data(vocabulary_sample)
     store_weights = partial(store_initial_weights, sample=sample, seed=seed, progress=progress)
-    _write_run_folder(folder, name, config, train_config, outer_config, store_weights, node_options)
+    _write_run_folder(folder, name, config, train_config, outer_config, store_weights, node_options, public)
     return config
 
 
@@ -144,11 +153,21 @@ def _get_layout_key(config: ModelConfig) -> tuple[object, ...]:
     return config.family, config.graph.mask_seed, config.graph.tensor_specs(), config.graph.rare_bytes
 
 
-def create_run_from_model(folder: RunFolder, model: PretrainedModel, *, name: str, progress: Progress = SILENT) -> None:
+def create_run_from_model(
+    folder: RunFolder,
+    model: PretrainedModel,
+    *,
+    name: str,
+    node_options: Mapping[str, object] = {},
+    public: bool = False,
+    progress: Progress = SILENT,
+) -> None:
     """Create a run in `folder` that starts from the weights of `model`. See `create_run`."""
     folder.require_new()
     store_weights = partial(_store_pretrained_weights, weights=model.weights, progress=progress)
-    _write_run_folder(folder, name, model.weights.config, model.train_config, model.outer_config, store_weights)
+    _write_run_folder(
+        folder, name, model.weights.config, model.train_config, model.outer_config, store_weights, node_options, public
+    )
 
 
 def _write_run_folder(
@@ -158,22 +177,28 @@ def _write_run_folder(
     train_config: TrainConfig,
     outer_config: OuterConfig,
     store_weights: Callable[[Store, ModelConfig], bytes],
-    node_options: Mapping[str, object] = {},
+    node_options: Mapping[str, object],
+    public: bool,
 ) -> None:
-    """Write the node's key, the weights, the options and the genesis.
+    """Write the keys, the weights, the options and the genesis.
 
     A folder counts as a complete run once it has a genesis, so the genesis is written last.
     """
-    with FolderCleanup(folder), Store.open(folder.path) as store:
+    admin = Identity.generate()
+    invite = admin.derive_invite(DEFAULT_INVITE)
+    with FolderCleanup(folder), Store.open(folder.path) as store, contextlib.ExitStack() as undo:
+        undo.callback(save_admin_key(admin).unlink)
         identity = Identity.load_or_create(folder.path)
-        # A key can sign only if it has a log of its signatures. The run is new, so even an old key gets an empty log.
-        Signer.create(folder.path, identity)
+        invite.save(folder.invite_path)
         init_hash = store_weights(store, config)
-        folder.write_config(folder.read_config().with_options(node_options))
+        folder.write_config(folder.read_config().with_options({"keep-gb": ADMIN_KEEP_GB, **node_options}))
         folder.write_genesis(
             Genesis(
                 name=name,
+                admin=admin.id,
                 founder=identity.id,
+                default_invite=invite.id,
+                guest_slots=GUEST_SLOTS if public else 0,
                 family=config.family,
                 model=config.to_dict(),
                 train=train_config.to_dict(),
@@ -183,6 +208,7 @@ def _write_run_folder(
                 init_bytes=store.blobs.size(init_hash),
             )
         )
+        undo.pop_all()
 
 
 def store_initial_weights(
@@ -239,22 +265,16 @@ class _BlobSink:
         self.blob.write(self.offsets[name] + start * values.itemsize, values.data)
 
 
-def upload_to_buckets(folder: RunFolder, buckets: Sequence[str]) -> str:
-    """Upload the genesis and the initial weights to `buckets` (shared folders or object storage URLs).
-
-    Returns:
-        A ticket, the string with which others join the run. The ticket works even while no node is running.
-    """
+def upload_to_buckets(folder: RunFolder, buckets: Sequence[str]) -> None:
+    """Upload the genesis and the initial weights to `buckets` (shared folders or object storage URLs)."""
     folder.write_config(folder.read_config().with_options({"bucket": [*buckets]}))
-    return asyncio.run(_upload_to_buckets(folder))
+    asyncio.run(_upload_to_buckets(folder))
 
 
-async def _upload_to_buckets(folder: RunFolder) -> str:
+async def _upload_to_buckets(folder: RunFolder) -> None:
     genesis = folder.read_genesis()
     with Store.open(folder.path, create=False) as store:
-        founder = Identity.load_or_create(folder.path)
         for url in folder.read_config().bucket:
             await open_bucket(url, folder.read_run_id()).initialize_run(
                 genesis, lambda: asyncio.to_thread(store.blobs.get, genesis.init_hash)
             )
-    return make_ticket(folder, PeerAddress(id=founder.id))

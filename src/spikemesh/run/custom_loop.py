@@ -44,7 +44,7 @@ class TrainingContext:
         model: SpikingLM,
         outer_optimizer: OuterOptimizer,
         rounds: RoundManager,
-        publish: Callable[[], bool],
+        publish: Callable[[], None],
         wait_for_resume: Callable[[], bool],
     ) -> None:
         self.outer_optimizer = outer_optimizer
@@ -68,8 +68,8 @@ class TrainingContext:
             self.rebase()
             yield self._rounds.progress
             self.num_tokens += self.outer_optimizer.num_tokens
-            if not self._publish():
-                return
+            self._publish()
+            self._wait_for_resume()  # A guest waits here for the verdict on its update.
 
     def rebase(self) -> None:
         """Apply the updates that other nodes have published, keeping your local changes. Call this between steps.
@@ -103,10 +103,10 @@ class CustomLoopVolunteer:
             OuterConfig.from_dict(genesis.outer),
             fixed_point_exponent=genesis.fixed_point_exponent,
             embedding_tables={table.name for table in model.graph.ngrams},
+            max_change=train_config.max_round_change,
         )
         self._rounds = RoundManager(
             node=session.node,
-            signer=session.signer,
             optimizer=outer_optimizer,
             num_rounds=train_config.num_rounds,
             folder=session.folder.path,
@@ -124,7 +124,7 @@ class CustomLoopVolunteer:
         self._event_loop = asyncio.get_running_loop()
         self._state, self._round_start_s = "training", self._clock.monotonic_s()
         await self._rounds.train(self._executor, self._loop, self._context)
-        self._state = self._rounds.outcome
+        self._state = "done"
 
     def statistics(self) -> VolunteerStatistics:
         num_tokens = self._context.num_tokens
@@ -137,15 +137,17 @@ class CustomLoopVolunteer:
             tokens_per_s=self._throughput.tokens_per_s,
             progress=self._rounds.progress,
             eta_s=self._throughput.estimate_remaining_s(self._rounds.num_rounds - self._rounds.num_completed),
+            num_unpublished=self._rounds.num_unpublished,
+            unpublished_reason=self._rounds.unpublished_reason,
         )
 
     def _wait_for_resume(self) -> bool:
         """Block the training thread until the pause ends."""
         return asyncio.run_coroutine_threadsafe(self._rounds.wait_until_ready(), self._event_loop).result()
 
-    def _publish(self) -> bool:
-        """Publish the finished round from the training thread, and return whether to continue."""
+    def _publish(self) -> None:
+        """Publish the finished round from the training thread."""
         now_s, num_tokens = self._clock.monotonic_s(), self._context.num_tokens
         self._throughput.record_round(num_tokens - self._tokens_before_round, now_s - self._round_start_s)
         self._round_start_s, self._tokens_before_round = now_s, num_tokens
-        return asyncio.run_coroutine_threadsafe(self._rounds.publish(), self._event_loop).result()
+        asyncio.run_coroutine_threadsafe(self._rounds.publish(), self._event_loop).result()

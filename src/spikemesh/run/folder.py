@@ -5,15 +5,16 @@ A *node* is one participant in a shared training run. Its folder contains:
 genesis.msgpack     The run's immutable description (its *genesis*). The hash of this file is the run's ID.
 config.toml         The node's saved options, which users may edit.
 identity.key        The node's secret signing key.
-identity-*.signed   For each key, a log of what it has signed. If a log is lost, its key must be replaced.
 identity-*.key      Keys that have been replaced.
+invite.key          The secret invite that makes the node a member.
 node.sqlite blobs/  All nodes' weight updates, and the sum of these updates (see `spikemesh.store`).
 optimizer/          The local training state, saved each time the node publishes an update.
 dataset.json        Hashes that identify the dataset that the node last trained on (its *fingerprint*).
 peers.json          The last known addresses of other nodes.
 port                The port that the node last listened on.
 pause.json          Exists while the user has paused training.
-ticket              The string with which others join the run through this node. Exists only while the node runs.
+ticket              The secret string with which others join the run through this node. Exists while the node runs.
+commands/           Requests from commands such as `spikemesh ban` to the running node, and its replies.
 status.json         The node's statistics, updated twice a second.
 events.jsonl        The event log, rotated to events.older.jsonl at 8 MiB.
 """
@@ -89,6 +90,14 @@ class RunFolder:
     @property
     def ticket_path(self) -> Path:
         return self.path / "ticket"
+
+    @property
+    def invite_path(self) -> Path:
+        return self.path / "invite.key"
+
+    @property
+    def commands_path(self) -> Path:
+        return self.path / "commands"
 
     @property
     def status_path(self) -> Path:

@@ -13,16 +13,26 @@ from pathlib import Path
 
 from spikemesh.codec import decode_ticket
 from spikemesh.crdt import Genesis
-from spikemesh.errors import TicketError, missing_packages, require_extras
-from spikemesh.node import Listener, to_peer_address
+from spikemesh.crdt.moderation import TakeOver
+from spikemesh.errors import DuplicateKey, TicketError, missing_packages, require_extras
+from spikemesh.node import Identity, Listener, Volunteer, to_peer_address
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run import volunteer as training_side
 from spikemesh.run.bootstrap import Contact
-from spikemesh.run.config.node_config import NodeConfig, decode_path
+from spikemesh.run.config.node_config import NodeConfig, decode_path, make_eval_options
 from spikemesh.run.config.parsing import check_relay, check_separate_folders, check_ticket_prefix, find_folder
 from spikemesh.run.custom_loop import TrainingLoop
 from spikemesh.run.folder import FolderCleanup, RunFolder
-from spikemesh.run.monitor.events import NodeStopped, NoPeersReachable, TimeLimitReached, TrainingFinished
+from spikemesh.run.keys import renew_identity
+from spikemesh.run.moderation.execution import serve_commands
+from spikemesh.run.monitor.events import (
+    IdentityRenewed,
+    NodeStopped,
+    NoPeersReachable,
+    NotAdmitted,
+    TimeLimitReached,
+    TrainingFinished,
+)
 from spikemesh.run.session import NodeSession, connect_to_run, open_node
 from spikemesh.run.volunteer import TrainingSetup, load_dataset
 
@@ -34,11 +44,9 @@ class JoinPlan:
     folder: RunFolder
     config: NodeConfig
     contact: Contact | None
-    """The run ID and the peer from the ticket. None when resuming from an existing folder."""
+    """The content of the ticket. None when resuming from an existing folder."""
     training: TrainingSetup | None
     """None if the node does not train."""
-    give_up_founder: bool = False
-    """Whether to replace the key that created the run if that key can no longer sign. See `prepare_join`."""
     cleanup: FolderCleanup | None = None
     """Deletes the new node's files if the node stops before it has downloaded the run's description."""
 
@@ -49,7 +57,6 @@ def prepare_join(
     options: Mapping[str, object],
     *,
     loop: TrainingLoop | None = None,
-    give_up_founder: bool = False,
     progress: Progress = SILENT,
 ) -> JoinPlan:
     """Resolve the node's folder and options and load its dataset, without writing files or using the network.
@@ -60,9 +67,6 @@ def prepare_join(
         options: Values by their name in `config.toml`. They override the options saved in the folder. A ticket can
             name a relay server, which overrides the saved relay but not a relay in `options`.
         loop: A custom training loop to use instead of the built-in one.
-        give_up_founder: Whether to replace the key that created the run (the founder's key) if that key can no longer
-            sign, because its log of past signatures is lost. The new key lacks the founder's special rights. If False,
-            the node refuses to start instead.
         progress: Receives the progress of loading the dataset.
 
     Raises:
@@ -78,17 +82,20 @@ def prepare_join(
         run_folder = RunFolder.open_existing(path)
         config = run_folder.read_config()
     else:
-        run_id, peer, ticket_buckets = decode_ticket(str(check_ticket_prefix(run)))
-        contact = Contact(run_id, to_peer_address(peer))
+        ticket = decode_ticket(str(check_ticket_prefix(run)))
+        run_id, invite = ticket.run_id, None if ticket.invite is None else Identity(ticket.invite)
+        contact = Contact(run_id, tuple(map(to_peer_address, ticket.peers)), invite)
         run_folder = RunFolder(folder or Path("runs") / run_id.hex()[:12])
         if run_folder.has_genesis and run_folder.read_run_id() != run_id:
             raise TicketError(f"{run_folder.path} holds a different run than the ticket's. Choose another --folder.")
-        relay = check_relay(peer.relay_url)
-        ticket_options = {"bucket": ticket_buckets, **({"relay": relay} if relay else {})}
+        relay = check_relay(ticket.peers[0].relay_url)
+        ticket_options = {"bucket": ticket.buckets, **({"relay": relay} if relay else {})}
         config = run_folder.read_config().with_options(ticket_options)
         cleanup = FolderCleanup(run_folder)
     config = config.with_options(options)
-    if contact is not None and not (contact.peer.addresses or config.relay or config.bucket):
+    if config.eval_data and "eval-data" in options:
+        make_eval_options(decode_path(config.eval_data), config.column)
+    if contact is not None and not (contact.dialable_peers or config.relay or config.bucket):
         raise TicketError(
             "this ticket contains no address: its run is in a bucket whose path differs between machines, such as a "
             "folder on a shared disk. Ask where the bucket is, and pass its path or URL with --bucket."
@@ -106,7 +113,6 @@ def prepare_join(
         config=config,
         contact=contact,
         training=training,
-        give_up_founder=give_up_founder,
         cleanup=cleanup,
     )
 
@@ -132,20 +138,28 @@ async def run_node(
         nonlocal training
         training = training and training_side.plan_device(training, genesis)
 
-    async with open_node(
-        plan.folder,
-        plan.config,
-        contact=contact,
-        listeners=listeners,
-        give_up_founder=plan.give_up_founder,
-        cleanup=plan.cleanup,
-        accept_run=plan_device,
-    ) as session:
-        await until(_run_tasks(session, contact, training))
-        replica = session.node.ledger.replica
-        session.node.events.emit(
-            NodeStopped(num_contributions=len(replica.records.visible), digest=replica.accumulator.digest.hex())
-        )
+    lifetime = _Lifetime()
+    while True:
+        async with open_node(
+            plan.folder, plan.config, contact=contact, listeners=listeners, cleanup=plan.cleanup, accept_run=plan_device
+        ) as session:
+            await until(_run_tasks(session, contact, training, lifetime))
+            if not lifetime.needs_new_key:
+                replica = session.node.ledger.replica
+                session.node.events.emit(
+                    NodeStopped(num_contributions=replica.records.num_visible, digest=replica.accumulator.digest.hex())
+                )
+                return
+        session.node.events.emit(IdentityRenewed(old_key_file=renew_identity(plan.folder)[0].name))
+        lifetime, contact = _Lifetime(was_admin=session.node.role == "admin"), None
+
+
+@dataclass
+class _Lifetime:
+    """What carries over when the node restarts with a new key, because its folder was copied."""
+
+    was_admin: bool = False
+    needs_new_key: bool = False
 
 
 class _TimeLimit(Exception):
@@ -158,24 +172,36 @@ async def _enforce_time_limit(session: NodeSession) -> None:
         raise _TimeLimit
 
 
-async def _run_tasks(session: NodeSession, contact: Contact | None, training: TrainingSetup | None) -> None:
+async def _run_tasks(
+    session: NodeSession, contact: Contact | None, training: TrainingSetup | None, lifetime: _Lifetime
+) -> None:
+    node = session.node
     try:
         async with asyncio.TaskGroup() as group:
             group.create_task(_enforce_time_limit(session))
             group.create_task(session.relay.run())
-            group.create_task(session.node.run())
+            group.create_task(node.run())
             if not await connect_to_run(session, contact):
-                session.node.events.emit(NoPeersReachable())
+                node.events.emit(NoPeersReachable())
+            if lifetime.was_admin and node.admin is not None:
+                await node.admin.apply(TakeOver(node.id))
+            group.create_task(serve_commands(node, session.folder))
             session.write_status(None)
             volunteer = None
-            if training is not None:
+            if training is not None and node.role == "follower":
+                node.events.emit(NotAdmitted())
+            elif training is not None:
                 volunteer = await asyncio.to_thread(training_side.make_volunteer, session, training)
             group.create_task(session.write_status_forever(volunteer))
-            if volunteer is not None:
+            while volunteer is not None:
                 await volunteer.run()
-                if session.signer.foreign_seq is None:  # If set, training ended early: another node uses this key.
-                    folder, num_own = str(session.folder.path), session.statistics().num_own_contributions
-                    session.node.events.emit(TrainingFinished(folder=folder, num_own_contributions=num_own))
+                folder, num_own = str(session.folder.path), node.ledger.records.counts.get(node.id, 0)
+                node.events.emit(TrainingFinished(folder=folder, num_own_contributions=num_own))
+                if not isinstance(volunteer, Volunteer):  # A custom loop has returned, and cannot be resumed.
+                    break
+                await volunteer.wait_for_rollback()
             await asyncio.Event().wait()  # Keep serving peers until canceled.
     except* _TimeLimit:
-        session.node.events.emit(TimeLimitReached(duration=session.config.duration))
+        node.events.emit(TimeLimitReached(duration=session.config.duration))
+    except* DuplicateKey:
+        lifetime.needs_new_key = True

@@ -1,24 +1,34 @@
 """Compute a run's current merged weights from a node's folder, whether or not the node is running.
 
 The *merged weights* are the initial weights plus the *accumulator*, the exact sum of all weight updates (*deltas*). A
-node saves its accumulator only every few updates, so the *pending* deltas that arrived since then are added here.
+node stores the sum of the updates that the admin has sealed. The deltas of the newer updates (the *tail*) are added
+here.
 
 Reading never changes the folder. It needs neither torch nor the packages of the `node` extra.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import logging
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from spikemesh.codec import PackedDelta, TensorFileLayout, compute_run_id, decode_stored_record, read_delta
+from spikemesh.codec import (
+    PackedDelta,
+    TensorFileLayout,
+    compute_run_id,
+    decode_stored_head,
+    decode_stored_record,
+    read_delta,
+)
 from spikemesh.coordinates import (
     CHUNK_COORDINATES,
     INITIAL_WEIGHTS_KEY,
@@ -26,21 +36,23 @@ from spikemesh.coordinates import (
     compute_merkle_root,
     get_initial_shapes,
 )
-from spikemesh.crdt import Accumulator, Contribution, Genesis, RecordSet
-from spikemesh.errors import InvalidData, StoreBusy, StoreCorrupt
-from spikemesh.files.os_errors import corruption_error, os_errors
+from spikemesh.crdt import Accumulator, Genesis, RecordSet, RunningSum
+from spikemesh.crdt.accumulator import hash_zero_chunk
+from spikemesh.errors import BlobMissing, InvalidData, StoreBusy, StoreCorrupt
+from spikemesh.files.os_errors import os_errors
+from spikemesh.node.storage import HEAD_KEY
 from spikemesh.run.folder import RunFolder
-from spikemesh.store import StoreView, get_blob_path, open_store_view
+from spikemesh.store import get_blob_path, open_store_view
+
+Result = TypeVar("Result")
 
 MAX_ATTEMPTS = 50
-"""How often reading starts over because the node has overwritten its database's log or pruned a delta."""
+"""How often reading starts over because the node has overwritten its database's log or deleted a blob."""
 
 MAX_PACKED_BYTES_PER_COORDINATE = 2
-"""Pending deltas up to this total size are held in memory. Beyond it, their int64 sum takes less memory."""
+"""A tail whose deltas have up to this total size is held in memory. Beyond it, their int64 sum takes less memory."""
 
 Floats = npt.NDArray[np.float32]
-Term = tuple[Contribution, int]
-"""A pending contribution and its multiplier, which is negative if the contribution must be subtracted."""
 
 
 class MergedWeights(NamedTuple):
@@ -52,49 +64,56 @@ class MergedWeights(NamedTuple):
     """The flat vector of all trainable parameters [genesis.num_coordinates]."""
     digest: bytes
     """The digest of the accumulator, as `spikemesh status` shows it."""
+    records: RecordSet
+    """The updates in `theta`."""
 
 
-class _UnusableDelta(Exception):
-    """The delta with the hash `args[0]` is missing or damaged."""
+def read_records(folder: Path) -> RecordSet:
+    """Return the manifest and the updates that the node in `folder` had at some moment during this call.
+
+    Raises:
+        TicketError: If `folder` does not hold a run.
+        StoreError: If the folder is incomplete, damaged or unreadable.
+    """
+    return _read_consistently(folder, RunFolder.open_existing(folder).read_genesis(), lambda records: records)
 
 
 def read_merged_weights(folder: Path) -> MergedWeights:
     """Return weights that the node in `folder` had at some moment during this call, or when it stopped.
 
-    The accumulator is read one chunk at a time, so the call needs memory only for `theta` and the pending deltas. Like
-    a node that starts, it leaves out a pending contribution whose delta is damaged, and logs a warning.
+    The accumulator is read one chunk at a time, so the call needs memory only for `theta` and the tail's deltas. Like a
+    node that starts, it leaves out an update of the tail whose delta is damaged, and logs a warning.
 
     Raises:
         TicketError: If `folder` does not hold a run.
         StoreError: If the folder is incomplete, damaged or unreadable.
     """
     genesis = RunFolder.open_existing(folder).read_genesis()
-    failed_once, damaged, num_attempts = set[bytes](), set[bytes](), 0
-    while True:
-        theta = read_initial_tensors(folder, genesis, [INITIAL_WEIGHTS_KEY])[INITIAL_WEIGHTS_KEY]
+    return _read_consistently(folder, genesis, partial(_compute_weights, folder, genesis))
+
+
+def _read_consistently(folder: Path, genesis: Genesis, read: Callable[[RecordSet], Result]) -> Result:
+    """Call `read` with the node's records, and start over if a new manifest has made the node delete a blob."""
+    run_id, failed_at, damaged = compute_run_id(genesis), set[tuple[bytes, bytes]](), set[bytes]()
+    for _ in range(MAX_ATTEMPTS):
         try:
             with open_store_view(folder) as view:
-                terms = _find_pending_terms(view, genesis, damaged)
-                digest = _add_accumulator_(theta, view, genesis, _iter_pending_sums(folder, genesis, terms))
-            return MergedWeights(genesis, theta, digest)
+                manifest, wires = view.get_value(HEAD_KEY) or b"", view.records()
         except StoreBusy:
-            if (num_attempts := num_attempts + 1) == MAX_ATTEMPTS:
-                raise
-        except _UnusableDelta as error:
-            # A node prunes only deltas that its saved accumulator includes, so a pruned one is not needed again.
-            (delta_hash,) = error.args
-            if delta_hash in damaged:
-                raise StoreCorrupt(
-                    f"{_blob_path(folder, delta_hash)} is missing or damaged, but a retraction needs it. Join the run "
-                    "again with a ticket, and use a new folder."
-                ) from None
-            if delta_hash in failed_once:
-                damaged.add(delta_hash)
-                logging.getLogger(__name__).warning(
-                    "leaving out an update, because %s is missing or damaged", _blob_path(folder, delta_hash)
-                )
-            failed_once.add(delta_hash)
-        del theta  # Free it before the next attempt allocates another.
+            continue
+        tail = [decode_stored_record(wire, run_id=run_id) for wire in wires]
+        try:
+            head = decode_stored_head(manifest, genesis, run_id, partial(_read_blob, folder))
+            return read(RecordSet(head).insert(record for record in tail if record.body.delta_hash not in damaged))
+        except _UnusableBlob as error:
+            # A node deletes a blob only after a new manifest, so a second failure under the same one means damage.
+            if (manifest, error.digest) in failed_at:
+                if all(record.body.delta_hash != error.digest for record in tail):
+                    raise StoreCorrupt(f"{error}. Join the run again with a ticket, and use a new folder.") from None
+                logging.getLogger(__name__).warning("leaving out an update, because %s", error)
+                damaged.add(error.digest)
+            failed_at.add((manifest, error.digest))
+    raise StoreBusy(f"{folder} kept changing while it was being read. Try again, or stop its node first.")
 
 
 def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -> dict[str, npt.NDArray[Any]]:
@@ -122,65 +141,54 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
     return arrays
 
 
-def _find_pending_terms(view: StoreView, genesis: Genesis, damaged: Set[bytes]) -> list[Term]:
-    """Return what the saved accumulator lacks or has in excess, without adding the deltas whose hash is `damaged`."""
-    run_id, saved_ids = compute_run_id(genesis), view.contribution_ids
-    records = [decode_stored_record(row.wire, run_id=run_id) for row in view.records()]
-    stored: Mapping[bytes, Contribution] = {r.id: r.body for r in records if isinstance(r.body, Contribution)}
-    if not saved_ids <= stored.keys():
-        raise corruption_error(view.path, "the saved accumulator includes records that are missing")
-    skipped_ids = {record_id for record_id in stored.keys() - saved_ids if stored[record_id].delta_hash in damaged}
-    visible_ids = RecordSet(frozenset((genesis.founder,))).insert(records).visible.keys()
-    added = [(stored[record_id], stored[record_id].weight) for record_id in visible_ids - saved_ids - skipped_ids]
-    return added + [(stored[record_id], -stored[record_id].weight) for record_id in saved_ids - visible_ids]
+def _compute_weights(folder: Path, genesis: Genesis, records: RecordSet) -> MergedWeights:
+    theta = read_initial_tensors(folder, genesis, [INITIAL_WEIGHTS_KEY])[INITIAL_WEIGHTS_KEY]
+    hashes, tail_sums = [], _iter_tail_sums(folder, genesis.num_coordinates, records)
+    for number, (digest, values) in enumerate(zip(records.head.manifest.chunk_hashes, tail_sums, strict=True)):
+        is_zero = digest == hash_zero_chunk(len(values))
+        total = values if is_zero else values + np.frombuffer(_read_blob(folder, digest), "<i8")
+        accumulator = Accumulator.from_bytes(len(total), [total.astype("<i8", copy=False).tobytes()])
+        part = theta[number * CHUNK_COORDINATES : (number + 1) * CHUNK_COORDINATES]
+        part[:] = accumulator.materialize(part, genesis.fixed_point_exponent)
+        hashes.append(accumulator.chunks[0].digest)
+    return MergedWeights(genesis, theta, compute_merkle_root(hashes), records)
 
 
-def _iter_pending_sums(folder: Path, genesis: Genesis, terms: Sequence[Term]) -> Iterator[npt.NDArray[np.int64]]:
-    """Yield the weighted sum of the deltas in `terms`, one chunk at a time."""
-    size = genesis.num_coordinates
-    deltas = ((_read_delta(folder, contribution.delta_hash, size), weight) for contribution, weight in terms)
-    if sum(contribution.delta_bytes for contribution, _ in terms) > MAX_PACKED_BYTES_PER_COORDINATE * size:
-        yield from (chunk.values for chunk in Accumulator.zero(size).accumulate(deltas).chunks)
+def _iter_tail_sums(folder: Path, size: int, records: RecordSet) -> Iterator[npt.NDArray[np.int64]]:
+    """Yield the weighted sum of the tail's deltas, one chunk at a time."""
+    deltas = ((read_stored_delta(folder, r.body.delta_hash, size), r.body.weight) for r in records.tail.values())
+    chunk_sizes = compute_chunk_sizes(size).tolist()
+    if records.tail_bytes > MAX_PACKED_BYTES_PER_COORDINATE * size:
+        total = RunningSum(size, [None] * len(chunk_sizes))
+        for delta, weight in deltas:
+            total.add(delta, weight)
+        yield from (chunk.values for chunk in total.finish().chunks)
         return
     splits = [(delta.split_chunks(), weight) for delta, weight in deltas]
-    for chunk_size in compute_chunk_sizes(size).tolist():
+    for chunk_size in chunk_sizes:
         yield (
             Accumulator.zero(chunk_size).accumulate((next(parts), weight) for parts, weight in splits).chunks[0].values
         )
 
 
-def _add_accumulator_(
-    theta: Floats, view: StoreView, genesis: Genesis, pending_sums: Iterator[npt.NDArray[np.int64]]
-) -> bytes:
-    """Add the saved accumulator and `pending_sums` to the initial weights `theta` in place. Return the sum's digest."""
-    saved_hashes, hashes = [], []
-    for number, values in enumerate(pending_sums):
-        total = values
-        if view.digest is not None:
-            data, saved_hash = view.read_chunk(number)
-            if len(data) != values.nbytes:
-                raise corruption_error(view.path, f"chunk {number} of the saved accumulator has the wrong size")
-            total = values + np.frombuffer(data, "<i8")
-            saved_hashes.append(saved_hash)
-        accumulator = Accumulator.from_bytes(len(total), [total.astype("<i8", copy=False).tobytes()])
-        part = theta[number * CHUNK_COORDINATES : (number + 1) * CHUNK_COORDINATES]
-        part[:] = accumulator.materialize(part, genesis.fixed_point_exponent)
-        hashes.append(accumulator.chunks[0].digest)
-    if view.digest is not None and compute_merkle_root(saved_hashes) != view.digest:
-        raise corruption_error(view.path, "the saved accumulator does not match its digest")
-    return compute_merkle_root(hashes)
+def read_stored_delta(folder: Path, delta_hash: bytes, num_coordinates: int) -> PackedDelta:
+    """Read a delta from a node's folder. Raise `BlobMissing` if it is missing or damaged."""
+    return read_delta(_read_blob(folder, delta_hash), num_coordinates=num_coordinates)
 
 
-def _read_delta(folder: Path, delta_hash: bytes, num_coordinates: int) -> PackedDelta:
-    path = _blob_path(folder, delta_hash)
-    with os_errors("reading", path):
-        try:
-            data = path.read_bytes()
-        except FileNotFoundError:
-            raise _UnusableDelta(delta_hash) from None
-    if blake3(data).digest() != delta_hash:
-        raise _UnusableDelta(delta_hash)
-    return read_delta(data, num_coordinates=num_coordinates)
+class _UnusableBlob(BlobMissing):
+    def __init__(self, folder: Path, digest: bytes) -> None:
+        super().__init__(f"{_blob_path(folder, digest)} is missing or damaged")
+        self.digest = digest
+
+
+def _read_blob(folder: Path, digest: bytes) -> bytes:
+    path, data = _blob_path(folder, digest), None
+    with os_errors("reading", path), contextlib.suppress(FileNotFoundError):
+        data = path.read_bytes()
+    if data is None or blake3(data).digest() != digest:
+        raise _UnusableBlob(folder, digest)
+    return data
 
 
 def _blob_path(folder: Path, digest: bytes) -> Path:

@@ -87,7 +87,7 @@ def read_model(source: Path, weight_format: WeightFormat = "float") -> ModelWeig
         return weights
     from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights  # Slow to import.
 
-    genesis, theta, _ = read_merged_weights(source)
+    genesis, theta, *_ = read_merged_weights(source)
     masks = read_initial_tensors(source, genesis, [MASK_PREFIX + spec.name for spec in genesis.tensors if spec.masked])
     return ModelWeights.from_flat(read_model_config(genesis), theta, masks)
 

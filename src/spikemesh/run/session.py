@@ -1,6 +1,6 @@
 """Open a node from its folder: set up its storage, signing key and network connections, and close them on exit.
 
-A *node* is one participant in a shared training run. It exchanges signed *records*, which add or remove weight updates,
+A *node* is one participant in a shared training run. It exchanges signed *records*, which add weight updates,
 and keeps them in its *ledger*. Records travel directly between peers or through a *bucket* (a shared folder or object
 store).
 
@@ -22,9 +22,9 @@ from functools import partial
 
 import msgspec
 
-from spikemesh.codec import compute_run_id, encode_ticket, is_portable_url
+from spikemesh.codec import compute_run_id, is_portable_url
 from spikemesh.crdt import Genesis
-from spikemesh.errors import PeerUnreachable, TicketError
+from spikemesh.errors import DataError, PeerUnreachable
 from spikemesh.files import write_file_atomic
 from spikemesh.files.lock import find_unsafe_filesystem
 from spikemesh.node import (
@@ -37,17 +37,19 @@ from spikemesh.node import (
     Listener,
     Node,
     NodeStatistics,
-    Signer,
     SystemClock,
+    Validation,
 )
 from spikemesh.node.service import DeferredHandler
 from spikemesh.run.bootstrap import Contact, Tensors, load_or_fetch_genesis, load_or_fetch_initial_weights
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.config.parsing import parse_duration, quote_path
+from spikemesh.run.config.parsing import parse_duration
+from spikemesh.run.evaluator import make_lazy_evaluator
 from spikemesh.run.folder import FolderCleanup, RunFolder
-from spikemesh.run.identity import open_signer
+from spikemesh.run.keys import get_admin_key_path, get_shared_invite, load_admin_key, make_ticket
 from spikemesh.run.monitor.alerts import AlertMonitor
 from spikemesh.run.monitor.events import (
+    AdminKeyMissing,
     EventLog,
     LimitsActive,
     NodeReturned,
@@ -58,7 +60,7 @@ from spikemesh.run.monitor.events import (
 from spikemesh.run.monitor.relay import RelayMonitor
 from spikemesh.run.monitor.statistics import LifetimeTotals, VolunteerLike, collect_statistics
 from spikemesh.store import Store
-from spikemesh.transport import MeteredTransport, PeerAddress, RateLimiter
+from spikemesh.transport import MeteredTransport, RateLimiter
 
 STATUS_PERIOD_S = 0.5
 
@@ -79,7 +81,6 @@ class NodeSession:
 
     folder: RunFolder
     config: NodeConfig
-    signer: Signer
     node: Node
     initial_weights: Tensors
     totals: LifetimeTotals
@@ -87,10 +88,6 @@ class NodeSession:
     relay: RelayMonitor
     deadline_s: float | None
     """The value of `Clock.boottime_s()` at which the node stops. None means no time limit."""
-
-    @property
-    def ticket(self) -> str:
-        return make_ticket(self.folder, self.node.transport.address)
 
     def statistics(self, volunteer: VolunteerLike | None = None) -> NodeStatistics:
         return msgspec.structs.replace(
@@ -128,27 +125,6 @@ class NodeSession:
         return stats
 
 
-def make_ticket(folder: RunFolder, peer: PeerAddress) -> str:
-    """Encode a ticket for `peer`. It includes only the buckets whose URLs also work on other machines."""
-    return encode_ticket(folder.read_run_id(), peer, tuple(filter(is_portable_url, folder.read_config().bucket)))
-
-
-def get_current_ticket(folder: RunFolder) -> str:
-    """Return the ticket of the running node or, if no node is running, a ticket that points to the run's buckets.
-
-    Raises:
-        TicketError: If there is neither a running node nor a bucket.
-    """
-    if folder.is_running and folder.ticket_path.is_file():
-        return folder.ticket_path.read_text().strip()
-    if folder.read_config().bucket:
-        return make_ticket(folder, PeerAddress(id=Identity.load_or_create(folder.path).id))
-    raise TicketError(
-        f"no node is running in {folder.path}, so a ticket would lead nowhere. Start the node with "
-        f"`spikemesh join {quote_path(folder.path)}`."
-    )
-
-
 def open_bucket(url: str, run_id: bytes, rate_limiter: RateLimiter | None = None) -> BucketClient:
     """Return a client, with its own thread pool, for the run's folder inside the bucket at `url`."""
     from spikemesh.transport.bucket import Bucket
@@ -165,23 +141,19 @@ async def open_node(
     *,
     contact: Contact | None,
     listeners: Sequence[Listener] = (),
-    give_up_founder: bool = False,
+    save_config: bool = True,
     cleanup: FolderCleanup | None = None,
     accept_run: Callable[[Genesis], None] = lambda _: None,
 ) -> AsyncIterator[NodeSession]:
     """Open the node in `folder` for the duration of an `async with` block.
 
-    On exit, the sum of all weight updates is saved, so that the next start does not have to recompute it.
-
     Args:
         folder: The node's folder, which is locked while the node is open.
-        config: The node's options. They are saved in the folder once the node is listening.
-        contact: The run ID and the peer from the ticket, or None if the node is restarted without a ticket. If the
-            folder lacks the genesis or the initial weights, they are downloaded from a bucket or from this peer.
+        config: The node's options.
+        contact: The content of the ticket, or None if the node is restarted without one. If the folder lacks the
+            genesis or the initial weights, they are downloaded from a bucket or from the ticket's peers.
         listeners: Callbacks that receive the node's events, in addition to the folder's event log.
-        give_up_founder: Whether to replace the key that created the run (the founder's key) if that key can no longer
-            sign, because its log of past signatures is lost. The new key lacks the founder's special rights. If False,
-            `StoreError` is raised instead.
+        save_config: Whether to save `config` in the folder once the node is listening.
         cleanup: Deletes the newly created files if this call fails before the genesis has been downloaded.
         accept_run: Called with the genesis before any weights are downloaded. It can refuse the run by raising.
     """
@@ -197,10 +169,10 @@ async def open_node(
         if (filesystem := find_unsafe_filesystem(folder.path)) is not None:
             events.emit(UnreliableLocks(filesystem=filesystem))
         if contact is not None and not folder.has_genesis:
-            has_address = contact.peer.addresses or contact.peer.relay_url
-            events.emit(RequestingRun(peer=", ".join((*config.bucket, *([str(contact.peer)] if has_address else [])))))
-        signer = open_signer(folder, events, give_up_founder=give_up_founder)
-        identity = signer.identity
+            events.emit(RequestingRun(peer=", ".join((*config.bucket, *map(str, contact.dialable_peers[:1])))))
+        if contact is not None and contact.invite is not None:
+            contact.invite.save(folder.invite_path)
+        identity = Identity.load_or_create(folder.path)
         # The transport needs the node's request handler, but the node cannot be built until the transport has
         # downloaded the genesis. `deferred_handler` stands in until `deferred_handler.bind` is called below.
         deferred_handler, rate_limiter = DeferredHandler(), RateLimiter.from_mbit(config.max_mbit)
@@ -214,32 +186,32 @@ async def open_node(
         )
         transport = MeteredTransport(network)
         await transport.start(deferred_handler)
-        folder.write_config(config)  # Saved only now, so that an unusable --bind address is not remembered.
+        if save_config:  # This happens only now, so that an unusable --bind address is not remembered.
+            folder.write_config(config)
         folder.write_port(transport.address)
         try:
             expected_run_id = folder.read_run_id() if contact is None else contact.run_id
             buckets = [open_bucket(url, expected_run_id, rate_limiter) for url in config.bucket]
             genesis = await load_or_fetch_genesis(folder, transport, buckets, contact, accept_run)
             initial_weights = await load_or_fetch_initial_weights(store, transport, buckets, genesis, contact, events)
-            initial_parameters, retention_bytes = initial_weights["theta0"], round(config.keep_gb * 1e9)
-            ledger = await asyncio.to_thread(
-                Ledger.open,
-                store,
-                genesis,
-                compute_run_id(genesis),
-                initial_parameters,
-                retention_bytes,
-                signer.last_record,
-            )
+            theta0, budget_bytes = initial_weights["theta0"], round(config.keep_gb * 1e9)
+            ledger = await asyncio.to_thread(Ledger, store, genesis, compute_run_id(genesis), theta0, budget_bytes)
+            admin_key, validation = load_admin_key(genesis), None
+            if admin_key is not None and genesis.guest_slots:
+                is_needed = ledger.head.manifest.admin_node == identity.id
+                validation = await asyncio.to_thread(_make_validation, folder, ledger, config, is_needed=is_needed)
             node = Node(
                 identity=identity,
                 ledger=ledger,
                 transport=transport,
                 clock=clock,
                 rng=random.Random(identity.id),
+                invite=Identity.load(folder.invite_path),
+                admin_key=admin_key,
+                validation=validation,
                 name=config.name,
+                is_training=config.train,
                 events=events,
-                signer=signer,
             )
             for url, client in zip(config.bucket, buckets, strict=True):
                 polling = REMOTE_POLLING if is_portable_url(url) else SHARED_FOLDER_POLLING
@@ -250,40 +222,59 @@ async def open_node(
             session = NodeSession(
                 folder=folder,
                 config=config,
-                signer=signer,
                 node=node,
                 initial_weights=initial_weights,
                 totals=LifetimeTotals.from_statistics(last_stats),
                 relay=RelayMonitor(relay, network.is_relayed, clock, events),
                 deadline_s=deadline_s,
             )
-            write_file_atomic(folder.ticket_path, session.ticket.encode() + b"\n")
-            events.emit(NodeStarted(run=ledger.run_id.hex(), node=node.id.hex(), ticket=session.ticket, relay=relay))
+            ticket = make_ticket(folder, [transport.address], get_shared_invite(folder))
+            write_file_atomic(folder.ticket_path, ticket.encode() + b"\n", mode=0o600)
+            events.emit(NodeStarted(run=ledger.run_id.hex(), node=node.id.hex(), relay=relay))
+            if admin_key is None and ledger.head.manifest.admin_node == node.id:
+                events.emit(AdminKeyMissing(path=str(get_admin_key_path(genesis.admin))))
             if limits := LimitsActive.describe_limits(config):
                 events.emit(LimitsActive(limits=limits, folder=str(folder.path)))
-            try:
-                yield session
-            finally:
-                await asyncio.to_thread(ledger.save)
+            yield session
         finally:
             await transport.close()
             with contextlib.suppress(OSError):  # Do not mask the original error if the disk is full or read-only.
                 folder.ticket_path.unlink(missing_ok=True)
 
 
+def _make_validation(folder: RunFolder, ledger: Ledger, config: NodeConfig, *, is_needed: bool) -> Validation:
+    """Return what validates the guests of a public run. If `is_needed`, first check that it works."""
+    from spikemesh.outer import OuterConfig
+    from spikemesh.outer.step import compute_contribution_weight
+
+    evaluate = make_lazy_evaluator(folder, ledger.genesis, config)
+    if is_needed:
+        try:
+            evaluate(ledger.theta0)
+        except DataError as error:
+            raise DataError(
+                f"this run is public, so this node needs text on which to validate guests' updates, but {error}. Pass "
+                "such text with --eval-data."
+            ) from error
+    outer_config = OuterConfig.from_dict(ledger.genesis.outer)
+    return Validation(
+        evaluate=evaluate, compute_weight=lambda count: compute_contribution_weight(outer_config, count, 0)
+    )
+
+
 async def connect_to_run(session: NodeSession, contact: Contact | None) -> int:
-    """Connect to the ticket's peer and to all previously known peers, and return how many responded.
+    """Connect to the ticket's peers and to all previously known peers, and return how many responded.
 
     Raises:
         PeerUnreachable: If the node joins with a ticket, has no records yet, and reaches neither a peer nor a bucket.
     """
     peers = {peer.id: peer for peer in session.folder.read_peers()}
     if contact is not None:
-        peers[contact.peer.id] = contact.peer
+        peers |= {peer.id: peer for peer in contact.peers}
     # Save the addresses first, so that a restart can retry without the ticket if connecting fails.
     session.folder.write_peers(tuple(peers.values()))
     num_reached = await session.node.bootstrap(tuple(peers.values()))
-    if contact is not None and not num_reached and not len(session.node.ledger.replica.records):
+    if contact is not None and not num_reached and not len(session.node.ledger.records):
         raise PeerUnreachable(
             f"none of the {len(peers)} known peers responded, and no bucket is reachable. Ask for a fresh ticket "
             "from a running node, or pass a bucket with --bucket."

@@ -162,7 +162,6 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer |
     )
     return Volunteer(
         node=session.node,
-        signer=session.signer,
         trainer=trainer,
         plan=TrainingPlan(num_rounds=train_config.num_rounds, inner_steps=train_config.inner_steps),
         folder=session.folder.path,

@@ -46,7 +46,7 @@ class VirtualClock:
     def monotonic_s(self) -> float:
         return asyncio.get_running_loop().time()
 
-    boottime_s = monotonic_s
+    boottime_s = time_s = monotonic_s
 
     async def sleep(self, duration_s: float) -> None:
         await asyncio.sleep(duration_s)

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from blake3 import blake3
 
 from spikemesh.errors import BlobMissing
-from spikemesh.store import RecordRow, SavedAccumulator
 
 
 class MemoryBlobs:
@@ -49,42 +48,24 @@ class MemoryBlobs:
 class MemoryStore:
     """A `NodeStorage` in memory. See `spikemesh.store.Store` for the methods.
 
-    It holds a node's signed records (which announce weight updates), its blobs (such as the updates themselves), and
-    its last saved accumulator (the sum of all weight updates). `pieces` holds the parts of unfinished downloads.
+    It holds a node's signed records (which announce weight updates) and its blobs (such as the updates themselves).
+    `pieces` holds the parts of unfinished downloads.
     """
 
     def __init__(self) -> None:
         self.blobs, self.pieces = MemoryBlobs(), MemoryBlobs()
         self._values: dict[str, bytes] = {}
-        self._rows: dict[bytes, RecordRow] = {}
-        self._chunks: dict[int, bytes] = {}
-        self._saved: SavedAccumulator | None = None
+        self._records: dict[bytes, None] = {}
 
-    def add_records(self, rows: Iterable[RecordRow]) -> None:
-        for row in rows:
-            self._rows.setdefault(row.id, row)
+    def add_records(self, records: Iterable[bytes]) -> None:
+        self._records.update(dict.fromkeys(records))
 
-    def records(self) -> Iterator[RecordRow]:
-        return iter([*self._rows.values()])
+    def replace_records(self, records: Iterable[bytes], values: Mapping[str, bytes]) -> None:
+        self._records = dict.fromkeys(records)
+        self._values.update(values)
 
-    def load_accumulator(self) -> SavedAccumulator | None:
-        return self._saved
-
-    def save_accumulator(
-        self,
-        dirty_chunks: Mapping[int, bytes | memoryview],
-        contribution_ids: Iterable[bytes],
-        digest: bytes,
-        *,
-        records: Iterable[RecordRow] = (),
-        removed: Iterable[bytes] = (),
-    ) -> None:
-        self.add_records(records)
-        for record_id in removed:
-            self._rows.pop(record_id, None)
-        self._chunks.update({index: bytes(data) for index, data in dirty_chunks.items()})
-        chunks = tuple(data for _, data in sorted(self._chunks.items()))
-        self._saved = SavedAccumulator(chunks=chunks, contribution_ids=frozenset(contribution_ids), digest=digest)
+    def records(self) -> list[bytes]:
+        return [*self._records]
 
     def get_value(self, key: str) -> bytes | None:
         return self._values.get(key)

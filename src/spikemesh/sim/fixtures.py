@@ -6,21 +6,14 @@ Each node is identified by an index, from which its key pair is derived.
 from __future__ import annotations
 
 from functools import lru_cache
+from typing import Any
 
 import numpy as np
 from blake3 import blake3
 
-from spikemesh.codec import (
-    TOP_K,
-    QuantizedDelta,
-    compute_run_id,
-    encode_delta,
-    select_top_k,
-    sign_record,
-    truncate_context,
-)
+from spikemesh.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, select_top_k, sign_proof, sign_record
 from spikemesh.coordinates import TensorSpec
-from spikemesh.crdt import CausalContext, Contribution, Genesis, Record, Retraction
+from spikemesh.crdt import DEFAULT_INVITE, Contribution, Genesis, Proof, Record
 from spikemesh.node import Identity
 
 NUM_COORDINATES = 300
@@ -29,20 +22,26 @@ THETA0 = np.linspace(-1, 1, NUM_COORDINATES, dtype=np.float32)
 """The initial weights."""
 
 
+@lru_cache(maxsize=65_536)  # Deriving a public key is slow.
 def make_identity(index: int) -> Identity:
     """Return the deterministic key pair of the node with this index."""
     return Identity(blake3(b"volunteer %d" % index).digest())
 
 
-@lru_cache(maxsize=65_536)
 def peer_id(index: int) -> bytes:
-    """Return the public key of the node with this index. The result is cached, because deriving a key is slow."""
+    """Return the public key of the node with this index."""
     return make_identity(index).id
 
 
+ADMIN_KEY = Identity(blake3(b"admin").digest())
+INVITE = ADMIN_KEY.derive_invite(DEFAULT_INVITE)
+"""The invite that nodes hold by default. Node 0 is the founder, and holds `ADMIN_KEY` as well."""
+
 GENESIS = Genesis(
     name="simulated",
+    admin=ADMIN_KEY.id,
     founder=peer_id(0),
+    default_invite=INVITE.id,
     family="none",
     model={},
     train={},
@@ -64,8 +63,20 @@ def make_delta(seed: int) -> bytes:
     )
 
 
+@lru_cache(maxsize=65_536)
+def make_proof(index: int, invite: Identity = INVITE, run_id: bytes = RUN_ID) -> Proof:
+    """Return the proof that the node with this index holds `invite`."""
+    return sign_proof(run_id, peer_id(index), invite.private_key)
+
+
 def make_contribution(
-    author: int, seq: int, *, delta: bytes | None = None, weight: int = 1024, seen: CausalContext | None = None
+    author: int,
+    seq: int,
+    *,
+    delta: bytes | None = None,
+    invite: Identity | None = INVITE,
+    run_id: bytes = RUN_ID,
+    **fields: Any,
 ) -> tuple[Record, bytes]:
     """Return a signed record that announces a delta, together with the encoded delta itself.
 
@@ -73,27 +84,18 @@ def make_contribution(
         author: Index of the signing node.
         seq: The record's sequence number among the signing node's records.
         delta: The encoded delta. The default is random, and is seeded by `author` and `seq`.
-        weight: The fixed-point factor by which the delta is multiplied in the merge. 4096 represents 1.0.
-        seen: The records that the signing node has seen so far.
+        invite: The invite whose proof the record includes, if any.
+        run_id: The id of the record's run.
+        **fields: Other fields of `Contribution`, such as `epoch`.
     """
     data = make_delta(author * 1000 + seq) if delta is None else delta
+    defaults: dict[str, Any] = {"round": seq, "weight": 1024, "num_tokens": 1, "delta_bytes": len(data)}
     body = Contribution(
-        run_id=RUN_ID,
+        run_id=run_id,
         author=peer_id(author),
+        proof=None if invite is None else make_proof(author, invite, run_id),
         seq=seq,
-        past=truncate_context(seen, peer_id(author)) if seen is not None else (),
-        round=seq,
-        weight=weight,
         delta_hash=blake3(data).digest(),
-        delta_bytes=len(data),
-        num_tokens=1,
+        **defaults | fields,
     )
     return sign_record(body, make_identity(author).private_key), data
-
-
-def make_retraction(author: int, seq: int, *targets: Record) -> Record:
-    """Return a signed record in which node `author` removes the contributions `targets` from the model."""
-    body = Retraction(
-        run_id=RUN_ID, author=peer_id(author), seq=seq, past=(), targets=tuple(sorted(record.id for record in targets))
-    )
-    return sign_record(body, make_identity(author).private_key)

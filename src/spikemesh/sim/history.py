@@ -3,10 +3,9 @@
 A weight update is *acknowledged* once its node has reported it as published. The checks compare the list of
 acknowledged updates with the state of the nodes. A check that fails raises `InvariantViolation`.
 
-A node's state is its *replica*, which consists of its signed records and its *accumulator*. Most records are
-*contributions*, each of which adds one weight update (a *delta*) to the model. A contribution is *visible* unless it
-has been removed, for example by a later *retraction* record. The accumulator is the exact weighted sum of the
-deltas of all visible contributions.
+A node's state is its *replica*, which consists of its signed records and its *accumulator*. Each record is a
+*contribution*, which adds one weight update (a *delta*) to the model. A contribution is *visible* unless the admin has
+removed it. The accumulator is the exact weighted sum of the deltas of all visible contributions.
 """
 
 from __future__ import annotations
@@ -63,7 +62,7 @@ class History:
 
     def check_durability(self, node_index: int, before: Replica, after: Replica) -> None:
         """Check that a node still has all of its records after a crash."""
-        if missing := [record for record in before.records if record not in after.records]:
+        if missing := [record for record in before.records if record.id not in after.records]:
             raise InvariantViolation(f"node {node_index} lost {len(missing)} records in a crash")
 
     def check_convergence(self, replicas: Mapping[int, Replica]) -> None:
@@ -75,7 +74,7 @@ class History:
                 f"the {len(replicas)} nodes did not converge: they have {len(sets)} different record sets"
             )
         replica = next(iter(replicas.values()))
-        if missing := [record for record in self.acknowledged.values() if record not in replica.records]:
+        if missing := [record for record in self.acknowledged.values() if record.id not in replica.records]:
             raise InvariantViolation(f"{len(missing)} of {len(self.acknowledged)} acknowledged contributions are lost")
         if not np.array_equal(
             self._compute_reference(replica), np.concatenate([c.values for c in replica.accumulator.chunks])

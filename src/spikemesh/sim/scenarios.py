@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
-from spikemesh.crdt import SyncMessage
+from spikemesh.crdt import SyncMessage, make_push
 from spikemesh.errors import InvariantViolation
 from spikemesh.node import GossipConfig, call_peer
 from spikemesh.sim.links import NetworkConditions
@@ -189,11 +189,7 @@ async def duplicate_flood(swarm: Swarm, num_nodes: int) -> Metrics:
     await start_swarm(swarm, num_nodes)
     await swarm.publish(0)
     replica = swarm.node(0).ledger.replica
-    duplicate = SyncMessage(
-        set_digest=replica.records.digest,
-        accumulator_digest=replica.accumulator.digest,
-        records=tuple(record.wire for record in replica.records),
-    )
+    duplicate = make_push(replica, replica.records)
     await swarm.settle()
     fetched = [swarm.node(index).admission.num_deltas_fetched for index in range(num_nodes)]
     transport = swarm.node(0).transport
@@ -219,7 +215,7 @@ async def slow_blob_owner_dies(swarm: Swarm, num_nodes: int) -> Metrics:
     await swarm.clock.sleep(6.0)
     record = await swarm.publish(1)
     spread_s = await swarm.wait_until(
-        lambda: swarm.count_holders(record, 1) >= len(others),
+        lambda: swarm.count_holders(record) >= len(others),
         within_s=60.0,
         description="record delivery despite a slow peer",
     )

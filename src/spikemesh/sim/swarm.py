@@ -18,14 +18,13 @@ from blake3 import blake3
 
 from spikemesh.codec import decode_message
 from spikemesh.errors import InvariantViolation
-from spikemesh.node import GossipConfig, Ledger, Node
+from spikemesh.node import BUDGET_BYTES, GossipConfig, Identity, Ledger, Node
 from spikemesh.node.clock import run_inline
 from spikemesh.sim.clock import VirtualClock
 from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution, make_identity, peer_id
+from spikemesh.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, RUN_ID, THETA0, make_contribution, make_identity, peer_id
 from spikemesh.sim.history import History
 from spikemesh.sim.links import Links, Network, NetworkConditions, SimulatedTransport
-from spikemesh.sim.shared import RecordSetPool
 from spikemesh.sim.traffic import TrafficMeter
 from spikemesh.transport import PeerAddress
 
@@ -35,12 +34,19 @@ POLL_S = 0.5
 
 @dataclass
 class Member:
-    """A node that may be online or offline. Its disk (`store`) and the peer addresses that it knows survive a crash."""
+    """A node that may be online or offline. Its disk (`store`) and the peer addresses that it knows survive a crash.
+
+    Node 0 always has the admin key, and another node has a copy of it if `has_admin_key` is set.
+    """
 
     index: int
     store: MemoryStore = field(default_factory=MemoryStore)
     contacts: tuple[PeerAddress, ...] = ()
     node: Node | None = None
+    invite: Identity | None = INVITE
+    has_admin_key: bool = False
+    budget_bytes: int = BUDGET_BYTES
+    last_seq: int = 0
 
 
 class Swarm:
@@ -64,7 +70,7 @@ class Swarm:
         self.members: dict[int, Member] = {}
         self.traffic = TrafficMeter()
         self._running: dict[int, AsyncExitStack] = {}
-        self._seed, self._measure_traffic, self._pool = seed, measure_traffic, RecordSetPool()
+        self._seed, self._measure_traffic = seed, measure_traffic
         self._network = Network(links=self.links, rng=random.Random(f"links {seed}"), observer=self._observe)
 
     async def __aenter__(self) -> Swarm:
@@ -104,8 +110,7 @@ class Swarm:
             ledger: The node's records and merged updates. By default, the ledger is loaded from the member's store.
             prepare: Called with the node before the node starts, so that a test can modify the node.
         """
-        ledger = ledger or Ledger.open(member.store, GENESIS, RUN_ID, THETA0)
-        ledger.replica = self._pool.share(ledger.replica)
+        ledger = ledger or Ledger(member.store, GENESIS, RUN_ID, THETA0, member.budget_bytes)
         stack = AsyncExitStack()
         rng = random.Random(f"node {self._seed} {member.index} {self.history.counts['start']}")
         transport = SimulatedTransport(self._network, id=peer_id(member.index))
@@ -115,6 +120,8 @@ class Swarm:
             transport=transport,
             clock=self.clock,
             rng=rng,
+            invite=member.invite,
+            admin_key=ADMIN_KEY if member.index == 0 or member.has_admin_key else None,
             gossip=self.gossip,
             offload=run_inline,
         )
@@ -137,17 +144,18 @@ class Swarm:
         before, member.contacts = member.node.ledger.replica, member.node.peers.addresses()
         member.node = None
         await self._running.pop(index).aclose()
-        reopened = Ledger.open(member.store, GENESIS, RUN_ID, THETA0).replica
+        reopened = Ledger(member.store, GENESIS, RUN_ID, THETA0, member.budget_bytes).replica
         self.history.check_durability(index, before, reopened)
         self.history.check_digests([before, reopened])
 
     async def publish(self, index: int) -> bytes:
-        """Publish a random contribution from this node, register it as acknowledged, and return its record id."""
-        node = self.node(index)
-        records = node.ledger.replica.records
-        record, delta = make_contribution(index, node.ledger.next_seq(node.id), seen=records.context)
-        await node.publish(record, {blake3(delta).digest(): delta})
-        self.history.acknowledge(record, delta)
+        """Publish a random contribution from this node, acknowledge it if it counts, and return its record id."""
+        node, member = self.node(index), self.members[index]
+        member.last_seq += 1
+        epoch, clock = node.ledger.head.manifest.epoch, node.ledger.records.next_clock
+        record, delta = make_contribution(index, member.last_seq, invite=member.invite, epoch=epoch, clock=clock)
+        if await node.publish(record, delta):
+            self.history.acknowledge(record, delta)
         self._record("publish", record.id)
         return record.id
 
@@ -169,14 +177,9 @@ class Swarm:
         """Return the peer ids (public keys) of the nodes with these indices."""
         return [*map(peer_id, indices)]
 
-    def count_holders(self, record_id: bytes, author: int, among: Iterable[int] | None = None) -> int:
-        """Count the nodes in `among` (by default, all online nodes) that have the record `record_id`.
-
-        `author` is the index of the node that signed the record.
-        """
-        indices = self.online if among is None else among
-        logs = (self.node(index).ledger.replica.records.logs.get(peer_id(author), {}) for index in indices)
-        return sum(any(record.id == record_id for versions in log.values() for record in versions) for log in logs)
+    def count_holders(self, record_id: bytes, among: Iterable[int] | None = None) -> int:
+        """Count the nodes in `among` (by default, all online nodes) that have the record `record_id`."""
+        return sum(record_id in self.node(index).ledger.records for index in (self.online if among is None else among))
 
     async def wait_until(self, condition: Callable[[], bool], *, within_s: float, description: str) -> float:
         """Wait until `condition` holds, and return the elapsed virtual seconds.
@@ -214,7 +217,7 @@ class Swarm:
             replicas = [self.node(index).ledger.replica for index in self.online]
             first = replicas[0].records
             return all(r.records.digest == first.digest for r in replicas) and all(
-                record in first for record in self.history.acknowledged.values()
+                record.id in first for record in self.history.acknowledged.values()
             )
 
         took_s = await self.wait_until(settled, within_s=within_s, description="convergence of all nodes")

@@ -1,14 +1,14 @@
 """A node's durable storage for weight updates.
 
 It holds *blobs* (large files named by their hash, such as the updates), *records* (signed statements that add an update
-to the model or remove one) and the *accumulator* (the exact sum of the updates).
+to the model) and a few key-value pairs.
 
 The store treats all of these as opaque bytes. `docs/design/store.md` lists the store's invariants, and explains how the
 order of writes preserves those invariants in a crash.
 """
 
 from spikemesh.store.blobs import BlobStore, get_blob_path
-from spikemesh.store.store import RecordRow, SavedAccumulator, Store
+from spikemesh.store.store import Store
 from spikemesh.store.view import StoreView, open_store_view
 
-__all__ = ["BlobStore", "RecordRow", "SavedAccumulator", "Store", "StoreView", "get_blob_path", "open_store_view"]
+__all__ = ["BlobStore", "Store", "StoreView", "get_blob_path", "open_store_view"]

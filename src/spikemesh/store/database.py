@@ -2,11 +2,7 @@
 
 SQLite does not detect damage inside a value, so each row carries a BLAKE3 hash that is verified when the row is read.
 
-The `record` table holds signed statements that add a weight update to the model (*contributions*) or remove one. Its
-columns are the signer's key (`author`), the signer's sequence number (`seq`) and the encoded statement (`wire`).
-
-The *accumulator* is the exact sum of the updates. The `chunk` table holds that sum in fixed-size slices, and the
-`accumulator` table lists the contributions in the sum. The `value` table holds key-value pairs.
+The `record` table holds encoded records, and the `value` table holds key-value pairs.
 """
 
 from __future__ import annotations
@@ -26,28 +22,14 @@ from spikemesh.files.os_errors import corruption_error, os_errors, sqlite_errors
 
 FILE_NAME = "node.sqlite"
 
-FORMAT = 4
+FORMAT = 5
 """The schema version, stored as SQLite's `user_version`. Any other version is refused."""
 
 SCHEMA = """
 CREATE TABLE record (
     position INTEGER PRIMARY KEY,  -- order of arrival
-    id BLOB NOT NULL UNIQUE,
-    author BLOB NOT NULL,
-    seq INTEGER NOT NULL,
     wire BLOB NOT NULL,
-    checksum BLOB NOT NULL         -- of the preceding columns, here and in the tables below
-);
-CREATE TABLE chunk (               -- the accumulator's data
-    number INTEGER PRIMARY KEY,
-    hash BLOB NOT NULL,            -- precedes data, so that it can be read without touching those 512 KiB
-    data BLOB NOT NULL
-);
-CREATE TABLE accumulator (         -- at most one row
-    only INTEGER PRIMARY KEY CHECK (only = 1),
-    digest BLOB NOT NULL,          -- Merkle root of the chunks' hashes
-    ids BLOB NOT NULL,             -- IDs of the included contributions, 32 bytes each
-    checksum BLOB NOT NULL
+    checksum BLOB NOT NULL UNIQUE  -- of the preceding column
 );
 CREATE TABLE value (
     key BLOB PRIMARY KEY,
@@ -147,7 +129,25 @@ def check_format(path: Path, version: int) -> None:
         )
 
 
-def verify_checksum(path: Path, description: str, checksum: object, *columns: object) -> None:
+def read_records(path: Path, connection: sqlite3.Connection) -> list[bytes]:
+    """Return the verified records of the database at `path`, in order of arrival."""
+    rows = connection.execute("SELECT position, wire, checksum FROM record ORDER BY position").fetchall()
+    for position, wire, checksum in rows:
+        _verify_checksum(path, f"record {position}", checksum, wire)
+    return [wire for _, wire, _ in rows]
+
+
+def read_value(path: Path, connection: sqlite3.Connection, key: str) -> bytes | None:
+    """Return the verified value that the database at `path` has under `key`, or None."""
+    row = connection.execute("SELECT value, checksum FROM value WHERE key = ?", (key.encode(),)).fetchone()
+    if row is None:
+        return None
+    value: bytes = row[0]
+    _verify_checksum(path, f"the value {key!r}", row[1], key.encode(), value)
+    return value
+
+
+def _verify_checksum(path: Path, description: str, checksum: object, *columns: object) -> None:
     """Raise `StoreCorrupt` unless `checksum` matches the columns. `description` names the row."""
     if checksum != compute_checksum(*columns):
         raise corruption_error(path, f"{description} does not match its checksum")

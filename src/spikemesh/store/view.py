@@ -16,12 +16,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from blake3 import blake3
-
 from spikemesh.errors import StoreBusy, StoreError
-from spikemesh.files.os_errors import corruption_error, os_errors, sqlite_errors
-from spikemesh.store.database import FILE_NAME, OPEN_DATABASES, check_format, verify_checksum
-from spikemesh.store.store import RecordRow, split_ids
+from spikemesh.files.os_errors import os_errors, sqlite_errors
+from spikemesh.store.database import FILE_NAME, OPEN_DATABASES, check_format, read_records, read_value
 
 # See "The Write-Ahead Log" in https://www.sqlite.org/fileformat2.html.
 WAL_HEADER_BYTES, FRAME_HEADER_BYTES = 32, 24
@@ -29,35 +26,17 @@ WAL_PAGE_SIZE, WAL_SALT, FRAME_SALT = slice(8, 12), slice(16, 24), slice(8, 16)
 
 
 class StoreView:
-    """The database as of one commit. Create it with `open_store_view`. Damaged data raises `StoreCorrupt`.
-
-    Attributes:
-        digest: The Merkle root of the saved accumulator, or None if the node has not saved one yet.
-        contribution_ids: The IDs of the contributions in the saved accumulator.
-    """
+    """The database as of one commit. Create it with `open_store_view`. See `Store` for the methods."""
 
     def __init__(self, path: Path, connection: sqlite3.Connection) -> None:
         self.path, self._connection = path, connection
         check_format(path, connection.execute("PRAGMA user_version").fetchone()[0])
-        self.digest: bytes | None = None
-        self.contribution_ids = frozenset[bytes]()
-        for digest, ids, checksum in connection.execute("SELECT digest, ids, checksum FROM accumulator"):
-            verify_checksum(path, "the accumulator's list of contributions", checksum, digest, ids)
-            self.digest, self.contribution_ids = digest, split_ids(ids)
 
-    def records(self) -> Iterator[RecordRow]:
-        """Yield all records in order of arrival."""
-        query = "SELECT position, id, author, seq, wire, checksum FROM record ORDER BY position"
-        for position, record_id, author, seq, wire, checksum in self._connection.execute(query):
-            verify_checksum(self.path, f"record {position}", checksum, record_id, author, seq, wire)
-            yield RecordRow(id=record_id, author=author, seq=seq, wire=wire)
+    def records(self) -> list[bytes]:
+        return read_records(self.path, self._connection)
 
-    def read_chunk(self, number: int) -> tuple[bytes, bytes]:
-        """Return one chunk of the saved accumulator and its hash. The caller must check the hashes against `digest`."""
-        row = self._connection.execute("SELECT data FROM chunk WHERE number = ?", (number,)).fetchone()
-        if row is None or not isinstance(row[0], bytes):
-            raise corruption_error(self.path, f"chunk {number} of the saved accumulator is missing")
-        return row[0], blake3(row[0]).digest()
+    def get_value(self, key: str) -> bytes | None:
+        return read_value(self.path, self._connection, key)
 
 
 @contextlib.contextmanager

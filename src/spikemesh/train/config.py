@@ -63,6 +63,14 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
         """The number of inner steps that one worker takes in the whole run."""
         return self.num_rounds * self.inner_steps
 
+    @property
+    def max_round_change(self) -> float:
+        """A bound on the root-mean-square change of the weights in one round, for the self-check.
+
+        On average, Adam moves a weight by at most the learning rate per step. The factor 2 is a safety margin.
+        """
+        return 2 * self.learning_rate * self.inner_steps
+
     def lr_at(self, progress: float, own_progress: float = 1.0) -> float:
         """Return the learning rate of a schedule with linear warmup and cosine decay.
 

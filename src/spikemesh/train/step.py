@@ -55,6 +55,12 @@ class AdamW:
         """The factor by which each parameter's learning rate differs from the `lr` passed to `step`."""
         return {name: group.lr_multiplier for group, names in self._groups.items() for name in names}
 
+    def reset(self) -> None:
+        """Clear the moments and the step count."""
+        for moment in (*self.exp_avg.values(), *self.exp_avg_sq.values()):
+            moment.zero_()
+        self.num_steps = 0
+
     def step(self, lr: float) -> None:
         """Update the parameters from their gradients, and then clear the gradients."""
         for group, names in self._groups.items():

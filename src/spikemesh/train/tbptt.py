@@ -39,6 +39,10 @@ class TBPTTRunner:
         self._states: dict[int, ModelState] = {}
         """The carried neuron states, keyed by the step that will continue from them."""
 
+    def reset(self) -> None:
+        """Forget the carried neuron states."""
+        self._states.clear()
+
     def train_step(self, model: SpikingLM, optimizer: AdamW, step: int, lr: float) -> StepResult:
         """Take one optimizer step with learning rate `lr` on the batch for `step`."""
         loss, grad_norm, state = self._accumulator.backward(model, self._sample(step))

@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -101,15 +102,17 @@ class Trainer:
         with explain_out_of_memory():
             self.model: SpikingLM = model_from_flat_tensors(config, tensors, sparse=sparse).to(plan.device)
             self._optimizer = AdamW(self.model, train_config)
+        self._held_out = held_out
         self.outer_optimizer = OuterOptimizer(
             self.model,
             outer_config,
             fixed_point_exponent=fixed_point_exponent,
             lr_multipliers=self._optimizer.lr_multipliers,
             embedding_tables={table.name for table in self.model.graph.ngrams},
+            max_change=train_config.max_round_change,
+            evaluate=None if held_out is None else partial(self._compute_loss, held_out),
         )
         self._runner = TBPTTRunner(text, train_config, seed=seed, accumulator=self._accumulator)
-        self._held_out = held_out
         self._step = self._round_steps = 0
         self._progress = 0.0
         # AdamW can use a different beta1 when other workers train too (`in_swarm`), which matters most in the first
@@ -137,17 +140,25 @@ class Trainer:
         To measure the merged weights, call this before the first step of a round. After that step, the model also
         contains this worker's unpublished changes.
         """
-        if self._held_out is None:
-            return None
+        loss = math.nan if self._held_out is None else self._compute_loss(self._held_out)
+        return loss if math.isfinite(loss) else None
+
+    def _compute_loss(self, text: Text) -> float:
         seq_len, num_bytes = self.train_config.seq_len, self.train_config.seq_len * self.train_config.batch_size
-        sequences = take_eval_sequences(self._held_out, num_bytes=num_bytes, seq_len=seq_len)
+        sequences = take_eval_sequences(text, num_bytes=num_bytes, seq_len=seq_len)
 
         def compute_loss(plan: DevicePlan) -> float:
             with plan.autocast():
                 return evaluate_loss(self.model, sequences, batch_size=plan.micro_batch)
 
-        loss = self._accumulator.run_within_memory(self.model, compute_loss)
-        return loss if math.isfinite(loss) else None
+        return self._accumulator.run_within_memory(self.model, compute_loss)
+
+    def reset(self, theta: Floats) -> None:
+        """Continue from the merged weights `theta` [A] like a worker that has just joined, but with new batches."""
+        self.outer_optimizer.reset(theta)
+        self._optimizer.reset()
+        self._runner.reset()
+        self._round_steps = 0
 
     def rebase(self, theta: Floats) -> None:
         """Switch to the merged weights `theta` [A], and keep this worker's unpublished changes on top of them."""
@@ -180,7 +191,7 @@ class Trainer:
 
     def _train_step(self, progress: float) -> StepStatistics:
         train_config = self.train_config
-        lr = train_config.lr_at(progress, self._step / train_config.num_steps)
+        lr = train_config.lr_at(progress, self._optimizer.num_steps / train_config.num_steps)
         with SpikeMeter(self.model) as meter:
             result = self._runner.train_step(self.model, self._optimizer, self._step, lr)
         self._progress = progress
@@ -209,6 +220,7 @@ class Trainer:
 
         Raises:
             ValueError: If no step was taken in this round.
+            UpdateWithheld: If the update is not finite, far out of scale or clearly harmful. Call `reset` afterward.
         """
         if self._round_steps == 0:
             raise ValueError("there is no update to publish: call train() first")
@@ -225,7 +237,7 @@ class Trainer:
             **self.outer_optimizer.state(),
             "adam.exp_avg": self.outer_optimizer.to_lazy_vector(self._optimizer.exp_avg),
             "adam.exp_avg_sq": self.outer_optimizer.to_lazy_vector(self._optimizer.exp_avg_sq),
-            "steps": np.array([self._step, self._round_steps], np.int64),
+            "steps": np.array([self._step, self._round_steps, self._optimizer.num_steps], np.int64),
             "round": np.array([self._progress, self._optimizer.in_swarm], np.float64),
         }
 
@@ -243,15 +255,14 @@ class Trainer:
         spec: StateSpec = {
             "adam.exp_avg": vector_spec,
             "adam.exp_avg_sq": vector_spec,
-            "steps": ((2,), np.int64),
+            "steps": ((3,), np.int64),
             "round": ((2,), np.float64),
         }
         if not spec.keys() & state.keys():
             return
         check_state(state, spec)
-        self._step, self._round_steps = (int(n) for n in state["steps"])
         optimizer = self._optimizer
+        self._step, self._round_steps, optimizer.num_steps = (int(n) for n in state["steps"])
         self._progress, optimizer.in_swarm = float(state["round"][0]), bool(state["round"][1])
-        optimizer.num_steps = self._step
         self.outer_optimizer.layout.unflatten_values_(self.model, state["adam.exp_avg"], optimizer.exp_avg)
         self.outer_optimizer.layout.unflatten_values_(self.model, state["adam.exp_avg_sq"], optimizer.exp_avg_sq)

@@ -13,15 +13,17 @@ from spikemesh.cli.options import (
     BUCKET_HELP,
     COLUMN_HELP,
     DATA_HELP,
+    EVAL_DATA_HELP,
     MAX_SEED,
     PRESET_HELP,
     parse_bucket_urls,
     parse_option,
 )
+from spikemesh.cli.render.node import describe_ticket
 from spikemesh.cli.render.text import escape_name, format_model_size
 from spikemesh.errors import require_extras
 from spikemesh.report.progress import show_progress
-from spikemesh.run.config.node_config import make_dataset_options
+from spikemesh.run.config.node_config import make_dataset_options, make_eval_options
 from spikemesh.run.config.parsing import check_run_name, quote_path
 from spikemesh.run.config.presets import DEFAULT_PRESET, format_preset, load_preset, parse_overrides, with_rounds
 from spikemesh.run.folder import RunFolder
@@ -80,6 +82,15 @@ def init(
         ),
     ] = None,
     bucket: Annotated[list[str] | None, typer.Option(metavar="URL", help=BUCKET_HELP)] = None,
+    public: Annotated[
+        bool,
+        typer.Option(
+            "--public",
+            help="Let anybody contribute as a guest. A guest's update counts once your node has validated it on "
+            "held-out text. Without this flag, only people with an invite can contribute.",
+        ),
+    ] = False,
+    eval_data: Annotated[Path | None, typer.Option(help=EVAL_DATA_HELP)] = None,
 ) -> None:
     """Create a new training run.
 
@@ -88,6 +99,9 @@ def init(
 
     This command sets the model's architecture, training hyperparameters and initial weights, none of which can be
     changed later. It does not start training. To start the first node, use `spikemesh join FOLDER` afterward.
+
+    You become the run's admin, who can invite and ban volunteers and undo their updates. Back up the admin key, whose
+    path this command prints.
 
     \b
     Examples:
@@ -106,23 +120,52 @@ def init(
     require_extras("node", "train")
     run, buckets = RunFolder(folder), parse_bucket_urls(bucket)
     run.require_new()
+    options = make_eval_options(eval_data, column)
     if model is not None:
-        _create_from_model(run, model, data, preset=preset, overrides=overrides, name=name)
+        _create_from_model(
+            run, model, data, preset=preset, overrides=overrides, name=name, options=options, public=public
+        )
     else:
         preset = preset or DEFAULT_PRESET
-        _create_from_scratch(run, data, column=column, preset=preset, overrides=overrides, name=name, seed=seed)
+        _create_from_scratch(
+            run,
+            data,
+            column=column,
+            preset=preset,
+            overrides=overrides,
+            name=name,
+            seed=seed,
+            options=options,
+            public=public,
+        )
     print(f"run {run.read_run_id().hex()} in {folder}")
     graph = read_model_config(run.read_genesis()).graph
     print(f"the model has {format_model_size(graph.num_weights, graph.num_parameters)}")
-    print(f"start its first node with: spikemesh join {quote_path(folder)}")
+    from spikemesh.run.keys import get_admin_key_path
+
+    print(f"the admin key is {escape_name(get_admin_key_path(run.read_genesis().admin))}")
+    print("back it up and keep it secret: whoever has it controls the run, and it cannot be replaced")
+    if public:
+        text = eval_data or f"the held-out part of {data or 'the standard library'}"
+        print(f"the run is public. Your node will validate guests' updates on {escape_name(text)} (see --eval-data)")
+    print(f"start the run's first node with: spikemesh join {quote_path(folder)}")
     if buckets:
         from spikemesh.run.create import upload_to_buckets
 
-        print(f"ticket {upload_to_buckets(run, buckets)}")
+        upload_to_buckets(run, buckets)
+        print(describe_ticket(run))
 
 
 def _create_from_model(
-    run: RunFolder, source: Path, data: Path | None, *, preset: str | None, overrides: Mapping[str, object], name: str
+    run: RunFolder,
+    source: Path,
+    data: Path | None,
+    *,
+    preset: str | None,
+    overrides: Mapping[str, object],
+    name: str,
+    options: Mapping[str, object],
+    public: bool,
 ) -> None:
     if data is not None:
         raise typer.BadParameter(
@@ -133,7 +176,7 @@ def _create_from_model(
 
     model = parse_option(partial(PretrainedModel.read, preset=preset, overrides=overrides), source)
     with show_progress() as progress:
-        create_run_from_model(run, model, name=name, progress=progress)
+        create_run_from_model(run, model, name=name, node_options=options, public=public, progress=progress)
 
 
 def _create_from_scratch(
@@ -145,6 +188,8 @@ def _create_from_scratch(
     overrides: Mapping[str, object],
     name: str,
     seed: int,
+    options: Mapping[str, object],
+    public: bool,
 ) -> None:
     from spikemesh.train import Corpus
 
@@ -163,7 +208,8 @@ def _create_from_scratch(
             preset=preset,
             seed=seed,
             overrides=overrides,
-            node_options=make_dataset_options(data, column),
+            node_options={**options, **make_dataset_options(data, column)},
+            public=public,
             progress=progress,
         )
     if actual_config != config:

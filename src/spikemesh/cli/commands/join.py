@@ -14,6 +14,7 @@ from spikemesh.cli.options import (
     COLUMN_HELP,
     DATA_HELP,
     DEVICE_HELP,
+    EVAL_DATA_HELP,
     MAX_SEED,
     MICRO_BATCH_HELP,
     PRECISION_HELP,
@@ -85,6 +86,7 @@ def join(
             metavar="I/N",
         ),
     ] = None,
+    eval_data: Annotated[Path | None, _option(DATA, EVAL_DATA_HELP)] = None,
     seed: Annotated[int | None, _option(DATA, "Seed for the batch order. Default: 0.", min=0, max=MAX_SEED)] = None,
     device: Annotated[Device | None, _option(COMPUTE, f"{DEVICE_HELP} Default: auto.")] = None,
     precision: Annotated[Precision | None, _option(COMPUTE, f"{PRECISION_HELP} Default: auto.")] = None,
@@ -133,22 +135,13 @@ def join(
         float | None,
         _option(
             NODE,
-            "Gigabytes of recent weight updates to keep for peers to download. The node deletes older updates, but "
-            "first waits for a peer to confirm that it has merged them. Disk use can therefore reach twice this "
-            "value. Default: 4.",
+            "Disk budget for weight updates, in GB. Training pauses if it fills up while the admin's node is offline. "
+            "On the admin's node, it limits how far a rollback can reach. Default: 4, and 16 for the node that created "
+            "the run.",
             min=0,
             max=MAX_KEEP_GB,
         ),
     ] = None,
-    give_up_founder: Annotated[
-        bool,
-        _option(
-            NODE,
-            "Recover the node that created the run after an error that asks for this flag. The node continues as an "
-            "ordinary volunteer with a new identity.",
-            "--give-up-founder",
-        ),
-    ] = False,
     exit_on_eof: Annotated[
         bool,
         _option(
@@ -180,6 +173,7 @@ def join(
         "data": data and encode_path(data),
         "column": column,
         "data-shard": data_shard,
+        "eval-data": eval_data and encode_path(eval_data),
         "seed": seed,
         "train": train,
         "hours": hours and parse_option(parse_hours, hours, "--hours") and hours,
@@ -200,7 +194,7 @@ def join(
     options = {name: value for name, value in options.items() if value is not None}
     shutdown = context.with_resource(graceful_shutdown(on_eof=exit_on_eof))
     with show_progress(hidden=json_lines) as progress:
-        setup = prepare_join(run, folder, options, give_up_founder=give_up_founder, progress=progress)
+        setup = prepare_join(run, folder, options, progress=progress)
     if setup.training is not None:
         keep_freed_memory()  # This tunes malloc for training, which must be done before the network threads start.
     listener = context.with_resource(print_events(setup.folder, json_lines=json_lines, verbose=verbose, quiet=quiet))

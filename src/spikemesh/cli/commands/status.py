@@ -4,9 +4,8 @@ The output uses these terms:
 
 - A *record* is a signed message that nodes exchange. Its *author* is the node that signed it.
 - A *contribution* is a record that publishes the weight update from one round of training.
-- *Equivocation*: each author numbers its records, and it equivocates if it gives two records the same number.
+- An update is *sealed* once the admin's node has confirmed it. Until then, no node may delete it.
 - The *digest* is a hash of the sum of all updates, so nodes with equal digests have identical weights.
-- A *snapshot* is a copy of that sum, which a new node can download instead of every past update.
 - A peer has *diverged* if it has the same records as this node but a different sum of updates.
 - A *bucket* is shared storage through which nodes exchange updates.
 """
@@ -43,6 +42,16 @@ STALE_AFTER_S = 60.0
 
 MAX_AUTHORS, MAX_PEERS = 5, 8
 """The text output lists at most `MAX_AUTHORS` authors and `MAX_PEERS` peers. `--json` lists more."""
+
+ROLES = {
+    "admin": "admin; this node seals updates",
+    "member": "member",
+    "guest": "guest; the admin's node validates each of your updates",
+    "follower": "follower; without an invite, this node cannot contribute",
+    "invited": "waiting for the admin's confirmation of this node's invite",
+    "revoked": "follower, because the admin has closed the invite {invite}",
+    "banned": "banned by the admin",
+}
 
 
 def status(
@@ -95,10 +104,10 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     names = {peer.id: f"{peer.id[:10]} {peer.name}".strip() for peer in stats.peers} | {stats.id: "you"}
     yield "run", f"{stats.run_name}\n{stats.run_id}"
     yield "node", stats.id
+    yield "role", ROLES[stats.role].format(invite=stats.invite)
     yield "digest", stats.digest
     num_authors = format_count(stats.num_authors, "author")
-    origin = "; early contributions came from a peer's snapshot" if stats.has_unverified_snapshot else ""
-    yield "contributions", f"{stats.num_contributions} by {num_authors}, {stats.num_own_contributions} yours{origin}"
+    yield "contributions", f"{stats.num_contributions} by {num_authors}, {stats.num_own_contributions} yours"
     if stats.authors:
         total = stats.num_contributions
         shares = {author.id: format_percent(author.num_contributions / total, 0) for author in stats.authors}
@@ -106,12 +115,13 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     yield "peers", f"{stats.num_peers} reachable, {stats.num_diverged} diverged, {stats.num_rejected} records rejected"
     for peer in stats.peers[:MAX_PEERS]:
         yield "", _describe_peer(peer, names[peer.id], age_s)
-    yield from _build_problem_rows(folder, stats)
+    yield from _build_problem_rows(stats)
     if is_running and stats.unreachable_relay:
         yield "relay", f"{stats.unreachable_relay} is unreachable, so only peers with a direct route can reach you"
     limit = f" (at most {stats.max_mbit:g} Mbit/s)" if stats.max_mbit else ""
     yield "traffic", f"{format_bytes(stats.sent_bytes)} sent{limit}, {format_bytes(stats.received_bytes)} received"
     yield "disk, memory", f"{format_bytes(stats.stored_bytes)} stored, {format_bytes(stats.peak_rss_bytes)} peak RSS"
+    yield from _build_budget_rows(stats)
     for bucket in stats.buckets:
         counts = f"{bucket.num_uploaded} records uploaded, {bucket.num_downloaded} downloaded"
         yield "bucket", f"{bucket.url}: {counts}{f'; {bucket.error}' if bucket.error else ''}"
@@ -160,34 +170,34 @@ def _describe_dataset(dataset: DatasetStatistics) -> str:
     return f"{source}: {coverage} seen in {format_count(dataset.num_steps, 'step')}, {epochs:.1f} epochs"
 
 
-def _build_problem_rows(folder: Path, stats: NodeStatistics) -> Iterator[tuple[str, str]]:
+def _build_budget_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
+    free, total = format_bytes(max(0, stats.budget_bytes - stats.unsealed_bytes)), format_bytes(stats.budget_bytes)
+    yield "disk budget", f"{free} of {total} left for updates that the admin's node has not sealed (--keep-gb)"
+    if stats.reversible_since_s is not None:
+        age = format_duration(max(0.0, time.time() - stats.reversible_since_s))
+        is_all = stats.num_reversible >= stats.num_contributions
+        reach = "all updates" if is_all else f"the last {format_count(stats.num_reversible, 'update')}"
+        yield "rollback", f"this node has the data to undo {reach}, back to {age} ago"
+
+
+def _build_problem_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
     """Yield a row for each problem that keeps contributions from being merged."""
-    if stats.has_duplicate_key:
-        yield (
-            "duplicate key",
-            "training stopped because another node signs with the same key. This folder was copied, or it was "
-            f"restored from a backup. To train again, stop the node and run spikemesh identity new {folder}",
-        )
     if stats.excluded_contributions:
-        yield "excluded", "\n".join(stats.excluded_contributions)
+        yield "retracted", f"your updates {_format_ids(stats.excluded_contributions)}"
     if stats.authors_missing_deltas:
-        yield "waiting", f"for updates by {_format_authors(stats.authors_missing_deltas)}. No reachable peer has them"
-    if stats.equivocating_authors:
-        count = format_count(max(stats.num_equivocating, len(stats.equivocating_authors)), "author")
-        authors = _format_authors(stats.equivocating_authors)
-        yield "equivocation", f"{count}: {authors}. All nodes exclude their conflicting records"
-    if stats.is_full:
-        yield "full", "this run has reached its limit of contributions. Continue in a new run with init --from"
+        yield "waiting", f"for updates by {_format_ids(stats.authors_missing_deltas)}. No reachable peer has them"
+    if stats.volunteer is not None and stats.volunteer.num_unpublished:
+        count = format_count(stats.volunteer.num_unpublished, "update")
+        yield "not merged", f"{count} of yours. The last one was {stats.volunteer.unpublished_reason}"
 
 
 def _describe_regression(regression: Regression) -> str:
     """Describe a rise in the held-out loss, and name the contributions that were merged just before it."""
-    positions = (position.split(":") for position in regression.contributions)
-    names = format_names([f"#{seq} by {author[:10]}" for author, seq in positions])
+    names = _format_ids(regression.contributions)
     count = format_count(regression.num_contributions, "new contribution")
     before, after = nats_to_bits(regression.loss_before_nats), nats_to_bits(regression.loss_after_nats)
     return f"held-out loss rose from {before:.3f} to {after:.3f} bpb after {count}: {names}"
 
 
-def _format_authors(authors: tuple[str, ...]) -> str:
-    return format_names([author[:10] for author in authors])
+def _format_ids(ids: tuple[str, ...]) -> str:
+    return format_names([digits[:10] for digits in ids])

@@ -10,8 +10,9 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 
 from spikemesh.cli.render.text import escape_name
-from spikemesh.errors import SpikemeshError
+from spikemesh.errors import ModerationError, SpikemeshError
 from spikemesh.node import Event, Listener
+from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.alerts import ProgressUpdate
 from spikemesh.run.monitor.events import NodeStarted, NodeStopped, encode_event
@@ -66,7 +67,7 @@ def print_events(folder: RunFolder, *, json_lines: bool, verbose: bool, quiet: b
         with _print_with_status_line(folder) as show:
             yield lambda event: show(event) if verbose or event.is_important else None
     else:
-        yield lambda event: _write(_format_event(event) + "\n") if verbose or event.is_important else None
+        yield lambda event: _write(_format_event(event, folder) + "\n") if verbose or event.is_important else None
 
 
 @contextlib.contextmanager
@@ -86,7 +87,7 @@ def _print_with_status_line(folder: RunFolder) -> Iterator[Listener]:
         if isinstance(event, NodeStopped):
             stop()
         if not isinstance(event, ProgressUpdate):
-            line.print(_format_event(event))
+            line.print(_format_event(event, folder))
         if isinstance(event, NodeStarted):
             started.set()
 
@@ -104,8 +105,22 @@ def _print_with_status_line(folder: RunFolder) -> Iterator[Listener]:
         stop()
 
 
-def _format_event(event: Event) -> str:
-    return "\n".join(map(escape_name, str(event).split("\n")))
+def describe_ticket(folder: RunFolder) -> str:
+    """Return the line that shows a node's ticket. Output that may end up in a log only says how to get the ticket."""
+    from spikemesh.run.keys import get_current_ticket, get_shared_invite
+
+    command = f"`spikemesh ticket {quote_path(escape_name(folder.path))}`"
+    if get_shared_invite(folder) is None:
+        return f"ticket {get_current_ticket(folder)}"
+    if sys.stdout.isatty():
+        with contextlib.suppress(ModerationError):  # The invite is closed, which `spikemesh ticket` explains.
+            return f"ticket {get_current_ticket(folder)}\n       Keep it secret: whoever has it can change the model."
+    return f"ticket is a secret; to print it, run {command}"
+
+
+def _format_event(event: Event, folder: RunFolder) -> str:
+    text = "\n".join(map(escape_name, str(event).split("\n")))
+    return f"{text}\n{describe_ticket(folder)}" if isinstance(event, NodeStarted) else text
 
 
 def _write(text: str) -> None:

@@ -1,66 +1,82 @@
 """The interface between a node and its sync backends.
 
-A backend exchanges *records* with other nodes. A record is a signed message that adds a weight update to the model or
-removes earlier updates. The update itself is transferred separately, as a *blob* that is identified by its hash.
+A backend exchanges *records* and *manifests* with other nodes. A record is a signed message that adds a weight update
+to the model. A manifest is the admin's signed statement of which records count. Large data, such as the update itself,
+is transferred separately, as a *blob* that is identified by its hash.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
-from spikemesh.codec import sign_attestation
-from spikemesh.codec.messages import SignedAttestation
-from spikemesh.crdt import Record
-from spikemesh.node.admission import Admission
+from spikemesh.codec import Verdict
+from spikemesh.crdt import Proof, Rank, Record
+from spikemesh.node.admission import Admission, Source
+from spikemesh.node.catch_up import CatchUp
 from spikemesh.node.clock import Clock, Offload
 from spikemesh.node.events import EventBus
 from spikemesh.node.identity import Identity
 from spikemesh.node.ledger import Ledger
-from spikemesh.node.recompute import Recomputer
-from spikemesh.node.snapshot_server import SnapshotServer
 
 
 class SyncBackend(Protocol):
-    """A mechanism for exchanging records and blobs with other nodes."""
+    """A mechanism for exchanging records, manifests and blobs with other nodes."""
 
     async def run(self) -> None:
         """Sync until canceled. Let local disk errors propagate, but handle every error that another node causes."""
 
     def announce(self, records: Sequence[Record]) -> None:
-        """Schedule newly inserted records to be sent to other nodes soon."""
+        """Schedule newly inserted records to be sent to other nodes soon. Without records, the head has changed."""
+
+    async def submit(self, record: Record) -> Verdict | None:
+        """Submit a guest's update to the admin's node, and return the verdict so far. None means unreachable."""
+
+    def has_delivered(self, rank: Rank) -> bool:
+        """Return whether another node or a bucket is known to have a head of at least this rank."""
 
 
-@dataclass(frozen=True, kw_only=True)
+class Validator(Protocol):
+    """Validates guests' updates on the admin's node. See `node.guests.GuestValidator`."""
+
+    @property
+    def is_active(self) -> bool: ...
+    @property
+    def num_queued(self) -> int: ...
+    def submit(self, wire: bytes, source: Source) -> Verdict: ...
+    async def wait_until_idle(self) -> None: ...
+    async def run(self) -> None: ...
+
+
+@dataclass(kw_only=True)
 class NodeContext:
     """The parts of a node that a backend may use.
 
     Attributes:
         identity: The node's key pair.
+        proof: Shows that the node holds an invite, if it does.
         ledger: The node's records, and its accumulator (the exact sum of all updates).
         admission: Validates received records and adds them to the ledger.
-        snapshots: Serves copies of the ledger's state to joining nodes.
-        recomputer: Rebuilds the accumulator when a peer has a different one for the same records.
+        catch_up: Adopts received manifests.
         offload: Runs blocking work outside the event loop.
+        validator: Set if the node has the admin key of a public run.
+        has_started: Set once the node has tried to catch up with its known peers and its buckets.
     """
 
     identity: Identity
+    proof: Proof | None
     ledger: Ledger
     admission: Admission
-    snapshots: SnapshotServer
-    recomputer: Recomputer
+    catch_up: CatchUp
     clock: Clock
     events: EventBus
     offload: Offload
+    validator: Validator | None = None
+    has_started: asyncio.Event = field(default_factory=asyncio.Event)
 
-    def attest(self, set_digest: bytes) -> SignedAttestation | None:
-        """Return a signed statement of which accumulator this node computed for a given set of records.
-
-        `set_digest` is the hash of that set. Return None unless this node recently held exactly those records.
-        """
-        accumulator_digest = self.ledger.lookup_digest(set_digest)
-        if accumulator_digest is None:
-            return None
-        signature = sign_attestation(self.ledger.run_id, set_digest, accumulator_digest, self.identity.private_key)
-        return SignedAttestation(self.identity.id, signature)
+    @property
+    def is_member(self) -> bool:
+        """Whether this node may publish updates."""
+        return self.ledger.head.is_member(self.identity.id, self.proof)

@@ -7,7 +7,9 @@ A *blob* is an object that is named by its BLAKE3 hash, and the *genesis* is the
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from typing import Protocol, TypeVar
 
 from blake3 import blake3
@@ -21,6 +23,11 @@ from spikemesh.node.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S
 from spikemesh.transport import RateLimiter
 
 Result = TypeVar("Result")
+
+PAGE_NAMES, MAX_PAGES = 1000, 256
+"""A listing stops after `MAX_PAGES` pages, so that a folder full of junk cannot keep a poll from ending."""
+
+_HASH = re.compile(r"[0-9a-f]{64}")
 
 
 class ObjectStore(Protocol):
@@ -45,8 +52,20 @@ class BucketClient:
     def __str__(self) -> str:
         return str(self._objects)
 
-    async def list_page(self, folder: str, after: str = "", limit: int = 1000) -> list[tuple[str, int]]:
-        return await self._call(0, lambda: self._objects.list_page(folder, after=after, limit=limit))
+    async def iter_folder(self, folder: str) -> AsyncIterator[tuple[str, int]]:
+        """Yield `(name, size in bytes)` for the entries of `folder`, in name order."""
+        after = ""
+        for _ in range(MAX_PAGES):
+            page = await self._call(0, partial(self._objects.list_page, folder, after=after, limit=PAGE_NAMES))
+            for entry in page:
+                yield entry
+            if len(page) < PAGE_NAMES:
+                return
+            after = page[-1][0]
+
+    async def list_hashes(self, folder: str) -> dict[bytes, int]:
+        """Return the size of each object in `folder` whose name is a hash, by that hash."""
+        return {bytes.fromhex(name): size async for name, size in self.iter_folder(folder) if _HASH.fullmatch(name)}
 
     async def get(self, name: str, max_bytes: int) -> bytes | None:
         return await self._call(max_bytes, lambda: self._objects.get(name, max_bytes=max_bytes))
@@ -66,10 +85,10 @@ class BucketClient:
         except TimeoutError:
             raise TransportError(f"{self} did not respond within {limit_s:.0f} s") from None
 
-    async def fetch_blob(self, digest: bytes, num_bytes: int) -> bytes:
+    async def fetch_blob(self, digest: bytes, num_bytes: int, folder: str = "blobs") -> bytes:
         """Download the blob with this hash and length. Raise `TransportError` if it is missing or incomplete."""
         try:
-            data = await self.get(f"blobs/{digest.hex()}", num_bytes)
+            data = await self.get(f"{folder}/{digest.hex()}", num_bytes)
         except InvalidData as error:
             raise TransportError(f"blob {digest.hex()[:8]} is corrupt: {error}") from error
         if data is None or len(data) != num_bytes or blake3(data).digest() != digest:

@@ -1,14 +1,15 @@
 """The peer-to-peer sync backend, which spreads records by gossip.
 
-A *record* is a signed message that adds or removes a weight update (a *delta*), and its *author* is the key that signed
-it. Received records go through *admission*, which validates and stores them, and downloads their deltas.
+A *record* is a signed message that adds a weight update (a *delta*). Received records go through *admission*, which
+validates and stores them, and downloads their deltas. A node's *head* is the newest of the admin's manifests that it
+has.
 
-New records are *pushed* to a few peers immediately. In addition, once per period the node *reconciles* with a random
-peer: the two compare all of their records and exchange what is missing (anti-entropy). Both a push and a reconciliation
-are an *exchange* of messages with one peer, as defined in `crdt.sync`. See Demers et al., "Epidemic algorithms for
-replicated database maintenance" (1987).
+New records and heads are *pushed* to a few peers immediately. In addition, once per period the node *reconciles* with a
+random peer: the two compare all of their records and exchange what is missing (anti-entropy). Both a push and a
+reconciliation are an *exchange* of messages with one peer, as defined in `crdt.sync`. See Demers et al., "Epidemic
+algorithms for replicated database maintenance" (1987).
 
-A *greeting* is a `Hello` message and its reply, in which nodes exchange addresses. A *contributor* is a node that has
+A *greeting* is a `Hello` message and its reply, in which nodes exchange addresses. A *contributor* is a member that has
 published an update that is part of the merged model. Contributors get priority over other peers, because an attacker
 can create any number of identities that contribute nothing.
 """
@@ -17,18 +18,16 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from itertools import islice
 
-from spikemesh.codec import Hello, Message, Refusal
-from spikemesh.crdt import Record, SyncMessage, SyncState, generate_sync_message, receive_sync_message
+from spikemesh.codec import Hello, Message, Refusal, Submission, Verdict
+from spikemesh.crdt import Rank, Record, SyncMessage, make_push, respond, start_comparison
 from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable
 from spikemesh.node.backends.base import NodeContext
 from spikemesh.node.events import Failure, PeerDiverged
 from spikemesh.node.peers import Peer, PeerTable, to_peer_address
-from spikemesh.node.rpc import REQUEST_TIMEOUT_S, call_peer, greet
+from spikemesh.node.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S, call_peer, greet
 from spikemesh.transport import FairSlots, PeerAddress, Transport
 
 MAX_TURNS = 64
@@ -53,27 +52,21 @@ The transport (QUIC) resends an unanswered connection request only after 1, 3 an
 an outage would therefore be slow to notice that the outage is over. Short, frequent attempts notice it sooner.
 """
 
-MAX_PUSHED_AUTHORS = 64
-"""Maximum number of authors whose records are sent in one push.
+MAX_PUSHED_RECORDS = 64
+"""Maximum number of records in one push.
 
-Records of further authors are not pushed. Only a node that is catching up receives records from so many authors at
-once, and the peers of such a node already have those records.
+Further records are not pushed. Only a node that is catching up receives so many at once, and the peers of such a node
+already have them.
 """
+
+MAX_COMPARISONS = 64
+"""A reconciliation is repeated, up to this many times, while the peer has more records than fit in one message."""
 
 MAX_INBOX = 32
 """Size of the *inbox*, the queue of messages whose records await admission. When it is full, senders must retry."""
 
 MAX_ADMISSIONS = 8
 """Maximum number of inbox messages that are admitted concurrently."""
-
-NUM_OWN_RECORD_PEERS = 8
-"""Number of peers to ask for records signed with this node's key, to find out whether another node uses the key."""
-
-MAX_SYNC_STATES = 32
-"""Maximum number of peers whose exchange progress (`SyncState`) is kept.
-
-Beyond this limit, the node forgets its progress with the peer that has been silent the longest.
-"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,25 +96,42 @@ class GossipBackend:
         rng: random.Random,
     ) -> None:
         self._ledger, self._admission, self._clock = context.ledger, context.admission, context.clock
-        self._own_id, self._offload = context.identity.id, context.offload
-        self._config, self.make_hello, self._recomputer, self._peers = config, make_hello, context.recomputer, peers
+        self._own_id, self._offload, self._catch_up = context.identity.id, context.offload, context.catch_up
+        self._config, self.make_hello, self._peers = config, make_hello, peers
         self._transport, self._rng, self._events = transport, rng, context.events
-        self._has_new_records = asyncio.Event()
-        self._updated_authors: dict[bytes, None] = {}
-        # Has a key for each peer with an exchange in progress. The value lists authors to push after that exchange.
-        self._active_exchanges: dict[bytes, dict[bytes, None]] = {}
+        self._has_news = asyncio.Event()
+        self._new_records: list[Record] = []
+        self._has_new_head = False
+        self._comparing: dict[bytes, asyncio.Event] = {}  # Each event is set when the comparison with that peer ends.
         self._inbound: asyncio.Queue[tuple[Peer, tuple[bytes, ...], bool]] = asyncio.Queue()
         self._inbox_slots, self._admission_slots = FairSlots(MAX_INBOX), FairSlots(MAX_ADMISSIONS)
-        self._recent_peers: OrderedDict[bytes, Peer] = OrderedDict()
         self.diverged: set[bytes] = set()
 
     def announce(self, records: Sequence[Record]) -> None:
-        """Schedule a push of `records`.
+        """Schedule a push of `records`, or of the head if there are none."""
+        self._new_records += records
+        self._has_new_head |= not records
+        self._has_news.set()
 
-        A push sends a peer whatever it lacks from the given authors, so this method remembers only the authors.
-        """
-        self._updated_authors.update(dict.fromkeys(record.author for record in records))
-        self._has_new_records.set()
+    def has_delivered(self, rank: Rank) -> bool:
+        # Anyone can report a rank, so a stranger's report is no evidence that the run has the manifest.
+        head = self._ledger.head
+        members = (peer for peer in self._peers.reachable() if head.is_member(peer.address.id, peer.proof))
+        return any(peer.rank is not None and peer.rank >= rank for peer in members)
+
+    async def submit(self, record: Record) -> Verdict | None:
+        admin_node = self._peers.get(self._ledger.head.manifest.admin_node)
+        if admin_node is None or (not admin_node.is_reachable and not admin_node.is_due(self._clock.monotonic_s())):
+            return None
+        try:
+            verdict = await call_peer(self._transport, admin_node.address, Submission(record=record.wire), Verdict)
+        except (PeerUnreachable, InvalidData) as error:
+            if not isinstance(error, PeerRefused) or error.reason == "unknown peer":
+                await self.greet(admin_node.address)
+            return None
+        if verdict.state == "accepted":
+            await self.exchange(admin_node)
+        return verdict
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -133,11 +143,13 @@ class GossipBackend:
         """Push new records. Each peer gets its own task, so an unresponsive one does not delay the others."""
         async with asyncio.TaskGroup() as exchanges:
             while True:
-                await self._has_new_records.wait()
-                self._has_new_records.clear()
-                authors, self._updated_authors = tuple(islice(self._updated_authors, MAX_PUSHED_AUTHORS)), {}
+                await self._has_news.wait()
+                self._has_news.clear()
+                # With a new head, records that did not count before may count, so the tails are compared as well.
+                records = () if self._has_new_head else self._new_records[:MAX_PUSHED_RECORDS]
+                self._new_records, self._has_new_head = [], False
                 for peer in self._pick_peers(self._config.fanout, MIN_CONTRIBUTORS):
-                    exchanges.create_task(self.exchange(peer, authors))
+                    exchanges.create_task(self.exchange(peer, records))
 
     def _pick_peers(self, count: int, min_contributors: int) -> list[Peer]:
         """Pick up to `count` random peers.
@@ -163,7 +175,6 @@ class GossipBackend:
         async with asyncio.TaskGroup() as exchanges:
             while True:
                 await self._clock.sleep(self._config.period_s * self._rng.uniform(0.75, 1.25))
-                await self._admission.wait_until_open()
                 for peer, greet_timeout_s in self._choose_partners():
                     exchanges.create_task(self._reconcile(peer, greet_timeout_s))
 
@@ -184,10 +195,9 @@ class GossipBackend:
 
     async def _reconcile(self, peer: Peer, greet_timeout_s: float | None) -> None:
         """Compare the whole record set with a peer, greeting it first if `greet_timeout_s` is given."""
-        if peer.address.id not in self._active_exchanges and (
+        if peer.address.id not in self._comparing and (
             greet_timeout_s is None or await self.greet(peer.address, greet_timeout_s)
         ):
-            peer.sync = SyncState()
             await self.exchange(peer)
 
     async def _admit_forever(self) -> None:
@@ -210,120 +220,96 @@ class GossipBackend:
             self._events.emit(Failure(peer=address.id.hex(), summary="greeting failed", reason=str(error)))
             self._peers.record_failure(address.id)
             return False
-        self._peers.record_greeting(address.id, welcome)
+        self._peers.record_greeting(address.id, welcome, self._ledger.run_id)
         for other in welcome.peers:
             self._peers.add(to_peer_address(other), secondhand=True)
         return True
 
-    async def exchange(self, peer: Peer, authors: tuple[bytes, ...] = ()) -> bool:
-        """Exchange sync messages with one peer until neither side has more to send.
+    async def exchange(self, peer: Peer, records: Sequence[Record] = ()) -> None:
+        """Push `records` to a peer. Without records, compare all records with it and exchange the differences.
 
-        If the peer is new, or the last request to it failed, it may not know this node and is greeted first.
-
-        Args:
-            peer: The peer to sync with. If an exchange with it is in progress, `authors` are synced after that one.
-            authors: Sync only these authors' records. If empty, sync the records of all authors.
-
-        Returns:
-            False if the exchange failed.
+        Either way, the side with the newer head sends it. If the peer is new, or the last request to it failed, it may
+        not know this node and is greeted first.
         """
-        if (queued := self._active_exchanges.get(peer.address.id)) is not None:
-            queued.update(dict.fromkeys(authors))
-            return True
-        queued = self._active_exchanges[peer.address.id] = {}
+        peer_id = peer.address.id
+        if records:
+            await self._exchange(peer, lambda: make_push(self._ledger.replica, records, is_full=self._ledger.is_full))
+            return
+        if (ended := self._comparing.get(peer_id)) is not None:
+            await ended.wait()  # It may have started before the change that the caller wants to spread.
+            if (ended := self._comparing.get(peer_id)) is not None:
+                await ended.wait()  # This one started afterward.
+                return
+        ended = self._comparing[peer_id] = asyncio.Event()
         try:
-            succeeded = await self._exchange(peer, authors)
+            for _ in range(MAX_COMPARISONS):
+                num_before = len(self._ledger.records)
+                await self._exchange(peer, lambda: start_comparison(self._ledger.replica, is_full=self._ledger.is_full))
+                if len(self._ledger.records) - num_before < MAX_PUSHED_RECORDS:
+                    break
         finally:  # `Node.bootstrap` cancels an exchange that takes too long.
-            del self._active_exchanges[peer.address.id]
-        return succeeded and (not queued or await self.exchange(peer, tuple(queued)))
+            del self._comparing[peer_id]
+            ended.set()
 
-    async def fetch_own_records(self, timeout_s: float) -> None:
-        """Ask reachable peers for records signed with this node's key, even if other exchanges are in progress."""
-        peers = [*self._peers.reachable()]
-        chosen = self._rng.sample(peers, min(NUM_OWN_RECORD_PEERS, len(peers)))
-        if tasks := [asyncio.ensure_future(self._exchange(peer, (self._own_id,))) for peer in chosen]:
-            done, pending = await asyncio.wait(tasks, timeout=timeout_s)
-            for exchange in pending:
-                exchange.cancel()
-            for exchange in done:
-                exchange.result()  # Propagate local disk errors.
-
-    async def _exchange(self, peer: Peer, authors: tuple[bytes, ...]) -> bool:
-        if authors:
-            peer.sync = SyncState()
+    async def _exchange(self, peer: Peer, make_first_message: Callable[[], SyncMessage]) -> None:
         try:
             if not peer.is_reachable and not await self.greet(peer.address):
-                return False
+                return
+            message = make_first_message()
             for _ in range(MAX_TURNS):
-                peer.sync, message = generate_sync_message(self._ledger.replica, peer.sync, authors)
-                if message is None:
+                timeout_s = REQUEST_TIMEOUT_S + len(self._ledger.head.signed.wire) / MIN_BYTES_PER_S
+                reply = await call_peer(self._transport, peer.address, message, SyncMessage, timeout_s, self._offload)
+                await self._read_state(peer, reply)
+                await self._admission.admit(reply.records, peer.address)
+                has_sent_head, message = bool(message.manifest), self._respond(reply)
+                if message.is_empty or has_sent_head:  # The peer needs time to adopt the head.
                     break
-                self._recomputer.report_sent(message.records)
-                reply = await call_peer(self._transport, peer.address, message, SyncMessage, offload=self._offload)
-                await self._handle_reply(peer, reply)
         except (PeerUnreachable, InvalidData) as error:
             self._events.emit(Failure(peer=peer.address.id.hex(), summary="sync failed", reason=str(error)))
-            if isinstance(error, PeerRefused) and error.reason == "busy":
-                peer.sync = SyncState()  # The peer is alive, but the records that it refused must be sent again.
-            else:
+            if not (isinstance(error, PeerRefused) and error.reason == "busy"):
                 self._peers.record_failure(peer.address.id)
-            return False
+            return
         self._peers.record_success(peer.address.id)
-        return True
 
-    def handle_sync(self, peer_id: bytes, message: SyncMessage) -> Message:
+    async def handle_sync(self, peer_id: bytes, message: SyncMessage) -> Message:
         """Return the reply to a peer's sync message, and queue the message's records for admission."""
         peer = self._peers.get(peer_id)
         if peer is None:
             return Refusal(reason="unknown peer", text="send a Hello message first")
-        is_contributor = self._ledger.is_contributor(peer_id)
-        if message.records and self._clock.monotonic_s() < peer.throttled_until_s:
-            return Refusal(reason="busy", text="you recently sent an invalid record; try again in a minute")
-        if message.records and not self._inbox_slots.is_available(is_contributor=is_contributor):
-            return Refusal(reason="busy", text="too many records are awaiting admission; try again")
-        self._compare_digests(peer, message)
-        self._update_sync_state(peer, message)
+        if (message.records or message.manifest) and self._clock.monotonic_s() < peer.throttled_until_s:
+            return Refusal(reason="busy", text="you recently sent invalid data; try again in a minute")
+        await self._read_state(peer, message)
         if message.records:
+            is_contributor = self._ledger.is_contributor(peer_id)
+            if not self._inbox_slots.is_available(is_contributor=is_contributor):
+                return Refusal(reason="busy", text="too many records are awaiting admission; try again")
             self._inbox_slots.acquire_nowait(is_contributor=is_contributor)
             self._inbound.put_nowait((peer, message.records, is_contributor))
-        peer.sync, reply = generate_sync_message(self._ledger.replica, peer.sync)
-        if reply is None:
-            replica = self._ledger.replica
-            return SyncMessage(set_digest=replica.records.digest, accumulator_digest=replica.accumulator.digest)
-        self._recomputer.report_sent(reply.records)
-        return reply
+        return self._respond(message)
 
-    async def _handle_reply(self, peer: Peer, reply: SyncMessage) -> None:
-        self._compare_digests(peer, reply)
-        self._update_sync_state(peer, reply)
-        if reply.records:
-            await self._admission.admit(reply.records, peer.address)
+    def _respond(self, message: SyncMessage) -> SyncMessage:
+        return respond(self._ledger.replica, message, is_full=self._ledger.is_full)
 
-    def _update_sync_state(self, peer: Peer, message: SyncMessage) -> None:
-        """Update the peer's sync state.
-
-        If more than `MAX_SYNC_STATES` peers have one, reset the state of the peer that has been silent the longest.
-        """
-        peer.sync = receive_sync_message(peer.sync, message)
-        peer.last_seen_s, peer.set_digest = self._clock.monotonic_s(), message.set_digest
-        self._recent_peers[peer.address.id] = peer
-        self._recent_peers.move_to_end(peer.address.id)
-        if len(self._recent_peers) > MAX_SYNC_STATES:
-            self._recent_peers.popitem(last=False)[1].sync = SyncState()
+    async def _read_state(self, peer: Peer, message: SyncMessage) -> None:
+        """Note the state that a peer reports. If the message has a newer manifest, schedule its adoption."""
+        peer.last_seen_s, peer.set_digest, peer.rank = self._clock.monotonic_s(), message.set_digest, message.rank
+        self._compare_digests(peer, message)
+        if message.manifest and message.rank > self._ledger.head.rank:
+            try:
+                self._catch_up.offer(await self._catch_up.verify(message.manifest), peer.address)
+            except InvalidData:
+                self._peers.throttle(peer.address.id)
+                raise
 
     def _compare_digests(self, peer: Peer, message: SyncMessage) -> None:
         """Check whether the peer has the same records as this node but a different accumulator (sum of all deltas).
 
         Such a mismatch indicates a bug, faulty RAM or a malicious node, so it makes this node recompute its own sum.
         """
-        local_digest = self._ledger.lookup_digest(message.set_digest)
-        if message.accumulator_digest is None:
-            return
-        if local_digest in (None, message.accumulator_digest):
-            self._ledger.confirm(message.set_digest)
+        if self._ledger.lookup_digest(message.set_digest) in (None, message.accumulator_digest):
             self.diverged.discard(peer.address.id)
             return
         if peer.address.id not in self.diverged:
             self.diverged = {peer_id for peer_id in self.diverged if self._peers.get(peer_id)} | {peer.address.id}
             self._events.emit(PeerDiverged(peer=peer.address.id.hex()))
-        self._recomputer.report_mismatch()
+        self._catch_up.report_mismatch()

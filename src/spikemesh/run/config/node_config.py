@@ -56,6 +56,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     data: Annotated[str, Meta(description="dataset to train on; default: Python's standard library")] = ""
     column: Annotated[str, Meta(description="text field of .jsonl and .parquet files")] = "text"
     data_shard: Annotated[str, Meta(description="part of the dataset to train on: 0/4 is the first quarter")] = "0/1"
+    eval_data: Annotated[str, Meta(description="private text for judging updates; default: the held-out data")] = ""
     seed: Annotated[int, Meta(description="random seed for the order of the training data", ge=0)] = 0
     train: Annotated[bool, Meta(description="false: only store and forward the updates of others")] = True
     threads: Annotated[int, Meta(description="CPU threads for training; 0 lets torch decide", ge=0)] = 0
@@ -73,7 +74,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     relay: Annotated[str, Meta(description="relay server for peers that cannot connect directly")] = ""
     max_mbit: Annotated[float, Meta(description="upload limit in Mbit/s; 0 is unlimited", ge=0)] = 0.0
     name: Annotated[str, Meta(description="name that other volunteers see")] = ""
-    keep_gb: Annotated[float, Meta(description="GB of recent updates to keep for peers", ge=0, le=MAX_KEEP_GB)] = 4.0
+    keep_gb: Annotated[float, Meta(description="disk budget for updates, in GB", ge=0, le=MAX_KEEP_GB)] = 4.0
 
     def with_options(self, options: Mapping[str, object]) -> NodeConfig:
         """Return a copy with `options` applied. New buckets are added to the existing ones.
@@ -121,6 +122,7 @@ def _check_buckets(urls: tuple[str, ...]) -> None:
 
 _VALIDATORS: Mapping[str, Callable[[Any], object]] = {
     "data": _check_absolute,
+    "eval-data": _check_absolute,
     "data-shard": parse_data_shard,
     "hours": parse_hours,
     "only-idle": check_idle_supported,
@@ -168,6 +170,16 @@ def make_dataset_options(data: Path | None, column: str) -> Mapping[str, object]
     if data is None or data.absolute().is_relative_to("/dev"):  # A pipe such as /dev/stdin cannot be read again.
         return {}
     return {"data": encode_path(data), "column": column}
+
+
+def make_eval_options(eval_data: Path | None, column: str) -> Mapping[str, object]:
+    """Return the options that make a node judge updates on `eval_data`. Raise `DataError` if it has no usable text."""
+    if eval_data is None:
+        return {}
+    from spikemesh.train import Corpus
+
+    Corpus.load(eval_data, column=column)
+    return {"eval-data": encode_path(eval_data), "column": column}
 
 
 def decode_path(text: str) -> Path:

@@ -115,10 +115,17 @@ def check_relay(text: str | None) -> str | None:
 
 def check_name(text: str) -> str:
     """Check that `text` is a valid volunteer name."""
-    from spikemesh.codec.messages import MAX_LABEL_CHARS
+    from spikemesh.codec.records import MAX_LABEL_CHARS
 
     if len(text) > MAX_LABEL_CHARS or not text.isprintable():
         raise ValueError(f"expected a name of at most {MAX_LABEL_CHARS} printable characters, got {text!r:.80}")
+    return text
+
+
+def check_invite_name(text: str) -> str:
+    """Check that `text` is a valid name for an invite."""
+    if not check_name(text).strip():
+        raise ValueError("expected a name for the invite, such as the name of the person who gets it")
     return text
 
 

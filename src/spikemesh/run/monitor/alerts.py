@@ -1,7 +1,7 @@
 """Turn changes in a node's statistics into events: warnings, pauses and a periodic progress line.
 
-A *contribution* is a weight update that a node has signed and published. Each node gives its contributions consecutive
-*sequence numbers*. `str(event)` is the log line, and events with `is_important` are shown to the user by default.
+A *contribution* is a weight update that a node has signed and published. `str(event)` is the log line, and events with
+`is_important` are shown to the user by default.
 """
 
 from __future__ import annotations
@@ -62,24 +62,13 @@ class TrainingResumed(Event, frozen=True):
 
 
 class ContributionExcluded(Event, frozen=True):
-    """One of this node's contributions is excluded from the merged model."""
+    """The admin has retracted one of this node's contributions."""
 
     is_important: ClassVar[bool] = True
-    description: str
-    """The contribution's sequence number and the reason for excluding it, as `"SEQ: reason"`."""
+    id: str
 
     def __str__(self) -> str:
-        seq, _, reason = self.description.partition(": ")
-        return f"your contribution {seq} is excluded from the model: {reason}"
-
-
-class EquivocationDetected(Event, frozen=True):
-    """The node `peer` used one sequence number for two different contributions (it equivocated)."""
-
-    is_important: ClassVar[bool] = True
-
-    def __str__(self) -> str:
-        return f"node {self.peer[:10]} used one sequence number for two contributions; every node excludes both"
+        return f"the admin has retracted your update {self.id[:10]}"
 
 
 class LowSpikeRate(Event, frozen=True):
@@ -110,16 +99,17 @@ class AlertMonitor:
 
     def __init__(self, folder: Path) -> None:
         self._folder, self._pause_reason = folder, ""
-        self._excluded, self._equivocating = frozenset[str](), frozenset[str]()
+        self._excluded = frozenset[str]()
         self._has_low_spike_rate = self._has_low_disk_space = False
         self._num_polls = 0
 
     def poll(self, stats: NodeStatistics, free_bytes: int) -> Iterator[Event]:
         """Yield an event for each change since the previous call. `free_bytes` is the free disk space."""
-        excluded, equivocating = stats.excluded_contributions, stats.equivocating_authors
-        yield from (ContributionExcluded(description=item) for item in excluded if item not in self._excluded)
-        yield from (EquivocationDetected(peer=author) for author in equivocating if author not in self._equivocating)
-        self._excluded, self._equivocating = frozenset(excluded), frozenset(equivocating)
+        yield from (
+            ContributionExcluded(id=item) for item in stats.excluded_contributions if item not in self._excluded
+        )
+        self._excluded = frozenset(stats.excluded_contributions)
+
         reason, previous_reason = stats.volunteer.pause_reason if stats.volunteer else "", self._pause_reason
         self._pause_reason = reason
         if reason and not previous_reason:

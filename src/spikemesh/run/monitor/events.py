@@ -3,8 +3,8 @@
 These events go to the same listeners as the network events of `spikemesh.node.events`. `str(event)` is the log line,
 and events with `is_important` are shown to the user by default.
 
-A *ticket* is the string with which a node joins a run. A *contribution* is the weight update that a node signs, numbers
-and publishes after each *round* of training steps.
+A *ticket* is the string with which a node joins a run. A *contribution* is the weight update that a node signs and
+publishes after each *round* of training steps.
 """
 
 from __future__ import annotations
@@ -53,17 +53,54 @@ class DownloadingInitialWeights(Event, frozen=True):
 
 
 class NodeStarted(Event, frozen=True):
-    """The node is listening, and others can join with its ticket."""
+    """The node is listening, and others can join. The ticket is a secret, so no event contains it."""
 
     is_important: ClassVar[bool] = True
     run: str
     node: str
-    ticket: str
     relay: str | None
 
     def __str__(self) -> str:
-        relay = "" if self.relay is None else f"relay  {self.relay}\n"
-        return f"run    {self.run}\nnode   {self.node}\n{relay}ticket {self.ticket}"
+        relay = "" if self.relay is None else f"\nrelay  {self.relay}"
+        return f"run    {self.run}\nnode   {self.node}{relay}"
+
+
+class AdminKeyMissing(Event, frozen=True):
+    """This is the admin's node, but the admin key is not on this machine."""
+
+    is_important: ClassVar[bool] = True
+    path: str
+
+    def __str__(self) -> str:
+        return (
+            f"this is the admin's node, but there is no admin key at {self.path}. Without it, nobody seals updates, "
+            "and all volunteers pause once their disk budget is full. Copy the key there and restart this node"
+        )
+
+
+class NotAdmitted(Event, frozen=True):
+    """The node was asked to train, but it has no invite and the run is private."""
+
+    is_important: ClassVar[bool] = True
+
+    def __str__(self) -> str:
+        return (
+            "the ticket has no invite, so this node follows the run and does not train. To train, ask the run's admin "
+            "for a ticket from `spikemesh invite`, and join with it using the same --folder"
+        )
+
+
+class IdentityRenewed(Event, frozen=True):
+    """The node restarts with a new key, because a copy of its folder was training with the old one."""
+
+    is_important: ClassVar[bool] = True
+    old_key_file: str
+
+    def __str__(self) -> str:
+        return (
+            "another node is training with this node's key, probably from a copy of its folder. This node restarts "
+            f"with a new key. All updates still count, and the old key is saved as {self.old_key_file}"
+        )
 
 
 class LimitsActive(Event, frozen=True):
@@ -220,7 +257,7 @@ class UnreliableLocks(Event, frozen=True):
     def __str__(self) -> str:
         return (
             f"this folder is on a file system ({self.filesystem}) whose locks other machines may not see. Do not run a "
-            "second node in this folder: the two nodes' contributions would conflict and be excluded from the model"
+            "second node in this folder: the two nodes would damage each other's files"
         )
 
 

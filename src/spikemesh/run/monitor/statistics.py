@@ -1,23 +1,21 @@
 """Collect the statistics of a running node, including totals that carry over from earlier starts.
 
-Nodes exchange signed *records*. A record is either a *contribution*, which adds a weight update to the model, or a
-*retraction*, which removes contributions. A record's *author* is the key that signed it, and each author gives its
-records consecutive *sequence numbers*. A contribution is *visible* if it counts toward the model. The *founder* is the
-key that created the run, and may retract anyone's contributions. `NodeStatistics` documents the individual fields.
+`NodeStatistics` documents the individual fields.
 """
 
 from __future__ import annotations
 
 import heapq
 import time
-from collections.abc import Iterable, Iterator, Mapping
-from itertools import islice
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
+from itertools import chain, islice
 from typing import Protocol
 
 import msgspec
 
-from spikemesh.crdt import MAX_CONTRIBUTIONS, Contribution, RecordSet
-from spikemesh.node import DatasetStatistics, Node, NodeStatistics, PeerStatistics, VolunteerStatistics
+from spikemesh.crdt import Head
+from spikemesh.node import DatasetStatistics, Ledger, Node, NodeStatistics, PeerStatistics, VolunteerStatistics
 from spikemesh.node.peers import Peer
 from spikemesh.node.statistics import AuthorStatistics
 from spikemesh.system import peak_rss_bytes
@@ -45,7 +43,6 @@ class LifetimeTotals(msgspec.Struct, frozen=True):
     received_bytes: int = 0
     num_deltas_fetched: int = 0
     started_from_snapshot: bool = False
-    num_attestations: int = 0
     dataset: DatasetStatistics | None = None
 
     @classmethod
@@ -56,6 +53,8 @@ class LifetimeTotals(msgspec.Struct, frozen=True):
 def collect_statistics(node: Node, totals: LifetimeTotals, volunteer: VolunteerLike | None) -> NodeStatistics:
     """Return the node's current statistics, with `totals` from its earlier starts added."""
     replica, traffic = node.ledger.replica, node.transport.statistics()
+    head, proof = replica.records.head, node.context.proof
+    invite = None if proof is None else head.invites.get(proof.invite)
     return NodeStatistics(
         time_s=time.time(),
         id=node.id.hex(),
@@ -65,12 +64,12 @@ def collect_statistics(node: Node, totals: LifetimeTotals, volunteer: VolunteerL
         set_digest=replica.records.digest.hex(),
         num_parameters=node.ledger.num_coordinates,
         num_records=len(replica.records),
-        num_contributions=len(replica.records.visible),
-        num_own_contributions=replica.records.context.last_seq(node.id),
-        num_authors=len(replica.records.logs),
+        num_contributions=replica.records.num_visible,
+        num_own_contributions=replica.records.counts.get(node.id, 0),
+        num_authors=len(replica.records.counts),
         num_peers=node.peers.num_reachable(),
         peers=tuple(_describe_peer(node, peer) for peer in node.peers.list_recent(MAX_LISTED)),
-        authors=_rank_authors(replica.records.num_visible),
+        authors=_rank_authors(replica.records.counts),
         num_diverged=len(node.gossip.diverged),
         num_rejected=node.admission.num_rejected,
         num_deltas_fetched=totals.num_deltas_fetched + node.admission.num_deltas_fetched,
@@ -80,14 +79,16 @@ def collect_statistics(node: Node, totals: LifetimeTotals, volunteer: VolunteerL
         peak_rss_bytes=peak_rss_bytes(),
         num_starts=totals.num_starts + 1,
         started_from_snapshot=totals.started_from_snapshot or node.catch_up.started_from_snapshot,
-        num_attestations=max(totals.num_attestations, node.catch_up.num_attestations),
-        has_unverified_snapshot=node.ledger.has_unverified_snapshot,
-        is_full=len(replica.records.visible) >= MAX_CONTRIBUTIONS,
+        role=node.role,
+        invite="" if invite is None else invite.name,
+        revision=head.manifest.revision,
+        admin_node=head.manifest.admin_node.hex(),
+        budget_bytes=node.ledger.budget_bytes,
+        unsealed_bytes=replica.records.tail_bytes,
+        num_reversible=node.ledger.num_reversible + len(replica.records.tail),
+        reversible_since_s=_find_reversible_since_s(node.ledger),
         authors_missing_deltas=_format_ids(node.admission.missing_deltas.values()),
-        equivocating_authors=_format_ids(records[0].author for records in replica.records.equivocations),
-        num_equivocating=len({records[0].author for records in replica.records.equivocations}),
-        has_duplicate_key=node.has_duplicate_key,
-        excluded_contributions=tuple(islice(explain_excluded(replica.records, node.id), MAX_PROBLEMS)),
+        excluded_contributions=_find_retracted(head, node.id),
         buckets=tuple(bucket.statistics() for bucket in node.buckets),
         volunteer=volunteer.statistics() if volunteer is not None else None,
         dataset=(volunteer and volunteer.dataset) or totals.dataset,
@@ -110,23 +111,18 @@ def _rank_authors(num_visible: Mapping[bytes, int]) -> tuple[AuthorStatistics, .
     return tuple(AuthorStatistics(id=author.hex(), num_contributions=number) for author, number in top_authors)
 
 
-def explain_excluded(records: RecordSet, author: bytes) -> Iterator[str]:
-    """Yield `"SEQ: reason"` for each contribution by `author` that is excluded from the merged model."""
-    for seq, same_seq in sorted(records.logs.get(author, {}).items()):
-        excluded = [
-            item.id for item in same_seq if isinstance(item.body, Contribution) and item.id not in records.visible
-        ]
-        if excluded:
-            retracted_by = records.retracted_by.get(excluded[0], frozenset())
-            if len(same_seq) > 1:
-                reason = "its sequence number was used twice. Is your key in use on another node?"
-            elif author in retracted_by:
-                reason = "you retracted it"
-            elif retracted_by & records.retractors:
-                reason = "the founder retracted it"
-            else:
-                reason = "your key signed two retractions with one sequence number. Does another node use your key?"
-            yield f"{seq}: {reason}"
+@lru_cache(maxsize=1)  # Statistics are collected twice a second, and these change only with the head.
+def _find_retracted(head: Head, key: bytes) -> tuple[str, ...]:
+    own = (record.id for record in head.history if record.body.credited == key)
+    return tuple(record_id.hex() for record_id in own if head.removed.get(record_id) == "retracted")[-MAX_PROBLEMS:]
+
+
+def _find_reversible_since_s(ledger: Ledger) -> float | None:
+    """Return when the oldest update that a rollback can reach was signed."""
+    records = ledger.records
+    sealed = islice(reversed(records.head.sealed.values()), max(0, ledger.num_reversible - 1), ledger.num_reversible)
+    oldest = next(chain(sealed, (record.body for record in records.tail.values())), None)
+    return None if oldest is None else oldest.time_s
 
 
 def _format_ids(authors: Iterable[bytes]) -> tuple[str, ...]:

@@ -87,7 +87,7 @@ def _run_checks(run: str | None, folder: Path | None, bind: str | None) -> Itera
         else:
             yield genesis
         yield machine.check_store(run_folder, genesis if isinstance(genesis, Genesis) else None)
-        yield from machine.check_equivocation(run_folder)
+        yield from machine.check_membership(run_folder, genesis)
         yield from machine.check_dataset(run_folder)
     yield machine.check_memory(available_memory_bytes(), num_coordinates)
     yield from machine.check_disk(run_folder.path, num_coordinates)
@@ -115,14 +115,15 @@ def _resolve_target(run: str | None, folder: Path | None) -> tuple[RunFolder, Co
             relay_url=node_config.relay or None,
             has_run=True,
         )
-    run_id, peer, ticket_buckets = decode_ticket(run)
+    ticket = decode_ticket(run)
+    run_id, peers = ticket.run_id, tuple(map(to_peer_address, ticket.peers))
     run_folder = RunFolder(folder or Path("runs") / run_id.hex()[:12])
     if run_folder.has_genesis and _read_run_id(run_folder) not in (None, run_id):
         raise TicketError(f"{run_folder.path} belongs to a different run than this ticket. Choose another --folder.")
     node_config = run_folder.read_config()
-    buckets = tuple(dict.fromkeys((*node_config.bucket, *ticket_buckets)))
-    relay_url = check_relay(peer.relay_url) or node_config.relay or None
-    return run_folder, Contacts(run_id=run_id, peers=(to_peer_address(peer),), buckets=buckets, relay_url=relay_url)
+    buckets = tuple(dict.fromkeys((*node_config.bucket, *ticket.buckets)))
+    relay_url = check_relay(peers[0].relay_url) or node_config.relay or None
+    return run_folder, Contacts(run_id=run_id, peers=peers, buckets=buckets, relay_url=relay_url)
 
 
 def _read_run_id(run_folder: RunFolder) -> bytes | None:

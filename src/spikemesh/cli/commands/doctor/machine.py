@@ -18,7 +18,6 @@ from pathlib import Path
 
 from spikemesh import __version__
 from spikemesh.cli.commands.doctor.finding import Finding, note, ok, problem
-from spikemesh.cli.render.text import format_count, format_names
 from spikemesh.crdt import Genesis
 from spikemesh.errors import (
     BlobMissing,
@@ -124,14 +123,16 @@ def _measure_disk(folder: Path, sample_bytes: int) -> tuple[float, float]:
 
 
 def check_store(run: RunFolder, genesis: Genesis | None) -> Finding:
-    """Check that the node's store has a supported format, an intact index and the initial weights."""
+    """Check that the node's store has a supported format, an intact index and intact weights."""
+    from spikemesh.run.merged_weights import read_merged_weights
     from spikemesh.store import Store
 
     try:
         with Store.open(run.path, create=False) as store:
-            num_records = sum(1 for _ in store.records())
+            num_records = len(store.records())
             if genesis is not None:
                 store.blobs.get(genesis.init_hash)
+                num_records = len(read_merged_weights(run.path).records)
         return ok("folder", f"{run.path} is intact and holds {num_records} records")
     except BlobMissing:
         corruption = StoreCorrupt(f"{run.path} is missing the run's initial weights.")
@@ -142,26 +143,21 @@ def check_store(run: RunFolder, genesis: Genesis | None) -> Finding:
         return problem("folder", error)
 
 
-def check_equivocation(run: RunFolder) -> Iterator[Finding]:
-    """Report equivocation, which means that one key signed two different records with the same sequence number.
+def check_membership(run: RunFolder, genesis: Genesis | None) -> Iterator[Finding]:
+    """Report why the node cannot contribute or seal updates. This only reads the statistics that it last saved."""
+    from spikemesh.run.keys import get_admin_key_path
 
-    This only reads the statistics that the node last saved.
-    """
-    statistics = run.read_statistics()
-    if statistics is not None and statistics.has_duplicate_key:
-        yield note(
-            "identity",
-            "another node signs with the same key, so this node only serves its peers and no longer trains",
-            f"Stop the other copy of this folder. Then stop this node and run `spikemesh identity new {run.path}`.",
-        )
-    if statistics is not None and statistics.equivocating_authors:
-        authors = format_count(max(statistics.num_equivocating, len(statistics.equivocating_authors)), "author")
-        yield note(
-            "equivocation",
-            f"{authors} signed two records with one sequence number: {format_names(statistics.equivocating_authors)}",
-            "All nodes leave both records out of the model and keep them as proof. The likely cause is a node folder "
-            "that was copied, or restored from a backup. That node's owner should run `spikemesh identity new FOLDER`.",
-        )
+    if (statistics := run.read_statistics()) is None or genesis is None:
+        return
+    if statistics.admin_node == statistics.id and not (path := get_admin_key_path(genesis.admin)).exists():
+        message = f"this is the admin's node, but there is no admin key at {path}"
+        yield note("membership", message, "Copy the key there from your backup, and restart the node.")
+    if statistics.role == "banned":
+        advice = f"If the admin gives you a new ticket, run `spikemesh identity new {run.path}` before you use it."
+        yield note("membership", "the run's admin has banned this node", advice)
+    elif statistics.role in ("follower", "revoked") and run.read_config().train:
+        advice = f"Ask the run's admin for a ticket, and run `spikemesh join TICKET --folder {run.path}`."
+        yield note("membership", "this node has no open invite, so it cannot contribute", advice)
 
 
 def check_dataset(run: RunFolder) -> Iterator[Finding]:

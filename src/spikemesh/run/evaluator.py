@@ -1,0 +1,60 @@
+"""The evaluator with which the admin judges updates: the held-out loss of a flat parameter vector, without torch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.coordinates import MASK_PREFIX
+from spikemesh.crdt import Genesis
+from spikemesh.run.config.node_config import NodeConfig, decode_path
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import read_initial_tensors
+from spikemesh.run.model_file import read_model_config
+
+Evaluator = Callable[[npt.NDArray[np.float32]], float]
+"""Maps a flat parameter vector to its held-out loss in nats per byte."""
+
+SEQUENCE_BYTES = 512
+MIN_SAMPLE_BYTES, MAX_SAMPLE_BYTES = 2048, 16_384
+MAX_SAMPLE_COST = 1 << 34
+"""Within the limits above, the sample has at most this many bytes times trainable parameters."""
+
+
+def make_evaluator(folder: RunFolder, genesis: Genesis, config: NodeConfig) -> Evaluator:
+    """Return an evaluator on a fixed sample of `config.eval_data`, or else of the dataset's held-out part.
+
+    Raises:
+        DataError: If the text cannot be read.
+        InvalidData: If the run's model is not one that this version of spikemesh can build.
+    """
+    from spikemesh.inference import EventEngine, score_documents
+    from spikemesh.models import ModelWeights
+    from spikemesh.train import Corpus
+    from spikemesh.train.data.corpus import take_eval_sequences
+
+    model_config = read_model_config(genesis)
+    path = config.eval_data or config.data
+    corpus = Corpus.load(decode_path(path) if path else None, column=config.column)
+    num_bytes = max(MIN_SAMPLE_BYTES, min(MAX_SAMPLE_BYTES, MAX_SAMPLE_COST // genesis.num_coordinates))
+    text = corpus.train_text if config.eval_data else corpus.held_out_text
+    sample = [
+        row.astype(np.uint8).tobytes() for row in take_eval_sequences(text, num_bytes=num_bytes, seq_len=SEQUENCE_BYTES)
+    ]
+    masks = read_initial_tensors(folder.path, genesis, [MASK_PREFIX + s.name for s in genesis.tensors if s.masked])
+
+    def evaluate(theta: npt.NDArray[np.float32]) -> float:
+        with np.errstate(all="ignore"):  # A poisoned model can overflow. Its loss is then infinite or NaN.
+            score = score_documents(EventEngine(*ModelWeights.from_flat(model_config, theta, masks)), sample)
+        return score.total_nats / score.num_bytes
+
+    return evaluate
+
+
+def make_lazy_evaluator(folder: RunFolder, genesis: Genesis, config: NodeConfig) -> Evaluator:
+    """Return an evaluator that loads its text when it is first called."""
+    load = cache(lambda: make_evaluator(folder, genesis, config))
+    return lambda theta: load()(theta)

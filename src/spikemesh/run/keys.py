@@ -1,0 +1,124 @@
+"""Find and store a run's secret keys, and build the tickets with which others join.
+
+The *admin key* signs all decisions about membership. It is kept outside the node's folder, so that copying or sharing
+the folder does not give it away. An *invite* is a key that makes its holder a member. A node keeps its own invite in
+its folder, and a *ticket* can carry one.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from spikemesh.codec import decode_ticket, encode_ticket, is_portable_url
+from spikemesh.codec.ticket import Contact
+from spikemesh.crdt import Genesis
+from spikemesh.errors import ModerationError, StoreCorrupt, TicketError
+from spikemesh.files.os_errors import os_errors
+from spikemesh.node.identity import KEY_FILE_NAME, NAME_DIGITS, Identity
+from spikemesh.run.config.parsing import quote_path
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import read_records
+from spikemesh.store import Store
+from spikemesh.transport import PeerAddress
+
+ADMIN_KEYS_VARIABLE = "SPIKEMESH_ADMIN_KEYS"
+"""The environment variable that overrides the folder of the admin keys."""
+
+
+def get_admin_key_path(public_key: bytes) -> Path:
+    """Return where this machine keeps the admin key with this public key. The file need not exist."""
+    config_home = Path(os.environ.get("XDG_CONFIG_HOME") or Path("~/.config").expanduser())
+    folder = Path(os.environ.get(ADMIN_KEYS_VARIABLE) or config_home / "spikemesh" / "admin-keys")
+    return folder / f"{public_key.hex()[:NAME_DIGITS]}.key"
+
+
+def save_admin_key(key: Identity) -> Path:
+    """Store an admin key, readable only by its owner, and return its path."""
+    path = get_admin_key_path(key.id)
+    with os_errors(f"creating the folder for admin keys (set {ADMIN_KEYS_VARIABLE} to use another one)", path.parent):
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    key.save(path)
+    return path
+
+
+def load_admin_key(genesis: Genesis) -> Identity | None:
+    """Return the run's admin key, or None if this machine does not have it."""
+    key = Identity.load(path := get_admin_key_path(genesis.admin))
+    if key is not None and key.id != genesis.admin:
+        raise StoreCorrupt(f"{path} is not this run's admin key. Restore the file from your backup, or delete it.")
+    return key
+
+
+def require_admin_key(genesis: Genesis) -> Identity:
+    """Return the run's admin key. Raise `ModerationError` if this machine does not have it."""
+    if (key := load_admin_key(genesis)) is None:
+        raise ModerationError(
+            f"only the run's admin can do this, and there is no admin key at {get_admin_key_path(genesis.admin)}. If "
+            "you are the admin, copy the key there from your backup or from the machine that created the run."
+        )
+    return key
+
+
+def renew_identity(folder: RunFolder) -> tuple[Path, Identity]:
+    """Replace the key of the node in `folder`. Return the path where the old key was saved, and the new identity.
+
+    Raises:
+        StoreBusy: If the node is running.
+    """
+    with Store.open(folder.path, create=False):
+        old, new = Identity.load_or_create(folder.path), Identity.generate()
+        old.save(backup := folder.path / f"identity-{old.short_id}.key")
+        new.save(folder.path / KEY_FILE_NAME)
+    return backup, new
+
+
+def make_ticket(folder: RunFolder, peers: Sequence[Contact], invite: Identity | None) -> str:
+    """Encode a ticket. It includes only the buckets whose URLs also work on other machines."""
+    buckets = tuple(filter(is_portable_url, folder.read_config().bucket))
+    return encode_ticket(folder.read_run_id(), peers, buckets, None if invite is None else invite.secret)
+
+
+def get_shared_invite(folder: RunFolder) -> Identity | None:
+    """Return the invite that the node's ticket carries by default. A public run's ticket is meant to be posted."""
+    return None if folder.read_genesis().guest_slots else Identity.load(folder.invite_path)
+
+
+def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
+    """Return a ticket that leads to the running node or, if no node is running, to the run's buckets.
+
+    Args:
+        folder: The node's folder.
+        invite: The name of the invite to include, or False for none. True includes `get_shared_invite`.
+
+    Raises:
+        TicketError: If there is neither a running node nor a bucket.
+        ModerationError: If the invite is unknown or closed, or is another's and this machine lacks the admin key.
+    """
+    key = _find_invite(folder, invite) if invite is not False else None
+    if folder.is_running and folder.ticket_path.is_file():
+        return make_ticket(folder, decode_ticket(folder.ticket_path.read_text()).peers, key)
+    if folder.read_config().bucket:
+        return make_ticket(folder, [PeerAddress(id=Identity.load_or_create(folder.path).id)], key)
+    raise TicketError(
+        f"no node is running in {folder.path}, so a ticket would lead nowhere. Start the node with "
+        f"`spikemesh join {quote_path(folder.path)}`."
+    )
+
+
+def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
+    invites, own = read_records(folder.path).head.invites, Identity.load(folder.invite_path)
+    if isinstance(name, str):
+        if (invite := next((item for item in invites.values() if item.name == name), None)) is None:
+            raise ModerationError(f"there is no invite named {name!r}. `spikemesh invite` creates one.")
+        is_own = own is not None and own.id == invite.key
+        key = own if is_own else require_admin_key(folder.read_genesis()).derive_invite(name)
+    else:
+        key = get_shared_invite(folder)
+    if key is not None and key.id in invites and not invites[key.id].is_open:
+        raise ModerationError(
+            f"the invite {invites[key.id].name!r} has been closed, so its ticket would admit nobody. The admin can "
+            "create another with `spikemesh invite`. For a ticket that only follows the run, pass --no-invite."
+        )
+    return key

@@ -1,0 +1,9 @@
+"""Inspect and moderate a run from a node's folder, whether or not the node is running.
+
+    api: The methods that `spikemesh.Run` offers for this.
+    history: Lists a run's updates and members, and measures what updates did to the held-out loss.
+    commands: Invites, bans, retracts, rolls back and syncs. It previews each change before it is signed.
+    execution: Carries out a command inside a node, and passes commands to a node in another process.
+
+docs/design/membership.md specifies the rules.
+"""

@@ -1,0 +1,81 @@
+"""Run a node in a background thread, for `spikemesh.join`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from typing import TYPE_CHECKING
+
+from spikemesh.errors import SpikemeshError, first_expected_error
+from spikemesh.run.monitor.events import NodeStarted, NotAdmitted, TrainingFinished
+
+if TYPE_CHECKING:
+    from spikemesh.node import Event
+    from spikemesh.run.join import JoinPlan
+
+
+class NodeThread:
+    """Runs a node in a background thread with its own event loop."""
+
+    def __init__(self, plan: JoinPlan, on_event: Callable[[Event], None] | None) -> None:
+        """Start the thread and block until the node is listening. Re-raise any startup error."""
+        self._listeners = [self._handle_event] if on_event is None else [on_event, self._handle_event]
+        self._plan = plan
+        self._started: Future[None] = Future()
+        self._ended: Future[None] = Future()
+        self._stop_requested = threading.Event()
+        self._request_stop: Callable[[], None] = lambda: None
+        self.done: Future[None] = Future()
+        threading.Thread(target=self._run, name="spikemesh node", daemon=True).start()
+        self._started.result()
+
+    def leave(self) -> None:
+        self._stop_requested.set()
+        if not self._ended.done():
+            with contextlib.suppress(RuntimeError):  # The event loop may have closed since the check above.
+                self._request_stop()
+        self._ended.result()
+
+    def _run(self) -> None:
+        from spikemesh.run.join import run_node
+
+        work = run_node(self._plan, until=self._run_until_stopped, listeners=self._listeners)
+        error: BaseException | None = None
+        try:
+            asyncio.run(work)
+        except BaseException as caught:  # noqa: BLE001 - passed on to the waiting threads below
+            error = caught
+            while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+                error = error.exceptions[0]  # Unwrap the group, so that users can catch their training loop's errors.
+            error = first_expected_error(error) or error
+        for future in (self._started, self.done):
+            if not future.done():
+                future.set_exception(error or SpikemeshError("the node stopped before training finished"))
+        if error is None:
+            self._ended.set_result(None)
+        else:
+            self._ended.set_exception(error)
+
+    def _handle_event(self, event: Event) -> None:
+        match event:
+            case NodeStarted() if not self._started.done():  # The node starts again if it takes a new key.
+                self._started.set_result(None)
+            case TrainingFinished() if not self.done.done():  # Training finishes again after a rollback.
+                self.done.set_result(None)
+            case NotAdmitted() if not self.done.done():
+                self.done.set_exception(SpikemeshError(str(event)))
+
+    async def _run_until_stopped(self, work: Coroutine[None, None, None]) -> None:
+        task, loop = asyncio.ensure_future(work), asyncio.get_running_loop()
+
+        def request_stop() -> None:
+            loop.call_soon_threadsafe(task.cancel)
+
+        self._request_stop = request_stop
+        if self._stop_requested.is_set():
+            task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await task
