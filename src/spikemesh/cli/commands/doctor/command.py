@@ -84,10 +84,10 @@ def _run_checks(run: str | None, folder: Path | None, bind: str | None) -> Itera
         genesis = machine.load_genesis(run_folder)
         if isinstance(genesis, Genesis):
             num_coordinates = genesis.num_coordinates
+            yield from machine.check_membership(run_folder, genesis)
         else:
             yield genesis
         yield machine.check_store(run_folder, genesis if isinstance(genesis, Genesis) else None)
-        yield from machine.check_membership(run_folder, genesis)
         yield from machine.check_dataset(run_folder)
     yield machine.check_memory(available_memory_bytes(), num_coordinates)
     yield from machine.check_disk(run_folder.path, num_coordinates)

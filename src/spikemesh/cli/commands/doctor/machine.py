@@ -143,11 +143,11 @@ def check_store(run: RunFolder, genesis: Genesis | None) -> Finding:
         return problem("folder", error)
 
 
-def check_membership(run: RunFolder, genesis: Genesis | None) -> Iterator[Finding]:
+def check_membership(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Report why the node cannot contribute or seal updates. This only reads the statistics that it last saved."""
     from spikemesh.run.keys import get_admin_key_path
 
-    if (statistics := run.read_statistics()) is None or genesis is None:
+    if (statistics := run.read_statistics()) is None:
         return
     if statistics.admin_node == statistics.id and not (path := get_admin_key_path(genesis.admin)).exists():
         message = f"this is the admin's node, but there is no admin key at {path}"
