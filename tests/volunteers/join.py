@@ -6,7 +6,7 @@ files in the node's folder:
     gate           Created by the test. While it exists, the volunteer waits before its next round. If it
                    contains a number, the process first runs that many rounds in total.
     waiting        Exists while the volunteer waits at the gate.
-    acknowledged   The 32-byte id of each contribution for which `publish` has returned.
+    acknowledged   The 32-byte id of each contribution for which `publish` has returned True.
     periods        One byte for each gossip period that has started.
 """
 
@@ -25,10 +25,11 @@ from blake3 import blake3
 from spikemesh.cli import main
 from spikemesh.codec import write_tensors
 from spikemesh.coordinates import TensorSpec
-from spikemesh.crdt import Genesis, Record
+from spikemesh.crdt import DEFAULT_INVITE, Genesis, Record
 from spikemesh.node import Identity, SystemClock, TrainingPlan, Volunteer
 from spikemesh.run import volunteer as training_side
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.keys import save_admin_key
 from spikemesh.run.session import NodeSession
 from spikemesh.run.volunteer import TrainingSetup
 from spikemesh.sim.fixtures import NUM_COORDINATES, THETA0
@@ -80,15 +81,20 @@ class FakeTrainer(NumpyTrainer):
 
 def create_fake_run(path: Path) -> RunFolder:
     """Create the founder's folder for a run with `FakeTrainer` volunteers, like `spikemesh init`."""
-    folder = RunFolder(path)
+    folder, admin = RunFolder(path), Identity.generate()
+    invite = admin.derive_invite(DEFAULT_INVITE)
     initial_weights = write_tensors({"theta0": THETA0})
     with Store.open(path) as store:
         store.blobs.put(initial_weights)
         founder = Identity.load_or_create(path).id
+    save_admin_key(admin)
+    invite.save(folder.invite_path)
     folder.write_genesis(
         Genesis(
             name="cheap",
+            admin=admin.id,
             founder=founder,
+            default_invite=invite.id,
             family="none",
             model={},
             train={},
@@ -104,7 +110,6 @@ def create_fake_run(path: Path) -> RunFolder:
 def _make_fake_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
     return Volunteer(
         node=session.node,
-        signer=session.signer,
         trainer=FakeTrainer(training.config.seed),
         plan=TrainingPlan(num_rounds=NUM_ROUNDS, inner_steps=3),
         folder=session.folder.path,
@@ -123,9 +128,10 @@ def _add_hooks(make: VolunteerFactory) -> VolunteerFactory:
         log = os.open(session.folder.path / ACKNOWLEDGED, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         os.ftruncate(log, os.fstat(log).st_size // 32 * 32)  # A kill may have truncated the last id.
 
-        async def publish_and_log(record: Record, blobs: dict[bytes, bytes]) -> None:
-            await publish(record, blobs)
-            os.write(log, record.id)
+        async def publish_and_log(record: Record, delta: bytes) -> bool:
+            if is_published := await publish(record, delta):
+                os.write(log, record.id)
+            return is_published
 
         session.node.publish = publish_and_log  # type: ignore[method-assign]
         _count_periods(session)

@@ -71,7 +71,7 @@ class ControlledVolunteer(VolunteerProcess):
         return self._path(WAITING).exists()
 
     def acknowledged(self) -> list[bytes]:
-        """Return the ids of the contributions for which `Node.publish` has returned."""
+        """Return the ids of the contributions for which `Node.publish` has returned True."""
         path = self._path(ACKNOWLEDGED)
         data = path.read_bytes() if path.exists() else b""
         return [data[start : start + 32] for start in range(0, len(data), 32)]
