@@ -69,6 +69,7 @@ nav:
   - How-to guides:
       - how-to/install.md
       - how-to/train-together.md
+      - how-to/moderate.md
       - how-to/large-models.md
       - how-to/datasets.md
       - how-to/bucket.md
@@ -92,6 +93,7 @@ nav:
       - reference/snn.md
       - reference/glossary.md
       - Specifications:
+          - design/membership.md
           - design/wire-format.md
           - design/store.md
           - design/model-file.md

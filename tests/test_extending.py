@@ -23,7 +23,7 @@ from spikemesh.node import Node
 from spikemesh.sim.fixtures import make_contribution
 from tests.checkpoint.files import f32, write_safetensors
 from tests.hang import HANG_S
-from tests.node.cluster import Cluster, publish, run_in_cluster
+from tests.node.cluster import Cluster, run_in_cluster
 
 ROOT = Path(__file__).parent.parent
 GUIDE = ROOT / "docs" / "how-to" / "extend.md"
@@ -139,7 +139,7 @@ def test_nodes_converge_through_the_sync_backend_alone(project: Project, tmp_pat
     async def scenario(cluster: Cluster) -> None:
         first, second = await cluster.start(0, prepare=add_backend), await cluster.start(1, prepare=add_backend)
         for author, node in enumerate((first, second)):
-            await publish(node, *make_contribution(author, 1))
+            await node.publish(*make_contribution(author, 1))
         await cluster.wait_until(lambda: len(first.ledger.replica.records) == 2, timeout_s=60)
         await cluster.wait_until_equal(first, second)
         assert len(second.ledger.replica.records.visible) == 2
