@@ -1,4 +1,4 @@
-"""An in-memory implementation of `NodeStorage`. Like a disk, it keeps its contents when its node crashes."""
+"""Disks and buckets in memory. Like real ones, they keep their contents when a node crashes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from blake3 import blake3
 
-from spikemesh.errors import BlobMissing
+from spikemesh.errors import BlobMissing, InvalidData
 
 
 class MemoryBlobs:
@@ -72,3 +72,29 @@ class MemoryStore:
 
     def set_value(self, key: str, value: bytes) -> None:
         self._values[key] = value
+
+
+class MemoryBucket:
+    """A bucket in memory. See `spikemesh.transport.bucket.Bucket` for the methods."""
+
+    def __init__(self) -> None:
+        self.objects: dict[str, bytes] = {}
+
+    def __str__(self) -> str:
+        return "bucket in memory"
+
+    def list_page(self, folder: str, *, after: str = "", limit: int = 1000) -> list[tuple[str, int]]:
+        entries = ((path.rpartition("/"), len(data)) for path, data in self.objects.items())
+        return sorted((name, size) for (parent, _, name), size in entries if parent == folder and name > after)[:limit]
+
+    def get(self, name: str, *, max_bytes: int) -> bytes | None:
+        data = self.objects.get(name)
+        if data is not None and len(data) > max_bytes:
+            raise InvalidData(f"{name} in {self} exceeds the limit of {max_bytes} bytes")
+        return data
+
+    def put(self, name: str, data: bytes) -> None:
+        self.objects[name] = data
+
+    def delete(self, name: str) -> None:
+        self.objects.pop(name, None)

@@ -82,16 +82,17 @@ class Swarm:
 
     # --- Actions
 
-    async def start(self, index: int, *contacts: int) -> Node:
+    async def start(self, index: int, *contacts: int, prepare: Callable[[Node], None] = lambda node: None) -> Node:
         """Start or restart node `index`, and wait until it has tried to sync with its peers.
 
-        Its peers are the nodes with the indices `contacts`, and any peers that it knew before it crashed.
+        Its peers are the nodes with the indices `contacts`, and any peers that it knew before it crashed. `open`
+        explains `prepare`.
         """
         member = self.members.setdefault(index, Member(index))
         if member.node is not None:
             raise ValueError(f"node {index} is already online")
         self._record("start", index)
-        node = await self.open(member)
+        node = await self.open(member, prepare=prepare)
         addresses = {address.id: address for address in (*map(_make_address, contacts), *member.contacts)}
         bootstrap = asyncio.ensure_future(node.bootstrap(tuple(addresses.values())))
         self._running[index].push_async_callback(_cancel_and_wait, bootstrap)
