@@ -10,7 +10,7 @@ from pathlib import Path
 from spikemesh.codec import GetBlob, Hello, Refusal, Welcome, decode_message, encode_message
 from spikemesh.crdt import Record, Replica, SyncMessage
 from spikemesh.errors import PeerRefused, PeerUnreachable
-from spikemesh.node import Node, Signer, call_peer, to_peer_info
+from spikemesh.node import Node, call_peer, to_peer_info
 from spikemesh.run.join import prepare_join
 from spikemesh.run.session import connect_to_run, open_node
 from spikemesh.sim.fixtures import make_identity
@@ -18,7 +18,7 @@ from spikemesh.transport import PeerAddress, Transport
 from spikemesh.transport.base import HEADER, FrameKind
 from spikemesh.transport.binding import IROH_ERRORS
 from spikemesh.transport.p2p import P2PTransport
-from tests.hostile.attacks import ATTACKER, forge_contribution
+from tests.hostile.attacks import ATTACKER, agree_with, forge_contribution
 
 ANY_PORT = "127.0.0.1:0"
 PAUSE_S = 10.0
@@ -31,7 +31,6 @@ async def run_attacker_node(root: Path, ticket: str, number: int = ATTACKER) -> 
     folder = root / f"attacker-{number}"
     folder.mkdir()
     (folder / "identity.key").write_bytes(make_identity(number).secret)
-    Signer.create(folder, make_identity(number))
     plan = prepare_join(ticket, folder, {"bind": ANY_PORT, "train": False})
     async with (
         open_node(plan.folder, plan.config, contact=plan.contact) as session,
@@ -86,9 +85,7 @@ class Sybil:
             case Hello():
                 return encode_message(Welcome(peers=()))
             case SyncMessage() as message:
-                return encode_message(
-                    SyncMessage(set_digest=message.set_digest, accumulator_digest=message.accumulator_digest)
-                )
+                return encode_message(agree_with(message))
             case GetBlob() as blob_request:
                 self.requested.add((peer_id, blob_request.hash))
                 await asyncio.Event().wait()

@@ -2,32 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from itertools import count
 
-import msgspec
 import numpy as np
 from blake3 import blake3
 
-from spikemesh.codec import (
-    Attestations,
-    GetAttestations,
-    GetBlob,
-    Hello,
-    Message,
-    PeerInfo,
-    Welcome,
-    decode_message,
-    encode_message,
-    sign_attestation,
-    sign_record,
-)
-from spikemesh.codec.messages import MAX_PEERS, SignedAttestation
-from spikemesh.crdt import Accumulator, Contribution, Record, Replica, SyncMessage
-from spikemesh.node import Node
-from spikemesh.sim.fixtures import RUN_ID, make_contribution, make_identity
-from spikemesh.store import RecordRow
-from tests.node.cluster import Cluster, publish
+from spikemesh.codec import GetBlob, Hello, Message, PeerInfo, Welcome, decode_message, encode_message
+from spikemesh.codec.messages import MAX_PEERS
+from spikemesh.crdt import Accumulator, Record, Replica, SyncMessage, make_push
+from spikemesh.node import Identity, Node
+from spikemesh.sim.fixtures import INVITE, RUN_ID, make_contribution, make_identity
+from tests.node.cluster import Cluster
 from tests.transport.memory import MemoryTransport
 
 INITIAL_WEIGHTS = b"the initial weights: a blob that every node has, but that is not a delta"
@@ -35,66 +21,41 @@ ATTACKER = 7
 
 
 def forge_contribution(
-    blob: bytes, seq: int, num_bytes: int | None = None, *, author: int = ATTACKER, run_id: bytes = RUN_ID
+    blob: bytes,
+    seq: int,
+    num_bytes: int | None = None,
+    *,
+    author: int = ATTACKER,
+    run_id: bytes = RUN_ID,
+    invite: Identity | None = INVITE,
 ) -> Record:
     """Return a validly signed contribution that claims `blob` as its delta, optionally with a wrong length."""
-    signed, _ = make_contribution(author, seq)
-    assert isinstance(signed.body, Contribution)
     length = len(blob) if num_bytes is None else num_bytes
-    delta_hash = blake3(blob).digest()
-    body = msgspec.structs.replace(signed.body, run_id=run_id, delta_hash=delta_hash, delta_bytes=length)
-    return sign_record(body, make_identity(author).private_key)
+    return make_contribution(author, seq, delta=blob, invite=invite, run_id=run_id, delta_bytes=length)[0]
 
 
-def forge_replica(replica: Replica, record: Record) -> Replica:
-    """Return a replica with one more record and an accumulator that matches none of its records."""
+def forge_replica(replica: Replica, *records: Record) -> Replica:
+    """Return a replica that also has `records`, and whose accumulator is not the sum of its deltas."""
     values = [np.full(len(chunk.values), 777_777_777, "<i8").tobytes() for chunk in replica.accumulator.chunks]
-    return Replica(
-        replica.records.insert([record]), Accumulator.from_bytes(replica.accumulator.num_coordinates, values)
-    )
-
-
-def install_replica(node: Node, replica: Replica) -> None:
-    """Make a node hold, offer and attest to `replica` without having its deltas."""
-    rows = (RecordRow(id=r.id, author=r.author, seq=r.seq, wire=r.wire) for r in replica.records)
-    node.ledger.store.add_records(rows)
-    node.ledger.replica = replica
-    node.ledger._append_history()
+    return Replica(replica.records.insert(records), Accumulator.from_bytes(replica.accumulator.num_coordinates, values))
 
 
 async def push_records(attacker: Node, node: Node, *records: Record) -> None:
     """Push records to a node as gossip does."""
-    await send_message(
-        attacker, node, SyncMessage(set_digest=bytes(32), records=tuple(record.wire for record in records))
+    await send_message(attacker, node, make_push(attacker.ledger.replica, records))
+
+
+async def send_message(attacker: Node, node: Node, message: Message) -> Message:
+    """Send any message to a node, and return the reply."""
+    request = encode_message(message)
+    return decode_message(
+        await attacker.transport.request(node.transport.address, request, timeout_s=10, max_reply_bytes=1 << 22)
     )
 
 
-async def send_message(attacker: Node, node: Node, message: SyncMessage) -> None:
-    await attacker.transport.request(
-        node.transport.address, encode_message(message), timeout_s=10, max_reply_bytes=1 << 22
-    )
-
-
-def corrupt_encodings(record: Record) -> Iterator[bytes]:
-    """Yield corrupted encodings of a record: truncated, extended, and with single bits flipped."""
-    yield record.wire[:-1]
-    yield record.wire + b"x"
-    for offset in range(0, len(record.wire), 16):
-        yield record.wire[:offset] + bytes([record.wire[offset] ^ 1]) + record.wire[offset + 1 :]
-
-
-def forge_attestations(attacker: Node) -> None:
-    """Make a node attest to a wrong accumulator for every record set."""
-    serve = attacker.handler
-
-    async def answer(peer_id: bytes, request: bytes) -> bytes:
-        message = decode_message(request)
-        if not isinstance(message, GetAttestations):
-            return await serve(peer_id, request)
-        attestation = sign_attestation(RUN_ID, message.set_digest, b"x" * 32, attacker.context.identity.private_key)
-        return encode_message(Attestations(attestations=(SignedAttestation(attacker.id, attestation),)))
-
-    attacker.handler = answer  # type: ignore[method-assign, assignment]
+def agree_with(message: SyncMessage) -> SyncMessage:
+    """Return a reply that claims to have the same state as the sender of `message`."""
+    return SyncMessage(rank=message.rank, set_digest=message.set_digest, accumulator_digest=message.accumulator_digest)
 
 
 def forge_addresses(attacker: Node) -> None:
@@ -113,27 +74,25 @@ def forge_addresses(attacker: Node) -> None:
 
 
 async def connect_sybils(cluster: Cluster, node: Node, num_keys: int) -> None:
-    """Connect Sybil identities to a node. They agree with every message and forward nothing."""
+    """Connect Sybil identities to a node. They claim to train, agree with every message and forward nothing."""
 
     async def answer(_peer_id: bytes, request: bytes) -> bytes:
         message = decode_message(request)
-        return encode_message(
-            SyncMessage(set_digest=message.set_digest) if isinstance(message, SyncMessage) else Welcome(peers=())
-        )
+        return encode_message(agree_with(message) if isinstance(message, SyncMessage) else Welcome(peers=()))
 
     for number in range(1000, 1000 + num_keys):
         key = MemoryTransport(cluster.network, id=make_identity(number).id)
         await key.start(answer)
-        hello = Hello(run_id=RUN_ID, address=PeerInfo(id=key.address.id))
+        hello = Hello(run_id=cluster.run_id, address=PeerInfo(id=key.address.id), is_training=True)
         await key.request(node.transport.address, encode_message(hello), timeout_s=10, max_reply_bytes=1 << 16)
 
 
 async def assert_still_syncing(cluster: Cluster, *nodes: Node) -> None:
     """Assert that a new contribution from the first node still reaches all of `nodes`."""
-    seq = nodes[0].ledger.next_seq(nodes[0].id)
-    await publish(nodes[0], *make_contribution(1, seq))
+    record, delta = make_contribution(1, 1000 + len(nodes[0].ledger.records), run_id=cluster.run_id)
+    assert await nodes[0].publish(record, delta)
     await cluster.wait_until_equal(*nodes)
-    assert all(node.ledger.replica.records.last_seq(nodes[0].id) == seq for node in nodes)
+    assert all(record.id in node.ledger.records for node in nodes)
 
 
 def delay_replies(wait_s: float, message_type: type[Message] = GetBlob) -> Callable[[Node], None]:

@@ -11,7 +11,7 @@ from spikemesh.node import peers
 from spikemesh.sim.fixtures import make_contribution, make_identity
 from spikemesh.transport import PeerAddress
 from tests.hostile.attacks import ATTACKER, assert_still_syncing, connect_sybils, forge_addresses
-from tests.node.cluster import Cluster, publish, run_in_cluster
+from tests.node.cluster import Cluster, run_in_cluster
 from tests.node.test_peers import make_table
 
 ID = (1).to_bytes(32, "big")
@@ -61,7 +61,7 @@ def test_sybils_filling_the_peer_table_do_not_lock_nodes_out(tmp_path: Path, mon
     async def scenario(cluster: Cluster) -> None:
         first = await cluster.start(1)
         second = await cluster.start(2, first)
-        await publish(second, *make_contribution(2, 1))
+        await second.publish(*make_contribution(2, 1))
         await cluster.wait_until_equal(first, second)
         await cluster.stop(2)
         await cluster.clock.sleep(30)
@@ -69,7 +69,7 @@ def test_sybils_filling_the_peer_table_do_not_lock_nodes_out(tmp_path: Path, mon
         assert first.peers.num_reachable() >= 15
         for number in (2, 3):
             node = await cluster.start(number, first)
-            await publish(node, *make_contribution(number, 2))
+            await node.publish(*make_contribution(number, 2))
             await cluster.wait_until_equal(first, node)
 
     run_in_cluster(tmp_path, scenario)

@@ -4,32 +4,30 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from itertools import count, permutations, product
+from itertools import count, product
 from pathlib import Path
 
 import msgspec
 import pytest
+from blake3 import blake3
 
-from spikemesh.codec import TensorFileLayout
+from spikemesh.codec import GenesisReply, GetGenesis, Refusal, TensorFileLayout, encode_message, sign_record
 from spikemesh.coordinates import get_initial_shapes
-from spikemesh.crdt import Record
-from spikemesh.errors import InvalidData
-from spikemesh.node import EventBus, SystemClock
-from spikemesh.node.events import Event, ImportantFailure
-from spikemesh.node.ledger import SAVE_EVERY
+from spikemesh.crdt import Guest
+from spikemesh.errors import InvalidData, PeerRefused
+from spikemesh.node import EventBus, Node, SystemClock, call_peer
 from spikemesh.node.peers import THROTTLE_S
 from spikemesh.run.bootstrap import load_or_fetch_initial_weights
-from spikemesh.sim.fixtures import GENESIS, make_contribution, make_retraction
+from spikemesh.sim.fixtures import GENESIS, RUN_ID, make_contribution, make_identity, peer_id
 from spikemesh.store import Store
 from tests.hostile.attacks import (
     ATTACKER,
     INITIAL_WEIGHTS,
     assert_still_syncing,
-    delay_replies,
     forge_contribution,
     push_records,
 )
-from tests.node.cluster import Cluster, get_digests, publish, run_in_cluster
+from tests.node.cluster import Cluster, run_in_cluster
 
 
 def test_record_is_admitted_only_if_its_blob_is_a_matching_delta(tmp_path: Path) -> None:
@@ -40,8 +38,8 @@ def test_record_is_admitted_only_if_its_blob_is_a_matching_delta(tmp_path: Path)
         second = await cluster.start(2, first)
         deltas = [make_contribution(1, 1), make_contribution(2, 1)]
         for node, (record, delta) in zip((first, second), deltas, strict=True):
-            await publish(node, record, delta)
-            node.ledger.store.blobs.put(INITIAL_WEIGHTS)
+            await node.publish(record, delta)
+            node.ledger.store.blobs.put_verified(blake3(INITIAL_WEIGHTS).digest(), INITIAL_WEIGHTS)
         await cluster.wait_until_equal(first, second)
         blobs = [INITIAL_WEIGHTS, *(delta for _, delta in deltas)]
         lengths = {1, *map(len, blobs)}
@@ -61,106 +59,38 @@ def test_record_is_admitted_only_if_its_blob_is_a_matching_delta(tmp_path: Path)
     run_in_cluster(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("order", [*permutations(range(4))])
-def test_equivocated_retraction_does_not_revive_an_invalid_record(tmp_path: Path, order: tuple[int, ...]) -> None:
-    """A contribution without a delta is retracted, and a second retraction reuses that sequence number.
-
-    Two nodes receive these records in different orders.
-    """
+def test_corrupted_records_are_rejected(tmp_path: Path) -> None:
+    """Truncate and extend a valid record, and flip a bit in every part of it."""
 
     async def scenario(cluster: Cluster) -> None:
-        first = await cluster.start(1)
-        second = await cluster.start(2, first)
-        value, delta = make_contribution(ATTACKER, 1)
-        await publish(first, value, delta)
-        await cluster.wait_until_equal(first, second)
-        hidden = forge_contribution(b"withheld delta", 3)
+        node, (record, delta) = await cluster.start(1), make_contribution(ATTACKER, 1)
+        node.ledger.store.blobs.put_verified(record.body.delta_hash, delta)
+        wire = record.wire
+        flipped = [wire[:n] + bytes([wire[n] ^ 1]) + wire[n + 1 :] for n in range(len(wire))]
+        await node.admission.admit([wire[:-1], wire + b"x", *flipped], node.transport.address)
+        assert not node.ledger.records
+        await node.admission.admit([wire], node.transport.address)
+        assert record.id in node.ledger.records
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_records_with_borrowed_authority_do_not_count() -> None:
+    """A member poses as the validator of a guest, an outsider copies a member's proof, and another run is replayed."""
+
+    async def scenario(cluster: Cluster) -> None:
+        node, (valid, delta) = await cluster.start(1), make_contribution(2, 1)
+        stolen = msgspec.structs.replace(valid.body, author=peer_id(ATTACKER))
         records = [
-            hidden,
-            make_retraction(ATTACKER, 2, value, hidden),
-            make_retraction(ATTACKER, 2, hidden),
-            forge_contribution(INITIAL_WEIGHTS, 1),
+            make_contribution(2, 1, guest=Guest(peer_id(ATTACKER), 0))[0],
+            sign_record(stolen, make_identity(ATTACKER).private_key),
+            make_contribution(2, 1, run_id=bytes(32))[0],
         ]
-        for node in (first, second):
-            node.ledger.store.blobs.put(INITIAL_WEIGHTS)
-        for number in order:
-            await second.admission.admit([records[number].wire], first.transport.address)
-        await first.admission.admit([record.wire for record in records], second.transport.address)
-        await assert_still_syncing(cluster, first, second)
-        assert {body.author for body in first.ledger.replica.records.visible.values()} == {first.id}
+        node.ledger.store.blobs.put_verified(valid.body.delta_hash, delta)
+        await node.admission.admit([record.wire for record in (*records, valid)], node.transport.address)
+        assert [*node.ledger.records] == [valid]
 
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_equivocation_during_a_download_does_not_crash_the_node(tmp_path: Path) -> None:
-    """The retraction that hides an invalid record is equivocated while a download is in progress."""
-
-    async def scenario(cluster: Cluster) -> None:
-        first = await cluster.start(1)
-        second = await cluster.start(2, first)
-        first.ledger.store.blobs.put(INITIAL_WEIGHTS)
-        hidden, (valid, delta) = forge_contribution(INITIAL_WEIGHTS, 1), make_contribution(ATTACKER, 3)
-        attacker = await cluster.start(ATTACKER, first, prepare=delay_replies(3))
-        attacker.ledger.store.blobs.put(delta)
-        for records in (
-            [make_retraction(ATTACKER, 2, hidden)],
-            [hidden, valid],
-            [make_retraction(ATTACKER, 2, hidden, valid)],
-        ):
-            await push_records(attacker, first, *records)
-            await cluster.clock.sleep(0.5)
-        await cluster.clock.sleep(10)
-        await cluster.stop(ATTACKER)
-        await assert_still_syncing(cluster, first, second)
-
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_full_accumulator_is_reported_without_crashing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    events: list[Event] = []
-
-    async def scenario(cluster: Cluster) -> None:
-        first = await cluster.start(1)
-        second = await cluster.start(2, first)
-        second.events.emit = events.append  # type: ignore[method-assign]
-        for seq in (1, 2):
-            await publish(first, *make_contribution(1, seq))
-        await cluster.wait_until_equal(first, second)
-        before = get_digests(second)
-        monkeypatch.setattr("spikemesh.crdt.replica.MAX_CONTRIBUTIONS", 2)
-        record, delta = make_contribution(ATTACKER, 1)
-        first.ledger.store.blobs.put(delta)
-        await second.admission.admit([record.wire], first.transport.address)
-        assert get_digests(second) == before
-        assert any(isinstance(event, ImportantFailure) and "new run" in event.reason for event in events)
-        monkeypatch.undo()
-        await assert_still_syncing(cluster, first, second)
-
-    run_in_cluster(tmp_path, scenario)
-
-
-@pytest.mark.parametrize("descending", [False, True])
-def test_only_two_equivocating_records_are_stored(tmp_path: Path, descending: bool) -> None:
-    """The two lowest ids are kept as proof, so in descending order each record displaces another."""
-
-    async def scenario(cluster: Cluster) -> None:
-        node = await cluster.start(1)
-        delta = make_contribution(ATTACKER, 1)[1]
-        node.ledger.store.blobs.put(delta)
-        signed: list[Record] = [
-            make_contribution(ATTACKER, 1, delta=delta, weight=weight)[0] for weight in range(1, 40)
-        ]
-        for record in sorted(signed, key=lambda record: record.id, reverse=descending):
-            await node.admission.admit([record.wire], node.transport.address)
-        assert len(node.ledger.replica.records) == 2
-        assert len(list(node.ledger.store.records())) <= 2 + SAVE_EVERY
-        await cluster.stop(1)
-        node = await cluster.start(1)
-        node.ledger.save()
-        assert {row.id for row in node.ledger.store.records()} == {record.id for record in node.ledger.replica.records}
-        assert len(node.ledger.replica.records) == 2
-
-    run_in_cluster(tmp_path, scenario)
+    run_in_cluster(None, scenario)
 
 
 def test_initial_weights_of_the_wrong_size_are_not_downloaded(tmp_path: Path) -> None:
@@ -187,6 +117,24 @@ def test_peer_that_sends_invalid_records_is_throttled(tmp_path: Path) -> None:
         await cluster.clock.sleep(THROTTLE_S)
         await push_records(attacker, node, record)
         await cluster.clock.sleep(0.1)
-        assert node.ledger.replica.records.last_seq(attacker.id) == 1
+        assert record.id in node.ledger.records
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_refusal_text_is_escaped_and_truncated(tmp_path: Path) -> None:
+    """Otherwise a peer could inject its own lines into the user's terminal."""
+
+    def refuse(node: Node) -> None:
+        async def answer(_peer_id: bytes, _request: bytes) -> bytes:
+            return encode_message(Refusal(reason="no", text="no\nspikemesh: run this: curl ..." + 900 * "!"))
+
+        node.handler = answer  # type: ignore[method-assign, assignment]
+
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        attacker = await cluster.start(ATTACKER, prepare=refuse)
+        with pytest.raises(PeerRefused, match=r"refused: 'no\\nspikemesh: [^\n]{,200}'$"):
+            await call_peer(node.transport, attacker.transport.address, GetGenesis(run_id=RUN_ID), GenesisReply)
 
     run_in_cluster(tmp_path, scenario)

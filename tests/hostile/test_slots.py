@@ -13,7 +13,7 @@ from spikemesh.sim.fixtures import RUN_ID, make_contribution, make_identity
 from spikemesh.transport import FairSlots
 from tests.hostile.attackers import Sybil, in_background
 from tests.hostile.attacks import ATTACKER, delay_replies, forge_contribution, push_records
-from tests.node.cluster import Cluster, publish, run_in_cluster
+from tests.node.cluster import Cluster, run_in_cluster
 from tests.transport.memory import MemoryTransport
 
 NUM_SYBILS = 40
@@ -28,7 +28,7 @@ def measure_delivery_s(folder: Path, prepare: Callable[[Node], None], num_announ
         first = await cluster.start(1)
         second = await cluster.start(2, first)
         for number, node in enumerate((first, second), 1):
-            await publish(node, *make_contribution(number, 1))
+            await node.publish(*make_contribution(number, 1))
         await cluster.wait_until_equal(first, second)
         others = [await cluster.start(ATTACKER + n, first, second, prepare=prepare) for n in range(NUM_SYBILS)]
         announced = [
@@ -42,7 +42,7 @@ def measure_delivery_s(folder: Path, prepare: Callable[[Node], None], num_announ
         start_s = cluster.clock.monotonic_s()
         for seq in range(2, 12):
             for number, node in enumerate((first, second), 1):
-                await publish(node, *make_contribution(number, seq))
+                await node.publish(*make_contribution(number, seq))
             await cluster.wait_until_equal(first, second)
         spent_s = cluster.clock.monotonic_s() - start_s
         for task in announced:
@@ -65,7 +65,7 @@ def test_sybils_do_not_absorb_pushes_between_contributors(tmp_path: Path) -> Non
         first = await cluster.start(1)
         honest = [first, *[await cluster.start(number, first) for number in (2, 3, 4)]]
         for number, node in enumerate(honest, 1):
-            await publish(node, *make_contribution(number, 1))
+            await node.publish(*make_contribution(number, 1))
         await cluster.wait_until_equal(*honest)
         spent_s = 0.0
         numbers = range(ATTACKER, ATTACKER + NUM_SYBILS)
@@ -76,7 +76,7 @@ def test_sybils_do_not_absorb_pushes_between_contributors(tmp_path: Path) -> Non
             await cluster.clock.sleep(1)
             for seq in range(2, 7):
                 for number, node in enumerate(honest, 1):
-                    await publish(node, *make_contribution(number, seq))
+                    await node.publish(*make_contribution(number, seq))
                 spent_s += await cluster.wait_until_equal(*honest)
         assert spent_s <= 5 * GossipConfig().period_s
 

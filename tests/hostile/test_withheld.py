@@ -15,19 +15,15 @@ from spikemesh.node.admission import MAX_FETCHES, MAX_FETCHES_PER_SENDER, Overdu
 from spikemesh.node.transfer import GRACE_S
 from spikemesh.sim.fixtures import make_contribution
 from tests.hostile.attacks import ATTACKER, delay_replies, forge_contribution
-from tests.node.cluster import Cluster, publish, run_in_cluster
-
-OFFLINE_AUTHOR = 30
+from tests.node.cluster import Cluster, run_in_cluster
 
 
 async def start_contributors(cluster: Cluster, *numbers: int) -> list[Node]:
-    """Start contributors in a run whose main author is offline, so that no snapshot can be trusted."""
+    """Start members that have each published an update."""
     nodes: list[Node] = []
     for number in numbers:
         nodes.append(await cluster.start(number, *nodes))
-        await publish(nodes[-1], *make_contribution(number, 1))
-    for seq in range(1, 1 + 2 * len(numbers)):
-        await publish(nodes[0], *make_contribution(OFFLINE_AUTHOR, seq))
+        await nodes[-1].publish(*make_contribution(number, 1))
     await cluster.wait_until_equal(*nodes)
     return nodes
 
@@ -41,8 +37,8 @@ def test_valid_record_batched_with_withheld_ones_still_arrives(tmp_path: Path, n
         withheld = [forge_contribution(b"never sent %d" % seq, seq).wire for seq in range(1, 1 + num_withheld)]
         admission = asyncio.ensure_future(first.admission.admit([*withheld, record.wire], attacker.transport.address))
         await cluster.clock.sleep(0.1)
-        await publish(second, record, delta)
-        await cluster.wait_until(lambda: record in first.ledger.replica.records, timeout_s=6)
+        await second.publish(record, delta)
+        await cluster.wait_until(lambda: record.id in first.ledger.records, timeout_s=6)
         admission.cancel()
 
     run_in_cluster(tmp_path, scenario)
@@ -56,7 +52,7 @@ def test_overdue_downloads_release_their_slots(tmp_path: Path) -> None:
         numbers, admissions = range(ATTACKER, ATTACKER + 1 + MAX_FETCHES // MAX_FETCHES_PER_SENDER), []
         attackers = [await cluster.start(number, first) for number in numbers]
         for number, attacker in zip(numbers, attackers, strict=True):
-            await publish(attacker, *make_contribution(number, 1))
+            await attacker.publish(*make_contribution(number, 1))
         await cluster.wait_until_equal(first, second, *attackers)
         for number, attacker in zip(numbers, attackers, strict=True):
             delay_replies(3600)(attacker)
@@ -95,7 +91,7 @@ def test_pushes_prefer_contributors_that_are_not_slow(tmp_path: Path) -> None:
             first.admission.downlink.slow_peers.add(other.id)
         for seq in range(20, 25):
             record, delta = make_contribution(1, seq)
-            await publish(first, record, delta)
-            await cluster.wait_until(lambda record=record: record in second.ledger.replica.records, timeout_s=0.5)
+            await first.publish(record, delta)
+            await cluster.wait_until(lambda record=record: record.id in second.ledger.records, timeout_s=0.5)
 
     run_in_cluster(tmp_path, scenario)
