@@ -26,7 +26,7 @@ from msgspec import Meta
 
 from spikemesh.codec.canonical import Hash, Id, encode, parse
 from spikemesh.codec.manifests import MAX_MANIFEST_BYTES
-from spikemesh.codec.records import MAX_BLOB_BYTES, MAX_GENESIS_BYTES, MAX_LABEL_CHARS, MAX_RECORD_BYTES
+from spikemesh.codec.records import MAX_BLOB_BYTES, MAX_GENESIS_BYTES, MAX_LABEL_CHARS, MAX_RECORD_BYTES, check_proof
 from spikemesh.crdt import Proof, Rank, SyncMessage
 from spikemesh.crdt.record_set import ID_DIGITS
 from spikemesh.crdt.records import MAX_COUNTER
@@ -218,22 +218,24 @@ def decode_message(data: bytes) -> Message:
             check_peer(message.address)
             if message.version < PROTOCOL_VERSION:
                 raise InvalidData(f"the peer uses protocol version {message.version} instead of {PROTOCOL_VERSION}")
-            return _clear_unprintable_labels(message)
+            return _check_greeting(message)
         case Welcome():
             for peer in message.peers:
                 check_peer(peer)
-            return _clear_unprintable_labels(message)
+            return _check_greeting(message)
         case BlobPart() if len(message.data) > message.total_bytes:
             raise InvalidData(f"a part of {len(message.data)} bytes exceeds its {message.total_bytes}-byte blob")
     return message
 
 
-def _clear_unprintable_labels(message: Greeting) -> Greeting:
-    """Clear both `name` and `software` if either contains unprintable characters, such as terminal escape codes.
+def _check_greeting(message: Greeting) -> Greeting:
+    """Check the size of the proof, and clear both labels if either has unprintable characters, such as escape codes.
 
-    The message is not rejected, because the sender may be honest: Python versions differ in which characters they
-    consider printable.
+    Such labels do not make the message invalid, because the sender may be honest: Python versions differ in which
+    characters they consider printable.
     """
+    for problem in check_proof(message.proof):  # `is_valid_proof` caches its arguments, so they must be small.
+        raise InvalidData(problem)
     if message.name.isprintable() and message.software.isprintable():
         return message
     return msgspec.structs.replace(message, name="", software="")

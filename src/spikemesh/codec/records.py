@@ -188,10 +188,7 @@ def compute_run_id(genesis: Genesis) -> bytes:
 
 def _find_body_problems(body: Contribution) -> Iterator[str]:
     yield from check_lengths({"run_id": (body.run_id, HASH_BYTES), "author": (body.author, ID_BYTES)})
-    if body.proof is not None:
-        yield from check_lengths(
-            {"invite": (body.proof.invite, ID_BYTES), "invite's signature": (body.proof.signature, SIGNATURE_BYTES)}
-        )
+    yield from check_proof(body.proof)
     if body.guest is not None:
         yield from check_lengths({"guest": (body.guest.key, ID_BYTES)})
         yield from check_range("slot", body.guest.slot, 0, MAX_GUEST_SLOTS - 1)
@@ -244,6 +241,14 @@ def _find_config_problems(section: str, config: dict[str, Scalar]) -> Iterator[s
             yield from check_range(f"length of {section}.{key:.64}", len(value), 0, MAX_CONFIG_VALUE_CHARS)
         elif not math.isfinite(value) or (abs(value) >= 1 << 63 and isinstance(value, int)):
             yield f"{section}.{key:.64} must be a finite 64-bit number"
+
+
+def check_proof(proof: Proof | None) -> Iterator[str]:
+    """Yield a message for each field of `proof` whose length is wrong."""
+    if proof is not None:
+        yield from check_lengths(
+            {"invite": (proof.invite, ID_BYTES), "invite's signature": (proof.signature, SIGNATURE_BYTES)}
+        )
 
 
 def check_range(name: str, value: int, lowest: int, highest: int) -> Iterator[str]:
