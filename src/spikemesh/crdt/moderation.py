@@ -10,6 +10,7 @@ from itertools import groupby
 
 import msgspec
 from blake3 import blake3
+from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from spikemesh.crdt.manifest import (
@@ -112,7 +113,7 @@ def decide(records: RecordSet, decision: Decision) -> Head:
         case Rollback():
             manifest = _remove(sealed, range(_find_position(sealed, decision.id), len(history)), "rolled back")
             # Two machines that share the admin key must not pick the same epoch for different rollbacks.
-            manifest = replace(manifest, epoch=int.from_bytes(blake3(records.digest + decision.id).digest(6), "big"))
+            manifest = replace(manifest, epoch=int.from_bytes(blake3(encode(manifest)).digest(6), "big"))
     return _make_draft(manifest, history)
 
 
