@@ -27,6 +27,9 @@ from spikemesh.crdt.record_set import RecordSet
 from spikemesh.crdt.records import Record
 from spikemesh.errors import ModerationError
 
+MAX_NAMED_UPDATES = 8
+"""The description of a lost retraction names at most this many updates."""
+
 
 class Seal(msgspec.Struct, frozen=True, tag=True):
     """Only seal the tail, so that nodes can delete its deltas."""
@@ -82,7 +85,8 @@ def decide(records: RecordSet, decision: Decision) -> Head:
     The draft is not signed, and it still has the old `chunk_hashes`.
 
     Raises:
-        ModerationError: If the decision refers to something unknown, or would change nothing.
+        ModerationError: If the decision names an unknown invite or update, reuses the name of an invite, repeats the
+            ban of a key or the removal of an update, or bans the admin's node.
     """
     old, history = records.head.manifest, tuple(records)
     num_full = old.num_updates // PAGE_RECORDS
@@ -119,19 +123,33 @@ def decide(records: RecordSet, decision: Decision) -> Head:
 
 def find_lost_decisions(own: Head, winner: Head) -> Iterator[str]:
     """Describe each decision that `own` contains and that `winner`, signed on another machine, does not."""
+    readmitting = _find_readmitting_invites(own, winner)
     for invite in own.manifest.invites:
         other = winner.invites.get(invite.key)
         if other is None and invite.is_open:
             yield f"the creation of invite {invite.name}"
-        elif other is not None and other.is_open and not invite.is_open:
+        elif other is not None and not invite.is_open and (other.is_open or invite.key in readmitting):
             yield f"the ban of invite {invite.name}"
     unbanned = own.banned - winner.banned - {winner.manifest.admin_node}
     yield from (f"the ban of key {key.hex()[:10]}" for key in sorted(unbanned))
     for removal in own.manifest.removals:
-        first, *_ = removed = own.history[removal.start : removal.stop]
-        if any(record.id in winner.sealed or winner.admits(record) for record in removed):
-            action = "retraction of" if removal.reason == "retracted" else "rollback to before"
-            yield f"the {action} update {first.id.hex()[:10]}"
+        removed = own.history[removal.start : removal.stop]
+        lost = [record.id.hex()[:10] for record in removed if record.id in winner.sealed or winner.admits(record)]
+        if removal.reason == "rolled back":
+            yield from (f"the rollback to before update {first}" for first in lost[:1])
+        elif lost:
+            more = f" and {len(lost) - MAX_NAMED_UPDATES} more" if len(lost) > MAX_NAMED_UPDATES else ""
+            yield f"the retraction of update {', '.join(lost[:MAX_NAMED_UPDATES])}{more}"
+
+
+def _find_readmitting_invites(own: Head, winner: Head) -> set[bytes]:
+    """Return the invites of the keys that `winner` admits by name, although `own` has closed all of their invites."""
+    if not (keys := winner.admitted - own.admitted - own.banned - {winner.manifest.admin_node}):
+        return set()
+    users = find_invite_users(winner.history)
+    closed = {invite.key for invite in own.manifest.invites if not invite.is_open}
+    keys = keys.difference(*(authors for invite, authors in users.items() if invite not in closed))
+    return {invite for invite, authors in users.items() if authors & keys}
 
 
 def _make_draft(manifest: Manifest, history: tuple[Record, ...]) -> Head:
