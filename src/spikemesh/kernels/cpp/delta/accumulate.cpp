@@ -19,7 +19,7 @@ namespace {
 constexpr int64_t kTile = 4 * kGroupSize;  // sent values processed at a time
 constexpr int64_t kCopyBlock = 16384;      // accumulator entries copied at a time (128 KiB)
 
-// Wraps on overflow, like NumPy. The caller must ensure that the accumulator cannot overflow.
+// Wraps on overflow, like NumPy. The sum is then still independent of the order of the additions.
 INLINE int64_t wrapping_add(int64_t a, int64_t b) { return static_cast<int64_t>(static_cast<uint64_t>(a) + static_cast<uint64_t>(b)); }
 
 static bool is_ascending(const uint16_t* positions, int64_t count, int64_t size) {
