@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import numpy as np
 import numpy.typing as npt
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -37,6 +39,7 @@ from spikemesh.crdt.manifest import describe_page, pack_records
 from spikemesh.kernels.delta.codes import MAX_SCALE, num_groups
 
 CHUNK = CHUNK_COORDINATES
+GOLDEN = Path(__file__).parent / "golden"
 
 KEY, ADMIN_KEY, INVITE_KEY = (Ed25519PrivateKey.from_private_bytes(bytes(range(n, n + 32))) for n in range(3))
 AUTHOR, ADMIN, INVITE = (key.public_key().public_bytes_raw() for key in (KEY, ADMIN_KEY, INVITE_KEY))

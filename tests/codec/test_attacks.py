@@ -9,6 +9,7 @@ import random
 import tracemalloc
 from collections.abc import Callable
 
+import msgspec
 import numpy as np
 import pytest
 from hypothesis import given, settings
@@ -17,7 +18,9 @@ from hypothesis import strategies as st
 from spikemesh.codec import (
     decode_delta,
     decode_genesis,
+    decode_manifest,
     decode_message,
+    decode_page,
     decode_record,
     decode_ticket,
     encode_delta,
@@ -28,10 +31,24 @@ from spikemesh.codec import (
     read_tensor_file,
     write_tensors,
 )
-from spikemesh.codec.records import DOMAIN, unpack_records
+from spikemesh.codec.canonical import encode
+from spikemesh.crdt.manifest import pack_records
 from spikemesh.errors import InvalidData, TicketError
-from tests.codec.attacks import deltas, genesis, messages, records
-from tests.codec.examples import CHUNK, CONTRIBUTION, GENESIS, HELLO, KEY, RETRACTION, RUN_ID, SYNC, random_delta
+from tests.codec.attacks import deltas, genesis, manifests, messages, records
+from tests.codec.examples import (
+    CHUNK,
+    CONTRIBUTION,
+    GENESIS,
+    GUEST_CONTRIBUTION,
+    HELLO,
+    MANIFEST,
+    PAGE,
+    RUN_ID,
+    SECRET_TICKET,
+    SYNC,
+    TICKET,
+    random_delta,
+)
 from tests.kernels.implementations import ALL, using
 
 
@@ -58,11 +75,15 @@ def reencode_message(data: bytes) -> bytes:
 
 def reencode_ticket(data: bytes) -> bytes:
     try:
-        run_id, peer, buckets = decode_ticket(data.decode("latin-1"))
+        ticket = decode_ticket(data.decode("latin-1"))
     except TicketError as error:
         raise InvalidData(str(error)) from error
     compact = "".join(data.decode("latin-1").split()).lower()  # Tickets ignore whitespace and case.
-    return data if encode_ticket(run_id, peer, buckets) == compact else b"another ticket"
+    return (
+        data
+        if encode_ticket(ticket.run_id, ticket.peers, ticket.buckets, ticket.invite) == compact
+        else b"another ticket"
+    )
 
 
 def reencode_tensor_file(data: bytes) -> bytes:
@@ -70,8 +91,12 @@ def reencode_tensor_file(data: bytes) -> bytes:
     return data  # Files from other safetensors writers are accepted too.
 
 
-def reencode_packed_records(data: bytes) -> bytes:
-    return b"".join(len(wire).to_bytes(2, "little") + wire for wire in unpack_records(data))
+def reencode_manifest(data: bytes) -> bytes:
+    return manifests.sign(encode(decode_manifest(data, GENESIS, run_id=RUN_ID).body))
+
+
+def reencode_page(data: bytes) -> bytes:
+    return pack_records(decode_page(data, MANIFEST.body, 0))
 
 
 Reencoder = Callable[[bytes], bytes]
@@ -79,12 +104,14 @@ Reencoder = Callable[[bytes], bytes]
 FORMATS: dict[str, tuple[Reencoder, bytes]] = {
     "delta": (reencode_delta, deltas.VALID),
     "contribution": (reencode_record, CONTRIBUTION.wire),
-    "retraction": (reencode_record, RETRACTION.wire),
+    "guest's contribution": (reencode_record, GUEST_CONTRIBUTION.wire),
+    "manifest": (reencode_manifest, MANIFEST.wire),
+    "page": (reencode_page, PAGE),
     "genesis": (reencode_genesis, encode_genesis(GENESIS)),
     "hello": (reencode_message, encode_message(HELLO)),
     "sync": (reencode_message, encode_message(SYNC)),
-    "ticket": (reencode_ticket, encode_ticket(RUN_ID, HELLO.address).encode()),
-    "ticket with a bucket": (reencode_ticket, encode_ticket(RUN_ID, HELLO.address, ("s3://name/folder",)).encode()),
+    "ticket": (reencode_ticket, TICKET.encode()),
+    "secret ticket": (reencode_ticket, SECRET_TICKET.encode()),
     "file": (
         reencode_tensor_file,
         write_tensors({"a": np.arange(3, dtype=np.float32), "b": np.array([True, False])}, {"c": "d"}),
@@ -109,6 +136,8 @@ ATTACKS = [
         ("delta", reencode_delta, deltas.attacks()),
         ("large delta", reencode_large_delta, deltas.large_attacks()),
         ("record", reencode_record, records.attacks()),
+        ("manifest", reencode_manifest, manifests.attacks()),
+        ("page", reencode_page, manifests.page_attacks()),
         ("genesis", reencode_genesis, genesis.attacks()),
         ("message", reencode_message, messages.attacks()),
     )
@@ -119,6 +148,15 @@ ATTACKS = [
 @pytest.mark.parametrize(("reencode", "data"), ATTACKS)
 def test_attack_is_rejected(reencode: Reencoder, data: bytes) -> None:
     assert not is_accepted(reencode, data)
+
+
+def test_attacks_start_from_valid_values() -> None:
+    """Otherwise an attack could be rejected for a reason other than its one change."""
+    assert is_accepted(reencode_record, records.sign(encode([*records.VALID.values()])))
+    assert is_accepted(reencode_manifest, manifests.sign(msgspec.msgpack.encode(manifests.VALID)))
+    assert is_accepted(reencode_genesis, msgspec.msgpack.encode(genesis.VALID))
+    assert is_accepted(reencode_message, encode({"type": "sync", **messages.SYNC}))
+    assert is_accepted(reencode_message, encode({"type": "hello", "run_id": RUN_ID, "address": messages.PEER}))
 
 
 def _decode_with_each_implementation(data: bytes, num_coordinates: int) -> set[str]:
@@ -174,7 +212,7 @@ def test_flipped_bits(name: str) -> None:
         flipped = bytearray(valid)
         flipped[position // 8] ^= 1 << position % 8
         decodes_to_other_value |= is_accepted(reencode, bytes(flipped)) and bytes(flipped).lower() != valid.lower()
-    assert decodes_to_other_value == (name not in ("contribution", "retraction", "ticket", "ticket with a bucket"))
+    assert decodes_to_other_value == (reencode not in (reencode_record, reencode_manifest, reencode_ticket))
 
 
 def test_flipped_bit_changes_delta() -> None:
@@ -190,14 +228,15 @@ def test_flipped_bit_changes_delta() -> None:
 
 @pytest.mark.parametrize("name", FORMAT_NAMES)
 def test_mutations_raise_only_invalid_data(name: str) -> None:
+    """A mutated record or manifest is signed again, so that it reaches the checks behind the signature."""
     reencode, valid = FORMATS[name]
-    rng = random.Random(name)
-    for _ in range(2000):
-        data = bytearray(valid)
+    rng, sign = random.Random(name), {reencode_record: records.sign, reencode_manifest: manifests.sign}.get(reencode)
+    for _ in range(1000):
+        data = bytearray(valid[64:] if sign else valid)
         for _ in range(rng.randint(1, 4)):
             start = rng.randrange(len(data) + 1)
             data[start : start + rng.choice((0, 0, 1, 4))] = rng.randbytes(rng.choice((0, 1, 1, 4)))
-        is_accepted(reencode, bytes(data))
+        is_accepted(reencode, (sign or bytes)(bytes(data)))
 
 
 @settings(max_examples=300, derandomize=True, deadline=None)
@@ -209,12 +248,14 @@ def test_random_bytes_raise_only_invalid_data(data: bytes) -> None:
         reencode_genesis,
         reencode_message,
         reencode_tensor_file,
-        reencode_packed_records,
+        reencode_manifest,
+        reencode_page,
     ):
         is_accepted(reencode, data)
     if len(data) >= 8:
         is_accepted(reencode_delta, deltas.VALID[: deltas.BODY_OFFSET] + data)
-        is_accepted(reencode_record, KEY.sign(DOMAIN + data) + data)
+        is_accepted(reencode_record, records.sign(data))
+        is_accepted(reencode_manifest, manifests.sign(data))
 
 
 @settings(max_examples=300, derandomize=True, deadline=None)

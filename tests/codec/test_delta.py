@@ -28,9 +28,8 @@ from spikemesh.coordinates import find_chunk_bounds
 from spikemesh.crdt import Accumulator
 from spikemesh.kernels.delta import positions_reference
 from spikemesh.kernels.delta.codes import num_groups
-from tests.codec.examples import CHUNK, DELTA, random_delta, random_delta_at
+from tests.codec.examples import CHUNK, DELTA, GOLDEN, random_delta, random_delta_at
 
-GOLDEN = Path(__file__).parent / "golden"
 SPEC = Path(__file__).parents[2] / "docs" / "design" / "wire-format.md"
 
 DIGESTS = {

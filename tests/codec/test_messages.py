@@ -7,80 +7,70 @@ import string
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from spikemesh.codec import (
     MAX_PART_BYTES,
-    Attestations,
     BlobPart,
-    GenesisReply,
-    GetAttestations,
     GetBlob,
-    GetGenesis,
-    GetPartHashes,
-    GetSnapshot,
     Hello,
     Message,
     PartHashes,
     PeerInfo,
     Refusal,
-    Snapshot,
+    Ticket,
     Welcome,
     decode_message,
     decode_ticket,
-    encode_genesis,
     encode_message,
     encode_ticket,
 )
-from spikemesh.codec.messages import (
-    MAX_CHUNKS,
-    MAX_MESSAGE_BYTES,
-    MAX_PEERS,
-    MAX_SYNC_AUTHORS,
-    SignedAttestation,
-    _BoundedSyncMessage,
-)
+from spikemesh.codec.manifests import MAX_MANIFEST_BYTES
+from spikemesh.codec.messages import MAX_MESSAGE_BYTES, MAX_PEERS, _BoundedSyncMessage
 from spikemesh.codec.ticket import PREFIX, _compute_checksum
-from spikemesh.crdt import ContextEntry, LogSummary, SyncMessage
-from spikemesh.crdt.sync import LEAF_AUTHORS, MAX_BRANCHES, MAX_EXTRAS, MAX_SUMMARIES
-from spikemesh.errors import InvalidData, TicketError
-from tests.codec.examples import AUTHOR, GENESIS, HELLO, RUN_ID, SYNC
+from spikemesh.crdt import SyncMessage
+from spikemesh.errors import TicketError
+from tests.codec.examples import (
+    AUTHOR,
+    GOLDEN,
+    HELLO,
+    INVITE_KEY,
+    MANIFEST,
+    MESSAGES,
+    PEER,
+    RELAYED_PEER,
+    RUN_ID,
+    SECRET_TICKET,
+    TICKET,
+)
 
 HASH = bytes(range(32))
 ids = st.binary(min_size=32, max_size=32)
-FULL_PEER = PeerInfo(id=AUTHOR, addresses=("10.0.0.1:1", "[fe80::1]:65535"), relay_url="https://relay.example./")
+EMPTY_SYNC = SyncMessage(rank=MANIFEST.rank, set_digest=HASH, accumulator_digest=HASH)
 
-MESSAGES: list[Message] = [
-    HELLO,
-    Hello(run_id=RUN_ID, address=FULL_PEER),
-    Hello(run_id=RUN_ID, address=PeerInfo(id=AUTHOR), name="Ada's laptop", software="0.2.0"),
+EXTREME_MESSAGES: list[Message] = [
+    Hello(run_id=RUN_ID, address=PeerInfo(id=AUTHOR)),
     Welcome(peers=()),
-    Welcome(peers=(FULL_PEER,) * MAX_PEERS),
-    GetGenesis(run_id=RUN_ID),
-    GenesisReply(data=encode_genesis(GENESIS)),
-    SYNC,
-    SyncMessage(set_digest=HASH, accumulator_digest=HASH),
-    SyncMessage(set_digest=HASH, summaries=()),
-    SyncMessage(set_digest=HASH, accumulator_digest=HASH, records=(b"x" * 4096,) * 256),
+    Welcome(peers=(RELAYED_PEER,) * MAX_PEERS),
+    EMPTY_SYNC,
+    msgspec.structs.replace(EMPTY_SYNC, manifest=bytes(MAX_MANIFEST_BYTES)),
+    msgspec.structs.replace(
+        EMPTY_SYNC,
+        fingerprints={f"{number:064x}": bytes(16) for number in range(256)},
+        id_lists={f"{number:064x}": (HASH,) * 16 for number in range(256)},
+        wanted=(HASH,) * 512,
+        records=(bytes(1024),) * 512,
+    ),
     GetBlob(hash=HASH, offset=1 << 40, length=MAX_PART_BYTES),
     BlobPart(data=b"", total_bytes=0),
     BlobPart(data=bytes(MAX_PART_BYTES), total_bytes=MAX_PART_BYTES),
-    GetPartHashes(hash=HASH),
     PartHashes(total_bytes=0, hashes=()),
     PartHashes(total_bytes=1 << 36, hashes=(HASH,) * (1 << 16)),
-    GetSnapshot(run_id=RUN_ID),
-    Snapshot(
-        set_digest=HASH, accumulator_digest=HASH, records_hash=HASH, records_bytes=7, chunk_hashes=(HASH,) * MAX_CHUNKS
-    ),
-    GetAttestations(set_digest=HASH),
-    Attestations(attestations=()),
-    Attestations(attestations=(SignedAttestation(HASH, bytes(96)),) * 64),
-    Refusal(reason="busy", text="too many records are pending; try again"),
 ]
 
 
-@pytest.mark.parametrize("message", MESSAGES, ids=lambda m: type(m).__name__)
+@pytest.mark.parametrize("message", [*MESSAGES, *EXTREME_MESSAGES], ids=lambda m: type(m).__name__)
 def test_round_trip(message: Message) -> None:
     data = encode_message(message)
     assert len(data) <= MAX_MESSAGE_BYTES
@@ -115,64 +105,51 @@ def test_bounded_sync_message_has_all_fields() -> None:
     assert _BoundedSyncMessage.__struct_config__.tag == SyncMessage.__struct_config__.tag
 
 
-def test_most_summaries_a_node_sends_are_accepted() -> None:
-    """The worst case has full leaves for all differing subtrees, plus the individual summaries."""
-    num_summaries, num_prefixes = MAX_BRANCHES * LEAF_AUTHORS + MAX_SUMMARIES, MAX_BRANCHES + MAX_SUMMARIES
-    summaries = tuple(LogSummary(ContextEntry(n.to_bytes(32, "big"), 1 << 19), HASH) for n in range(num_summaries))
-    prefixes = tuple(f"{n:04x}" for n in range(num_prefixes))
-    message = SyncMessage(set_digest=HASH, accumulator_digest=HASH, summaries=summaries, complete_prefixes=prefixes)
-    assert decode_message(encode_message(message)) == message
-
-
-def test_extras_are_limited_to_what_a_node_sends() -> None:
-    """The limit is `MAX_EXTRAS` plus one per author."""
-    gap = [ContextEntry(n.to_bytes(32, "big"), 0, (2,)) for n in range(1, MAX_SYNC_AUTHORS)]
-    for num_extras, is_accepted in ((MAX_EXTRAS + 1, True), (MAX_EXTRAS + 2, False)):
-        first = ContextEntry(bytes(32), 0, tuple(range(2, 2 + num_extras)))
-        message = SyncMessage(set_digest=HASH, summaries=tuple(LogSummary(entry, HASH) for entry in (first, *gap)))
-        if is_accepted:
-            assert decode_message(encode_message(message)) == message
-        else:
-            with pytest.raises(InvalidData, match="extra sequence numbers"):
-                decode_message(encode_message(message))
-
-
 def test_long_refusal_is_truncated() -> None:
     refusal = decode_message(encode_message(Refusal(reason="invalid", text="é" * 5000)))
     assert isinstance(refusal, Refusal) and len(refusal.text) == 1024
 
 
-@settings(max_examples=50, derandomize=True, deadline=None)
-@given(
-    st.binary(min_size=32, max_size=32), st.binary(min_size=32, max_size=32), st.ip_addresses(), st.integers(1, 65535)
-)
-def test_ticket_round_trip(run: bytes, peer_id: bytes, address: object, port: int) -> None:
+@given(ids, ids, st.ip_addresses(), st.integers(1, 65535), ids | st.none())
+def test_ticket_round_trip(run: bytes, peer_id: bytes, address: object, port: int, invite: bytes | None) -> None:
     host = str(address) if "." in str(address) else f"[{address}]"
-    peer = PeerInfo(id=peer_id, addresses=(f"{host}:{port}",))
-    ticket = encode_ticket(run, peer)
+    peers = (PeerInfo(id=peer_id, addresses=(f"{host}:{port}",)), RELAYED_PEER)
+    ticket = encode_ticket(run, peers, invite=invite)
     assert set(ticket) <= set(string.ascii_lowercase + string.digits)
-    assert decode_ticket(ticket) == (run, peer, ())
-    assert decode_ticket(f"  {ticket[:50].upper()}\n  {ticket[50:]}\n") == (run, peer, ())
+    assert decode_ticket(ticket) == Ticket(run, peers, (), invite)
+    assert decode_ticket(f"  {ticket[:50].upper()}\n  {ticket[50:]}\n") == decode_ticket(ticket)
 
 
-def test_golden_ticket() -> None:
-    ticket = encode_ticket(RUN_ID, HELLO.address)
-    assert ticket == (
-        "spikemesh3"
-        "56yyqkuvyqqgglvza3hmpjmhkb6tlynuslvnjjjob2gm3lxtvt6uy3cvzcuwjcweeab2cb576phbbpq5odorrz2lycmw"
-        "pzgwgcn2kdk7dxoimzaskuy3revoge4telrqfyzc4nz2gq2dgm5slmzdambrhjsgeob2hi3v2orugqzthqeq"
-    )
-    assert decode_ticket(ticket) == (RUN_ID, HELLO.address, ())
+def test_golden_tickets() -> None:
+    assert (GOLDEN / "tickets.txt").read_text().split() == [TICKET, SECRET_TICKET]
+    assert decode_ticket(TICKET) == Ticket(RUN_ID, (PEER,))
+    secret = INVITE_KEY.private_bytes_raw()
+    assert decode_ticket(SECRET_TICKET) == Ticket(RUN_ID, (PEER, RELAYED_PEER), ("s3://name/folder",), secret)
+
+
+def test_largest_ticket_is_accepted() -> None:
+    address = f"[{':'.join(['ffff'] * 8)}%999999999]:65535"
+    peer = PeerInfo(id=AUTHOR, addresses=(address,) * 16, relay_url="https://".ljust(256, "x"))
+    ticket = Ticket(RUN_ID, (peer,) * 3, ("s3://".ljust(256, "x"),) * 4, HASH)
+    assert decode_ticket(encode_ticket(ticket.run_id, ticket.peers, ticket.buckets, ticket.invite)) == ticket
+
+
+def test_invite_appears_neither_in_repr_nor_in_errors() -> None:
+    assert "invite" not in repr(decode_ticket(SECRET_TICKET))
+    for damaged in (SECRET_TICKET[1:], SECRET_TICKET + "a", SECRET_TICKET.replace("a", "b")):
+        with pytest.raises(TicketError) as error:
+            decode_ticket(damaged)
+        assert SECRET_TICKET[-20:-10] not in str(error.value)
 
 
 def test_mistyped_ticket_gives_clear_error() -> None:
-    ticket = encode_ticket(RUN_ID, FULL_PEER)
+    ticket = TICKET
     for position in range(len(ticket)):
         for letter in "a2z8":
             mistyped = ticket[:position] + letter + ticket[position + 1 :]
             if mistyped == ticket:
                 continue
-            with pytest.raises(TicketError, match=r"ticket .*(Copy the whole ticket again|prints its ticket)"):
+            with pytest.raises(TicketError, match=r"ticket .*(Copy the whole ticket again|prints one)"):
                 decode_ticket(mistyped)
     for position in range(len(ticket) - 1):
         swapped = ticket[:position] + ticket[position + 1] + ticket[position] + ticket[position + 2 :]
@@ -185,19 +162,23 @@ def test_mistyped_ticket_gives_clear_error() -> None:
 
 
 def test_encode_ticket_rejects_invalid_fields() -> None:
-    for run, peer in (
-        (b"", FULL_PEER),
-        (RUN_ID, PeerInfo(id=b"")),
-        (RUN_ID, PeerInfo(id=AUTHOR, addresses=("localhost:1",))),
-        (RUN_ID, PeerInfo(id=AUTHOR, addresses=("1.2.3.4:1",) * 17)),
+    for run, peers, invite in (
+        (b"", [PEER], None),
+        (RUN_ID, [], None),
+        (RUN_ID, [PEER] * 4, None),
+        (RUN_ID, [PEER], bytes(31)),
+        (RUN_ID, [PeerInfo(id=b"")], None),
+        (RUN_ID, [PeerInfo(id=AUTHOR, addresses=("localhost:1",))], None),
+        (RUN_ID, [PEER, PeerInfo(id=AUTHOR, relay_url="file:///etc")], None),
+        (RUN_ID, [PeerInfo(id=AUTHOR, addresses=("1.2.3.4:1",) * 17)], None),
     ):
         with pytest.raises(ValueError, match="cannot create a ticket"):
-            encode_ticket(run, peer)
+            encode_ticket(run, peers, invite=invite)
 
 
 def test_ticket_allows_only_portable_bucket_urls() -> None:
     buckets = ("s3://name/folder", "hf://datasets/someone/run")
-    assert decode_ticket(encode_ticket(RUN_ID, PeerInfo(id=AUTHOR), buckets)) == (RUN_ID, PeerInfo(id=AUTHOR), buckets)
+    assert decode_ticket(encode_ticket(RUN_ID, [PEER], buckets)).buckets == buckets
     for bad in (
         "/mnt/shared",
         "file:///etc",
@@ -210,12 +191,12 @@ def test_ticket_allows_only_portable_bucket_urls() -> None:
         "s3://" + "a" * 300,
     ):
         with pytest.raises(ValueError, match="cannot create a ticket"):
-            encode_ticket(RUN_ID, PeerInfo(id=AUTHOR), (bad,))
+            encode_ticket(RUN_ID, [PEER], (bad,))
     with pytest.raises(ValueError, match="cannot create a ticket"):
-        encode_ticket(RUN_ID, PeerInfo(id=AUTHOR), buckets * 3)
+        encode_ticket(RUN_ID, [PEER], buckets * 3)
 
 
 def test_extra_ticket_elements_are_ignored() -> None:
-    payload = msgspec.msgpack.encode([RUN_ID, AUTHOR, [], None, [], {"invitation": b"x"}])
+    payload = msgspec.msgpack.encode([RUN_ID, [[AUTHOR, [], None]], [], None, {"more": b"x"}])
     text = base64.b32encode(_compute_checksum(payload) + payload).decode().rstrip("=").lower()
-    assert decode_ticket(PREFIX + text) == (RUN_ID, PeerInfo(id=AUTHOR), ())
+    assert decode_ticket(PREFIX + text) == Ticket(RUN_ID, (PeerInfo(id=AUTHOR),))

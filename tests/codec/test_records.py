@@ -1,186 +1,138 @@
-"""Tests for encoding, signing and validating records and the genesis."""
+"""Tests for encoding, signing and validating records, manifests and the genesis."""
 
 from __future__ import annotations
-
-from pathlib import Path
 
 import msgspec
 import pytest
 from blake3 import blake3
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from spikemesh.codec import (
     MAX_RECORD_BYTES,
     compute_run_id,
     decode_genesis,
+    decode_manifest,
     decode_record,
+    decode_stored_head,
     encode_genesis,
+    sign_manifest,
     sign_record,
-    truncate_context,
 )
-from spikemesh.codec.records import MAX_EXTRAS, MAX_PAST_AUTHORS, pack_records, unpack_records
-from spikemesh.coordinates import TensorSpec
-from spikemesh.crdt import WEIGHT_ONE, CausalContext, ContextEntry, Genesis, Record
-from spikemesh.crdt.records import FORMAT, MAX_SEQ
-from spikemesh.errors import InvalidData, UnsupportedFormat
+from spikemesh.codec.canonical import encode
+from spikemesh.codec.delta import MAX_COORDINATES
+from spikemesh.codec.manifests import MAX_PAGE_BYTES
+from spikemesh.coordinates import TensorSpec, count_chunks
+from spikemesh.crdt import WEIGHT_ONE, Genesis, Guest, Head, Invite, Page
+from spikemesh.crdt.manifest import PAGE_RECORDS
+from spikemesh.crdt.records import FORMAT, MAX_COUNTER
+from spikemesh.errors import ModerationError, UnsupportedFormat
 from tests.codec.examples import (
+    ADMIN,
+    ADMIN_KEY,
     AUTHOR,
+    BODY,
     CONTRIBUTION,
     GENESIS,
+    GOLDEN,
+    GUEST_CONTRIBUTION,
+    HISTORY,
+    INVITE,
+    INVITE_KEY,
     KEY,
-    RETRACTION,
+    MANIFEST,
+    PAGE,
+    PROOF,
     RUN_ID,
-    make_contribution,
-    make_retraction,
 )
-
-GOLDEN = Path(__file__).parent / "golden"
 
 ids = st.binary(min_size=32, max_size=32)
-texts = st.text(st.characters(codec="utf-8"), min_size=1, max_size=20)
+counters = st.integers(1, MAX_COUNTER)
+
+ENCODINGS = {
+    "genesis": encode_genesis(GENESIS),
+    "proof": encode(PROOF),
+    "contribution": CONTRIBUTION.wire,
+    "guest_contribution": GUEST_CONTRIBUTION.wire,
+    "manifest": MANIFEST.wire,  # It holds the hash of `PAGE`, and so fixes that encoding as well.
+}
 
 
-@st.composite
-def contexts(draw: st.DrawFn, max_authors: int = 100) -> CausalContext:
-    seqs = st.frozensets(st.integers(1, 40) | st.integers(1, MAX_SEQ - 1), min_size=1, max_size=8)
-    seqs_by_author = draw(st.dictionaries(st.binary(min_size=1, max_size=1), seqs, max_size=max_authors))
-    entries = [ContextEntry(name * 32, 0, tuple(sorted(numbers))) for name, numbers in seqs_by_author.items()]
-    return CausalContext.from_entries(entries)
+@pytest.mark.parametrize("name", ENCODINGS)
+def test_golden_encoding(name: str) -> None:
+    assert ENCODINGS[name] == bytes.fromhex((GOLDEN / f"{name}.hex").read_text())
 
 
-@settings(max_examples=100, derandomize=True, deadline=None)
+def test_ids_are_hashes_of_the_encodings() -> None:
+    for name, digest in {"genesis": RUN_ID, "contribution": CONTRIBUTION.id, "manifest": MANIFEST.id}.items():
+        assert digest == blake3(ENCODINGS[name]).digest()
+
+
+def test_signed_bytes_follow_the_specification() -> None:
+    assert PROOF.signature == INVITE_KEY.sign(b"spikemesh/4 invite\0" + RUN_ID + AUTHOR)
+    assert CONTRIBUTION.wire[:64] == KEY.sign(b"spikemesh/4 record\0" + CONTRIBUTION.wire[64:])
+    assert MANIFEST.wire[:64] == ADMIN_KEY.sign(b"spikemesh/4 manifest\0" + MANIFEST.wire[64:])
+
+
 @given(
-    contexts(),
-    st.integers(1, WEIGHT_ONE),
-    ids,
-    st.integers(1, 1 << 30),
-    st.integers(0, 1 << 48),
-)
-def test_contribution_round_trip(
-    context: CausalContext, weight: int, delta_hash: bytes, delta_bytes: int, num_tokens: int
-) -> None:
-    body = make_contribution(
-        seq=context.last_seq(AUTHOR) + 1,
-        past=truncate_context(context, AUTHOR),
-        weight=weight,
-        delta_hash=delta_hash,
-        delta_bytes=delta_bytes,
-        num_tokens=num_tokens,
+    st.fixed_dictionaries(
+        {
+            "proof": st.sampled_from([None, PROOF]),
+            "guest": st.none() | st.builds(Guest, ids, st.integers(0, 1023)),
+            "weight": st.integers(1, WEIGHT_ONE),
+            "delta_hash": ids,
+            "name": st.text(st.characters(codec="utf-8"), max_size=32),
+            "loss_change": st.none() | st.floats(allow_nan=False, allow_infinity=False),
+            **dict.fromkeys(("epoch", "seq", "clock", "num_tokens", "time_s"), counters),
+        }
     )
-    record = sign_record(body, KEY)
-    assert len(record.wire) <= MAX_RECORD_BYTES
-    assert decode_record(record.wire, run_id=RUN_ID) == record
-    assert record.body == body and record.id == blake3(record.wire).digest()
-
-
-@settings(max_examples=50, derandomize=True, deadline=None)
-@given(st.sets(ids, min_size=1, max_size=20))
-def test_retraction_round_trip(targets: set[bytes]) -> None:
-    record = sign_record(make_retraction(targets=tuple(sorted(targets))), KEY)
-    assert decode_record(record.wire, run_id=RUN_ID) == record
-
-
-@pytest.mark.parametrize(
-    ("name", "record"), [("contribution", CONTRIBUTION), ("retraction", RETRACTION)], ids=["contribution", "retraction"]
 )
-def test_golden_records(name: str, record: Record) -> None:
-    golden = bytes.fromhex((GOLDEN / f"{name}.hex").read_text())
-    assert record.wire == golden
-    assert decode_record(golden, run_id=RUN_ID) == record
+def test_record_round_trip(fields: dict[str, object]) -> None:
+    record = sign_record(body := replace(BODY, **fields), KEY)
+    assert decode_record(record.wire, run_id=RUN_ID) == record and record.body == body
 
 
-def test_golden_genesis() -> None:
-    golden = bytes.fromhex((GOLDEN / "genesis.hex").read_text())
-    assert encode_genesis(GENESIS) == golden
-    assert decode_genesis(golden) == GENESIS
-    assert compute_run_id(GENESIS) == blake3(golden).digest() == RUN_ID
+def test_largest_record_is_within_the_limit() -> None:
+    counts = dict.fromkeys(("epoch", "seq", "clock", "num_tokens", "time_s"), MAX_COUNTER)
+    body = replace(
+        BODY, **counts, guest=Guest(AUTHOR, 1023), delta_bytes=1 << 31, round=1 << 20, name="🧠" * 32, loss_change=0.1
+    )
+    assert len(sign_record(body, KEY).wire) <= MAX_RECORD_BYTES
 
 
-def test_signing_twice_gives_the_same_record() -> None:
-    assert sign_record(make_contribution(), KEY) == CONTRIBUTION
-
-
-def test_record_of_another_run_is_rejected() -> None:
-    with pytest.raises(InvalidData, match="another run"):
-        decode_record(CONTRIBUTION.wire, run_id=bytes(32))
-
-
-def test_signature_without_domain_is_rejected() -> None:
-    body = CONTRIBUTION.wire[64:]
-    with pytest.raises(InvalidData, match="signature"):
-        decode_record(KEY.sign(body) + body, run_id=RUN_ID)
-
-
-def test_signature_by_another_key_is_rejected() -> None:
-    other = Ed25519PrivateKey.from_private_bytes(b"o" * 32)
+def test_sign_record_rejects_what_peers_would_reject() -> None:
     with pytest.raises(ValueError, match="does not match the signing key"):
-        sign_record(make_contribution(), other)
-    body = CONTRIBUTION.wire[64:]
-    with pytest.raises(InvalidData, match="signature"):
-        decode_record(other.sign(b"spikemesh/3 record\0" + body) + body, run_id=RUN_ID)
+        sign_record(BODY, ADMIN_KEY)
+    with pytest.raises(ValueError, match="weight must lie in"):
+        sign_record(replace(BODY, weight=0), KEY)
 
 
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {"seq": 0},
-        {"seq": MAX_SEQ + 1},
-        {"weight": 0},
-        {"weight": WEIGHT_ONE + 1},
-        {"delta_bytes": 0},
-        {"num_tokens": -1},
-        {"delta_hash": b""},
-        {"run_id": b""},
-        {"past": (ContextEntry(AUTHOR, 3),)},
-        {"past": (ContextEntry(b"\x01" * 32, 0),)},
-    ],
-)
-def test_sign_rejects_invalid_body(changes: dict[str, object]) -> None:
-    with pytest.raises(ValueError):
-        sign_record(make_contribution(**changes), KEY)
+def test_sign_manifest_rejects_what_peers_would_reject() -> None:
+    with pytest.raises(ModerationError, match="no valid signature from the run's admin"):
+        sign_manifest(MANIFEST.body, GENESIS, KEY)
+    with pytest.raises(ModerationError, match="length of an invite's name"):
+        sign_manifest(replace(MANIFEST.body, invites=(Invite("", INVITE),)), GENESIS, ADMIN_KEY)
 
 
-def test_sign_rejects_oversized_record() -> None:
-    targets = tuple(n.to_bytes(32, "big") for n in range(200))
-    with pytest.raises(ValueError, match="fewer targets"):
-        sign_record(make_retraction(targets=targets), KEY)
-
-
-@settings(max_examples=100, derandomize=True, deadline=None)
-@given(contexts(), st.integers(1, MAX_PAST_AUTHORS))
-def test_truncate_context(context: CausalContext, limit: int) -> None:
-    """The result is a subset of the context that keeps the authors with the highest sequence numbers."""
-    past = truncate_context(context, AUTHOR, limit)
-    # An author without a prefix has nothing left to list once the budget for extras is used up.
-    is_full = sum(len(entry.extras) for entry in past) == MAX_EXTRAS
-    listable = {entry.author for entry in context.entries() if entry.prefix or not is_full}
-    assert len(past) <= limit and (is_full or len(past) == min(limit, len(listable)))
-    assert [entry.author for entry in past] == sorted(entry.author for entry in past)
-    assert sum(len(entry.extras) for entry in past) <= MAX_EXTRAS
-    assert CausalContext.from_entries(past) <= context
-    included_authors = {entry.author for entry in past}
-    omitted_authors = listable - included_authors
-    if omitted_authors and included_authors - {AUTHOR}:
-        assert min(map(context.last_seq, included_authors - {AUTHOR})) >= max(map(context.last_seq, omitted_authors))
-
-
-def test_largest_context_fits_in_a_record() -> None:
-    every_second = tuple(range(MAX_SEQ - 9, MAX_SEQ, 2))
-    others = [ContextEntry(bytes([n]) * 32, MAX_SEQ // 2, every_second) for n in range(200)]
-    context = CausalContext.from_entries([*others, ContextEntry(AUTHOR, MAX_SEQ // 2, every_second)])
-    past = truncate_context(context, AUTHOR)
-    assert len(past) == MAX_PAST_AUTHORS and AUTHOR in {entry.author for entry in past}
-    assert sum(len(entry.extras) for entry in past) == MAX_EXTRAS
-    largest = sign_record(
-        make_contribution(seq=MAX_SEQ, past=past, weight=WEIGHT_ONE, delta_bytes=1 << 31, num_tokens=1 << 48), KEY
+def test_manifest_has_room_for_the_largest_model_and_ten_million_updates() -> None:
+    genesis = replace(GENESIS, tensors=(TensorSpec("w", (MAX_COORDINATES,), MAX_COORDINATES, False),))
+    keys = tuple(number.to_bytes(32, "big") for number in range(10_000))
+    body = replace(
+        MANIFEST.body,
+        admitted=keys,
+        num_updates=10**7,
+        pages=(Page(bytes(32), MAX_PAGE_BYTES),) * (10**7 // PAGE_RECORDS + 1),
+        chunk_hashes=(bytes(32),) * count_chunks(MAX_COORDINATES),
     )
-    assert len(largest.wire) <= MAX_RECORD_BYTES
-    with_targets = sign_record(
-        make_retraction(seq=MAX_SEQ, past=past, targets=tuple(bytes([n]) * 32 for n in range(15))), KEY
-    )
-    assert len(with_targets.wire) <= MAX_RECORD_BYTES
+    assert decode_manifest(sign_manifest(body, genesis, ADMIN_KEY).wire, genesis, run_id=RUN_ID).body == body
+
+
+def test_stored_head_round_trip() -> None:
+    read_blob = {blake3(PAGE).digest(): PAGE}.__getitem__
+    head = decode_stored_head(MANIFEST.wire, GENESIS, RUN_ID, read_blob)
+    assert (head.signed, head.history) == (MANIFEST, HISTORY)
+    assert decode_stored_head(b"", GENESIS, RUN_ID, read_blob).signed == Head.initial(GENESIS, RUN_ID).signed
 
 
 @settings(max_examples=100, derandomize=True, deadline=None)
@@ -205,7 +157,9 @@ def test_genesis_round_trip(data: st.DataObject) -> None:
         )
     genesis = Genesis(
         name="run",
+        admin=ADMIN,
         founder=AUTHOR,
+        default_invite=INVITE,
         family="classic",
         model=data.draw(configs),
         train=data.draw(configs),
@@ -216,14 +170,14 @@ def test_genesis_round_trip(data: st.DataObject) -> None:
         fixed_point_exponent=data.draw(st.integers(-64, 0)),
     )
     assert decode_genesis(encode_genesis(genesis)) == genesis
-    shuffled = msgspec.structs.replace(genesis, model=dict(reversed(genesis.model.items())))
+    shuffled = replace(genesis, model=dict(reversed(genesis.model.items())))
     assert encode_genesis(shuffled) == encode_genesis(genesis) and compute_run_id(shuffled) == compute_run_id(genesis)
 
 
 def test_encode_rejects_invalid_genesis() -> None:
     for change in ({"name": ""}, {"tensors": ()}, {"fixed_point_exponent": 5}, {"model": {"a": float("nan")}}):
         with pytest.raises(ValueError):
-            encode_genesis(msgspec.structs.replace(GENESIS, **change))
+            encode_genesis(replace(GENESIS, **change))
 
 
 @pytest.mark.parametrize("version", [FORMAT - 1, FORMAT + 1])
@@ -235,14 +189,4 @@ def test_decode_rejects_genesis_of_unknown_format(version: int) -> None:
 def test_encode_rejects_oversized_genesis() -> None:
     tensors = tuple(TensorSpec(f"{n:064}", (1,), 1, False) for n in range(20_000))
     with pytest.raises(ValueError, match="bytes"):
-        encode_genesis(msgspec.structs.replace(GENESIS, tensors=tensors))
-
-
-def test_pack_and_unpack_records() -> None:
-    wires = [CONTRIBUTION.wire, RETRACTION.wire, b"x" * MAX_RECORD_BYTES, b"y"]
-    packed = pack_records(wires)
-    assert list(unpack_records(packed)) == wires
-    assert list(unpack_records(b"")) == []
-    for bad in (packed + b"\0", packed + b"\0\0", packed + b"\x01\0", packed[:-1], pack_records([b"x" * 4097])):
-        with pytest.raises(InvalidData):
-            list(unpack_records(bad))
+        encode_genesis(replace(GENESIS, tensors=tensors))

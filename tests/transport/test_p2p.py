@@ -255,7 +255,7 @@ def test_advertised_addresses_are_capped_and_prefer_public():
     transport._endpoint.addr().direct_addresses.return_value = [*local, *public]
     transport._endpoint.id().to_bytes.return_value = bytes(32)
     assert transport.address.addresses == (*local[:15], "8.8.8.8:7")
-    encode_ticket(bytes(32), to_peer_info(transport.address))
+    encode_ticket(bytes(32), [to_peer_info(transport.address)])
 
 
 def test_invalid_options_are_reported():

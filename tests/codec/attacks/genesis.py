@@ -34,15 +34,17 @@ def _invalid_fields() -> Iterator[tuple[str, Any]]:
     for name in ("", "x" * 257, None, b"x"):
         yield "name", name
         yield "family", name
-    for value in (0, 2, 4, -1, 1 << 70 - 7, None, "3"):
+    for value in (0, 3, 5, -1, 1 << 70 - 7, None, "4"):
         yield "format", value
     for rules in ({"largest_quantum": 5}, {"x": {"y": [1]}}, {"": 1}, None, [], 1):
         yield "rules", rules
-    for field in ("founder", "init_hash"):
+    for field in ("admin", "founder", "default_invite", "init_hash"):
         for value in (b"", bytes(31), bytes(33), "x" * 32):
             yield field, value
     for value in (0, -1, 1 << 41, 1.0):
         yield "init_bytes", value
+    for value in (-1, 1025, None, 2.0):
+        yield "guest_slots", value
     for value in (-65, 1, 1 << 63, -26.0, None):
         yield "fixed_point_exponent", value
     for value in ({"": 1}, {"x" * 257: 1}, {"a": math.nan}, {"a": math.inf}, {"a": "x" * 1025}, {"a": None}, {"a": []}):

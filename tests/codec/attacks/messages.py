@@ -9,6 +9,7 @@ import msgspec
 
 HASH, PEER_ID = bytes(32), b"\x01" * 32
 PEER = {"id": PEER_ID, "addresses": ["127.0.0.1:4000"], "relay_url": None}
+SYNC = {"rank": [0, 0, HASH], "set_digest": HASH, "accumulator_digest": HASH}
 MIB = 1 << 20
 
 
@@ -24,22 +25,19 @@ def attacks() -> Iterator[tuple[str, bytes]]:
     yield "a million peers", b"\x82\xa4type\xa7welcome\xa5peers\xdd\x00\x10\x00\x00" + b"\x80" * MIB
     yield "four billion peers", b"\x82\xa4type\xa7welcome\xa5peers\xdd\xff\xff\xff\xff"
     yield "a million empty records", _encode_sync(b"\xa7records\xdd\x00\x10\x00\x00" + b"\xc4\x00" * MIB)
-    yield (
-        "a million summaries",
-        _encode_sync(b"\xa9summaries\xdd\x00\x10\x00\x00" + b"\x92\x93\xc4\x00\x00\x90\xc4\x00" * (MIB // 2)),
-    )
-    yield "deep", _encode_sync(b"\xa9summaries" + b"\x91" * MIB)
+    yield "a million fingerprints", _encode_sync(b"\xacfingerprints\xdf\x00\x10\x00\x00" + b"\xa0\xc4\x00" * MIB)
+    yield "deep", _encode_sync(b"\xa6wanted" + b"\x91" * MIB)
     yield "deep unknown", _encode_sync(b"\xa4more" + b"\x91" * MIB)
     yield "bad text", b"\x81\xa4type\xa2\xff\xfe"
 
 
 def _encode_sync(last_field: bytes) -> bytes:
-    return b"\x84\xa4type\xa4sync\xaaset_digest\xc4\x20" + HASH + b"\xb2accumulator_digest\xc4\x20" + HASH + last_field
+    return b"\x85" + msgspec.msgpack.encode({"type": "sync", **SYNC})[1:] + last_field
 
 
 def _invalid_messages() -> Iterator[tuple[str, dict[str, Any]]]:
-    yield "hello", {"run_id": HASH[:31], "address": PEER, "version": 3}
-    for version in (0, 1, 2, -1, 1 << 20, "1"):
+    yield "hello", {"run_id": HASH[:31], "address": PEER, "version": 4}
+    for version in (0, 3, -1, 1 << 20, "1"):
         yield "hello", {"run_id": HASH, "address": PEER, "version": version}
     for change in (
         {"id": b""},
@@ -50,7 +48,7 @@ def _invalid_messages() -> Iterator[tuple[str, dict[str, Any]]]:
         {"relay_url": "https://\n"},
         {"relay_url": "https://\u00e9"},
     ):
-        yield "hello", {"run_id": HASH, "address": {**PEER, **change}, "version": 3}
+        yield "hello", {"run_id": HASH, "address": {**PEER, **change}, "version": 4}
     for address in (
         "",
         ":",
@@ -86,68 +84,35 @@ def _invalid_messages() -> Iterator[tuple[str, dict[str, Any]]]:
     yield "blob", {"data": bytes(4 * MIB + 1), "total_bytes": 8 * MIB}
     yield "blob", {"data": bytes(2), "total_bytes": 1}
     yield "genesis", {"data": bytes(MIB + 1)}
-    yield (
-        "snapshot",
-        {
-            "set_digest": HASH,
-            "accumulator_digest": HASH,
-            "records_hash": HASH,
-            "records_bytes": 0,
-            "chunk_hashes": [HASH] * 65_537,
-        },
-    )
-    snapshot = {
-        "set_digest": HASH,
-        "accumulator_digest": HASH,
-        "records_hash": HASH,
-        "records_bytes": 0,
-        "chunk_hashes": [HASH],
-    }
-    for change in (
-        {"records_bytes": -1},
-        {"chunk_hashes": []},
-        {"chunk_hashes": [HASH[1:]]},
-        {"chunk_hashes": [HASH] * 65_537},
-    ):
-        yield "snapshot", {**snapshot, **change}
-    for attestations in (
-        None,
-        [[PEER_ID, bytes(95)]],
-        [[PEER_ID[1:], bytes(96)]],
-        [[PEER_ID]],
-        [[PEER_ID, bytes(96)]] * 65,
-    ):
-        yield "attestations", {"attestations": attestations}
-    yield "hello", {"run_id": HASH, "address": PEER, "version": 3, "name": "x" * 33}
+    yield "part_hashes", {"total_bytes": 1, "hashes": [HASH] * 65_537}
+    for proof in ([HASH, bytes(63)], [HASH, bytes(MIB)], [bytes(MIB), bytes(64)], [HASH], [HASH, bytes(64), 0]):
+        yield "hello", {"proof": proof, "run_id": HASH, "address": PEER}
+        yield "welcome", {"proof": proof, "peers": []}
+    yield "submission", {"record": b""}
+    yield "submission", {"record": bytes(1025)}
+    yield "verdict", {"state": "maybe"}
+    yield "verdict", {"state": "refused", "reason": "x" * 1025}
+    yield "hello", {"run_id": HASH, "address": PEER, "version": 4, "name": "x" * 33}
     yield "refusal", {"reason": "x" * 33, "text": ""}
     yield "refusal", {"reason": "x", "text": "x" * 1025}
-    yield from (
-        ("sync", {"set_digest": HASH, "accumulator_digest": HASH, **change}) for change in _invalid_sync_fields()
-    )
+    yield from (("sync", {**change, **SYNC, **change}) for change in _invalid_sync_fields())
 
 
 def _invalid_sync_fields() -> Iterator[dict[str, Any]]:
+    for rank in (None, [0, 0], [0, 0, HASH, 0], [-1, 0, HASH], [0, 1 << 49, HASH], [0, 0, HASH[1:]]):
+        yield {"rank": rank}
     yield {"set_digest": b""}
     yield {"accumulator_digest": HASH + b"\0"}
-    yield {"records": [b""]}
-    yield {"records": [bytes(4097)]}
-    yield {"records": [bytes(4096)] * 257}
-    yield {"records": [b"x"] * 8193}
-    yield {"summaries": [[[PEER_ID, 1, []], b""]]}
-    yield {"summaries": [[[PEER_ID, 1, []], HASH], [[PEER_ID, 1, []], HASH]]}
-    yield {"summaries": [[[PEER_ID, 1, []], HASH], [[HASH, 1, []], HASH]]}
-    yield {"summaries": [[[PEER_ID, 0, []], HASH]]}
-    yield {"restart": "again"}
-    yield {"restart": 1}
-    yield {"complete_prefixes": ["A"]}
-    yield {"complete_prefixes": ["0" * 65]}
-    yield {"complete_prefixes": ["0\n"]}
-    yield {"complete_prefixes": [""] * 65_537}
-    yield {"branches": [["", [bytes(16)] * 15]]}
-    yield {"branches": [["", [bytes(16)] * 15 + [bytes(17)]]]}
-    yield {"branches": [["0" * 64, [bytes(16)] * 16]]}
-    yield {"branches": [["g", [bytes(16)] * 16]]}
-    yield {"branches": [["", [bytes(16)] * 16]] * 257}
-    yield {"summaries": [[[PEER_ID, 1, [2]], HASH]]}
-    yield {"summaries": [[[PEER_ID, 1, []], HASH, 0]]}
-    yield {"summaries": [[[n.to_bytes(32, "big"), 1, []], b""] for n in range(65_537)]}
+    yield {"is_full": 1}
+    yield {"manifest": bytes(4 * MIB + 1)}
+    for records in ([b""], [bytes(1025)], [b"x"] * 513):
+        yield {"records": records}
+    for wanted in ([HASH[1:]], [HASH] * 513):
+        yield {"wanted": wanted}
+    for field, valid, invalid in (
+        ("fingerprints", bytes(16), (bytes(15), bytes(17), None)),
+        ("id_lists", [HASH], ([HASH[1:]], [HASH] * 17, None)),
+    ):
+        yield from ({field: {prefix: valid}} for prefix in ("A", "g", " ", "0\n", "0" * 65, "\u0661", b"0", 0))
+        yield from ({field: {"0": value}} for value in invalid)
+        yield {field: {f"{number:x}": valid for number in range(257)}}
