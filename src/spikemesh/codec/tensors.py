@@ -6,7 +6,6 @@ give files with equal hashes.
 
 from __future__ import annotations
 
-import json
 import math
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -151,7 +150,7 @@ def view_weights(data: bytes | memoryview) -> dict[str, Array]:
     header.pop("__metadata__", None)
     try:
         entries = msgspec.convert(header, dict[str, _Entry])
-    except (msgspec.ValidationError, UnicodeError) as error:
+    except msgspec.ValidationError as error:
         raise InvalidData(f"the safetensors header is damaged: {error!s:.200}") from error
     bounds = [0, *(offset for pair in sorted(e.data_offsets for e in entries.values()) for offset in pair), len(body)]
     if bounds[::2] != bounds[1::2] or bounds != sorted(bounds):
@@ -159,7 +158,10 @@ def view_weights(data: bytes | memoryview) -> dict[str, Array]:
     dtypes, tensors = {**DTYPES, "F16": "<f2", "BF16": "<u2"}, {}
     for name, entry in entries.items():
         array = _to_array(name, entry.dtype, entry.shape, body[slice(*entry.data_offsets)], dtypes)
-        tensors[name] = _upcast_half(np.require(array, requirements="A"), entry.dtype)
+        try:
+            tensors[name] = _upcast_half(np.require(array, requirements="A"), entry.dtype)
+        except ValueError as error:  # An empty array's shape can be within NumPy's limit only until it is upcast.
+            raise InvalidData(f"tensor {name:.64} has an unsupported shape: {entry.shape!s:.100}") from error
     return tensors
 
 
@@ -177,8 +179,9 @@ def _split_file(data: bytes | memoryview) -> tuple[dict[str, Any], memoryview]:
             raise ValueError(f"the header length is {length} bytes, but the file has only {len(data)} bytes")
         if length > MAX_HEADER_BYTES:
             raise ValueError(f"the header length is {length} bytes, more than {MAX_HEADER_BYTES}")
-        header = json.loads(bytes(data[HEADER_LENGTH.size : HEADER_LENGTH.size + length]))
-    except (struct.error, ValueError, RecursionError) as error:
+        # Unlike `json.loads`, this rejects lone surrogates, which cannot be printed or written to another file.
+        header = msgspec.json.decode(data[HEADER_LENGTH.size : HEADER_LENGTH.size + length])
+    except (struct.error, msgspec.DecodeError, ValueError, RecursionError) as error:
         raise InvalidData(f"not a safetensors file: {error!s:.200}") from error
     if not isinstance(header, dict):
         raise InvalidData("the safetensors header is damaged: it must be a JSON object")
