@@ -204,7 +204,7 @@ class Head:
         return Counter(body.credited for body in self.sealed.values())
 
     @cached_property
-    def latest(self) -> Mapping[bytes, Contribution]:
+    def latest(self) -> dict[bytes, Contribution]:
         """The sealed update with the highest sequence number that each key has trained."""
         return find_latest(self.sealed.values())
 

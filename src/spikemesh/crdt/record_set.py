@@ -11,7 +11,7 @@ Visibility depends only on the head and the record, and not on the order of arri
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections import Counter
+from collections import ChainMap, Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -99,7 +99,9 @@ class RecordSet:
     @cached_property
     def latest(self) -> Mapping[bytes, Contribution]:
         """The visible update with the highest sequence number that each key has trained."""
-        return find_latest(chain(self.head.latest.values(), (record.body for record in self.tail.values())))
+        # Each insert makes a new set, so this must not take time or memory for each key in the history.
+        sealed, new = self.head.latest, [record.body for record in self.tail.values()]
+        return ChainMap(find_latest(chain(filter(None, (sealed.get(body.credited) for body in new)), new)), sealed)
 
     @cached_property
     def tail_bytes(self) -> int:
