@@ -25,7 +25,7 @@ import msgspec
 
 import spikemesh.run.session  # noqa: F401  Imported once, before forking.
 from spikemesh.cli import main
-from tests.volunteers.join import FakeTrainer, instrument
+from tests.volunteers.join import FakeTrainer, instrument, seal_often
 
 STEP_S = 0.01
 CLOCK_GAP_S = 0.1
@@ -71,6 +71,7 @@ def run_volunteer(launch: Launch, parent_pipe: int) -> None:
         threading.Thread(target=_jump_forever, args=(faults, random.Random(launch.seed)), daemon=True).start()
     FakeTrainer.step_s = STEP_S
     instrument(cheap=True)
+    seal_often()
     sys.argv = ["spikemesh", "join", launch.run, "--bind", "127.0.0.1:0", "--seed", str(launch.seed % 1000)]
     sys.argv.append("--exit-on-eof")
     if launch.run != launch.folder:

@@ -6,6 +6,9 @@ The volunteers train for a while, and every system call that modifies the disk i
 randomly chosen call: later calls are discarded, the folders are rebuilt in a state that a real disk could have kept,
 and the volunteers restart from there. Each time, some volunteers are only killed instead. Their unsynced data survives
 for now, but can still be lost in a later power failure.
+
+The admin's node seals every few updates, so the failures also interrupt the signing and the adoption of manifests. Some
+volunteers miss a session, and may then have to download the sealed accumulator.
 """
 
 from __future__ import annotations
@@ -18,19 +21,19 @@ import random
 import shutil
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from spikemesh.crdt import Record
+from spikemesh.crdt import Rank, Record, RecordSet
 from spikemesh.node import Identity
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import NodeSession
 from tests.store.trace import Folder, parse_calls
-from tests.volunteers.audit import audit
-from tests.volunteers.join import create_fake_run
+from tests.volunteers.audit import audit, read_replica
+from tests.volunteers.join import create_fake_run, seal_often
 from tests.volunteers.virtual import get_address, in_virtual_time, join
 
 NUM_VOLUNTEERS = 3
@@ -38,14 +41,16 @@ SESSION_S = 3.0
 """Virtual seconds between two power failures, which is enough for a few rounds."""
 SETTLING_S = 30.0
 KILL_ONLY_PROBABILITY = 0.3
+ABSENCE_PROBABILITY = 0.25
 
 
-@dataclass(frozen=True)
+@dataclass
 class Member:
-    """A volunteer as `audit` needs it: its folder and the ids of the records that it has announced."""
+    """A volunteer's folder, the ids of the records that it has announced, and the rank of its newest announced head."""
 
     folder: RunFolder
     announced: set[bytes]
+    rank: Rank | None = None
 
     @property
     def name(self) -> str:
@@ -56,10 +61,10 @@ class Member:
 
 
 class Announcement(NamedTuple):
-    """A record that a node made available to peers, and the length of the trace at that moment."""
+    """The records that a node made available to peers, and the length of the trace at that moment."""
 
     member: Member
-    record_id: bytes
+    records: RecordSet
     end: int
 
 
@@ -69,27 +74,27 @@ class PowerCutSimulation:
         self.members = [Member(RunFolder(root / f"v{number}"), set()) for number in range(NUM_VOLUNTEERS)]
         with in_virtual_time(self.rng):
             founder = create_fake_run(self.members[0].folder.path)
-        self.contact = Contact(founder.read_run_id(), get_address(Identity.load_or_create(founder.path)))
+        address = get_address(Identity.load_or_create(founder.path))
+        self.contact = Contact(founder.read_run_id(), (address,), Identity.load(founder.invite_path))
         self.disk = Folder.read(root)
 
     def run_traced_session(self, trace: int) -> list[Announcement]:
-        """Start all volunteers, train for a while and stop them, tracing disk calls to the file `trace`."""
+        """Start the volunteers, train for a while and stop them, tracing disk calls to the file `trace`."""
         announcements: list[Announcement] = []
 
         def watch(session: NodeSession) -> None:
             member = next(candidate for candidate in self.members if candidate.folder.path == session.folder.path)
             announce = session.node.gossip.announce
 
-            def log(records: Iterable[Record]) -> None:
-                end = os.fstat(trace).st_size
-                announcements.extend(Announcement(member, record.id, end) for record in records)
+            def log() -> None:
+                announcements.append(Announcement(member, session.node.ledger.records, os.fstat(trace).st_size))
 
             def log_and_announce(records: Sequence[Record]) -> None:
-                log(records)
+                log()
                 announce(records)
 
             session.node.gossip.announce = log_and_announce  # type: ignore[method-assign]
-            log(session.node.ledger.replica.records)  # Peers can download these from now on.
+            log()  # Peers can download the stored records from now on.
 
         LIBRARY.faults_trace(trace)
         self._run_all(SESSION_S, watch)
@@ -97,12 +102,14 @@ class PowerCutSimulation:
         return announcements
 
     def _run_all(self, duration_s: float, watch: Callable[[NodeSession], None] | None) -> None:
-        """Run all volunteers for `duration_s`. They train only if `watch` is given."""
+        """Run the volunteers for `duration_s`. If `watch` is given, they train and some may be absent."""
 
         async def run_all() -> None:
             stop = asyncio.Event()
             async with asyncio.TaskGroup() as group:
                 for number, member in enumerate(self.members):
+                    if number and watch is not None and self.rng.random() < ABSENCE_PROBABILITY:
+                        continue
                     contact = self.contact if number else None
                     group.create_task(join(member.folder, contact, stop, trains=watch is not None))
                     await asyncio.sleep(0.1)
@@ -127,28 +134,36 @@ class PowerCutSimulation:
                 surviving.entries[name] = surviving.synced[name] = copy.deepcopy(folder)
         for announcement in announcements:
             if announcement.end <= traced[num_completed - 1].end:
-                announcement.member.announced.add(announcement.record_id)
+                announcement.member.announced.update(record.id for record in announcement.records)
+                announcement.member.rank = announcement.records.head.rank
         for call in traced[num_completed:]:
             self.disk.apply(call, self.root)
         assert self.disk.is_equal(self.root), "faults.c has missed a call that changes the disk"
         shutil.rmtree(self.root)
         surviving.write(self.root)
         self.disk = surviving
+        self._check_durability()
 
-    def settle(self) -> int:
-        """Restart all volunteers without training, audit them, and return the number of visible contributions."""
+    def _check_durability(self) -> None:
+        """Check that each volunteer still has all that it announced, without any help from its peers."""
+        with tempfile.TemporaryDirectory(dir=self.root.parent) as name:  # Opening a folder changes it, so use a copy.
+            for member in self.members:
+                if member.rank is not None:
+                    path = shutil.copytree(member.folder.path, Path(name, member.name))
+                    records = read_replica(RunFolder(path)).records
+                    assert records.head.rank >= member.rank, f"{member.name} has lost a manifest"
+                    assert member.announced <= {record.id for record in records}, f"{member.name} has lost a record"
+
+    def settle(self) -> RecordSet:
+        """Restart all volunteers without training, audit them, and return their records."""
         self._run_all(SETTLING_S, None)
         replica = audit(self.members)
-        assert not replica.records.equivocations, "a sequence number was reused"
-        assert not [*self.root.glob("*/identity-*.key")], "a power failure invalidated a key"
-        statuses = [member.folder.read_statistics() for member in self.members]
-        assert not any(status is None or status.has_duplicate_key for status in statuses), (
-            "a node falsely detected a duplicate key"
-        )
-        return len(replica.records.visible)
+        assert not [*self.root.glob("*/identity-*.key")], "a node falsely detected a duplicate key"
+        return replica.records
 
 
 def main(seed: int, num_cuts: int, root: Path) -> None:
+    seal_often()
     simulation = PowerCutSimulation(root, seed)
     for number in range(num_cuts):
         try:
@@ -156,7 +171,8 @@ def main(seed: int, num_cuts: int, root: Path) -> None:
         except BaseException as error:
             error.add_note(f"seed {seed}, after {number} power cuts")
             raise
-    print(simulation.settle())  # noqa: T201
+    records = simulation.settle()
+    print(records.num_visible, records.head.manifest.revision)  # noqa: T201
 
 
 if __name__ == "__main__":

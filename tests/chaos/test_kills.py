@@ -1,8 +1,9 @@
 """Kill training volunteers up to 200 times, while their disks fill up or turn read-only and their clocks jump.
 
-A kill happens at a random disk call, in the middle of a write, or shortly after a call. At the end, all volunteers
-restart without faults. They must converge with no acknowledged contribution lost or applied twice. `SEED` determines
-every kill and fault.
+A kill happens at a random disk call, in the middle of a write, or shortly after a call. The admin's node seals every
+few updates, so kills also interrupt the signing and the adoption of manifests. At the end, all volunteers restart
+without faults. They must converge with no acknowledged contribution lost or applied twice. `SEED` determines every kill
+and fault.
 """
 
 from __future__ import annotations
@@ -197,16 +198,19 @@ def test_repeated_kills_lose_and_duplicate_nothing(
     swarm.kill_repeatedly(swarm.members, num_kills)
     took_s = restart_and_converge(swarm)
     replica = audit(swarm.members)
-    assert not replica.records.equivocations
+    num_manifests = replica.records.head.manifest.revision
     with capsys.disabled():
         print(  # noqa: T201
             f"\n{swarm.num_started} starts of {NUM_VOLUNTEERS} volunteers: {dict(swarm.ends)}; "
             f"{sum(len(m.acknowledged()) for m in swarm.members)} acknowledged, {len(replica.records.visible)} held, "
-            f"equal {took_s:.1f} s after the last start; {time.monotonic() - start_s:.0f} s in all"
+            f"{num_manifests} manifests, equal {took_s:.1f} s after the last start; "
+            f"{time.monotonic() - start_s:.0f} s in all"
         )
     assert swarm.ends["killed at a call"] > num_kills / 4 < swarm.ends["killed at a moment"]
     assert swarm.ends["disk full"] and swarm.ends["disk read-only"]
     assert len(replica.records.visible) > num_kills
+    assert num_manifests > num_kills / 10
+    assert not [*tmp_path.glob("*/identity-*.key")], "a node falsely detected a duplicate key"
 
 
 def restart_and_converge(swarm: Swarm) -> float:

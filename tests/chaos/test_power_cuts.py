@@ -1,4 +1,4 @@
-"""Repeated power failures lose no record and reuse no sequence number. `power.py` runs the simulation."""
+"""Repeated power failures lose no record or manifest, and reuse no sequence number. See `power.py`."""
 
 from __future__ import annotations
 
@@ -34,4 +34,5 @@ def test_power_cuts_lose_no_record_and_reuse_no_sequence_number(
         timeout=HANG_S,
     )
     assert done.returncode == 0, done.stderr
-    assert int(done.stdout) > num_cuts
+    num_updates, num_manifests = map(int, done.stdout.split())
+    assert num_updates > num_cuts and num_manifests > num_cuts / 2

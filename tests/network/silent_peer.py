@@ -26,8 +26,8 @@ async def main(bind: str, run_id: bytes, ticket: str | None) -> None:
     own = transport.address
     if ticket is not None:
         hello = Hello(run_id=run_id, address=PeerInfo(id=own.id, addresses=own.addresses, relay_url=None))
-        await call_peer(transport, to_peer_address(decode_ticket(ticket)[1]), hello, Welcome)
-    print(encode_ticket(run_id, own), flush=True)  # noqa: T201
+        await call_peer(transport, to_peer_address(decode_ticket(ticket).peers[0]), hello, Welcome)
+    print(encode_ticket(run_id, [own]), flush=True)  # noqa: T201
     await asyncio.Event().wait()
 
 

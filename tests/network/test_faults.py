@@ -120,7 +120,7 @@ def mute_socket_ticket(stack: ExitStack, run: RunFolder) -> str:
     port = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
     port.bind(("127.0.0.1", 0))
     peer = PeerAddress(id=Identity(b"mute".ljust(32, b".")).id, addresses=(f"127.0.0.1:{port.getsockname()[1]}",))
-    return encode_ticket(run.read_run_id(), peer)
+    return encode_ticket(run.read_run_id(), [peer])
 
 
 def silent_node_ticket(stack: ExitStack, run: RunFolder) -> str:
@@ -130,7 +130,7 @@ def silent_node_ticket(stack: ExitStack, run: RunFolder) -> str:
 
 def closed_port_ticket(stack: ExitStack, run: RunFolder) -> str:
     peer = PeerAddress(id=Identity(b"gone".ljust(32, b".")).id, addresses=("127.0.0.1:9",))
-    return encode_ticket(run.read_run_id(), peer)
+    return encode_ticket(run.read_run_id(), [peer])
 
 
 CONTACTS = [mute_socket_ticket, silent_node_ticket, closed_port_ticket]
@@ -156,7 +156,7 @@ def test_node_with_unresponsive_peers_trains_alone(stack: ExitStack, tmp_path: P
     volunteers = []
     for number, contact in enumerate(CONTACTS, 1):
         run = create_fake_run(tmp_path / contact.__name__)
-        run.write_peers((to_peer_address(decode_ticket(contact(stack, run))[1]),))
+        run.write_peers((to_peer_address(decode_ticket(contact(stack, run)).peers[0]),))
         volunteers.append(ControlledVolunteer(run.path, ["--seed", str(number), "--bind", "127.0.0.1:0"]))
     late = ControlledVolunteer(tmp_path / "late", ["--seed", "9", "--bind", "127.0.0.1:0"])
     with LocalSwarm([*volunteers, late]):

@@ -57,7 +57,7 @@ def crew(lab: Lab, relay: RelayProcess, tmp_path: Path) -> Iterator[list[Control
 
 def test_relay_is_passed_on_by_ticket(relay: RelayProcess, crew: list[ControlledVolunteer]) -> None:
     ticket = start_and_connect(crew)
-    assert decode_ticket(ticket)[1].relay_url == relay.url
+    assert decode_ticket(ticket).peers[0].relay_url == relay.url
     wait_converged(crew)
     crew[1].kill()
     train_more_rounds(crew[:1])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 
 import numpy as np
@@ -10,23 +9,32 @@ from blake3 import blake3
 
 from spikemesh.codec import compute_run_id, decode_delta
 from spikemesh.crdt import Accumulator, Contribution, Delta, Replica
-from spikemesh.node import Ledger
+from spikemesh.node import Identity, Ledger
+from spikemesh.run.folder import RunFolder
 from spikemesh.store import Store
 from tests.volunteers.processes import ControlledVolunteer
 
 
+def read_replica(folder: RunFolder) -> Replica:
+    """Load the replica of a stopped node as a restart does, and check that no record had to be dropped."""
+    genesis = folder.read_genesis()
+    theta0 = np.zeros(genesis.num_coordinates, np.float32)  # The accumulator does not depend on these.
+    with Store.open(folder.path, create=False) as store:
+        ledger = Ledger(store, genesis, compute_run_id(genesis), theta0)
+    assert not ledger.load_errors
+    return ledger.replica
+
+
 def audit(members: Sequence[ControlledVolunteer]) -> Replica:
     """Check that all folders agree, lost nothing, and hold the exact sum of the deltas. Return the replica."""
-    replicas, blobs = [], {}
+    replicas, blobs = [read_replica(member.folder) for member in members], {}
     for member in members:
-        genesis = member.folder.read_genesis()
-        theta0 = np.zeros(genesis.num_coordinates, np.float32)  # The accumulator does not depend on these.
         with Store.open(member.folder.path, create=False) as store:
-            replicas.append(Ledger(store, genesis, compute_run_id(genesis), theta0).replica)
             blobs.update({digest: store.blobs.get(digest) for digest in store.blobs.hashes()})
     first = replicas[0]
     counts = [{author.hex()[:8]: count for author, count in r.records.counts.items()} for r in replicas]
-    assert len({(r.records.digest, r.accumulator.digest) for r in replicas}) == 1, (
+    # The heads may differ, because the admin's node may have sealed the tail just before it stopped.
+    assert len({(frozenset(r.records.visible), r.accumulator.digest) for r in replicas}) == 1, (
         f"the replicas differ; contributions per author: {counts}"
     )
     for member in members:
@@ -40,6 +48,7 @@ def audit(members: Sequence[ControlledVolunteer]) -> Replica:
 
     terms = ((load_delta(body), body.weight) for body in first.records.visible.values())
     assert Accumulator.zero(first.accumulator.num_coordinates).accumulate(terms).digest == first.accumulator.digest
-    seq_counts = Counter((c.author, c.seq) for c in first.records.visible.values())
-    assert set(seq_counts.values()) == {1}
+    keys = {Identity.load_or_create(member.folder.path).id for member in members}
+    numbers = [(body.author, body.seq) for body in first.records.visible.values() if body.author in keys]
+    assert len(set(numbers)) == len(numbers), "a sequence number was reused"
     return first

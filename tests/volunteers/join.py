@@ -26,7 +26,7 @@ from spikemesh.cli import main
 from spikemesh.codec import write_tensors
 from spikemesh.coordinates import TensorSpec
 from spikemesh.crdt import DEFAULT_INVITE, Genesis, Record
-from spikemesh.node import Identity, SystemClock, TrainingPlan, Volunteer
+from spikemesh.node import Identity, SystemClock, TrainingPlan, Volunteer, admin
 from spikemesh.run import volunteer as training_side
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import save_admin_key
@@ -149,6 +149,11 @@ def _count_periods(session: NodeSession) -> None:
         return choose()
 
     gossip._choose_partners = choose_and_count  # type: ignore[method-assign]
+
+
+def seal_often() -> None:
+    """Make the admin's node in this process sign a manifest after every few updates."""
+    admin.SEAL_RECORDS, admin.POLL_S, admin.MIN_INTERVAL_S = 3, 0.01, 0.1
 
 
 def instrument(*, cheap: bool) -> None:
