@@ -5,7 +5,9 @@ from __future__ import annotations
 import ast
 import difflib
 import importlib
+import os
 import sys
+import tempfile
 from pathlib import Path
 
 PACKAGE = Path(__file__).parent
@@ -48,7 +50,10 @@ def main() -> int:
         hint = "".join(f" Did you mean {match}?" for match in difflib.get_close_matches(name, benchmarks, n=1))
         print(f"Unknown benchmark {name!r}.{hint} Run `python -m benchmarks` to list them.", file=sys.stderr)
         return 2
-    exit_code: int = importlib.import_module(f"benchmarks.{benchmarks[name].parent.name}.{name}").main()
+    # Every run that a benchmark creates has an admin key, which must not end up in the developer's home folder.
+    with tempfile.TemporaryDirectory(prefix="spikemesh-admin-keys-") as keys:
+        os.environ["SPIKEMESH_ADMIN_KEYS"] = keys
+        exit_code: int = importlib.import_module(f"benchmarks.{benchmarks[name].parent.name}.{name}").main()
     return exit_code
 
 

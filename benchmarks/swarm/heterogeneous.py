@@ -26,7 +26,7 @@ import torch
 from benchmarks.common.report import Report
 from benchmarks.swarm.swarm_emulation import Weights, apply_update
 from spikemesh.models import ClassicConfig, SpikingLM, initialize, to_flat_tensors
-from spikemesh.node.rounds import estimate_participation
+from spikemesh.node.participation import estimate_participation
 from spikemesh.outer import Layout, OuterConfig, Update
 from spikemesh.run.config.presets import load_preset
 from spikemesh.snn import prefers_sparse

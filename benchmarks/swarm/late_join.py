@@ -24,6 +24,7 @@ from pathlib import Path
 from blake3 import blake3
 
 from benchmarks.common.report import Report
+from benchmarks.swarm.support.history import seal_tail
 from benchmarks.swarm.support.peer_process import SPIKEMESH_PEER, Peer, create_vector_run
 from benchmarks.swarm.support.spikemesh_peer import WEIGHT, sample_delta
 from spikemesh.codec import compute_run_id, read_tensors, sign_record
@@ -31,6 +32,7 @@ from spikemesh.coordinates import get_initial_shapes
 from spikemesh.crdt import Contribution
 from spikemesh.node import Identity, Ledger
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.keys import require_admin_key
 from spikemesh.store import Store
 
 TOPK_FRACTION = 0.25
@@ -42,12 +44,12 @@ POLL_S = 0.05
 
 
 def write_history(folder: Path, num_contributions: int) -> int:
-    """Add contributions to the founder's ledger. Return the size of their deltas, which a replay would download."""
+    """Add sealed contributions to the founder's ledger. Return the size of the deltas that a replay would download."""
     genesis = RunFolder(folder).read_genesis()
     identity = Identity.load_or_create(folder)
     with Store.open(folder) as store:
         initial_tensors = read_tensors(store.blobs.get(genesis.init_hash), expected=get_initial_shapes(genesis.tensors))
-        ledger = Ledger.open(store, genesis, compute_run_id(genesis), initial_tensors["theta0"])
+        ledger = Ledger(store, genesis, compute_run_id(genesis), initial_tensors["theta0"])
         deltas = [
             sample_delta(ledger.num_coordinates, genesis.fixed_point_exponent, 0, index, TOPK_FRACTION)
             for index in range(NUM_DELTAS)
@@ -60,7 +62,6 @@ def write_history(folder: Path, num_contributions: int) -> int:
                 run_id=ledger.run_id,
                 author=identity.id,
                 seq=seq,
-                past=(),
                 round=seq,
                 weight=WEIGHT,
                 delta_hash=blake3(delta).digest(),
@@ -69,7 +70,7 @@ def write_history(folder: Path, num_contributions: int) -> int:
             )
             records.append(sign_record(body, identity.private_key))
         ledger.insert(records, blobs)
-        ledger.save()
+        seal_tail(ledger, require_admin_key(genesis))
     return sum(record.body.delta_bytes for record in records)
 
 

@@ -1,12 +1,12 @@
 """Measure gossip latency and traffic in simulated swarms of 10 to 10,000 nodes.
 
 The real node code runs in the simulator, on a lossless network with 10 to 200 ms of delay. All nodes start from the
-same history, in which each has one contribution, and each knows a few random peers. The swarm first idles for a few
-gossip periods. Then eight nodes publish, each at a random time within one period.
+same sealed history, in which each has one contribution, and each knows a few random peers. The swarm first idles for a
+few gossip periods. Then eight nodes publish, each at a random time within one period.
 
-Payload is signed records and deltas. Control traffic is all other bytes of requests and replies. Nodes with equal
-record sets share one copy in memory, but each verifies, accumulates and stores on its own. The benchmark takes about
-ten minutes on one core.
+Payload is signed records and deltas. Control traffic is all other bytes of requests and replies. Nodes share one
+copy of the history in memory, but each verifies, accumulates and stores new records on its own. The benchmark takes
+about ten minutes on one core.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import asyncio
 import math
 import random
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
@@ -24,10 +24,12 @@ from types import MappingProxyType
 from blake3 import blake3
 
 from benchmarks.common.report import RESULTS, Report
-from spikemesh.node import RETENTION_BYTES, Ledger, Node
+from benchmarks.swarm.support.history import seal_tail
+from spikemesh.crdt import Replica
+from spikemesh.node import Ledger, Node
 from spikemesh.sim import Swarm, run_in_virtual_time
 from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution, make_delta, peer_id
+from spikemesh.sim.fixtures import ADMIN_KEY, GENESIS, RUN_ID, THETA0, make_contribution, make_delta, peer_id
 from spikemesh.sim.swarm import Member
 from spikemesh.transport import PeerAddress
 
@@ -91,18 +93,31 @@ async def populate_swarm(
     `patches` maps a node's index to a function that modifies the node before it starts, for example to make it
     malicious.
     """
-    delta = make_delta(0)
-    records = [make_contribution(index, 1, delta=delta)[0] for index in range(num_nodes)]
-    first = Ledger.open(MemoryStore(), GENESIS, RUN_ID, THETA0)
-    first.insert(records, {blake3(delta).digest(): delta})
-    for record in records:
-        swarm.history.acknowledge(record, delta)
+    history = make_history(swarm, range(num_nodes))
     for index in range(num_nodes):
-        member = swarm.members[index] = Member(index)
-        ledger = Ledger(member.store, GENESIS, RUN_ID, THETA0, first.replica, RETENTION_BYTES)
-        node = await swarm.open(member, ledger, patches.get(index, lambda _: None))
+        node = await start_from_history(swarm, index, history, patches.get(index, lambda _: None))
         for peer_index in swarm.rng.sample(range(num_nodes), min(KNOWN_PEERS, num_nodes)):
             node.peers.add(PeerAddress(id=peer_id(peer_index)))
+
+
+def make_history(swarm: Swarm, authors: Iterable[int]) -> Replica:
+    """Return a replica with one sealed contribution from each of `authors`."""
+    delta, ledger = make_delta(0), Ledger(MemoryStore(), GENESIS, RUN_ID, THETA0)
+    records = [make_contribution(index, 1, delta=delta)[0] for index in authors]
+    for record in ledger.insert(records, {blake3(delta).digest(): delta}):
+        swarm.history.acknowledge(record, delta)
+    seal_tail(ledger, ADMIN_KEY)
+    return ledger.replica
+
+
+async def start_from_history(swarm: Swarm, index: int, history: Replica, patch: Callable[[Node], None]) -> Node:
+    """Start a node that shares `history` in memory, because loading a copy for each node would take quadratic time."""
+    member = swarm.members[index] = Member(index, last_seq=1)
+    ledger = Ledger(member.store, GENESIS, RUN_ID, THETA0)
+    ledger.store_chunks(history.records.head, history.accumulator)
+    ledger.replica = history
+    ledger.recompute()  # The ledger then also knows the digest to compare with those of peers.
+    return await swarm.open(member, ledger, patch)
 
 
 async def time_spread(swarm: Swarm, author: int, receivers: Collection[int]) -> float:
@@ -110,7 +125,7 @@ async def time_spread(swarm: Swarm, author: int, receivers: Collection[int]) -> 
     period_s, required = swarm.gossip.period_s, math.ceil(REACH_FRACTION * len(receivers))
     await swarm.clock.sleep(random.Random(author).uniform(0.0, period_s))
     record_id, start_s = await swarm.publish(author), swarm.clock.monotonic_s()
-    while swarm.count_holders(record_id, author, receivers) < required:
+    while swarm.count_holders(record_id, receivers) < required:
         await swarm.clock.sleep(POLL_S)
         if swarm.clock.monotonic_s() - start_s > MAX_PERIODS * period_s:
             return math.inf

@@ -1,8 +1,7 @@
 """Measure the size and quantization error of a compressed update.
 
-The size is that of a delta over 2^20 parameters plus its signed record, in bytes per parameter. The record has a causal
-context of four volunteers, as in the demo. Values are Laplace-distributed, so the selected positions are uniformly
-random, which is the worst case for gap coding.
+The size is that of a delta over 2^20 parameters plus its signed record, in bytes per parameter. Values are
+Laplace-distributed, so the selected positions are uniformly random, which is the worst case for gap coding.
 
 The error of the 4-bit values is |values - decoded| / |values|. Codec times are reported briefly here, and in detail by
 the `accumulate` benchmark.
@@ -16,8 +15,6 @@ from collections.abc import Callable
 
 import numpy as np
 import numpy.typing as npt
-from blake3 import blake3
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from benchmarks.common.report import Report
 from spikemesh.codec import (
@@ -26,14 +23,11 @@ from spikemesh.codec import (
     Codebook,
     QuantizedDelta,
     decode_delta,
-    decode_record,
     encode_delta,
     quantize,
     select_top_k,
-    sign_record,
-    truncate_context,
 )
-from spikemesh.crdt import CausalContext, ContextEntry, Contribution
+from spikemesh.sim.fixtures import make_contribution
 
 NUM_COORDINATES = 1 << 20
 FIXED_POINT_EXPONENT = -26
@@ -50,27 +44,10 @@ def compress(values: Floats, density: float, codebook: Codebook) -> QuantizedDel
     return QuantizedDelta.from_values(values[indices], indices, len(values), codebook, FIXED_POINT_EXPONENT)
 
 
-def compute_record_bytes(delta: bytes, num_authors: int) -> int:
-    """Return the size of the signed record for `delta`, after 100 rounds of `num_authors` volunteers."""
-    key = Ed25519PrivateKey.from_private_bytes(bytes(32))
-    author = key.public_key().public_bytes_raw()
-    others = [ContextEntry(blake3(bytes([n])).digest(), 100) for n in range(num_authors - 1)]
-    record = sign_record(
-        Contribution(
-            run_id=blake3(b"run").digest(),
-            author=author,
-            seq=101,
-            past=truncate_context(CausalContext.from_entries([*others, ContextEntry(author, 100)]), author),
-            round=101,
-            weight=1024,
-            delta_hash=blake3(delta).digest(),
-            delta_bytes=len(delta),
-            num_tokens=40_960,
-        ),
-        key,
-    )
-    assert decode_record(record.wire, run_id=blake3(b"run").digest()) == record
-    return len(record.wire)
+def compute_record_bytes(delta: bytes) -> int:
+    """Return the size of a member's signed record for `delta`, after 100 rounds of four volunteers."""
+    details = {"clock": 401, "num_tokens": 40_960, "time_s": 1 << 31, "name": "alices-laptop", "loss_change": -0.01}
+    return len(make_contribution(1, 101, delta=delta, **details)[0].wire)
 
 
 def compute_relative_error(values: Floats, density: float, codebook: Codebook) -> float:
@@ -95,14 +72,8 @@ def measure(report: Report) -> None:
     gaussian = (rng.standard_normal(NUM_COORDINATES) * 1e-3).astype(np.float32)
     for name, density, target in (("top25", 0.25, 0.24), ("top1_64", 1 / 64, 0.024)):
         delta = encode_delta(compress(laplace, density, TOP_K))
-        size, size_64_authors = ((len(delta) + compute_record_bytes(delta, n)) / NUM_COORDINATES for n in (4, 64))
+        size = (len(delta) + compute_record_bytes(delta)) / NUM_COORDINATES
         report.at_most(f"wire.{name}", size, "bytes per parameter", target=target, note="fp32: 4")
-        report.record(
-            f"wire.{name}_64_authors",
-            size_64_authors,
-            "bytes per parameter",
-            note="with a causal context of 64 authors instead of 4",
-        )
         report.record(f"wire.{name}_times_smaller", 4 / size, "ratio", note="fp32: 1")
     _measure_errors(report, {"gaussian": gaussian, "laplace": laplace})
     _measure_time(report, laplace)

@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
 import numpy as np
 
 from spikemesh.codec import GetBlob, Hello, Message, decode_message, encode_message, sign_record
-from spikemesh.crdt import Accumulator, Record, Replica, SyncMessage
-from spikemesh.crdt.records import ContextEntry
-from spikemesh.crdt.sync import LogSummary
+from spikemesh.crdt import Accumulator, Record, Replica, SyncMessage, make_push
 from spikemesh.errors import InvalidData, PeerUnreachable
 from spikemesh.node import Node, call_peer
 from spikemesh.sim.fixtures import make_contribution
@@ -25,7 +24,7 @@ Attack = Callable[[Node], None]
 """A function that makes a node malicious. It must be called before the node starts."""
 
 NUM_FAKES = 8
-"""The number of fake log summaries or records in one message."""
+"""The number of fake ids or records in one message."""
 FANOUT = 3
 PERIOD_S = 2.0
 
@@ -48,22 +47,16 @@ def withhold_deltas(node: Node) -> None:
     _intercept_requests(node, answer)
 
 
-def invent_authors(node: Node) -> None:
-    """Make the node advertise records of new fake authors in every reply, and never send them."""
-    num_invented = 0
+def invent_records(node: Node) -> None:
+    """Make the node list the ids of new fake records in every reply, and never send them."""
+    numbers = itertools.count()
 
     async def answer(_request: Message, reply: Callable[[], Awaitable[bytes]]) -> bytes:
-        nonlocal num_invented
         message = decode_message(data := await reply())
         if not isinstance(message, SyncMessage):
             return data
-        fake_ids = range(num_invented, num_invented + NUM_FAKES)
-        num_invented += NUM_FAKES
-        summaries = (LogSummary(ContextEntry(node.id[:24] + n.to_bytes(8, "big"), 1), bytes(32)) for n in fake_ids)
-        table = {summary.coverage.author: summary for summary in (*message.summaries, *summaries)}
-        return encode_message(
-            msgspec.structs.replace(message, summaries=tuple(table[author] for author in sorted(table)))
-        )
+        fake_ids = tuple(node.id[:24] + next(numbers).to_bytes(8, "big") for _ in range(NUM_FAKES))
+        return encode_message(msgspec.structs.replace(message, set_digest=bytes(32), id_lists={"": fake_ids}))
 
     _intercept_requests(node, answer)
 
@@ -85,7 +78,7 @@ def flood_records(node: Node) -> None:
         has_pending.set()
 
     async def flood() -> None:
-        seq = node.ledger.next_seq(node.id)
+        seq = 2
         async with asyncio.TaskGroup() as tasks:
             while True:
                 with contextlib.suppress(TimeoutError):
@@ -106,7 +99,7 @@ def flood_records(node: Node) -> None:
     node.gossip.announce, node.run = announce, run_and_flood  # type: ignore[method-assign]
 
 
-ATTACKS: tuple[Attack, ...] = (ignore_requests, withhold_deltas, invent_authors, corrupt_accumulator, flood_records)
+ATTACKS: tuple[Attack, ...] = (ignore_requests, withhold_deltas, invent_records, corrupt_accumulator, flood_records)
 
 
 def forge_contributions(node: Node, first_seq: int, count: int) -> list[Record]:
@@ -115,13 +108,14 @@ def forge_contributions(node: Node, first_seq: int, count: int) -> list[Record]:
     records = []
     for seq in range(first_seq, first_seq + count):
         honest, _ = make_contribution(0, seq, delta=b"never sent %d" % seq + identity.id)
-        records.append(sign_record(msgspec.structs.replace(honest.body, author=identity.id), identity.private_key))
+        body = msgspec.structs.replace(honest.body, author=identity.id, proof=node.context.proof)
+        records.append(sign_record(body, identity.private_key))
     return records
 
 
 async def push_records(node: Node, peer_id: bytes, *records: Record) -> None:
     """Push records to a peer without being asked, as gossip does."""
-    message = SyncMessage(set_digest=bytes(32), records=tuple(record.wire for record in records))
+    message = make_push(node.ledger.replica, records)
     peer = node.peers.get(peer_id)
     with contextlib.suppress(PeerUnreachable, InvalidData):
         if peer is not None and (peer.is_reachable or await node.gossip.greet(peer.address)):

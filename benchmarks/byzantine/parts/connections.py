@@ -1,6 +1,6 @@
 """Measure how much honest updates are delayed while strangers hold connections open, over real QUIC.
 
-A stranger is a key that has never contributed, which anyone can create for free. Each one announces large requests that
+A stranger is a key without an invite, which anyone can create for free. Each one announces large requests that
 it never completes. This part uses wall time, because the simulator cannot show the cost of a connection.
 """
 
@@ -13,7 +13,6 @@ import time
 from collections.abc import AsyncIterator
 from typing import Any
 
-from blake3 import blake3
 from iroh.iroh_ffi import EndpointAddr, EndpointBuilder, EndpointId, RelayMode
 
 from benchmarks.common.report import Report, Spread
@@ -39,7 +38,7 @@ POLL_S = 0.001
 async def run_honest_node(index: int) -> AsyncIterator[Node]:
     """Run a node on loopback that has published one contribution."""
     ledger, identity, handler = (
-        Ledger.open(MemoryStore(), GENESIS, RUN_ID, THETA0),
+        Ledger(MemoryStore(), GENESIS, RUN_ID, THETA0),
         make_identity(index),
         DeferredHandler(),
     )
@@ -59,8 +58,7 @@ async def run_honest_node(index: int) -> AsyncIterator[Node]:
 
 
 async def publish(node: Node, index: int) -> None:
-    record, delta = make_contribution(index, node.ledger.next_seq(node.id))
-    await node.publish(record, {blake3(delta).digest(): delta})
+    await node.publish(*make_contribution(index, 1 + node.ledger.records.counts.get(node.id, 0)))
 
 
 async def time_delivery(nodes: dict[int, Node]) -> Spread:

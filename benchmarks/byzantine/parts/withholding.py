@@ -1,6 +1,7 @@
 """Measure how much honest updates are delayed while attackers announce deltas that they never send.
 
-The attackers are either strangers, who have never contributed, or members with one accepted contribution each.
+The attackers hold an invite, because nodes do not request an outsider's deltas. They are either strangers, who have
+never contributed, or members with one accepted contribution each.
 """
 
 from __future__ import annotations
@@ -8,21 +9,16 @@ from __future__ import annotations
 import asyncio
 from itertools import count
 
-from blake3 import blake3
-
 from benchmarks.byzantine.parts.attacks import forge_contributions, push_records, withhold_deltas
 from benchmarks.common.report import Report
-from spikemesh.node import RETENTION_BYTES, Ledger, Node
+from benchmarks.swarm.swarm_scale import make_history, start_from_history
+from spikemesh.node import Node
 from spikemesh.sim import Swarm, run_in_virtual_time
-from spikemesh.sim.disk import MemoryStore
-from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution, make_delta, peer_id
-from spikemesh.sim.swarm import Member
+from spikemesh.sim.fixtures import peer_id
 from spikemesh.transport import PeerAddress
 
 HONEST = range(2)
 OTHERS = range(2, 42)
-OFFLINE_AUTHOR = 100
-"""An offline author of most of the history. Without its attestation, no node accepts a snapshot."""
 NUM_CONTRIBUTIONS = 20
 PAUSE_S = 1.0
 POLL_S = 0.01
@@ -40,7 +36,7 @@ async def time_delivery(*, are_malicious: bool, are_members: bool) -> float:
         for number in range(NUM_CONTRIBUTIONS):
             author, other = HONEST[number % 2], HONEST[(number + 1) % 2]
             start_s, record = swarm.clock.monotonic_s(), await swarm.publish(author)
-            while not swarm.count_holders(record, author, [other]):
+            while not swarm.count_holders(record, [other]):
                 await swarm.clock.sleep(POLL_S)
             total_s += swarm.clock.monotonic_s() - start_s
             await swarm.clock.sleep(PAUSE_S)
@@ -51,16 +47,10 @@ async def time_delivery(*, are_malicious: bool, are_members: bool) -> float:
 
 async def _start_nodes(swarm: Swarm, authors: range, *, are_malicious: bool) -> dict[int, Node]:
     """Start two honest nodes and forty others. All share one history and know the two honest nodes."""
-    delta = make_delta(0)
-    entries = [(number, 1) for number in (*HONEST, *authors)] + [(OFFLINE_AUTHOR, seq) for seq in range(1, 100)]
-    history = Ledger.open(MemoryStore(), GENESIS, RUN_ID, THETA0)
-    history.insert([make_contribution(*entry, delta=delta)[0] for entry in entries], {blake3(delta).digest(): delta})
-    nodes = dict[int, Node]()
+    history, nodes = make_history(swarm, (*HONEST, *authors)), dict[int, Node]()
     for number in (*HONEST, *OTHERS):
-        member = swarm.members[number] = Member(number)
-        ledger = Ledger(member.store, GENESIS, RUN_ID, THETA0, history.replica, RETENTION_BYTES)
         patch = withhold_deltas if are_malicious and number in OTHERS else lambda _: None
-        nodes[number] = await swarm.open(member, ledger, patch)
+        nodes[number] = await start_from_history(swarm, number, history, patch)
         for honest in HONEST:
             nodes[number].peers.add(PeerAddress(id=peer_id(honest)))
     return nodes

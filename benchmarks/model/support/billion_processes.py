@@ -16,6 +16,7 @@ import numpy as np
 import spikemesh
 from benchmarks.common.report import Report, Spread
 from benchmarks.model.support.training import DATASETS
+from spikemesh.coordinates import compute_chunk_sizes
 from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converged
 from spikemesh.run.config.presets import load_preset
 from spikemesh.run.folder import RunFolder
@@ -82,10 +83,13 @@ class Monitor:
 
 
 def count_bytes_without_deltas(folder: RunFolder) -> int:
-    total = folder.read_genesis().init_bytes  # The other blobs are deltas.
+    """Return the size of the folder. Of its blobs, only the initial weights and the sealed accumulator count."""
+    genesis, total = folder.read_genesis(), 0
+    sizes = {genesis.init_bytes, *(np.dtype(np.int64).itemsize * compute_chunk_sizes(genesis.num_coordinates)).tolist()}
     for path in folder.path.rglob("*"):
         with contextlib.suppress(FileNotFoundError):
-            total += path.stat().st_size if path.is_file() and "blobs" not in path.relative_to(folder.path).parts else 0
+            size = path.stat().st_size if path.is_file() else 0
+            total += size if size in sizes or "blobs" not in path.relative_to(folder.path).parts else 0
     return total
 
 
@@ -103,7 +107,7 @@ def report_measured(
 
 
 def measure_volunteer(report: Report, root: Path, preset: str) -> None:
-    """Train four short rounds at micro-batch 1 x 256 with a restart in the middle, and then use the model."""
+    """Train four short rounds at micro-batch 1 x 256, with a manifest and a restart halfway. Then use the model."""
     folder, overrides = root / "volunteer", {"train.batch_size": 2, "train.inner_steps": 2, "train.num_rounds": 4}
     size = estimate_size(*load_preset(preset))
     report.record("weights", size.num_weights, "weights", note="dense count, tables included")
@@ -115,6 +119,7 @@ def measure_volunteer(report: Report, root: Path, preset: str) -> None:
         volunteer.start(str(folder))
         monitor.wait_until(lambda: count_rounds(volunteer) >= 2)
         volunteer.kill()
+        run_command("sync", folder)  # Four rounds are too few for the node to seal them by itself.
         volunteer.start(str(folder))
         monitor.wait_until(lambda: have_converged([volunteer.statistics()]))
     note = "micro-batch 1 x 256, including a restart"

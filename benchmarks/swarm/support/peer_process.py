@@ -16,9 +16,10 @@ from blake3 import blake3
 
 from spikemesh.codec import write_tensors
 from spikemesh.coordinates import TensorSpec
-from spikemesh.crdt import Genesis
+from spikemesh.crdt import DEFAULT_INVITE, Genesis
 from spikemesh.node import Identity
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.keys import save_admin_key
 from spikemesh.store import Store
 
 SPIKEMESH_PEER = Path(__file__).parent / "spikemesh_peer.py"
@@ -75,10 +76,14 @@ def create_vector_run(folder: Path, num_values: int) -> None:
     with Store.open(folder) as store:
         store.blobs.put(initial_weights)
         identity = Identity.load_or_create(folder)
+    save_admin_key(admin := Identity.generate())
+    (invite := admin.derive_invite(DEFAULT_INVITE)).save(RunFolder(folder).invite_path)
     RunFolder(folder).write_genesis(
         Genesis(
             name="one vector",
+            admin=admin.id,
             founder=identity.id,
+            default_invite=invite.id,
             family="none",
             model={},
             train={},

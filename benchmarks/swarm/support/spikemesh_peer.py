@@ -18,7 +18,7 @@ from blake3 import blake3
 
 from spikemesh.codec import TOP_K, QuantizedDelta, decode_ticket, encode_delta, select_top_k, sign_record
 from spikemesh.crdt import Contribution
-from spikemesh.node.peers import to_peer_address
+from spikemesh.node import Identity, to_peer_address
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
@@ -47,8 +47,9 @@ async def publish(session: NodeSession, seed: int, round_index: int) -> None:
     contribution = Contribution(
         run_id=ledger.run_id,
         author=session.node.id,
-        seq=ledger.next_seq(session.node.id),
-        past=(),
+        proof=session.node.context.proof,
+        seq=1 + ledger.records.counts.get(session.node.id, 0),
+        clock=ledger.records.next_clock,
         round=1 + round_index,
         weight=WEIGHT,
         delta_hash=blake3(delta).digest(),
@@ -56,12 +57,11 @@ async def publish(session: NodeSession, seed: int, round_index: int) -> None:
         num_tokens=1,
     )
     record = sign_record(contribution, session.node.context.identity.private_key)
-    await session.node.publish(record, {contribution.delta_hash: delta})
+    await session.node.publish(record, delta)
 
 
 def read_status(session: NodeSession) -> dict[str, object]:
     replica = session.node.ledger.replica
-    context = replica.records.context
     statistics = session.statistics()
     return {
         "received_bytes": statistics.received_bytes,
@@ -69,7 +69,7 @@ def read_status(session: NodeSession) -> dict[str, object]:
         "from_snapshot": statistics.started_from_snapshot,
         "deltas_fetched": statistics.num_deltas_fetched,
         "digest": replica.accumulator.digest.hex(),
-        "rounds": {author.hex(): context.last_seq(author) for author in context.authors()},
+        "rounds": {author.hex(): count for author, count in replica.records.counts.items()},
     }
 
 
@@ -77,14 +77,15 @@ async def serve(folder: Path, seed: int, ticket: str | None) -> None:
     contact = None
     if ticket is not None:
         decoded = decode_ticket(ticket)
-        contact = Contact(decoded.run_id, to_peer_address(decoded.peer))
+        assert decoded.invite is not None
+        contact = Contact(decoded.run_id, tuple(map(to_peer_address, decoded.peers)), Identity(decoded.invite))
     async with (
         open_node(RunFolder(folder), NodeConfig(bind="127.0.0.1:0"), contact=contact) as session,
         asyncio.TaskGroup() as group,
     ):
         running = group.create_task(session.node.run())
         await connect_to_run(session, contact)
-        reply({"id": session.node.id.hex(), "ticket": session.ticket})
+        reply({"id": session.node.id.hex(), "ticket": session.folder.ticket_path.read_text().strip()})
         while line := await asyncio.to_thread(sys.stdin.readline):
             request = json.loads(line)
             if request["action"] == "publish":
@@ -94,7 +95,7 @@ async def serve(folder: Path, seed: int, ticket: str | None) -> None:
                 reply(read_status(session))
             elif request["action"] == "materialize":
                 ledger = session.node.ledger
-                theta = await asyncio.to_thread(ledger.materialize, ledger.replica)
+                theta = await asyncio.to_thread(ledger.materialize, ledger.replica.accumulator)
                 reply({"sample": [float(value) for value in theta[:: max(1, len(theta) // 64)]]})
         running.cancel()
 
