@@ -5,13 +5,9 @@ Every volunteer must stay alive, converge to the exact sum of the deltas, and ke
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import json
 import math
 import random
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
@@ -19,20 +15,21 @@ from pathlib import Path
 
 import pytest
 from blake3 import blake3
+from msgspec.structs import replace
 
-from spikemesh.codec import decode_ticket
-from spikemesh.crdt import Replica
-from spikemesh.crdt.records import MAX_SEQ
+from spikemesh.codec import decode_ticket, sign_manifest
+from spikemesh.crdt import Head, Replica
+from spikemesh.crdt.records import MAX_COUNTER
+from spikemesh.crdt.sync import MAX_RECORDS
 from spikemesh.demo.processes import LocalSwarm
-from spikemesh.node import to_peer_address
+from spikemesh.errors import PeerRefused
+from spikemesh.node import Identity, to_peer_address
 from spikemesh.node.events import PERIOD_S
 from spikemesh.node.transfer import fetch_blob
-from spikemesh.sim.fixtures import make_delta, make_identity
+from spikemesh.sim.fixtures import make_delta, peer_id
 from spikemesh.store import Store
 from spikemesh.transport import Limits, PeerAddress
-from tests.hang import HANG_S
-from tests.hostile.attackers import Sybil, claim_records, in_background, push_with_retry, run_attacker_node
-from tests.hostile.attacks import ATTACKER, forge_contribution, forge_replica
+from tests.hostile.process_attackers import EMPTY_MESSAGE, Attacker, in_background
 from tests.volunteers.audit import audit
 from tests.volunteers.join import create_fake_run
 from tests.volunteers.processes import ControlledVolunteer, start_all, train_more_rounds, wait_for, wait_until_equal
@@ -40,9 +37,8 @@ from tests.volunteers.processes import ControlledVolunteer, start_all, train_mor
 MAX_LINES_A_MINUTE = 50
 """Maximum log lines per minute under attack, including those for startup and shutdown."""
 
-NUM_ROUNDS = 1000
-NUM_HONEST = 3
-"""Number of valid contributions that the attacker makes before it attacks."""
+ATTACKER = 7
+"""The number of the first attacker's key."""
 
 NUM_CONNECTIONS = Limits().max_connections
 NUM_STALLING, NUM_WITHHOLDING = 5, 40
@@ -63,13 +59,16 @@ class HonestSwarm:
         return self.members[0].folder.ticket_path.read_text().strip()
 
     @property
-    def run_id(self) -> bytes:
-        return self.members[0].folder.read_run_id()
-
-    @property
     def addresses(self) -> list[PeerAddress]:
         tickets = [member.folder.ticket_path.read_text().strip() for member in self.members]
-        return [to_peer_address(decode_ticket(ticket).peer) for ticket in tickets]
+        return [to_peer_address(decode_ticket(ticket).peers[0]) for ticket in tickets]
+
+    def make_attacker(self, number: int = ATTACKER, *, is_member: bool = True) -> Attacker:
+        folder = self.members[0].folder
+        return Attacker(number, folder.read_run_id(), Identity.load(folder.invite_path) if is_member else None)
+
+    async def push_to_all(self, attacker: Attacker, wires: list[bytes]) -> None:
+        await asyncio.gather(*(attacker.push(address, wires) for address in self.addresses))
 
     async def wait_for_all(self, condition: Callable[[ControlledVolunteer], bool]) -> None:
         await asyncio.to_thread(wait_for, lambda: all(map(condition, self.members)), self.members)
@@ -96,17 +95,15 @@ class HonestSwarm:
         await asyncio.to_thread(joiner.wait_for_ticket)
 
 
-def make_volunteer(root: Path, number: int, *options: str, step_s: float | None = 0.1) -> ControlledVolunteer:
-    return ControlledVolunteer(
-        root / f"volunteer-{number}", ["--seed", str(number), "--bind", "127.0.0.1:0", *options], step_s=step_s
-    )
+def make_volunteer(root: Path, number: int) -> ControlledVolunteer:
+    options = ["--seed", str(number), "--bind", "127.0.0.1:0"]
+    return ControlledVolunteer(root / f"volunteer-{number}", options, step_s=0.1)
 
 
-def run_attack(
-    members: list[ControlledVolunteer], scenario: Callable[[HonestSwarm], Coroutine[None, None, None]]
-) -> Replica:
-    """Run `scenario` against these volunteers, stop them cleanly, and return their audited replica."""
-    root = members[0].folder.path.parent
+def attack_three_volunteers(root: Path, scenario: Callable[[HonestSwarm], Coroutine[None, None, None]]) -> Replica:
+    """Run `scenario` against three volunteers, stop them cleanly, and return their audited replica."""
+    create_fake_run(root / "volunteer-1")
+    members = [make_volunteer(root, number) for number in (1, 2, 3)]
     start_s = time.monotonic()
     with LocalSwarm(members):  # type: ignore[arg-type]
         start_all(members)
@@ -120,17 +117,6 @@ def run_attack(
     return audit(members)
 
 
-def attack_three_volunteers(root: Path, scenario: Callable[[HonestSwarm], Coroutine[None, None, None]]) -> Replica:
-    create_fake_run(root / "volunteer-1")
-    return run_attack([make_volunteer(root, number) for number in (1, 2, 3)], scenario)
-
-
-def has_rejected_snapshot(member: ControlledVolunteer) -> bool:
-    """Return whether the volunteer has logged that it rejected an untrusted snapshot."""
-    events = map(json.loads, (member.folder.path / "events.jsonl").read_text().splitlines())
-    return any(event["event"] == "important_failure" and "attest to it" in event["reason"] for event in events)
-
-
 def count_rejected(member: ControlledVolunteer) -> int:
     return 0 if (statistics := member.statistics()) is None else statistics.num_rejected
 
@@ -139,64 +125,40 @@ def count_peers(member: ControlledVolunteer) -> int:
     return 0 if (statistics := member.statistics()) is None else statistics.num_peers
 
 
-def test_forged_accumulator_is_rejected(tmp_path: Path) -> None:
-    """Two attackers attest to a forged accumulator that supposedly includes a withheld delta."""
-
-    async def scenario(swarm: HonestSwarm) -> None:
-        async with (
-            run_attacker_node(tmp_path, swarm.ticket) as attacker,
-            run_attacker_node(tmp_path, swarm.ticket, ATTACKER + 1) as ally,
-        ):
-            forged_replica = forge_replica(
-                attacker.ledger.replica, forge_contribution(b"withheld delta", 1, run_id=swarm.run_id)
-            )
-            for node in (attacker, ally):
-                await node.admission.adopt(forged_replica)
-            await swarm.wait_for_all(has_rejected_snapshot)
-            await swarm.train_and_converge()
-
-    attack_three_volunteers(tmp_path, scenario)
-
-
 def test_records_with_wrong_blobs_crash_no_volunteer(tmp_path: Path) -> None:
-    """The records claim the initial weights as a delta, or a real delta with a wrong length."""
+    """A member's records claim the initial weights as a delta, or a real delta with a wrong length."""
 
     async def scenario(swarm: HonestSwarm) -> None:
-        async with run_attacker_node(tmp_path, swarm.ticket) as attacker:
-            start = attacker.ledger.store.blobs.get(attacker.ledger.genesis.init_hash)
-            last = max(attacker.ledger.replica.records.visible.values(), key=lambda contribution: contribution.seq)
-            delta = await fetch_blob(attacker.transport, swarm.addresses, last.delta_hash, last.delta_bytes)
+        genesis, delta = swarm.members[0].folder.read_genesis(), make_delta(0)
+        async with swarm.make_attacker() as attacker:
+            await swarm.push_to_all(attacker, [attacker.sign(1, delta).wire])
+            await swarm.train_and_converge(num_others=1)
+            start = await fetch_blob(attacker.transport, swarm.addresses, genesis.init_hash, genesis.init_bytes)
             sizes = [(start, len(start)), (start, len(delta)), (delta, len(start)), (delta, len(delta) + 1)]
-            forged = [
-                forge_contribution(blob, seq, size, run_id=swarm.run_id) for seq, (blob, size) in enumerate(sizes, 1)
-            ]
-            await claim_records(attacker, *forged)
+            forged = [attacker.sign(2, blob, delta_bytes=size).wire for blob, size in sizes]
+            await swarm.push_to_all(attacker, forged)
             await swarm.wait_for_all(lambda member: count_rejected(member) >= len(forged))
             await swarm.restart_all()
+            await swarm.push_to_all(attacker, forged)
             await swarm.wait_for_all(lambda member: count_rejected(member) >= len(forged))
         await swarm.add_volunteer()
-        await swarm.train_and_converge()
+        await swarm.train_and_converge(num_others=1)
 
     attack_three_volunteers(tmp_path, scenario)
 
 
-def test_high_sequence_numbers_do_not_end_training(tmp_path: Path) -> None:
-    """The attacker claims the last round and the highest sequence number, in a run with a real model."""
-    options = ("--data", argparse.__file__)
-    command = [sys.executable, "-m", "spikemesh", "init", str(tmp_path / "volunteer-1"), "--preset", "tiny", *options]
-    subprocess.run([*command, "--rounds", str(NUM_ROUNDS)], check=True, capture_output=True, timeout=HANG_S)
+def test_high_counters_do_not_end_training(tmp_path: Path) -> None:
+    """A member claims the highest round, sequence number and clock. Volunteers continue, and a new one starts."""
 
     async def scenario(swarm: HonestSwarm) -> None:
-        async with run_attacker_node(tmp_path, swarm.ticket) as attacker:
-            last = max(attacker.ledger.replica.records.visible.values(), key=lambda contribution: contribution.seq)
-            delta = await fetch_blob(attacker.transport, swarm.addresses, last.delta_hash, last.delta_bytes)
-            for seq in (NUM_ROUNDS, MAX_SEQ):
-                await attacker.publish(forge_contribution(delta, seq, run_id=swarm.run_id), {last.delta_hash: delta})
+        async with swarm.make_attacker() as attacker:
+            records = [attacker.sign(seq, make_delta(seq), clock=seq) for seq in (MAX_COUNTER - 1, MAX_COUNTER)]
+            await swarm.push_to_all(attacker, [record.wire for record in records])
+            await swarm.train_and_converge(num_others=2)
+            await swarm.add_volunteer()
             await swarm.train_and_converge(num_others=2)
 
-    run_attack(
-        [make_volunteer(tmp_path, number, *options, "--threads", "1", step_s=None) for number in (1, 2)], scenario
-    )
+    attack_three_volunteers(tmp_path, scenario)
 
 
 def test_sybils_cannot_lock_out_or_starve_volunteers(tmp_path: Path) -> None:
@@ -208,7 +170,7 @@ def test_sybils_cannot_lock_out_or_starve_volunteers(tmp_path: Path) -> None:
     async def scenario(swarm: HonestSwarm) -> None:
         first = swarm.addresses[0]
         numbers = range(ATTACKER, ATTACKER + NUM_STALLING + NUM_CONNECTIONS + NUM_WITHHOLDING)
-        keys = [Sybil(number, swarm.run_id) for number in numbers]
+        keys = [swarm.make_attacker(number) for number in numbers]
         stalling, holding, withholding = (
             keys[:NUM_STALLING],
             keys[NUM_STALLING:-NUM_WITHHOLDING],
@@ -242,47 +204,49 @@ def test_sybils_cannot_lock_out_or_starve_volunteers(tmp_path: Path) -> None:
 
 
 def test_thousands_of_records_fill_neither_disk_nor_log(tmp_path: Path) -> None:
-    """The attacker sends 2,000 equivocations in the worst order, and 10,000 invalid records."""
+    """An outsider sends 2,048 validly signed records, and twenty others send 10,240 invalid ones.
+
+    Invalid records get their sender ignored for a minute, so each message of them comes from a new key.
+    """
+    num_senders = 20
 
     async def scenario(swarm: HonestSwarm) -> None:
-        signed = [forge_contribution(b"%d" % number, 1, run_id=swarm.run_id) for number in range(2000)]
-        proofs = [record.wire for record in sorted(signed, key=lambda record: record.id, reverse=True)]
-        junk = [random.Random(number).randbytes(100) for number in range(10_000)]
-        async with run_attacker_node(tmp_path, swarm.ticket) as attacker:
-            for address in swarm.addresses:
-                for wires in (proofs, junk[::2], junk[1::2]):
-                    await push_with_retry(attacker.transport, address, wires)
-            await swarm.wait_for_all(lambda member: count_rejected(member) >= len(junk))
-            await swarm.train_and_converge()
+        async with swarm.make_attacker(is_member=False) as outsider:
+            for first in range(1, 4 * MAX_RECORDS, MAX_RECORDS):
+                records = [outsider.sign(seq, make_delta(0)) for seq in range(first, first + MAX_RECORDS)]
+                await swarm.push_to_all(outsider, [record.wire for record in records])
+        for number in range(ATTACKER + 1, ATTACKER + 1 + num_senders):
+            rng = random.Random(number)
+            async with swarm.make_attacker(number, is_member=False) as sender:
+                await swarm.push_to_all(sender, [rng.randbytes(100) for _ in range(MAX_RECORDS)])
+        await swarm.wait_for_all(lambda member: count_rejected(member) == num_senders * MAX_RECORDS)
+        await swarm.train_and_converge()
 
-    assert len(attack_three_volunteers(tmp_path, scenario).records.equivocations) == 1
+    attack_three_volunteers(tmp_path, scenario)
     for path in tmp_path.glob("volunteer-*/"):
         with Store.open(path, create=False) as store:
-            assert sum(row.author == make_identity(ATTACKER).id for row in store.records()) == 2
+            assert not any(peer_id(ATTACKER) in wire for wire in store.records())
+            assert not store.blobs.has(blake3(make_delta(0)).digest())
 
 
-def test_attacker_keeps_only_its_valid_contributions(tmp_path: Path) -> None:
-    """After valid contributions, the attacker equivocates between peers and then forges an accumulator."""
+def test_member_causes_neither_disagreement_nor_a_forged_accumulator(tmp_path: Path) -> None:
+    """A member sends different updates with one sequence number to different peers, and then signs a manifest."""
 
     async def scenario(swarm: HonestSwarm) -> None:
-        async with run_attacker_node(tmp_path, swarm.ticket) as attacker:
-            for seq in range(1, 1 + NUM_HONEST):
-                delta = make_delta(seq)
-                await attacker.publish(
-                    forge_contribution(delta, seq, run_id=swarm.run_id), {blake3(delta).digest(): delta}
-                )
-            await swarm.train_and_converge(num_others=NUM_HONEST)
+        folder = swarm.members[0].folder
+        genesis = folder.read_genesis()
+        async with swarm.make_attacker() as attacker:
             for address, seed in zip(swarm.addresses, (11, 12, 11), strict=True):
-                delta = make_delta(seed)
-                attacker.ledger.store.blobs.put(delta)
-                await push_with_retry(
-                    attacker.transport, address, [forge_contribution(delta, NUM_HONEST + 1, run_id=swarm.run_id).wire]
-                )
-            withheld = forge_contribution(b"withheld delta", NUM_HONEST + 2, run_id=swarm.run_id)
-            await attacker.admission.adopt(forge_replica(attacker.ledger.replica, withheld))
-            await swarm.wait_for_all(has_rejected_snapshot)
-            await swarm.train_and_converge(num_others=NUM_HONEST)
+                await attacker.push(address, [attacker.sign(1, make_delta(seed)).wire])
+            await swarm.train_and_converge(num_others=2)
+            chunk = b"\1" * 8 * genesis.num_coordinates
+            attacker.blobs[digest := blake3(chunk).digest()] = chunk
+            body = replace(Head.initial(genesis, folder.read_run_id()).manifest, revision=9, chunk_hashes=(digest,))
+            forged = sign_manifest(body, replace(genesis, admin=attacker.identity.id), attacker.identity.private_key)
+            claim = replace(EMPTY_MESSAGE, rank=replace(forged.rank, num_updates=MAX_COUNTER), manifest=forged.wire)
+            for address in swarm.addresses:
+                with pytest.raises(PeerRefused, match="no valid signature"):
+                    await attacker.send(address, claim)
+            await swarm.train_and_converge(num_others=2)
 
-    records = attack_three_volunteers(tmp_path, scenario).records
-    assert records.num_visible[make_identity(ATTACKER).id] == NUM_HONEST
-    assert len(records.equivocations) == 1
+    assert attack_three_volunteers(tmp_path, scenario).records.counts[peer_id(ATTACKER)] == 2
