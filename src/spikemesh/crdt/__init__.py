@@ -16,7 +16,7 @@ from spikemesh.crdt.manifest import DEFAULT_INVITE, Head, Invite, Manifest, Page
 from spikemesh.crdt.record_set import RecordSet
 from spikemesh.crdt.records import WEIGHT_ONE, Contribution, Genesis, Guest, Proof, Record
 from spikemesh.crdt.replica import Replica, Term, find_terms
-from spikemesh.crdt.sync import SyncMessage, make_push, respond, start_comparison
+from spikemesh.crdt.sync import SyncMessage, drop_unasked, make_push, respond, start_comparison
 
 __all__ = [
     "DEFAULT_INVITE",
@@ -43,6 +43,7 @@ __all__ = [
     "SignedManifest",
     "SyncMessage",
     "Term",
+    "drop_unasked",
     "find_terms",
     "make_push",
     "respond",

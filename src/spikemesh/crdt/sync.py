@@ -121,6 +121,20 @@ def respond(replica: Replica, message: SyncMessage, *, is_full: bool = False) ->
     )
 
 
+def drop_unasked(reply: SyncMessage, request: SyncMessage) -> SyncMessage:
+    """Return `reply` without the ranges and the wanted ids that do not follow from `request`.
+
+    The ranges then narrow with each turn, so a peer cannot make a node send the same records again and again.
+    """
+    asked = request.fingerprints
+    return msgspec.structs.replace(
+        reply,
+        fingerprints={prefix: value for prefix, value in reply.fingerprints.items() if prefix and prefix[:-1] in asked},
+        id_lists={prefix: ids for prefix, ids in reply.id_lists.items() if prefix in asked},
+        wanted=reply.wanted if request.id_lists else (),
+    )
+
+
 def _find_records_to_send(records: RecordSet, message: SyncMessage) -> Iterator[Record]:
     yield from (records.tail[record_id] for record_id in message.wanted if record_id in records.tail)
     for prefix, their_ids in message.id_lists.items():

@@ -22,7 +22,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from spikemesh.codec import Hello, Message, Refusal, Submission, Verdict
-from spikemesh.crdt import Rank, Record, SyncMessage, make_push, respond, start_comparison
+from spikemesh.crdt import Rank, Record, SyncMessage, drop_unasked, make_push, respond, start_comparison
 from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable
 from spikemesh.node.backends.base import NodeContext
 from spikemesh.node.events import Failure, PeerDiverged
@@ -261,7 +261,7 @@ class GossipBackend:
                 reply = await call_peer(self._transport, peer.address, message, SyncMessage, timeout_s, self._offload)
                 await self._read_state(peer, reply)
                 await self._admission.admit(reply.records, peer.address)
-                has_sent_head, message = bool(message.manifest), self._respond(reply)
+                has_sent_head, message = bool(message.manifest), self._respond(drop_unasked(reply, message))
                 if message.is_empty or has_sent_head:  # The peer needs time to adopt the head.
                     break
         except (PeerUnreachable, InvalidData) as error:
