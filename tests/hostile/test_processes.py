@@ -18,6 +18,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from spikemesh.codec import decode_ticket, sign_manifest
+from spikemesh.codec.records import MAX_ROUNDS
 from spikemesh.crdt import Head, Replica
 from spikemesh.crdt.records import MAX_COUNTER
 from spikemesh.crdt.sync import MAX_RECORDS
@@ -29,16 +30,14 @@ from spikemesh.node.transfer import fetch_blob
 from spikemesh.sim.fixtures import make_delta, peer_id
 from spikemesh.store import Store
 from spikemesh.transport import Limits, PeerAddress
-from tests.hostile.process_attackers import EMPTY_MESSAGE, Attacker, in_background
+from tests.hostile.attackers import EMPTY_MESSAGE, Attacker, in_background
+from tests.hostile.attacks import ATTACKER
 from tests.volunteers.audit import audit
 from tests.volunteers.join import create_fake_run
 from tests.volunteers.processes import ControlledVolunteer, start_all, train_more_rounds, wait_for, wait_until_equal
 
 MAX_LINES_A_MINUTE = 50
 """Maximum log lines per minute under attack, including those for startup and shutdown."""
-
-ATTACKER = 7
-"""The number of the first attacker's key."""
 
 NUM_CONNECTIONS = Limits().max_connections
 NUM_STALLING, NUM_WITHHOLDING = 5, 40
@@ -152,7 +151,8 @@ def test_high_counters_do_not_end_training(tmp_path: Path) -> None:
 
     async def scenario(swarm: HonestSwarm) -> None:
         async with swarm.make_attacker() as attacker:
-            records = [attacker.sign(seq, make_delta(seq), clock=seq) for seq in (MAX_COUNTER - 1, MAX_COUNTER)]
+            numbers = MAX_COUNTER - 1, MAX_COUNTER
+            records = [attacker.sign(seq, make_delta(seq), round=MAX_ROUNDS, clock=seq) for seq in numbers]
             await swarm.push_to_all(attacker, [record.wire for record in records])
             await swarm.train_and_converge(num_others=2)
             await swarm.add_volunteer()

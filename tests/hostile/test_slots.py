@@ -11,7 +11,7 @@ import pytest
 from spikemesh.node import GossipConfig, Node
 from spikemesh.sim.fixtures import RUN_ID, make_contribution, make_identity
 from spikemesh.transport import FairSlots
-from tests.hostile.attackers import Sybil, in_background
+from tests.hostile.attackers import Attacker, in_background
 from tests.hostile.attacks import ATTACKER, delay_replies, forge_contribution, push_records
 from tests.node.cluster import Cluster, run_in_cluster
 from tests.transport.memory import MemoryTransport
@@ -69,7 +69,7 @@ def test_sybils_do_not_absorb_pushes_between_contributors(tmp_path: Path) -> Non
         await cluster.wait_until_equal(*honest)
         spent_s = 0.0
         numbers = range(ATTACKER, ATTACKER + NUM_SYBILS)
-        keys = [Sybil(n, RUN_ID, MemoryTransport(cluster.network, id=make_identity(n).id)) for n in numbers]
+        keys = [Attacker(n, RUN_ID, None, MemoryTransport(cluster.network, id=make_identity(n).id)) for n in numbers]
         async with in_background(
             *(key.run(*(key.hold_connection(node.transport.address) for node in honest)) for key in keys)
         ):
