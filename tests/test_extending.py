@@ -18,6 +18,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from spikemesh.crdt.moderation import Retract
 from spikemesh.kernels import native
 from spikemesh.node import Node
 from spikemesh.sim.fixtures import make_contribution
@@ -141,8 +142,10 @@ def test_nodes_converge_through_the_sync_backend_alone(project: Project, tmp_pat
         for author, node in enumerate((first, second)):
             await node.publish(*make_contribution(author, 1))
         await cluster.wait_until(lambda: len(first.ledger.replica.records) == 2, timeout_s=60)
+        assert first.admin is not None
+        await first.admin.apply(Retract((next(iter(first.ledger.records)).id,)))
         await cluster.wait_until_equal(first, second)
-        assert len(second.ledger.replica.records.visible) == 2
+        assert second.ledger.records.num_visible == 1
 
     run_in_cluster(None, scenario)
 

@@ -229,7 +229,10 @@ class Admission:
         errors = []
         for fetch in fetchers:
             try:
-                return await fetch(digest, num_bytes)
+                blob = await fetch(digest, num_bytes)
+                if fetch is not from_peers and await self._offload(_hash, blob) != digest:
+                    raise TransportError(f"blob {digest.hex()[:8]} has the wrong hash")
+                return blob
             except TransportError as error:
                 errors.append(error)
         raise errors[0]
@@ -353,8 +356,10 @@ class Admission:
         """Read or download a record's delta. If the delta is invalid, reject the record and return None."""
         body, author = record.body, self._peers.get(record.body.author)
         stored = await self._offload(self._ledger.read_blob, body.delta_hash)
-        sources = [source] if author is None else [source, author.address]
-        blob = stored or await self.download(body.delta_hash, body.delta_bytes, sources)
+        # For a record from a bucket, no peer is asked, so that a peer that stalls cannot hold up the poll.
+        is_peer = isinstance(source, PeerAddress)
+        sources = [source, author.address] if is_peer and author is not None else [source]
+        blob = stored or await self.download(body.delta_hash, body.delta_bytes, sources, ask_others=is_peer)
         try:
             await self._offload(self._ledger.check_delta, body, blob)
         except InvalidData as error:
@@ -370,6 +375,10 @@ class Admission:
         self._rejected[record_id] = None
         while len(self._rejected) > MAX_REJECTED:
             self._rejected.popitem(last=False)
+
+
+def _hash(blob: bytes) -> bytes:
+    return blake3(blob).digest()
 
 
 def describe_source(source: Source) -> str:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from itertools import chain
 from typing import TypeVar
 
@@ -201,7 +202,12 @@ class CatchUp:
         async def fetch(numbered: tuple[int, bytes]) -> None:
             number, digest = numbered
             first = number % len(sources)  # The sources take turns, to share the load.
-            data = await self._admission.download(digest, sizes[digest], [*sources[first:], *sources[:first]])
+            download = partial(self._admission.download, digest, sizes[digest], [*sources[first:], *sources[:first]])
+            try:
+                data = await download()
+            except TransportError:  # One failed request must not cost the whole snapshot.
+                await self._clock.sleep(RETRY_S)
+                data = await download()
             await self._offload(self._ledger.store.blobs.put_verified, digest, data)
 
         await _for_each([*enumerate(sizes)], fetch)
@@ -216,9 +222,11 @@ async def _for_each(items: Sequence[Item], process: Callable[[Item], Awaitable[N
         for item in remaining:
             await process(item)
 
+    # In Python 3.11, a `TaskGroup` would swallow a cancellation that arrives while it handles an error.
+    workers = [asyncio.ensure_future(work()) for _ in items[:MAX_DOWNLOADS]]
     try:
-        async with asyncio.TaskGroup() as group:
-            for _ in items[:MAX_DOWNLOADS]:
-                group.create_task(work())
-    except ExceptionGroup as errors:
-        raise errors.exceptions[0] from None
+        await asyncio.gather(*workers)
+    finally:
+        for worker in workers:
+            worker.cancel()
+        await asyncio.gather(*workers, return_exceptions=True)

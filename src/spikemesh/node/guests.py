@@ -18,11 +18,12 @@ from msgspec.structs import replace
 
 from spikemesh.codec import PackedDelta, Verdict, decode_record, sign_record
 from spikemesh.crdt import Contribution, Guest, Record, RecordSet
-from spikemesh.errors import InvalidData, TransportError
+from spikemesh.errors import DataError, InvalidData, TransportError
 from spikemesh.node.admission import Source
 from spikemesh.node.backends.base import NodeContext
-from spikemesh.node.events import GuestUpdateJudged
+from spikemesh.node.events import GuestUpdateJudged, ImportantFailure
 from spikemesh.node.participation import estimate_completed_rounds
+from spikemesh.node.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S
 from spikemesh.transport import FairSlots
 
 TOLERANCE_NATS = 0.02
@@ -114,8 +115,10 @@ class GuestValidator:
             self._context.events.emit(
                 GuestUpdateJudged(peer=body.author.hex(), state=verdict.state, reason=verdict.reason)
             )
-        except TransportError:
+        except (TransportError, TimeoutError):
             pass  # There is no verdict, because someone else may have replayed the record. The guest will ask again.
+        except (DataError, InvalidData) as error:
+            self._context.events.emit(ImportantFailure(summary="cannot validate guests' updates", reason=str(error)))
         finally:
             self._queued_guests.discard(body.author)
             self._queue_slots.release(is_contributor=is_helpful)
@@ -137,7 +140,8 @@ class GuestValidator:
 
     async def _download_and_judge(self, body: Contribution, source: Source) -> Verdict:
         context = self._context
-        blob = await context.admission.download(body.delta_hash, body.delta_bytes, [source], ask_others=False)
+        async with asyncio.timeout(REQUEST_TIMEOUT_S + body.delta_bytes / MIN_BYTES_PER_S):
+            blob = await context.admission.download(body.delta_hash, body.delta_bytes, [source], ask_others=False)
         try:
             delta = await context.offload(self._ledger.check_delta, body, blob)
         except InvalidData as error:

@@ -53,6 +53,8 @@ MAX_DIGESTS = 256
 STAGED_KEY = "staged manifest"
 """Database key of the manifest whose chunks are being downloaded."""
 
+SUBMISSION_KEY = "submission"
+
 
 class Ledger:
     """A replica backed by a store on disk.
@@ -84,8 +86,9 @@ class Ledger:
         self.num_coordinates = genesis.num_coordinates
         self.max_delta_bytes = max_delta_bytes(self.num_coordinates)
         self.budget_bytes = max(budget_bytes, MIN_BUDGET_DELTAS * self.max_delta_bytes)
-        self.pinned: set[bytes] = set()
-        """Hashes of blobs to keep although no record refers to them, such as a guest's submitted delta."""
+        wire = store.get_value(SUBMISSION_KEY)
+        self.submission = decode_stored_record(wire, run_id=run_id) if wire else None
+        """This guest's update that awaits a verdict. Its delta is stored, although it is not in the replica."""
         self.load_errors: list[str] = []
         """The reason for each record that was dropped because its delta was unusable."""
         self.staged: Head | None = None
@@ -166,6 +169,15 @@ class Ledger:
         self._trim_archive()
         return new
 
+    def set_submission(self, record: Record | None, delta: bytes = b"") -> None:
+        """Store this guest's update and its delta until there is a verdict. None deletes them."""
+        if record is not None:
+            self.store.blobs.put_verified(record.body.delta_hash, delta)
+        self.store.set_value(SUBMISSION_KEY, b"" if record is None else record.wire)
+        old, self.submission = self.submission, record
+        if old is not None and self.records.find_by_delta(old.body.delta_hash) is None:
+            self.store.blobs.delete(old.body.delta_hash)
+
     def archive_delta(self, digest: bytes, blob: bytes) -> None:
         """Store a validated delta of the history, as far as the budget allows."""
         self.store.blobs.put_verified(digest, blob)
@@ -177,7 +189,12 @@ class Ledger:
         """Rebuild the in-memory accumulator from the disk. Return whether that changed it."""
         old = self.replica
         self._digests.clear()
-        self._set_replica(self._build_replica(old.records))
+        try:
+            rebuilt = self._build_replica(old.records)
+        except (BlobMissing, StoreCorrupt):  # The disk is damaged, and the memory may still be right.
+            self.store_chunks(self.head, self.compute_sealed(self.head))
+            rebuilt = self._build_replica(old.records)
+        self._set_replica(rebuilt)
         return self.replica.accumulator != old.accumulator
 
     # --- Changing the head
@@ -312,7 +329,9 @@ class Ledger:
         self._count_reversible()
 
     def _find_required_deltas(self) -> set[bytes]:
-        return self.pinned | {record.body.delta_hash for record in self.records.tail.values()}
+        return {
+            record.body.delta_hash for record in (*self.records.tail.values(), self.submission) if record is not None
+        }
 
     def _trim_archive(self) -> None:
         excess_bytes = self._archive_bytes + self.records.tail_bytes - self.budget_bytes

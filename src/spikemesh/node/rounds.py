@@ -30,7 +30,7 @@ from blake3 import blake3
 
 from spikemesh.codec import Tensors, iter_tensor_file_parts, sign_record, view_weights
 from spikemesh.crdt import Contribution, Record, Replica
-from spikemesh.errors import DuplicateKey, UpdateWithheld
+from spikemesh.errors import DuplicateKey, InvalidData, UpdateWithheld
 from spikemesh.files import write_file_atomic
 from spikemesh.files.atomic import make_folder
 from spikemesh.files.os_errors import os_errors
@@ -45,6 +45,9 @@ PAUSE_POLL_S = 1.0
 
 VERDICT_POLL_S = 0.25
 """Time before a guest first asks for the verdict again. It doubles up to `PAUSE_POLL_S`."""
+
+MAX_UNCONFIRMED_VERDICTS = 30
+"""A guest stops waiting after this many "accepted" verdicts without receiving its update. Verdicts can be forged."""
 
 QUIET_WAIT_S = 30.0
 """A guest reports waiting for a verdict as a pause only after this long."""
@@ -154,7 +157,6 @@ class RoundManager:
         """The node's state when the optimizer last received it. The reference is weak, so old states are freed."""
         self._stopping = False
         self._seq = 0  # The sequence number of this node's last update.
-        self._submission: Record | None = None
         self._published: dict[bytes, int] = {}  # The sequence number of each record that this process has published.
         self._round_starts: tuple[Activity, Activity] = ({}, {})
         """The activity at the start of the previous round and of the current round."""
@@ -185,16 +187,21 @@ class RoundManager:
             make_folder(self._folder)
         theta = self._take_weights(self._ledger.replica)
         self._read_position()
-        if self._node.role == "guest":  # Its last update may have been refused, so the run need not have it.
-            saved = (path.stem.partition("-")[2] for path in self._folder.glob(self._state_path("*").name))
-            self._seq = max([self._seq, *(int(seq) for seq in saved if seq.isdecimal())])
-        if (path := self._state_path(self._seq)).exists():
-            self._optimizer.load_state(view_weights(path.read_bytes()))
+        # The newest state may belong to an update that the run does not have, because it was refused or dropped.
+        first_seq = max(self._seq, 0 if self._ledger.submission is None else self._ledger.submission.body.seq)
+        saved = (path.stem.partition("-")[2] for path in self._folder.glob(self._state_path("*").name))
+        self._seq = min((int(seq) for seq in saved if seq.isdecimal() and int(seq) >= first_seq), default=first_seq)
+        try:
+            if (path := self._state_path(self._seq)).exists():
+                self._optimizer.load_state(view_weights(path.read_bytes()))
+        except InvalidData as error:
+            self._node.events.emit(ImportantFailure(summary="starting with a fresh optimizer state", reason=str(error)))
+            self._optimizer.reset(theta)
         self._optimizer.rebase(theta)
 
     def _read_position(self) -> None:
         """Continue after this node's last update, or at the run's round if there is none."""
-        records, reachable_ids = self.records, {peer.address.id for peer in self._node.peers.reachable()}
+        records, reachable_ids = self.records, {peer.address.id for peer in [*self._node.peers.reachable()]}
         own = records.latest.get(self._node.id)
         if own is not None and own.guest is None:
             num_completed = own.round
@@ -210,8 +217,8 @@ class RoundManager:
         If canceled, save the progress of the current round.
         """
         try:
-            if self._submission is not None:
-                await self._wait_for_verdict(self._submission)
+            if self._ledger.submission is not None:
+                await self._wait_for_verdict(self._ledger.submission)
             while not (self._stopping or self.is_finished) and (reason := self.get_pause_reason()):
                 self.pause_reason = reason
                 await self._node.clock.sleep(PAUSE_POLL_S)
@@ -296,9 +303,7 @@ class RoundManager:
             record = sign_record(self._make_contribution(update), node.context.identity.private_key)
             await node.offload(self._save_state, record.body.seq)
             if is_guest:
-                self._ledger.pinned = {record.body.delta_hash}
-                await node.offload(self._ledger.store.blobs.put_verified, record.body.delta_hash, update.delta)
-                self._submission = record
+                await node.admission.change(self._ledger.set_submission, record, update.delta)
             elif await node.publish(record, update.delta):
                 self._published[record.id] = record.body.seq
             self._seq = record.body.seq
@@ -335,6 +340,8 @@ class RoundManager:
         """Submit this guest's update until the run has it or the admin's node has refused it."""
         node, wait_s, start_s = self._node, VERDICT_POLL_S, self._node.clock.monotonic_s()
 
+        num_accepted = 0
+
         def is_open() -> bool:
             is_merged = self._ledger.records.find_by_delta(record.body.delta_hash) is not None
             return node.role == "guest" and not (is_merged or self.is_rolled_back or self._stopping)
@@ -345,14 +352,17 @@ class RoundManager:
                 self.num_unpublished, self.unpublished_reason = self.num_unpublished + 1, f"refused: {verdict.reason}"
                 node.events.emit(OwnUpdateRefused(reason=verdict.reason))
                 break
+            num_accepted += verdict is not None and verdict.state == "accepted"
+            if num_accepted > MAX_UNCONFIRMED_VERDICTS:
+                break
             if node.clock.monotonic_s() - start_s > QUIET_WAIT_S:
                 detail = "it is unreachable" if verdict is None else verdict.reason
                 self.pause_reason = f"until the admin's node validates the last update{detail and f' ({detail})'}"
             if is_open():
                 await node.clock.sleep(wait_s)
                 wait_s = min(2 * wait_s, PAUSE_POLL_S)
-        self._submission, self._ledger.pinned = None, set()
-        await node.admission.change(self._ledger.collect_garbage)
+        if not self._stopping:
+            await node.admission.change(self._ledger.set_submission, None)
 
     def _check_for_copy(self) -> None:
         """Raise `DuplicateKey` if another process has published with this key since this process began to.

@@ -23,6 +23,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 
@@ -61,6 +62,8 @@ MAX_RETRY_ENTRIES = 65_536
 
 MAX_BACKOFF_EXPONENT = 8
 
+_RANK = re.compile(r"[0-9]{15}-[0-9]{15}-[0-9a-f]{64}")
+
 
 @dataclass(frozen=True, kw_only=True)
 class BucketConfig:
@@ -86,7 +89,7 @@ class BucketBackend:
         self._config = config or BucketConfig()
         self._inbox = BucketInbox(context, client, rng)
         self._has_news = asyncio.Event()
-        self._lock = asyncio.Lock()
+        self._poll_lock, self._upload_lock = asyncio.Lock(), asyncio.Lock()  # A long download must not delay a ban.
         self._listed: set[bytes] = set()
         """The ids in `updates/`."""
         self._uploaded_deltas: set[bytes] = set()
@@ -144,7 +147,7 @@ class BucketBackend:
             await self._has_news.wait()
             self._has_news.clear()
             if self._num_polls:  # Before the first poll, it is unknown what the bucket lacks.
-                await self._run_guarded(self._upload_own)
+                await self._run_guarded(self._upload_lock, self._upload_own)
 
     async def sync(self, *, upload_all: bool = False) -> bool:
         """Poll the bucket once. Return False if the bucket is unavailable.
@@ -152,10 +155,14 @@ class BucketBackend:
         Another node's data is normally uploaded only if the bucket also lacked it at the previous poll, because that
         node may be about to upload it. `upload_all` skips this wait.
         """
-        return await self._run_guarded(lambda: self._poll(upload_all))
+        return await self._run_guarded(self._poll_lock, lambda: self._poll(upload_all))
 
-    async def _run_guarded(self, work: Callable[[], Awaitable[None]]) -> bool:
-        async with self._lock:
+    async def upload_head(self) -> bool:
+        """Upload this node's manifest now. Return False if the bucket is unavailable."""
+        return await self._run_guarded(self._upload_lock, lambda: self._upload_manifest(self._ledger.head))
+
+    async def _run_guarded(self, lock: asyncio.Lock, work: Callable[[], Awaitable[None]]) -> bool:
+        async with lock:
             try:
                 await work()
             except (TransportError, InvalidData) as error:
@@ -174,14 +181,16 @@ class BucketBackend:
         await self._download_manifests()
         await self._download_records()
         if self._context.is_member or upload_all:
-            await self._upload_absent(upload_all)
+            async with self._upload_lock:
+                await self._upload_absent(upload_all)
             await self._serve_blob_requests()
         await self._inbox.serve()
 
     # --- Downloading
 
     async def _download_manifests(self) -> None:
-        newest = self._newest["manifests"] = await self._find_newest("manifests")
+        async with self._upload_lock:
+            newest = self._newest["manifests"] = await self._find_newest("manifests")
         if newest is None or newest.rank <= self._ledger.head.rank:
             return
         snapshot = self._newest["snapshots"] = await self._find_newest("snapshots")
@@ -194,7 +203,7 @@ class BucketBackend:
         async for name, num_bytes in self._client.iter_folder(folder):
             if known is not None and (name, num_bytes) == (format_rank(known.rank), len(known.wire)):
                 return known
-            if not self._is_due(path := f"{folder}/{name}"):
+            if not self._is_due(path := f"{folder}/{name}") or not _RANK.fullmatch(name):
                 continue
             with contextlib.suppress(InvalidData):
                 signed = await self._context.catch_up.verify(await self._client.get(path, MAX_MANIFEST_BYTES) or b"")
@@ -206,7 +215,8 @@ class BucketBackend:
         return None
 
     async def _download_records(self) -> None:
-        listing = await self._client.list_hashes("updates")
+        async with self._upload_lock:
+            listing = await self._client.list_hashes("updates")
         records = self._ledger.records
         # An object of another size is a partial upload, which this node will replace.
         self._listed = {

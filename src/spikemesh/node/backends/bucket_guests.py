@@ -17,7 +17,7 @@ from blake3 import blake3
 
 from spikemesh.codec import MAX_RECORD_BYTES, Verdict, decode_message, decode_stored_record, encode_message
 from spikemesh.crdt import Record
-from spikemesh.errors import InvalidData
+from spikemesh.errors import InvalidData, TransportError
 from spikemesh.node.backends.base import NodeContext
 from spikemesh.node.backends.bucket_client import BucketClient
 
@@ -36,6 +36,7 @@ class BucketInbox:
     def __init__(self, context: NodeContext, client: BucketClient, rng: random.Random) -> None:
         self._context, self._client, self._rng = context, client, rng
         self._submitted_id, self._num_checks, self._next_check_s = b"", 0, 0.0
+        self._missing_deltas: set[bytes] = set()  # Their submissions are deleted, or they would crowd out others.
 
     def __str__(self) -> str:
         return str(self._client)
@@ -65,19 +66,29 @@ class BucketInbox:
         if validator is None or not validator.is_active:
             return
         ids = [*await self._client.list_hashes(UPDATES)]
+        missing, self._missing_deltas = self._missing_deltas, set()
         for record_id in self._rng.sample(ids, min(len(ids), MAX_READS_PER_POLL)):
             name, wire = f"{UPDATES}/{record_id.hex()}", b""
             with contextlib.suppress(InvalidData):
                 wire = await self._client.get(name, MAX_RECORD_BYTES) or b""
-            if blake3(wire).digest() != record_id:
+            delta_hash = self._find_delta_hash(wire)
+            if blake3(wire).digest() != record_id or delta_hash in missing:
                 await self._client.delete(name)  # If it was a partial upload, the guest will repeat it.
             elif (verdict := validator.submit(wire, self)).state != "pending":
                 await self._client.put(f"verdicts/{record_id.hex()}", encode_message(verdict))
                 await self._client.delete(name)
-                with contextlib.suppress(InvalidData):
-                    body = decode_stored_record(wire, run_id=self._context.ledger.run_id).body
-                    await self._client.delete(f"{DELTAS}/{body.delta_hash.hex()}")
+                if delta_hash is not None:
+                    await self._client.delete(f"{DELTAS}/{delta_hash.hex()}")
+
+    def _find_delta_hash(self, wire: bytes) -> bytes | None:
+        with contextlib.suppress(InvalidData):
+            return decode_stored_record(wire, run_id=self._context.ledger.run_id).body.delta_hash
+        return None
 
     async def fetch_blob(self, digest: bytes, num_bytes: int) -> bytes:
         """Download a submitted delta. Raise `TransportError` if it is missing or incomplete."""
-        return await self._client.fetch_blob(digest, num_bytes, DELTAS)
+        try:
+            return await self._client.fetch_blob(digest, num_bytes, DELTAS)
+        except TransportError:
+            self._missing_deltas.add(digest)
+            raise

@@ -35,6 +35,9 @@ STALE_S = 60.0
 DELIVERY_TIMEOUT_S = 10.0
 """How long a command waits for a reachable member to adopt the new manifest."""
 
+URGENT_SYNC_TIMEOUT_S, SYNC_TIMEOUT_S = 15.0, 1800.0
+"""How long a decision, and a plain sync, waits for new updates. The node has caught up once already, at its start."""
+
 NUM_SYNC_PEERS = 3
 MAX_VALIDATION_PASSES = 16
 
@@ -109,10 +112,13 @@ async def execute(node: Node, command: Command) -> Reply:
     Raises:
         ModerationError: The decision cannot be carried out. Nothing was signed.
     """
-    await _sync(node)
     decision, admin = command.decision, node.admin
-    if isinstance(decision, Seal | TakeOver):
-        await _validate_submissions(node)
+    is_urgent = not isinstance(decision, Seal | TakeOver | None)
+    with contextlib.suppress(TimeoutError):  # Whoever is about to be banned must not be able to delay that.
+        async with asyncio.timeout(URGENT_SYNC_TIMEOUT_S if is_urgent else SYNC_TIMEOUT_S):
+            await _sync(node)
+            if isinstance(decision, Seal | TakeOver):
+                await _validate_submissions(node)
     if isinstance(decision, Seal) and not (admin is not None and admin.is_active and node.ledger.records.tail):
         decision = None
     if decision is None:
@@ -122,7 +128,8 @@ async def execute(node: Node, command: Command) -> Reply:
     else:
         change = await admin.apply(decision)
         outcome = Outcome.compare(change.before, change.after)
-        await _sync(node)
+        for bucket in node.buckets:
+            await bucket.upload_head()
     head = node.ledger.head
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(DELIVERY_TIMEOUT_S):
@@ -162,26 +169,26 @@ async def _validate_submissions(node: Node) -> None:
 
 async def serve_commands(node: Node, folder: RunFolder) -> None:
     """Execute the commands that other processes leave in the node's folder. Run until canceled."""
-    while True:
-        for path in sorted(folder.commands_path.glob("*")):
-            try:
-                if abs(time.time() - path.stat().st_mtime) > STALE_S:
-                    path.unlink()
-                    continue
-                if path.suffix != ".request":
-                    continue
-                running = path.rename(path.with_suffix(".running"))
-                data = running.read_bytes()
-            except FileNotFoundError:  # The sender has withdrawn the request or collected the reply.
-                continue
-            reply: Reply | str
-            try:
-                reply = await execute(node, msgspec.msgpack.decode(data, type=Command))
-            except (ModerationError, msgspec.DecodeError) as error:
-                reply = str(error)
-            write_file_atomic(path.with_suffix(".reply"), msgspec.msgpack.encode(reply))
-            running.unlink(missing_ok=True)
-        await node.clock.sleep(2 * POLL_S)
+    async with asyncio.TaskGroup() as group:  # Each command has its own task, so that a sync cannot delay a ban.
+        while True:
+            for path in sorted(folder.commands_path.glob("*")):
+                with contextlib.suppress(FileNotFoundError):  # The sender has withdrawn its request or has the reply.
+                    if abs(time.time() - path.stat().st_mtime) > STALE_S:
+                        path.unlink()
+                    elif path.suffix == ".request":
+                        running = path.rename(path.with_suffix(".running"))
+                        group.create_task(_answer(node, running, running.read_bytes()))
+            await node.clock.sleep(2 * POLL_S)
+
+
+async def _answer(node: Node, running: Path, request: bytes) -> None:
+    reply: Reply | str
+    try:
+        reply = await execute(node, msgspec.msgpack.decode(request, type=Command))
+    except (ModerationError, msgspec.DecodeError) as error:
+        reply = str(error)
+    write_file_atomic(running.with_suffix(".reply"), msgspec.msgpack.encode(reply))
+    running.unlink(missing_ok=True)
 
 
 def send_command(folder: RunFolder, command: Command) -> Reply | None:

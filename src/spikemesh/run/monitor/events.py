@@ -325,7 +325,7 @@ class EventLog:
                 self._path.replace(self._rotated_path)
             with self._path.open("ab") as file:
                 file.write(encode_event(event))
-        except OSError:
+        except (OSError, UnicodeError):
             pass
 
 
