@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import numpy as np
 from blake3 import blake3
+from msgspec.structs import replace
 
+from spikemesh.codec import sign_record
 from spikemesh.coordinates import CHUNK_COORDINATES
-from spikemesh.crdt import WEIGHT_ONE, Accumulator, Delta
+from spikemesh.crdt import WEIGHT_ONE, Accumulator, Delta, Head, RecordSet, Replica, start_comparison
+from tests.codec.examples import BODY, GENESIS, KEY, RUN_ID
 
 NUM_COORDINATES = CHUNK_COORDINATES + 1000
 
@@ -26,3 +29,13 @@ def test_golden_accumulator_digest_and_weights() -> None:
         blake3(weights.astype("<f4").tobytes()).hexdigest()
         == "47cd6b116f7e6f04ebdd8ebc537836cc3d2f90ff376d4a43a0b78221413edd83"
     )
+
+
+def test_set_digest_and_fingerprint_follow_the_specification() -> None:
+    tail = [sign_record(replace(BODY, epoch=0, seq=seq), KEY) for seq in range(1, 4)]
+    records = RecordSet(Head.initial(GENESIS, RUN_ID)).insert(tail)
+    message = start_comparison(Replica(records, Accumulator.zero(GENESIS.num_coordinates)))
+    ids = b"".join(sorted(record.id for record in tail))
+    assert message.set_digest == blake3(RUN_ID + ids).digest()
+    assert message.fingerprints == {"": blake3(ids).digest()[:16]}
+    assert records.head.manifest.chunk_hashes == (blake3(bytes(8 * 40)).digest(),)

@@ -1,264 +1,144 @@
-"""Check the CRDT laws for every state type, and check that the law suite detects faulty joins."""
+"""Check the laws that make replicas converge, and the rules for which updates count."""
 
 from __future__ import annotations
 
-import dataclasses
+import contextlib
 from collections import Counter
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Iterable
 
-import numpy as np
 import pytest
-from hypothesis import HealthCheck, Phase, find, given, seed, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh import crdt
-from spikemesh.coordinates import CHUNK_COORDINATES
-from spikemesh.crdt import Accumulator, CausalContext, Contribution, RecordSet, Replica, Retraction
-from tests.crdt import laws, oracle
-from tests.crdt.strategies import AUTHORS, CASES, UNKNOWN_ID, Case, Universe, universes
+from spikemesh.crdt import Accumulator, Contribution, Delta, Guest, Head, Record, RecordSet, Replica, find_terms
+from spikemesh.crdt.moderation import AddInvite, BanInvite, BanKey, Decision, Retract, Rollback, Seal, TakeOver
+from spikemesh.crdt.records import MAX_COUNTER
+from spikemesh.errors import ModerationError
+from tests.crdt.builders import ADA, BO, CY, DEFAULT, FOUNDER, LAB, START, apply, make_delta, make_record
 
-STATE_TYPES = (CausalContext, RecordSet, Replica)
-"""Every type with a `join` method. The CRDT laws are checked for each of them."""
+KEYS = st.sampled_from([FOUNDER, ADA, BO])
+ZERO = Accumulator.zero(4)
 
-Join = Callable[[Universe, Any, Any], Any]
-
-
-def test_every_state_type_has_a_strategy() -> None:
-    """This also catches a type with a `join` that is missing from `STATE_TYPES`."""
-    exported = (getattr(crdt, name) for name in crdt.__all__)
-    joinable = {item for item in exported if isinstance(item, type) and hasattr(item, "join")}
-    assert joinable == set(STATE_TYPES), "STATE_TYPES must list exactly the types with a join"
-    missing = set(STATE_TYPES) - set(CASES)
-    assert not missing, f"no law is checked for {missing}: give it a strategy in tests/crdt/strategies.py"
+Item = Record | Head
 
 
-@pytest.mark.parametrize("law", laws.LAWS.values(), ids=laws.LAWS.keys())
-@pytest.mark.parametrize("kind", STATE_TYPES, ids=lambda kind: kind.__name__)
-def test_law(kind: type, law: Callable[[Case], None]) -> None:
-    @settings(max_examples=100)
-    @given(CASES[kind])
-    def check(case: Case) -> None:
-        law(case)
-
-    check()
-
-
-# The strategy must generate each of these scenarios, or the laws go untested in that scenario.
-
-
-def _count_records_per_seq(universe: Universe) -> Counter[tuple[bytes, int]]:
-    return Counter((record.author, record.seq) for record in universe.records)
-
-
-def _list_retraction_pairs(universe: Universe) -> list[tuple[Retraction, Contribution]]:
-    bodies = {r.id: r.body for r in universe.records if isinstance(r.body, Contribution)}
-    unequivocated = [r.body for r in universe.records if _count_records_per_seq(universe)[r.author, r.seq] == 1]
-    return [
-        (body, bodies[target])
-        for body in unequivocated
-        if isinstance(body, Retraction)
-        for target in body.targets
-        if target in bodies and _count_records_per_seq(universe)[bodies[target].author, bodies[target].seq] == 1
-    ]
+@st.composite
+def runs(draw: st.DrawFn) -> list[Item]:
+    """Generate all updates and manifests of a run, in which the admin key sometimes signs on an outdated copy."""
+    states, items = [START], list[Item]()
+    for _ in range(draw(st.integers(4, 14))):
+        records = draw(st.just(states[-1]) | st.sampled_from(states))
+        if draw(st.booleans()):
+            invite, epoch = draw(st.sampled_from([DEFAULT, LAB, None])), records.head.manifest.epoch
+            record = make_record(draw(KEYS), draw(st.integers(1, 2)), invite, epoch=epoch, weight=len(items) + 1)
+            items.append(record)
+            states.append(apply(records, record))
+            continue
+        target, key = draw(st.sampled_from([*records.visible] or [b""])), draw(KEYS)
+        decisions: list[Decision] = [Seal(), Retract((target,)), Rollback(target), BanKey(key), TakeOver(key)]
+        with contextlib.suppress(ModerationError):
+            states.append(apply(records, draw(st.sampled_from([*decisions, AddInvite("lab", LAB), BanInvite("lab")]))))
+            items.append(states[-1].head)
+    return items
 
 
-SCENARIOS: dict[str, Callable[[Universe], bool]] = {
-    "two records with one seq": lambda u: 2 in _count_records_per_seq(u).values(),
-    "three records with one seq": lambda u: max(_count_records_per_seq(u).values(), default=0) >= 3,
-    "retracted by its author": lambda u: any(r.author == c.author for r, c in _list_retraction_pairs(u)),
-    "retracted by a retractor": lambda u: any(
-        r.author != c.author and r.author in u.retractors for r, c in _list_retraction_pairs(u)
-    ),
-    "retracted by an unauthorized author": lambda u: any(
-        r.author != c.author and r.author not in u.retractors for r, c in _list_retraction_pairs(u)
-    ),
-    "equivocated retraction": lambda u: any(
-        isinstance(r.body, Retraction) and _count_records_per_seq(u)[r.author, r.seq] > 1 for r in u.records
-    ),
-    "an unknown retraction target": lambda u: any(
-        isinstance(r.body, Retraction) and UNKNOWN_ID in r.body.targets for r in u.records
-    ),
-    "a gap in the seqs": lambda u: any((a, 1) not in _count_records_per_seq(u) for a, _ in _count_records_per_seq(u)),
-    "seqs out of order": lambda u: any(
-        x.author == y.author and x.seq > y.seq for x, y in zip(u.records, u.records[1:], strict=False)
-    ),
-    "several contributions on one coordinate": lambda u: (
-        max(
-            Counter(
-                i for b in oracle.get_visible(u.records, u.retractors).values() for i in u.values[b.delta_hash]
-            ).values(),
-            default=0,
-        )
-        >= 3
-    ),
-    "a delta across a chunk boundary": lambda u: any(
-        min(v, default=0) < CHUNK_COORDINATES <= max(v, default=0) for v in u.values.values()
-    ),
-}
+def load_delta(body: Contribution) -> Delta:
+    return make_delta(4, {body.delta_hash[0] % 4: body.delta_hash[1] + 1})
 
 
-@pytest.mark.parametrize("scenario", SCENARIOS.values(), ids=SCENARIOS.keys())
-def test_strategy_generates_scenario(scenario: Callable[[Universe], bool]) -> None:
-    find(universes(), scenario, settings=settings(SELF_TEST, max_examples=2_000, phases=[Phase.generate]))
+def add_terms(total: Accumulator, before: RecordSet, after: RecordSet) -> Accumulator:
+    return total.accumulate((load_delta(body), weight) for body, weight in find_terms(before.visible, after.visible))
 
 
-# Joins with one deliberate bug each. FAULTY_JOINS names a law that must fail for each of them.
+def deliver(replica: Replica, items: Iterable[Item]) -> Replica:
+    for item in items:
+        if isinstance(item, Record):
+            replica = replica.insert([item, item], load_delta)
+        else:
+            records = replica.records.with_head(item)
+            replica = Replica(records, add_terms(replica.accumulator, replica.records, records))
+    return replica
 
 
-def keeps_self(_: Universe, a: Any, b: Any) -> Any:
-    return a
+@given(runs(), st.data())
+def test_order_of_arrival_does_not_matter(items: list[Item], data: st.DataObject) -> None:
+    """An update may arrive before the manifest that admits it. Peers then offer it again, as the second pass does."""
+    in_order = deliver(Replica(START, ZERO), sorted(items, key=lambda item: isinstance(item, Record)))
+    shuffled = deliver(Replica(START, ZERO), data.draw(st.permutations(items)) * 2)
+    assert shuffled == in_order and shuffled.records.visible == in_order.records.visible
 
 
-def overwrites(_: Universe, a: Any, b: Any) -> Any:
-    return b
+@given(runs())
+def test_repeated_delivery_changes_nothing(items: list[Item]) -> None:
+    replica = Replica(START, ZERO)
+    for item in items:
+        replica = deliver(replica, [item])
+        assert deliver(replica, [item]).records is replica.records
 
 
-def keeps_the_greater(_: Universe, a: Any, b: Any) -> Any:
-    """Commutative, associative and idempotent, but discards the other operand."""
-    return max(a, b, key=laws.dump)
+@given(runs(), st.data())
+def test_every_state_is_as_if_only_its_visible_updates_had_existed(items: list[Item], data: st.DataObject) -> None:
+    replica = Replica(START, ZERO)
+    for item in data.draw(st.permutations(items)):
+        old, before = replica, (dict(replica.records.visible), replica.accumulator.chunks[0].to_bytes())
+        records, accumulator = (replica := deliver(old, [item])).records, replica.accumulator
+        assert accumulator == ZERO.accumulate((load_delta(body), body.weight) for body in records.visible.values())
+        assert records.counts == Counter(body.author for body in records.visible.values())
+        assert records.num_visible == len(records.visible) and records.head.rank >= old.records.head.rank
+        assert (dict(old.records.visible), old.accumulator.chunks[0].to_bytes()) == before
 
 
-def ignores_extras(_: Universe, a: CausalContext, b: CausalContext) -> CausalContext:
-    prefixes = {author: (max(a.prefix(author), b.prefix(author)), frozenset()) for author in a.authors() | b.authors()}
-    return CausalContext(prefixes)
-
-
-def overwrites_logs(_: Universe, a: RecordSet, b: RecordSet) -> RecordSet:
-    return RecordSet(a.retractors, {**a.logs, **b.logs})
-
-
-def drops_equivocations(_: Universe, a: RecordSet, b: RecordSet) -> RecordSet:
-    """Keeps one record per sequence number, so replicas agree but an equivocated record stays visible."""
-    logs = {author: {seq: slot[:1] for seq, slot in log.items()} for author, log in a.join(b).logs.items()}
-    return RecordSet(a.retractors, logs)
-
-
-def mutates_logs(_: Universe, a: RecordSet, b: RecordSet) -> RecordSet:
-    for author, log in b.logs.items():
-        a.logs.setdefault(author, {}).update(log)  # type: ignore[attr-defined]
-    return a
-
-
-def keeps_stale_digests(_: Universe, a: RecordSet, b: RecordSet) -> RecordSet:
-    result = RecordSet(a.retractors, a.join(b).logs)
-    result.log_digests.update({author: a.log_digest(author) for author in a.logs})
-    return result
-
-
-def ignores_retractions(universe: Universe, a: Replica, b: Replica) -> Replica:
-    """Joins the record sets correctly, but leaves retracted deltas in the accumulator."""
-    records = a.records.join(b.records)
-    new_contributions = [c for record_id, c in b.records.visible.items() if record_id not in a.records.visible]
-    return Replica(records, a.accumulator.accumulate((universe.delta(c), c.weight) for c in new_contributions))
-
-
-def drops_retractions(universe: Universe, a: Replica, b: Replica) -> Replica:
-    contributions = (r for r in a.records.join(b.records) if isinstance(r.body, Contribution))
-    return universe.replica(contributions)
-
-
-def counts_twice(universe: Universe, a: Replica, b: Replica) -> Replica:
-    records = a.records.join(b.records)
-    return Replica(records, a.accumulator.accumulate((universe.delta(c), c.weight) for c in b.records.visible.values()))
-
-
-def adds_accumulators(_: Universe, a: Replica, b: Replica) -> Replica:
-    chunks = [(x.values + y.values).tobytes() for x, y in zip(a.accumulator.chunks, b.accumulator.chunks, strict=True)]
-    return Replica(a.records.join(b.records), Accumulator.from_bytes(a.accumulator.num_coordinates, chunks))
-
-
-def adds_in_float(universe: Universe, a: Replica, b: Replica) -> Replica:
-    """Accumulates in float32, where rounding makes the result depend on the order."""
-    records = a.records.join(b.records)
-    total = np.concatenate([chunk.values for chunk in a.accumulator.chunks]).astype(np.float32)
-    before, after = a.records.visible, records.visible
-    for sign, record_ids in ((1, after.keys() - before.keys()), (-1, before.keys() - after.keys())):
-        for record_id in sorted(record_ids):
-            body = before[record_id] if sign < 0 else after[record_id]
-            delta = universe.delta(body)
-            total[delta.indices] += delta.values.astype(np.float32) * np.float32(sign * body.weight)
-    integers, size = total.astype(np.int64), CHUNK_COORDINATES
-    chunks = [integers[start : start + size].tobytes() for start in range(0, len(integers), size)]
-    return Replica(records, Accumulator.from_bytes(len(integers), chunks))
-
-
-def mutates_operand(universe: Universe, a: Replica, b: Replica) -> Replica:
-    """Returns the correct result, but also writes it into the left operand's chunks."""
-    result = a.join(b, universe.delta)
-    for old, new in zip(a.accumulator.chunks, result.accumulator.chunks, strict=True):
-        object.__setattr__(old, "values", new.values)  # The array itself is read-only.
-    return result
-
-
-def returns_mutated_operand(universe: Universe, a: Replica, b: Replica) -> Replica:
-    """Joins in place, so a naive commutativity test would compare an object with itself."""
-    result = a.join(b, universe.delta)
-    object.__setattr__(a, "records", result.records)
-    object.__setattr__(a, "accumulator", result.accumulator)
-    return a
-
-
-def drops_new_records(universe: Universe, a: Replica, b: Replica) -> Replica:
-    return Replica(a.records, a.join(b, universe.delta).accumulator)
-
-
-FAULTY_JOINS: list[tuple[type, Join, str]] = [
-    *((kind, keeps_self, "commutativity") for kind in STATE_TYPES),
-    *((kind, keeps_self, "correctness") for kind in STATE_TYPES),
-    *((kind, overwrites, "commutativity") for kind in STATE_TYPES),
-    *((kind, overwrites, "identity") for kind in STATE_TYPES),
-    *((kind, keeps_the_greater, "monotonicity") for kind in STATE_TYPES),
-    (CausalContext, ignores_extras, "idempotency"),
-    (RecordSet, overwrites_logs, "commutativity"),
-    (RecordSet, drops_equivocations, "monotonicity"),
-    (RecordSet, drops_equivocations, "correctness"),
-    (RecordSet, mutates_logs, "purity"),
-    (RecordSet, keeps_stale_digests, "cache_consistency"),
-    (Replica, ignores_retractions, "monotonicity"),
-    (Replica, ignores_retractions, "correctness"),
-    (Replica, drops_retractions, "idempotency"),
-    (Replica, counts_twice, "idempotency"),
-    (Replica, adds_accumulators, "idempotency"),
-    (Replica, adds_in_float, "associativity"),
-    (Replica, adds_in_float, "correctness"),
-    (Replica, mutates_operand, "purity"),
-    (Replica, returns_mutated_operand, "purity"),
-    (Replica, drops_new_records, "monotonicity"),
-]
-
-NUM_SEEDS = 10
-"""The examples for a seed depend on which other modules are loaded, so each bug gets several seeds."""
-
-SELF_TEST = settings(
-    database=None,
-    deadline=None,
-    max_examples=400,
-    phases=[Phase.generate],
-    suppress_health_check=list(HealthCheck),
+@pytest.mark.parametrize(
+    ("record", "counts"),
+    [
+        pytest.param(make_record(ADA), True, id="open invite"),
+        pytest.param(make_record(FOUNDER, invite=None), True, id="admitted by name"),
+        pytest.param(make_record(ADA, invite=None), False, id="no invite"),
+        pytest.param(make_record(ADA, invite=b"unknown"), False, id="unknown invite"),
+        pytest.param(make_record(ADA, invite=LAB), False, id="closed invite"),
+        pytest.param(make_record(BO), False, id="banned key with an open invite"),
+        pytest.param(make_record(ADA, epoch=1), False, id="another epoch"),
+        pytest.param(make_record(FOUNDER, guest=Guest(CY, 0)), True, id="guest of the admin's node"),
+        pytest.param(make_record(ADA, guest=Guest(CY, 0)), False, id="guest of a member"),
+        pytest.param(make_record(FOUNDER, guest=Guest(BO, 0)), False, id="banned guest"),
+    ],
 )
+def test_which_updates_count(record: Record, counts: bool) -> None:
+    records = apply(START, AddInvite("lab", LAB), BanInvite("lab"), BanKey(BO), record)
+    assert (record.id in records.visible) == counts
 
 
-@pytest.mark.parametrize(("kind", "faulty_join", "law"), FAULTY_JOINS, ids=lambda part: getattr(part, "__name__", part))
-def test_faulty_join_is_caught(kind: type, faulty_join: Join, law: str) -> None:
-    @settings(SELF_TEST)
-    @given(CASES[kind])
-    def check(case: Case) -> None:
-        laws.LAWS[law](dataclasses.replace(case, join=faulty_join))
-
-    with pytest.raises(AssertionError):
-        for number in range(NUM_SEEDS):
-            seed(number)(check)()
+def test_updates_with_the_same_sequence_number_both_count() -> None:
+    assert apply(START, make_record(ADA, weight=1), make_record(ADA, weight=2)).counts == {ADA: 2}
 
 
-def test_faulty_joins_cover_every_law() -> None:
-    assert {law for _, _, law in FAULTY_JOINS} == set(laws.LAWS)
+def test_longer_history_outranks_any_number_of_revisions() -> None:
+    trained, outdated = apply(START, make_record(ADA), Seal()), apply(START, Seal(), Seal(), Seal())
+    assert trained.with_head(outdated.head) is trained
+    assert outdated.with_head(trained.head) == trained
 
 
-@given(st.data())
-def test_oracle_agrees_with_the_record_set(data: st.DataObject) -> None:
-    universe = data.draw(universes())
-    slot = universe.record_set(universe.records)
-    assert dict(slot.visible) == oracle.get_visible(universe.records, universe.retractors)
-    assert slot.visible == universe.record_set(reversed(universe.records)).visible
-    assert all(author in AUTHORS for author in slot.logs)
+def test_updates_that_a_lost_manifest_sealed_return_to_the_tail() -> None:
+    kept, retracted = make_record(ADA, 1), make_record(ADA, 2)
+    loser = apply(START, kept, retracted, Retract((retracted.id,)))
+    winner = apply(START, *(make_record(BO, seq) for seq in range(1, 4)), Seal())
+    assert [*loser.with_head(winner.head).tail] == [kept.id]
+
+
+def test_update_follows_those_that_its_author_had_merged() -> None:
+    author = apply(START, make_record(CY, 1, clock=1), make_record(CY, 2, clock=2), Seal())
+    first = make_record(ADA, clock=author.next_clock)
+    second = make_record(BO, clock=apply(author, first).next_clock)
+    assert apply(author, second, first, Seal()).head.history[2:] == (first, second)
+
+
+def test_false_clock_has_no_effect_once_it_is_sealed() -> None:
+    records = apply(START, make_record(ADA, clock=MAX_COUNTER))
+    assert (records.next_clock, apply(records, Seal()).next_clock) == (MAX_COUNTER, 2)
+
+
+def test_contributors_are_current_members_with_a_visible_update() -> None:
+    guests = make_record(FOUNDER, guest=Guest(CY, 0))
+    records = apply(START, make_record(ADA), make_record(BO), guests, BanKey(BO))
+    assert [key for key in (FOUNDER, ADA, BO, CY, LAB) if records.is_contributor(key)] == [FOUNDER, ADA]
+    assert records.counts == {ADA: 1, BO: 1, CY: 1}
