@@ -23,19 +23,14 @@ from blake3 import blake3
 from spikemesh.errors import StoreError, StoreFull
 from spikemesh.files import write_file_atomic
 from spikemesh.store import Store
-from tests.store.samples import accumulator_digest, make_chunk, make_row, read_contents
+from tests.store.samples import make_bytes, make_record, read_contents
 
 KILL, TORN = 0, -1
 BLOB = blake3(b"blob").digest(3000)
-FIRST = {0: make_chunk(0, 0), 1: make_chunk(1, 0)}
-SECOND = FIRST | {1: make_chunk(1, 1)}
-THIRD = {number: make_chunk(number, 2) for number in range(3)}
 
 
-def _save(store: Store, before: dict[int, bytes], after: dict[int, bytes], included: range, records: range) -> None:
-    dirty = {number: data for number, data in after.items() if before.get(number) != data}
-    ids = [make_row(number).id for number in included]
-    store.save_accumulator(dirty, ids, accumulator_digest(after), records=map(make_row, records))
+def _adopt(store: Store, revision: int, tail: range) -> None:
+    store.replace_records(map(make_record, tail), {"head": make_bytes(revision, 12_000), "staged": b""})
 
 
 def _write_in_pieces(store: Store, data: bytes) -> None:
@@ -47,16 +42,16 @@ def _write_in_pieces(store: Store, data: bytes) -> None:
 OPERATIONS: list[Callable[[Store], object]] = [
     lambda store: store.blobs.put(b"first"),
     lambda store: _write_in_pieces(store, b"in pieces"),
-    lambda store: store.add_records([make_row(1)]),
-    lambda store: _save(store, {}, FIRST, range(1, 2), range(0)),
-    lambda store: store.set_value("seq", b"1"),
+    lambda store: store.add_records([make_record(1)]),
+    lambda store: _adopt(store, 1, range(0)),
+    lambda store: store.set_value("staged", b"1"),
     lambda store: write_file_atomic(store.folder / "status.json", b"old"),
     lambda store: store.blobs.put(BLOB),
-    lambda store: store.add_records(map(make_row, range(2, 20))),
-    lambda store: store.set_value("seq", b"2"),
-    lambda store: _save(store, FIRST, SECOND, range(1, 10), range(0)),
+    lambda store: store.add_records(map(make_record, range(2, 20))),
+    lambda store: store.set_value("staged", b"2"),
+    lambda store: _adopt(store, 2, range(10, 20)),
     lambda store: write_file_atomic(store.folder / "status.json", b"new" * 100),
-    lambda store: _save(store, SECOND, THIRD, range(1, 30), range(20, 30)),
+    lambda store: _adopt(store, 3, range(15, 50)),
     lambda store: store.blobs.delete(blake3(b"first").digest()),
 ]
 

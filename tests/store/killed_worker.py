@@ -5,40 +5,36 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from spikemesh.store import SavedAccumulator, Store
-from tests.store.samples import make_accumulator, make_chunk, make_row
+from spikemesh.store import Store
+from tests.store.samples import make_bytes, make_record
 
-SAVE_EVERY = 3
+SEAL_EVERY = 3
 
 
 def make_blob(number: int) -> bytes:
-    return make_chunk(number, 0, 40_000)
+    return make_bytes(number, 40_000)
 
 
-def make_accumulator_after(number: int) -> SavedAccumulator | None:
-    """Return the accumulator after `number` records. It is large, so that kills often hit a transaction."""
-    if number == 0:
-        return None
-    return make_accumulator({i: make_chunk(i, number, 200_000) for i in range(4)}, map(make_row, range(1, number + 1)))
+def make_head(num_sealed: int) -> bytes:
+    """Return a value that starts with `num_sealed`. It is large, so that kills often hit a transaction."""
+    return num_sealed.to_bytes(4, "little") + make_bytes(num_sealed, 800_000)
 
 
-def save(store: Store, number: int) -> None:
-    if number % SAVE_EVERY == 0 and (new := make_accumulator_after(number)):
-        store.save_accumulator(dict(enumerate(new.chunks)), new.contribution_ids, new.digest)
+def count_sealed(store: Store) -> int:
+    return int.from_bytes((store.get_value("head") or b"")[:4], "little")
 
 
 def main(folder: Path) -> None:
     with Store.open(folder) as store:
-        number = len(list(store.records()))
-        save(store, number)  # The previous process may have been killed just before this save.
+        number = count_sealed(store) + len(store.records())
         sys.stdout.write("0\n")
         sys.stdout.flush()
         while True:
             number += 1
-            store.set_value("seq", str(number).encode())
             store.blobs.put(make_blob(number))
-            store.add_records([make_row(number)])
-            save(store, number)
+            store.add_records([make_record(number)])
+            if number % SEAL_EVERY == 0:
+                store.replace_records([make_record(number)], {"head": make_head(number - 1)})
             sys.stdout.write(f"{number}\n")
             sys.stdout.flush()
 

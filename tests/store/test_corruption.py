@@ -11,18 +11,14 @@ import pytest
 
 from spikemesh.errors import StoreCorrupt, StoreError
 from spikemesh.store import Store
-from tests.store.samples import accumulator_digest, make_chunk, make_row, read_contents
-
-CHUNKS = {number: make_chunk(number, 0, 1000) for number in range(3)}
-ROWS = [make_row(number) for number in range(6)]
+from tests.store.samples import make_bytes, make_record, read_contents
 
 
 @pytest.fixture
 def closed(folder: Path) -> Path:
-    """A closed store with records, an accumulator and a value."""
+    """A closed store with records and values."""
     with Store.open(folder) as store:
-        store.save_accumulator(CHUNKS, [r.id for r in ROWS[:4]], accumulator_digest(CHUNKS), records=ROWS)
-        store.set_value("seq", b"5")
+        store.replace_records(map(make_record, range(6)), {"head": make_bytes(0, 3000), "staged": b"5"})
     return folder
 
 
@@ -30,21 +26,9 @@ def closed(folder: Path) -> Path:
     "damage",
     [
         "UPDATE record SET wire = zeroblob(164) WHERE position = 3",
-        "UPDATE record SET seq = seq + 1 WHERE position = 3",
-        "UPDATE record SET author = zeroblob(32) WHERE position = 3",
-        "UPDATE record SET id = zeroblob(32) WHERE position = 6",
-        "UPDATE record SET seq = 'three' WHERE position = 3",
+        "UPDATE record SET wire = 7 WHERE position = 3",
+        "UPDATE record SET wire = CAST(x'ff' AS TEXT) WHERE position = 3",
         "UPDATE record SET checksum = zeroblob(32) WHERE position = 3",
-        "UPDATE chunk SET data = zeroblob(1000) WHERE number = 1",
-        "UPDATE chunk SET data = 7 WHERE number = 1",
-        "UPDATE chunk SET data = CAST(zeroblob(1000) AS TEXT) WHERE number = 1",
-        "UPDATE chunk SET number = 5 WHERE number = 0",
-        "DELETE FROM chunk WHERE number = 2",
-        "INSERT INTO chunk VALUES (3, x'', x'')",
-        "DELETE FROM record WHERE position = 1",
-        "UPDATE accumulator SET ids = substr(ids, 33)",
-        "UPDATE accumulator SET ids = 7",
-        "UPDATE accumulator SET digest = zeroblob(32)",
         "UPDATE value SET value = x'36'",
         "UPDATE value SET value = 5",
     ],
@@ -58,18 +42,9 @@ def test_damaged_row_is_detected(closed: Path, damage: str) -> None:
         read_contents(store)
 
 
-def test_damaged_chunk_hash_is_detected_on_save(closed: Path) -> None:
-    database = sqlite3.connect(closed / "node.sqlite")
-    database.execute("UPDATE chunk SET hash = zeroblob(32) WHERE number = 1")
-    database.commit()
-    database.close()
-    with Store.open(closed) as store, pytest.raises(ValueError, match="digest"):
-        store.save_accumulator({0: CHUNKS[0]}, [], accumulator_digest(CHUNKS))
-
-
 def read_sorted(store: Store) -> dict[str, object]:
     """Read the store with its records sorted. Their order is irrelevant and has no checksum."""
-    return read_contents(store) | {"records": sorted(store.records(), key=lambda r: r.id)}
+    return read_contents(store) | {"records": sorted(store.records())}
 
 
 def try_reading(folder: Path, expected: dict[str, object]) -> str:
@@ -83,7 +58,7 @@ def try_reading(folder: Path, expected: dict[str, object]) -> str:
 
 @pytest.mark.parametrize(
     ("table", "column", "letter"),
-    [(b"record", b"MARY KEY", 0), (b"value", b"seq", 0), (b"value", b"seq", 2)],
+    [(b"record", b"MARY KEY", 0), (b"value", b"staged", 0), (b"value", b"staged", 2)],
 )
 def test_damage_that_would_hide_rows_is_detected(closed: Path, table: bytes, column: bytes, letter: int) -> None:
     """Flipping each byte in turn found these cases: a column stops being the row ID, or a key no longer matches."""
@@ -135,7 +110,7 @@ def test_damaged_wal_recovers_to_the_last_complete_transaction(folder: Path) -> 
     """SQLite ignores its write-ahead log from the first bad checksum on, as it does after a torn write."""
     with Store.open(folder) as store:
         for number in range(5):
-            store.add_records([make_row(number)])
+            store.add_records([make_record(number)])
         shutil.copytree(folder, folder.with_name("copy"))
     log = folder.with_name("copy") / "node.sqlite-wal"
     original = log.read_bytes()
@@ -147,8 +122,8 @@ def test_damaged_wal_recovers_to_the_last_complete_transaction(folder: Path) -> 
             original[:offset] + bytes([original[offset] ^ 1]) + original[offset + 1 :]
         )
         with Store.open(copy) as store:
-            records = list(store.records())
-        assert records == [make_row(number) for number in range(len(records))]
+            records = store.records()
+        assert records == [make_record(number) for number in range(len(records))]
         lengths.add(len(records))
         shutil.rmtree(copy)
     assert len(lengths) > 3

@@ -17,7 +17,7 @@ from spikemesh.store import Store
 from tests.hang import HANG_S
 from tests.machine import faults_library
 from tests.store import killed_worker
-from tests.store.samples import make_row
+from tests.store.samples import make_record
 from tests.store.trace import parse_calls
 
 HERE = Path(__file__).parent
@@ -105,14 +105,11 @@ def test_store_survives_kills_at_random_times(folder: Path) -> None:
 
 def check_after_kill(folder: Path, num_acknowledged: int) -> int:
     with Store.open(folder) as store:
-        num_records = len(list(store.records()))
+        num_sealed = killed_worker.count_sealed(store)
+        num_records = num_sealed + len(store.records())
         assert num_records in (num_acknowledged, num_acknowledged + 1)
-        assert list(store.records()) == [make_row(number) for number in range(1, num_records + 1)]
+        assert store.records() == [make_record(number) for number in range(num_sealed + 1, num_records + 1)]
+        assert store.get_value("head") == (killed_worker.make_head(num_sealed) if num_sealed else None)
         for number in range(1, num_records + 1):
             store.blobs.get(blake3(killed_worker.make_blob(number)).digest())
-        saved = store.load_accumulator()
-        num_included = len(saved.contribution_ids) if saved else 0
-        assert num_records - num_included <= killed_worker.SAVE_EVERY
-        assert saved == killed_worker.make_accumulator_after(num_included)
-        assert int(store.get_value("seq") or b"0") in (num_records, num_records + 1)
         return num_records

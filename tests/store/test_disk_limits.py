@@ -12,7 +12,7 @@ from spikemesh.errors import StoreError, StoreFull
 from spikemesh.files import write_file_atomic
 from spikemesh.store import Store
 from tests.machine import make_read_only, small_disk
-from tests.store.samples import accumulator_digest, make_chunk, make_row, read_contents
+from tests.store.samples import make_bytes, make_record, read_contents
 
 CHUNK_BYTES = 100_000
 
@@ -26,29 +26,26 @@ def disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def put_blob(store: Store, number: int) -> None:
-    store.blobs.put(make_chunk(number, 0, CHUNK_BYTES))
+    store.blobs.put(make_bytes(number, CHUNK_BYTES))
 
 
-def save_accumulator(store: Store, number: int) -> None:
-    chunks = {i: make_chunk(i, number, CHUNK_BYTES) for i in range(number % 12 + 1)}
-    stored = store.load_accumulator()
-    chunks |= {i: make_chunk(i, number, CHUNK_BYTES) for i in range(len(stored.chunks) if stored else 0)}
-    store.save_accumulator(chunks, [make_row(number).id], accumulator_digest(chunks), records=[make_row(number)])
+def replace_records(store: Store, number: int) -> None:
+    store.replace_records([make_record(number)], {"head": make_bytes(number, CHUNK_BYTES * (number % 12 + 1))})
 
 
 def add_records(store: Store, number: int) -> None:
-    store.add_records(map(make_row, range(number * 100, number * 100 + 100)))
+    store.add_records(map(make_record, range(number * 100, number * 100 + 100)))
 
 
 def set_value(store: Store, number: int) -> None:
-    store.set_value("seq", make_chunk(number, 0, 30_000 + number))
+    store.set_value("staged", make_bytes(number, 30_000 + number))
 
 
 def write_file(store: Store, number: int) -> None:
-    write_file_atomic(store.folder / f"{number}.state", make_chunk(number, 0, CHUNK_BYTES))
+    write_file_atomic(store.folder / f"{number}.state", make_bytes(number, CHUNK_BYTES))
 
 
-CALLS = [put_blob, save_accumulator, add_records, set_value, write_file]
+CALLS = [put_blob, replace_records, add_records, set_value, write_file]
 
 
 def fill(store: Store, call: Callable[[Store, int], None]) -> int:
@@ -72,7 +69,7 @@ def test_full_disk_loses_nothing_and_retry_succeeds(disk: Path, call: Callable[[
         before = read_contents(store)
     with Store.open(disk / "node") as store:  # Opening needs no free space.
         assert read_contents(store) == before
-        fill(store, call if call is not save_accumulator else put_blob)
+        fill(store, call if call is not replace_records else put_blob)
         (disk / "ballast").unlink()
         call(store, number)
         after = read_contents(store)
@@ -84,7 +81,7 @@ def test_full_disk_loses_nothing_and_retry_succeeds(disk: Path, call: Callable[[
 def test_file_size_limit_loses_nothing(folder: Path, call: Callable[[Store, int], None]) -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     with Store.open(folder) as store:
-        limit = 500_000 if call in (save_accumulator, add_records, set_value) else 50_000
+        limit = 500_000 if call in (replace_records, add_records, set_value) else 50_000
         resource.setrlimit(resource.RLIMIT_FSIZE, (limit, hard))
         try:
             number = fill(store, call)

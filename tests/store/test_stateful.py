@@ -13,12 +13,12 @@ from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
-from spikemesh.store import RecordRow, Store
-from tests.store.samples import accumulator_digest, make_accumulator, make_row, read_contents
+from spikemesh.store import Store
+from tests.store.samples import make_record, read_contents
 
 blobs = st.binary(max_size=40)
-numbers = st.integers(0, 30)
-chunk_bytes = st.binary(min_size=8, max_size=24)
+records = st.lists(st.integers(0, 30).map(make_record))
+keys = st.sampled_from(["head", "staged"])
 
 
 class StoreMachine(RuleBasedStateMachine):
@@ -29,10 +29,8 @@ class StoreMachine(RuleBasedStateMachine):
         self.folder = Path(self.temp_dir.name) / "node"
         self.store = Store.open(self.folder)
         self.blobs: dict[bytes, bytes] = {}
-        self.records: dict[bytes, RecordRow] = {}
-        self.chunks: dict[int, bytes] = {}
-        self.included: set[int] | None = None
-        self.seq: bytes | None = None
+        self.records: list[bytes] = []
+        self.values: dict[str, bytes] = {}
 
     @rule(data=blobs)
     def put(self, data: bytes) -> None:
@@ -71,32 +69,20 @@ class StoreMachine(RuleBasedStateMachine):
             self.store.blobs.get(digest)
         del self.blobs[digest]
 
-    @rule(new=st.lists(numbers))
-    def add_records(self, new: list[int]) -> None:
-        self.store.add_records(map(make_row, new))
-        self._add(new)
+    @rule(new=records)
+    def add_records(self, new: list[bytes]) -> None:
+        self.store.add_records(new)
+        self.records = [*dict.fromkeys(self.records + new)]
 
-    def _add(self, new: list[int]) -> None:
-        for r in map(make_row, new):
-            self.records.setdefault(r.id, r)
+    @rule(new=records, values=st.dictionaries(keys, blobs))
+    def replace_records(self, new: list[bytes], values: dict[str, bytes]) -> None:
+        self.store.replace_records(new, values)
+        self.records, self.values = [*dict.fromkeys(new)], self.values | values
 
-    @rule(dirty=st.dictionaries(st.integers(0, 5), chunk_bytes), included=st.sets(numbers), new=st.lists(numbers))
-    def save_accumulator(self, dirty: dict[int, bytes], included: set[int], new: list[int]) -> None:
-        """Try valid and invalid saves. An invalid one must raise and change nothing."""
-        chunks, ids = self.chunks | dirty, [make_row(number).id for number in included]
-        without_gaps = sorted(chunks) == list(range(len(chunks)))
-        has_records = set(ids) <= self.records.keys() | {make_row(number).id for number in new}
-        is_valid = bool(chunks) and without_gaps and has_records
-        with contextlib.nullcontext() if is_valid else pytest.raises(ValueError):
-            self.store.save_accumulator(dirty, ids, accumulator_digest(chunks), records=map(make_row, new))
-        if is_valid:
-            self._add(new)
-            self.chunks, self.included = chunks, included
-
-    @rule(value=st.binary(max_size=20))
-    def set_value(self, value: bytes) -> None:
-        self.store.set_value("seq", value)
-        self.seq = value
+    @rule(key=keys, value=blobs)
+    def set_value(self, key: str, value: bytes) -> None:
+        self.store.set_value(key, value)
+        self.values[key] = value
 
     @rule()
     def restart(self) -> None:
@@ -106,11 +92,9 @@ class StoreMachine(RuleBasedStateMachine):
     @invariant()
     def matches_reference(self) -> None:
         assert read_contents(self.store) == {
-            "records": list(self.records.values()),
-            "accumulator": None
-            if self.included is None
-            else make_accumulator(self.chunks, map(make_row, self.included)),
-            "seq": self.seq,
+            "records": self.records,
+            "head": self.values.get("head"),
+            "staged": self.values.get("staged"),
             "blobs": self.blobs,
             "blob_bytes": sum(map(len, self.blobs.values())),
             "status": None,

@@ -10,8 +10,8 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
-from spikemesh.store import Store
-from tests.store.samples import accumulator_digest, make_accumulator, make_chunk, make_row, read_contents
+from spikemesh.store import Store, open_store_view
+from tests.store.samples import make_bytes, make_record, read_contents
 
 NUM_THREADS = 8
 
@@ -31,31 +31,31 @@ def run_in_threads(work: Callable[[int], object]) -> None:
 def test_concurrent_reads_and_writes(store: Store) -> None:
     def work(thread: int) -> None:
         for i in range(12):
-            blob = make_chunk(i, 0, 2000)  # All threads write the same blobs.
+            blob = make_bytes(i, 2000)  # All threads write the same blobs.
             assert store.blobs.get(store.blobs.put(blob)) == blob
-            number = i * NUM_THREADS + thread
-            store.add_records([make_row(number)])
-            chunks = {0: make_chunk(0, number, 900), 1: make_chunk(1, number, 900)}
-            store.save_accumulator(chunks, [make_row(number).id], accumulator_digest(chunks))
+            store.add_records([record := make_record(i * NUM_THREADS + thread)])
             store.set_value(f"value {thread}", str(i).encode())
-            saved = store.load_accumulator()
-            assert saved is not None and len(saved.contribution_ids) == 1
-            assert make_row(number) in list(store.records())
+            assert record in store.records()
 
     run_in_threads(work)
-    assert {r.seq for r in store.records()} == set(range(12 * NUM_THREADS))
-    saved = store.load_accumulator()
-    assert saved in [
-        make_accumulator({0: make_chunk(0, n, 900), 1: make_chunk(1, n, 900)}, [make_row(n)])
-        for n in range(12 * NUM_THREADS)
-    ]
+    assert set(store.records()) == set(map(make_record, range(12 * NUM_THREADS)))
     assert [store.get_value(f"value {thread}") for thread in range(NUM_THREADS)] == [b"11"] * NUM_THREADS
     assert store.blobs.total_bytes == 12 * 2000 == sum(map(store.blobs.size, store.blobs.hashes()))
     assert not list(store.folder.rglob("*.unfinished"))
 
 
+def test_reader_never_sees_half_of_a_replacement(store: Store) -> None:
+    def work(thread: int) -> None:
+        for i in range(12):
+            store.replace_records([record := make_record(i * NUM_THREADS + thread)], {"head": record})
+            with open_store_view(store.folder) as view:
+                assert view.records() == [view.get_value("head")]
+
+    run_in_threads(work)
+
+
 def test_quarantine_never_removes_a_repaired_blob(store: Store) -> None:
-    data = make_chunk(0, 0, 3000)
+    data = make_bytes(0, 3000)
     digest = blake3(data).digest()
 
     def work(thread: int) -> None:
