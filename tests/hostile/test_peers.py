@@ -7,12 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.node import peers
+from spikemesh.node import EventBus, RoundManager, SystemClock, peers
 from spikemesh.sim.fixtures import make_contribution, make_identity
 from spikemesh.transport import PeerAddress
 from tests.hostile.attacks import ATTACKER, assert_still_syncing, connect_sybils, forge_addresses
-from tests.node.cluster import Cluster, run_in_cluster
-from tests.node.test_peers import make_table
+from tests.node.cluster import Cluster, NumpyTrainer, run_in_cluster
 
 ID = (1).to_bytes(32, "big")
 ORIGINAL, MOVED, FORGED = (PeerAddress(id=ID, addresses=(f"127.0.0.1:{port}",)) for port in (1, 2, 3))
@@ -41,7 +40,7 @@ def test_forged_addresses_do_not_separate_honest_nodes(tmp_path: Path, cut: bool
 
 
 def test_lost_peer_is_dialed_at_its_confirmed_and_reported_addresses() -> None:
-    peer_table, _ = make_table(1, 0)
+    peer_table = peers.PeerTable(bytes(32), SystemClock(), random.Random(0), EventBus(SystemClock()))
     peer_table.add(ORIGINAL)
     peer_table.record_success(ID)
     peer_table.add(FORGED, secondhand=True)
@@ -73,3 +72,24 @@ def test_sybils_filling_the_peer_table_do_not_lock_nodes_out(tmp_path: Path, mon
             await cluster.wait_until_equal(first, node)
 
     run_in_cluster(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("num_sybils", [4, 100])
+def test_connected_outsiders_do_not_change_the_weighting(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_sybils: int
+) -> None:
+    """In the first round, a node counts its peers. Outsiders must neither count nor evict the members."""
+    monkeypatch.setattr(peers, "MAX_PEERS", 32)
+
+    async def scenario(cluster: Cluster) -> None:
+        node, trainer = await cluster.start(1), NumpyTrainer(0)
+        for number in (2, 3):
+            await cluster.start(number, node)
+        await cluster.start(ATTACKER, node, invite=make_identity(ATTACKER))
+        rounds = RoundManager(node=node, optimizer=trainer, num_rounds=1, folder=tmp_path)
+        rounds.start()
+        await connect_sybils(cluster, node, num_sybils)
+        await rounds.publish()
+        assert trainer.updates == [(3, 0.0)]
+
+    run_in_cluster(None, scenario)

@@ -90,7 +90,7 @@ class Node:
         self.events = events or EventBus(clock)
         for reason in ledger.load_errors:
             self.events.emit(DeltaMissing(reason=reason))
-        self.peers = PeerTable(self.id, clock, rng, self.events, ledger.is_contributor)
+        self.peers = PeerTable(self.id, clock, rng, self.events, self._is_member)
         self.admission = Admission(
             ledger=ledger,
             transport=transport,
@@ -151,6 +151,11 @@ class Node:
         """Return the reachable peers that are members, the most recently seen first."""
         peers, head = sorted(self.peers.reachable(), key=lambda peer: -peer.last_seen_s), self.ledger.head
         return [peer for peer in peers if head.is_member(peer.address.id, peer.proof)]
+
+    def _is_member(self, peer_id: bytes) -> bool:
+        """Return whether a peer has shown its membership, in an update or in its greeting."""
+        peer = self.peers.get(peer_id)
+        return self.ledger.is_contributor(peer_id) or self.ledger.head.is_member(peer_id, peer.proof if peer else None)
 
     async def run(self) -> None:
         """Sync with other nodes until canceled. Local disk errors propagate, but errors caused by peers do not."""

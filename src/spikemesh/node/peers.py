@@ -1,15 +1,15 @@
 """The peer table: addresses, reachability and retry times of the peers that a node knows.
 
 A peer is *confirmed* once it has responded to this node or has sent this node a `Hello` message (a *greeting*). A peer
-is *lost* if it is confirmed but currently unreachable. A *contributor* is a member that has published an update
-that is part of the merged model. *Records* are the signed messages with which nodes publish such updates.
+is *lost* if it is confirmed but currently unreachable. A *member* is a peer that the admin has admitted to the run.
+*Records* are the signed messages with which members publish their updates.
 """
 
 from __future__ import annotations
 
 import heapq
 import random
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from spikemesh.codec import Hello, PeerInfo, Welcome, is_valid_proof
@@ -17,11 +17,11 @@ from spikemesh.codec.messages import MAX_ADDRESSES
 from spikemesh.crdt import Proof, Rank
 from spikemesh.node.clock import Clock
 from spikemesh.node.events import EventBus, PeerConnected, PeerLost
-from spikemesh.transport import ContributorCheck, PeerAddress, no_contributors
+from spikemesh.transport import PeerAddress
 
 MAX_PEERS = 256
 EVICTION_SAMPLE_SIZE = 16
-"""When the table is full, this many random peers are examined to find a non-contributor to evict."""
+"""When the table is full, this many random peers are examined to find a non-member to evict."""
 FIRST_RETRY_S = 1.0
 MAX_RETRY_S = 8.0
 THROTTLE_S = 60.0
@@ -77,10 +77,10 @@ class PeerTable:
         clock: Clock,
         rng: random.Random,
         events: EventBus,
-        is_contributor: ContributorCheck = no_contributors,
+        is_member: Callable[[bytes], bool] = lambda peer_id: False,
     ) -> None:
         self._own_id, self._clock, self._rng, self._events = own_id, clock, rng, events
-        self._is_contributor = is_contributor
+        self._is_member = is_member
         self._reachable: dict[bytes, Peer] = {}
         self._unreachable: dict[bytes, Peer] = {}
 
@@ -111,23 +111,23 @@ class PeerTable:
         evicted. A peer that contacts us directly always gets a slot, even at the expense of a confirmed peer.
         Without this rule, an attacker could lock out new peers by filling the table with fake identities.
 
-        Contributors are evicted only as a last resort.
+        Members are evicted only as a last resort, because their number affects the weight of this node's updates.
         """
         unconfirmed = [peer_id for peer_id, peer in self._unreachable.items() if peer.confirmed_address is None]
-        victim = self._find_non_contributor(unconfirmed)
+        victim = self._find_non_member(unconfirmed)
         if victim is None and not secondhand:
             all_ids = [*self._unreachable, *self._reachable]
-            victim = self._find_non_contributor(all_ids) or self._rng.choice(all_ids)
+            victim = self._find_non_member(all_ids) or self._rng.choice(all_ids)
         if victim is None:
             return False
         self._unreachable.pop(victim, None)
         self._reachable.pop(victim, None)
         return True
 
-    def _find_non_contributor(self, peer_ids: list[bytes]) -> bytes | None:
-        """Return a non-contributor from a random sample of `peer_ids`, or None if the sample has only contributors."""
+    def _find_non_member(self, peer_ids: list[bytes]) -> bytes | None:
+        """Return a non-member from a random sample of `peer_ids`, or None if the sample has only members."""
         candidates = self._rng.sample(peer_ids, min(EVICTION_SAMPLE_SIZE, len(peer_ids)))
-        return next((peer_id for peer_id in candidates if not self._is_contributor(peer_id)), None)
+        return next((peer_id for peer_id in candidates if not self._is_member(peer_id)), None)
 
     def get(self, peer_id: bytes) -> Peer | None:
         return self._reachable.get(peer_id) or self._unreachable.get(peer_id)
