@@ -84,6 +84,10 @@ def test_every_state_is_as_if_only_its_visible_updates_had_existed(items: list[I
         records, accumulator = (replica := deliver(old, [item])).records, replica.accumulator
         assert accumulator == ZERO.accumulate((load_delta(body), body.weight) for body in records.visible.values())
         assert records.counts == Counter(body.author for body in records.visible.values())
+        latest = {
+            key: max(body.seq for body in records.visible.values() if body.author == key) for key in records.counts
+        }
+        assert {key: body.seq for key, body in records.latest.items()} == latest
         assert records.num_visible == len(records.visible) and records.head.rank >= old.records.head.rank
         assert (dict(old.records.visible), old.accumulator.chunks[0].to_bytes()) == before
 

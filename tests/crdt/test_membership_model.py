@@ -199,6 +199,7 @@ class History:
         lengths = [(len(oracle.history), oracle.num_decisions) for oracle in (new, old, offered)]
         assert lengths[0] == max(lengths) and node.records.head.history == new.history
         if new is not old:
+            assert node.records.head.admitted == new.admitted - new.banned
             for record in (*held, *new.history):
                 assert (record.id in visible) == new.counts(record, self.rollbacks[record.id])
             assert node.total == sum(map(get_value, visible.values()))

@@ -11,7 +11,17 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from spikemesh.codec import decode_message, encode_message
-from spikemesh.crdt import Accumulator, Record, RecordSet, Replica, SyncMessage, make_push, respond, start_comparison
+from spikemesh.crdt import (
+    Accumulator,
+    Record,
+    RecordSet,
+    Replica,
+    SyncMessage,
+    drop_unasked,
+    make_push,
+    respond,
+    start_comparison,
+)
 from spikemesh.crdt.moderation import Seal
 from spikemesh.crdt.record_set import ID_DIGITS
 from spikemesh.crdt.sync import MAX_LISTED_IDS, MAX_RANGES, MAX_RECORDS
@@ -55,6 +65,7 @@ def compare(
         side = len(messages) % 2
         if inserts:
             nodes[side] = make_replica([*nodes[side].records.tail, *messages[-1].records])
+        assert side == 1 or drop_unasked(messages[-1], messages[-2]) == messages[-1]
         messages.append(transmit(respond(nodes[side], messages[-1], is_full=is_full[side])))
     return messages
 
@@ -127,6 +138,23 @@ def test_push_is_bounded_and_starts_no_comparison() -> None:
 def make_crowded_replica() -> Replica:
     """Return a replica in which every range of up to two digits is too large to list, as is one of 62 digits."""
     return make_replica([*make_ids(12_000), *(number.to_bytes(32, "big") for number in range(256))])
+
+
+def test_hostile_responder_cannot_prolong_an_exchange() -> None:
+    """The peer claims a difference in every range that it may, and also keeps repeating its first requests."""
+    replica = make_crowded_replica()
+    requests = [start_comparison(replica)]
+    while not (request := requests[-1]).is_empty:
+        assert len(requests) <= MAX_MESSAGES
+        subranges = [prefix + "0" for prefix in request.fingerprints if len(prefix) < ID_DIGITS]
+        reply = replace(
+            make_push(make_replica([])),
+            fingerprints=dict.fromkeys(["", "0", *subranges][:MAX_RANGES], bytes(16)),
+            id_lists={"": ()},
+            wanted=(bytes(32),),
+        )
+        requests.append(transmit(respond(replica, drop_unasked(transmit(reply), request))))
+    assert sum(len(request.records) for request in requests) < 2 * MAX_RECORDS
 
 
 PREFIXES = st.one_of(
