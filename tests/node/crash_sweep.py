@@ -1,9 +1,9 @@
-"""Inject a crash or disk error at every disk write of a volunteer, from its first start to its last round.
+"""Inject a crash or disk error at every disk write of a node that adopts manifests, trains and signs a manifest.
 
 Run `python -m tests.node.crash_sweep FAULT FOLDER` with `faults.c` preloaded. For each system call that modifies the
-disk, this runs a volunteer in a new folder with the fault at that call, and then restarts it without faults. The two
-sessions together must not reuse a sequence number or lose an announced record. The script prints the number of calls
-and the number of sessions that the fault ended.
+disk, this runs a session in a new folder with the fault at that call, and then repeats the session without faults. The
+restarted node must have everything that it announced, and the correct sum. The script prints the number of calls and
+the number of sessions that the fault ended.
 """
 
 from __future__ import annotations
@@ -16,85 +16,109 @@ import shutil
 import signal
 import sys
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
-from spikemesh.crdt import Record
+from spikemesh.codec import read_delta
+from spikemesh.crdt import Accumulator, Record, SignedManifest
+from spikemesh.crdt.moderation import Retract, Seal
 from spikemesh.errors import StoreError
-from spikemesh.node import EventBus, Ledger, Node, TrainingPlan, Volunteer
+from spikemesh.node import Ledger, Node, TrainingPlan, Volunteer
 from spikemesh.node.clock import run_inline
-from spikemesh.run.folder import RunFolder
-from spikemesh.run.identity import open_signer
-from spikemesh.sim import VirtualClock, run_in_virtual_time
-from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0
+from spikemesh.sim import Swarm, VirtualClock, run_in_virtual_time
+from spikemesh.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, RUN_ID, THETA0, make_identity
 from spikemesh.store import Store
 from tests.node.cluster import NumpyTrainer
 from tests.transport.memory import MemoryNetwork, MemoryTransport
 
-NUM_ROUNDS = 3
+NUM_SEALED, NUM_ROUNDS = 12, 2
 FAULTS = {"kill": 0, "torn": -1, "EIO": errno.EIO, "ENOSPC": errno.ENOSPC}
 FAILED = 3
 
-LogEntry = tuple[str, int, str]
-"""The stage that a record reached ("signed", or "seen" by peers), its sequence number, and its id."""
+Announcement = tuple[int, list[bytes]]
+"""The revision of the node's head, and the ids of the records that the node announced."""
 
 
-async def run_session(folder: Path, number: int, log_fd: int) -> Node:
-    """Train to the end of the run, and log each signed or announced record to the file descriptor `log_fd`."""
-    clock = VirtualClock()
+@dataclass(eq=False)
+class Upstream:
+    """The manifests of another machine, and a source of their blobs."""
+
+    manifests: list[SignedManifest] = field(default_factory=list)
+    blobs: dict[bytes, bytes] = field(default_factory=dict)
+
+    async def fetch_blob(self, digest: bytes, num_bytes: int) -> bytes:
+        return self.blobs[digest]
+
+
+async def make_upstream() -> Upstream:
+    """Sign one manifest that is cheaper to adopt by chunks, and one that is cheaper to adopt by deltas."""
+    upstream = Upstream()
+    async with Swarm() as swarm:
+        node = await swarm.start(0)
+        assert node.admin is not None
+        for count in (NUM_SEALED - 1, 1):
+            for _ in range(count):
+                await swarm.publish(0)
+            upstream.manifests.append((await node.admin.apply(Seal())).after.signed)
+            upstream.blobs |= {key: node.ledger.store.blobs.get(key) for key in node.ledger.store.blobs.hashes()}
+    return upstream
+
+
+async def run_session(folder: Path, seed: int, log_fd: int, announced: Sequence[Announcement] = ()) -> None:
+    """Do all steps that an earlier session has not done, and log each announcement to the descriptor `log_fd`."""
+    clock, identity = VirtualClock(), make_identity(1)
     with Store.open(folder) as store:
-        signer = open_signer(RunFolder(folder), EventBus(clock), give_up_founder=False)
+        ledger = Ledger(store, GENESIS, RUN_ID, THETA0)
+        check(ledger, announced)
         node = Node(
-            identity=signer.identity,
-            ledger=Ledger.open(store, GENESIS, RUN_ID, THETA0, last_signed=signer.last_record),
-            transport=MemoryTransport(MemoryNetwork(), id=signer.identity.id),
+            identity=identity,
+            ledger=ledger,
+            transport=MemoryTransport(MemoryNetwork(), id=identity.id),
             clock=clock,
-            rng=random.Random(number),
+            rng=random.Random(seed),
             offload=run_inline,
-            signer=signer,
+            invite=INVITE,
+            admin_key=ADMIN_KEY,
         )
-        sign, announce = signer.sign, node.gossip.announce
 
-        def sign_and_log(body: object) -> Record | None:
-            record = sign(body)  # type: ignore[arg-type]
-            log("signed", [] if record is None else [record])
-            return record
+        def log(records: Sequence[Record]) -> None:
+            os.write(log_fd, f"{ledger.head.manifest.revision} {' '.join(r.id.hex() for r in records)}\n".encode())
 
-        def announce_and_log(records: Sequence[Record]) -> None:
-            log("seen", records)
-            announce(records)
-
-        def log(stage: str, records: Sequence[Record]) -> None:
-            for record in records:
-                os.write(log_fd, f"{stage} {record.seq} {record.id.hex()}\n".encode())
-
-        signer.sign, node.gossip.announce = sign_and_log, announce_and_log  # type: ignore[method-assign, assignment]
-        log("seen", [*node.ledger.replica.records])  # Peers can download these from now on.
-        volunteer = Volunteer(
-            node=node,
-            signer=signer,
-            trainer=NumpyTrainer(number),  # A new seed makes a round that is signed again differ.
-            plan=TrainingPlan(num_rounds=NUM_ROUNDS, inner_steps=1),
-            folder=folder,
-            clock=clock,
-        )
-        await volunteer.run()
-        return node
+        node.gossip.announce = log  # type: ignore[method-assign]
+        for signed in UPSTREAM.manifests:
+            assert await node.catch_up.adopt(signed, [UPSTREAM])
+        # With a new seed, a round that is trained twice yields two different updates.
+        plan, trainer = TrainingPlan(num_rounds=NUM_SEALED + NUM_ROUNDS, inner_steps=1), NumpyTrainer(seed)
+        await Volunteer(node=node, trainer=trainer, plan=plan, folder=folder, clock=clock).run()
+        if not ledger.head.removed:
+            assert node.admin is not None
+            await node.admin.apply(Retract((ledger.head.history[-1].id,)))
+        check(ledger, announced)
+        assert [r.body.seq for r in ledger.records if r.body.author == node.id] == [*range(1, NUM_ROUNDS + 1)]
+        assert (ledger.head.manifest.revision, len(ledger.head.sealed)) == (3, NUM_SEALED + NUM_ROUNDS - 1)
 
 
-def run_without_fault(folder: Path, number: int) -> tuple[Node, list[LogEntry]]:
+def check(ledger: Ledger, announced: Sequence[Announcement]) -> None:
+    assert not ledger.load_errors
+    for revision, ids in announced:
+        assert ledger.head.manifest.revision >= revision, "an announced manifest was lost"
+        assert all(record_id in ledger.records for record_id in ids), "an announced record was lost"
+    bodies = ledger.records.visible.values()
+    blobs = (UPSTREAM.blobs.get(body.delta_hash) or ledger.store.blobs.get(body.delta_hash) for body in bodies)
+    deltas = (read_delta(blob, num_coordinates=NUM_COORDINATES) for blob in blobs)
+    terms = zip(deltas, (body.weight for body in bodies), strict=True)
+    assert ledger.replica.accumulator == Accumulator.zero(NUM_COORDINATES).accumulate(terms)
+
+
+def run_without_fault(folder: Path, announced: Sequence[Announcement] = ()) -> None:
     read_end, write_end = os.pipe()
-    node = run_in_virtual_time(run_session(folder, number, write_end))
+    run_in_virtual_time(run_session(folder, 2, write_end, announced))
     os.close(write_end)
-    return node, read_log(read_end)
+    os.close(read_end)
 
 
-def read_log(read_end: int) -> list[LogEntry]:
-    with os.fdopen(read_end) as lines:
-        return [(stage, int(seq), hex_id) for stage, seq, hex_id in map(str.split, lines)]
-
-
-def run_with_fault(folder: Path, call_index: int, fault: int) -> tuple[list[LogEntry], bool]:
-    """Run a session with a fault in a forked process. Return its log and whether it finished."""
+def run_with_fault(folder: Path, call_index: int, fault: int) -> tuple[list[Announcement], bool]:
+    """Run a session with a fault in a forked process. Return its announcements and whether it finished."""
     read_end, write_end = os.pipe()
     if (pid := os.fork()) == 0:
         LIBRARY.faults_arm(call_index, fault, 0)
@@ -104,40 +128,31 @@ def run_with_fault(folder: Path, call_index: int, fault: int) -> tuple[list[LogE
             os._exit(FAILED)
         os._exit(0)
     os.close(write_end)
-    entries = read_log(read_end)
+    with os.fdopen(read_end) as lines:
+        announced = [(int(revision), [*map(bytes.fromhex, ids)]) for revision, *ids in map(str.split, lines)]
     status = os.waitpid(pid, 0)[1]
-    assert status in (0, signal.SIGKILL) or os.WEXITSTATUS(status) == FAILED, f"call {call_index}: exit status {status}"
-    return entries, status == 0
+    assert status in (0, signal.SIGKILL) or os.WEXITSTATUS(status) == FAILED, f"exit status {status}"
+    return announced, status == 0
 
 
 def sweep(root: Path, fault: int) -> tuple[int, int]:
     """Return the number of disk calls, and the number of sessions that the injected fault ended."""
     LIBRARY.faults_arm(0, 0, 0)
-    run_without_fault(root / "no-fault", 1)
+    run_without_fault(root / "no-fault")
     num_calls, num_ended = int(LIBRARY.faults_calls()), 0
     for call_index in range(1, num_calls + 1):
         folder = root / "node"
         shutil.rmtree(folder, ignore_errors=True)
-        entries, survived = run_with_fault(folder, call_index, fault)
+        try:
+            announced, survived = run_with_fault(folder, call_index, fault)
+            run_without_fault(folder, announced)
+        except Exception as error:
+            error.add_note(f"The fault was at call {call_index}.")
+            raise
         num_ended += not survived
-        node, later_entries = run_without_fault(folder, 2)
-        check(node, entries + later_entries, f"{fault} at call {call_index}")
-        assert not [*folder.glob("identity-*.key")], f"{fault} at call {call_index}: the crash invalidated the key"
     return num_calls, num_ended
 
 
-def check(node: Node, entries: Sequence[LogEntry], label: str) -> None:
-    ids_by_seq: dict[int, set[str]] = {}
-    for _, seq, hex_id in entries:
-        ids_by_seq.setdefault(seq, set()).add(hex_id)
-    assert all(len(ids) == 1 for ids in ids_by_seq.values()), f"{label}: a sequence number was reused, {ids_by_seq}"
-    records = node.ledger.replica.records
-    visible = {record_id.hex() for record_id in records.visible}
-    lost = {hex_id for stage, _, hex_id in entries if stage == "seen"} - visible
-    assert not lost, f"{label}: {lost} were announced but are not visible"
-    assert records.context.prefix(node.id) == len(visible) == NUM_ROUNDS, f"{label}: a sequence number was skipped"
-
-
 if __name__ == "__main__":
-    LIBRARY = ctypes.CDLL(None)
+    LIBRARY, UPSTREAM = ctypes.CDLL(None), run_in_virtual_time(make_upstream())
     print(*sweep(Path(sys.argv[2]), FAULTS[sys.argv[1]]))  # noqa: T201

@@ -12,18 +12,19 @@ from typing import Any
 import pytest
 from blake3 import blake3
 
-from spikemesh.codec import encode_message, sign_attestation, verify_attestation
-from spikemesh.codec.messages import Snapshot
-from spikemesh.crdt import Accumulator, Replica
+from spikemesh.codec.manifests import MAX_MANIFEST_BYTES
+from spikemesh.crdt import Rank
+from spikemesh.crdt.moderation import Retract, Rollback, Seal
+from spikemesh.crdt.records import MAX_COUNTER
 from spikemesh.errors import InvalidData, TransportError
-from spikemesh.node import BucketBackend, BucketClient, BucketConfig, Node
+from spikemesh.node import BucketClient, Node
+from spikemesh.node.backends.bucket import MAX_DOWNLOADS_PER_POLL, format_rank
 from spikemesh.node.clock import run_inline
-from spikemesh.sim.fixtures import GENESIS, RUN_ID, make_contribution, make_identity, make_retraction
+from spikemesh.sim.fixtures import GENESIS, RUN_ID, make_contribution
 from spikemesh.transport.bucket import Bucket
-from tests.node.cluster import Cluster, get_digests, publish, run_in_cluster
+from tests.node.cluster import Cluster, get_digests, run_in_cluster
+from tests.node.mesh import Mesh, add_bucket, run_in_mesh
 from tests.s3_server import make_bucket, s3_server, use_s3
-
-CONFIG = BucketConfig(period_s=1.0, max_period_s=8.0)
 
 
 class FaultyBucket:
@@ -81,9 +82,9 @@ def test_nodes_converge_over_a_real_s3_server(tmp_path: Path, monkeypatch: pytes
                 for n in (1, 2)
             ]
             for seq in range(1, 4):
-                await publish(nodes[0], *make_contribution(1, seq))
-                await publish(nodes[1], *make_contribution(2, seq))
-            await cluster.wait_until(lambda: all(len(n.ledger.replica.records) == 6 for n in nodes), timeout_s=1000)
+                await nodes[0].publish(*make_contribution(1, seq))
+                await nodes[1].publish(*make_contribution(2, seq))
+            await cluster.wait_until(lambda: all(len(n.ledger.records) == 6 for n in nodes), timeout_s=1000)
             assert get_digests(nodes[0]) == get_digests(nodes[1])
 
         run_in_cluster(tmp_path, scenario)
@@ -100,9 +101,9 @@ def test_hanging_bucket_times_out_and_can_be_retried(tmp_path: Path) -> None:
 
         client = BucketClient(make_bucket_store(cluster), offload)
         with pytest.raises(TransportError, match="did not respond within 30 s"):
-            await client.list_page("records")
+            await client.list_hashes("updates")
         hanging = False
-        assert await client.list_page("records") == []
+        assert await client.list_hashes("updates") == {}
 
     run_in_cluster(tmp_path, scenario)
 
@@ -112,35 +113,27 @@ def make_bucket_store(cluster: Cluster, rate: float = 0.0, seed: int = 0) -> Fau
 
 
 async def start_bucket_node(cluster: Cluster, number: int, objects: Any, *contacts: Node) -> Node:
-    def with_bucket(node: Node) -> None:
-        node.add_bucket(
-            BucketBackend(
-                client=BucketClient(objects, run_inline),
-                context=node.context,
-                rng=random.Random(number),
-                config=CONFIG,
-            )
-        )
-
-    return await cluster.start(number, *contacts, prepare=with_bucket)
+    return await cluster.start(number, *contacts, prepare=lambda node: add_bucket(node, objects, number))
 
 
 @pytest.mark.parametrize("rate", [0.0, 0.2])
 def test_nodes_converge_through_a_shared_folder(tmp_path: Path, rate: float) -> None:
     async def scenario(cluster: Cluster) -> None:
         nodes = [
-            await start_bucket_node(cluster, number, make_bucket_store(cluster, rate, number)) for number in (1, 2, 3)
+            await start_bucket_node(cluster, number, make_bucket_store(cluster, rate, number)) for number in (0, 1, 2)
         ]
         records = {}
         for seq in range(1, 6):
-            for number, node in zip((1, 2, 3), nodes, strict=True):
+            for number, node in enumerate(nodes):
                 records[number, seq], delta = make_contribution(number, seq)
-                await publish(node, records[number, seq], delta)
+                await node.publish(records[number, seq], delta)
             await cluster.clock.sleep(3)
-        await publish(nodes[0], make_retraction(1, 6, records[1, 2]))
-        await cluster.wait_until(lambda: all(len(n.ledger.replica.records) == 16 for n in nodes), timeout_s=3000)
+            assert nodes[0].admin is not None
+            await nodes[0].admin.apply(Retract((records[0, 2].id,)) if seq == 4 else Seal())
+        await cluster.wait_until(lambda: all(len(n.ledger.records) == 15 for n in nodes), timeout_s=3000)
+        await cluster.wait_until_equal(*nodes, timeout_s=3000)
         assert len({get_digests(node) for node in nodes}) == 1
-        assert len(nodes[0].ledger.replica.records.visible) == 14
+        assert len(nodes[0].ledger.records.visible) == 14
         assert not any(node.peers.addresses() for node in nodes)
 
     run_in_cluster(tmp_path, scenario)
@@ -151,11 +144,9 @@ def test_node_with_both_backends_bridges_gossip_and_bucket(tmp_path: Path) -> No
         alone = await cluster.start(1)
         both = await start_bucket_node(cluster, 2, make_bucket_store(cluster), alone)
         behind = await start_bucket_node(cluster, 3, make_bucket_store(cluster))
-        await publish(alone, *make_contribution(1, 1))
-        await publish(behind, *make_contribution(3, 1))
-        await cluster.wait_until(
-            lambda: all(len(n.ledger.replica.records) == 2 for n in (alone, both, behind)), timeout_s=120
-        )
+        await alone.publish(*make_contribution(1, 1))
+        await behind.publish(*make_contribution(3, 1))
+        await cluster.wait_until(lambda: all(len(n.ledger.records) == 2 for n in (alone, both, behind)), timeout_s=120)
         assert len({get_digests(node) for node in (alone, both, behind)}) == 1
 
     run_in_cluster(tmp_path, scenario)
@@ -166,8 +157,8 @@ def test_deleted_or_truncated_objects_are_uploaded_again(tmp_path: Path) -> None
         bucket = make_bucket_store(cluster)
         first = await start_bucket_node(cluster, 1, bucket)
         record, delta = make_contribution(1, 1)
-        await publish(first, record, delta)
-        name = f"records/{record.author.hex()}/0000001-{record.id.hex()}"
+        await first.publish(record, delta)
+        name = f"updates/{record.id.hex()}"
         await cluster.wait_until(lambda: bucket.inner.get(name, max_bytes=5000) == record.wire, timeout_s=60)
         bucket.inner.delete(name)
         await cluster.wait_until(lambda: bucket.inner.get(name, max_bytes=5000) == record.wire, timeout_s=400)
@@ -193,21 +184,19 @@ def test_malicious_objects_are_ignored_and_retried_with_backoff(tmp_path: Path) 
         bucket = make_bucket_store(cluster)
         record, _ = make_contribution(5, 1)
         forged = record.wire[:-1] + bytes([record.wire[-1] ^ 1])
-        author = record.author.hex()
         nonsense, _ = make_contribution(5, 2, delta=b"no delta at all")
         raw = bucket.inner
-        raw.put(f"records/{author}/0000001-{blake3(forged).hexdigest()}", forged)
-        raw.put(f"records/{author}/0000001-{record.id.hex()}", forged)
-        raw.put(f"records/{author}/0000002-{nonsense.id.hex()}", nonsense.wire)
+        raw.put(f"updates/{blake3(forged).hexdigest()}", forged)
+        raw.put(f"updates/{record.id.hex()}", forged)
+        raw.put(f"updates/{nonsense.id.hex()}", nonsense.wire)
         raw.put(f"blobs/{blake3(b'no delta at all').hexdigest()}", b"no delta at all")
-        raw.put(f"records/{author}/0000003-{'ab' * 32}", bytes(1 << 20))
-        raw.put(f"records/{author}/what?", b"x")
-        raw.put("records/what?/x", b"x")
-        raw.put(f"records/{'cd' * 32}", b"a file where a folder belongs")
+        raw.put(f"updates/{'ab' * 32}", bytes(1 << 20))
+        raw.put("updates/what?", b"x")
+        raw.put(f"updates/{'cd' * 32}/x", b"a folder where a file belongs")
         raw.put(f"wanted/{'ef' * 32}", b"")
         raw.put("wanted/what", b"")
-        raw.put(f"snapshots/{1:013d}-{blake3(b'x').hexdigest()}", b"x")
-        raw.put(f"snapshots/{2:013d}-{'00' * 32}", bytes(1 << 20))
+        raw.put(f"manifests/{format_rank(Rank(9, 9, blake3(b'x').digest()))}", b"x")
+        raw.put(f"manifests/{format_rank(Rank(8, 8, bytes(32)))}", bytes(MAX_MANIFEST_BYTES + 1))
         node = await start_bucket_node(cluster, 1, bucket)
         before = get_digests(node)
         await cluster.clock.sleep(200)
@@ -215,106 +204,11 @@ def test_malicious_objects_are_ignored_and_retried_with_backoff(tmp_path: Path) 
         # The forged signature and the invalid delta, but not the partial upload.
         assert node.admission.num_rejected == 2
         (backend,) = node.buckets
-        await publish(node, *make_contribution(1, 1))
+        await node.publish(*make_contribution(1, 1))
         await cluster.wait_until(lambda: backend.num_uploaded == 1, timeout_s=60)
         num_polls = backend._num_polls
-        reads = sum(call == "get" and name.startswith("records/") for call, name in bucket.log)
-        assert num_polls > 20 and reads <= 3 * 8
-        assert not any(name.endswith("ab" * 32) for call, name in bucket.log if call == "get")
-
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_junk_objects_do_not_starve_a_valid_record(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        folder = tmp_path / "bucket" / "records" / ("00" * 32)
-        folder.mkdir(parents=True)
-        for number in range(10_000):
-            (folder / f"{number:07d}-{blake3(b'%d' % number).hexdigest()}").write_bytes(bytes(65))
-        first = await start_bucket_node(cluster, 1, make_bucket_store(cluster))
-        await publish(first, *make_contribution(1, 1))
-        bucket = make_bucket_store(cluster)
-        second = await start_bucket_node(cluster, 2, bucket)
-        await cluster.wait_until(lambda: get_digests(second) == get_digests(first), timeout_s=600)
-        assert second.buckets[0]._num_polls <= 2
-        reads_per_poll = sum(call == "get" for call, _ in bucket.log) / second.buckets[0]._num_polls
-        assert reads_per_poll <= 1024 + 10
-
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_joining_node_uses_the_newest_attested_snapshot(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        first = await start_bucket_node(cluster, 1, make_bucket_store(cluster))
-        second = await start_bucket_node(cluster, 2, make_bucket_store(cluster))
-        for seq in range(1, 131):
-            await publish(first, *make_contribution(1, seq))
-        await cluster.wait_until(lambda: get_digests(first) == get_digests(second), timeout_s=400)
-        bucket = make_bucket_store(cluster)
-        await cluster.wait_until(lambda: len(bucket.inner.list_page("snapshots")) > 0, timeout_s=400)
-        await cluster.wait_until(
-            lambda: any(
-                len(bucket.inner.list_page(f"attestations/{name}")) > 1
-                for name, _ in bucket.inner.list_page("attestations")
-            ),
-            timeout_s=400,
-        )
-        late = await start_bucket_node(cluster, 3, bucket)
-        assert late.catch_up.started_from_snapshot and late.catch_up.num_attestations == 1
-        assert late.admission.num_deltas_fetched < 20
-        await cluster.wait_until(lambda: get_digests(late) == get_digests(first), timeout_s=60)
-        assert (
-            late.ledger.materialize(late.ledger.replica).tobytes()
-            == first.ledger.materialize(first.ledger.replica).tobytes()
-        )
-
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_snapshot_with_conflicting_attestations_is_rejected(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        bucket = make_bucket_store(cluster)
-        first = await start_bucket_node(cluster, 1, bucket)
-        for seq in range(1, 10):
-            await publish(first, *make_contribution(1, seq))
-        await cluster.wait_until(lambda: first.buckets[0].num_uploaded == 9, timeout_s=60)
-        good = first.ledger.replica
-        attacker = await cluster.start(7)
-        attacker.ledger.replica = Replica(good.records, Accumulator.zero(300))
-        offer = attacker.context.snapshots.offer()
-        for digest in (offer.records_hash, *offer.chunk_hashes):
-            bucket.inner.put(f"blobs/{digest.hex()}", attacker.context.snapshots.get_piece(digest) or b"")
-        data = encode_message(offer)
-        bucket.inner.put(f"snapshots/{5:013d}-{blake3(data).hexdigest()}", data)
-        attestation = sign_attestation(RUN_ID, offer.set_digest, offer.accumulator_digest, make_identity(7).private_key)
-        bucket.inner.put(f"attestations/{offer.set_digest.hex()}/{make_identity(7).id.hex()}", attestation)
-        await cluster.wait_until(
-            lambda: len(bucket.inner.list_page(f"attestations/{offer.set_digest.hex()}")) == 2, timeout_s=60
-        )
-        late = await start_bucket_node(cluster, 3, make_bucket_store(cluster))
-        assert not late.catch_up.started_from_snapshot
-        await cluster.wait_until(lambda: get_digests(late) == get_digests(first), timeout_s=60)
-
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_forged_snapshot_is_corrected_after_a_conflicting_attestation(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        first = await start_bucket_node(cluster, 1, make_bucket_store(cluster))
-        for seq in range(1, 10):
-            await publish(first, *make_contribution(1, seq))
-        await cluster.wait_until(lambda: first.buckets[0].num_uploaded == 9, timeout_s=60)
-        good = first.ledger.replica
-        await cluster.stop(1)
-        attacker = await start_bucket_node(cluster, 7, make_bucket_store(cluster))
-        attacker.ledger.replica = Replica(good.records, Accumulator.zero(300))
-        await attacker.buckets[0]._write_snapshot(9)
-        await cluster.stop(7)
-        late = await start_bucket_node(cluster, 3, make_bucket_store(cluster))
-        assert get_digests(late) == (good.records.digest, Accumulator.zero(300).digest)
-        first = await start_bucket_node(cluster, 1, make_bucket_store(cluster))
-        await cluster.wait_until(lambda: get_digests(late) == get_digests(first), timeout_s=3600)
-        assert get_digests(late) == (good.records.digest, good.accumulator.digest)
+        reads = sum(call == "get" and name.startswith(("updates/", "manifests/")) for call, name in bucket.log)
+        assert num_polls > 20 and reads <= 7 * 6 and bucket.bytes_read < 20_000
 
     run_in_cluster(tmp_path, scenario)
 
@@ -327,7 +221,7 @@ def test_failing_bucket_does_not_block_gossip(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         first = await start_bucket_node(cluster, 1, Refusing())
         second = await start_bucket_node(cluster, 2, Refusing(), first)
-        await publish(first, *make_contribution(1, 1))
+        await first.publish(*make_contribution(1, 1))
         await cluster.wait_until_equal(first, second, timeout_s=5)
         await cluster.clock.sleep(100)
         assert first.buckets[0].statistics().error == "access denied"
@@ -349,31 +243,87 @@ def test_genesis_is_fetched_and_verified_by_run_id(tmp_path: Path) -> None:
     run_in_cluster(tmp_path, scenario)
 
 
-def test_attestation_is_bound_to_run_digests_and_signer() -> None:
-    key, author = make_identity(1).private_key, make_identity(1).id
-    data = sign_attestation(RUN_ID, b"s" * 32, b"t" * 32, key)
-    assert verify_attestation(data, run_id=RUN_ID, set_digest=b"s" * 32, author=author) == b"t" * 32
-    for changed in (
-        partial(verify_attestation, data[:-1], run_id=RUN_ID, set_digest=b"s" * 32, author=author),
-        partial(verify_attestation, data, run_id=bytes(32), set_digest=b"s" * 32, author=author),
-        partial(verify_attestation, data, run_id=RUN_ID, set_digest=b"u" * 32, author=author),
-        partial(verify_attestation, data, run_id=RUN_ID, set_digest=b"s" * 32, author=make_identity(2).id),
-        partial(verify_attestation, b"u" + data[1:], run_id=RUN_ID, set_digest=b"s" * 32, author=author),
-    ):
-        with pytest.raises(InvalidData, match="attestation"):
-            changed()
+def test_junk_objects_do_not_starve_a_valid_record() -> None:
+    """Each poll reads a bounded number of objects, and reads none again while others are still unread."""
+    num_polls = 6
+
+    async def scenario(mesh: Mesh) -> None:
+        await mesh.join(1)
+        await mesh.publish(1, 20)
+        await mesh.leave(1)
+        for number in range(num_polls * MAX_DOWNLOADS_PER_POLL - 20):
+            mesh.bucket.put(f"updates/{blake3(b'%d' % number).hexdigest()}", bytes(300))
+        bucket = FaultyBucket(mesh.bucket, random.Random(0))  # type: ignore[arg-type]
+        node = await start_bucket_node(mesh, 2, bucket)
+        mesh.nodes[2] = node
+        for _ in range(num_polls - 1):
+            await node.buckets[0].sync()
+        assert len(node.ledger.records) == 20
+        num_reads = sum(call == "get" and name.startswith("updates/") for call, name in bucket.log)
+        assert num_reads == num_polls * MAX_DOWNLOADS_PER_POLL
+
+    run_in_mesh("bucket", scenario)
 
 
-def test_oversized_snapshot_is_not_downloaded(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        bucket = make_bucket_store(cluster)
-        empty = bytes(32)
-        offer = Snapshot(
-            set_digest=empty, accumulator_digest=empty, records_hash=empty, records_bytes=1 << 39, chunk_hashes=(empty,)
-        )
-        data = encode_message(offer)
-        bucket.inner.put(f"snapshots/{5:013d}-{blake3(data).hexdigest()}", data)
-        node = await start_bucket_node(cluster, 1, bucket)
-        assert not node.catch_up.started_from_snapshot and bucket.bytes_read < 10_000
+@pytest.mark.parametrize("prunes_bucket", [False, True], ids=["bucket keeps deltas", "bucket prunes deltas"])
+def test_nodes_that_are_never_online_together_converge(prunes_bucket: bool) -> None:
+    """Every node has the smallest budget. The bucket's owner may delete the deltas that a snapshot covers."""
 
-    run_in_cluster(tmp_path, scenario)
+    async def scenario(mesh: Mesh) -> None:
+        num_visible, ids = 0, []
+
+        async def visit(number: int) -> Node:
+            node = await mesh.join(number, budget_bytes=0)
+            await mesh.settle(num_visible, timeout_s=0)
+            return node
+
+        for turn in range(8):
+            for number in (1, 2 + turn % 3):
+                await visit(number)
+                ids += [record.id for record in await mesh.publish(number, 9)]
+                num_visible += 9
+                await mesh.leave(number)
+            admin = await visit(0)
+            await mesh.decide(Retract((ids[-20],)) if turn == 2 else Rollback(ids[-4]) if turn == 5 else Seal())
+            num_visible -= {2: 1, 5: 4}.get(turn, 0)
+            await mesh.leave(0)
+            assert mesh.bucket.list_page("updates") == []
+            if prunes_bucket and (snapshots := mesh.bucket.list_page("snapshots")):
+                num_covered = MAX_COUNTER - int(snapshots[0][0].partition("-")[0])
+                for record in admin.ledger.head.history[:num_covered]:
+                    mesh.bucket.delete(f"blobs/{record.body.delta_hash.hex()}")
+        assert admin.ledger.num_reversible < num_visible
+        assert get_digests(await visit(9)) == get_digests(admin)
+
+    run_in_mesh("bucket", scenario)
+
+
+def test_snapshot_replaces_deltas_that_were_pruned_before_they_reached_the_bucket() -> None:
+    async def scenario(mesh: Mesh) -> None:
+        admin = await mesh.join(0, is_connected=False, budget_bytes=0)
+        for _ in range(4):
+            await mesh.publish(0, 20)
+            await mesh.decide(Seal())
+        await mesh.connect(0)
+        await mesh.leave(0)
+        assert get_digests(await mesh.join(1)) == get_digests(admin)
+
+    run_in_mesh("bucket", scenario)
+
+
+@pytest.mark.parametrize("deleted", ["manifests/", "blobs/", ""], ids=["manifests", "blobs", "everything"])
+def test_member_restores_a_bucket_without_the_admin(deleted: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        await mesh.join(0)
+        await mesh.publish(0, 50)
+        await mesh.decide(Seal())
+        await mesh.leave(0)
+        await mesh.join(1)
+        await mesh.publish(1, 2)
+        await mesh.clock.sleep(10.0)
+        for name in [name for name in mesh.bucket.objects if name.startswith(deleted)]:
+            mesh.bucket.delete(name)
+        await mesh.join(2)
+        await mesh.settle(52)
+
+    run_in_mesh("bucket", scenario)

@@ -8,16 +8,15 @@ import random
 from pathlib import Path
 
 import msgspec
-import numpy as np
 import pytest
 from blake3 import blake3
 
 from spikemesh.codec import Refusal, decode_message, encode_message, sign_record
-from spikemesh.crdt import Accumulator, Delta, Replica, SyncMessage
+from spikemesh.crdt import make_push
 from spikemesh.node import Node
-from spikemesh.sim.fixtures import make_contribution, make_delta, make_identity, make_retraction
+from spikemesh.sim.fixtures import make_contribution, make_delta, make_identity
 from tests.hostile.attacks import delay_replies
-from tests.node.cluster import Cluster, get_digests, publish, run_in_cluster
+from tests.node.cluster import Cluster, get_digests, run_in_cluster
 
 
 def test_contribution_reaches_all_nodes_through_any_peer(tmp_path: Path) -> None:
@@ -25,11 +24,9 @@ def test_contribution_reaches_all_nodes_through_any_peer(tmp_path: Path) -> None
         first = await cluster.start(1)
         second = await cluster.start(2, first)
         third = await cluster.start(3, second)
-        await publish(first, *make_contribution(1, 1))
-        await publish(third, *make_contribution(3, 1))
-        await cluster.wait_until(
-            lambda: all(len(n.ledger.replica.records) == 2 for n in (first, second, third)), timeout_s=10
-        )
+        await first.publish(*make_contribution(1, 1))
+        await third.publish(*make_contribution(3, 1))
+        await cluster.wait_until(lambda: all(len(n.ledger.records) == 2 for n in (first, second, third)), timeout_s=10)
         assert len({get_digests(node) for node in (first, second, third)}) == 1
         assert len(third.peers.addresses()) == 2
 
@@ -51,13 +48,13 @@ def test_nodes_converge_despite_loss_and_a_partition(tmp_path: Path) -> None:
         await cluster.wait_until(lambda: all(len(node.peers.addresses()) == 4 for node in nodes), timeout_s=600)
         cut.update(frozenset((a.id, b.id)) for a in nodes[:2] for b in nodes[2:])
         for number, node in enumerate(nodes, 1):
-            await publish(node, *make_contribution(number, 1))
+            await node.publish(*make_contribution(number, 1))
         await cluster.wait_until_equal(*nodes[:2], timeout_s=600)
         await cluster.wait_until_equal(*nodes[2:], timeout_s=600)
         assert get_digests(nodes[0]) != get_digests(nodes[2])
         cut.clear()
         await cluster.wait_until_equal(*nodes, timeout_s=600)
-        assert len(nodes[0].ledger.replica.records.visible) == 5
+        assert len(nodes[0].ledger.records.visible) == 5
 
     run_in_cluster(tmp_path, scenario, link=link, seed=3)
 
@@ -66,77 +63,19 @@ def test_restart_restores_the_replica(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         first = await cluster.start(1)
         second = await cluster.start(2, first)
-        for seq in range(1, 21):  # More than SAVE_EVERY, so that the accumulator is saved once.
-            await publish(first, *make_contribution(1, seq))
+        for seq in range(1, 21):
+            await first.publish(*make_contribution(1, seq))
         await cluster.wait_until_equal(first, second)
         before = get_digests(second)
         await cluster.stop(2)
-        await publish(first, *make_contribution(1, 21))
+        await first.publish(*make_contribution(1, 21))
         restarted = await cluster.start(2, first)
-        assert len(restarted.ledger.replica.records) >= 20
+        assert len(restarted.ledger.records) >= 20
         await cluster.wait_until_equal(first, restarted)
         assert get_digests(restarted) != before
         await cluster.stop(2)
         alone = await cluster.start(2)
         assert get_digests(alone) == get_digests(first)
-
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_joining_node_uses_an_attested_snapshot(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        first = await cluster.start(1)
-        second = await cluster.start(2, first)
-        for seq in range(1, 31):
-            await publish(first, *make_contribution(1, seq))
-        await cluster.wait_until_equal(first, second)
-        joiner = await cluster.start(3, first)
-        assert get_digests(joiner) == get_digests(first)
-        assert joiner.catch_up.started_from_snapshot
-        assert joiner.catch_up.num_attestations == 1
-        assert joiner.admission.num_deltas_fetched == 0
-        await cluster.stop(3)
-        restarted = await cluster.start(3)
-        assert get_digests(restarted) == get_digests(first)
-
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_joining_node_downloads_little_more_than_one_snapshot(tmp_path: Path) -> None:
-    """Before it can train, it downloads the records and the accumulator once, and none of the 200 deltas."""
-
-    async def scenario(cluster: Cluster) -> None:
-        first = await cluster.start(1)
-        second = await cluster.start(2, first)
-        for seq in range(1, 201):
-            await publish(first, *make_contribution(1, seq))
-        await cluster.wait_until_equal(first, second)
-        offer = first.context.snapshots.offer()
-        snapshot_bytes = offer.records_bytes + 8 * 300
-        history_bytes = sum(len(make_delta(1000 + seq)) for seq in range(1, 201))
-        joiner = await cluster.start(3, first)  # This returns when the node is ready to train.
-        assert get_digests(joiner) == get_digests(first)
-        received = joiner.transport.statistics().wire_received_bytes
-        assert snapshot_bytes < received < snapshot_bytes + 2048 < history_bytes
-        assert joiner.admission.num_deltas_fetched == 0
-
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_snapshot_is_merged_with_local_records(tmp_path: Path) -> None:
-    """The merge must start from the snapshot even though it is the smaller side, as its deltas are missing."""
-
-    async def scenario(cluster: Cluster) -> None:
-        first, second = await cluster.start(1), await cluster.start(2)
-        for seq in range(1, 4):
-            await publish(first, *make_contribution(1, seq))
-        for seq in range(1, 6):
-            await publish(second, *make_contribution(2, seq))
-        await second.admission.adopt(first.ledger.replica)
-        for seq in range(1, 6):
-            await publish(first, *make_contribution(2, seq))
-        assert get_digests(second) == get_digests(first)
-        assert not second.ledger.store.blobs.has(make_contribution(1, 1)[0].body.delta_hash)
 
     run_in_cluster(tmp_path, scenario)
 
@@ -150,8 +89,8 @@ def test_joining_node_keeps_syncing_with_a_slow_contact(tmp_path: Path, monkeypa
 
     async def scenario(cluster: Cluster) -> None:
         first = await cluster.start(1, prepare=slow)
-        await publish(first, *make_contribution(1, 1))
-        monkeypatch.setattr("spikemesh.node.node.CATCH_UP_TIMEOUT_S", 5.0)
+        await first.publish(*make_contribution(1, 1))
+        monkeypatch.setattr("spikemesh.node.node.EXCHANGE_TIMEOUT_S", 5.0)
         second = await cluster.start(2, first)
         assert get_digests(first) != get_digests(second)
         await cluster.wait_until_equal(first, second)
@@ -159,78 +98,17 @@ def test_joining_node_keeps_syncing_with_a_slow_contact(tmp_path: Path, monkeypa
     run_in_cluster(tmp_path, scenario)
 
 
-def test_retraction_is_exact_on_a_node_that_started_from_a_snapshot(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        first = await cluster.start(1)
-        records = []
-        for seq in range(1, 13):
-            record, delta = make_contribution(1, seq)
-            records.append(record)
-            await publish(first, record, delta)
-        joiner = await cluster.start(2, first)  # It gets a snapshot, but no deltas.
-        assert joiner.admission.num_deltas_fetched == 0
-        await publish(first, make_retraction(1, 13, records[3]))
-        await cluster.wait_until_equal(first, joiner)
-        assert joiner.admission.num_deltas_fetched == 1
-        reference = await cluster.start(9)
-        for seq in (s for s in range(1, 13) if s != 4):
-            await publish(reference, *make_contribution(1, seq))
-        assert reference.ledger.replica.accumulator.digest == joiner.ledger.replica.accumulator.digest
-
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_both_equivocated_contributions_are_excluded_everywhere(tmp_path: Path) -> None:
+def test_two_updates_with_one_sequence_number_both_count_everywhere(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         first = await cluster.start(1)
         second = await cluster.start(2, first)
-        empty = get_digests(first)[1]
-        await publish(first, *make_contribution(3, 1))
+        await first.publish(*make_contribution(3, 1))
         await cluster.wait_until_equal(first, second)
         third = await cluster.start(4)
-        await publish(third, *make_contribution(3, 1, delta=make_delta(99)))
+        await third.publish(*make_contribution(3, 1, delta=make_delta(99)))
         await third.bootstrap((first.transport.address,))
-        await cluster.wait_until(
-            lambda: all(n.ledger.replica.records.equivocations for n in (first, second, third)), timeout_s=30
-        )
         await cluster.wait_until_equal(first, second, third)
-        assert get_digests(first)[1] == empty
-
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_diverged_accumulator_is_detected(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        first = await cluster.start(1)
-        second = await cluster.start(2, first)
-        third = await cluster.start(3, first)
-        await publish(first, *make_contribution(1, 1))
-        await cluster.wait_until_equal(first, second, third)
-        good = second.ledger.replica
-        bad_memory = good.accumulator.accumulate([(Delta(300, np.array([7]), np.array([1], np.int32)), 1)])
-        second.ledger.replica = Replica(good.records, bad_memory)
-        await cluster.wait_until(
-            lambda: second.id in first.gossip.diverged and second.id in third.gossip.diverged, timeout_s=60
-        )
-        await publish(first, *make_contribution(1, 2))
-        await cluster.wait_until_equal(first, third)
-        assert not first.gossip.diverged - {second.id}
-
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_contradicted_snapshot_is_rejected(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        first = await cluster.start(1)
-        second = await cluster.start(2, first)
-        for seq in range(1, 11):
-            await publish(first, *make_contribution(1, seq))
-        await cluster.wait_until_equal(first, second)
-        replica = second.ledger.replica
-        second.ledger.replica = Replica(replica.records, Accumulator.zero(300))
-        third = await cluster.start(3, second)
-        assert not third.catch_up.started_from_snapshot
-        await cluster.wait_until_equal(first, third)  # It accumulates the deltas itself.
+        assert first.ledger.records.num_visible == 2
 
     run_in_cluster(tmp_path, scenario)
 
@@ -261,10 +139,10 @@ def test_record_with_an_unavailable_delta_is_admitted_later(tmp_path: Path) -> N
         other = await cluster.start(2, node)
         record, delta = make_contribution(2, 1)
         await node.admission.admit([record.wire], other.transport.address)
-        assert len(node.ledger.replica.records) == 0 and node.admission.num_rejected == 0
-        await publish(other, record, delta)
+        assert len(node.ledger.records) == 0 and node.admission.num_rejected == 0
+        await other.publish(record, delta)
         await cluster.wait_until_equal(node, other)
-        assert len(node.ledger.replica.records.visible) == 1
+        assert len(node.ledger.records.visible) == 1
 
     run_in_cluster(tmp_path, scenario)
 
@@ -284,7 +162,7 @@ def test_malformed_request_gets_a_refusal(tmp_path: Path, request_bytes: bytes) 
 def test_unknown_peer_must_greet_before_syncing(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
-        message = SyncMessage(set_digest=bytes(32), accumulator_digest=bytes(32))
+        message = make_push(node.ledger.replica)
         reply = decode_message(await node.handler(make_identity(7).id, encode_message(message)))
         assert isinstance(reply, Refusal) and reply.reason == "unknown peer"
 
@@ -300,22 +178,5 @@ def test_record_for_another_run_is_rejected(tmp_path: Path) -> None:
         foreign = sign_record(body, make_identity(2).private_key)
         await node.admission.admit([foreign.wire], other.transport.address)
         assert node.admission.num_rejected == 1
-
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_retraction_downloads_a_corrupt_delta_again(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        first = await cluster.start(1)
-        second = await cluster.start(2, first)
-        record, delta = make_contribution(1, 1)
-        await publish(first, record, delta)
-        await cluster.wait_until_equal(first, second)
-        empty = Accumulator.zero(300).digest
-        name = blake3(delta).hexdigest()
-        (tmp_path / "node-2" / "blobs" / name[:2] / name).write_bytes(b"rotten")
-        await publish(first, make_retraction(1, 2, record))
-        await cluster.wait_until_equal(first, second)
-        assert second.ledger.replica.accumulator.digest == empty
 
     run_in_cluster(tmp_path, scenario)

@@ -6,15 +6,18 @@ import random
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from spikemesh.codec import Hello, PeerInfo, Refusal, decode_message, encode_message
-from spikemesh.crdt import ContextEntry, SyncMessage
-from spikemesh.crdt.sync import LogSummary
+from spikemesh.crdt import make_push
+from spikemesh.crdt.moderation import Seal
 from spikemesh.node import Node, admission
 from spikemesh.node.admission import MAX_OTHER_SOURCES
-from spikemesh.node.backends.gossip import MAX_ADMISSIONS, MAX_INBOX, MAX_SYNC_STATES
+from spikemesh.node.backends.gossip import MAX_ADMISSIONS, MAX_INBOX
+from spikemesh.node.catch_up import MAX_CANDIDATES, MAX_SOURCES
 from spikemesh.node.peers import MAX_PEERS
 from spikemesh.sim.fixtures import RUN_ID, make_contribution, make_identity
+from spikemesh.transport import PeerAddress
 from tests.hostile.attacks import delay_replies
 from tests.node.cluster import Cluster, run_in_cluster
 
@@ -33,7 +36,7 @@ def test_full_inbox_refuses_records_until_it_drains(tmp_path: Path) -> None:
 
         async def push(seq: int) -> bool:
             record, _ = make_contribution(2, seq)
-            message = SyncMessage(set_digest=bytes(32), accumulator_digest=bytes(32), records=(record.wire,))
+            message = make_push(sender.ledger.replica, [record])
             reply = decode_message(await node.handler(sender.id, encode_message(message)))
             await cluster.clock.sleep(0.001)
             return not (isinstance(reply, Refusal) and reply.reason == "busy")
@@ -74,7 +77,7 @@ def test_missing_deltas_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         pairs = [make_contribution(author, 1) for author in range(20, 26)]
         for record, _ in pairs:
             await node.admission.admit([record.wire], node.transport.address)
-        assert [*node.admission.missing_deltas.values()] == [record.author for record, _ in pairs[-3:]]
+        assert [*node.admission.missing_deltas.values()] == [record.body.author for record, _ in pairs[-3:]]
         node.ledger.store.blobs.put(pairs[-1][1])
         await node.admission.admit([pairs[-1][0].wire], node.transport.address)
         assert len(node.admission.missing_deltas) == 2
@@ -99,26 +102,6 @@ def test_slow_peer_set_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     run_in_cluster(tmp_path, scenario)
 
 
-def test_sync_state_is_kept_only_for_recent_peers(tmp_path: Path) -> None:
-    """More than `MAX_SYNC_STATES` fake identities send made-up log summaries."""
-
-    async def scenario(cluster: Cluster) -> None:
-        node = await cluster.start(1)
-        summary = LogSummary(ContextEntry(bytes(32), 1), bytes(32))
-        for number in range(MAX_SYNC_STATES + 20):
-            key = make_identity(100 + number).id
-            for message in (
-                Hello(run_id=RUN_ID, address=PeerInfo(id=key)),
-                SyncMessage(set_digest=key, summaries=(summary,)),
-            ):
-                await node.handler(key, encode_message(message))
-        known = [node.peers.get(address.id) for address in node.peers.addresses()]
-        assert len(known) == MAX_SYNC_STATES + 20
-        assert sum(len(peer.sync.their_summaries) for peer in known if peer is not None) == MAX_SYNC_STATES
-
-    run_in_cluster(tmp_path, scenario)
-
-
 def test_diverged_set_is_bounded_by_the_peer_table(tmp_path: Path) -> None:
     """Many fake identities report a different accumulator and then leave."""
 
@@ -126,7 +109,7 @@ def test_diverged_set_is_bounded_by_the_peer_table(tmp_path: Path) -> None:
         node = await cluster.start(1)
         for number in range(MAX_PEERS + 20):
             key = make_identity(100 + number).id
-            forged = SyncMessage(set_digest=node.ledger.replica.records.digest, accumulator_digest=bytes(32))
+            forged = replace(make_push(node.ledger.replica), accumulator_digest=bytes(32))
             for message in (Hello(run_id=RUN_ID, address=PeerInfo(id=key)), forged):
                 await node.handler(key, encode_message(message))
             assert key in node.gossip.diverged
@@ -134,3 +117,18 @@ def test_diverged_set_is_bounded_by_the_peer_table(tmp_path: Path) -> None:
         assert len(node.gossip.diverged) <= MAX_PEERS
 
     run_in_cluster(tmp_path, scenario)
+
+
+def test_offered_manifests_and_their_sources_are_bounded() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        admin, node = await cluster.start(0), await cluster.start(1)
+        assert admin.admin is not None
+        manifests = [(await admin.admin.apply(Seal())).after.signed for _ in range(2 * MAX_CANDIDATES)]
+        for signed in manifests:
+            for number in range(2 * MAX_SOURCES):
+                node.catch_up.offer(signed, PeerAddress(id=make_identity(100 + number).id))
+        assert [len(sources) for _, sources in node.catch_up._candidates.values()] == [MAX_SOURCES] * MAX_CANDIDATES
+        await node.catch_up.wait_until_idle()
+        assert node.ledger.head.rank == manifests[-1].rank
+
+    run_in_cluster(None, scenario)

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from pathlib import Path
 
 from spikemesh.codec import Refusal, decode_message, encode_message
-from spikemesh.crdt import SyncMessage, SyncState
+from spikemesh.crdt import make_push
 from spikemesh.node import Node
 from spikemesh.node.backends.gossip import GossipConfig
 from spikemesh.node.events import EventBus
 from spikemesh.node.peers import MAX_PEERS, PeerTable
 from spikemesh.sim.fixtures import make_contribution, make_identity
 from spikemesh.transport import PeerAddress
-from tests.node.cluster import Cluster, get_digests, publish, run_in_cluster
+from tests.node.cluster import Cluster, get_digests, run_in_cluster
 
 
 class FakeClock:
@@ -111,7 +112,7 @@ def test_nodes_converge_within_three_periods_after_a_long_partition(tmp_path: Pa
         for seq in (1, 2, 3):
             cut = True
             for number, node in enumerate(nodes, 1):
-                await publish(node, *make_contribution(number, seq))
+                await node.publish(*make_contribution(number, seq))
             await cluster.clock.sleep(600)
             assert get_digests(nodes[0]) != get_digests(nodes[2])
             cut = False
@@ -126,13 +127,13 @@ def test_busy_peer_stays_reachable(tmp_path: Path) -> None:
         second = await cluster.start(2, first)
         await cluster.wait_until(lambda: first.peers.num_reachable() == second.peers.num_reachable() == 1, timeout_s=10)
         handle_sync = second.gossip.handle_sync
-        second.gossip.handle_sync = lambda *_: Refusal(reason="busy", text="later")  # type: ignore[method-assign]
+        second.gossip.handle_sync = lambda *_: asyncio.sleep(0, Refusal(reason="busy", text="later"))  # type: ignore[method-assign]
         record, delta = make_contribution(1, 1)
-        first.ledger.insert([record], {record.body.delta_hash: delta})  # type: ignore[union-attr]
+        first.ledger.insert([record], {record.body.delta_hash: delta})
         entry = first.peers.get(second.id)
         assert entry is not None
-        assert not await first.gossip.exchange(entry)
-        assert entry.is_reachable and entry.sync == SyncState()
+        await first.gossip.exchange(entry)
+        assert entry.is_reachable and not len(second.ledger.records)
         second.gossip.handle_sync = handle_sync  # type: ignore[method-assign]
         await cluster.wait_until_equal(first, second)
 
@@ -144,13 +145,13 @@ def test_exchange_greets_a_new_peer_first(tmp_path: Path) -> None:
         first = await cluster.start(1)
         second = await cluster.start(2)
         first.peers.add(second.transport.address)
-        message = SyncMessage(set_digest=bytes(32), accumulator_digest=bytes(32))
+        message = make_push(first.ledger.replica)
         refused = decode_message(await second.handler(first.id, encode_message(message)))
         assert isinstance(refused, Refusal) and refused.reason == "unknown peer"
         peer = first.peers.get(second.id)
         assert peer is not None
-        await publish(first, *make_contribution(1, 1))
-        assert await first.gossip.exchange(peer)
+        await first.publish(*make_contribution(1, 1))
+        await first.gossip.exchange(peer)
         await cluster.wait_until_equal(first, second, timeout_s=1.0)
 
     run_in_cluster(tmp_path, scenario)

@@ -23,7 +23,7 @@ from spikemesh.sim import run_in_virtual_time
 from spikemesh.sim.clock import VirtualTimeLoop
 from spikemesh.sim.fixtures import make_contribution
 from spikemesh.transport.bucket import Bucket
-from tests.node.cluster import Cluster, publish, run_in_cluster
+from tests.node.cluster import Cluster, run_in_cluster
 
 NIGHT_S = 8 * 3600.0
 SOON_S = 30.0
@@ -100,33 +100,11 @@ def test_gossip_and_bucket_sync_soon_after_resume(fake_time: SuspendableTime, tm
         peer = await cluster.start(2, first)
         bucket_only = await cluster.start(3, prepare=with_bucket)
         await asyncio.sleep(600.0)  # Let the polling interval grow to its maximum.
-        await publish(first, *make_contribution(1, 1))
+        await first.publish(*make_contribution(1, 1))
         fake_time.suspend(NIGHT_S)
-        await publish(peer, *make_contribution(2, 1))
+        await peer.publish(*make_contribution(2, 1))
         await cluster.wait_until_equal(first, peer, timeout_s=SOON_S)
-        await cluster.wait_until(lambda: len(bucket_only.ledger.replica.records) >= 1, timeout_s=SOON_S)
-
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_resending_across_a_suspend_does_not_trigger_a_recompute(fake_time: SuspendableTime, tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        cluster.clock = SystemClock()  # type: ignore[assignment]
-        node = await cluster.start(1)
-        record, delta = make_contribution(1, 1)
-        await publish(node, record, delta)
-        node.ledger.has_unverified_snapshot = True
-        recomputer = node.context.recomputer
-        recomputer.report_sent([record.wire])
-        fake_time.suspend(NIGHT_S)
-        recomputer.report_sent([record.wire])
-        assert not recomputer._triggered.is_set()
-        num_sends = 2
-        while not recomputer._triggered.is_set():  # No peer ever accepts the record.
-            await asyncio.sleep(10.0)
-            recomputer.report_sent([record.wire])
-            num_sends += 1
-        assert num_sends < 100
+        await cluster.wait_until(lambda: len(bucket_only.ledger.records) >= 1, timeout_s=SOON_S)
 
     run_in_cluster(tmp_path, scenario)
 

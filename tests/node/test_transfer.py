@@ -21,7 +21,7 @@ from spikemesh.codec import (
     decode_message,
     encode_message,
 )
-from spikemesh.errors import BlobPruned, PeerUnreachable
+from spikemesh.errors import PeerUnreachable
 from spikemesh.node.clock import run_inline
 from spikemesh.node.transfer import GRACE_S, DiskPartCache, MemoryPartCache, PartCache, fetch_blob
 from spikemesh.sim import run_in_virtual_time
@@ -128,13 +128,11 @@ def test_interrupted_download_resumes(tmp_path: Path, on_disk: bool) -> None:
     assert not set(broken.sent) & set(later.sent)
     assert set(broken.sent) | set(later.sent) == set(range(9))
     first = run_in_virtual_time(get_cache().get(blake3(BLOB[:PART_BYTES]).digest()))
-    # After success, the memory cache is emptied. The disk cache keeps its parts until `keep_only` is called.
+    # After success, the memory cache is emptied. The disk cache keeps its parts until `clear` is called.
     assert first == (BLOB[:PART_BYTES] if on_disk else None)
     if on_disk:
         run_in_virtual_time(
-            DiskPartCache(
-                parts := BlobStore(tmp_path / "parts", tmp_path / "corrupt"), run_inline, len(BLOB)
-            ).keep_only()
+            DiskPartCache(parts := BlobStore(tmp_path / "parts", tmp_path / "corrupt"), run_inline, len(BLOB)).clear()
         )
         assert not parts.total_bytes
 
@@ -182,7 +180,7 @@ def test_slow_peer_does_not_stall_a_download(num_bytes: int) -> None:
 
 
 def test_missing_blob_and_wrong_sized_part_list_raise() -> None:
-    with pytest.raises(BlobPruned):
+    with pytest.raises(PeerUnreachable, match="not here"):
         run_with_servers([Server(None)], lambda client, peers: fetch_blob(client, peers, DIGEST, len(BLOB)))
     with pytest.raises(PeerUnreachable, match="wrong part list: 10 parts"):
         run_with_servers(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import sys
 import threading
 from collections.abc import Callable, Sequence
@@ -14,13 +15,18 @@ import numpy as np
 import pytest
 from blake3 import blake3
 
-from spikemesh.crdt import RecordSet
-from spikemesh.crdt.records import MAX_SEQ
+from spikemesh.codec.records import MAX_ROUNDS
+from spikemesh.crdt import Head, RecordSet
+from spikemesh.crdt.moderation import BanKey
+from spikemesh.errors import DuplicateKey, UpdateWithheld
 from spikemesh.node import Node, TrainingPlan, Volunteer, make_low_priority_offload
 from spikemesh.node.clock import NICENESS, run_in_thread
-from spikemesh.node.rounds import estimate_completed_rounds, estimate_participation, never_pause
-from spikemesh.sim.fixtures import THETA0, make_contribution, make_identity
-from tests.node.cluster import Cluster, NumpyTrainer, get_digests, publish, run_in_cluster
+from spikemesh.node.events import ImportantFailure, OwnUpdateWithheld
+from spikemesh.node.participation import estimate_completed_rounds, estimate_participation
+from spikemesh.node.rounds import never_pause
+from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution, make_identity
+from tests.node.cluster import Cluster, NumpyTrainer, get_digests, run_in_cluster
+from tests.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
 
 
 def make_volunteer(
@@ -32,7 +38,6 @@ def make_volunteer(
     return (
         Volunteer(
             node=node,
-            signer=cluster.signers[number],
             trainer=trainer,
             plan=plan,
             folder=folder,
@@ -48,10 +53,10 @@ def test_rounds_are_published_and_change_the_merged_weights(tmp_path: Path) -> N
         node = await cluster.start(1)
         worker, trainer = make_volunteer(cluster, node, 1)
         await worker.run()
-        assert [contribution.round for contribution in node.ledger.replica.records.visible.values()] == [1, 2, 3, 4]
+        assert [contribution.round for contribution in node.ledger.records.visible.values()] == [1, 2, 3, 4]
         assert worker.statistics().state == "done"
         assert worker.statistics().num_tokens == 4 * 3 * 2
-        theta = node.ledger.materialize(node.ledger.replica)
+        theta = node.ledger.materialize(node.ledger.replica.accumulator)
         assert not np.array_equal(theta, THETA0)
         np.testing.assert_array_equal(trainer.rebased_on[0], THETA0)
 
@@ -78,7 +83,7 @@ def test_regression_lists_the_new_contributions(tmp_path: Path) -> None:
         bad, delta = make_contribution(5, 1)
 
         async def spoil() -> None:
-            await publish(node, bad, delta)
+            await node.publish(bad, delta)
             trainer.loss = 3.0
 
         trainer.loss, train = 2.0, trainer.train
@@ -92,7 +97,7 @@ def test_regression_lists_the_new_contributions(tmp_path: Path) -> None:
         await worker.run()
         (regression,) = worker.statistics().regressions
         assert (regression.loss_before_nats, regression.loss_after_nats) == (2.0, 3.0)
-        assert f"{make_identity(5).id.hex()}:1" in regression.contributions
+        assert bad.id.hex() in regression.contributions
         assert regression.num_contributions == len(regression.contributions) == 2
 
     run_in_cluster(tmp_path, scenario)
@@ -109,7 +114,7 @@ def test_rebase_between_steps_preserves_the_local_update(tmp_path: Path) -> None
         def train(num_steps: int, progress: float, poll: Any, on_step: Any) -> None:
             original(1, progress, poll, on_step)
             before, base = trainer.live.copy(), trainer.base.copy()
-            node.ledger.insert([record], {record.body.delta_hash: delta})  # type: ignore[union-attr]
+            node.ledger.insert([record], {record.body.delta_hash: delta})
             assert trainer.live is not None
             theta = poll()
             trainer.rebase(theta)
@@ -134,21 +139,19 @@ def test_restart_resumes_after_the_last_published_round(tmp_path: Path, lost: st
             await _fail_to_publish(node, worker, after=2)
         else:
             await worker.run()
-        published = node.ledger.replica.records.context.last_seq(node.id)
+        published = node.ledger.records.latest[node.id].seq
         state = trainer.state()
         await cluster.stop(1)
         if lost == "the newest state":
-            (tmp_path / "node-1" / "optimizer" / f"{published}.safetensors").unlink()
+            (tmp_path / "node-1" / "optimizer" / f"0-{published}.safetensors").unlink()
         node = await cluster.start(1)
         worker, restarted = make_volunteer(cluster, node, 1, num_rounds=5)
         worker._rounds.start()
-        assert restarted.step == {"nothing": 9, "the record of the last round": 9, "the newest state": 0}[lost]
+        assert restarted.step == {"nothing": 9, "the record of the last round": 6, "the newest state": 0}[lost]
         if lost == "nothing":
             np.testing.assert_array_equal(restarted.live - restarted.base, state["live"] - state["base"])
         await worker.run()
-        records = node.ledger.replica.records
-        assert not records.equivocations
-        assert records.context.prefix(node.id) == 5
+        assert [(record.body.seq, record.body.round) for record in node.ledger.records] == [(n, n) for n in range(1, 6)]
 
     run_in_cluster(tmp_path, scenario)
 
@@ -158,11 +161,11 @@ def test_folder_holds_two_optimizer_states_during_a_save_and_one_at_rest(tmp_pat
         worker, trainer = make_volunteer(cluster, await cluster.start(1), 1, num_rounds=3)
         folder, get_state, before_saves = tmp_path / "node-1" / "optimizer", trainer.state, []
         folder.mkdir()
-        (folder / "1.safetensors").write_bytes(b"saved just before a crash, and never published")
+        (folder / "0-1.safetensors").write_bytes(b"saved just before a crash, and never published")
         trainer.state = lambda: before_saves.append([path.stem for path in folder.iterdir()]) or get_state()
         await worker.run()
-        assert before_saves == [[], ["1"], ["2"]]
-        assert [path.stem for path in folder.iterdir()] == ["3"]
+        assert before_saves == [[], ["0-1"], ["0-2"]]
+        assert [path.stem for path in folder.iterdir()] == ["0-3"]
 
     run_in_cluster(tmp_path, scenario)
 
@@ -175,10 +178,10 @@ async def _fail_to_publish(node: Node, worker: Volunteer, *, after: int) -> None
     """Publish `after` rounds, then crash before the next record reaches the disk."""
     real_publish = node.publish
 
-    async def publish_or_die(record: Any, blobs: Any) -> None:
-        if record.seq > after:
+    async def publish_or_die(record: Any, delta: bytes) -> bool:
+        if record.body.seq > after:
             raise Died
-        await real_publish(record, blobs)
+        return await real_publish(record, delta)
 
     node.publish = publish_or_die  # type: ignore[method-assign]
     try:
@@ -205,7 +208,7 @@ def test_clean_shutdown_resumes_mid_round(tmp_path: Path) -> None:
         task = asyncio.ensure_future(worker.run())
         await asyncio.wait({task})
         assert task.cancelled()
-        assert len(node.ledger.replica.records) == 0
+        assert len(node.ledger.records) == 0
         await cluster.stop(1)
         node = await cluster.start(1)
         worker, restarted = make_volunteer(cluster, node, 1, num_rounds=1)
@@ -259,7 +262,7 @@ def test_late_joiner_skips_completed_rounds(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         first = await cluster.start(1)
         for seq in range(1, 4):
-            await publish(first, *make_contribution(1, seq))
+            await first.publish(*make_contribution(1, seq))
         late = await cluster.start(2, first)
         worker, trainer = make_volunteer(cluster, late, 2, num_rounds=5)
         await worker.run()
@@ -271,7 +274,7 @@ def test_late_joiner_skips_completed_rounds(tmp_path: Path) -> None:
     run_in_cluster(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("seqs", [(MAX_SEQ,), (1, MAX_SEQ), range(1, 9)])
+@pytest.mark.parametrize("seqs", [(MAX_ROUNDS,), (1, MAX_ROUNDS), range(1, 9)])
 def test_attacker_cannot_end_training_early(tmp_path: Path, seqs: Sequence[int]) -> None:
     """An attacker signs one very high round, a few records up to the last round, or a record for every round."""
 
@@ -294,15 +297,16 @@ def test_attacker_cannot_end_training_early(tmp_path: Path, seqs: Sequence[int])
 
 def test_completed_rounds_are_the_median_of_reachable_authors(tmp_path: Path) -> None:
     gone, present, attacker = 1, (2, 3), 4
-    ended = {gone: 40, 2: 8, 3: 9, attacker: MAX_SEQ}
-    records = RecordSet().insert(
+    ended = {gone: 40, 2: 8, 3: 9, attacker: MAX_ROUNDS}
+    records = RecordSet(Head.initial(GENESIS, RUN_ID)).insert(
         make_contribution(author, seq)[0] for author, last in ended.items() for seq in (1, last)
     )
     assert estimate_completed_rounds(records, {make_identity(author).id for author in (*present, attacker)}) == 9
     assert estimate_completed_rounds(records, set()) == estimate_completed_rounds(records, {make_identity(5).id}) == 9
     assert (
         estimate_completed_rounds(
-            RecordSet().insert([make_contribution(attacker, MAX_SEQ)[0]]), {make_identity(attacker).id}
+            RecordSet(Head.initial(GENESIS, RUN_ID)).insert([make_contribution(attacker, MAX_ROUNDS)[0]]),
+            {make_identity(attacker).id},
         )
         == 0
     )
@@ -334,28 +338,6 @@ def test_node_is_alone_if_its_peers_do_not_publish() -> None:
     before = {b"me": 1, b"you": 5}
     assert estimate_participation([before, before], before | {b"me": 2}, b"me", 3) == (4, 0.0, True)
     assert estimate_participation([before, before], before | {b"you": 6}, b"me", 3) == (2, 0.0, False)
-
-
-def test_record_with_a_corrupt_delta_is_restored_and_keeps_its_sequence_number(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        first = await cluster.start(1)
-        second = await cluster.start(2, first)
-        worker, _ = make_volunteer(cluster, second, 2, num_rounds=3)
-        await worker.run()
-        await cluster.wait_until_equal(first, second)
-        before = get_digests(second)
-        last = next(r for r in second.ledger.replica.records if r.seq == 3)
-        await cluster.stop(2)
-        name = last.body.delta_hash.hex()  # type: ignore[union-attr]
-        (tmp_path / "node-2" / "blobs" / name[:2] / name).write_bytes(b"rotten")
-        restarted = await cluster.start(2)
-        assert len(restarted.ledger.replica.records) == 2
-        assert restarted.ledger.next_seq(restarted.id) == 4
-        await restarted.bootstrap((first.transport.address,))
-        await cluster.wait_until_equal(first, restarted)
-        assert get_digests(restarted) == before
-
-    run_in_cluster(tmp_path, scenario)
 
 
 def test_only_the_training_thread_has_low_priority() -> None:
@@ -391,3 +373,91 @@ def test_canceled_offload_waits_for_its_work() -> None:
 
     started = threading.Event()
     asyncio.run(scenario())
+
+
+@each_backend
+def test_withheld_update_changes_no_model_and_resets_the_optimizer(tmp_path: Path, backend: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        admin, _ = await mesh.join(0), await mesh.join(1)
+        volunteer, trainer = mesh.make_volunteer(1, tmp_path, 3)
+        compute_update = trainer.compute_update
+
+        def diverge_in_the_second_round(*participation: Any) -> Any:
+            if trainer.step == 6:
+                trainer.live = trainer.live * np.float32("nan")
+                raise UpdateWithheld("it is not finite")
+            assert np.isfinite(trainer.live).all()
+            return compute_update(*participation)
+
+        trainer.compute_update = diverge_in_the_second_round  # type: ignore[method-assign, assignment]
+        await volunteer.run()
+        await mesh.settle(2)
+        assert [(record.body.seq, record.body.round) for record in admin.ledger.records] == [(1, 1), (2, 3)]
+        statistics = volunteer.statistics()
+        assert (statistics.num_unpublished, statistics.unpublished_reason) == (1, "withheld, because it is not finite")
+        assert [event.reason for event in mesh.find_events(1, OwnUpdateWithheld)] == ["it is not finite"]
+
+    run_in_mesh(backend, scenario)
+
+
+@each_backend
+@pytest.mark.parametrize("has_open_invite", [True, False])
+def test_copied_key_is_detected_and_both_copies_count(tmp_path: Path, backend: str, has_open_invite: bool) -> None:
+    """With an open invite the node asks for a new key. Without one, a new key would be no member, so it only warns."""
+
+    async def scenario(mesh: Mesh) -> None:
+        admin, _ = await mesh.join(0), await mesh.join(1)
+        await mesh.publish(1)
+        if not has_open_invite:
+            await mesh.join(2)
+            await mesh.publish(2)
+            await mesh.settle(2)
+            await mesh.decide(BanKey(make_identity(2).id, retract=True))
+        await mesh.settle(1)
+        task = asyncio.ensure_future(mesh.make_volunteer(1, tmp_path, 8)[0].run())
+        await mesh.settle(2)
+        copied, delta = make_contribution(1, 2)
+        await admin.publish(copied, delta)
+        await asyncio.wait([task])
+        assert isinstance(task.exception(), DuplicateKey) == has_open_invite
+        warnings = [event.summary for event in mesh.find_events(1, ImportantFailure)]
+        assert ("another node uses this node's key" in warnings) != has_open_invite
+        await mesh.settle()
+        assert [body.seq for body in admin.ledger.records.visible.values()].count(2) == 2
+
+    run_in_mesh(backend, scenario)
+
+
+@each_backend
+def test_restored_backup_continues_after_its_last_published_round(tmp_path: Path, backend: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        admin, folder, backup = await mesh.join(0), tmp_path / "node-1", tmp_path / "backup"
+        for num_rounds in (2, 4, 6):
+            await mesh.join(1)
+            await mesh.make_volunteer(1, tmp_path, num_rounds)[0].run()
+            await mesh.settle(num_rounds)
+            await mesh.stop(1)
+            if num_rounds == 2:
+                shutil.copytree(folder, backup)
+            elif num_rounds == 4:
+                shutil.rmtree(folder)
+                backup.rename(folder)
+        assert [record.body.seq for record in admin.ledger.records] == [1, 2, 3, 4, 5, 6]
+
+    run_in_mesh(backend, scenario, tmp_path)
+
+
+@each_backend
+def test_banned_volunteer_pauses_and_reports_why(tmp_path: Path, backend: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        _, node = await mesh.join(0), await mesh.join(1)
+        volunteer, _ = mesh.make_volunteer(1, tmp_path, 100)
+        task = asyncio.ensure_future(volunteer.run())
+        await mesh.settle(2)
+        await mesh.decide(BanKey(node.id))
+        await mesh.clock.sleep(10 * ROUND_S)
+        await mesh.settle(2)
+        assert volunteer.statistics().pause_reason == "because the admin has banned this node"
+        task.cancel()
+
+    run_in_mesh(backend, scenario)

@@ -13,7 +13,6 @@ from spikemesh.sim import Swarm, run_in_virtual_time, scenarios, simulate
 from spikemesh.sim.disk import MemoryStore
 from spikemesh.sim.fixtures import GENESIS, RUN_ID, THETA0, make_contribution
 from spikemesh.sim.history import History
-from spikemesh.store import RecordRow
 
 
 def make_history(*numbers: int) -> tuple[History, list[Record]]:
@@ -26,7 +25,7 @@ def make_history(*numbers: int) -> tuple[History, list[Record]]:
 
 
 def make_replica(history: History, records: Iterable[Record]) -> Replica:
-    ledger = Ledger.open(MemoryStore(), GENESIS, RUN_ID, THETA0)
+    ledger = Ledger(MemoryStore(), GENESIS, RUN_ID, THETA0)
     ledger.insert([*records], history.deltas)
     return ledger.replica
 
@@ -60,7 +59,7 @@ def test_double_counting_is_detected_even_if_all_nodes_agree() -> None:
 
 
 def _terms(history: History, records: Iterable[Record]) -> list[tuple[object, int]]:
-    ledger = Ledger.open(MemoryStore(), GENESIS, RUN_ID, THETA0)
+    ledger = Ledger(MemoryStore(), GENESIS, RUN_ID, THETA0)
     ledger.insert([*records], history.deltas)
     return [(ledger.load_delta(body), body.weight) for body in ledger.replica.records.visible.values()]
 
@@ -68,8 +67,8 @@ def _terms(history: History, records: Iterable[Record]) -> list[tuple[object, in
 class ForgetfulStore(MemoryStore):
     """A store that silently drops the first record of each write."""
 
-    def add_records(self, rows: Iterable[RecordRow]) -> None:
-        super().add_records([*rows][1:])
+    def add_records(self, records: Iterable[bytes]) -> None:
+        super().add_records([*records][1:])
 
 
 def test_lost_write_is_detected_at_the_next_crash(monkeypatch: pytest.MonkeyPatch) -> None:

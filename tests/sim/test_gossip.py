@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from blake3 import blake3
 
 from spikemesh.node import GossipConfig, peers
 from spikemesh.sim import NetworkConditions, Swarm, run_in_virtual_time, scenarios
@@ -21,11 +20,11 @@ def test_push_during_an_exchange_is_queued() -> None:
             await swarm.wait_until_equal(within_s=20)
             await swarm.clock.sleep(5.0)
             await swarm.publish(0)
-            await swarm.clock.sleep(1.2)  # The record is in flight, and this exchange sends no more summaries.
+            await swarm.clock.sleep(1.2)  # The record is in flight, and this exchange will not carry the next one.
             record, delta = make_contribution(7, 1)
-            await swarm.node(0).publish(record, {blake3(delta).digest(): delta})
+            await swarm.node(0).publish(record, delta)
             await swarm.wait_until_equal(within_s=10)
-            assert record in swarm.node(1).ledger.replica.records
+            assert record.id in swarm.node(1).ledger.records
 
     run_in_virtual_time(scenario())
 
@@ -41,7 +40,7 @@ def test_push_has_little_overhead() -> None:
             swarm.traffic.reset()
             record = await swarm.publish(3)
             await swarm.wait_until(
-                lambda: swarm.count_holders(record, 3) >= 50, within_s=20, description="a push to most nodes"
+                lambda: swarm.count_holders(record) >= 50, within_s=20, description="a push to most nodes"
             )
             assert swarm.traffic.control_bytes / 50 < 2500
             assert swarm.traffic.repeated_bytes < 3 * swarm.traffic.payload_bytes
@@ -60,9 +59,7 @@ def test_stalled_delta_does_not_block_other_records() -> None:
                 await swarm.clock.sleep(0.01)
             swarm.links.muted.update(swarm.ids([0]))  # The record has arrived, but its delta never will.
             record = await swarm.publish(1)
-            took_s = await swarm.wait_until(
-                lambda: swarm.count_holders(record, 1) >= 2, within_s=30, description="a push"
-            )
+            took_s = await swarm.wait_until(lambda: swarm.count_holders(record) >= 2, within_s=30, description="a push")
             assert swarm.node(2).admission._claimed and took_s <= 3.0
 
     run_in_virtual_time(scenario())

@@ -91,17 +91,15 @@ def test_memory_store_matches_the_disk_store(tmp_path: Path) -> None:
     with Store.open(tmp_path) as on_disk:
         stores = (on_disk, MemoryStore())
         for store in stores:
-            ledger = Ledger.open(store, GENESIS, RUN_ID, THETA0)
+            ledger = Ledger(store, GENESIS, RUN_ID, THETA0)
             for record, delta in pairs:
-                assert record.body.delta_hash not in ledger.replica.records.visible
                 ledger.insert([record], {record.body.delta_hash: delta})
-        (rows, other_rows), (saved, other_saved) = (
-            ([*s.records()] for s in stores),
-            (s.load_accumulator() for s in stores),
-        )
-        assert rows == other_rows
-        assert saved == other_saved and saved is not None
-        first, second = (Ledger.open(store, GENESIS, RUN_ID, THETA0).replica for store in stores)
+            kept = store.records()[:2:-1]
+            store.replace_records(kept, {"key": b"value"})
+            store.add_records(record.wire for record, _ in pairs)
+            assert store.records() == [*kept, *(record.wire for record, _ in pairs[:3])]
+            assert (store.get_value("key"), store.get_value("other")) == (b"value", None)
+        first, second = (Ledger(store, GENESIS, RUN_ID, THETA0).replica for store in stores)
         assert first == second
         for store in stores:
             blob = pairs[0][1]
