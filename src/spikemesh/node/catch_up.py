@@ -26,6 +26,7 @@ from spikemesh.node.admission import Admission, Source, describe_source
 from spikemesh.node.clock import Clock, Offload
 from spikemesh.node.events import DownloadingSnapshot, EventBus, ImportantFailure, Recomputed
 from spikemesh.node.ledger import Ledger
+from spikemesh.node.peers import PeerTable
 from spikemesh.transport import PeerAddress
 
 Item = TypeVar("Item")
@@ -47,8 +48,10 @@ RECOMPUTE_PAUSE_S = 3600.0
 class CatchUp:
     """Adopts the manifests that peers and buckets offer, and repairs the accumulator if a peer disagrees with it."""
 
-    def __init__(self, ledger: Ledger, admission: Admission, clock: Clock, events: EventBus, offload: Offload) -> None:
-        self._ledger, self._admission = ledger, admission
+    def __init__(
+        self, ledger: Ledger, admission: Admission, peers: PeerTable, clock: Clock, events: EventBus, offload: Offload
+    ) -> None:
+        self._ledger, self._admission, self._peers = ledger, admission, peers
         self._clock, self._events, self._offload = clock, events, offload
         self._candidates: dict[bytes, tuple[SignedManifest, list[Source]]] = {}
         self._has_candidates, self._is_idle, self._has_mismatch = asyncio.Event(), asyncio.Event(), asyncio.Event()
@@ -66,7 +69,8 @@ class CatchUp:
         if signed.rank <= self._ledger.head.rank:
             return
         _, sources = self._candidates.setdefault(signed.id, (signed, []))
-        sources[:] = sorted(dict.fromkeys((source, *sources)), key=self._is_trusted, reverse=True)[:MAX_SOURCES]
+        is_trusted = partial(self._is_trusted, signed)
+        sources[:] = sorted(dict.fromkeys((source, *sources)), key=is_trusted, reverse=True)[:MAX_SOURCES]
         for dropped, _ in self._rank_candidates()[MAX_CANDIDATES:]:
             del self._candidates[dropped.id]
         self._is_idle.clear()
@@ -108,10 +112,14 @@ class CatchUp:
     def _rank_candidates(self) -> list[tuple[SignedManifest, list[Source]]]:
         """Sort by rank, but put the manifests that only strangers offer last, so that they cannot delay a ban."""
         candidates = self._candidates.values()
-        return sorted(candidates, key=lambda pair: (self._is_trusted(pair[1][0]), pair[0].rank), reverse=True)
+        return sorted(candidates, key=lambda pair: (self._is_trusted(pair[0], pair[1][0]), pair[0].rank), reverse=True)
 
-    def _is_trusted(self, source: Source) -> bool:
-        return not isinstance(source, PeerAddress) or self._ledger.is_contributor(source.id)
+    def _is_trusted(self, signed: SignedManifest, source: Source) -> bool:
+        """Return whether `source` is a bucket or a member under `signed`, which may ban members of the current head."""
+        if not isinstance(source, PeerAddress):
+            return True
+        peer = self._peers.get(source.id)
+        return Head(signed).is_member(source.id, peer.proof if peer else None)
 
     async def adopt(self, signed: SignedManifest, sources: Sequence[Source]) -> bool:
         """Make a verified manifest this node's head, unless the head is higher. Return False if data is unavailable."""

@@ -99,7 +99,7 @@ class Node:
             events=self.events,
             on_change=self._on_change,
         )
-        self.catch_up = CatchUp(ledger, self.admission, clock, self.events, offload)
+        self.catch_up = CatchUp(ledger, self.admission, self.peers, clock, self.events, offload)
         self.context = NodeContext(
             identity=identity,
             proof=None if invite is None else sign_proof(ledger.run_id, self.id, invite.private_key),
