@@ -67,7 +67,7 @@ _RANK = re.compile(r"[0-9]{15}-[0-9]{15}-[0-9a-f]{64}")
 
 @dataclass(frozen=True, kw_only=True)
 class BucketConfig:
-    """Time between polls. It starts at `period_s`, and doubles up to `max_period_s` while polls transfer no records."""
+    """Time between polls. It starts at `period_s`, and doubles up to `max_period_s` while polls find nothing new."""
 
     period_s: float = 5.0
     max_period_s: float = 60.0
@@ -137,10 +137,13 @@ class BucketBackend:
         wait_s = self._config.period_s
         while True:
             await self._context.clock.sleep(wait_s * self._rng.uniform(0.75, 1.25))
-            num_transferred_before = self.num_uploaded + self.num_downloaded
+            activity_before = self._count_activity()
             await self.sync()
-            had_activity = self.error is None and self.num_uploaded + self.num_downloaded > num_transferred_before
+            had_activity = self.error is None and self._count_activity() > activity_before
             wait_s = self._config.period_s if had_activity else min(2 * wait_s, self._config.max_period_s)
+
+    def _count_activity(self) -> int:
+        return self.num_uploaded + self.num_downloaded + self._inbox.num_seen
 
     async def _upload_forever(self) -> None:
         while True:

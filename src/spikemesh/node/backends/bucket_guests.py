@@ -37,6 +37,8 @@ class BucketInbox:
         self._context, self._client, self._rng = context, client, rng
         self._submitted_id, self._num_checks, self._next_check_s = b"", 0, 0.0
         self._missing_deltas: set[bytes] = set()  # Their submissions are deleted, or they would crowd out others.
+        self.num_seen = 0
+        """How often `serve` has found a submission."""
 
     def __str__(self) -> str:
         return str(self._client)
@@ -66,6 +68,7 @@ class BucketInbox:
         if validator is None or not validator.is_active:
             return
         ids = [*await self._client.list_hashes(UPDATES)]
+        self.num_seen += len(ids)
         missing, self._missing_deltas = self._missing_deltas, set()
         for record_id in self._rng.sample(ids, min(len(ids), MAX_READS_PER_POLL)):
             name, wire = f"{UPDATES}/{record_id.hex()}", b""
