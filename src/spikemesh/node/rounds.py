@@ -343,7 +343,8 @@ class RoundManager:
         num_accepted = 0
 
         def is_open() -> bool:
-            is_merged = self._ledger.records.find_by_delta(record.body.delta_hash) is not None
+            known = self._ledger.records.find_by_delta(record.body.delta_hash)
+            is_merged = known is not None and (known.credited, known.seq) == (node.id, record.body.seq)
             return node.role == "guest" and not (is_merged or self.is_rolled_back or self._stopping)
 
         while is_open():
