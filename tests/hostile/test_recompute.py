@@ -46,8 +46,9 @@ def test_false_digests_cause_one_recomputation_per_pause_and_no_download() -> No
 def test_accumulator_corrupted_in_memory_is_corrected() -> None:
     async def scenario(cluster: Cluster) -> None:
         admin, member = await start_pair(cluster, events := list[Event]())
-        before = get_digests(admin)
         member.ledger.replica = forge_replica(member.ledger.replica)
+        await admin.publish(*make_contribution(0, 3))  # A real fault also changes the digest only at the next update.
+        before = get_digests(admin)
         await cluster.wait_until_equal(admin, member)
         assert get_corrections(events) == [True]
         assert get_digests(member) == before
