@@ -266,7 +266,7 @@ class Ledger:
 
     def _store_pages(self, head: Head) -> None:
         for index, page in enumerate(head.manifest.pages):
-            if not self.store.blobs.has(page.hash):
+            if self.read_blob(page.hash) is None:  # Reading also finds a damaged page, which would block a restart.
                 self.store.blobs.put_verified(page.hash, pack_records(head.get_page(index)))
 
     def _load_head(self, key: str) -> Head:
