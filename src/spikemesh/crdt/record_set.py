@@ -55,7 +55,8 @@ class RecordSet:
         """
         if head.rank <= self.head.rank:
             return self
-        return RecordSet(head).insert(record for record in self if record.id not in self.head.removed)
+        known, removed = head.positions, self.head.removed
+        return RecordSet(head).insert(record for record in self if record.id not in known and record.id not in removed)
 
     def __iter__(self) -> Iterator[Record]:
         """Iterate in log order: over the history, including removed updates, and then over the tail.

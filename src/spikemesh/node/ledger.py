@@ -260,6 +260,7 @@ class Ledger:
             {HEAD_KEY: head.signed.wire, STAGED_KEY: b"" if staged is None else staged.signed.wire},
         )
         self.staged = staged
+        _ = head.latest, head.counts  # These are slow for a long history, so they are cached outside the event loop.
         self._set_replica(replica)
         self.collect_garbage()
         return True
@@ -346,5 +347,5 @@ class Ledger:
         self._count_reversible()
 
     def _count_reversible(self) -> None:
-        newest_first = reversed([*self.head.sealed.values()])
+        newest_first = reversed(self.head.sealed.values())
         self.num_reversible = len([*takewhile(lambda body: body.delta_hash in self._archive, newest_first)])

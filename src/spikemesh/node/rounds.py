@@ -286,7 +286,7 @@ class RoundManager:
         """
         if not self.is_rolled_back:
             await await_uninterrupted(asyncio.ensure_future(self._publish()))
-            self._check_for_copy()
+            await self._node.offload(self._check_for_copy)
 
     async def _publish(self) -> None:
         node, is_guest = self._node, self._node.role == "guest"
