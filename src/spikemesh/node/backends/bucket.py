@@ -113,7 +113,7 @@ class BucketBackend:
     def announce(self, records: Sequence[Record]) -> None:
         """Trigger an upload of this node's own records without waiting for the next poll."""
         if not records:  # A record that did not count under the old head may count now.
-            self._retries = {name: retry for name, retry in self._retries.items() if not name.startswith("updates/")}
+            self._retries |= {name: (n, 0) for name, (n, _) in self._retries.items() if name.startswith("updates/")}
         self._has_news.set()
 
     def has_delivered(self, rank: Rank) -> bool:
@@ -229,7 +229,9 @@ class BucketBackend:
         new = [key for key in listing if key not in records and self._is_due(f"updates/{key.hex()}")]
         if self._ledger.is_full or not new:
             return
-        new, wires = self._rng.sample(new, min(len(new), MAX_DOWNLOADS_PER_POLL)), []
+        self._rng.shuffle(new)
+        new.sort(key=lambda key: self._retries.get(f"updates/{key.hex()}", (0, 0)))  # Unread objects come first.
+        new, wires = new[:MAX_DOWNLOADS_PER_POLL], []
         for start in range(0, len(new), MAX_CONCURRENT_READS):
             wires += await asyncio.gather(*map(self._read_record, new[start : start + MAX_CONCURRENT_READS]))
         await self._context.admission.admit([wire for wire in wires if wire is not None], self)
