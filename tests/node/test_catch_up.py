@@ -122,6 +122,41 @@ def test_chunk_download_does_not_start_over(backend: str, interruption: str) -> 
     run_in_mesh(backend, scenario, genesis=WIDE_GENESIS)
 
 
+@each_backend
+@pytest.mark.parametrize("failure", ["outage", "pruned delta"])
+def test_partial_download_is_given_up_only_if_the_newer_deltas_are_gone(backend: str, failure: str) -> None:
+    """The failure strikes while the node is bringing its chunks up to date with a newer manifest."""
+
+    async def scenario(mesh: Mesh) -> None:
+        admin = await start_wide_run(mesh)
+        old = admin.ledger.head.manifest
+        mesh.is_withheld = lambda digest: digest not in (*old.chunk_hashes[:4], old.pages[0].hash)
+        await mesh.join(1)
+        await mesh.stop(1)
+        (newer,) = await mesh.publish(0, delta=make_wide_delta(2, stride=64))
+        await seal(mesh)
+        has_failed = False
+
+        def fail_at_the_delta(digest: bytes) -> bool:
+            nonlocal has_failed
+            has_failed |= digest == newer.body.delta_hash
+            return has_failed or digest in old.chunk_hashes
+
+        is_outage = failure == "outage"
+        mesh.is_withheld = fail_at_the_delta if is_outage else lambda digest: digest == newer.body.delta_hash
+        await mesh.join(1)
+        if is_outage:
+            assert has_failed
+            await mesh.stop(1)
+            mesh.is_withheld = lambda digest: False
+            await mesh.join(1)
+        await mesh.settle()
+        chunks = {*old.chunk_hashes, *admin.ledger.head.manifest.chunk_hashes}
+        assert (sum(mesh.downloads[digest] for digest in chunks) == NUM_CHUNKS) == is_outage
+
+    run_in_mesh(backend, scenario, genesis=WIDE_GENESIS)
+
+
 def test_chunks_are_downloaded_from_all_peers_that_offer_the_manifest() -> None:
     async def scenario(mesh: Mesh) -> None:
         sources = [await start_wide_run(mesh), await mesh.join(1)]

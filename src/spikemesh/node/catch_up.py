@@ -156,12 +156,15 @@ class CatchUp:
         """Store every chunk of the head's sealed accumulator."""
         ledger = self._ledger
         interrupted, current = ledger.staged, ledger.head
+        can_resume = interrupted is not None and await self._offload(self._are_deltas_cheaper, interrupted, head)
+        if interrupted is not None and can_resume and not await self._try_deltas(interrupted, head, sources):
+            # Staging `head` gives up the chunks downloaded so far. A pruned delta justifies that, but an outage does
+            # not. In an outage this download raises an error, because every source of a manifest has its pages.
+            page = head.manifest.pages[-1]
+            await self._admission.download(page.hash, page.num_bytes, sources)
         await self._admission.change(ledger.stage, head)
-        has_tried_deltas = False
-        for base in filter(None, (interrupted, current)):
-            if await self._offload(self._are_deltas_cheaper, base, head):
-                has_tried_deltas |= base is current
-                await self._try_deltas(base, head, sources)
+        if has_tried_deltas := await self._offload(self._are_deltas_cheaper, current, head):
+            await self._try_deltas(current, head, sources)
         if missing := await self._offload(ledger.find_missing_chunks, head):
             await self._admission.change(ledger.collect_garbage)  # Drop the chunks of the interrupted download.
             try:
