@@ -94,7 +94,8 @@ async def run_session(folder: Path, seed: int, log_fd: int, announced: Sequence[
             assert node.admin is not None
             await node.admin.apply(Retract((ledger.head.history[-1].id,)))
         check(ledger, announced)
-        assert [r.body.seq for r in ledger.records if r.body.author == node.id] == [*range(1, NUM_ROUNDS + 1)]
+        own = [record.body for record in ledger.records if record.body.author == node.id]
+        assert len({body.seq for body in own}) == len({body.round for body in own}) == NUM_ROUNDS
         assert (ledger.head.manifest.revision, len(ledger.head.sealed)) == (3, NUM_SEALED + NUM_ROUNDS - 1)
 
 

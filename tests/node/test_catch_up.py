@@ -140,7 +140,7 @@ def test_partial_download_is_given_up_only_if_the_newer_deltas_are_gone(backend:
         def fail_at_the_delta(digest: bytes) -> bool:
             nonlocal has_failed
             has_failed |= digest == newer.body.delta_hash
-            return has_failed or digest in old.chunk_hashes
+            return has_failed or digest not in (old.pages[0].hash, admin.ledger.head.manifest.pages[0].hash)
 
         is_outage = failure == "outage"
         mesh.is_withheld = fail_at_the_delta if is_outage else lambda digest: digest == newer.body.delta_hash

@@ -161,7 +161,7 @@ def test_folder_holds_two_optimizer_states_during_a_save_and_one_at_rest(tmp_pat
         worker, trainer = make_volunteer(cluster, await cluster.start(1), 1, num_rounds=3)
         folder, get_state, before_saves = tmp_path / "node-1" / "optimizer", trainer.state, []
         folder.mkdir()
-        (folder / "0-1.safetensors").write_bytes(b"saved just before a crash, and never published")
+        (folder / "7-1.safetensors").write_bytes(b"saved before a rollback")
         trainer.state = lambda: before_saves.append([path.stem for path in folder.iterdir()]) or get_state()
         await worker.run()
         assert before_saves == [[], ["0-1"], ["0-2"]]
@@ -415,7 +415,7 @@ def test_copied_key_is_detected_and_both_copies_count(tmp_path: Path, backend: s
             await mesh.decide(BanKey(make_identity(2).id, retract=True))
         await mesh.settle(1)
         task = asyncio.ensure_future(mesh.make_volunteer(1, tmp_path, 8)[0].run())
-        await mesh.settle(2)
+        await mesh.wait_until(lambda: mesh.nodes[1].ledger.records.num_visible == 2, timeout_s=2 * ROUND_S)
         copied, delta = make_contribution(1, 2)
         await admin.publish(copied, delta)
         await asyncio.wait([task])
