@@ -18,6 +18,9 @@ RUN useradd --create-home --uid 1000 volunteer && install --directory --owner vo
 USER volunteer
 VOLUME /node
 
+# `init` would otherwise save the run's admin key in the home folder, which is deleted with the container.
+ENV SPIKEMESH_ADMIN_KEYS=/node/admin-keys
+
 # The exec form delivers SIGTERM directly to the node, which then shuts down gracefully.
 ENTRYPOINT ["spikemesh"]
 CMD ["join", "/node"]

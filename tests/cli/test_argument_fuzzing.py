@@ -1,7 +1,7 @@
 """Fuzz tests that run every subcommand with generated arguments, including hostile values.
 
 Each command must exit with a documented code, without a traceback or a hang. A usage error must leave no files behind.
-Networking and training are stubbed out, and everything before them is real.
+Training and `join`'s networking are stubbed out, and everything before them is real.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import os
 import shutil
 import signal
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -32,12 +32,16 @@ from spikemesh.codec import encode_ticket, write_tensors
 from spikemesh.errors import InsufficientMemory
 from spikemesh.inference import sample
 from spikemesh.models import ClassicConfig, build_model_metadata, initialize, to_dense_tensors
+from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.merged_weights import read_records
+from spikemesh.sim.fixtures import make_delta, peer_id
 from spikemesh.sim.simulate import SimulationResult
 from spikemesh.train import Corpus
 from spikemesh.train.data.discovery import Document
 from spikemesh.transport import PeerAddress
 from tests.checkpoint.adapter_folders import write_adapter, write_base
 from tests.checkpoint.files import f32, write_safetensors
+from tests.run.moderated import add_update
 from tests.volunteers.join import create_fake_run
 
 CODES = {0, *(code for code, _, _ in EXIT_CODES)}
@@ -61,6 +65,9 @@ PATHS = """nowhere nowhere/deeper a.safetensors b.safetensors model.safetensors 
 text.txt text.txt/x empty.txt noise.txt noise.safetensors noise.pt recipe.toml loop folder .
 new.safetensors new""".split()  # noqa: SIM905
 
+UPDATE_PLACEHOLDER = "UPDATE"
+"""Stands for the id of the update in the folder `run`, which is not known until the run exists."""
+
 VALID_VALUES = {
     "bind": "127.0.0.1:0 [::1]:0",
     "bucket": "folder s3://bucket/folder",
@@ -70,6 +77,10 @@ VALID_VALUES = {
     "dtype": "keep bf16 f32",
     "hours": "22-7 0-24,12:30-13",
     "integers": "counters max first refuse",
+    "invite": "default alice",
+    "key": f"{peer_id(1).hex()[:10]} {'ab' * 32}",
+    "update": UPDATE_PLACEHOLDER,
+    "updates": UPDATE_PLACEHOLDER,
     "preset": "tiny demo",
     "relay": "http://relay:1",
     "method": "mean sum task-arithmetic slerp passthrough trimmed-mean sign-elect",
@@ -117,22 +128,24 @@ def hostile_values(kind: Any) -> st.SearchStrategy[str]:
     if kind.name in PATH_TYPES:
         return st.sampled_from([*PATHS, "pipe", "dangling", "x\udcff.txt", "x" * 300])
     some = st.text(st.characters(exclude_characters="\0"), max_size=5)  # Arguments cannot contain NUL.
-    ticket = encode_ticket(bytes(32), PeerAddress(id=bytes(32), addresses=("127.0.0.1:9",)))
+    ticket = encode_ticket(bytes(32), [PeerAddress(id=bytes(32), addresses=("127.0.0.1:9",))])
     return st.sampled_from([*TEXTS, ticket, *PATHS]) | some
 
 
-def valid_values(parameter: Any) -> st.SearchStrategy[str]:
+def valid_values(parameter: Any, paths: Sequence[str]) -> st.SearchStrategy[str]:
     kind = parameter.type
     if kind.name.startswith(("int", "float")):
         return st.sampled_from(["1", "2"])
     if kind.name == "choice":
         return st.sampled_from(list(map(str, kind.choices)))
-    return st.sampled_from(PATHS if kind.name in PATH_TYPES else VALID_VALUES.get(parameter.name, "words").split())
+    return st.sampled_from(paths if kind.name in PATH_TYPES else VALID_VALUES.get(parameter.name, "words").split())
 
 
 @st.composite
-def command_lines(draw: Callable[..., Any]) -> CommandLine:
-    subcommand = draw(st.sampled_from(sorted(SUBCOMMANDS)))
+def command_lines(
+    draw: Callable[..., Any], subcommands: Collection[str] = SUBCOMMANDS, paths: Sequence[str] = PATHS
+) -> CommandLine:
+    subcommand = draw(st.sampled_from(sorted(subcommands)))
     words, has_invalid_value = [subcommand], False
     parameters = SUBCOMMANDS[subcommand].params
     chosen = draw(st.lists(st.sampled_from(parameters), max_size=5, unique_by=id))
@@ -145,7 +158,7 @@ def command_lines(draw: Callable[..., Any]) -> CommandLine:
             words.append(draw(st.sampled_from([*parameter.opts, *parameter.secondary_opts])))
             continue
         for _ in range(draw(st.integers(1, 3)) if parameter.multiple or parameter.nargs == -1 else 1):
-            value = draw(valid_values(parameter) if draw(st.integers(0, 5)) else hostile_values(parameter.type))
+            value = draw(valid_values(parameter, paths) if draw(st.integers(0, 5)) else hostile_values(parameter.type))
             has_invalid_value |= is_invalid(parameter.type, value)
             is_option = parameter.param_type_name == "option"
             words.append(f"{max(parameter.opts, key=len)}={value}" if is_option else value)
@@ -154,7 +167,7 @@ def command_lines(draw: Callable[..., Any]) -> CommandLine:
 
 def test_strategies_cover_all_parameter_types() -> None:
     kinds = {parameter.type.name.split()[0] for subcommand in SUBCOMMANDS.values() for parameter in subcommand.params}
-    assert len(SUBCOMMANDS) >= 13 and kinds == PARAMETER_TYPES
+    assert len(SUBCOMMANDS) >= 20 and kinds == PARAMETER_TYPES
     names = {parameter.name for subcommand in SUBCOMMANDS.values() for parameter in subcommand.params}
     assert VALID_VALUES.keys() <= names
 
@@ -174,7 +187,9 @@ def fixture_files(tmp_path_factory: pytest.TempPathFactory) -> Path:
     write_base(folder / "base.safetensors")
     for number in range(2):
         write_adapter(folder / f"lora{number}", seed=number)
-    create_fake_run(folder / "run")
+    run = create_fake_run(folder / "run")
+    run.write_config(NodeConfig(bind="127.0.0.1:0"))
+    add_update(run, 1, make_delta(1))
     (folder / "text.txt").write_text("some words to train on\n" * 500)
     (folder / "empty.txt").touch()
     for name in ("noise.txt", "noise.safetensors", "noise.pt", "recipe.toml", "x\udcff.txt"):
@@ -188,6 +203,7 @@ class Workdir:
 
     def __init__(self, fixture_files: Path, folder: Path) -> None:
         self._fixture_files, self.folder = fixture_files, folder
+        self.update_id = next(iter(read_records(fixture_files / "run"))).id.hex()
         self.reset()
 
     def reset(self) -> None:
@@ -273,7 +289,7 @@ def run_command(words: tuple[str, ...]) -> tuple[int, str]:
 
 
 def check(workdir: Workdir, line: CommandLine) -> None:
-    code, output = run_command(line.words)
+    code, output = run_command(tuple(workdir.update_id if word == UPDATE_PLACEHOLDER else word for word in line.words))
     assert code in CODES and "Traceback" not in output, output
     assert code == 2 or not line.has_invalid_value, output
     if (after := workdir.snapshot()) != workdir.before:
@@ -282,7 +298,14 @@ def check(workdir: Workdir, line: CommandLine) -> None:
         assert code != 2, f"left behind: {new}; {output}"
 
 
-@settings(max_examples=500)
+@settings(max_examples=80)
+@given(command_lines(("invite", "members", "log", "ban", "retract", "rollback", "sync", "ticket"), ["run"]))
+def test_generated_arguments_for_an_existing_run_exit_cleanly(workdir: Workdir, line: CommandLine) -> None:
+    """Few of the other test's paths are a run's folder, so it rarely gets past the first argument of these commands."""
+    check(workdir, line)
+
+
+@settings(max_examples=420)
 @given(command_lines())
 def test_generated_arguments_exit_cleanly(workdir: Workdir, line: CommandLine) -> None:
     check(workdir, line)

@@ -93,7 +93,7 @@ def test_error_names_unreadable_node_file(run: Run, tmp_path: Path, name: str) -
 def test_long_ticket_is_not_treated_as_path(run: Run, tmp_path: Path) -> None:
     """The ticket of a machine with many addresses exceeds the maximum length of a file name."""
     addresses = tuple(f"[2001:db8:{n:x}:ffff:ffff:ffff:ffff:ffff]:45999" for n in range(16))
-    ticket = encode_ticket(bytes(32), PeerAddress(id=bytes(32), addresses=addresses))
+    ticket = encode_ticket(bytes(32), [PeerAddress(id=bytes(32), addresses=addresses)])
     code, _, err = run("join", ticket[:-9], "--folder", tmp_path / "node")
     assert len(ticket) > 255 and code == 3 and "the ticket is mistyped" in err
     assert run("doctor", ticket[:-9])[0] == 3
@@ -144,11 +144,13 @@ def test_invalid_kernels_variable_is_usage_error(arguments: tuple[str, ...]) -> 
 
 def test_ticket_requires_running_node_or_bucket(run: Run, tmp_path: Path) -> None:
     node = create_fake_run(tmp_path / "node")
-    node.ticket_path.write_text("left by a node that was killed\n")
+    peer = PeerAddress(id=bytes(32), addresses=("127.0.0.1:9",))
+    ticket = encode_ticket(node.read_run_id(), [peer], invite=node.invite_path.read_bytes()) + "\n"
+    node.ticket_path.write_text(ticket)  # A node that was killed leaves this file behind.
     code, out, err = run("ticket", node.path)
     assert (code, out) == (3, "") and "spikemesh join" in err
     with folder_lock(node.path):
-        assert run("ticket", node.path)[:2] == (0, "left by a node that was killed\n")
+        assert run("ticket", node.path)[:2] == (0, ticket)
     node.write_config(NodeConfig(bucket=("s3://everybody/runs",)))
     code, out, _ = run("ticket", node.path)
     assert code == 0 and out.startswith("spikemesh3")
@@ -171,7 +173,7 @@ def test_dataset_is_validated_before_connecting_or_writing(
     text = tmp_path / "text.txt"
     if data is not None:
         text.write_bytes(data)
-    ticket = encode_ticket(bytes(32), PeerAddress(id=bytes(32), addresses=("127.0.0.1:9",)))
+    ticket = encode_ticket(bytes(32), [PeerAddress(id=bytes(32), addresses=("127.0.0.1:9",))])
     code, _, err = run("join", ticket, "--folder", tmp_path / "node", "--data", text)
     assert code == 8 and message in err and not (tmp_path / "node").exists()
     if data != b"hello":

@@ -8,6 +8,7 @@ import pytest
 
 from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converged
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.keys import get_current_ticket
 from tests.cli.test_swarm import spikemesh
 from tests.s3_server import make_bucket, s3_server, use_s3
 from tests.volunteers.processes import wait_for
@@ -24,7 +25,7 @@ def test_two_nodes_converge_through_bucket(
             "init", str(tmp_path / "one"), "--preset", "tiny", "--data", str(text), "--bucket", bucket
         )
         assert init_result.returncode == 0, init_result.stderr
-        ticket = init_result.stdout.rpartition("ticket ")[2].strip()
+        ticket = get_current_ticket(RunFolder(tmp_path / "one"))
         options = ["--data", str(text), "--bind", "127.0.0.1:0", "--threads", "1", "--data-shard"]
         first = VolunteerProcess(RunFolder(tmp_path / "one"), [*options, "0/2"])
         # A local path is only valid on one machine, so the ticket does not include it.
@@ -47,7 +48,8 @@ def test_bucket_without_the_run_is_reported(tmp_path: Path, text: Path) -> None:
     init_result = spikemesh(
         "init", str(tmp_path / "one"), "--preset", "tiny", "--data", str(text), "--bucket", str(tmp_path / "shared")
     )
-    ticket = init_result.stdout.rpartition("ticket ")[2].strip()
+    assert init_result.returncode == 0, init_result.stderr
+    ticket = get_current_ticket(RunFolder(tmp_path / "one"))
     result = spikemesh(
         "join", ticket, "--folder", str(tmp_path / "two"), "--bind", "127.0.0.1:0", "--bucket", str(tmp_path / "empty")
     )

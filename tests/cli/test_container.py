@@ -15,7 +15,11 @@ import sys
 import tomllib
 from pathlib import Path
 
+import pytest
+
+import spikemesh
 from tests import hang
+from tests.cli.conftest import Run
 from tests.hang import HANG_S
 from tests.machine import skip_unsupported
 from tests.volunteers.join import create_fake_run
@@ -39,6 +43,16 @@ def test_containerfile_installs_wheel_for_non_root_user() -> None:
         and instructions["VOLUME"] in instructions["RUN"]
     )
     assert instructions["FROM"].partition("python:")[2].startswith(project["requires-python"].removeprefix(">="))
+
+
+def test_admin_key_is_saved_in_the_volume(
+    tmp_path: Path, text: Path, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name, _, value = read_instructions()["ENV"].partition("=")
+    monkeypatch.setenv(name, str(tmp_path / Path(value).relative_to(read_instructions()["VOLUME"])))
+    assert run("init", tmp_path, "--preset", "tiny", "--data", text)[0] == 0
+    path = spikemesh.open(tmp_path).admin_key_path
+    assert path.is_relative_to(tmp_path) and path.is_file()
 
 
 def test_node_exits_on_sigterm_as_pid_1(tmp_path: Path) -> None:

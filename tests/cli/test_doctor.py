@@ -231,7 +231,7 @@ def test_nat_detection() -> None:
 
 
 def make_ticket(run_id: bytes, *addresses: str) -> str:
-    return encode_ticket(run_id, PeerAddress(id=Identity(bytes(31) + b"\1").id, addresses=addresses))
+    return encode_ticket(run_id, [PeerAddress(id=Identity(bytes(31) + b"\1").id, addresses=addresses)])
 
 
 def test_unreachable_peers(doctor: Callable[..., Report], node: RunFolder, tmp_path: Path) -> None:
@@ -281,7 +281,7 @@ def test_peer_in_same_or_different_run(doctor: Callable[..., Report], tmp_path: 
         assert code == 0 and findings["peers"]["message"] == "1 of 1 reachable"
         address = member.folder.read_statistics()
         assert address is not None and address.num_peers == 0  # The doctor did not register as a peer.
-        code, findings = doctor(encode_ticket(bytes(32), _decode_peer(ticket)), *new)
+        code, findings = doctor(encode_ticket(bytes(32), [_decode_peer(ticket)]), *new)
         assert code == 4
         assert "belongs to run" in findings[f"peer {_decode_peer(ticket).id.hex()[:8]}"]["message"]
 
@@ -290,7 +290,7 @@ def _decode_peer(ticket: str) -> PeerAddress:
     from spikemesh.codec import decode_ticket
     from spikemesh.node import to_peer_address
 
-    return to_peer_address(decode_ticket(ticket)[1])
+    return to_peer_address(decode_ticket(ticket).peers[0])
 
 
 def test_silent_peer(doctor: Callable[..., Report], node: RunFolder, tmp_path: Path) -> None:

@@ -42,7 +42,7 @@ def test_invalid_relay_url_is_rejected(run: Callable[..., tuple[int, str, str]],
 
 
 def get_relay(ticket: str) -> str | None:
-    return decode_ticket(ticket)[1].relay_url
+    return decode_ticket(ticket).peers[0].relay_url
 
 
 def test_most_recent_relay_is_saved(tmp_path: Path) -> None:

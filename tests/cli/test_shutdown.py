@@ -17,6 +17,7 @@ from spikemesh.cli import shutdown
 from spikemesh.codec import encode_ticket
 from spikemesh.node import Identity
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import read_records
 from spikemesh.store import Store
 from spikemesh.transport import PeerAddress
 from tests import hang
@@ -53,10 +54,10 @@ def test_volunteer_shuts_down_gracefully(tmp_path: Path, text: Path, request_sto
     log = member.log_path.read_text()
     assert log.index("shutting down…") < log.index("stopped with")
     assert not member.folder.ticket_path.exists()
-    with Store.open(member.folder.path, create=False) as store:
-        last = max(row.seq for row in store.records())
-        assert {row.id for row in store.records()} >= set(member.acknowledged())
-    assert (member.folder.path / "optimizer" / f"{last}.safetensors").exists()
+    records = read_records(member.folder.path)
+    assert {record.id for record in records} >= set(member.acknowledged())
+    last = max(record.body.seq for record in records)
+    assert (member.folder.path / "optimizer" / f"0-{last}.safetensors").exists()
 
 
 def start_join(code: str, *arguments: str, **options: object) -> subprocess.Popen[str]:
@@ -93,7 +94,7 @@ def test_second_signal_exits_immediately(tmp_path: Path, text: Path) -> None:
     folder = create_fake_run(tmp_path / "node").path
     process = start_join(
         "volunteer.plan_device = lambda training, _: training; volunteer.make_volunteer = lambda *_: time.sleep(3600); "
-        f"import spikemesh.node; spikemesh.node.Ledger.save = {HANGS}",
+        f"import spikemesh.transport.p2p; spikemesh.transport.p2p.P2PTransport.close = {HANGS}",
         *(str(folder), "--data", str(text)),
     )
     read_until(process, "ticket")
@@ -110,7 +111,7 @@ def test_second_signal_exits_immediately(tmp_path: Path, text: Path) -> None:
 
 def test_interrupted_join_leaves_no_folder(tmp_path: Path) -> None:
     silent = PeerAddress(id=Identity(bytes(31) + b"\1").id, addresses=("127.0.0.1:9",))
-    ticket = encode_ticket(bytes(32), silent)
+    ticket = encode_ticket(bytes(32), [silent])
     process = start_join("", ticket, "--no-train", "--folder", str(tmp_path / "runs" / "node"))
     read_until(process, "requesting the run")
     process.send_signal(signal.SIGINT)
@@ -166,7 +167,7 @@ def test_ignored_sighup_stays_ignored() -> None:
 
 def test_missing_folder_or_bucket_is_reported(tmp_path: Path, run: Callable[..., object]) -> None:
     create_fake_run(tmp_path / "mine")
-    nowhere = encode_ticket(bytes(32), PeerAddress(id=Identity(bytes(31) + b"\1").id))
+    nowhere = encode_ticket(bytes(32), [PeerAddress(id=Identity(bytes(31) + b"\1").id)])
     new = tmp_path / "runs" / "new"
     options = ["--no-train", "--folder", new, *BIND]
     cases = {

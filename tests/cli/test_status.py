@@ -41,18 +41,20 @@ def make_worst_case_statistics(time_s: float) -> NodeStatistics:
             AuthorStatistics(id="0" * 64, num_contributions=36),
         ),
         authors_missing_deltas=(AUTHOR,) * 9,
-        equivocating_authors=(AUTHOR,),
-        num_equivocating=1,
-        has_duplicate_key=True,
-        excluded_contributions=("1: retracted",),
-        is_full=True,
+        excluded_contributions=(AUTHOR,) * 9,
+        role="revoked",
+        invite=name,
+        budget_bytes=4 * 10**9,
+        unsealed_bytes=10**9,
+        num_reversible=7,
+        reversible_since_s=time_s - DAY_S,
         buckets=(BucketStatistics(url="s3://" + "b" * 90, num_uploaded=7, num_downloaded=8, error="gone"),),
         volunteer=msgspec.structs.replace(
             make_statistics().volunteer,
+            num_unpublished=2,
+            unpublished_reason="refused: \x1b[2J" + "r" * 90,
             regressions=(
-                Regression(
-                    loss_before_nats=1.0, loss_after_nats=2.0, num_contributions=1, contributions=(f"{AUTHOR}:1",)
-                ),
+                Regression(loss_before_nats=1.0, loss_after_nats=2.0, num_contributions=1, contributions=(AUTHOR,)),
             ),
         ),
         dataset=DatasetStatistics(
@@ -89,9 +91,11 @@ def test_output_wraps_without_truncation(
         "b" * 90 + ":7recordsuploaded,8downloaded;gone",
         "d" * 90 + ",shard2/4:86%seen",
         "[/red]" + "W" * 26,
+        "3.00GBof4.00GBleft",
+        "undothelast7updates,backto4d00hago",
     ):
         assert expected in text, expected
-    assert {"duplicate key", "excluded", "waiting", "equivocation", "full", "regression"} <= {
+    assert {"role", "retracted", "waiting", "not merged", "disk budget", "rollback", "regression"} <= {
         line[:15].strip() for line in rows
     }
     assert "was 2 records behind" in " ".join(output.split()) and "you 75 %" in output and "█▁" in output

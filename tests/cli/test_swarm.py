@@ -21,12 +21,14 @@ from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converge
 from spikemesh.errors import StoreBusy
 from spikemesh.models import FAMILIES
 from spikemesh.node import Identity
+from spikemesh.node.storage import HEAD_KEY
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.merged_weights import read_merged_weights
+from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.run.model_file import read_model
 from spikemesh.store import Store
 from tests import hang
 from tests.hang import HANG_S
+from tests.run.moderated import assert_no_secrets
 from tests.volunteers.processes import ControlledVolunteer, wait_for
 
 
@@ -80,13 +82,18 @@ def finished_run(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Iterat
         assert len({s.digest for s in statistics if s}) == 1
         assert count_rounds(second) >= published
         assert statistics[1] is not None and statistics[1].num_starts == 2
-        assert statistics[3] is not None and statistics[3].started_from_snapshot
+        assert statistics[3] is not None and statistics[3].role == "member"
     yield root
 
 
 def test_models_are_identical_after_kill_and_late_join(finished_run: Path) -> None:
     models = [read_merged_weights(finished_run / f"node-{n}").theta.tobytes() for n in range(4)]
     assert len(set(models)) == 1
+
+
+def test_honest_volunteers_withhold_nothing(finished_run: Path) -> None:
+    logs = [path.read_text() for path in finished_run.glob("*/events.jsonl")]
+    assert len(logs) == 4 and not any("withheld" in log for log in logs)
 
 
 def test_masked_weights_are_exactly_zero_through_training_merging_and_export(finished_run: Path) -> None:
@@ -158,7 +165,7 @@ def test_unreachable_peer_is_reported(finished_run: Path, tmp_path: Path) -> Non
     from spikemesh.transport import PeerAddress
 
     gone = PeerAddress(id=Identity(bytes(31) + b"\1").id, addresses=("127.0.0.1:9",))
-    ticket = encode_ticket(RunFolder(finished_run / "node-0").read_run_id(), gone)
+    ticket = encode_ticket(RunFolder(finished_run / "node-0").read_run_id(), [gone])
     result = spikemesh("join", ticket, "--folder", str(tmp_path / "node"), "--bind", "127.0.0.1:0", "--no-train")
     assert result.returncode == 4
     assert "fresh ticket" in get_error_line(result)
@@ -174,8 +181,7 @@ def test_full_disk_is_reported_and_loses_no_records(tmp_path: Path, text: Path) 
     result = spikemesh(*command, preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_FSIZE, (limit, limit)))
     assert result.returncode == 5, result.stderr
     assert "No space left" in get_error_line(result)
-    with Store.open(folder, create=False) as store:
-        before = {row.id for row in store.records()}
+    before = {record.id for record in read_records(folder)}
     assert before
     process = subprocess.Popen([sys.executable, "-m", "spikemesh", *command], stdout=subprocess.PIPE, text=True)
     assert process.stdout is not None
@@ -183,9 +189,7 @@ def test_full_disk_is_reported_and_loses_no_records(tmp_path: Path, text: Path) 
         assert process.poll() is None
     process.send_signal(signal.SIGINT)
     process.communicate(timeout=HANG_S)
-    with Store.open(folder, create=False) as store:
-        after = {row.id for row in store.records()}
-    assert before < after
+    assert before < {record.id for record in read_records(folder)}
 
 
 def await_demo(process: subprocess.Popen[str], condition: Callable[[], bool]) -> None:
@@ -193,9 +197,9 @@ def await_demo(process: subprocess.Popen[str], condition: Callable[[], bool]) ->
     assert process.poll() is None, process.communicate()
 
 
-def _corrupt_record(folder: Path) -> None:
+def _corrupt_database(folder: Path) -> None:
     with Store.open(folder, create=False) as store:
-        wire = next(store.records()).wire
+        wire = store.get_value(HEAD_KEY) or store.records()[0]
     _flip(folder / "node.sqlite", wire)
 
 
@@ -221,7 +225,7 @@ def _flip(path: Path, within: bytes | None = None) -> None:
     path.write_bytes(data)
 
 
-@pytest.mark.parametrize("damage", [_corrupt_record, _corrupt_initial_weights, _corrupt_genesis, _truncate_key])
+@pytest.mark.parametrize("damage", [_corrupt_database, _corrupt_initial_weights, _corrupt_genesis, _truncate_key])
 def test_corrupt_store_is_reported(finished_run: Path, tmp_path: Path, damage: Callable[[Path], None]) -> None:
     folder = tmp_path / "node"
     shutil.copytree(finished_run / "node-1", folder)
@@ -256,6 +260,9 @@ def test_demo_stops_cleanly_and_resumes(tmp_path: Path, text: Path, family: str)
     for key in ("density", "spike_rate", "train_seconds", "peak_rss_bytes"):
         assert report[key]
     assert (tmp_path / "demo" / "report.html").stat().st_size > 10_000
+    assert not [path for path in (tmp_path / "demo").glob("*/events.jsonl") if "withheld" in path.read_text()]
+    files = [path for path in (tmp_path / "demo").rglob("*") if path.is_file() and path.suffix != ".key"]
+    assert_no_secrets(first, out, again.stdout, again.stderr, *files)
 
 
 def test_volunteers_exit_when_demo_is_killed(tmp_path: Path, text: Path) -> None:

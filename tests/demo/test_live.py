@@ -37,7 +37,6 @@ def make_statistics(digest: str = EQUAL, *, progress: float = 0.5, loss: float |
         peak_rss_bytes=7 * 10**8,
         num_starts=1,
         started_from_snapshot=False,
-        num_attestations=0,
         volunteer=VolunteerStatistics(
             state="training",
             round=int(24 * progress),

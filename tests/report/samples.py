@@ -33,7 +33,6 @@ def make_node_report(number: int, **changes: object) -> NodeReport:
         killed=number == 2,
         late=number == 5,
         started_from_snapshot=number == 5,
-        num_attestations=3 if number == 5 else 0,
     )
     return msgspec.structs.replace(sample, **changes)
 

@@ -85,7 +85,7 @@ def test_page_contains_every_result(folder: Path) -> None:
         *(f"volunteer-{number}" for number in range(1, 6)),
         *(
             "killed, restarted",
-            "joined late, snapshot confirmed by 3 of its peers",
+            "joined late, loaded a snapshot",
             "92 s volunteer-2 killed (SIGKILL)",
         ),
         *("10.4k", "1.97M", "3.26 MB", "4.61 MB"),

@@ -119,7 +119,7 @@ def test_summary_contains_every_result() -> None:
     for expected in (
         "9b" * 32,
         f"volunteer-2   {DIGEST} · killed and restarted",
-        f"volunteer-5   {DIGEST} · joined late, snapshot confirmed by 3 of its peers",
+        f"volunteer-5   {DIGEST} · joined late, loaded a snapshot",
         "5 volunteers ended with 1 digest (hash of the weights) · target: at most 1 ✓",
         "2.526 bits per byte (bpb) for the merged model · target: below 2.89 ✓",
         "2.715 bpb for one volunteer alone; the merged model is 0.189 below that · target: at least 0.12 ✓",

@@ -1,4 +1,4 @@
-"""A node's ledger that inserts, saves and prunes as fast as it can: `python -m tests.run.pruning_node FOLDER`.
+"""A node's ledger that inserts, seals and prunes as fast as it can: `python -m tests.run.pruning_node FOLDER`.
 
 It prints the digest and the hash of the weights of every state that it reaches.
 """
@@ -14,17 +14,17 @@ import msgspec
 import numpy as np
 from blake3 import blake3
 
-from spikemesh.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, sign_record, write_tensors
+from spikemesh.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, sign_manifest, write_tensors
 from spikemesh.coordinates import CHUNK_COORDINATES, TensorSpec
-from spikemesh.crdt import Contribution, Record, Retraction
+from spikemesh.crdt import Head, Record
+from spikemesh.crdt.moderation import Decision, Seal, decide
 from spikemesh.node import Ledger
 from spikemesh.run.folder import RunFolder
-from spikemesh.sim.fixtures import GENESIS, make_identity
+from spikemesh.sim.fixtures import ADMIN_KEY, GENESIS, make_contribution
 from spikemesh.store import Store
 
 SIZE = 3 * CHUNK_COORDINATES + 100
 THETA0 = np.linspace(-1, 1, SIZE, dtype=np.float32)
-FOUNDER = make_identity(0)
 
 
 def create_run(path: Path) -> None:
@@ -38,26 +38,33 @@ def create_run(path: Path) -> None:
 def open_ledger(path: Path) -> Iterator[Ledger]:
     genesis = RunFolder(path).read_genesis()
     with Store.open(path) as store:
-        yield Ledger.open(store, genesis, compute_run_id(genesis), THETA0)
+        yield Ledger(store, genesis, compute_run_id(genesis), THETA0)
 
 
 def contribute(ledger: Ledger) -> Record:
     """Insert a delta whose chunks are sparse, empty, sparse and full."""
-    seq = ledger.next_seq(FOUNDER.id)
+    seq = len(ledger.records) + 1
     rng = np.random.default_rng(seq)
     indices = np.flatnonzero(rng.random(SIZE) < np.repeat([0.01, 0, 0.1, 1], CHUNK_COORDINATES)[:SIZE])
     values = rng.standard_normal(len(indices), np.float32) / 100
     delta = encode_delta(QuantizedDelta.from_values(values, indices, SIZE, TOP_K, GENESIS.fixed_point_exponent))
-    fields = {"delta_hash": blake3(delta).digest(), "delta_bytes": len(delta), "num_tokens": 1, "weight": 1000}
-    body = Contribution(run_id=ledger.run_id, author=FOUNDER.id, seq=seq, past=(), round=seq, **fields)
-    ledger.insert([record := sign_record(body, FOUNDER.private_key)], {body.delta_hash: delta})
+    record, _ = make_contribution(0, seq, delta=delta, run_id=ledger.run_id, weight=1000)
+    assert ledger.insert([record], {record.body.delta_hash: delta})
     return record
 
 
-def retract(ledger: Ledger, target: Record) -> None:
-    seq = ledger.next_seq(FOUNDER.id)
-    body = Retraction(run_id=ledger.run_id, author=FOUNDER.id, seq=seq, past=(), targets=(target.id,))
-    ledger.insert([sign_record(body, FOUNDER.private_key)], {})
+def sign(ledger: Ledger, decision: Decision) -> None:
+    """Sign and adopt the manifest for `decision`, as the admin's node would."""
+    draft = decide(ledger.records, decision)
+    sealed = ledger.compute_sealed(draft)
+    manifest = msgspec.structs.replace(draft.manifest, chunk_hashes=tuple(chunk.digest for chunk in sealed.chunks))
+    head = Head(sign_manifest(manifest, ledger.genesis, ADMIN_KEY.private_key), draft.history)
+    ledger.store_chunks(head, sealed)
+    assert ledger.adopt(head)
+
+
+def seal(ledger: Ledger) -> None:
+    sign(ledger, Seal())
 
 
 def describe(digest: bytes, theta: np.ndarray) -> str:
@@ -65,12 +72,14 @@ def describe(digest: bytes, theta: np.ndarray) -> str:
 
 
 def describe_ledger(ledger: Ledger) -> str:
-    return describe(ledger.replica.accumulator.digest, ledger.materialize(ledger.replica))
+    return describe(ledger.replica.accumulator.digest, ledger.materialize(ledger.replica.accumulator))
 
 
 if __name__ == "__main__":
     with open_ledger(Path(sys.argv[1])) as ledger:
-        ledger.retention_bytes = 12_000  # Less than two deltas, so that nearly every save prunes pending ones.
+        ledger.budget_bytes = 0  # Every manifest deletes the deltas that it seals.
         while True:
             print(describe_ledger(ledger), flush=True)  # noqa: T201
+            if len(ledger.records.tail) == 2:
+                seal(ledger)
             contribute(ledger)

@@ -13,7 +13,6 @@ from spikemesh.run.monitor.alerts import (
     POLLS_PER_PROGRESS_UPDATE,
     AlertMonitor,
     ContributionExcluded,
-    EquivocationDetected,
     LowDiskSpace,
     LowSpikeRate,
     ProgressUpdate,
@@ -39,22 +38,18 @@ def make_statistics(*, spike_rate: float = 0.2, **changes: object) -> Any:
         spike_rate=spike_rate,
     )
     traffic = {"exit_in_s": None, "num_peers": 3, "num_contributions": 120, "sent_bytes": 2e6, "received_bytes": 1e6}
-    return SimpleNamespace(
-        **{"volunteer": volunteer, "excluded_contributions": (), "equivocating_authors": (), **traffic, **changes}
-    )
+    return SimpleNamespace(**{"volunteer": volunteer, "excluded_contributions": (), **traffic, **changes})
 
 
 def test_alerts_fire_once_and_again_on_recurrence() -> None:
     healthy, monitor = make_statistics(), AlertMonitor(MISSING_FOLDER)
-    unhealthy = make_statistics(
-        spike_rate=0.001, excluded_contributions=("3: you retracted it",), equivocating_authors=("ab",)
-    )
+    unhealthy = make_statistics(spike_rate=0.001, excluded_contributions=("ab" * 32,))
     emitted = [
         [type(event) for event in monitor.poll(*args)]
         for args in ((healthy, AMPLE_FREE_BYTES), (unhealthy, 10), (unhealthy, 10))
     ]
-    assert emitted == [[], [ContributionExcluded, EquivocationDetected, LowSpikeRate, LowDiskSpace], []]
-    assert not [*monitor.poll(healthy, AMPLE_FREE_BYTES)] and len([*monitor.poll(unhealthy, 10)]) == 4
+    assert emitted == [[], [ContributionExcluded, LowSpikeRate, LowDiskSpace], []]
+    assert not [*monitor.poll(healthy, AMPLE_FREE_BYTES)] and len([*monitor.poll(unhealthy, 10)]) == 3
 
 
 def test_progress_update_once_a_minute() -> None:

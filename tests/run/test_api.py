@@ -13,7 +13,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import msgspec
 import numpy as np
 import pytest
 import torch
@@ -21,8 +20,8 @@ import torch
 import spikemesh
 from spikemesh.codec import decode_ticket
 from spikemesh.demo.processes import LocalSwarm
-from spikemesh.node import Identity, Signer
-from spikemesh.sim.fixtures import make_contribution
+from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.folder import RunFolder
 from tests import hang
 from tests.volunteers.processes import ControlledVolunteer, start_all, wait_for
 
@@ -160,17 +159,6 @@ def test_wait_raises_the_error_that_stopped_the_node(tmp_path: Path) -> None:
         assert run.ticket
 
 
-def test_wait_raises_on_duplicate_key(tmp_path: Path) -> None:
-    run = spikemesh.create(tmp_path / "run", preset="tiny")
-    identity = Identity.load_or_create(run.path)
-    (tmp_path / "copy").mkdir()
-    signer, copy = Signer.open(run.path, identity), Signer.create(tmp_path / "copy", identity)
-    record = copy.sign(msgspec.structs.replace(make_contribution(1, 1)[0].body, author=identity.id, past=()))
-    assert signer is not None and record is not None and signer.detect_duplicate_key([record])
-    with spikemesh.join(run, **OPTIONS) as node, pytest.raises(spikemesh.errors.SpikemeshError, match="identity new"):
-        node.wait()
-
-
 def test_single_value_is_rejected_where_a_list_is_expected(tmp_path: Path) -> None:
     """A string would otherwise be iterated by character, giving buckets such as ./a and ./b."""
     with pytest.raises(ValueError, match="list of buckets"):
@@ -184,7 +172,7 @@ def test_single_value_is_rejected_where_a_list_is_expected(tmp_path: Path) -> No
 
 def test_run_with_bucket_has_a_ticket_without_a_node(tmp_path: Path) -> None:
     run = spikemesh.create(tmp_path / "run", preset="tiny", buckets=[tmp_path / "shared"])
-    assert decode_ticket(run.ticket)[0].hex() == run.id
+    assert decode_ticket(run.ticket).run_id.hex() == run.id
 
 
 def test_public_docstring_examples_run(tmp_path: Path) -> None:
@@ -199,6 +187,9 @@ def test_public_docstring_examples_run(tmp_path: Path) -> None:
             for example in finder.find(member, name, globs={}):
                 assert example.examples, f"{name} has no example"
                 runner.run(example)
+        RunFolder(Path("runs/mine")).write_config(NodeConfig(bind=OPTIONS["bind"]))
+        (example,) = finder.find(spikemesh.Run.invite, "invite", globs={})
+        runner.run(example)
     finally:
         os.chdir(here)
     assert runner.summarize().failed == 0

@@ -33,7 +33,7 @@ from spikemesh.node import to_peer_info
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import Contact, open_node
-from spikemesh.sim.fixtures import make_identity
+from spikemesh.sim.fixtures import ADMIN_KEY, INVITE, make_identity
 from spikemesh.store import Store
 from spikemesh.transport import PeerAddress
 from spikemesh.transport.p2p import P2PTransport
@@ -44,7 +44,9 @@ INITIAL_WEIGHTS = write_tensors({"theta0": THETA0})
 NUM_PARTS = -(-len(INITIAL_WEIGHTS) // PART_BYTES)
 GENESIS = Genesis(
     name="large",
+    admin=ADMIN_KEY.id,
     founder=make_identity(1).id,
+    default_invite=INVITE.id,
     family="none",
     model={},
     train={},
@@ -82,7 +84,7 @@ class FakePeer:
 
 
 async def join(folder: Path, contact: PeerAddress) -> None:
-    run_contact = Contact(compute_run_id(GENESIS), contact)
+    run_contact = Contact(compute_run_id(GENESIS), (contact,))
     async with open_node(RunFolder(folder), NodeConfig(bind="127.0.0.1:0"), contact=run_contact) as session:
         assert session.initial_weights["theta0"].tobytes() == THETA0.tobytes()
 

@@ -1,157 +1,138 @@
-"""Tests that a key never signs a sequence number twice unnoticed after its database is lost or its folder is copied.
+"""Tests for a node whose folder was copied or whose database was lost, and for replacing a node's key.
 
-The nodes are real processes on real sockets. A gate limits each node's rounds, so each test controls what has been
-signed when.
+The nodes run in one process, with real folders, an in-memory network and virtual time.
 """
 
 from __future__ import annotations
 
+import asyncio
+import random
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
 
-from spikemesh.demo.processes import LocalSwarm
 from spikemesh.node import Identity
-from spikemesh.run.identity import renew_identity
+from spikemesh.run.bootstrap import Contact
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import read_merged_weights, read_records
+from spikemesh.store import Store
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
-from tests.volunteers.audit import audit
 from tests.volunteers.join import create_fake_run
-from tests.volunteers.processes import ControlledVolunteer, start_all, wait_for
+from tests.volunteers.virtual import get_address, in_virtual_time, join
 
-ROUNDS = 3
-
-
-@pytest.fixture
-def crew(tmp_path: Path) -> Iterator[list[ControlledVolunteer]]:
-    """Two stopped nodes that have each trained `ROUNDS` rounds and have the same records."""
-    create_fake_run(tmp_path / "first")
-    members = [ControlledVolunteer(tmp_path / name, ["--bind", "127.0.0.1:0"]) for name in ("first", "second")]
-    with LocalSwarm([*members]):
-        for member in members:
-            member.hold(after=ROUNDS)
-        start_all(members)
-        wait_until_synced(members, 2 * ROUNDS)
-        stop(*members)
-        yield members
+SETTLE_S = 60.0
 
 
-def stop(*members: ControlledVolunteer) -> None:
-    for member in members:
-        member.request_stop()
-    for member in members:
-        member.wait_until_stopped()
+@asynccontextmanager
+async def running(folder: RunFolder, contact: Contact | None = None, *, trains: bool = True) -> AsyncIterator[None]:
+    stop = asyncio.Event()
+    node = asyncio.ensure_future(join(folder, contact, stop, trains=trains))
+    await asyncio.sleep(1.0)
+    yield
+    stop.set()
+    await node
 
 
-def train_alone(member: ControlledVolunteer, num_rounds: int) -> None:
-    """Start a node, publish `num_rounds` rounds while no peer is running, and stop it."""
-    restart(member, num_rounds)
-    wait_for(lambda: member.is_held, [member])
-    stop(member)
+def get_key(folder: RunFolder) -> Identity:
+    return Identity.load_or_create(folder.path)
 
 
-def restart(member: ControlledVolunteer, num_rounds: int) -> None:
-    member.hold(after=num_rounds)
-    member.start(str(member.folder.path))
+def make_contact(folder: RunFolder) -> Contact:
+    return Contact(folder.read_run_id(), (get_address(get_key(folder)),), Identity.load(folder.invite_path))
 
 
-def wait_until_synced(members: Sequence[ControlledVolunteer], num_contributions: int) -> None:
-    """Wait until all nodes have the same records, with `num_contributions` visible contributions."""
-
-    def are_same() -> bool:
-        stats = [member.statistics() for member in members]
-        return None not in stats and {(s.num_contributions, s.set_digest) for s in stats if s} == {
-            (num_contributions, stats[0].set_digest if stats[0] else "")
-        }
-
-    wait_for(are_same, members)
+def read_ids(*folders: RunFolder) -> set[bytes]:
+    return {record_id for folder in folders for record_id in read_records(folder.path).visible}
 
 
-def has_stopped(member: ControlledVolunteer) -> bool:
-    stats = member.statistics()
-    return stats is not None and stats.volunteer is not None and stats.volunteer.state == "stopped"
+async def assert_all_updates_merge(hub: RunFolder, *others: RunFolder) -> None:
+    """Let the nodes sync, and check that all end up with every update that any of them had."""
+    expected = read_ids(hub, *others)
+    async with running(hub, trains=False):
+        for folder in (*others, *others):
+            async with running(folder, make_contact(hub), trains=False):
+                await asyncio.sleep(SETTLE_S / 4)
+    assert all(read_ids(folder) == expected for folder in (hub, *others))
+    assert len({read_merged_weights(folder.path).digest for folder in (hub, *others)}) == 1
 
 
-@pytest.mark.parametrize("lost", ["database", "database and signing log"])
-def test_lost_database_never_reuses_a_sequence_number(crew: list[ControlledVolunteer], lost: str) -> None:
-    """The key remains, `node.sqlite` is gone, and no running peer knows which sequence numbers were used."""
-    first, second = crew
-    folder = second.folder.path
-    before = Identity.load_or_create(folder)
-    for path in folder.glob("node.sqlite*"):
-        path.unlink()
-    if lost != "database":
-        before.signing_log_path(folder).unlink()
-    train_alone(second, 2)
-    restart(first, 0)
-    restart(second, 0)
-    wait_until_synced(crew, 2 * ROUNDS + 2)
-    stop(*crew)
-    records = audit(crew).records
-    assert not records.equivocations
-    log = second.log_path.read_text()
-    if lost == "database":
-        assert records.last_seq(before.id) == ROUNDS + 2
-        assert "new identity" not in log
-    else:
-        new = Identity.load_or_create(folder)
-        assert (records.last_seq(before.id), records.last_seq(new.id)) == (ROUNDS, 2)
-        assert log.count("new identity") == 1
-        assert (folder / f"identity-{before.id.hex()[:16]}.key").read_bytes() == before.secret
+def run_with_two_nodes(path: Path, scenario: Callable[[RunFolder, RunFolder], Coroutine[None, None, None]]) -> None:
+    """Run `scenario` with the folders of the admin's node and a member's node, which have trained together."""
+
+    async def main() -> None:
+        admin, member = create_fake_run(path / "admin"), RunFolder(path / "member")
+        async with running(admin), running(member, make_contact(admin)):
+            await asyncio.sleep(3.0)
+        await assert_all_updates_merge(admin, member)
+        await scenario(admin, member)
+
+    with in_virtual_time(random.Random(0)) as runner:
+        runner.run(main())
 
 
-def test_copied_folder_checks_with_peers_and_stops_training(crew: list[ControlledVolunteer], tmp_path: Path) -> None:
-    """This also covers a restored backup. A running peer knows what the original has signed since the copy."""
-    first, second = crew
-    shutil.copytree(second.folder.path, tmp_path / "copy")
-    copy = ControlledVolunteer(tmp_path / "copy", ["--bind", "127.0.0.1:0"])
-    with LocalSwarm([copy]):
-        restart(first, 0)
-        restart(second, 2)
-        wait_until_synced([first, second], 2 * ROUNDS + 2)
-        stop(second)
-        copy.start(str(copy.folder.path))
-        wait_for(lambda: has_stopped(copy), [first, copy])
-        wait_until_synced([first, copy], 2 * ROUNDS + 2)
-        assert copy.log_path.read_text().count("this node's key is in use elsewhere") == 1
-        stop(copy)
-        copy.start(str(copy.folder.path))  # It still refuses to train after a restart.
-        wait_for(lambda: has_stopped(copy), [first, copy])
-        stop(copy)
+def test_lost_database_keeps_the_key_and_all_updates(tmp_path: Path) -> None:
+    """No peer is running, so the node uses its sequence numbers a second time."""
 
-        renew_identity(copy.folder)
-        restart(copy, 2)
-        wait_until_synced([first, copy], 2 * ROUNDS + 4)
-        stop(first, copy)
-        assert not audit([first, copy]).records.equivocations
+    async def scenario(admin: RunFolder, member: RunFolder) -> None:
+        key, old_ids = get_key(member), read_ids(member)
+        for path in member.path.glob("node.sqlite*"):
+            path.unlink()
+        async with running(member):
+            await asyncio.sleep(SETTLE_S / 4)
+        assert read_ids(member) and not read_ids(member) & old_ids
+        await assert_all_updates_merge(admin, member)
+        assert get_key(member) == key
+
+    run_with_two_nodes(tmp_path, scenario)
 
 
-def test_isolated_copies_are_reported_as_equivocating(
-    crew: list[ControlledVolunteer],
-    tmp_path: Path,
-    run: Run,  # noqa: F811
-) -> None:
-    """Both copies train alone. Their conflicting contributions are excluded, and every node reports the author."""
-    first, second = crew
-    shutil.copytree(second.folder.path, tmp_path / "copy")
-    copy = ControlledVolunteer(tmp_path / "copy", ["--bind", "127.0.0.1:0", "--seed", "1"])
-    with LocalSwarm([copy]):
-        train_alone(second, 2)
-        train_alone(copy, 3)
-        nodes = [first, second, copy]
-        for member in nodes:
-            restart(member, 0)
-        wait_for(lambda: all(s and s.has_duplicate_key for s in (second.statistics(), copy.statistics())), nodes)
-        for member in (second, copy):
-            member.release()
-        wait_for(lambda: has_stopped(second) and has_stopped(copy), nodes)
-        wait_until_synced(nodes, 2 * ROUNDS + 1)
-        stop(*nodes)
-        records = audit([first]).records
-        (key,) = {group[0].author for group in records.equivocations}
-        assert key == Identity.load_or_create(second.folder.path).id
-        assert len(records.equivocations) == 2 and len(records) == 2 * ROUNDS + 2 + 3
-        for subcommand in ("status", "doctor"):
-            _, out, _ = run(subcommand, first.folder.path)
-            assert "1 author" in out and key.hex()[:10] in out
+def test_restored_backup_keeps_its_key(tmp_path: Path) -> None:
+    async def scenario(admin: RunFolder, member: RunFolder) -> None:
+        backup = RunFolder(shutil.copytree(member.path, tmp_path / "backup"))
+        async with running(admin, trains=False):
+            for folder in (member, backup):
+                async with running(folder):
+                    await asyncio.sleep(5.0)
+        assert get_key(backup) == get_key(member)
+        seqs = [record.body.seq for record in read_records(backup.path) if record.body.author == get_key(backup).id]
+        assert read_ids(backup) - read_ids(member) and len(seqs) == len(set(seqs))
+
+    run_with_two_nodes(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("copied", ["member", "admin"])
+def test_copied_folder_takes_a_new_key_and_continues(tmp_path: Path, copied: str) -> None:
+    """The copy starts alone, and notices the original's updates when their common peer returns."""
+
+    async def scenario(admin: RunFolder, member: RunFolder) -> None:
+        original, peer = (member, admin) if copied == "member" else (admin, member)
+        copy, old = RunFolder(shutil.copytree(original.path, tmp_path / "copy")), get_key(original)
+        async with running(peer, trains=False), running(original):
+            await asyncio.sleep(SETTLE_S / 2)
+        async with running(copy):
+            await asyncio.sleep(SETTLE_S / 4)
+            async with running(peer, trains=False):
+                await asyncio.sleep(SETTLE_S / 2)
+        new = get_key(copy)
+        assert new != old and (copy.path / f"identity-{old.short_id}.key").read_bytes() == old.secret
+        assert (copy.path / "events.jsonl").read_text().count("identity_renewed") == 1
+        await assert_all_updates_merge(peer, copy, original)
+        records = read_records(peer.path)
+        assert records.counts[new.id] > 0
+        assert records.head.manifest.admin_node == (new.id if copied == "admin" else get_key(admin).id)
+
+    run_with_two_nodes(tmp_path, scenario)
+
+
+def test_identity_new_command(tmp_path: Path, run: Run) -> None:  # noqa: F811
+    folder = create_fake_run(tmp_path / "node")
+    old = get_key(folder)
+    with Store.open(folder.path):
+        assert run("identity", "new", folder.path)[0] == 7 and get_key(folder) == old
+    code, out, _ = run("identity", "new", folder.path)
+    assert code == 0 and get_key(folder) != old and get_key(folder).id.hex() in out and "--take-over" in out
+    assert (folder.path / f"identity-{old.short_id}.key").read_bytes() == old.secret
+    assert "--take-over" not in run("identity", "new", folder.path)[1], "it is no longer the admin's node"

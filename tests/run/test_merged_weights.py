@@ -13,13 +13,14 @@ import numpy as np
 import pytest
 
 import spikemesh
+from spikemesh.crdt.moderation import Retract
 from spikemesh.errors import StoreCorrupt, StoreError
 from spikemesh.run import merged_weights
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.store import get_blob_path, view
 from spikemesh.store.database import OPEN_DATABASES
 from tests.hang import HANG_S, wait_until
-from tests.run.pruning_node import THETA0, contribute, create_run, describe, describe_ledger, open_ledger, retract
+from tests.run.pruning_node import THETA0, contribute, create_run, describe, describe_ledger, open_ledger, seal, sign
 
 ROOT = Path(__file__).parents[2]
 
@@ -31,8 +32,8 @@ def folder(tmp_path: Path) -> Path:
 
 
 def read_state(folder: Path) -> str:
-    _, theta, digest = read_merged_weights(folder)
-    return describe(digest, theta)
+    merged = read_merged_weights(folder)
+    return describe(merged.digest, merged.theta)
 
 
 def list_files(folder: Path) -> dict[Path, tuple[int, bytes]]:
@@ -51,7 +52,7 @@ def test_every_state_matches_the_ledger(folder: Path, monkeypatch: pytest.Monkey
     monkeypatch.setattr(merged_weights, "MAX_PACKED_BYTES_PER_COORDINATE", max_packed_bytes)
     with open_ledger(folder) as ledger:
         first = contribute(ledger)
-        for change in (contribute, type(ledger).save, contribute, lambda _: retract(ledger, first), contribute):
+        for change in (contribute, seal, contribute, lambda _: sign(ledger, Retract((first.id,))), contribute):
             change(ledger)
             assert read_state(folder) == describe_ledger(ledger)
     assert read_state(folder) == describe_ledger(ledger)
@@ -76,24 +77,30 @@ def test_reading_a_node_that_publishes_and_prunes_and_is_then_killed(folder: Pat
     assert list_files(folder) == before and folder / "node.sqlite-wal" in before
     with open_ledger(folder) as ledger:
         states = [*log.read_text().split(), describe_ledger(ledger)]
-    assert sum(1 for _ in (folder / "blobs").glob("*/*")) < 10
+    assert sum(1 for _ in (folder / "blobs").glob("*/*")) < 16  # Two sets of chunks and a few deltas.
     positions = [states.index(state) for state in seen]
     assert positions == sorted(positions) and seen[-1] == states[-1]
 
 
-@pytest.mark.parametrize(("module", "name"), [(merged_weights, "_read_delta"), (view, "_iter_current_wal")])
-def test_save_and_prune_in_the_middle_of_a_read(
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [(merged_weights, "read_stored_delta"), (merged_weights, "_read_blob"), (view, "_iter_current_wal")],
+)
+def test_seal_and_prune_in_the_middle_of_a_read(
     folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, module: Any, name: str
 ) -> None:
     with open_ledger(folder) as ledger:
         OPEN_DATABASES.clear()  # Read as another process would.
         contribute(ledger)
-        original, ledger.retention_bytes = getattr(module, name), 0
+        seal(ledger)
+        contribute(ledger)
+        original, ledger.budget_bytes = getattr(module, name), 0
 
         def interfere(*arguments: Any) -> Any:
             monkeypatch.setattr(module, name, original)
             for _ in range(8):  # Enough for SQLite to checkpoint and reuse its log.
                 contribute(ledger)
+                seal(ledger)
             return original(*arguments)
 
         monkeypatch.setattr(module, name, interfere)
@@ -108,7 +115,7 @@ def test_reading_in_the_nodes_process_keeps_the_database_locked(folder: Path) ->
         assert b"locked" in subprocess.run(command, capture_output=True, timeout=HANG_S, check=False).stderr
 
 
-def test_damaged_pending_delta_is_left_out_as_at_a_restart(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_damaged_unsealed_delta_is_left_out_as_at_a_restart(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
     with open_ledger(folder) as ledger:
         records = [contribute(ledger) for _ in range(3)]
     get_blob_path(folder / "blobs", records[1].body.delta_hash).write_bytes(b"damaged")
@@ -121,22 +128,33 @@ def test_damaged_pending_delta_is_left_out_as_at_a_restart(folder: Path, caplog:
 @pytest.mark.parametrize(
     "damage",
     [
-        "UPDATE chunk SET data = zeroblob(length(data)) WHERE number = 2",
-        "UPDATE chunk SET data = x'00'",
-        "DELETE FROM chunk WHERE number = 3",
-        "UPDATE record SET seq = 9",
-        "DELETE FROM record",
-        "UPDATE accumulator SET ids = x''",
+        "UPDATE record SET wire = zeroblob(length(wire))",
+        "UPDATE record SET checksum = x'00'",
+        "UPDATE value SET value = x''",
+        "UPDATE value SET value = zeroblob(length(value))",
     ],
 )
 def test_damaged_database_is_reported(folder: Path, damage: str) -> None:
     with open_ledger(folder) as ledger:
         contribute(ledger)
-        ledger.save()
+        seal(ledger)
+        contribute(ledger)
     connection = sqlite3.connect(folder / "node.sqlite", isolation_level=None)
     connection.execute(damage)
     connection.close()
     with pytest.raises(StoreCorrupt, match=r"node\.sqlite is damaged"):
+        read_merged_weights(folder)
+
+
+@pytest.mark.parametrize("kind", ["chunk", "page"])
+def test_damaged_sealed_blob_is_reported(folder: Path, kind: str) -> None:
+    with open_ledger(folder) as ledger:
+        contribute(ledger)
+        seal(ledger)
+    manifest = ledger.head.manifest
+    digest = manifest.chunk_hashes[2] if kind == "chunk" else manifest.pages[0].hash
+    get_blob_path(folder / "blobs", digest).write_bytes(b"damaged")
+    with pytest.raises(StoreCorrupt, match="is missing or damaged"):
         read_merged_weights(folder)
 
 

@@ -7,31 +7,30 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from spikemesh.crdt import RecordSet
+from spikemesh.crdt.moderation import Retract, Rollback
 from spikemesh.node import DatasetStatistics
 from spikemesh.node.statistics import MAX_LOSSES, LossPoint
-from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics, explain_excluded
-from spikemesh.sim.fixtures import GENESIS, make_contribution, make_delta, make_retraction, peer_id
+from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics
+from spikemesh.sim.fixtures import make_contribution
 from spikemesh.train import sample_batch
 from tests.node.cluster import Cluster, publish, run_in_cluster
 
 
-def test_each_excluded_contribution_has_a_reason() -> None:
-    contributions = [make_contribution(1, seq)[0] for seq in range(1, 6)]
-    records = RecordSet(frozenset((GENESIS.founder,))).insert(
-        [
-            *contributions,
-            make_contribution(1, 2, delta=make_delta(99))[0],
-            make_retraction(1, 6, contributions[2]),
-            make_retraction(0, 1, contributions[3]),
-            make_retraction(2, 1, contributions[4]),  # This author may not retract it.
-        ]
-    )
-    reasons = list(explain_excluded(records, peer_id(1)))
-    assert [reason.partition(":")[0] for reason in reasons] == ["2", "3", "4"]
-    assert "used twice" in reasons[0] and "you retracted it" in reasons[1] and "founder" in reasons[2]
-    twice = records.insert([make_retraction(1, 7, contributions[0]), make_retraction(1, 7, contributions[1])])
-    assert len(list(explain_excluded(twice, peer_id(1)))) == 5
+def test_only_own_retracted_updates_are_listed(tmp_path: Path) -> None:
+    async def scenario(world: Cluster) -> None:
+        node = await world.start(0)
+        updates = [make_contribution(author, seq, clock=seq) for seq, author in enumerate((0, 0, 1, 0), 1)]
+        for update in updates:
+            await publish(node, *update)
+        _, own, other, last = (record.id for record, _ in updates)
+        assert node.admin is not None
+        await node.admin.apply(Retract((own, other)))
+        await node.admin.apply(Rollback(last))
+        stats = collect_statistics(node, LifetimeTotals(), None)
+        assert stats.excluded_contributions == (own.hex(),)
+        assert (stats.role, stats.revision, stats.num_records, stats.num_contributions) == ("admin", 2, 4, 1)
+
+    run_in_cluster(tmp_path, scenario)
 
 
 def test_peer_statistics_show_reachability_and_lag(tmp_path: Path) -> None:
