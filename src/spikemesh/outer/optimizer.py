@@ -37,8 +37,12 @@ StateSpec = Mapping[str, tuple[tuple[int, ...], type[np.generic]]]
 
 STATE_VECTORS = ("live", "base", "momentum", "error")
 
-MAX_LOSS_RATIO = 1.1
-"""An update that raises the held-out loss by more than this factor is withheld. Honest updates stay below 1.01."""
+MAX_LOSS_RATIO = 3.0
+"""An update that multiplies the held-out loss by more than this factor is withheld.
+
+An honest update can raise the loss a lot early in a run, because top-k sends only part of it and later rounds send the
+rest. One worker that trains the `tiny` preset alone reaches a factor of 1.8.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -98,7 +102,9 @@ class OuterOptimizer:
         self._lr_multipliers = (
             [] if lr_multipliers is None else [(t.num_coordinates, lr_multipliers[t.name]) for t in self.layout.tensors]
         )
-        self._exponent, self._max_change, self._evaluate = fixed_point_exponent, max_change, evaluate
+        self._exponent, self._evaluate = fixed_point_exponent, evaluate
+        self.max_change = max_change
+        """The limit of the scale check. Set it before `compute_update` to make it follow a learning-rate schedule."""
         self._base = self.layout.flatten(model)
         self._state = OuterState.zero(self.layout.num_coordinates)
         self._row_tracker = ExclusiveRowTracker(self.layout.tensors, embedding_tables if config.exclusive_rows else ())
@@ -161,7 +167,10 @@ class OuterOptimizer:
         local_update = self.layout.flatten(self.model)
         local_update -= self._base
         self._check_scale(local_update)
-        delta = self._state.step(local_update, self.config, self._exponent, self._lr_multipliers, ema, boost)
+        try:
+            delta = self._state.step(local_update, self.config, self._exponent, self._lr_multipliers, ema, boost)
+        except ValueError as error:  # A few values can be too large to encode, although the average is plausible.
+            raise UpdateWithheld(str(error).removesuffix(".")) from error
         loss_change = self._check_loss(delta, weight, scratch=local_update)
         # A lone worker skips the tracking, because it would find every row exclusive (updated by no one else).
         if self.config.exclusive_rows and num_active > 1:
@@ -187,10 +196,10 @@ class OuterOptimizer:
                 "the weights are no longer finite. The likely cause is a learning rate that is too high, an overflow "
                 "in fp16 or faulty hardware"
             )
-        if change > self._max_change:
+        if change > self.max_change:
             raise UpdateWithheld(
-                f"the weights changed {change / self._max_change:.1f} times as much as the run's learning rate allows. "
-                "The likely cause is an optimizer with a higher learning rate than the run's"
+                f"the weights changed by {change:.2g}, but the run's learning rate explains at most "
+                f"{self.max_change:.2g}. The likely cause is an optimizer with a higher learning rate than the run's"
             )
 
     def _check_loss(self, delta: QuantizedDelta, weight: int, scratch: Floats) -> float | None:

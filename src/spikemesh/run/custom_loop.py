@@ -103,7 +103,8 @@ class CustomLoopVolunteer:
             OuterConfig.from_dict(genesis.outer),
             fixed_point_exponent=genesis.fixed_point_exponent,
             embedding_tables={table.name for table in model.graph.ngrams},
-            max_change=train_config.max_round_change,
+            # A custom loop has its own schedule, so the limit assumes the peak learning rate in every round.
+            max_change=train_config.compute_max_change(train_config.learning_rate * train_config.inner_steps),
         )
         self._rounds = RoundManager(
             node=session.node,

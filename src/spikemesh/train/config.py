@@ -63,13 +63,16 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
         """The number of inner steps that one worker takes in the whole run."""
         return self.num_rounds * self.inner_steps
 
-    @property
-    def max_round_change(self) -> float:
-        """A bound on the root-mean-square change of the weights in one round, for the self-check.
+    def compute_max_change(self, total_lr: float) -> float:
+        """Return the self-check's limit on the root-mean-square change of the weights in one round.
 
-        On average, Adam moves a weight by at most the learning rate per step. The factor 2 is a safety margin.
+        On average, Adam moves a weight by at most the learning rate per step. Weight decay adds at most `weight_decay`
+        times as much for weights of size 1. The factor 2 is a safety margin.
+
+        Args:
+            total_lr: The sum of the learning rates of the round's steps.
         """
-        return 2 * self.learning_rate * self.inner_steps
+        return 2 * (1 + self.weight_decay) * total_lr
 
     def lr_at(self, progress: float, own_progress: float = 1.0) -> float:
         """Return the learning rate of a schedule with linear warmup and cosine decay.

@@ -109,12 +109,12 @@ class Trainer:
             fixed_point_exponent=fixed_point_exponent,
             lr_multipliers=self._optimizer.lr_multipliers,
             embedding_tables={table.name for table in self.model.graph.ngrams},
-            max_change=train_config.max_round_change,
             evaluate=None if held_out is None else partial(self._compute_loss, held_out),
         )
         self._runner = TBPTTRunner(text, train_config, seed=seed, accumulator=self._accumulator)
         self._step = self._round_steps = 0
         self._progress = 0.0
+        self._round_lr = 0.0  # The sum of the learning rates of this round's steps.
         # AdamW can use a different beta1 when other workers train too (`in_swarm`), which matters most in the first
         # round. We learn only after that round whether other workers exist, so assume that they do.
         self._optimizer.in_swarm = True
@@ -158,7 +158,7 @@ class Trainer:
         self.outer_optimizer.reset(theta)
         self._optimizer.reset()
         self._runner.reset()
-        self._round_steps = 0
+        self._round_steps, self._round_lr = 0, 0.0
 
     def rebase(self, theta: Floats) -> None:
         """Switch to the merged weights `theta` [A], and keep this worker's unpublished changes on top of them."""
@@ -197,6 +197,7 @@ class Trainer:
         self._progress = progress
         self._step += 1
         self._round_steps += 1
+        self._round_lr += lr
         self.outer_optimizer.num_tokens += result.num_tokens
         return StepStatistics(
             step=self._step,
@@ -226,7 +227,8 @@ class Trainer:
             raise ValueError("there is no update to publish: call train() first")
         trim_heap()  # Publishing needs model-sized arrays, which do not fit in the gaps left by the activations.
         midpoint = min(self._progress - (self._round_steps - 1) / 2 / self.train_config.num_steps, 1.0)
-        self._round_steps, self._optimizer.in_swarm = 0, num_authors > 1 and not is_alone
+        self.outer_optimizer.max_change = self.train_config.compute_max_change(self._round_lr)
+        self._round_steps, self._round_lr, self._optimizer.in_swarm = 0, 0.0, num_authors > 1 and not is_alone
         return self.outer_optimizer.compute_update(
             num_authors, staleness, is_alone, round_midpoint=midpoint, lr_decay=self.train_config.lr_decay_at(midpoint)
         )
@@ -238,7 +240,7 @@ class Trainer:
             "adam.exp_avg": self.outer_optimizer.to_lazy_vector(self._optimizer.exp_avg),
             "adam.exp_avg_sq": self.outer_optimizer.to_lazy_vector(self._optimizer.exp_avg_sq),
             "steps": np.array([self._step, self._round_steps, self._optimizer.num_steps], np.int64),
-            "round": np.array([self._progress, self._optimizer.in_swarm], np.float64),
+            "round": np.array([self._progress, self._optimizer.in_swarm, self._round_lr], np.float64),
         }
 
     def load_state(self, state: State) -> None:
@@ -256,7 +258,7 @@ class Trainer:
             "adam.exp_avg": vector_spec,
             "adam.exp_avg_sq": vector_spec,
             "steps": ((3,), np.int64),
-            "round": ((2,), np.float64),
+            "round": ((3,), np.float64),
         }
         if not spec.keys() & state.keys():
             return
@@ -264,5 +266,6 @@ class Trainer:
         optimizer = self._optimizer
         self._step, self._round_steps, optimizer.num_steps = (int(n) for n in state["steps"])
         self._progress, optimizer.in_swarm = float(state["round"][0]), bool(state["round"][1])
+        self._round_lr = float(state["round"][2])
         self.outer_optimizer.layout.unflatten_values_(self.model, state["adam.exp_avg"], optimizer.exp_avg)
         self.outer_optimizer.layout.unflatten_values_(self.model, state["adam.exp_avg_sq"], optimizer.exp_avg_sq)
