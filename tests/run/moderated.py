@@ -47,10 +47,10 @@ def train(run: str | Path | spikemesh.Run, folder: Path | None = None, **options
 
 
 def make_noise(folder: RunFolder, scale: float, seed: int) -> bytes:
-    """Return a delta that changes every parameter by about `scale`."""
+    """Return a delta that changes every parameter by up to `scale`."""
     genesis = folder.read_genesis()
     size = genesis.num_coordinates
-    values = np.random.default_rng(seed).standard_normal(size, np.float32) * np.float32(scale)
+    values = np.random.default_rng(seed).uniform(-scale, scale, size).astype(np.float32)
     return encode_delta(QuantizedDelta.from_values(values, np.arange(size), size, TOP_K, genesis.fixed_point_exponent))
 
 
@@ -82,7 +82,7 @@ class PoisonedRun:
         folder = RunFolder(path)
         add_update(folder, LAPTOP, make_noise(folder, 1e-4, 1), "alice", num_tokens=100, name="laptop")
         digest = read_merged_weights(path).digest
-        add_update(folder, DESKTOP, make_noise(folder, 4.0, 2), "alice", num_tokens=20, weight=4096, loss_change=-0.5)
+        add_update(folder, DESKTOP, make_noise(folder, 1.8, 2), "alice", num_tokens=20, weight=4096, loss_change=-0.5)
         add_update(folder, BOB, make_noise(folder, 1e-4, 3), num_tokens=3, name="[/red]bob")
         return cls(path, tuple(record.id.hex() for record in read_records(path)), digest)
 

@@ -11,15 +11,15 @@ import pytest
 
 import spikemesh
 from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
-from spikemesh.coordinates import CHUNK_COORDINATES
-from spikemesh.crdt import Accumulator
 from spikemesh.errors import InvalidData
 from spikemesh.models import ModelWeights, write_model_file
 from spikemesh.run.config.presets import load_preset
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.model_file import read_model_config
 from spikemesh.store import Store
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
+from tests.run.moderated import add_update, make_noise
 
 
 def read_initial_weights(folder: RunFolder) -> dict[str, Any]:
@@ -33,14 +33,9 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Any:
     folder = RunFolder(tmp_path_factory.mktemp("runs") / "old")
     spikemesh.create(folder.path, preset="tiny", rounds=7, overrides={"train.batch_size": 3})
     genesis, initial_weights = folder.read_genesis(), read_initial_weights(folder)
-    values = (
-        np.random.default_rng(1).integers(-1 << 12, 1 << 12, genesis.num_coordinates) << -genesis.fixed_point_exponent
-    )
-    chunks = np.split(values.astype("<i8"), range(CHUNK_COORDINATES, len(values), CHUNK_COORDINATES))
-    accumulator = Accumulator.from_bytes(len(values), [chunk.tobytes() for chunk in chunks])
-    with Store.open(folder.path) as store:
-        store.save_accumulator({n: chunk.data for n, chunk in enumerate(accumulator.chunks)}, (), accumulator.digest)
-    theta = accumulator.materialize(initial_weights["theta0"], genesis.fixed_point_exponent)
+    add_update(folder, 1, make_noise(folder, 1.8, seed=1), weight=4096)
+    theta = read_merged_weights(folder.path).theta
+    assert np.abs(theta - initial_weights["theta0"]).mean() > 0.5
     file = folder.path.with_suffix(".safetensors")
     write_model_file(file, ModelWeights.from_flat(read_model_config(genesis), theta), dense=True)
     return SimpleNamespace(folder=folder, file=file, genesis=genesis, initial_weights=initial_weights, theta=theta)

@@ -159,14 +159,14 @@ def test_damaged_sealed_blob_is_reported(folder: Path, kind: str) -> None:
 
 
 def test_missing_files_are_reported(folder: Path) -> None:
-    (folder / "node.sqlite").unlink()
-    with pytest.raises(StoreError, match=r"node\.sqlite is missing"):
-        read_merged_weights(folder)
     next((folder / "blobs").glob("*/*")).write_bytes(b"damaged")
     with pytest.raises(StoreCorrupt, match=r"initial weights .* are damaged"):
         read_merged_weights(folder)
     shutil.rmtree(folder / "blobs")
     with pytest.raises(StoreCorrupt, match="initial weights are missing"):
+        read_merged_weights(folder)
+    (folder / "node.sqlite").unlink()
+    with pytest.raises(StoreError, match=r"node\.sqlite is missing"):
         read_merged_weights(folder)
 
 

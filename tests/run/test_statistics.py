@@ -13,7 +13,7 @@ from spikemesh.node.statistics import MAX_LOSSES, LossPoint
 from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics
 from spikemesh.sim.fixtures import make_contribution
 from spikemesh.train import sample_batch
-from tests.node.cluster import Cluster, publish, run_in_cluster
+from tests.node.cluster import Cluster, run_in_cluster
 
 
 def test_only_own_retracted_updates_are_listed(tmp_path: Path) -> None:
@@ -21,7 +21,7 @@ def test_only_own_retracted_updates_are_listed(tmp_path: Path) -> None:
         node = await world.start(0)
         updates = [make_contribution(author, seq, clock=seq) for seq, author in enumerate((0, 0, 1, 0), 1)]
         for update in updates:
-            await publish(node, *update)
+            await node.publish(*update)
         _, own, other, last = (record.id for record, _ in updates)
         assert node.admin is not None
         await node.admin.apply(Retract((own, other)))
@@ -37,7 +37,7 @@ def test_peer_statistics_show_reachability_and_lag(tmp_path: Path) -> None:
     async def scenario(world: Cluster) -> None:
         local = await world.start(1)
         remote = await world.start(2, local)
-        await publish(remote, *make_contribution(2, 1))
+        await remote.publish(*make_contribution(2, 1))
         await world.wait_until_equal(local, remote)
         await world.clock.sleep(10.0)
         (peer,) = collect_statistics(local, LifetimeTotals(), None).peers
@@ -48,7 +48,7 @@ def test_peer_statistics_show_reachability_and_lag(tmp_path: Path) -> None:
         ) and peer.since_last_seen_s < 10.0
         await world.stop(2)
         for number in range(1, 4):
-            await publish(local, *make_contribution(1, number))
+            await local.publish(*make_contribution(1, number))
         await world.clock.sleep(3600.0)
         stats = collect_statistics(local, LifetimeTotals(), None)
         (peer,) = stats.peers

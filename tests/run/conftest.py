@@ -1,0 +1,5 @@
+"""Reuse the command line's fixtures."""
+
+from tests.cli.conftest import text
+
+__all__ = ["text"]

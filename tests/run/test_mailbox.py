@@ -1,0 +1,91 @@
+"""Tests of the `commands/` folder, through which other processes pass commands to a running node."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import msgspec
+import pytest
+
+import spikemesh
+from spikemesh.crdt.moderation import AddInvite
+from spikemesh.errors import ModerationError
+from spikemesh.files.lock import folder_lock
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.moderation.execution import STALE_S, Command
+from tests.hang import HANG_S, wait_until
+from tests.run.moderated import LOOPBACK, set_options
+from tests.volunteers.join import create_fake_run
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> RunFolder:
+    folder = create_fake_run(tmp_path)
+    set_options(tmp_path, {**LOOPBACK, "train": False})
+    return folder
+
+
+def wait_for_request(folder: RunFolder) -> Path:
+    wait_until(lambda: any(folder.commands_path.glob("*.request")), lambda: "a request")
+    return next(folder.commands_path.glob("*.request"))
+
+
+def test_files_of_killed_senders_are_deleted_and_not_executed(folder: RunFolder) -> None:
+    folder.commands_path.mkdir()
+    for name, age_s in (("a.request", 2), ("b.request", -20), ("c.running", 2), ("d.reply", 2)):
+        (path := folder.commands_path / name).write_bytes(msgspec.msgpack.encode(Command(AddInvite(name, bytes(32)))))
+        os.utime(path, (time.time() - age_s * STALE_S,) * 2)
+    with spikemesh.join(folder.path) as node:
+        node.invite("alice")
+        assert node.members().open_invites == ("default", "alice")
+        wait_until(lambda: not any(folder.commands_path.iterdir()), lambda: [*folder.commands_path.iterdir()])
+
+
+def test_unreadable_request_does_not_stop_the_node(folder: RunFolder) -> None:
+    folder.commands_path.mkdir()
+    (folder.commands_path / "0.request").write_bytes(b"\xc1 from another version")
+    with spikemesh.join(folder.path) as node:
+        node.invite("alice")
+        assert (folder.commands_path / "0.reply").exists() and folder.is_running
+
+
+def test_concurrent_commands_are_each_executed_once(folder: RunFolder) -> None:
+    with spikemesh.join(folder.path) as node, ThreadPoolExecutor(4) as threads:
+        assert len({*threads.map(node.invite, "abcd")}) == 4
+    assert sorted(node.members().open_invites) == [*"abcd", "default"]
+
+
+def test_command_starts_the_node_if_it_stops_before_claiming_the_request(folder: RunFolder) -> None:
+    handle = spikemesh.open(folder.path)
+    with ThreadPoolExecutor(1) as thread:
+        with folder_lock(folder.path):
+            result = thread.submit(handle.invite, "alice")
+            request = wait_for_request(folder)
+            os.utime(request, (0, 0))
+            wait_until(lambda: request.stat().st_mtime > 0, lambda: "the sender to keep its request fresh")
+        result.result(HANG_S)
+    assert handle.members().open_invites == ("default", "alice") and not any(folder.commands_path.iterdir())
+
+
+def test_command_is_not_repeated_if_the_node_stops_while_executing_it(folder: RunFolder) -> None:
+    handle = spikemesh.open(folder.path)
+    with ThreadPoolExecutor(1) as thread:
+        with folder_lock(folder.path):
+            result = thread.submit(handle.invite, "alice")
+            (request := wait_for_request(folder)).rename(request.with_suffix(".running"))
+        with pytest.raises(ModerationError, match="stopped while it was executing"):
+            result.result(HANG_S)
+    assert handle.members().open_invites == ("default",) and not any(folder.commands_path.iterdir())
+
+
+def test_command_works_inside_an_event_loop(folder: RunFolder) -> None:
+    """A notebook runs its cells in an event loop."""
+
+    async def cell() -> str:
+        return spikemesh.open(folder.path).invite("alice")
+
+    assert asyncio.run(cell()).startswith("spikemesh")
