@@ -84,8 +84,8 @@ def test_decisions_on_an_outdated_copy_are_reported_as_lost_and_can_be_repeated(
         await mesh.join(5, has_admin_key=True, is_connected=False)
         await mesh.publish(5)
         invite = AddInvite("ada", ADMIN_KEY.derive_invite("ada").id)
-        decisions = invite, BanKey(peer_id(7)), Retract((records[0].id,)), Rollback(records[3].id)
-        for decision in decisions[:3]:
+        decisions = invite, BanKey(peer_id(7)), TakeOver(peer_id(5)), Retract((records[0].id,))
+        for decision in decisions:
             await mesh.decide(decision, 5)
         await mesh.stop(5)
         await mesh.clock.sleep(3.0)
@@ -95,13 +95,12 @@ def test_decisions_on_an_outdated_copy_are_reported_as_lost_and_can_be_repeated(
         assert lost.decisions == (
             "the creation of invite ada",
             f"the ban of key {peer_id(7).hex()[:10]}",
+            f"the take-over by node {peer_id(5).hex()[:10]}",
             f"the retraction of update {records[0].id.hex()[:10]}",
         )
         for decision in decisions:
             await mesh.decide(decision, 5)
-        for bucket in mesh.nodes[5].buckets:
-            await bucket.sync(upload_all=True)
-        await mesh.settle(2)
+        await mesh.settle(10)
         assert peer_id(7) in mesh.nodes[0].ledger.head.banned and not mesh.find_events(0, DecisionsLost)
 
     run_in_mesh(backend, scenario)

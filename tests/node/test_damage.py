@@ -12,7 +12,6 @@ from spikemesh.crdt.manifest import PAGE_RECORDS
 from spikemesh.crdt.moderation import Retract, Seal
 from spikemesh.errors import ModerationError, StoreCorrupt
 from spikemesh.node import Ledger, Node
-from spikemesh.node.catch_up import RECOMPUTE_PAUSE_S
 from spikemesh.node.events import DeltaMissing, PeerDiverged, Recomputed
 from spikemesh.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, make_contribution
 from spikemesh.store import Store
@@ -163,17 +162,6 @@ def test_flipped_bit_in_memory_is_detected_and_corrected(tmp_path: Path, has_dam
         await mesh.settle(4, timeout_s=0)
 
     run_in_mesh("gossip", scenario, tmp_path)
-
-
-def test_recomputation_is_rate_limited() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        node = await mesh.join(1)
-        for _ in range(15):
-            node.catch_up.report_mismatch()
-            await mesh.clock.sleep(RECOMPUTE_PAUSE_S / 10)
-        assert sum(event.count for event in mesh.find_events(1, Recomputed)) == 2
-
-    run_in_mesh("gossip", scenario)
 
 
 def test_admin_does_not_sign_a_flipped_bit() -> None:

@@ -132,6 +132,8 @@ def find_lost_decisions(own: Head, winner: Head) -> Iterator[str]:
             yield f"the ban of invite {invite.name}"
     unbanned = own.banned - winner.banned - {winner.manifest.admin_node}
     yield from (f"the ban of key {key.hex()[:10]}" for key in sorted(unbanned))
+    if _is_take_over_lost(own, winner):
+        yield f"the take-over by node {own.manifest.admin_node.hex()[:10]}"
     for removal in own.manifest.removals:
         removed = own.history[removal.start : removal.stop]
         lost = [record.id.hex()[:10] for record in removed if record.id in winner.sealed or winner.admits(record)]
@@ -140,6 +142,15 @@ def find_lost_decisions(own: Head, winner: Head) -> Iterator[str]:
         elif lost:
             more = f" and {len(lost) - MAX_NAMED_UPDATES} more" if len(lost) > MAX_NAMED_UPDATES else ""
             yield f"the retraction of update {', '.join(lost[:MAX_NAMED_UPDATES])}{more}"
+
+
+def _is_take_over_lost(own: Head, winner: Head) -> bool:
+    """A take-over admits the node. Only a ban of its key or invite ends that, so a successor would show one of them."""
+    node = own.manifest.admin_node
+    if node in winner.admitted or node in winner.banned:
+        return False
+    users = find_invite_users(winner.history)
+    return not any(node in users.get(invite.key, ()) for invite in winner.manifest.invites if not invite.is_open)
 
 
 def _find_readmitting_invites(own: Head, winner: Head) -> set[bytes]:
