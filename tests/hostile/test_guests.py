@@ -236,6 +236,20 @@ def test_delta_counts_once_under_any_key_even_after_a_retraction_and_a_restart(b
     run_public(scenario, backend)
 
 
+def test_members_update_cannot_be_replayed_as_a_submission(backend: Backend) -> None:
+    """The attacker reaches the admin's node first. The update would count twice, and turn the member into a guest."""
+
+    async def scenario(run: Run) -> None:
+        record = run.sign(1, seq=2)
+        (verdict,) = await Attacker(run, None).wait_for_verdicts([record])
+        assert verdict.state == "refused"
+        assert await run.nodes[1].publish(record, run.deltas[record.body.delta_hash])
+        await run.converge()
+        assert run.admin.ledger.records.visible.keys() == run.honest_ids | {record.id}
+
+    run_public(scenario, backend)
+
+
 def test_withheld_deltas_do_not_block_a_new_guest(backend: Backend, tmp_path: Path) -> None:
     async def scenario(run: Run) -> None:
         attacker = Attacker(run, None)

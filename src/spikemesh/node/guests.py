@@ -130,6 +130,8 @@ class GuestValidator:
         if (known := records.find_by_delta(body.delta_hash)) is not None:
             is_own = (known.credited, known.seq) == (body.author, body.seq)
             return Verdict(state="accepted") if is_own else _refuse("the run already has this delta")
+        if records.head.is_member(body.author, body.proof):  # Someone has replayed an update that is on its way here.
+            return _refuse("a member publishes its updates instead of submitting them")
         if body.author in records.head.banned:
             return _refuse("the admin has banned this node")
         if body.epoch != records.head.manifest.epoch:
