@@ -217,7 +217,8 @@ class _RandomHistory:
             BanInvite(rng.choice(records.head.manifest.invites).name, retract),
         ]
         if ids := [*records.visible]:
-            decisions += 2 * [Retract((rng.choice(ids),)), Rollback(rng.choice(ids[-12:]))]
+            decisions += 2 * [Retract((rng.choice(ids),))]
+            decisions += 2 * [Rollback(rng.choice(ids[-12:]))]
         if node.role == "member":
             decisions += 3 * [TakeOver(node.id)]
         await self._apply(node, rng.choice(decisions))
