@@ -113,9 +113,9 @@ def test_round_that_spans_a_restart_is_not_withheld(make_trainer: MakeTrainer, t
     assert second.compute_update(1) == first.compute_update(1)
 
 
-@pytest.mark.parametrize(("value", "reason"), [(np.nan, "finite"), (np.inf, "finite"), (5.5, "can represent at most")])
+@pytest.mark.parametrize(("value", "reason"), [(np.nan, "finite"), (np.inf, "finite"), (5.5, "rate explains at most")])
 def test_one_broken_row_is_withheld(make_trainer: MakeTrainer, value: float, reason: str) -> None:
-    trainer = make_trainer(train_config=TrainConfig(num_rounds=4, inner_steps=3, batch_size=4, seq_len=32))
+    trainer = make_trainer()
     trainer.train(3, 0.3)
     with torch.no_grad():
         trainer.model.get_parameter("embedding")[-1] = value

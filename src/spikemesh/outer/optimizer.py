@@ -167,10 +167,7 @@ class OuterOptimizer:
         local_update = self.layout.flatten(self.model)
         local_update -= self._base
         self._check_scale(local_update)
-        try:
-            delta = self._state.step(local_update, self.config, self._exponent, self._lr_multipliers, ema, boost)
-        except ValueError as error:  # A few values can be too large to encode, although the average is plausible.
-            raise UpdateWithheld(str(error).removesuffix(".")) from error
+        delta = self._state.step(local_update, self.config, self._exponent, self._lr_multipliers, ema, boost)
         loss_change = self._check_loss(delta, weight, scratch=local_update)
         # A lone worker skips the tracking, because it would find every row exclusive (updated by no one else).
         if self.config.exclusive_rows and num_active > 1:
