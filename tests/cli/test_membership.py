@@ -210,6 +210,7 @@ def test_custom_loop_with_a_wrong_learning_rate_changes_nothing(
     train(handle, train=make_loop(learning_rate, text), on_event=events.append)
     warnings = [str(event) for event in events if "withheld" in str(event)]
     assert (len(handle.log()), bool(warnings)) == ((4, False) if factor == 1 else (0, True))
+    assert any("none of your updates was merged" in str(event) for event in events) == (factor == 500)
     assert all("learning rate" in warning for warning in warnings)
     assert ("4 updates of yours" in run("status", handle.path)[1]) == (factor == 500)
 

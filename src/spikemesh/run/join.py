@@ -196,7 +196,10 @@ async def _run_tasks(
             while volunteer is not None:
                 await volunteer.run()
                 folder, num_own = str(session.folder.path), node.ledger.records.counts.get(node.id, 0)
-                node.events.emit(TrainingFinished(folder=folder, num_own_contributions=num_own))
+                num_unpublished = volunteer.statistics().num_unpublished
+                node.events.emit(
+                    TrainingFinished(folder=folder, num_own_contributions=num_own, num_unpublished=num_unpublished)
+                )
                 if not isinstance(volunteer, Volunteer):  # A custom loop has returned, and cannot be resumed.
                     break
                 await volunteer.wait_for_rollback()

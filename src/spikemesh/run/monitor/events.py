@@ -287,9 +287,13 @@ class TrainingFinished(Event, frozen=True):
     folder: str
     num_own_contributions: int
     """The number of rounds that this node contributed."""
+    num_unpublished: int = 0
+    """The number of its updates that were withheld or refused."""
 
     def __str__(self) -> str:
         note = " by other nodes, so none is left for you (`spikemesh init --from` continues in a new run)"
+        if self.num_unpublished:
+            note = ", but none of your updates was merged (`spikemesh status` shows why)"
         return (
             f"all rounds have been trained{'' if self.num_own_contributions else note}; still serving peers, press "
             f"Ctrl-C to stop\nto try the model, run "
