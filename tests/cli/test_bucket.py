@@ -8,24 +8,20 @@ import pytest
 
 from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converged
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.keys import get_current_ticket
-from tests.cli.test_swarm import spikemesh
+from tests.cli.conftest import Run
 from tests.s3_server import make_bucket, s3_server, use_s3
 from tests.volunteers.processes import wait_for
 
 
 @pytest.mark.parametrize("kind", ["folder", "s3"])
 def test_two_nodes_converge_through_bucket(
-    kind: str, tmp_path: Path, text: Path, monkeypatch: pytest.MonkeyPatch
+    kind: str, tmp_path: Path, text: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with s3_server() as endpoint:
         use_s3(monkeypatch, endpoint)
         bucket = str(tmp_path / "shared") if kind == "folder" else make_bucket("run")
-        init_result = spikemesh(
-            "init", str(tmp_path / "one"), "--preset", "tiny", "--data", str(text), "--bucket", bucket
-        )
-        assert init_result.returncode == 0, init_result.stderr
-        ticket = get_current_ticket(RunFolder(tmp_path / "one"))
+        assert run("init", tmp_path / "one", "--preset", "tiny", "--data", text, "--bucket", bucket)[0] == 0
+        ticket = run("ticket", tmp_path / "one")[1].strip()
         options = ["--data", str(text), "--bind", "127.0.0.1:0", "--threads", "1", "--data-shard"]
         first = VolunteerProcess(RunFolder(tmp_path / "one"), [*options, "0/2"])
         # A local path is only valid on one machine, so the ticket does not include it.
@@ -44,16 +40,11 @@ def test_two_nodes_converge_through_bucket(
     assert bucket not in ticket and RunFolder(tmp_path / "two").read_config().bucket == (bucket,)
 
 
-def test_bucket_without_the_run_is_reported(tmp_path: Path, text: Path) -> None:
-    init_result = spikemesh(
-        "init", str(tmp_path / "one"), "--preset", "tiny", "--data", str(text), "--bucket", str(tmp_path / "shared")
-    )
-    assert init_result.returncode == 0, init_result.stderr
-    ticket = get_current_ticket(RunFolder(tmp_path / "one"))
-    result = spikemesh(
-        "join", ticket, "--folder", str(tmp_path / "two"), "--bind", "127.0.0.1:0", "--bucket", str(tmp_path / "empty")
-    )
-    assert result.returncode == 4, result.stderr
-    result = spikemesh("join", ticket, "--folder", str(tmp_path / "three"), "--bucket", "s3://key:secret@name/run")
-    assert result.returncode == 2 and "Do not put credentials" in result.stderr
+def test_bucket_without_the_run_is_reported(tmp_path: Path, text: Path, run: Run) -> None:
+    assert run("init", tmp_path / "one", "--preset", "tiny", "--data", text, "--bucket", tmp_path / "shared")[0] == 0
+    join = ("join", run("ticket", tmp_path / "one")[1].strip(), "--data", text, "--bind", "127.0.0.1:0")
+    code, _, err = run(*join, "--folder", tmp_path / "two", "--bucket", tmp_path / "empty")
+    assert code == 4, err
+    code, _, err = run(*join, "--folder", tmp_path / "three", "--bucket", "s3://key:secret@name/run")
+    assert code == 2 and "Do not put credentials" in err
     assert not (tmp_path / "three").exists()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 import time
@@ -142,7 +143,7 @@ def test_status_imports_neither_torch_nor_numpy(node: RunFolder) -> None:
 def test_ascii_terminal_gets_no_sparkline(node: RunFolder) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "spikemesh", "status", node.path],
-        env={"PYTHONIOENCODING": "ascii"},
+        env={**os.environ, "PYTHONIOENCODING": "ascii"},
         capture_output=True,
         timeout=HANG_S,
     )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import resource
 import shutil
 import signal
@@ -27,8 +26,9 @@ from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.run.model_file import read_model
 from spikemesh.store import Store
 from tests import hang
+from tests.cli.conftest import Run
 from tests.hang import HANG_S
-from tests.run.moderated import assert_no_secrets
+from tests.run.moderated import assert_no_secrets, create_tiny_run
 from tests.volunteers.processes import ControlledVolunteer, wait_for
 
 
@@ -47,9 +47,9 @@ def count_rounds(member: VolunteerProcess) -> int:
     return statistics.num_own_contributions if statistics is not None else 0
 
 
-def get_error_line(result: subprocess.CompletedProcess[str]) -> str:
-    lines = result.stderr.strip().splitlines()
-    assert len(lines) == 1, result.stderr
+def get_error_line(stderr: str) -> str:
+    lines = stderr.strip().splitlines()
+    assert len(lines) == 1, stderr
     assert lines[0].startswith("spikemesh: ")
     return lines[0]
 
@@ -58,8 +58,7 @@ def get_error_line(result: subprocess.CompletedProcess[str]) -> str:
 def finished_run(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Iterator[Path]:
     """Train a run with three volunteers, of which one is killed and restarted, and a fourth that joins late."""
     root = tmp_path_factory.mktemp("run")
-    init_result = spikemesh("init", str(root / "node-0"), "--preset", "tiny", "--data", str(text), "--rounds", "16")
-    assert init_result.returncode == 0, init_result.stderr
+    create_tiny_run(root / "node-0", text, rounds=16)
     members = [make_volunteer(root, number, text) for number in range(4)]
     first, second, third, late = members
     with LocalSwarm([*members]):
@@ -110,17 +109,17 @@ def test_masked_weights_are_exactly_zero_through_training_merging_and_export(fin
         assert not model[spec.name][~bits].any()
 
 
-def test_status_and_generate_print_text_and_json(finished_run: Path, tmp_path: Path) -> None:
-    folder = str(finished_run / "node-1")
-    status = json.loads(spikemesh("status", folder, "--json").stdout)
+def test_status_and_generate_print_text_and_json(finished_run: Path, tmp_path: Path, run: Run) -> None:
+    folder, file = finished_run / "node-1", tmp_path / "model.safetensors"
+    status = json.loads(run("status", folder, "--json")[1])
     assert status["volunteer"]["state"] == "done" and len(status["digest"]) == 64
-    assert status["digest"] in spikemesh("status", folder, env={**os.environ, "COLUMNS": "200"}).stdout
-    texts = [spikemesh("generate", folder, "--prompt", "def ", "--length", "40").stdout for _ in range(2)]
-    assert texts[0] == texts[1] and texts[0].startswith("def ")
-    file = str(tmp_path / "model.safetensors")
-    spikemesh("export", folder, "-o", file)
-    assert spikemesh("generate", file, "--prompt", "def ", "--length", "40").stdout == texts[0]
-    assert json.loads(spikemesh("generate", folder, "--length", "5", "--json").stdout)["prompt"] == "def "
+    assert status["digest"] in run("status", folder)[1]
+    options = ("--prompt", "def ", "--length", "40")
+    sample = spikemesh("generate", str(folder), *options).stdout
+    assert sample.startswith("def ") and run("generate", folder, *options)[1] == sample
+    assert run("export", folder, "-o", file)[0] == 0
+    assert run("generate", file, *options)[1] == sample
+    assert json.loads(run("generate", folder, "--length", "5", "--json")[1])["prompt"] == "def "
 
 
 def test_ctrl_c_exits_with_code_0_and_join_resumes(finished_run: Path, tmp_path: Path, text: Path) -> None:
@@ -145,19 +144,17 @@ def test_second_process_in_same_folder_is_rejected(finished_run: Path, tmp_path:
     with Store.open(tmp_path / "node"):
         result = spikemesh("join", str(tmp_path / "node"))
     assert result.returncode == 7
-    assert str(tmp_path / "node") in get_error_line(result)
+    assert str(tmp_path / "node") in get_error_line(result.stderr)
 
 
-def test_invalid_ticket_is_reported(tmp_path: Path) -> None:
-    for ticket in ("nonsense", "spikemesh1abcdef", str(tmp_path / "nowhere")):
-        result = spikemesh("join", ticket, "--folder", str(tmp_path / "node"))
-        assert result.returncode == 3
-        assert "ticket" in get_error_line(result)
+def test_invalid_ticket_is_reported(tmp_path: Path, run: Run) -> None:
+    for ticket in ("nonsense", "spikemesh1abcdef", tmp_path / "nowhere"):
+        code, _, err = run("join", ticket, "--folder", tmp_path / "node")
+        assert code == 3 and "ticket" in get_error_line(err)
         assert not (tmp_path / "node").exists()
     (tmp_path / "empty").mkdir()
-    result = spikemesh("join", str(tmp_path / "empty"))
-    assert result.returncode == 3
-    assert "spikemesh init" in get_error_line(result)
+    code, _, err = run("join", tmp_path / "empty")
+    assert code == 3 and "spikemesh init" in get_error_line(err)
 
 
 def test_unreachable_peer_is_reported(finished_run: Path, tmp_path: Path) -> None:
@@ -168,19 +165,19 @@ def test_unreachable_peer_is_reported(finished_run: Path, tmp_path: Path) -> Non
     ticket = encode_ticket(RunFolder(finished_run / "node-0").read_run_id(), [gone])
     result = spikemesh("join", ticket, "--folder", str(tmp_path / "node"), "--bind", "127.0.0.1:0", "--no-train")
     assert result.returncode == 4
-    assert "fresh ticket" in get_error_line(result)
+    assert "fresh ticket" in get_error_line(result.stderr)
     assert not (tmp_path / "node").exists()
 
 
 def test_full_disk_is_reported_and_loses_no_records(tmp_path: Path, text: Path) -> None:
     """A file size limit simulates a full disk. Once it is lifted, the same command resumes."""
     folder = tmp_path / "node"
-    assert spikemesh("init", str(folder), "--preset", "tiny", "--data", str(text)).returncode == 0
+    create_tiny_run(folder, text, rounds=60)
     command = ("join", str(folder), "--data", str(text), "--bind", "127.0.0.1:0", "--threads", "1")
     limit = 700 * 1024
     result = spikemesh(*command, preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_FSIZE, (limit, limit)))
     assert result.returncode == 5, result.stderr
-    assert "No space left" in get_error_line(result)
+    assert "No space left" in get_error_line(result.stderr)
     before = {record.id for record in read_records(folder)}
     assert before
     process = subprocess.Popen([sys.executable, "-m", "spikemesh", *command], stdout=subprocess.PIPE, text=True)
@@ -226,14 +223,16 @@ def _flip(path: Path, within: bytes | None = None) -> None:
 
 
 @pytest.mark.parametrize("damage", [_corrupt_database, _corrupt_initial_weights, _corrupt_genesis, _truncate_key])
-def test_corrupt_store_is_reported(finished_run: Path, tmp_path: Path, damage: Callable[[Path], None]) -> None:
+def test_corrupt_store_is_reported(
+    finished_run: Path, tmp_path: Path, run: Run, damage: Callable[[Path], None]
+) -> None:
     folder = tmp_path / "node"
     shutil.copytree(finished_run / "node-1", folder)
     damage(folder)
     before = {path: path.read_bytes() for path in folder.rglob("*.safetensors")}
-    result = spikemesh("join", str(folder), "--bind", "127.0.0.1:0")
-    assert result.returncode == 6, (result.returncode, result.stderr)
-    get_error_line(result)
+    code, _, err = run("join", folder, "--bind", "127.0.0.1:0", "--for", "1m")
+    assert code == 6, err
+    get_error_line(err)
     assert before == {path: path.read_bytes() for path in folder.rglob("*.safetensors")}
 
 
