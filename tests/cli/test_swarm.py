@@ -15,6 +15,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from spikemesh import join
 from spikemesh.codec import read_tensor_file
 from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converged
 from spikemesh.errors import StoreBusy
@@ -22,7 +23,7 @@ from spikemesh.models import FAMILIES
 from spikemesh.node import Identity
 from spikemesh.node.storage import HEAD_KEY
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.merged_weights import read_merged_weights, read_records
+from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.model_file import read_model
 from spikemesh.store import Store
 from tests import hang
@@ -169,28 +170,25 @@ def test_unreachable_peer_is_reported(finished_run: Path, tmp_path: Path) -> Non
     assert not (tmp_path / "node").exists()
 
 
+@pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs to limit a running process")
 def test_full_disk_is_reported_and_loses_no_records(tmp_path: Path, text: Path) -> None:
-    """A file size limit simulates a full disk. Once it is lifted, the same command resumes."""
-    folder = tmp_path / "node"
-    create_tiny_run(folder, text, rounds=60)
-    command = ("join", str(folder), "--data", str(text), "--bind", "127.0.0.1:0", "--threads", "1")
-    limit = 700 * 1024
-    result = spikemesh(*command, preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_FSIZE, (limit, limit)))
-    assert result.returncode == 5, result.stderr
-    assert "No space left" in get_error_line(result.stderr)
-    before = {record.id for record in read_records(folder)}
-    assert before
-    process = subprocess.Popen([sys.executable, "-m", "spikemesh", *command], stdout=subprocess.PIPE, text=True)
-    assert process.stdout is not None
-    while "still serving" not in process.stdout.readline():
-        assert process.poll() is None
-    process.send_signal(signal.SIGINT)
-    process.communicate(timeout=HANG_S)
-    assert before < {record.id for record in read_records(folder)}
+    """A file size limit simulates a full disk. Once it is lifted, the node resumes."""
+    node = create_tiny_run(tmp_path / "node", text, rounds=1 << 20)
+    command = [sys.executable, "-m", "spikemesh", "join", str(node.path), "--exit-on-eof", "--quiet"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        await_progress(process, lambda: bool(node.log()))
+        before = node.log()
+        resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (4096, 4096))
+        assert process.wait(HANG_S) == 5
+        assert process.stderr is not None and "No space left" in get_error_line(process.stderr.read())
+    num_updates = len(node.log())
+    with join(node):
+        hang.wait_until(lambda: len(node.log()) > num_updates, node.statistics)
+    assert node.log()[: len(before)] == before
 
 
-def await_demo(process: subprocess.Popen[str], condition: Callable[[], bool]) -> None:
-    hang.wait_until(lambda: condition() or process.poll() is not None, lambda: "the demo to make progress")
+def await_progress(process: subprocess.Popen[str], condition: Callable[[], bool]) -> None:
+    hang.wait_until(lambda: condition() or process.poll() is not None, lambda: "the process to make progress")
     assert process.poll() is None, process.communicate()
 
 
@@ -244,7 +242,7 @@ def test_demo_stops_cleanly_and_resumes(tmp_path: Path, text: Path, family: str)
     command = [sys.executable, "-m", "spikemesh", "demo", "--preset", str(preset), "--data", str(text), "--folder"]
     process = subprocess.Popen([*command, str(tmp_path / "demo")], stdout=subprocess.PIPE, text=True)
     first = RunFolder(tmp_path / "demo" / "volunteer-1")
-    await_demo(
+    await_progress(
         process, lambda: (statistics := first.read_statistics()) is not None and statistics.num_own_contributions >= 2
     )
     process.send_signal(signal.SIGINT)
@@ -269,7 +267,7 @@ def test_volunteers_exit_when_demo_is_killed(tmp_path: Path, text: Path) -> None
     command = [sys.executable, "-m", "spikemesh", "demo", "--preset", "tiny", "--data", str(text), "--folder"]
     process = subprocess.Popen([*command, str(tmp_path / "demo")], stdout=subprocess.DEVNULL)
     folders = [RunFolder(tmp_path / "demo" / f"volunteer-{number}") for number in (1, 2, 3, 4)]
-    await_demo(process, lambda: None not in [folder.read_statistics() for folder in folders])  # All have started.
+    await_progress(process, lambda: None not in [folder.read_statistics() for folder in folders])  # All have started.
     process.kill()
     process.wait()
     locked = {folder.path for folder in folders}
