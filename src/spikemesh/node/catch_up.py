@@ -81,7 +81,7 @@ class CatchUp:
         self._has_mismatch.set()
 
     async def wait_until_idle(self) -> None:
-        """Wait until every offered manifest has been adopted or has failed."""
+        """Wait until the manifests offered so far have been adopted, or until all offered ones have failed."""
         await self._is_idle.wait()
 
     async def run(self) -> None:
@@ -97,7 +97,7 @@ class CatchUp:
             for signed, sources in self._rank_candidates():
                 has_failed |= not await self.adopt(signed, sources)
                 self._candidates.pop(signed.id, None)  # A peer that still has it will offer it again.
-            if not self._candidates:
+            if not (has_failed and self._candidates):  # A slow node may always have a newer manifest waiting.
                 self._is_idle.set()
             if has_failed:
                 await self._clock.sleep(RETRY_S)
