@@ -179,6 +179,7 @@ def test_bucket_only_run_is_driven_by_sync(tmp_path: Path, text: Path, run: Run)
     assert not alice.sync().is_signed, "this uploads whatever the node had not uploaded when it stopped"
     assert admin.sync().num_updates == guest.sync().num_updates == 1
     assert get_digest(admin) == get_digest(alice) == get_digest(guest) and not read_records(guest.path).tail
+    assert not admin.sync().is_signed, "this deletes the updates that the previous sync sealed"
     assert not any(bucket.glob("*/submissions/*/*")) and not any(bucket.glob("*/updates/*"))
     logs = [*tmp_path.glob("*/*.json*"), *tmp_path.glob("*/config.toml"), *tmp_path.glob("*/node.sqlite")]
     assert_no_secrets(RunFolder(admin.path), *logs, *filter(Path.is_file, bucket.rglob("*")))

@@ -23,7 +23,7 @@ from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
 from tests.volunteers.join import create_fake_run
 from tests.volunteers.virtual import get_address, in_virtual_time, join
 
-SETTLE_S = 60.0
+SETTLE_S = 32.0
 
 
 @asynccontextmanager
