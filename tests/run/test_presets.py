@@ -8,12 +8,13 @@ from pathlib import Path
 import pytest
 
 import spikemesh
+from spikemesh.node import Identity
 from spikemesh.run.config.presets import PRESET_NAMES, load_preset
 from spikemesh.run.create import create_run
 from spikemesh.run.folder import RunFolder
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
 
-TINY_RUN_ID = "603907d0866878c34b4ec2a6e6dc0033c287309766ecb33ba0a1e678b9dac579"
+TINY_RUN_ID = "7d894c3294403cf3d75b6f6e055a3cbd66c9b452a0511eda8b92f49a039791ba"
 TINY_INIT_HASH = "852552f5899fdaeaac8b837ebed84d5b71d8006b7b34039928266b0999f91ff5"
 
 
@@ -24,15 +25,15 @@ def text(tmp_path: Path) -> Path:
     return path
 
 
-def make_folder_with_fixed_key(folder: Path) -> RunFolder:
-    """Create a run folder with a fixed identity key, so that the run ID is reproducible."""
-    folder.mkdir()
-    (folder / "identity.key").write_bytes(bytes(range(32)))
-    return RunFolder(folder)
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunFolder:
+    """A folder whose run will have fixed node and admin keys, so that the run ID is reproducible."""
+    keys = iter([Identity(bytes(32)), Identity(bytes(range(32)))])
+    monkeypatch.setattr(Identity, "generate", lambda: next(keys))
+    return RunFolder(tmp_path / "run")
 
 
-def test_tiny_preset_gives_golden_run_id(tmp_path: Path, text: Path) -> None:
-    folder = make_folder_with_fixed_key(tmp_path / "run")
+def test_tiny_preset_gives_golden_run_id(folder: RunFolder, text: Path) -> None:
     create_run(folder, data=text, name="golden", preset="tiny", seed=7)
     assert folder.read_genesis().init_hash.hex() == TINY_INIT_HASH
     assert folder.read_run_id().hex() == TINY_RUN_ID
@@ -53,9 +54,8 @@ def test_show_prints_complete_preset_as_toml(name: str, tmp_path: Path, run: Run
     assert run("init", "--show", tmp_path / "mine.toml")[1] == toml
 
 
-def test_shown_preset_gives_same_run_id(tmp_path: Path, text: Path, run: Run) -> None:  # noqa: F811
+def test_shown_preset_gives_same_run_id(folder: RunFolder, tmp_path: Path, text: Path, run: Run) -> None:  # noqa: F811
     (tmp_path / "mine.toml").write_text(run("init", "--show", "tiny")[1])
-    folder = make_folder_with_fixed_key(tmp_path / "run")
     options = ("--data", text, "--name", "golden", "--seed", 7)
     assert run("init", folder.path, "--preset", tmp_path / "mine.toml", *options)[0] == 0
     assert folder.read_run_id().hex() == TINY_RUN_ID
