@@ -40,8 +40,8 @@ STATE_VECTORS = ("live", "base", "momentum", "error")
 MAX_LOSS_RATIO = 3.0
 """An update that multiplies the held-out loss by more than this factor is withheld.
 
-An honest update can raise the loss a lot early in a run, because top-k sends only part of it and later rounds send the
-rest. One worker that trains the `tiny` preset alone reaches a factor of 1.8.
+The limit is loose because an honest update can overshoot early in a run. One worker that trains the `tiny` preset alone
+reaches a factor of 1.8.
 """
 
 
