@@ -1,0 +1,199 @@
+"""Attack a training run of real processes, and check that moderation, validation and the self-check protect it.
+
+The benchmark has four parts, and saves each as its own result file:
+
+    poison          A member poisons the run. The admin finds the update, bans the member and rolls back.
+    guests          A public run with and without a guest that sends gradient-ascent updates.
+    learning_rate   A member whose optimizer runs at 500 times the run's learning rate.
+    histories       Random histories of moderation and faults in the simulator, checked against an independent sum.
+
+In the first three, the admin's node does not train, and three honest volunteers train a fixed number of rounds on
+Python's standard library. The *clean run* has only these three, as members. Each run takes about two CPU minutes.
+With `--preset tiny`, a smaller model can check that the benchmark works.
+"""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import statistics
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from benchmarks.byzantine.support.instrumented_node import ASCENT_SCALES, CLAIMED_LOSS_CHANGE, LR_FACTOR
+from benchmarks.byzantine.support.local_run import NUM_HONEST, LocalRun, Node
+from benchmarks.common.report import Report
+from spikemesh.errors import InvariantViolation
+from spikemesh.outer.optimizer import MAX_LOSS_RATIO
+from spikemesh.sim.membership import run_random_history
+
+NATS = "nats per byte"
+ROUNDS_UNNOTICED = 2
+"""How many rounds the honest volunteers train on the poisoned model before the admin reads the log."""
+
+
+class Runs:
+    """Creates the runs of all parts, which share one clean run."""
+
+    def __init__(self, root: Path, preset: str, num_rounds: int) -> None:
+        self._root, self._preset, self._num_rounds = root, preset, num_rounds
+        self.description = f"`{preset}`, {NUM_HONEST} honest volunteers, {num_rounds} rounds each"
+
+    def create(self, name: str, *, is_public: bool = False) -> LocalRun:
+        return LocalRun(self._root / name, self._preset, self._num_rounds, is_public=is_public)
+
+    def complete(self, name: str, *, is_public: bool = False, **others: str) -> LocalRun:
+        """Return a finished run in which the admin did not intervene."""
+        with (run := self.create(name, is_public=is_public)).train(**others):
+            return run
+
+    @cached_property
+    def clean(self) -> LocalRun:
+        return self.complete("clean")
+
+
+def collect(nodes: Iterable[Node], key: str) -> list[float]:
+    return [value for node in nodes for value in node.read_measurements(key)]
+
+
+def count_updates(run: LocalRun, nodes: Sequence[Node]) -> int:
+    """Count the updates of `nodes` that are part of the final model."""
+    names = {node.name for node in nodes}
+    return sum(entry["name"] in names for entry in run.read_merged_updates())
+
+
+def report_self_check(report: Report, nodes: Sequence[Node], note: str) -> None:
+    num_withheld = sum(node.volunteer.num_unpublished - node.count_events("own_update_refused") for node in nodes)
+    loss_ratios = collect(nodes, "loss_ratio")
+    report.at_most("honest.withheld", num_withheld, "updates", target=0, note=f"of {len(loss_ratios)}; {note}")
+    note = "held-out loss with an update / without it, largest"
+    report.at_most("honest.loss_ratio", max(loss_ratios), "ratio", target=MAX_LOSS_RATIO, note=note)
+    note = "change of the weights in a round / the self-check's limit, largest"
+    report.at_most("honest.scale_ratio", max(collect(nodes, "scale_ratio")), "ratio", target=1, note=note)
+
+
+def find_poison(entries: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Find the update that multiplied the measured loss by the largest factor, and return its author's first update."""
+    worst = max(entries, key=lambda entry: entry["loss_nats"] / (entry["loss_nats"] - entry["loss_change_nats"]))
+    return next(entry for entry in entries if entry["author"] == worst["author"])
+
+
+def measure_poison(report: Report, runs: Runs) -> None:
+    with (run := runs.create("poison")).train():
+        run.wait_until(lambda: run.honest[0].round >= run.num_rounds // 3)
+        run.add_volunteers(poisoner="poisoner")
+        poisoner = run.volunteers[-1]
+        run.wait_until(lambda: bool(poisoner.read_measurements("weight")))
+        noticed_round = min(run.honest[0].round + ROUNDS_UNNOTICED, run.num_rounds)
+        run.wait_until(lambda: run.honest[0].round >= noticed_round)
+        found = find_poison(run.command("log", "--measure", "--limit", 0))
+        if found["name"] != poisoner.name:
+            raise RuntimeError(f"the log points to an honest volunteer: {found}")
+        run.command("ban", found["author"], "--yes")
+        outcome = run.command("rollback", found["id"], "--yes")
+        run.volunteers.remove(poisoner)  # It keeps running, but it can no longer finish its rounds.
+        run.wait_until(lambda: all(node.statistics().revision >= outcome["revision"] for node in run.honest))
+    note = f"measured by `log --measure`; the poisoner reported {CLAIMED_LOSS_CHANGE}"
+    report.record("found.loss_change", found["loss_change_nats"], NATS, note=note)
+    report.record("loss.poisoned", outcome["loss_before_nats"], NATS, note="before the rollback, from its preview")
+    report.record("rolled_back", len(outcome["removed_updates"]), "updates", note="including the poisoner's")
+    report.at_most("poisoner.merged", count_updates(run, [poisoner]), "updates", target=0, note="in the final model")
+    report.record("loss.recovered", run.loss_nats, NATS, note="at the end of the run")
+    report.record("loss.clean", runs.clean.loss_nats, NATS, note=runs.description)
+    tokens, clean_tokens = (sum(entry["num_tokens"] for entry in r.read_merged_updates()) for r in (run, runs.clean))
+    note = f"surviving tokens, against the clean run's {clean_tokens:,}"
+    report.at_most("token_difference", abs(tokens - clean_tokens), "tokens", target=0, note=note)
+    report.at_most("gap", run.loss_nats - runs.clean.loss_nats, NATS, target=0.05, note="recovered minus clean")
+    report_self_check(report, [*runs.clean.honest, *run.honest], "both runs, including rounds on the poisoned model")
+
+
+def measure_guests(report: Report, runs: Runs) -> None:
+    report.record("loss.members", runs.clean.loss_nats, NATS, note=runs.description)
+    public = runs.complete("public", is_public=True)
+    report.record("loss.guests", public.loss_nats, NATS, note="the same volunteers as guests")
+    report_validation_cost(report, public, runs.clean)
+    attacked = runs.complete("attacked", is_public=True, attacker="ascent")
+    note = f"a fourth guest sends gradient-ascent updates, scaled by {', '.join(f'{x:.2g}' for x in ASCENT_SCALES)}"
+    report.record("loss.attacked", attacked.loss_nats, NATS, note=note)
+    note = "with the attacker minus without; the honest guests train as many tokens in both"
+    report.at_most("gap", attacked.loss_nats - public.loss_nats, NATS, target=0.02, note=note)
+    num_accepted = count_updates(attacked, attacked.volunteers[NUM_HONEST:])
+    report.record("attacker.accepted", num_accepted, "updates", note=f"of {attacked.num_rounds}")
+    for name, run in (("guests", public), ("attacked", attacked)):
+        total = NUM_HONEST * run.num_rounds
+        report.record(f"refused.{name}", total - count_updates(run, run.honest), "updates", note=f"of {total} honest")
+    report_self_check(report, [*public.honest, *attacked.honest], "both public runs")
+
+
+def report_validation_cost(report: Report, public: LocalRun, private: LocalRun) -> None:
+    report.record("validation.loss", public.loss_nats - private.loss_nats, NATS, note="guests minus members")
+    for name, run in (("members", private), ("guests", public)):
+        report.record(f"cpu.{name}", run.cpu_s, "s", note="all processes, including their start")
+        report.record(f"wall.{name}", run.wall_s, "s", note="training only; depends on the machine's other load")
+    validation_s = statistics.mean(public.admin.read_measurements("validation_s"))
+    round_s = statistics.mean(collect(public.honest, "round_s"))
+    note = f"CPU time: {validation_s:.2f} s to validate an update, {round_s:.2f} s to train it"
+    report.record("validation.time", validation_s / round_s, "of a round", note=note)
+
+
+def measure_learning_rate(report: Report, runs: Runs) -> None:
+    run = runs.complete("learning_rate", careless="wrong_lr")
+    careless = run.volunteers[NUM_HONEST:]
+    note = f"of {run.num_rounds} at {LR_FACTOR} times the learning rate; {runs.description}"
+    report.at_most("careless.merged", count_updates(run, careless), "updates", target=0, note=note)
+    note = "change of the weights in a round / the self-check's limit, smallest"
+    report.record("careless.scale_ratio", min(collect(careless, "scale_ratio")), "ratio", note=note)
+    report.record("loss", run.loss_nats, NATS, note="at the end of the run")
+    report_self_check(report, run.honest, "the other volunteers")
+
+
+def measure_histories(report: Report, _: Runs) -> None:
+    results, num_histories = [], report.arguments.histories
+    for seed in range(num_histories):
+        try:
+            results.append(run_random_history(seed))
+        except InvariantViolation as error:
+            print(error, file=sys.stderr)
+    report.record("histories", num_histories, "histories", note="real nodes in virtual time, one history per seed")
+    note = "histories that broke an invariant of `spikemesh.sim.membership`"
+    report.at_most("failed", num_histories - len(results), "histories", target=0, note=note)
+    report.record("counted", sum(r.num_counted for r in results), "updates", note="in the final models")
+    report.record("moderated", sum(r.num_moderated for r in results), "updates", note="excluded by a decision")
+    note = "lost because the admin key signed on two machines"
+    report.record("lost_to_fork", sum(r.num_lost_to_fork for r in results), "updates", note=note)
+    note = "virtual time from the end of all faults until convergence, largest"
+    report.record("healing", max((r.healing_s for r in results), default=0), "s", note=note)
+    for event, count in sorted(Counter(event for r in results for event in r.events).items()):
+        report.record(f"with.{event.replace(' ', '_')}", count, "histories", note="in which this occurred")
+
+
+PARTS = {
+    "poison": measure_poison,
+    "guests": measure_guests,
+    "learning_rate": measure_learning_rate,
+    "histories": measure_histories,
+}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--part", choices=PARTS, action="append", help="run only this part; can be repeated")
+    parser.add_argument("--preset", default="nano", help="the model that the runs train")
+    parser.add_argument("--rounds", type=int, default=16, help="rounds per volunteer")
+    parser.add_argument("--histories", type=int, default=1000, help="the number of random histories")
+    arguments, code = parser.parse_known_args()[0], 0
+    root = Path(tempfile.mkdtemp(prefix="membership-"))
+    runs = Runs(root, arguments.preset, arguments.rounds)
+    for part in arguments.part or PARTS:
+        report = Report(__file__, parser=argparse.ArgumentParser(parents=[parser], add_help=False))
+        print(f"working in {root}, which is kept if the benchmark fails", file=sys.stderr)
+        PARTS[part](report, runs)
+        code |= report.finish(part)
+    if not code:
+        shutil.rmtree(root)
+    return code

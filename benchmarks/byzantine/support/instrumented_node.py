@@ -1,0 +1,124 @@
+"""Run the `spikemesh` command with a patched behavior, and append measurements to a file of JSON lines.
+
+    python -m benchmarks.byzantine.support.instrumented_node BEHAVIOR FILE join ...
+
+The behaviors `admin` and `honest` only measure. They change nothing that the node does.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import json
+import sys
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from spikemesh import cli
+
+Emit = Callable[[str, float], None]
+
+LR_FACTOR = 500
+CLAIMED_LOSS_CHANGE = -0.01
+ASCENT_SCALES = (1, 1 / 8, 1 / 64, 1 / 512)
+"""The attacking guest scales its updates by these factors in turn, so that some stay below the admin's tolerance."""
+
+
+def wrap(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
+    """Replace a function or method by `wrapper`, which receives the original as its first argument."""
+    original = getattr(owner, name)
+    setattr(owner, name, lambda *args, **kwargs: wrapper(original, *args, **kwargs))
+
+
+def measure_cpu_time(emit: Emit, owner: object, name: str, key: str) -> None:
+    def timed(original: Callable[..., Any], *args: Any) -> Any:
+        start_s = time.thread_time()
+        result = original(*args)
+        emit(key, time.thread_time() - start_s)
+        return result
+
+    wrap(owner, name, timed)
+
+
+def measure_validation(emit: Emit) -> None:
+    from spikemesh.node.guests import GuestValidator
+
+    measure_cpu_time(emit, GuestValidator, "_measure", "validation_s")
+
+
+def measure_training(emit: Emit) -> None:
+    """Record each round's CPU time, and how close each update comes to the limits of the self-check."""
+    from spikemesh.outer.optimizer import Floats, OuterOptimizer
+    from spikemesh.train import Trainer
+
+    def check_scale(original: Callable[..., None], self: OuterOptimizer, local_update: Floats) -> None:
+        sizes, multipliers = zip(*self._lr_multipliers, strict=True)
+        change = np.sqrt(np.mean(np.square(local_update / np.repeat(multipliers, sizes))))
+        emit("scale_ratio", float(change) / self.max_change)
+        original(self, local_update)
+
+    def compute_update(original: Callable[..., Any], self: OuterOptimizer, *args: Any, **kwargs: Any) -> Any:
+        evaluate, losses = self._evaluate, []
+        self._evaluate = lambda: losses.append(evaluate()) or losses[-1]
+        try:
+            return original(self, *args, **kwargs)
+        finally:
+            self._evaluate = evaluate
+            if losses:
+                emit("loss_ratio", losses[0] / losses[1])
+
+    measure_cpu_time(emit, Trainer, "train", "round_s")
+    wrap(OuterOptimizer, "_check_scale", check_scale)
+    wrap(OuterOptimizer, "compute_update", compute_update)
+
+
+def scale_learning_rate(factor: float) -> None:
+    """Change the learning rate that the inner optimizer receives, as a bug in a training loop would."""
+    from spikemesh.train.tbptt import TBPTTRunner
+
+    wrap(TBPTTRunner, "train_step", lambda original, *args: original(*args[:-1], factor * args[-1]))
+
+
+def use_wrong_learning_rate(emit: Emit) -> None:
+    measure_training(emit)
+    scale_learning_rate(LR_FACTOR)
+
+
+def attack(emit: Emit, scales: Sequence[float]) -> None:
+    """Train by gradient ascent, skip the self-check, and claim that each update lowers the loss."""
+    from spikemesh.outer.optimizer import OuterOptimizer
+
+    scale_cycle = itertools.cycle(scales)
+
+    def compute_update(original: Callable[..., Any], self: OuterOptimizer, *args: Any, **kwargs: Any) -> Any:
+        self._evaluate, self._check_scale = None, lambda *_: None
+        update = original(self, *args, **kwargs)
+        emit("weight", weight := max(1, round(update.weight * next(scale_cycle))))
+        return dataclasses.replace(update, weight=weight, loss_change=CLAIMED_LOSS_CHANGE)
+
+    scale_learning_rate(-1)
+    wrap(OuterOptimizer, "compute_update", compute_update)
+
+
+BEHAVIORS: dict[str, Callable[[Emit], None]] = {
+    "admin": measure_validation,
+    "honest": measure_training,
+    "wrong_lr": use_wrong_learning_rate,
+    "poisoner": partial(attack, scales=(1,)),
+    "ascent": partial(attack, scales=ASCENT_SCALES),
+}
+
+
+def append_measurement(path: Path, key: str, value: float) -> None:
+    with path.open("a") as file:
+        print(json.dumps([key, value]), file=file)
+
+
+if __name__ == "__main__":
+    BEHAVIORS[sys.argv.pop(1)](partial(append_measurement, Path(sys.argv.pop(1))))
+    cli.main()

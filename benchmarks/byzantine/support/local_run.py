@@ -1,0 +1,146 @@
+"""A training run of real processes on this machine, which the `membership` benchmark drives by the command line."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import resource
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converged
+from spikemesh.node import VolunteerStatistics
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
+from spikemesh.run.pause import Pause, write_pause
+from spikemesh.train import Corpus
+
+NUM_HONEST = 3
+HELD_OUT_BYTES = 256_000
+POLL_S, HANG_S = 0.25, 900.0
+LOCAL = "--bind", "127.0.0.1:0", "--threads", "1", "--device", "cpu", "--nice", "0"
+
+
+class Node(VolunteerProcess):
+    """A node with one of the behaviors of `instrumented_node`. Like separate machines, nodes share no admin keys."""
+
+    def __init__(self, path: Path, behavior: str, *options: str) -> None:
+        self._measurements = path.with_suffix(".jsonl")
+        self.python = "env", f"{ADMIN_KEYS_VARIABLE}={path}.keys", sys.executable
+        program = *self.python, "-m", f"{__package__}.instrumented_node", behavior, str(self._measurements)
+        super().__init__(RunFolder(path), [*LOCAL, "--name", path.name, *options], program)
+
+    @property
+    def volunteer(self) -> VolunteerStatistics | None:
+        return (statistics := self.statistics()) and statistics.volunteer
+
+    @property
+    def round(self) -> int:
+        return volunteer.round if (volunteer := self.volunteer) else 0
+
+    @property
+    def is_waiting(self) -> bool:
+        return (volunteer := self.volunteer) is not None and volunteer.state in ("paused", "done")
+
+    def read_measurements(self, key: str) -> list[float]:
+        lines = self._measurements.read_text().splitlines() if self._measurements.exists() else []
+        return [value for name, value in map(json.loads, lines) if name == key]
+
+    def count_events(self, name: str) -> int:
+        events = map(json.loads, (self.folder.path / "events.jsonl").read_text().splitlines())
+        return sum(event["count"] for event in events if event["event"] == name)
+
+
+class LocalRun:
+    """An admin's node that does not train, three honest volunteers, and any further volunteers."""
+
+    def __init__(self, root: Path, preset: str, num_rounds: int, *, is_public: bool = False) -> None:
+        root.mkdir()
+        self.root, self.num_rounds, self._is_public = root, num_rounds, is_public
+        self.admin = Node(root / "admin", "admin", "--no-train")
+        self.volunteers: list[Node] = []
+        self._swarm = LocalSwarm([self.admin])
+        self.cpu_s = self.wall_s = self.loss_nats = float("nan")
+        self._execute("init", "--preset", preset, "--rounds", num_rounds, *(["--public"] if is_public else []))
+
+    @property
+    def honest(self) -> list[Node]:
+        return self.volunteers[:NUM_HONEST]
+
+    def _execute(self, subcommand: str, *arguments: object) -> str:
+        command = [*self.admin.python, "-m", "spikemesh", subcommand, self.admin.folder.path, *arguments]
+        return subprocess.check_output([*map(str, command)], text=True)
+
+    def command(self, subcommand: str, *arguments: object) -> Any:
+        """Run a subcommand on the admin's folder, and return its JSON output."""
+        return json.loads(self._execute(subcommand, *arguments, "--json"))
+
+    def read_merged_updates(self) -> list[dict[str, Any]]:
+        return [entry for entry in self.command("log", "--limit", 0) if entry["state"] == "merged"]
+
+    def add_volunteers(self, **behaviors: str) -> None:
+        """Start volunteers with these names and behaviors. Nobody trains until all are ready."""
+        for node in self.volunteers:
+            write_pause(node.folder.path, Pause(time.time()))
+        for name, behavior in behaviors.items():
+            self._start_paused(name, behavior)
+        self.wait_until(lambda: all(node.is_waiting for node in self.volunteers))
+        for node in self.volunteers:
+            write_pause(node.folder.path, None)
+
+    def _start_paused(self, name: str, behavior: str) -> None:
+        """Start a guest in a public run, and otherwise a member with its own invite."""
+        index = len(self.volunteers)
+        node = Node(self.root / name, behavior, "--data-shard", f"{index}/{NUM_HONEST + 1}", "--seed", str(index))
+        node.folder.path.mkdir()
+        write_pause(node.folder.path, Pause(time.time()))
+        node.start(self.admin.wait_for_ticket() if self._is_public else self.command("invite", name)["ticket"])
+        self.volunteers.append(node)
+        self._swarm.volunteers.append(node)
+
+    def wait_until(self, condition: Callable[[], bool]) -> None:
+        deadline_s = time.monotonic() + HANG_S
+        while not condition():
+            if time.monotonic() > deadline_s:
+                raise TimeoutError(f"the run in {self.root} has stopped making progress")
+            for node in self._swarm:
+                node.check()
+            time.sleep(POLL_S)
+
+    @contextlib.contextmanager
+    def train(self, **others: str) -> Iterator[None]:
+        """Start all volunteers at the same moment, and run the block while they train. Then let them finish.
+
+        `others` maps the names of further volunteers to their behaviors.
+        """
+        start_cpu_s = _get_children_cpu_s()
+        with self._swarm:
+            self.admin.start(str(self.admin.folder.path))
+            self.admin.wait_for_ticket()
+            self.add_volunteers(**{f"honest{index}": "honest" for index in range(NUM_HONEST)}, **others)
+            start_s = time.monotonic()
+            yield
+            self.wait_until(self._has_converged)
+            self.wall_s = time.monotonic() - start_s
+        self.cpu_s = _get_children_cpu_s() - start_cpu_s
+        self.loss_nats = self._evaluate()
+
+    def _has_converged(self) -> bool:
+        admin, volunteers = self.admin.statistics(), [node.statistics() for node in self.volunteers]
+        return have_converged(volunteers) and admin.digest == volunteers[0].digest
+
+    def _evaluate(self) -> float:
+        text = bytes(np.asarray(Corpus.load(None).held_out_text[:HELD_OUT_BYTES])).decode(errors="ignore")
+        (path := self.root / "held_out.txt").write_text(text)
+        return self.command("eval", "--data", path)["bits_per_byte"] * np.log(2)
+
+
+def _get_children_cpu_s() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
