@@ -8,8 +8,8 @@ The benchmark has four parts, and saves each as its own result file:
     histories       Random histories of moderation and faults in the simulator, checked against an independent sum.
 
 In the first three, the admin's node does not train, and three honest volunteers train a fixed number of rounds on
-Python's standard library. The *clean run* has only these three, as members. Each run takes about two CPU minutes.
-With `--preset tiny`, a smaller model can check that the benchmark works.
+Python's standard library. The *clean run* has only these three, as members. Each run takes about two CPU minutes,
+and so do the histories. With `--preset tiny`, a smaller model can check that the benchmark works.
 """
 
 from __future__ import annotations
