@@ -181,7 +181,11 @@ PARTS = {
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks membership",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--part", choices=PARTS, action="append", help="run only this part; can be repeated")
     parser.add_argument("--preset", default="nano", help="the model that the runs train")
     parser.add_argument("--rounds", type=int, default=16, help="rounds per volunteer")
