@@ -7,7 +7,7 @@ PIP := $(BIN)/pip install --quiet --disable-pip-version-check --constraint const
 # Runs a slow command and prints its progress every ten seconds.
 STEP := $(PYTHON) .ci/step
 
-.PHONY: install develop demo wheel docs docs-serve test test-long test-busy test-avx512 check bench clean
+.PHONY: install develop demo wheel docs docs-serve test test-long test-busy test-avx512 check bench fuzz clean
 
 install: $(VENV)/installed
 
@@ -72,6 +72,11 @@ check: develop
 # Lists the benchmarks, or runs one: make bench ARGS='wire --commit'.
 bench: develop
 	$(BIN)/python -m benchmarks $(ARGS)
+
+# Runs a million inputs per format through the decoders, and saves each crash in tests/fuzz/crashes: make fuzz ARGS=--help.
+fuzz: develop
+	@$(PIP) atheris==3.0.0
+	$(BIN)/python -m benchmarks fuzz $(ARGS)
 
 clean:
 	rm -rf $(VENV) build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -1,0 +1,114 @@
+"""Valid inputs from which the fuzzer starts. They are built by the encoders, so they follow changes to the formats."""
+
+from __future__ import annotations
+
+import numpy as np
+from msgspec.structs import replace
+
+from spikemesh import codec, crdt
+from spikemesh.codec.canonical import encode
+from spikemesh.codec.signatures import SIGNATURE_BYTES
+from spikemesh.coordinates import CHUNK_COORDINATES, TensorSpec
+from spikemesh.crdt.manifest import Invite, Removal, describe_page, pack_records
+from spikemesh.crdt.records import Guest
+from spikemesh.files.safetensors_header import pack_header
+from spikemesh.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, make_contribution, make_proof, peer_id
+
+MODEL_SIZES = (1, 67, 300, CHUNK_COORDINATES + 9)
+"""The numbers of coordinates for which deltas are decoded. The first byte of an input selects one."""
+
+RECORDS = (
+    make_contribution(1, 1, name="ada", loss_change=-0.25, time_s=1 << 31)[0],
+    make_contribution(0, 1, invite=None, guest=Guest(peer_id(9), 3))[0],
+    *(make_contribution(2, seq)[0] for seq in range(1, 19)),  # enough for a comparison to split the tail into ranges
+)
+HISTORY = RECORDS[:2]
+HEAD = crdt.Head.initial(GENESIS, RUN_ID)
+REPLICA = crdt.Replica(crdt.RecordSet(HEAD).insert(RECORDS), crdt.Accumulator.zero(NUM_COORDINATES))
+MANIFEST = replace(HEAD.manifest, revision=1, num_updates=len(HISTORY), pages=(describe_page(HISTORY),))
+PEER = codec.PeerInfo(id=peer_id(1), addresses=("10.0.0.1:80", "[fe80::1%2]:443"), relay_url="https://relay.example")
+
+
+def split_delta_input(data: bytes) -> tuple[int, bytes]:
+    """Return the number of coordinates that an input selects, and its encoded delta."""
+    return MODEL_SIZES[sum(data[:1]) % len(MODEL_SIZES)], data[1:]
+
+
+def make_deltas() -> list[bytes]:
+    """Return deltas with every position encoding, each after the index of its model size."""
+    rng, seeds = np.random.default_rng(0), []
+    for index, size in enumerate(MODEL_SIZES):
+        for count in sorted({min(size, count) for count in (0, 1, 5, 30, 67, 150)}):
+            indices = np.sort(rng.choice(size, count, replace=False))
+            values = rng.standard_normal(count).astype(np.float32) / 100
+            codebook = codec.DENSE if count == size else codec.TOP_K
+            delta = codec.QuantizedDelta.from_values(values, indices, size, codebook, GENESIS.fixed_point_exponent)
+            seeds.append(bytes([index]) + codec.encode_delta(delta))
+    return seeds
+
+
+def make_records() -> list[bytes]:
+    return [record.wire[SIGNATURE_BYTES:] for record in RECORDS[:3]]
+
+
+def make_manifests() -> list[bytes]:
+    moderated = replace(
+        MANIFEST,
+        epoch=1 << 40,
+        invites=(*MANIFEST.invites, Invite("closed", peer_id(5), is_open=False)),
+        banned=tuple(sorted(map(peer_id, (2, 3)))),
+        removals=(Removal(0, 1, "retracted"), Removal(1, 2, "rolled back")),
+    )
+    return [encode(manifest) for manifest in (replace(HEAD.manifest, revision=1), MANIFEST, moderated)]
+
+
+def make_pages() -> list[bytes]:
+    return [pack_records(HISTORY)]
+
+
+def make_messages() -> list[bytes]:
+    ids = tuple(record.id for record in RECORDS[:2])
+    sync = replace(crdt.make_push(REPLICA), set_digest=bytes(32))
+    messages: list[codec.Message] = [
+        codec.Hello(run_id=RUN_ID, address=PEER, name="ada", software="1.0", is_training=True, proof=make_proof(1)),
+        codec.Welcome(peers=(PEER,)),
+        codec.GetGenesis(run_id=RUN_ID),
+        codec.GenesisReply(data=b"genesis"),
+        codec.GetBlob(hash=RUN_ID, offset=0, length=9),
+        codec.BlobPart(data=b"part", total_bytes=9),
+        codec.GetPartHashes(hash=RUN_ID),
+        codec.PartHashes(total_bytes=9, hashes=ids),
+        codec.Submission(record=b"record"),
+        codec.Verdict(state="refused", reason="harmful"),
+        codec.Refusal(reason="busy", text="try again"),
+        replace(sync, fingerprints={"": bytes(16)}),
+        replace(sync, fingerprints={"a": bytes(16)}, id_lists={ids[0].hex()[0]: (ids[0], RUN_ID)}),
+        replace(sync, wanted=ids, records=(b"record",), manifest=b"manifest", is_full=True),
+    ]
+    return [codec.encode_message(message) for message in messages]
+
+
+def make_tickets() -> list[bytes]:
+    """Return the payloads of two tickets, and a whole ticket."""
+    return [
+        encode([RUN_ID, [[PEER.id, [], None]], [], None]),
+        encode([RUN_ID, [[PEER.id, PEER.addresses, PEER.relay_url]], ["s3://bucket/run"], bytes(32)]),
+        codec.encode_ticket(RUN_ID, [codec.PeerInfo(id=PEER.id)]).encode(),
+    ]
+
+
+def make_geneses() -> list[bytes]:
+    tensors = TensorSpec("a", (4, 5), 7, True), TensorSpec("b", (), 1, False)
+    configured = replace(GENESIS, model={"n": 3, "f": "lif"}, train={"lr": 0.1}, outer={"on": True}, tensors=tensors)
+    return [codec.encode_genesis(genesis) for genesis in (GENESIS, configured)]
+
+
+def make_tensor_files() -> list[bytes]:
+    return [
+        codec.write_tensors({}),
+        codec.write_tensors({"w": np.ones((2, 1), np.float32)}, {"key": "value"}),
+        codec.write_tensors({"mask": np.array([True, False]), "seed": np.array(7)}),
+        codec.write_tensors({"empty": np.ones((0, 3), np.int8)}),
+        pack_header([("a", "U8", (1,), 1), ("b", "BF16", (1,), 2)]) + bytes(3),
+        pack_header([("empty", "F16", (2, 0), 0)]),
+    ]

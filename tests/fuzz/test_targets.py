@@ -1,0 +1,126 @@
+"""Replay the fuzzer's seeds and saved crashes, and check that the targets and the fuzzer detect planted bugs."""
+
+from __future__ import annotations
+
+import tracemalloc
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+from typing import Any, NoReturn
+
+import pytest
+
+from benchmarks.byzantine.fuzz import run_fuzzer
+from spikemesh import codec, crdt
+from spikemesh.codec import canonical, manifests, records
+from spikemesh.errors import InvalidData
+from tests.fuzz.mutators import MALFORMED
+from tests.fuzz.targets import CRASHES, TARGETS
+from tests.hang import HANG_S
+
+DECODERS = [
+    ("delta", codec, "read_delta"),
+    ("record", codec, "decode_stored_record"),
+    ("manifest", manifests, "_decode_body"),
+    ("page", codec, "decode_page"),
+    ("message", codec, "decode_message"),
+    ("message", crdt, "respond"),
+    ("ticket", codec, "decode_ticket"),
+    ("genesis", codec, "decode_genesis"),
+    ("safetensors", codec, "view_weights"),
+]
+
+
+def check_seeds(name: str) -> list[bool]:
+    return [TARGETS[name].check(seed) for seed in TARGETS[name].make_seeds()]
+
+
+@pytest.mark.parametrize("name", TARGETS)
+def test_seeds_are_valid_and_truncated_seeds_are_not(name: str) -> None:
+    assert set(check_seeds(name)) == {True}
+    assert not any(TARGETS[name].check(seed[:-1]) for seed in TARGETS[name].make_seeds())
+
+
+@pytest.mark.parametrize("path", sorted(CRASHES.glob("*/*")), ids=lambda path: f"{path.parent.name}/{path.name}")
+def test_saved_crash_is_fixed(path: Path) -> None:
+    tracemalloc.start()
+    try:
+        TARGETS[path.parent.name].check(path.read_bytes())
+        assert tracemalloc.get_traced_memory()[1] < 16 << 20
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("name", [name for name, target in TARGETS.items() if target.mutate])
+def test_mutator_yields_both_valid_and_invalid_inputs(name: str) -> None:
+    target, rng, results = TARGETS[name], Random(0), set()
+    seeds = target.make_seeds()
+    for _ in range(100):
+        data = None
+        with suppress(*MALFORMED):
+            data = target.mutate(rng.choice(seeds), rng)
+        if data is not None and data not in seeds:
+            results.add(target.check(data))
+    assert results == {True, False}
+
+
+def raise_index_error(*_: Any, **__: Any) -> NoReturn:
+    raise IndexError("planted")
+
+
+def hide_memory_error(*_: Any, **__: Any) -> NoReturn:
+    raise InvalidData("planted") from MemoryError()
+
+
+@pytest.mark.parametrize(("name", "module", "function"), DECODERS)
+def test_target_detects_an_undocumented_exception(
+    name: str, module: object, function: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, function, raise_index_error)
+    with pytest.raises(IndexError, match="planted"):
+        check_seeds(name)
+
+
+def test_target_detects_a_failed_allocation_behind_a_rejection(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(codec, "decode_message", hide_memory_error)
+    with pytest.raises(MemoryError):
+        check_seeds("message")
+
+
+def test_target_detects_a_second_encoding_of_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    padded = TARGETS["record"].make_seeds()[0].replace(b"\xa3ada", b"\xd9\x03ada")  # the name as a long string
+    assert not TARGETS["record"].check(padded)
+    monkeypatch.setattr(records, "parse_canonical", canonical.parse)
+    with pytest.raises(AssertionError):
+        TARGETS["record"].check(padded)
+
+
+PLANTED = """
+import ctypes, pathlib, sys, types
+import atheris
+from tests.fuzz.worker import fuzz
+
+@atheris.instrument_func
+def check(data):
+    if len(data) == 4 and data[0] == 1 and data[1] == 2 and data[2] == 3:
+        {bug}
+    return True
+
+target = types.SimpleNamespace(check=check, make_seeds=lambda: [bytes(4)], mutate=None)
+fuzz(target, pathlib.Path(sys.argv[1]), sys.argv[2:])
+"""
+BUGS = {
+    "exception": "data[4]",
+    "segfault": "ctypes.string_at(1)",
+    "allocation": "bytes(1 << 30)",
+    "hang": "while True: pass",
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("bug", BUGS)
+def test_fuzzer_finds_and_saves_a_planted_bug(bug: str, tmp_path: Path) -> None:
+    pytest.importorskip("atheris", reason="only `make fuzz` installs atheris")
+    worker = ["-c", PLANTED.format(bug=BUGS[bug])]
+    outcome = run_fuzzer(worker, tmp_path, num_inputs=10**7, seed=1, hang_s=3 if bug == "hang" else int(HANG_S))
+    assert outcome.finding is not None and outcome.finding.read_bytes()[:3] == b"\1\2\3"

@@ -1,0 +1,80 @@
+"""Fuzz one format with atheris: `python -m tests.fuzz.worker FORMAT CORPUS_FOLDER [libFuzzer options]`."""
+
+from __future__ import annotations
+
+import importlib
+import resource
+import sys
+from collections import deque
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from random import Random
+from typing import TYPE_CHECKING
+
+import atheris
+
+if TYPE_CHECKING:
+    from tests.fuzz.targets import Target
+
+INSTRUMENTED = ("codec", "checkpoint.io.safetensors_file", "kernels.delta.delta_reference")
+"""The fuzzer measures coverage in these modules of spikemesh, and in those that they import."""
+
+MEMORY_MB = 256
+"""The memory that 10,000 consecutive inputs may allocate.
+
+The limit is renewed because atheris leaks the result of every comparison of NumPy arrays.
+"""
+
+
+def load_targets() -> dict[str, Target]:
+    with atheris.instrument_imports(include=["spikemesh"]):
+        for name in INSTRUMENTED:
+            importlib.import_module(f"spikemesh.{name}")
+    targets: dict[str, Target] = importlib.import_module("tests.fuzz.targets").TARGETS
+    return targets
+
+
+def limit_memory() -> None:
+    """Make oversized allocations fail.
+
+    libFuzzer's `-malloc_limit_mb` needs a sanitizer, and its `-rss_limit_mb` misses memory that is never written.
+    """
+    used = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
+    resource.setrlimit(resource.RLIMIT_AS, (used + (MEMORY_MB << 20), resource.getrlimit(resource.RLIMIT_AS)[1]))
+
+
+def fuzz(target: Target, corpus: Path, options: list[str]) -> None:
+    """Run libFuzzer, which exits the process. The file `valid` next to `corpus` grows by a byte per valid input."""
+    from tests.fuzz.mutators import MALFORMED
+
+    corpus.mkdir(exist_ok=True)
+    seeds = target.make_seeds()
+    for index, seed in enumerate(seeds):
+        (corpus / f"seed{index}").write_bytes(seed)
+    rng, tally = Random(0), corpus.with_name("valid").open("wb", buffering=0)
+
+    recent, counter = deque(seeds, maxlen=64), count()
+
+    def check(data: bytes) -> None:
+        if next(counter) % 10_000 == 0:
+            limit_memory()
+        if target.check(data):
+            tally.write(b".")
+            recent.append(data)
+
+    def mutate(data: bytes, max_bytes: int, _seed: int) -> bytes:
+        if rng.random() < 0.1:  # libFuzzer keeps only inputs with new coverage, and most of those are invalid.
+            data = rng.choice(rng.choice((seeds, recent)))[:max_bytes]
+        if target.mutate is not None and rng.random() < 0.4:
+            with suppress(*MALFORMED):
+                return target.mutate(data, rng)[:max_bytes]
+        mutated: bytes = atheris.Mutate(data, max_bytes)
+        return mutated
+
+    atheris.Setup([sys.argv[0], str(corpus), *options], check, custom_mutator=mutate)
+    atheris.Fuzz()
+
+
+if __name__ == "__main__":
+    fuzz(load_targets()[sys.argv[1]], Path(sys.argv[2]), sys.argv[3:])
