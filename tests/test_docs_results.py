@@ -25,6 +25,7 @@ EMULATION = "swarm_emulation.{nano:nano,small:small}"
 MERGE = "merge_checkpoints.{avx512,avx2}:side.{400MB,3GB}"
 LARGE_MERGE = "merge_checkpoints.{avx512,avx2}:shape"
 SETS = "{avx2,avx512}"
+FUZZ = "fuzz.{delta,record,manifest,page,message,ticket,genesis,safetensors}"
 QUALITY = "quality:{prose,code}.1500"
 RECALL = "800.{nano,nano_no_copy_head,transformer.0.004}"
 
@@ -60,6 +61,10 @@ ROWS = {
     "Loss of the clean run (nats per byte)": ("membership.{poison:loss.clean,guests:loss.guests}", ".3f"),
     "Loss of the attacked run (nats per byte)": ("membership.{poison:loss.recovered,guests:loss.attacked}", ".3f"),
     "Honest updates that the self-check withheld": ("membership.{poison,guests}:honest.withheld", ".0f"),
+    "Fuzzed inputs": (f"{FUZZ}:inputs", ",.0f"),
+    "Inputs that were valid (%)": (f"{FUZZ}:valid", "%"),
+    "Control-flow edges covered": (f"{FUZZ}:coverage", ".0f"),
+    "Findings": (f"{FUZZ}:findings", ".0f"),
     "`spikemesh merge` (s)": (f"{MERGE}.ours.wall", ".2f"),
     "Speedup over crdt-merge, weight average": (f"{MERGE}.faster_than.crdt_merge", ".1f"),
     "Speedup over crdt-merge, `.crdt_merge`": (f"{MERGE}.faster_than.crdt_merge_crdt", ".1f"),
