@@ -146,7 +146,7 @@ def _decode_base32(text: str) -> bytes:
             "its prefix. Copy the whole ticket again."
         ) from error
     if base64.b32encode(data).decode().rstrip("=").lower() != text:
-        raise TicketError("the last character of the ticket is mistyped. Copy the whole ticket again.")
+        raise TicketError("the ticket is incomplete, or its last character is mistyped. Copy the whole ticket again.")
     return data
 
 

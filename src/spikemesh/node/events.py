@@ -138,6 +138,15 @@ class DownloadingSnapshot(Event, frozen=True):
         return f"downloading a {format_bytes(self.num_bytes)} snapshot from {_shorten_id(self.peer)}"
 
 
+class BucketWasEmpty(Event, frozen=True):
+    """The bucket `peer` did not have the run, so this node has uploaded it."""
+
+    is_important: ClassVar[bool] = True
+
+    def __str__(self) -> str:
+        return f"uploaded the run to {self.peer}, which lacked it. If it should have had it, check that it is mounted"
+
+
 class DecisionsLost(Event, frozen=True):
     """The admin key has signed on another machine, and that manifest has replaced one with these decisions."""
 

@@ -56,7 +56,7 @@ ROLE_PAUSES: Mapping[Role, str] = {
     "follower": "because this node's ticket has no invite. Ask the run's admin for a ticket from `spikemesh invite`",
     "invited": "until this node receives the admin's confirmation of its invite",
     "revoked": "because the admin has closed this node's invite. Ask the run's admin for a new ticket",
-    "banned": "because the admin has banned this node",
+    "banned": "because the admin has banned this node. A new ticket works only after `spikemesh identity new`",
 }
 
 FULL_PAUSE = (

@@ -80,7 +80,8 @@ async def _fetch_genesis_from_peer(transport: Transport, peer: PeerAddress, run_
     except PeerUnreachable as error:
         raise PeerUnreachable(
             f"{error}. That node may have stopped or changed its address. Ask for a fresh ticket, which "
-            "`spikemesh ticket FOLDER` prints for a running node."
+            "`spikemesh ticket FOLDER` prints for a running node. If the run uses a shared folder, pass its path "
+            "with --bucket."
         ) from error
 
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from spikemesh.codec import decode_ticket, encode_ticket, is_portable_url
-from spikemesh.codec.ticket import Contact
+from spikemesh.codec.ticket import MAX_TICKET_PEERS, Contact
 from spikemesh.crdt import Genesis
 from spikemesh.errors import ModerationError, StoreCorrupt, TicketError
 from spikemesh.files.os_errors import os_errors
@@ -97,10 +97,12 @@ def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
         ModerationError: If the invite is unknown or closed, or is another's and this machine lacks the admin key.
     """
     key = _find_invite(folder, invite) if invite is not False else None
+    # A named invite may be used much later, so its ticket also lists other nodes, in case this one is offline.
+    others = folder.read_peers()[: MAX_TICKET_PEERS - 1] if isinstance(invite, str) else ()
     if folder.is_running and folder.ticket_path.is_file():
-        return make_ticket(folder, decode_ticket(folder.ticket_path.read_text()).peers, key)
-    if folder.read_config().bucket:
-        return make_ticket(folder, [PeerAddress(id=Identity.load_or_create(folder.path).id)], key)
+        return make_ticket(folder, [*decode_ticket(folder.ticket_path.read_text()).peers, *others], key)
+    if others or folder.read_config().bucket:
+        return make_ticket(folder, others or [PeerAddress(id=Identity.load_or_create(folder.path).id)], key)
     raise TicketError(
         f"no node is running in {folder.path}, so a ticket would lead nowhere. Start the node with "
         f"`spikemesh join {quote_path(folder.path)}`."

@@ -65,7 +65,7 @@ def _format_row(entry: LogEntry, *, measure: bool) -> tuple[object, ...]:
         entry.author[:ID_DIGITS],
         entry.name,
         "(guest)" if entry.is_guest else entry.invite,
-        entry.round,
+        "" if entry.is_guest else entry.round,
         format_bytes(entry.num_bytes),
         "" if entry.loss_change_nats is None else f"{nats_to_bits(entry.loss_change_nats):+.3g}{mark}",
         *([loss] if measure else []),

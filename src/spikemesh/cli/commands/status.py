@@ -49,7 +49,7 @@ ROLES = {
     "guest": "guest; the admin's node validates each of your updates",
     "follower": "follower; without an invite, this node cannot contribute",
     "invited": "waiting for the admin's confirmation of this node's invite",
-    "revoked": "follower, because the admin has closed the invite {invite}",
+    "revoked": "revoked; the admin has closed the invite {invite}, so this node only follows the run",
     "banned": "banned by the admin",
 }
 

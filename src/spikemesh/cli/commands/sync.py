@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from spikemesh.cli.options import FOLDER_ARGUMENT, JSON_OPTION
 from spikemesh.cli.render.moderation import describe_delivery, print_json
 from spikemesh.cli.render.text import format_count
+from spikemesh.errors import PeerUnreachable
 from spikemesh.run.folder import RunFolder
+
+if TYPE_CHECKING:
+    from spikemesh.run.moderation.execution import Outcome
 
 
 def sync(
@@ -36,10 +40,17 @@ def sync(
     """
     from spikemesh.run.moderation import commands
 
-    outcome = commands.sync(RunFolder.open_existing(folder), take_over=take_over)
+    run = RunFolder.open_existing(folder)
+    outcome = commands.sync(run, take_over=take_over)
     if as_json:
         print_json(outcome)
-        return
+    else:
+        _print_summary(outcome, folder)
+    if not outcome.num_reached and (run.read_peers() or run.read_config().bucket):
+        raise PeerUnreachable("none of this node's peers and buckets responded. `spikemesh doctor` can show why.")
+
+
+def _print_summary(outcome: Outcome, folder: Path) -> None:
     reached = (
         f"reached {outcome.num_reached} of this node's peers and buckets" if outcome.num_reached else "reached nobody"
     )

@@ -48,7 +48,10 @@ def make_confirm(*, dry_run: bool, yes: bool, as_json: bool) -> Confirm:
             return not dry_run
         if not sys.stdin.isatty():
             raise ModerationError("nothing was changed, because there is no terminal to confirm on. Pass --yes.")
-        return typer.confirm("This cannot be undone. Continue?", err=True)
+        try:
+            return typer.confirm("This cannot be undone. Continue?", err=True)
+        except typer.Abort:
+            raise KeyboardInterrupt from None
 
     return confirm
 

@@ -38,7 +38,7 @@ from spikemesh.errors import InvalidData, TransportError
 from spikemesh.node.backends.base import NodeContext
 from spikemesh.node.backends.bucket_client import BucketClient
 from spikemesh.node.backends.bucket_guests import BucketInbox
-from spikemesh.node.events import ImportantFailure
+from spikemesh.node.events import BucketWasEmpty, ImportantFailure
 from spikemesh.node.statistics import BucketStatistics
 
 MAX_DOWNLOADS_PER_POLL = 1024
@@ -179,7 +179,8 @@ class BucketBackend:
     async def _poll(self, upload_all: bool) -> None:
         if self._num_polls % GENESIS_CHECK_EVERY == 0 and self._context.is_member:
             genesis = self._ledger.genesis
-            await self._client.initialize_run(genesis, lambda: self._read_local_blob(genesis.init_hash))
+            if await self._client.initialize_run(genesis, lambda: self._read_local_blob(genesis.init_hash)):
+                self._context.events.emit(BucketWasEmpty(peer=str(self)))
         self._num_polls += 1
         await self._download_manifests()
         await self._download_records()

@@ -107,11 +107,12 @@ class BucketClient:
 
     async def initialize_run(
         self, genesis: Genesis, load_initial_weights: Callable[[], Awaitable[bytes | None]]
-    ) -> None:
-        """Upload the initial weights and then the genesis, unless the bucket already has a genesis."""
+    ) -> bool:
+        """Upload the initial weights and then the genesis, unless the bucket has them. Return whether it lacked them."""
         if await self.get("genesis", MAX_GENESIS_BYTES) is not None:
-            return
+            return False
         data = await load_initial_weights()
         if data is not None:
             await self.put(f"blobs/{genesis.init_hash.hex()}", data)
             await self.put("genesis", encode_genesis(genesis))
+        return data is not None

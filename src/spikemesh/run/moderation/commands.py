@@ -18,7 +18,7 @@ from spikemesh.crdt.moderation import AddInvite, BanInvite, BanKey, Decision, Re
 from spikemesh.errors import BlobMissing, ModerationError, check_is_list, first_expected_error, require_extras
 from spikemesh.node import Event, Identity
 from spikemesh.node.admin import BEYOND_ARCHIVE
-from spikemesh.node.events import DecisionsLost, ImportantFailure
+from spikemesh.node.events import BucketWasEmpty, DecisionsLost, ImportantFailure
 from spikemesh.run.config.parsing import check_invite_name
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import make_ticket, require_admin_key
@@ -42,6 +42,7 @@ def invite(folder: RunFolder, name: str) -> Outcome:
 def ban(folder: RunFolder, key: str | None, invite: str | None, *, retract: bool, confirm: Confirm) -> Outcome:
     """Ban a key or an invite."""
     if key is not None and invite is None:
+        _check_ids([key])
         return _moderate(folder, lambda records: BanKey(find_key(records, key), retract), confirm)
     if invite is not None and key is None:
         return _moderate(folder, lambda _: BanInvite(invite, retract), confirm)
@@ -50,7 +51,7 @@ def ban(folder: RunFolder, key: str | None, invite: str | None, *, retract: bool
 
 def retract(folder: RunFolder, updates: Sequence[str], confirm: Confirm) -> Outcome:
     """Remove the updates whose ids start with these hex digits."""
-    check_is_list(updates, "update ids")
+    _check_ids(updates)
     if not updates:
         raise ValueError("expected at least one update id")
     return _moderate(folder, lambda records: Retract(tuple(find_update(records, text) for text in updates)), confirm)
@@ -58,6 +59,7 @@ def retract(folder: RunFolder, updates: Sequence[str], confirm: Confirm) -> Outc
 
 def rollback(folder: RunFolder, update: str, confirm: Confirm) -> Outcome:
     """Return to the state before the update whose id starts with these hex digits."""
+    _check_ids([update])
     return _moderate(folder, lambda records: Rollback(find_update(records, update)), confirm)
 
 
@@ -67,6 +69,15 @@ def sync(folder: RunFolder, *, take_over: bool = False) -> Outcome:
         return _send(folder, Seal()).outcome
     require_admin_key(folder.read_genesis())
     return _send(folder, TakeOver(Identity.load_or_create(folder.path).id)).outcome
+
+
+def _check_ids(values: object) -> None:
+    check_is_list(values, "update ids")
+    for value in values if isinstance(values, Sequence) else [values]:
+        if not isinstance(value, str):
+            raise ValueError(
+                f"expected hex digits, such as `LogEntry.id` or `Member.key`, got a {type(value).__name__}"
+            )
 
 
 def _moderate(folder: RunFolder, make_decision: Callable[[RecordSet], Decision], confirm: Confirm) -> Outcome:
@@ -131,5 +142,5 @@ async def _start_and_execute(folder: RunFolder, command: Command) -> Reply:
 
 
 def _warn(event: Event) -> None:
-    if isinstance(event, DecisionsLost | ImportantFailure):
+    if isinstance(event, BucketWasEmpty | DecisionsLost | ImportantFailure):
         logging.getLogger(__name__).warning("%s", event)

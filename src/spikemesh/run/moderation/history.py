@@ -31,7 +31,7 @@ class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
         is_guest: Whether the admin's node validated the update and published it on behalf of a guest.
         state: "merged" if the update is part of the model, and otherwise "retracted" or "rolled back".
         time_s: Unix time of signing, by the signer's clock.
-        round: The author's training round.
+        round: The author's training round. For a guest's update, it is the round that the members had reached.
         weight: The factor by which the update's delta is multiplied.
         num_bytes: The size of the delta.
         num_tokens: The number of tokens that the author reports having trained on.
@@ -227,8 +227,14 @@ def find_key(records: RecordSet, prefix: str) -> bytes:
     """Return the only known key that starts with the hex digits `prefix`. A complete key need not be known."""
     head = records.head
     if any(invite.name == prefix for invite in head.manifest.invites):
-        raise ModerationError(f"{prefix!r} is the name of an invite and not a key. To ban it, pass it with --invite.")
-    if len(prefix) == 64 and not prefix.lower().strip("0123456789abcdef"):
+        raise ModerationError(
+            f"{prefix!r} is the name of an invite and not a key. Pass it with --invite, or invite= in Python."
+        )
+    # A node could name itself after another's key, so anything that looks like a key is treated as one.
+    is_hex = not prefix.lower().strip("0123456789abcdef")
+    if not is_hex and (named := {record.body.credited.hex()[:10] for record in records if record.body.name == prefix}):
+        raise ModerationError(f"{prefix!r} is a node's name. Pass its key instead: {', '.join(sorted(named)[:5])}.")
+    if len(prefix) == 64 and is_hex:
         return bytes.fromhex(prefix)
     return _find_by_prefix(
         {*head.admitted, *head.banned, *(r.body.credited for r in records)}, prefix, "key", "members"
