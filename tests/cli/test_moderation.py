@@ -22,6 +22,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.sim.fixtures import make_delta, peer_id
+from spikemesh.transport import PeerAddress
 from tests.cli.conftest import Run
 from tests.hang import HANG_S, wait_until
 from tests.run.moderated import BOB, DESKTOP, LAPTOP, LOOPBACK, PoisonedRun, add_update, make_noise, set_options
@@ -263,7 +264,7 @@ def test_impossible_commands_change_nothing(poisoned: PoisonedRun, run: Run) -> 
         ("invite", "alice"): "has been used already",
         ("invite", "default"): "has been used already",  # The ban has closed it.
         ("ban", "0123456789"): "no keys start with",
-        ("ban", "alice"): "pass it with --invite",
+        ("ban", "alice"): "Pass it with --invite",
         ("ban", admin_node): "cannot be banned",
         ("ban", KEYS[BOB]): "already banned",
         ("ban", "--invite", "nobody"): "no invite named 'nobody'",
@@ -357,6 +358,32 @@ def test_sync_seals_once(poisoned: PoisonedRun, run: Run) -> None:
     outcome = run_json(run, "sync", poisoned.path)
     assert outcome == to_json(spikemesh.open(poisoned.path).sync())
     assert (outcome["is_signed"], outcome["revision"]) == (False, 2)
+
+
+def test_sync_fails_if_its_bucket_is_unreachable_and_warns_if_it_is_empty(
+    stopped: PoisonedRun, run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    folder, bucket = RunFolder(stopped.path), tmp_path / "bucket"
+    folder.write_config(folder.read_config().with_options({"bucket": [str(bucket)]}))
+    assert run("sync", stopped.path)[0] == 0 and "check that it is mounted" in caplog.text
+    shutil.rmtree(bucket / folder.read_run_id().hex())
+    (bucket / folder.read_run_id().hex()).touch()
+    code, out, err = run("sync", stopped.path)
+    assert code == 4 and "reached nobody" in out and "none of this node's peers and buckets" in err
+
+
+def test_named_invite_lists_other_nodes_even_while_this_one_is_stopped(stopped: PoisonedRun) -> None:
+    peers = tuple(PeerAddress(id=bytes([n]) * 32, addresses=(f"127.0.0.1:{n}",)) for n in (1, 2, 3))
+    RunFolder(stopped.path).write_peers(peers)
+    ticket = decode_ticket(spikemesh.open(stopped.path).get_ticket("alice"))
+    assert [peer.id for peer in ticket.peers] == [peer.id for peer in peers[:2]] and ticket.invite is not None
+
+
+def test_python_commands_expect_ids_and_not_log_entries(stopped: PoisonedRun) -> None:
+    handle = spikemesh.open(stopped.path)
+    for command in (handle.rollback, handle.retract, handle.ban):
+        with pytest.raises(ValueError, match="expected hex digits"):
+            command(handle.log()[-1])  # type: ignore[arg-type]
 
 
 def test_take_over_makes_a_new_key_the_admins_node(stopped: PoisonedRun, run: Run) -> None:

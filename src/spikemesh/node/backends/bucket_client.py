@@ -108,7 +108,7 @@ class BucketClient:
     async def initialize_run(
         self, genesis: Genesis, load_initial_weights: Callable[[], Awaitable[bytes | None]]
     ) -> bool:
-        """Upload the initial weights and then the genesis, unless the bucket has them. Return whether it lacked them."""
+        """Upload the initial weights and then the genesis. Return False if the bucket already has a genesis."""
         if await self.get("genesis", MAX_GENESIS_BYTES) is not None:
             return False
         data = await load_initial_weights()
