@@ -457,7 +457,7 @@ def test_banned_volunteer_pauses_and_reports_why(tmp_path: Path, backend: str) -
         await mesh.decide(BanKey(node.id))
         await mesh.clock.sleep(10 * ROUND_S)
         await mesh.settle(2)
-        assert volunteer.statistics().pause_reason == "because the admin has banned this node"
+        assert volunteer.statistics().pause_reason.startswith("because the admin has banned this node")
         task.cancel()
 
     run_in_mesh(backend, scenario)

@@ -24,6 +24,8 @@ from spikemesh import cli
 Emit = Callable[[str, float], None]
 
 LR_FACTOR = 500
+POISON_LR_FACTOR = -20
+"""At a factor of -1, honest training repairs the damage within two rounds, even without a rollback."""
 CLAIMED_LOSS_CHANGE = -0.01
 ASCENT_SCALES = (1, 1 / 8, 1 / 64, 1 / 512)
 """The attacking guest scales its updates by these factors in turn, so that some stay below the admin's tolerance."""
@@ -89,7 +91,7 @@ def use_wrong_learning_rate(emit: Emit) -> None:
     scale_learning_rate(LR_FACTOR)
 
 
-def attack(emit: Emit, scales: Sequence[float]) -> None:
+def attack(emit: Emit, scales: Sequence[float], lr_factor: float = -1) -> None:
     """Train by gradient ascent, skip the self-check, and claim that each update lowers the loss."""
     from spikemesh.outer.optimizer import OuterOptimizer
 
@@ -101,7 +103,7 @@ def attack(emit: Emit, scales: Sequence[float]) -> None:
         emit("weight", weight := max(1, round(update.weight * next(scale_cycle))))
         return dataclasses.replace(update, weight=weight, loss_change=CLAIMED_LOSS_CHANGE)
 
-    scale_learning_rate(-1)
+    scale_learning_rate(lr_factor)
     wrap(OuterOptimizer, "compute_update", compute_update)
 
 
@@ -109,7 +111,7 @@ BEHAVIORS: dict[str, Callable[[Emit], None]] = {
     "admin": measure_validation,
     "honest": measure_training,
     "wrong_lr": use_wrong_learning_rate,
-    "poisoner": partial(attack, scales=(1,)),
+    "poisoner": partial(attack, scales=(1,), lr_factor=POISON_LR_FACTOR),
     "ascent": partial(attack, scales=ASCENT_SCALES),
 }
 

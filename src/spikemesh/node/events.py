@@ -144,7 +144,7 @@ class BucketWasEmpty(Event, frozen=True):
     is_important: ClassVar[bool] = True
 
     def __str__(self) -> str:
-        return f"uploaded the run to {self.peer}, which lacked it. If it should have had it, check that it is mounted"
+        return f"the run was not in {self.peer}, so this node uploaded it. For a shared disk, check that it is mounted"
 
 
 class DecisionsLost(Event, frozen=True):

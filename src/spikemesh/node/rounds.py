@@ -339,7 +339,6 @@ class RoundManager:
     async def _wait_for_verdict(self, record: Record) -> None:
         """Submit this guest's update until the run has it or the admin's node has refused it."""
         node, wait_s, start_s = self._node, VERDICT_POLL_S, self._node.clock.monotonic_s()
-
         num_accepted = 0
 
         def is_open() -> bool:
