@@ -153,6 +153,7 @@ PHRASES = {
     "starts training after {} s": ("fault_recovery:large_dataset.seconds", ".0f"),
     "and needs {} MB": ("fault_recovery:large_dataset.peak", "MB"),
     "measures a rise of {} nats": ("membership.poison:found.loss_change", ".0f"),
+    "when the loss is {} nats per byte": ("membership.poison:loss.poisoned", ",.0f"),
     "removes {} updates": ("membership.poison:rolled_back", ".0f"),
     "ends {} nats per byte above the clean run": ("membership.poison:gap", ".3f"),
     "accepts {} of its 16 updates": ("membership.guests:attacker.accepted", ".0f"),
