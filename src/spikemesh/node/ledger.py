@@ -123,7 +123,7 @@ class Ledger:
 
     @property
     def is_full(self) -> bool:
-        """Whether the tail leaves no room for another delta. Only a new manifest from the admin can free space."""
+        """Whether another delta could exceed the disk budget. Only a new manifest from the admin can free space."""
         return self.records.tail_bytes + self.max_delta_bytes > self.budget_bytes
 
     def is_contributor(self, key: bytes) -> bool:

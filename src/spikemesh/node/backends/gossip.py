@@ -55,8 +55,7 @@ an outage would therefore be slow to notice that the outage is over. Short, freq
 MAX_PUSHED_RECORDS = 64
 """Maximum number of records in one push.
 
-Further records are not pushed. Only a node that is catching up receives so many at once, and the peers of such a node
-already have them.
+Records beyond this limit are not pushed. A node exceeds it only while catching up, when its peers already have them.
 """
 
 MAX_COMPARISONS = 64

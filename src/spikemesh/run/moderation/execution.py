@@ -114,7 +114,8 @@ async def execute(node: Node, command: Command) -> Reply:
     """
     decision, admin = command.decision, node.admin
     is_urgent = not isinstance(decision, Seal | TakeOver | None)
-    with contextlib.suppress(TimeoutError):  # Whoever is about to be banned must not be able to delay that.
+    # Proceed after a timeout, so that a member cannot delay its own ban by stalling the sync.
+    with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(URGENT_SYNC_TIMEOUT_S if is_urgent else SYNC_TIMEOUT_S):
             await _sync(node)
             if isinstance(decision, Seal | TakeOver):
