@@ -48,8 +48,8 @@ class ScriptedTrainer(NumpyTrainer):
         super().__init__(seed=0)
         self._deltas = iter(deltas)
 
-    def compute_update(self, num_authors: int, staleness: float, is_alone: bool) -> FakeUpdate:
-        super().compute_update(num_authors, staleness, is_alone)
+    def compute_update(self, num_authors: int, staleness: float) -> FakeUpdate:
+        super().compute_update(num_authors, staleness)
         return FakeUpdate(delta=next(self._deltas), weight=WEIGHT)
 
 

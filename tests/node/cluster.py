@@ -171,7 +171,7 @@ class NumpyTrainer:
             self.round_steps += 1
             on_step(FakeStepReport(loss=1.0 / self.step))
 
-    def compute_update(self, num_authors: int, staleness: float, is_alone: bool) -> FakeUpdate:
+    def compute_update(self, num_authors: int, staleness: float) -> FakeUpdate:
         self.updates.append((num_authors, staleness))
         update = self.live - self.base
         indices = select_top_k(update, 0.25)

@@ -331,13 +331,13 @@ def make_counts(**num_visible: int) -> dict[bytes, int]:
 def test_participation_counts_authors_and_staleness(
     starts: list[dict[bytes, int]], now: dict[bytes, int], num_reachable: int, expected: tuple[int, float]
 ) -> None:
-    assert estimate_participation(starts, now, b"me".ljust(32), num_reachable)[:2] == expected
+    assert estimate_participation(starts, now, b"me".ljust(32), num_reachable) == expected
 
 
-def test_node_is_alone_if_its_peers_do_not_publish() -> None:
-    before = {b"me": 1, b"you": 5}
-    assert estimate_participation([before, before], before | {b"me": 2}, b"me", 3) == (4, 0.0, True)
-    assert estimate_participation([before, before], before | {b"you": 6}, b"me", 3) == (2, 0.0, False)
+def test_training_peers_count_until_a_whole_round_has_shown_who_is_active() -> None:
+    """Otherwise the k-th volunteer to finish the first round would count only k authors, and all would overshoot."""
+    assert estimate_participation([{}, {}], {b"you": 1}, b"me", 7).num_authors == 8
+    assert estimate_participation([{}, {b"me": 1}], {b"me": 1, b"you": 1}, b"me", 7).num_authors == 2
 
 
 def test_only_the_training_thread_has_low_priority() -> None:

@@ -20,6 +20,7 @@ import torch
 import spikemesh
 from spikemesh.codec import decode_ticket
 from spikemesh.demo.processes import LocalSwarm
+from spikemesh.outer.step import UNSENT_DECAY
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from tests import hang
@@ -133,7 +134,7 @@ def test_custom_loop_resumes_an_interrupted_round(tmp_path: Path) -> None:
     with spikemesh.join(tmp_path, train=loop, **OPTIONS) as run:
         run.wait()
     statistics = run.statistics()
-    assert local_changes == pytest.approx([0.0, 0.25, 0.0], abs=1e-6)
+    assert local_changes == pytest.approx([0.0, 0.25, UNSENT_DECAY * 0.5], abs=1e-6)
     assert statistics is not None and statistics.num_own_contributions == 2
 
 

@@ -14,7 +14,7 @@ from spikemesh.run.create import create_run
 from spikemesh.run.folder import RunFolder
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
 
-TINY_RUN_ID = "7d894c3294403cf3d75b6f6e055a3cbd66c9b452a0511eda8b92f49a039791ba"
+TINY_RUN_ID = "e7f58e4b21eb5398ddb8e5522ea8996439d27a647c157646f58516644008aaaf"
 TINY_INIT_HASH = "852552f5899fdaeaac8b837ebed84d5b71d8006b7b34039928266b0999f91ff5"
 
 
@@ -64,7 +64,6 @@ def test_shown_preset_gives_same_run_id(folder: RunFolder, tmp_path: Path, text:
 def test_every_key_can_be_overridden(tmp_path: Path, text: Path, run: Run) -> None:  # noqa: F811
     sections = [config.to_dict() for config in load_preset("tiny")]
     changed = [{name: change_value(value) for name, value in section.items()} for section in sections]
-    changed[2]["outer_momentum"] = 0.0  # momentum cannot be combined with the update EMA
     changed[0] |= {"d_model": 40, "d_ff": 80}  # blocks need sizes that are multiples of 1 / density
     changes = [
         f"--set={section}.{name}={str(value).lower()}"

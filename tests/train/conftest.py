@@ -19,7 +19,7 @@ from spikemesh.train.data.documents import Bytes
 
 Tensors = Mapping[str, npt.NDArray[Any]]
 
-OUTER_CONFIG = OuterConfig(weight_exponent=1.0)
+OUTER_CONFIG = OuterConfig()
 
 
 @pytest.fixture(scope="session")

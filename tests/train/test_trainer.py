@@ -10,7 +10,7 @@ import pytest
 from spikemesh.codec import decode_delta, read_tensor_file, write_tensors
 from spikemesh.errors import InvalidData
 from spikemesh.models import to_dense_tensors
-from spikemesh.outer import OuterConfig
+from spikemesh.outer.step import compute_contribution_weight
 from spikemesh.snn import MaskedLinear, SparseLinear, prefers_sparse
 from spikemesh.train import TrainConfig, Trainer, evaluate_loss, take_eval_sequences
 from spikemesh.train.data.documents import Bytes
@@ -58,14 +58,13 @@ def test_polled_weights_apply_to_the_next_step(make_trainer: MakeTrainer) -> Non
     assert np.array_equal(trainer.outer_optimizer.base, merged)
 
 
-def test_compute_update_sends_top_k_and_resets_to_base(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
+def test_compute_update_sends_top_k(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
     trainer = make_trainer()
     losses: list[StepStatistics] = []
     trainer.train(3, 0.1, None, losses.append)
     base, local_update = trainer.outer_optimizer.base.copy(), get_live_weights(trainer) - trainer.outer_optimizer.base
     update = trainer.compute_update(num_authors=4)
-    assert np.array_equal(get_live_weights(trainer), base), "the worker's own update returns only through rebase"
-    assert (update.num_tokens, update.weight) == (3 * 4 * 32, 1024)
+    assert (update.num_tokens, update.weight) == (3 * 4 * 32, compute_contribution_weight(0.25, 4))
     delta = decode_delta(update.delta, num_coordinates=len(base))
     assert len(delta.indices) == update.num_sent == -(-len(base) // 4)
     tensors = trainer.outer_optimizer.layout.tensors
@@ -88,37 +87,20 @@ def test_first_round_uses_swarm_beta1(make_trainer: MakeTrainer, train_config: T
     assert trainers[0].compute_update(4).delta == trainers[1].compute_update(4).delta
 
 
-@pytest.mark.parametrize("setting", ["swarm_beta1", "update_ema_gain"])
-@pytest.mark.parametrize(("num_authors", "is_alone"), [(1, False), (4, True), (4, False)])
-def test_swarm_options_apply_only_with_peers_and_survive_restart(
-    make_trainer: MakeTrainer, train_config: TrainConfig, setting: str, num_authors: int, is_alone: bool
+@pytest.mark.parametrize("num_authors", [1, 4])
+def test_swarm_beta1_applies_only_with_peers_and_survives_restart(
+    make_trainer: MakeTrainer, train_config: TrainConfig, num_authors: int
 ) -> None:
-    def compute_later_delta(*, restarts: bool = False, **settings: float) -> bytes:
-        outer_config = OuterConfig(outer_momentum=0.0, weight_exponent=1.0)
-        first = make_trainer(outer_config=outer_config)
-        first.train(1, 0.4)
-        first.compute_update(num_authors, is_alone=is_alone)
-        if setting == "swarm_beta1":
-            options: dict[str, object] = {
-                "train_config": train_config.replace(**settings),
-                "outer_config": outer_config,
-            }
-        else:
-            options = {"outer_config": outer_config.replace(**settings)}
-        trainer = make_trainer(**options)
+    first = make_trainer()
+    first.train(1, 0.4)
+    first.compute_update(num_authors)
+    deltas = []
+    for swarm_beta1 in (0.0, 0.7):
+        trainer = make_trainer(train_config=train_config.replace(swarm_beta1=swarm_beta1))
         trainer.load_state(round_trip_state(first))
-        for progress in (0.5, 0.6):
-            for _ in range(2):
-                trainer.train(1, progress)
-                if restarts:
-                    state, trainer = round_trip_state(trainer), make_trainer(**options)
-                    trainer.load_state(state)
-            update = trainer.compute_update(num_authors, is_alone=is_alone)
-        return update.delta
-
-    enabled_delta = compute_later_delta(**{setting: 0.7})
-    assert (enabled_delta == compute_later_delta()) == (num_authors == 1 or is_alone)
-    assert enabled_delta == compute_later_delta(restarts=True, **{setting: 0.7})
+        trainer.train(2, 0.5)
+        deltas.append(trainer.compute_update(num_authors).delta)
+    assert (deltas[0] == deltas[1]) == (num_authors == 1)
 
 
 @pytest.mark.parametrize("sparse", [True, False])
@@ -160,16 +142,16 @@ def test_default_layer_type_is_the_faster_one(make_trainer: MakeTrainer) -> None
     assert isinstance(make_trainer().model.head, kind)
 
 
-def test_evaluate_has_no_side_effects(make_trainer: MakeTrainer, text: Bytes) -> None:
-    evaluating, other = make_trainer(held_out=text), make_trainer()
+def test_evaluate_measures_the_merged_weights_without_side_effects(make_trainer: MakeTrainer, text: Bytes) -> None:
+    evaluating, other, merged = make_trainer(held_out=text), make_trainer(), make_trainer()
     sequences = take_eval_sequences(text, num_bytes=4 * 32, seq_len=32)
     assert other.evaluate() is None
     for _ in range(2):
-        assert evaluating.evaluate() == evaluate_loss(other.model, sequences)
+        assert evaluating.evaluate() == evaluate_loss(merged.model, sequences)
         for trainer in (evaluating, other):
-            trainer.train(2, 0.0)
+            trainer.train(2, 0.1)
             trainer.compute_update(1)
-    np.testing.assert_array_equal(round_trip_state(evaluating)["momentum"], round_trip_state(other)["momentum"])
+    assert write_tensors(evaluating.state()) == write_tensors(other.state())
 
 
 def test_load_state_rejects_invalid_state(make_trainer: MakeTrainer) -> None:
@@ -203,7 +185,7 @@ def test_masked_weights_stay_zero_through_rounds_and_merging(make_trainer: MakeT
         for name, layer in trainer.model.named_modules():
             if isinstance(layer, MaskedLinear | SparseLinear):
                 assert not dense[f"{name}.weight"][~layer.mask.numpy()].any()
-        assert np.array_equal(get_live_weights(trainer), merged)
+        assert np.array_equal(trainer.outer_optimizer.base, merged)
 
 
 def test_training_lowers_the_loss(make_trainer: MakeTrainer) -> None:

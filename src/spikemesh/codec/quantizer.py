@@ -10,8 +10,8 @@ of the *fixed-point step*, which is `2**fixed_point_exponent`.
 - The *scale* is shared by a group and stored in one byte. The byte's upper five bits are an exponent `e`, and its lower
   three bits are a mantissa `m`. The scale is `(8 + m) * 2**e`.
 
-All rounding happens here, on the sender's side. Receivers only add integers, so merging is exact. The sender adds its
-rounding error to its next update (error feedback).
+All rounding happens here, on the sender's side. Receivers only add integers, so merging is exact. The rounding error
+stays in the sender's model, and so becomes part of its next update.
 
 Shape letters: A is the number of coordinates, K the number of sent values, C the number of chunks, and G the number of
 scale groups.

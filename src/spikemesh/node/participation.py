@@ -25,12 +25,10 @@ class Participation(NamedTuple):
         staleness: The number of extra rounds that the average active member finished during this node's round. It is 0
             if they published at most one update each, and 2 if they published three each. The average is rounded
             down, so that timing jitter does not count as staleness.
-        is_alone: Whether no other member or slot is active.
     """
 
     num_authors: int
     staleness: float
-    is_alone: bool
 
 
 def count_activity(records: RecordSet) -> Activity:
@@ -65,15 +63,16 @@ def estimate_participation(
         starts: The activity at the start of this node's previous round and of its current round.
         now: The activity now.
         own: This node's key, or its slot if it is a guest that has one.
-        num_training_peers: The number of reachable members that train. It is used if nobody else is active, because
-            those peers may be about to publish their first updates.
+        num_training_peers: The number of reachable members that train. It is used in this node's first round, and if no
+            other member is active, because those peers may be about to publish their first updates.
         is_guest: Whether guests' updates count toward the staleness. For a member they do not, because any number of
             guests could then shrink its updates.
     """
     active = [source for source, count in now.items() if source != own and count > starts[0].get(source, 0)]
     published = [now[source] - starts[1].get(source, 0) for source in active if is_guest or isinstance(source, bytes)]
     whole_rounds = sum(published) // len(published) if published else 0
-    num_others = (
-        len(active) if any(isinstance(source, bytes) for source in active) else len(active) + num_training_peers
-    )
-    return Participation(1 + num_others, max(0.0, whole_rounds - 1.0), not active)
+    num_members = sum(isinstance(source, bytes) for source in active)
+    num_others = len(active)
+    if not num_members or starts[0] == starts[1]:
+        num_others += max(0, num_training_peers - num_members)
+    return Participation(1 + num_others, max(0.0, whole_rounds - 1.0))

@@ -97,8 +97,8 @@ class OuterOptimizer(Protocol):
     def rebase(self, theta: Theta) -> None:
         """Make `theta` the new base, and add `theta - old base` to the live weights to preserve local progress."""
 
-    def compute_update(self, num_authors: int, staleness: float, is_alone: bool) -> Update:
-        """Return the update to publish, and reset the live weights to the base.
+    def compute_update(self, num_authors: int, staleness: float) -> Update:
+        """Return the update to publish, and remove it from the live weights.
 
         `Participation` explains the arguments.
 
@@ -107,7 +107,7 @@ class OuterOptimizer(Protocol):
         """
 
     def reset(self, theta: Theta) -> None:
-        """Make `theta` both the base and the live weights, and forget the unfinished round and all momentum."""
+        """Make `theta` both the base and the live weights, and forget all unpublished changes."""
 
     def state(self) -> Tensors:
         """Return the tensors that `load_state` needs. They need not be copies: the caller saves them immediately."""
@@ -278,8 +278,8 @@ class RoundManager:
     async def publish(self) -> None:
         """End the round: compute the update, then sign it and publish or submit it.
 
-        Publishing completes even if the caller is canceled. Computing the update discards the round's changes to the
-        live weights, so the round's work would be lost if the update were not published.
+        Publishing completes even if the caller is canceled. Computing the update removes it from the live
+        weights, so the round's work would be lost if the update were not published.
 
         Raises:
             DuplicateKey: Another node trains with this node's key. The update was published nevertheless.

@@ -61,8 +61,8 @@ class TrainingContext:
     def rounds(self) -> Iterator[float]:
         """Iterate over the remaining rounds, yielding the completed fraction of the run (0 to 1).
 
-        Train for one round in each iteration. When the iteration ends, the node publishes the change in the model's
-        weights and resets the model to the merged weights.
+        Train for one round in each iteration. When the iteration ends, the node publishes the largest changes in the
+        model's weights. To evaluate the merged weights, use `outer_optimizer.use_merged_weights()`.
         """
         while not self._rounds.is_finished:
             self.rebase()
@@ -102,7 +102,6 @@ class CustomLoopVolunteer:
             model,
             OuterConfig.from_dict(genesis.outer),
             fixed_point_exponent=genesis.fixed_point_exponent,
-            embedding_tables={table.name for table in model.graph.ngrams},
             # A custom loop has its own schedule, so the limit assumes the peak learning rate in every round.
             max_change=train_config.compute_max_change(train_config.learning_rate * train_config.inner_steps),
         )

@@ -256,10 +256,8 @@ def _make_validation(folder: RunFolder, ledger: Ledger, config: NodeConfig, *, i
                 f"this run is public, so this node needs text on which to validate guests' updates, but {error}. Pass "
                 "such text with --eval-data."
             ) from error
-    outer_config = OuterConfig.from_dict(ledger.genesis.outer)
-    return Validation(
-        evaluate=evaluate, compute_weight=lambda count: compute_contribution_weight(outer_config, count, 0)
-    )
+    topk_fraction = OuterConfig.from_dict(ledger.genesis.outer).topk_fraction
+    return Validation(evaluate=evaluate, compute_weight=lambda count: compute_contribution_weight(topk_fraction, count))
 
 
 async def connect_to_run(session: NodeSession, contact: Contact | None) -> int:

@@ -84,9 +84,5 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
                 would move every weight by the full learning rate.
         """
         warmup = min(1.0, min(progress, own_progress) / self.warmup_ratio) if self.warmup_ratio > 0 else 1.0
-        return self.learning_rate * warmup * self.lr_decay_at(progress)
-
-    def lr_decay_at(self, progress: float) -> float:
-        """Return the cosine decay factor, which falls from 1 to `min_lr_ratio` as `progress` goes from 0 to 1."""
         cosine = 0.5 * (1 + math.cos(math.pi * min(max(progress, 0.0), 1.0)))
-        return self.min_lr_ratio + (1 - self.min_lr_ratio) * cosine
+        return self.learning_rate * warmup * (self.min_lr_ratio + (1 - self.min_lr_ratio) * cosine)

@@ -13,13 +13,13 @@ from spikemesh.snn.connectivity import COPY_WINDOW
 
 PROCESS_BYTES = 330_000_000
 """The memory of a volunteer's process with torch loaded and no model."""
-HOST_BYTES_PER_PARAMETER = 40
+HOST_BYTES_PER_PARAMETER = 32
 """What a volunteer keeps outside the device.
 
-The initial weights, the accumulator and the outer optimizer's vectors take 24 bytes. The rest is needed while an update
+The initial weights, the accumulator and the outer optimizer's vector take 16 bytes. The rest is needed while an update
 is computed and merged.
 """
-DISK_BYTES_PER_PARAMETER = 4 + 8 + 2 * 24
+DISK_BYTES_PER_PARAMETER = 4 + 8 + 2 * 16
 """The initial weights, the accumulator, and two copies of the trainer's state while a new one is being saved."""
 DEVICE_BYTES_PER_PARAMETER = 16
 """The float32 weight, its gradient and Adam's two moments."""

@@ -108,12 +108,10 @@ class Trainer:
             outer_config,
             fixed_point_exponent=fixed_point_exponent,
             lr_multipliers=self._optimizer.lr_multipliers,
-            embedding_tables={table.name for table in self.model.graph.ngrams},
             evaluate=None if held_out is None else partial(self._compute_loss, held_out),
         )
         self._runner = TBPTTRunner(text, train_config, seed=seed, accumulator=self._accumulator)
         self._step = self._round_steps = 0
-        self._progress = 0.0
         self._round_lr = 0.0  # The sum of the learning rates of this round's steps.
         # AdamW can use a different beta1 when other workers train too (`in_swarm`), which matters most in the first
         # round. We learn only after that round whether other workers exist, so assume that they do.
@@ -135,12 +133,11 @@ class Trainer:
         return self._round_steps
 
     def evaluate(self) -> float | None:
-        """Return the loss on one batch of held-out text in nats per byte, or None if there is no finite loss.
-
-        To measure the merged weights, call this before the first step of a round. After that step, the model also
-        contains this worker's unpublished changes.
-        """
-        loss = math.nan if self._held_out is None else self._compute_loss(self._held_out)
+        """Return the merged weights' loss on one held-out batch in nats per byte, or None if it is not finite."""
+        if self._held_out is None:
+            return None
+        with self.outer_optimizer.use_merged_weights():
+            loss = self._compute_loss(self._held_out)
         return loss if math.isfinite(loss) else None
 
     def _compute_loss(self, text: Text) -> float:
@@ -194,7 +191,6 @@ class Trainer:
         lr = train_config.lr_at(progress, self._optimizer.num_steps / train_config.num_steps)
         with SpikeMeter(self.model) as meter:
             result = self._runner.train_step(self.model, self._optimizer, self._step, lr)
-        self._progress = progress
         self._step += 1
         self._round_steps += 1
         self._round_lr += lr
@@ -207,7 +203,7 @@ class Trainer:
             num_tokens=result.num_tokens,
         )
 
-    def compute_update(self, num_authors: int, staleness: float = 0.0, is_alone: bool = False) -> Update:
+    def compute_update(self, num_authors: int, staleness: float = 0.0) -> Update:
         """End the round and return the update to publish.
 
         Args:
@@ -215,9 +211,6 @@ class Trainer:
                 the less each update counts.
             staleness: How much slower this worker was than the others. It is 2.0 if they each published three updates
                 during this one round. A stale update counts less.
-            is_alone: Whether no other worker has published recently. `num_authors` can still be above 1, because it
-                may count peers that have not published yet. A lone worker does not use the optimizer settings that
-                are meant for training with others.
 
         Raises:
             ValueError: If no step was taken in this round.
@@ -226,12 +219,9 @@ class Trainer:
         if self._round_steps == 0:
             raise ValueError("there is no update to publish: call train() first")
         trim_heap()  # Publishing needs model-sized arrays, which do not fit in the gaps left by the activations.
-        midpoint = min(self._progress - (self._round_steps - 1) / 2 / self.train_config.num_steps, 1.0)
         self.outer_optimizer.max_change = self.train_config.compute_max_change(self._round_lr)
-        self._round_steps, self._round_lr, self._optimizer.in_swarm = 0, 0.0, num_authors > 1 and not is_alone
-        return self.outer_optimizer.compute_update(
-            num_authors, staleness, is_alone, round_midpoint=midpoint, lr_decay=self.train_config.lr_decay_at(midpoint)
-        )
+        self._round_steps, self._round_lr, self._optimizer.in_swarm = 0, 0.0, num_authors > 1
+        return self.outer_optimizer.compute_update(num_authors, staleness)
 
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
         """Return the step counters and the states of the outer optimizer and AdamW. The arrays are not copies."""
@@ -240,7 +230,7 @@ class Trainer:
             "adam.exp_avg": self.outer_optimizer.to_lazy_vector(self._optimizer.exp_avg),
             "adam.exp_avg_sq": self.outer_optimizer.to_lazy_vector(self._optimizer.exp_avg_sq),
             "steps": np.array([self._step, self._round_steps, self._optimizer.num_steps], np.int64),
-            "round": np.array([self._progress, self._optimizer.in_swarm, self._round_lr], np.float64),
+            "round": np.array([self._optimizer.in_swarm, self._round_lr], np.float64),
         }
 
     def load_state(self, state: State) -> None:
@@ -258,14 +248,13 @@ class Trainer:
             "adam.exp_avg": vector_spec,
             "adam.exp_avg_sq": vector_spec,
             "steps": ((3,), np.int64),
-            "round": ((3,), np.float64),
+            "round": ((2,), np.float64),
         }
         if not spec.keys() & state.keys():
             return
         check_state(state, spec)
         optimizer = self._optimizer
         self._step, self._round_steps, optimizer.num_steps = (int(n) for n in state["steps"])
-        self._progress, optimizer.in_swarm = float(state["round"][0]), bool(state["round"][1])
-        self._round_lr = float(state["round"][2])
+        optimizer.in_swarm, self._round_lr = bool(state["round"][0]), float(state["round"][1])
         self.outer_optimizer.layout.unflatten_values_(self.model, state["adam.exp_avg"], optimizer.exp_avg)
         self.outer_optimizer.layout.unflatten_values_(self.model, state["adam.exp_avg_sq"], optimizer.exp_avg_sq)

@@ -1,0 +1,167 @@
+"""Tests for `OuterOptimizer` on a plain torch module, with inner optimizers whose effect is known exactly."""
+
+from __future__ import annotations
+
+import tracemalloc
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from torch import nn
+
+from spikemesh.codec import WEIGHT_ONE, decode_delta, read_tensor_file, write_tensors
+from spikemesh.errors import UpdateWithheld
+from spikemesh.outer import OuterConfig, OuterOptimizer, Update
+from spikemesh.outer.step import UNSENT_DECAY, compute_momentum
+
+SIZE = 512
+
+
+def make_optimizer(topk_fraction: float = 0.25, size: int = SIZE, **options: Any) -> OuterOptimizer:
+    model = nn.ParameterDict({name: torch.zeros(size // 2) for name in "ab"})
+    return OuterOptimizer(model, OuterConfig(topk_fraction=topk_fraction), **options)
+
+
+def get_live(optimizer: OuterOptimizer) -> np.ndarray:
+    return optimizer.layout.flatten(optimizer.model)
+
+
+def move(optimizer: OuterOptimizer, change: np.ndarray | float) -> None:
+    optimizer.layout.unflatten_(optimizer.model, (get_live(optimizer) + change).astype(np.float32))
+
+
+def make_noise(seed: int, scale: float = 0.05) -> np.ndarray:
+    return (np.random.default_rng(seed).standard_normal(SIZE) * scale).astype(np.float32)
+
+
+def to_dense(update: Update) -> np.ndarray:
+    delta, sent = decode_delta(update.delta, num_coordinates=SIZE), np.zeros(SIZE, np.float32)
+    sent[delta.indices] = delta.dequantize(-26)
+    return sent
+
+
+def run_round(workers: list[OuterOptimizer], train: Callable[[np.ndarray], np.ndarray | float]) -> np.ndarray:
+    """Run one synchronous round in which `train` maps live weights to their change. Return the change of the merge."""
+    change = np.zeros(SIZE, np.float32)
+    for worker in workers:
+        move(worker, train(get_live(worker)))
+        update = worker.compute_update(len(workers))
+        change += to_dense(update) * np.float32(update.weight / WEIGHT_ONE)
+    for worker in workers:
+        worker.rebase(worker.base + change)
+    return change
+
+
+@given(st.sampled_from([1 / 64, 0.25, 1.0]), st.integers(1, 100), st.integers(0, 1000))
+def test_unsent_changes_and_momentum_stay_in_the_model(topk_fraction: float, num_authors: int, seed: int) -> None:
+    optimizer = make_optimizer(topk_fraction)
+    for number in range(1, 4):
+        optimizer.rebase(make_noise(seed + 10 * number))
+        move(optimizer, make_noise(seed + number))
+        local_update = get_live(optimizer) - optimizer.base
+        update = optimizer.compute_update(num_authors)
+        sent, momentum = to_dense(update), compute_momentum(topk_fraction, num_authors, number)
+        expected = UNSENT_DECAY * (local_update - sent) + momentum * sent
+        np.testing.assert_allclose(get_live(optimizer) - optimizer.base, expected, atol=1e-6)
+        assert update.num_sent == topk_fraction * SIZE
+
+
+@pytest.mark.parametrize("num_workers", [1, 4, 16])
+@pytest.mark.parametrize("topk_fraction", [1 / 16, 0.25, 1.0])
+def test_workers_reach_the_minimum_of_a_quadratic(topk_fraction: float, num_workers: int) -> None:
+    """A round covers between 2 % and 60 % of the distance, depending on the coordinate."""
+    workers, minimum = [make_optimizer(topk_fraction) for _ in range(num_workers)], make_noise(0, 0.3)
+    rates = np.geomspace(0.02, 0.6, SIZE)
+    for _ in range(150):
+        run_round(workers, lambda live: rates * (minimum - live))
+    assert np.linalg.norm(workers[0].base - minimum) < 0.1 * np.linalg.norm(minimum)
+
+
+def test_momentum_lengthens_steps_only_where_the_loss_keeps_falling() -> None:
+    flat, steep = ([make_optimizer(1.0) for _ in range(8)] for _ in range(2))
+    for number in range(1, 31):
+        flat_change = run_round(flat, lambda _: 0.01)
+        run_round(steep, lambda live, minimum=0.01 * number: minimum - live)
+    assert flat_change.mean() == pytest.approx(0.02, rel=0.05), "eight dense updates have a momentum of 0.5"
+    np.testing.assert_allclose(steep[0].base, 0.3, atol=0.001)
+
+
+def test_oversized_change_is_sent_over_several_rounds() -> None:
+    optimizer = make_optimizer(1.0)
+    changes = [run_round([optimizer], lambda live: 5 - live).max() for _ in range(8)]
+    assert max(changes) < 2
+    np.testing.assert_allclose(optimizer.base, 5, rtol=0.01)
+
+
+def test_top_k_is_relative_to_the_learning_rate() -> None:
+    change = make_noise(3)[: SIZE // 2]
+    scaled, unscaled = make_optimizer(lr_multipliers={"a": 2.0, "b": 0.25}), make_optimizer()
+    frozen = make_optimizer(lr_multipliers={"a": 1.0, "b": 0.0})
+    for optimizer, factor in ((scaled, 1 / 8), (unscaled, 1 / 8), (frozen, 0)):
+        move(optimizer, np.concatenate([change, change * factor]))
+    first, second = to_dense(scaled.compute_update(1)).reshape(2, -1) != 0
+    assert np.array_equal(first, second)
+    for optimizer in (unscaled, frozen):
+        assert not to_dense(optimizer.compute_update(1))[SIZE // 2 :].any()
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_scale_check_counts_only_the_current_round(restarts: bool) -> None:
+    optimizer = make_optimizer(1 / 64, max_change=0.011)
+    for _ in range(20):
+        run_round([optimizer], lambda _: 0.01)
+    assert np.mean(get_live(optimizer) - optimizer.base) > 5 * optimizer.max_change
+    if restarts:
+        state, optimizer = optimizer.state(), make_optimizer(1 / 64, max_change=0.011)
+        optimizer.load_state(read_tensor_file(write_tensors(state)))
+    run_round([optimizer], lambda _: 0.01)
+    with pytest.raises(UpdateWithheld, match="learning rate explains at most"):
+        run_round([optimizer], lambda _: 0.02)
+
+
+def test_loss_check_compares_merged_weights_with_and_without_the_update() -> None:
+    optimizer = make_optimizer(evaluate=lambda: 1000 + float(get_live(optimizer).sum()))
+    move(optimizer, np.abs(make_noise(0)))
+    update = optimizer.compute_update(4)
+    assert update.loss_change == pytest.approx(to_dense(update).sum() * update.weight / WEIGHT_ONE, rel=1e-4)
+    assert get_live(optimizer).all(), "the check does not lose the unsent changes"
+
+
+def test_reset_makes_a_worker_like_a_new_one() -> None:
+    used, new = make_optimizer(), make_optimizer()
+    for seed in range(5):
+        move(used, make_noise(seed))
+        used.num_tokens += 1
+        used.compute_update(16)
+    used.reset(make_noise(9))
+    new.rebase(make_noise(9))
+    assert write_tensors(used.state()) == write_tensors(new.state())
+
+
+def test_merged_weights_are_loaded_temporarily_even_if_the_block_fails() -> None:
+    optimizer = make_optimizer()
+    optimizer.rebase(make_noise(0))
+    move(optimizer, make_noise(1))
+    before = write_tensors(optimizer.state())
+    with pytest.raises(KeyError), optimizer.use_merged_weights():
+        assert np.array_equal(get_live(optimizer), make_noise(0))
+        raise KeyError
+    assert write_tensors(optimizer.state()) == before
+
+
+def test_optimizer_keeps_one_vector_of_the_models_size() -> None:
+    size = 1 << 20
+    tracemalloc.start()  # It traces NumPy's arrays, but not the model's tensors.
+    try:
+        optimizer = make_optimizer(size=size)
+        for _ in range(2):
+            move(optimizer, 0.01)
+            optimizer.compute_update(4)
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert kept_bytes / (4 * size) == pytest.approx(1, abs=0.25)
