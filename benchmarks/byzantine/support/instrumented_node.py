@@ -17,8 +17,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from spikemesh import cli
 
 Emit = Callable[[str, float], None]
@@ -55,14 +53,12 @@ def measure_validation(emit: Emit) -> None:
 
 def measure_training(emit: Emit) -> None:
     """Record each round's CPU time, and how close each update comes to the limits of the self-check."""
-    from spikemesh.outer.optimizer import Floats, OuterOptimizer
+    from spikemesh.outer.optimizer import OuterOptimizer
     from spikemesh.train import Trainer
 
-    def check_scale(original: Callable[..., None], self: OuterOptimizer, local_update: Floats) -> None:
-        sizes, multipliers = zip(*self._lr_multipliers, strict=True)
-        change = np.sqrt(np.mean(np.square(local_update / np.repeat(multipliers, sizes))))
-        emit("scale_ratio", float(change) / self.max_change)
-        original(self, local_update)
+    def check_scale(original: Callable[..., None], self: OuterOptimizer, change: float) -> None:
+        emit("scale_ratio", change / self.max_change)
+        original(self, change)
 
     def compute_update(original: Callable[..., Any], self: OuterOptimizer, *args: Any, **kwargs: Any) -> Any:
         evaluate, losses = self._evaluate, []

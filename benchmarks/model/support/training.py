@@ -263,9 +263,9 @@ def _iter_batches(sequences: npt.NDArray[np.int64]) -> Iterator[Tensor]:
 def build_model(model: ModelSpec, sample: npt.NDArray[np.int64], *, num_steps: int, seed: int) -> Trainable:
     """Create a model and its optimizer. A spiking model is calibrated on `sample` [B, L]."""
     if isinstance(model, TransformerSpec):
-        return _build_baseline(Transformer(model.shape, seed=seed), model.learning_rate, model.beta2)
+        return build_baseline(Transformer(model.shape, seed=seed), model.learning_rate, model.beta2)
     if isinstance(model, LSTMSpec):
-        return _build_baseline(LSTM(model.width, model.hidden, seed=seed), model.learning_rate, 0.99)
+        return build_baseline(LSTM(model.width, model.hidden, seed=seed), model.learning_rate, 0.99)
     config, train_config = resolve_configs(model, num_steps)
     spiking = initialize(config, sample, seed=seed)
     if prefers_sparse():
@@ -301,7 +301,8 @@ def describe_training(train_config: TrainConfig) -> dict[str, Any]:
     return train_config.replace(swarm_beta1=0.0).to_dict()
 
 
-def _build_baseline(model: Transformer | LSTM, peak_lr: float, beta2: float) -> Trainable:
+def build_baseline(model: Transformer | LSTM, peak_lr: float, beta2: float) -> Trainable:
+    """Give a dense model AdamW with linear warmup and cosine decay."""
     matrices, others = ([p for p in model.parameters() if (p.ndim == 2) == is_matrix] for is_matrix in (True, False))
     groups = [{"params": matrices, "weight_decay": 0.1}, {"params": others, "weight_decay": 0.0}]
     optimizer = torch.optim.AdamW(groups, lr=peak_lr, betas=(0.9, beta2))

@@ -1,0 +1,264 @@
+"""Emulate a swarm in one process on a virtual clock, and train the synchronous baselines that it is compared with.
+
+The swarm uses the real outer optimizer, codec and estimate of the number of volunteers. Updates are summed in floating
+point, which is accurate enough for comparing losses.
+
+Shape letters: A is the number of trainable parameters.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple, Protocol
+
+import numpy as np
+import numpy.typing as npt
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from benchmarks.model.support.baselines import Shape, Transformer
+from benchmarks.model.support.training import build_baseline
+from spikemesh.codec import WEIGHT_ONE, decode_delta, encode_delta
+from spikemesh.models import SpikingLM, to_flat_tensors
+from spikemesh.node.participation import Activity, estimate_participation
+from spikemesh.outer import Layout, OuterConfig, OuterOptimizer, Update
+from spikemesh.outer.step import compress
+from spikemesh.train import Corpus, Text, TrainConfig, Trainer, held_out_loss, sample_batch, take_eval_sequences
+from spikemesh.train.device import DevicePlan
+from spikemesh.train.evaluation import EVAL_BYTES
+
+Floats = npt.NDArray[np.float32]
+
+FIXED_POINT_EXPONENT = -26
+SPEEDS = (1.0, 0.93, 1.06, 0.97)
+MAX_MICRO_BATCH = 16
+TRANSFORMER_LR = 6e-3
+
+
+class Worker(Protocol):
+    """The part of `Trainer` that the emulation uses."""
+
+    outer_optimizer: OuterOptimizer
+
+    def train(self, num_steps: int, progress: float) -> None: ...
+    def compute_update(self, num_authors: int, staleness: float = 0.0) -> Update: ...
+
+
+class TransformerWorker:
+    """Trains a plain transformer with `torch.optim.AdamW`, as a user's own training loop would."""
+
+    def __init__(self, model: Transformer, config: TrainConfig, outer: OuterConfig, text: Text, seed: int) -> None:
+        self.outer_optimizer = OuterOptimizer(model, outer)
+        self.compute_update = self.outer_optimizer.compute_update
+        self._trainable, self._config = build_baseline(model, TRANSFORMER_LR, config.beta2), config
+        self._batches = (
+            sample_batch(text, seed=seed, step=step, batch_size=config.batch_size, seq_len=config.seq_len)
+            for step in range(config.num_steps)
+        )
+
+    def train(self, num_steps: int, progress: float) -> None:
+        for index in range(num_steps):
+            loss = _compute_transformer_loss(self._trainable.model, next(self._batches))
+            self._trainable.step(loss, progress + index / self._config.num_steps)
+
+
+def _compute_transformer_loss(model: nn.Module, sequences: npt.NDArray[np.int64]) -> Tensor:
+    tokens = torch.from_numpy(sequences)
+    return F.cross_entropy(model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten())
+
+
+@dataclass(frozen=True)
+class Task:
+    """A model with its initial weights, and how to train it. `compute_loss` overwrites the model's weights."""
+
+    model: SpikingLM | Transformer
+    corpus: Corpus
+    train_config: TrainConfig
+    outer_config: OuterConfig
+    seed: int = 0
+
+    def make_workers(self, count: int) -> list[Worker]:
+        """Create workers that each train on their own shard of the corpus."""
+        return [self.make_worker(self.corpus.get_shard(i, count), i, self.train_config) for i in range(count)]
+
+    def make_worker(self, text: Text, index: int, config: TrainConfig) -> Worker:
+        seed = 1000 * self.seed + index
+        if isinstance(self.model, Transformer):
+            model = Transformer(Shape(), seed=self.seed)
+            return TransformerWorker(model, config, self.outer_config, text, seed)
+        plan, tensors = DevicePlan(micro_batch=min(config.batch_size, MAX_MICRO_BATCH)), to_flat_tensors(self.model)
+        return Trainer(self.model.config, config, self.outer_config, tensors, text, seed=seed, plan=plan)
+
+    def compute_loss(self, theta: Floats) -> float:
+        """Return the held-out loss of the parameters `theta` [A], in nats per byte."""
+        Layout.from_model(self.model).unflatten_(self.model, theta)
+        if isinstance(self.model, SpikingLM):
+            return held_out_loss(self.model, self.corpus)
+        rows = take_eval_sequences(self.corpus.held_out_text, num_bytes=EVAL_BYTES, seq_len=self.train_config.seq_len)
+        with torch.no_grad():
+            batches = np.array_split(rows, math.ceil(len(rows) / MAX_MICRO_BATCH))
+            return sum(_compute_transformer_loss(self.model, batch).item() * len(batch) for batch in batches) / len(
+                rows
+            )
+
+
+class Snapshot(NamedTuple):
+    """The state of a run after a change to the merged weights."""
+
+    time: float
+    theta: Floats
+    """The merged weights [A]. Later changes overwrite this array."""
+    sent_bytes: int
+    """The total size of all updates so far."""
+
+
+class WeightedDelta(NamedTuple):
+    """An update, decoded and multiplied by its weight."""
+
+    indices: npt.NDArray[np.integer]
+    values: Floats
+
+    @classmethod
+    def decode(cls, update: Update, num_parameters: int) -> WeightedDelta:
+        delta = decode_delta(update.delta, num_coordinates=num_parameters)
+        return cls(delta.indices, delta.dequantize(FIXED_POINT_EXPONENT) * np.float32(update.weight / WEIGHT_ONE))
+
+    def add_to(self, theta: Floats) -> None:
+        theta[self.indices] += self.values
+
+
+@dataclass
+class Volunteer:
+    """A worker on a virtual clock.
+
+    Attributes:
+        step_duration: The time that one step takes.
+        time: When the next step starts.
+        break_duration: The time for which the volunteer is away after each round.
+    """
+
+    worker: Worker
+    step_duration: float
+    time: float = 0.0
+    break_duration: float = 0.0
+    num_steps: int = 0
+    inbox: list[tuple[float, bytes, WeightedDelta]] = field(default_factory=list)
+    """The arrival time, author and delta of each update that has not been applied yet."""
+    activity: Counter[bytes | int] = field(default_factory=Counter)
+    round_starts: tuple[Activity, Activity] = ({}, {})
+
+    def receive(self) -> bool:
+        """Apply the updates that have arrived, and return whether there were any."""
+        arrived = [item for item in self.inbox if item[0] <= self.time]
+        if arrived:
+            self.inbox = [item for item in self.inbox if item[0] > self.time]
+            theta = self.worker.outer_optimizer.base.copy()
+            for _, author, delta in arrived:
+                delta.add_to(theta)
+                self.activity[author] += 1
+            self.worker.outer_optimizer.rebase(theta)
+        return bool(arrived)
+
+    def end_round(self, key: bytes, num_peers: int) -> Update:
+        participation = estimate_participation(self.round_starts, self.activity, key, num_peers)
+        self.round_starts = self.round_starts[1], dict(self.activity)
+        return self.worker.compute_update(*participation)
+
+
+def stagger(workers: Sequence[Worker], inner_steps: int) -> list[Volunteer]:
+    """Give the workers slightly different speeds, and spread their starts over one round. A step takes about 1."""
+    return [
+        Volunteer(worker, 1 / SPEEDS[i % len(SPEEDS)], time=inner_steps * i / len(workers))
+        for i, worker in enumerate(workers)
+    ]
+
+
+def run_swarm(
+    volunteers: Sequence[Volunteer],
+    config: TrainConfig,
+    latency: float,
+    on_change: Callable[[Volunteer, str], None] = lambda *_: None,
+) -> Iterator[Snapshot]:
+    """Train asynchronously until every volunteer has finished, and yield a snapshot after each update.
+
+    Args:
+        volunteers: The swarm.
+        config: Provides the number and length of the rounds.
+        latency: The time that an update takes to reach the other volunteers.
+        on_change: Called with a volunteer and "merge" or "step" after that has changed its weights.
+    """
+    theta, sent_bytes = volunteers[0].worker.outer_optimizer.base.copy(), 0
+    unfinished = {str(index).encode(): volunteer for index, volunteer in enumerate(volunteers)}
+    while unfinished:
+        key, volunteer = min(unfinished.items(), key=lambda item: item[1].time + item[1].step_duration)
+        if volunteer.receive():
+            on_change(volunteer, "merge")
+        volunteer.worker.train(1, volunteer.num_steps / config.num_steps)
+        on_change(volunteer, "step")
+        volunteer.num_steps += 1
+        volunteer.time += volunteer.step_duration
+        if volunteer.num_steps % config.inner_steps:
+            continue
+        update = volunteer.end_round(key, len(volunteers) - 1)
+        delta = WeightedDelta.decode(update, len(theta))
+        delta.add_to(theta)
+        for other in unfinished.values():
+            other.inbox.append((volunteer.time + (0 if other is volunteer else latency), key, delta))
+        sent_bytes += len(update.delta)
+        yield Snapshot(volunteer.time, theta, sent_bytes)
+        volunteer.time += volunteer.break_duration
+        if volunteer.num_steps == config.num_steps:
+            del unfinished[key]
+
+
+def run_centralized(task: Task, num_volunteers: int) -> Floats:
+    """Train one model with plain AdamW on batches as large as those of all volunteers together."""
+    config = task.train_config.replace(batch_size=task.train_config.batch_size * num_volunteers, swarm_beta1=0.0)
+    worker = task.make_worker(task.corpus.train_text, 0, config)
+    worker.train(config.num_steps, 0.0)
+    return worker.outer_optimizer.layout.flatten(worker.outer_optimizer.model)
+
+
+def _iter_local_updates(workers: Sequence[Worker], config: TrainConfig, theta: Floats) -> Iterator[list[Floats]]:
+    """For each round, train all workers from `theta` [A] and yield their changes. The caller updates `theta`."""
+    for index in range(config.num_rounds):
+        for worker in workers:
+            worker.outer_optimizer.reset(theta)
+            worker.train(config.inner_steps, index / config.num_rounds)
+        optimizers = [worker.outer_optimizer for worker in workers]
+        yield [optimizer.layout.flatten(optimizer.model) - theta for optimizer in optimizers]
+
+
+def run_diloco(workers: Sequence[Worker], config: TrainConfig, outer_lr: float, momentum: float) -> Snapshot:
+    """Train with synchronous, uncompressed DiLoCo (Douillard et al. 2023), whose outer step is Nesterov's."""
+    theta = workers[0].outer_optimizer.base.copy()
+    velocity = np.zeros_like(theta)
+    for local_updates in _iter_local_updates(workers, config, theta):
+        mean = np.mean(local_updates, axis=0)
+        velocity = momentum * velocity + mean
+        theta += outer_lr * (mean + momentum * velocity)
+    return Snapshot(config.num_steps, theta, theta.nbytes * len(workers) * config.num_rounds)
+
+
+def run_sparseloco(workers: Sequence[Worker], config: TrainConfig, outer_lr: float, error_decay: float) -> Snapshot:
+    """Train with the synchronous error feedback of SparseLoCo (Sarfi et al. 2025).
+
+    It gets our 4-bit codec and our ranking of changes, so that only the outer step differs.
+    """
+    outer = workers[0].outer_optimizer
+    theta, sent_bytes = outer.base.copy(), 0
+    errors = [np.zeros_like(theta) for _ in workers]
+    for local_updates in _iter_local_updates(workers, config, theta):
+        for error, local_update in zip(errors, local_updates, strict=True):
+            error *= error_decay
+            error += local_update
+            delta = compress(error, outer._divide_by_lr(error), outer.config.topk_fraction, FIXED_POINT_EXPONENT)
+            sent = delta.dequantize(FIXED_POINT_EXPONENT)
+            error[delta.indices] -= sent
+            theta[delta.indices] += outer_lr / len(workers) * sent
+            sent_bytes += len(encode_delta(delta))
+    return Snapshot(config.num_steps, theta, sent_bytes)

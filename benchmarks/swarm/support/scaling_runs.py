@@ -1,0 +1,154 @@
+"""Train one run of the `swarm_scaling` benchmark, or load its cached result."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import tempfile
+import time
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from fractions import Fraction
+from functools import cache
+from pathlib import Path
+from typing import Any, Literal
+from unittest import mock
+
+import torch
+
+from benchmarks.common.cache import Rerun, load_or_measure
+from benchmarks.model.support.baselines import Shape, Transformer
+from benchmarks.model.support.billion_processes import LOCAL, Monitor, create_run
+from benchmarks.model.support.training import DATASETS
+from benchmarks.swarm.support import emulation
+from benchmarks.swarm.support.emulation import Floats, Task
+from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converged
+from spikemesh.models import initialize
+from spikemesh.outer import step
+from spikemesh.run.config.presets import load_preset
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import read_merged_weights
+from spikemesh.run.pause import Pause, write_pause
+from spikemesh.train import Corpus, sample_batch
+
+PRESET = "nano"
+LATENCY_STEPS = 2.0
+SPARSELOCO_ERROR_DECAY = 0.95
+
+Method = Literal["swarm", "processes", "no_momentum", "no_swarm_beta1", "centralized", "diloco", "sparseloco"]
+
+
+@dataclass(frozen=True)
+class Run:
+    """One training run. Both models use the batch size and round length of `nano`.
+
+    Attributes:
+        method: "swarm" emulates our outer optimizer, "processes" runs it in real nodes, and "no_..." are its ablations.
+        outer_lr: The outer learning rate of DiLoCo and SparseLoCo.
+        outer_momentum: The Nesterov momentum of DiLoCo.
+    """
+
+    method: Method
+    volunteers: int = 4
+    rounds: int = 24
+    topk: Fraction = Fraction(1, 4)
+    model: Literal["nano", "transformer"] = "nano"
+    outer_lr: float = 1.0
+    outer_momentum: float = 0.0
+
+    @property
+    def name(self) -> str:
+        parts = [self.model, self.method, f"{self.volunteers}x{self.rounds}"]
+        if self.method not in ("centralized", "diloco"):
+            parts.append(f"top{self.topk.numerator}_{self.topk.denominator}")
+        if self.method in ("diloco", "sparseloco"):
+            parts.append(f"lr{self.outer_lr:g}" + (f"_momentum{self.outer_momentum:g}" * bool(self.outer_momentum)))
+        return ".".join(parts)
+
+    @property
+    def overrides(self) -> dict[str, float]:
+        overrides = {"train.num_rounds": self.rounds, "outer.topk_fraction": float(self.topk)}
+        return overrides | ({"train.swarm_beta1": 0.0} if self.method == "no_swarm_beta1" else {})
+
+    def describe(self) -> dict[str, Any]:
+        """Return everything that the result depends on, for use as a cache key."""
+        config, train_config, _ = load_preset(PRESET, self.overrides)
+        inputs = asdict(self) | {"topk": str(self.topk), "config": config.to_dict(), "train": train_config.to_dict()}
+        if self.method not in ("centralized", "diloco", "sparseloco"):
+            inputs["outer"] = {
+                "weight": step.compute_contribution_weight(float(self.topk), self.volunteers),
+                "momentum": [round(step.compute_momentum(float(self.topk), self.volunteers, t), 4) for t in (1, 100)],
+                "unsent_decay": step.UNSENT_DECAY,
+            }
+        return inputs
+
+
+def measure(run: Run, rerun: Rerun = None) -> Mapping[str, Any]:
+    """Return the run's held-out `loss` in nats per byte, and the `sent_bytes` of one volunteer in the whole run."""
+    return load_or_measure("swarm_scaling", run.name, run.describe(), lambda: _train(run), rerun=rerun)
+
+
+@cache
+def _load_corpus() -> Corpus:
+    if not DATASETS["dictionary"].exists():
+        sys.exit(f"{DATASETS['dictionary']} is missing. Install it with: apt-get install dict-gcide")
+    return Corpus.load(DATASETS["dictionary"])
+
+
+def _train(run: Run) -> dict[str, Any]:
+    torch.set_num_threads(1)
+    start_s, corpus = time.monotonic(), _load_corpus()
+    config, train_config, outer_config = load_preset(PRESET, run.overrides)
+    sample = sample_batch(corpus.train_text, seed=7, step=1_000_000, batch_size=16, seq_len=train_config.seq_len)
+    model = initialize(config, sample[:, :-1], seed=0) if run.model == "nano" else Transformer(Shape(), seed=0)
+    task = Task(model, corpus, train_config, outer_config)
+    theta, sent_bytes = _train_processes(run) if run.method == "processes" else _emulate(run, task)
+    return {
+        "loss": round(task.compute_loss(theta), 4),
+        "sent_bytes": sent_bytes // run.volunteers,
+        "num_parameters": len(theta),
+        "seconds": round(time.monotonic() - start_s),
+    }
+
+
+def _emulate(run: Run, task: Task) -> tuple[Floats, int]:
+    if run.method == "centralized":
+        return emulation.run_centralized(task, run.volunteers), 0
+    workers, config = task.make_workers(run.volunteers), task.train_config
+    if run.method == "diloco":
+        last = emulation.run_diloco(workers, config, run.outer_lr, run.outer_momentum)
+    elif run.method == "sparseloco":
+        last = emulation.run_sparseloco(workers, config, run.outer_lr, SPARSELOCO_ERROR_DECAY)
+    else:
+        with mock.patch.object(step, "MAX_MOMENTUM", 0.0) if run.method == "no_momentum" else contextlib.nullcontext():
+            *_, last = emulation.run_swarm(emulation.stagger(workers, config.inner_steps), config, LATENCY_STEPS)
+    return last.theta, last.sent_bytes
+
+
+def _train_processes(run: Run) -> tuple[Floats, int]:
+    """Train with `spikemesh join` processes that exchange updates over QUIC. All start their first round together."""
+    data = str(DATASETS["dictionary"])
+    with tempfile.TemporaryDirectory() as root:
+        folders = [RunFolder(Path(root) / f"volunteer{index}") for index in range(run.volunteers)]
+        create_run(folders[0].path, PRESET, run.overrides, "--data", data)
+        volunteers = [
+            VolunteerProcess(folder, [*LOCAL, "--data", data, "--data-shard", f"{i}/{len(folders)}", "--seed", str(i)])
+            for i, folder in enumerate(folders)
+        ]
+        with LocalSwarm(volunteers):
+            for index, volunteer in enumerate(volunteers):
+                volunteer.folder.path.mkdir(exist_ok=True)
+                write_pause(volunteer.folder.path, Pause(time.time()))
+                volunteer.start(volunteers[0].wait_for_ticket() if index else str(volunteer.folder.path))
+            monitor = Monitor(volunteers)
+            monitor.wait_until(lambda: all(map(_is_paused, volunteers)))
+            for folder in folders:
+                write_pause(folder.path, None)
+            monitor.wait_until(lambda: have_converged([volunteer.statistics() for volunteer in volunteers]))
+        merged = read_merged_weights(folders[0].path)
+    return merged.theta, sum(body.delta_bytes for body in merged.records.visible.values())
+
+
+def _is_paused(volunteer: VolunteerProcess) -> bool:
+    statistics = volunteer.statistics()
+    return bool(statistics and statistics.volunteer and statistics.volunteer.state == "paused")

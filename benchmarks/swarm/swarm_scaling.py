@@ -1,0 +1,147 @@
+"""Measure how the loss depends on the number of volunteers and on the compression of their updates.
+
+All runs train on `dict-gcide`, in rounds of 22 steps of 1,024 bytes per volunteer. The parts are:
+
+    targets       the three runs that have targets; run this after changing the outer optimizer
+    volunteers    1, 4, 16 and 64 volunteers for 24 rounds, against centralized training on as many bytes
+    compression   four volunteers for 96 rounds at three top-k fractions, against DiLoCo and SparseLoCo
+    processes     the top-1/64 run again, with four real nodes
+    ablations     the swarm without momentum, and without `train.swarm_beta1`
+    transformer   a plain transformer of the same size with `torch.optim.AdamW`
+
+Except in `processes`, the swarm is emulated in one process, with the real outer optimizer and codec. DiLoCo and
+SparseLoCo are synchronous, and each gets the best of three outer settings in a run of 24 rounds.
+
+Everything takes about five hours on one core of an older Xeon. Finished runs are cached, so an interrupted benchmark
+resumes, and two processes can work on different parts. With --commit, `volunteers` and `compression`
+also save their plots.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from fractions import Fraction
+from typing import Any
+
+from benchmarks.common.cache import add_rerun_option
+from benchmarks.common.report import RESULTS, Report
+from benchmarks.swarm.support.scaling_plots import plot_compression, plot_volunteers
+from benchmarks.swarm.support.scaling_runs import Run, measure
+
+SWARM_SIZES = (1, 4, 16, 64)
+LONG_ROUNDS = 96
+DEFAULT, MEDIUM, SPARSE = Fraction(1, 4), Fraction(1, 16), Fraction(1, 64)
+DILOCO_SETTINGS = ((1.0, 0.3), (0.8, 0.6), (0.7, 0.9))
+"""Pairs of an outer learning rate and a Nesterov momentum. The last is the paper's."""
+SPARSELOCO_RATES = (1.0, 1.6, 2.5)
+
+PREVIOUS_LOSSES = {Run("swarm", rounds=LONG_ROUNDS): 1.176, Run("swarm", 16): 1.225}
+"""The losses of the outer optimizer that decision 041 replaced, which had error feedback and an update EMA."""
+NOISE_NATS = 0.01
+MAX_SPARSE_COST = 0.03
+NATS = "nats per byte"
+
+
+def report_run(report: Report, run: Run) -> Mapping[str, Any]:
+    """Train `run` unless it is cached, and report its loss."""
+    report.begin(run.name)
+    result = measure(run, report.arguments.rerun)
+    target = round(PREVIOUS_LOSSES[run] + NOISE_NATS, 3) if run in PREVIOUS_LOSSES else None
+    note = f"{result['sent_bytes']:,} bytes of updates per volunteer; {result['date']}, {result['cpu']}"
+    report.at_most(run.name, result["loss"], NATS, target=target, note=note)
+    if result["sent_bytes"]:
+        ratio = 4 * result["num_parameters"] * run.rounds / result["sent_bytes"]
+        report.record(f"{run.name}.compression", ratio, "times", note="fp32 against the encoded update")
+    return result
+
+
+def choose_best(report: Report, runs: Iterable[Run]) -> Run:
+    return min(runs, key=lambda run: report_run(report, run)["loss"])
+
+
+def tune_diloco(report: Report, run: Run) -> Run:
+    return choose_best(report, (replace(run, outer_lr=lr, outer_momentum=beta) for lr, beta in DILOCO_SETTINGS))
+
+
+def report_cost(report: Report, name: str, loss: float, reference: float, target: float | None = None) -> None:
+    report.at_most(f"{name}.cost", loss / reference - 1, "fraction", target=target, note="loss above the swarm at 1/4")
+
+
+def measure_targets(report: Report) -> None:
+    report_run(report, Run("swarm", 16))
+    default, sparse = (report_run(report, Run("swarm", rounds=LONG_ROUNDS, topk=topk)) for topk in (DEFAULT, SPARSE))
+    report_cost(report, "top1_64", sparse["loss"], default["loss"], MAX_SPARSE_COST)
+
+
+def measure_volunteers(report: Report) -> None:
+    swarm, centralized = (
+        {size: report_run(report, Run(method, size))["loss"] for size in SWARM_SIZES}
+        for method in ("swarm", "centralized")
+    )
+    for size in SWARM_SIZES[1:]:
+        share = (centralized[1] - swarm[size]) / (centralized[1] - centralized[size])
+        report.record(f"share.{size}", share, "fraction", note="of centralized training's gain over one worker")
+    report.at_least("gain.64_over_16", swarm[16] - swarm[64], NATS, target=0.0, note="")
+    if report.arguments.commit:
+        plot_volunteers(swarm, centralized, RESULTS / "swarm_scaling.volunteers.svg")
+
+
+def measure_compression(report: Report) -> None:
+    swarm = {
+        topk: report_run(report, Run("swarm", rounds=LONG_ROUNDS, topk=topk)) for topk in (DEFAULT, MEDIUM, SPARSE)
+    }
+    diloco = tune_diloco(report, Run("diloco"))
+    sparseloco = choose_best(report, (Run("sparseloco", topk=SPARSE, outer_lr=lr) for lr in SPARSELOCO_RATES))
+    baselines = {run.method: report_run(report, replace(run, rounds=LONG_ROUNDS)) for run in (diloco, sparseloco)}
+    alone = report_run(report, Run("centralized", 1, LONG_ROUNDS))
+    for name, result in ({f"top1_{topk.denominator}": result for topk, result in swarm.items()} | baselines).items():
+        report_cost(report, name, result["loss"], swarm[DEFAULT]["loss"])
+    report_cost(report, "alone", alone["loss"], swarm[DEFAULT]["loss"])
+    for topk in (DEFAULT, SPARSE):
+        report_run(report, Run("swarm", 1, LONG_ROUNDS, topk))
+    if report.arguments.commit:
+        plot_compression(swarm, baselines, alone["loss"], RESULTS / "swarm_scaling.compression.svg")
+
+
+def measure_processes(report: Report) -> None:
+    reference = report_run(report, Run("swarm", rounds=LONG_ROUNDS))
+    result = report_run(report, Run("processes", rounds=LONG_ROUNDS, topk=SPARSE))
+    report_cost(report, "top1_64", result["loss"], reference["loss"], MAX_SPARSE_COST)
+
+
+def measure_ablations(report: Report) -> None:
+    for run in (Run("no_momentum", 16), Run("no_swarm_beta1", 4)):
+        change = report_run(report, run)["loss"] - report_run(report, replace(run, method="swarm"))["loss"]
+        report.record(f"{run.method}.change", change, NATS, note=f"{run.volunteers} volunteers")
+
+
+def measure_transformer(report: Report) -> None:
+    swarm = Run("swarm", model="transformer")
+    centralized = replace(swarm, method="centralized")
+    for run in (replace(centralized, volunteers=1), centralized, swarm, replace(swarm, topk=SPARSE)):
+        report_run(report, run)
+    tune_diloco(report, replace(swarm, method="diloco"))
+
+
+PARTS: dict[str, Callable[[Report], None]] = {
+    "targets": measure_targets,
+    "volunteers": measure_volunteers,
+    "compression": measure_compression,
+    "processes": measure_processes,
+    "ablations": measure_ablations,
+    "transformer": measure_transformer,
+}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--part", choices=PARTS, action="append", help="run only this part; can be repeated")
+    add_rerun_option(parser)
+    exit_code = 0
+    for part in parser.parse_known_args()[0].part or PARTS:
+        report = Report(__file__, parser=argparse.ArgumentParser(parents=[parser], add_help=False))
+        PARTS[part](report)
+        exit_code |= report.finish(part)
+    return exit_code

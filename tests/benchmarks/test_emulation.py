@@ -1,0 +1,42 @@
+"""Check the emulated swarm and its baselines against cases in which they must agree with plain training."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from benchmarks.model.support.baselines import Shape, Transformer
+from benchmarks.swarm.support import emulation
+from benchmarks.swarm.support.emulation import Task
+from spikemesh.outer import Layout, OuterConfig
+from spikemesh.train import Corpus, TrainConfig
+
+CONFIG = TrainConfig(num_rounds=3, inner_steps=2, batch_size=1, seq_len=16)
+
+
+@pytest.fixture(scope="module")
+def task() -> Task:
+    return Task(Transformer(Shape(), seed=0), Corpus.standard_library(), CONFIG, OuterConfig(topk_fraction=1.0))
+
+
+def test_every_method_with_one_worker_and_dense_updates_is_plain_training(task: Task) -> None:
+    plain, start = emulation.run_centralized(task, 1), Layout.from_model(task.model).flatten(task.model)
+    diloco, sparseloco, ours = ([task.make_worker(task.corpus.train_text, 0, CONFIG)] for _ in range(3))
+    results = (
+        emulation.run_diloco(diloco, CONFIG, 1.0, 0.0),
+        emulation.run_sparseloco(sparseloco, CONFIG, 1.0, 1.0),
+        [*emulation.run_swarm(emulation.stagger(ours, CONFIG.inner_steps), CONFIG, 1.0)][-1],
+    )
+    errors = [np.linalg.norm(result.theta - plain) / np.linalg.norm(plain - start) for result in results]
+    assert errors[0] < 0.01 and max(errors) < 0.1, "only the 4-bit rounding differs"
+
+
+@pytest.mark.parametrize(("latency", "num_merges"), [(0.0, 5), (100.0, 2)])
+def test_updates_arrive_after_the_latency(task: Task, latency: float, num_merges: int) -> None:
+    workers = replace(task, outer_config=OuterConfig()).make_workers(2)
+    volunteers = [emulation.Volunteer(worker, 1.0, time=index - 1.0) for index, worker in enumerate(workers)]
+    snapshots = [*emulation.run_swarm(volunteers, CONFIG, latency)]
+    assert [snapshot.time for snapshot in snapshots] == [1, 2, 3, 4, 5, 6]
+    assert volunteers[1].activity.total() == num_merges
