@@ -24,6 +24,7 @@ DEMO = "swarm_quality:seed{0,1}"
 EMULATION = "swarm_emulation.{nano:nano,small:small}"
 MERGE = "merge_checkpoints.{avx512,avx2}:side.{400MB,3GB}"
 LARGE_MERGE = "merge_checkpoints.{avx512,avx2}:shape"
+SCALING = "swarm_scaling.targets:nano.swarm"
 SETS = "{avx2,avx512}"
 FUZZ = "fuzz.{delta,record,manifest,page,message,ticket,genesis,safetensors}"
 QUALITY = "quality:{prose,code}.1500"
@@ -31,6 +32,8 @@ RECALL = "800.{nano,nano_no_copy_head,transformer.0.004}"
 
 # Each table row's label, with the pattern and format of its cells. One further cell, if present, is the target.
 ROWS = {
+    "Size of fp32 / size of an update": (f"{SCALING}.4x96.top1_{{4,64}}.compression", ".0f"),
+    "Loss (bpb)": (f"{SCALING}.4x96.top1_{{4,64}}", "bpb"),
     "Loss of the merged model (bpb)": (f"{DEMO}.loss.merged", "bpb"),
     "Loss of a single worker (bpb)": (f"{DEMO}.loss.single_worker", "bpb"),
     "Loss of centralized training (bpb)": (f"{DEMO}.loss.centralized", "bpb"),
@@ -148,6 +151,8 @@ ROWS = {
 # Phrases in the page's prose, with the pattern and format of their figures.
 PHRASES = {
     "{} times smaller than fp32": ("wire:wire.top25_times_smaller", ".0f"),
+    "Top 1/64 thus costs {} % in loss": ("swarm_scaling.targets:top1_64.cost", ".1%"),
+    "Sixteen volunteers reach {} bpb": (f"{SCALING}.16x24.top1_4", "bpb"),
     "ready to train after {} s": ("late_join:join.seconds", ".0f"),
     "downloads {} times the size of both, or {} times": ("late_join:{join,killed}.bytes", ".2f"),
     "starts training after {} s": ("fault_recovery:large_dataset.seconds", ".0f"),
@@ -166,7 +171,7 @@ PHRASES = {
     "at least {} times the self-check's limit": ("membership.learning_rate:careless.scale_ratio", ".0f"),
     "at most {} % of that limit": ("membership.poison:honest.scale_ratio", "%"),
     "Of {} random histories, {} break an invariant": ("membership.histories:{histories,failed}", ",.0f"),
-    "the ratio is {}": ("swarm_emulation.nano:nano.async.seed0.loss_ratio_ema", ".3f"),
+    "the ratio was {}": ("swarm_emulation.nano:nano.async.seed0.loss_ratio_ema", ".3f"),
     "takes {} times as long as mergekit": ("merge_checkpoints.avx2:in_process.times_mergekit_unwritten.wall", ".1f"),
     "differ by at most {}": ("train_step.avx512:loss.max_difference", ".1e"),
     "take {} % of the dense memory": ("train_step.avx512:memory.fraction", "%"),
@@ -209,7 +214,9 @@ def format_figure(value: float, unit: str, style: str) -> str:
         return f"{value / math.log(2) if 'nats' in unit else value:.3f}"
     if style == "MB":
         return f"{value if unit == 'MB' else value / 1e6:,.0f}"
-    return f"{100 * value:.0f}" if style == "%" else format(value, style)
+    if style.endswith("%"):
+        return format(100 * value, f"{style[:-1] or '.0'}f")
+    return format(value, style)
 
 
 def format_values(pattern: str, style: str) -> list[str]:

@@ -45,9 +45,11 @@ def test_results_table_matches_the_committed_benchmarks() -> None:
 
     spread_s = read_result("swarm_scale", "nodes10000.periods_to_99") * GossipConfig().period_s
     speedup = "side.3GB.faster_than.mergekit_linear"
+    runs = "nano.swarm.4x96.top1_4", "nano.swarm.4x96.top1_64"
+    assert all(f"({read_result('swarm_scaling.targets', f'{run}.compression'):.0f}× smaller" in README for run in runs)
     expected = [
         *((f"{loss_bpb(model):.3f} bpb", "swarm_quality") for model in ("single_worker", "merged", "centralized")),
-        (f"{read_result('wire', 'wire.top25_times_smaller'):.0f}× smaller", "wire"),
+        *((f"{nats_to_bits(read_result('swarm_scaling.targets', run)):.3f} bpb", "swarm_scaling") for run in runs),
         (f"{spread_s:.1f} s", "swarm_scale"),
         (f"{read_result('merge_checkpoints.avx512', 'shape.ours.wall'):.1f} s", "merge_checkpoints"),
         (f"{read_result('merge_checkpoints.avx512', 'shape.ours.peak_memory') / 1e6:.0f} MB", "merge_checkpoints"),

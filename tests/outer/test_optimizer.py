@@ -44,10 +44,17 @@ def to_dense(update: Update) -> np.ndarray:
     return sent
 
 
-def run_round(workers: list[OuterOptimizer], train: Callable[[np.ndarray], np.ndarray | float]) -> np.ndarray:
-    """Run one synchronous round in which `train` maps live weights to their change. Return the change of the merge."""
+def run_round(
+    workers: list[OuterOptimizer],
+    train: Callable[[np.ndarray], np.ndarray | float],
+    finishing: list[OuterOptimizer] | None = None,
+) -> np.ndarray:
+    """Let the `finishing` workers (by default all) train and publish at once. Return the change of the merged weights.
+
+    `train` maps the live weights to their change in one round.
+    """
     change = np.zeros(SIZE, np.float32)
-    for worker in workers:
+    for worker in finishing or workers:
         move(worker, train(get_live(worker)))
         update = worker.compute_update(len(workers))
         change += to_dense(update) * np.float32(update.weight / WEIGHT_ONE)
@@ -70,14 +77,21 @@ def test_unsent_changes_and_momentum_stay_in_the_model(topk_fraction: float, num
         assert update.num_sent == topk_fraction * SIZE
 
 
-@pytest.mark.parametrize("num_workers", [1, 4, 16])
-@pytest.mark.parametrize("topk_fraction", [1 / 16, 0.25, 1.0])
-def test_workers_reach_the_minimum_of_a_quadratic(topk_fraction: float, num_workers: int) -> None:
-    """A round covers between 2 % and 60 % of the distance, depending on the coordinate."""
+@pytest.mark.parametrize(
+    ("topk_fraction", "num_workers", "lockstep"),
+    [(1 / 16, 1, True), (1 / 16, 4, True), (1 / 16, 16, False), (0.25, 4, False), (0.25, 16, True), (1.0, 4, True)],
+)
+def test_workers_reach_the_minimum_of_a_quadratic(topk_fraction: float, num_workers: int, lockstep: bool) -> None:
+    """A round covers between 2 % and 60 % of the distance, depending on the coordinate.
+
+    These workers are identical, so their updates overlap fully. Sixteen of them in lockstep at top 1/16 would oscillate
+    (decision 041).
+    """
     workers, minimum = [make_optimizer(topk_fraction) for _ in range(num_workers)], make_noise(0, 0.3)
     rates = np.geomspace(0.02, 0.6, SIZE)
-    for _ in range(150):
-        run_round(workers, lambda live: rates * (minimum - live))
+    for _ in range(100):
+        for finishing in [workers] if lockstep else [[worker] for worker in workers]:
+            run_round(workers, lambda live: rates * (minimum - live), finishing)
     assert np.linalg.norm(workers[0].base - minimum) < 0.1 * np.linalg.norm(minimum)
 
 

@@ -34,7 +34,7 @@ from spikemesh.codec import DENSE, TOP_K, WEIGHT_ONE, QuantizedDelta, select_top
 
 Floats = npt.NDArray[np.float32]
 
-UNSENT_DECAY = 0.85
+UNSENT_DECAY = 0.9
 """The fraction of the unsent changes that a worker keeps. Below 1, it pulls the worker toward the merged weights."""
 
 MOMENTUM_WARMUP_ROUNDS = 10
