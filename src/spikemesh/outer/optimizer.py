@@ -38,8 +38,7 @@ StateSpec = Mapping[str, tuple[tuple[int, ...], type[np.generic]]]
 MAX_LOSS_RATIO = 3.0
 """An update that multiplies the held-out loss by more than this factor is withheld.
 
-The limit is loose because an honest update can overshoot early in a run. One worker that trains the `tiny` preset alone
-reaches a factor of 1.8.
+The limit is loose because an honest update can overshoot early in a run, and because the loss of one batch is noisy.
 """
 ROUNDING_TOLERANCE = 1e-6
 """By how much rounding to float32 can change the weights, even if the learning rate is 0."""
