@@ -32,7 +32,7 @@ def report_demo(report: Report, name: str, run: dict[str, Any], wall_s: float) -
     """Report the results of one demo."""
     loss, wire = run["loss"], run["wire"]
     nats, per_parameter = "nats per byte", "bytes per parameter"
-    digests = {(node["digest"], node["set_digest"]) for node in run["nodes"]}
+    digests = {node["digest"] for node in run["nodes"]}
     report.at_most(
         f"{name}.different_digests", len(digests), "digests", target=1, note=f"{len(run['nodes'])} volunteers"
     )

@@ -35,7 +35,7 @@ LONG_ROUNDS = 96
 DEFAULT, MEDIUM, SPARSE = Fraction(1, 4), Fraction(1, 16), Fraction(1, 64)
 DILOCO_SETTINGS = ((1.0, 0.3), (0.8, 0.6), (0.7, 0.9))
 """Pairs of an outer learning rate and a Nesterov momentum. The last is the paper's."""
-SPARSELOCO_RATES = (1.0, 1.6, 2.5)
+SPARSELOCO_RATES = (1.0, 1.6, 2.5, 4.0)
 
 PREVIOUS_LOSSES = {Run("swarm", rounds=LONG_ROUNDS): 1.176, Run("swarm", 16): 1.225}
 """The losses of the outer optimizer that decision 041 replaced, which had error feedback and an update EMA."""

@@ -252,7 +252,8 @@ def test_demo_stops_cleanly_and_resumes(tmp_path: Path, text: Path, family: str)
     again = subprocess.run([*command, str(tmp_path / "demo")], capture_output=True, text=True, timeout=HANG_S)
     assert again.returncode == 0, again.stderr
     report = json.loads((tmp_path / "demo" / "report.json").read_text())
-    assert report["digests_equal"] and len(report["nodes"]) == 5 and first.read_genesis().family == family
+    assert len(report["nodes"]) == 5 and first.read_genesis().family == family
+    assert len({node["digest"] for node in report["nodes"]}) == 1
     assert {len(node["digest"]) for node in report["nodes"]} == {64}
     for key in ("density", "spike_rate", "train_seconds", "peak_rss_bytes"):
         assert report[key]

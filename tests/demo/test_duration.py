@@ -94,7 +94,7 @@ def test_shortened_report_omits_full_run_metrics(tmp_path: Path, capsys: pytest.
 def test_shortened_run_skips_length_dependent_targets() -> None:
     sample_report = make_shortened_report()
     assert meets_targets(sample_report) and len(run_checks(sample_report)) == len(run_checks(make_report())) - 4
-    assert not meets_targets(msgspec.structs.replace(sample_report, digests_equal=False))
+    assert not meets_targets(msgspec.structs.replace(sample_report, nodes=[]))
 
 
 def test_full_report_has_no_shortened_notice(tmp_path: Path) -> None:

@@ -21,7 +21,6 @@ def make_node_report(number: int, **changes: object) -> NodeReport:
         name=f"volunteer-{number}",
         id=f"{number:064x}",
         digest=DIGEST,
-        set_digest="c1" * 32,
         num_contributions=20 + number,
         num_tokens=1_966_080,
         tokens_per_s=10_432.0,
@@ -73,7 +72,6 @@ def make_report(**changes: object) -> Report:
         num_rounds=24,
         inner_steps=20,
         nodes=[make_node_report(number) for number in range(1, 6)],
-        digests_equal=True,
         loss=LossReport(
             merged_nats=1.751,
             single_worker_nats=1.882,

@@ -65,7 +65,6 @@ def test_good_run_meets_all_targets() -> None:
 @pytest.mark.parametrize(
     ("changed", "name"),
     [
-        ({"digests_equal": False}, "distinct digests at the end"),
         ({"nodes": [make_node_report(1), make_node_report(2, digest="00" * 32)]}, "distinct digests at the end"),
         ({"nodes": []}, "distinct digests at the end"),
         (

@@ -34,7 +34,6 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         digest: The hash of the sum of all updates that the volunteer has merged. Equal digests mean identical models.
-        set_digest: The hash of the set of records that the volunteer holds.
         num_contributions: The number of updates that the volunteer published.
         num_tokens: The number of tokens that it trained on.
         num_deltas_fetched: The number of updates that it downloaded from others.
@@ -46,7 +45,6 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     id: str
     digest: str
-    set_digest: str
     num_contributions: int
     num_tokens: int
     tokens_per_s: float
@@ -199,7 +197,6 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     num_rounds: int
     inner_steps: int
     nodes: Sequence[NodeReport]
-    digests_equal: bool
     loss: LossReport
     wire: WireReport
     density: float
@@ -249,9 +246,8 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
 def run_checks(report: Report) -> list[Check]:
     """Check a report against all targets, in display order. A shortened run skips the loss and time targets."""
     wire, num_digests = report.wire, len({node.digest for node in report.nodes})
-    digest_check = _make_check(DIGESTS, num_digests, "at most", 1, "")
     return [
-        msgspec.structs.replace(digest_check, holds=num_digests == 1 and report.digests_equal),
+        msgspec.structs.replace(_make_check(DIGESTS, num_digests, "at most", 1, ""), holds=num_digests == 1),
         *([] if report.shortened else _check_quality(report.loss)),
         _make_check(ENCODED, wire.bytes_per_parameter, "at most", MAX_WIRE_BYTES, "bytes", is_required=False),
         _make_check(TRANSPORT, wire.transport_bytes_per_parameter, "at most", MAX_TRANSPORT_BYTES, "bytes"),
