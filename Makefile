@@ -24,7 +24,8 @@ $(VENV)/installed: pyproject.toml constraints.txt
 	@touch $@
 
 $(VENV)/developed: $(VENV)/installed
-	@$(STEP) 1/1 90 'Installing development dependencies' $(PIP) 'spikemesh[dev]'
+	@$(STEP) 1/2 120 'Installing development dependencies' $(PIP) 'spikemesh[dev]'
+	@$(STEP) 2/2 5 'Installing SpikingJelly for its example' $(PIP) --no-deps spikingjelly
 	@touch $@
 
 demo: install

@@ -69,6 +69,7 @@ nav:
   - How-to guides:
       - how-to/install.md
       - how-to/train-together.md
+      - how-to/attach.md
       - how-to/moderate.md
       - how-to/large-models.md
       - how-to/datasets.md

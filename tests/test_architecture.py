@@ -87,6 +87,11 @@ LAYERS: Mapping[str, Layer] = {
         "numpy msgspec blake3 tomli_w",
         "torch",
     ),
+    "integrations": _layer(
+        "an attached model needs none of our own models",
+        "config coordinates crdt codec files outer train node run",
+        "numpy torch msgspec blake3 transformers",
+    ),
     "report": _layer("reports only display results", "files inference node run", "msgspec matplotlib rich"),
     "demo": _layer(
         "the demo orchestrates runs and parses no arguments",
@@ -100,7 +105,7 @@ LAYERS: Mapping[str, Layer] = {
         "torch numpy msgspec typer rich",
         "nir",
     ),
-    "__init__": _layer("importing the package must be cheap", "checkpoint models run"),
+    "__init__": _layer("importing the package must be cheap", "checkpoint integrations models run"),
     "__main__": _layer("the entry point only starts the command line", "cli"),
 }
 

@@ -1,6 +1,7 @@
 """Train one sparse spiking language model together with other people, without a cluster or a server.
 
 - Train with others: `create`, `join`, `open` and `Run`.
+- Train your own PyTorch model with others: `attach`, and `SwarmCallback` for the Hugging Face `Trainer`.
 - Run a model: `generate` and `evaluate`.
 - Load a model in PyTorch: `SpikingLM`.
 - Merge checkpoints of any model: `merge`, `unmerge`, `verify` and `inspect`.

@@ -1,8 +1,9 @@
 from . import errors
 from .checkpoint import inspect, unmerge
+from .integrations.swarm import Swarm, attach
+from .integrations.transformers import SwarmCallback
 from .models.module import SpikingLM
 from .run.api import Run, create, generate, join, open
-from .run.custom_loop import TrainingContext
 from .run.evaluation import evaluate
 from .run.merging import merge, verify
 
@@ -11,7 +12,9 @@ __version__: str
 __all__ = [
     "Run",
     "SpikingLM",
-    "TrainingContext",
+    "Swarm",
+    "SwarmCallback",
+    "attach",
     "create",
     "errors",
     "evaluate",

@@ -65,6 +65,10 @@ class UpdateWithheld(SpikemeshError):
     """A round's update is not finite, far out of scale or clearly harmful, and must not be published."""
 
 
+class UpdateOutOfScale(UpdateWithheld):
+    """A round has changed the weights by more than the run allows."""
+
+
 class InvariantViolation(SpikemeshError):
     """In a simulation, an update was lost or counted twice, or the nodes ended up with different weights."""
 
@@ -97,6 +101,10 @@ class InsufficientMemory(SpikemeshError):
 
 class TicketError(SpikemeshError):
     """A ticket or a folder does not identify a run that this node can join."""
+
+
+class ModelMismatch(TicketError):
+    """The run trains a different model, or a kind of model that this command cannot work with."""
 
 
 class DataError(SpikemeshError):

@@ -68,6 +68,11 @@ def lock_file(fd: int, *, shared: bool = False) -> None:
     fcntl.flock(fd, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
 
 
+def unlock_file(fd: int) -> None:
+    """Release a lock from `lock_file`. Closing the file would not, if a forked process has inherited it."""
+    fcntl.flock(fd, fcntl.LOCK_UN)
+
+
 def swap_paths(first: Path, second: Path) -> bool:
     """Atomically swap the names of two files or folders. Return False if the OS or the file system cannot."""
     if (renameat2 := _libc_function("renameat2")) is None:

@@ -29,6 +29,11 @@ def format_duration(seconds: float) -> str:
     return f"{minutes} min {seconds:02} s" if minutes else f"{seconds} s"
 
 
+def format_loss(loss: float, *, is_attached: bool) -> str:
+    """Format a loss in nats per byte as bits per byte. An attached model's loss has an unknown unit, and is kept."""
+    return f"{loss:.4g}" if is_attached else f"{nats_to_bits(loss):.3f} bpb"
+
+
 def nats_to_bits(nats: float) -> float:
     """Convert a loss from nats to bits. Losses are computed in nats per byte and shown in bits per byte (bpb)."""
     return nats / math.log(2)

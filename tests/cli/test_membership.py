@@ -8,11 +8,10 @@ import json
 import shutil
 import stat
 import sys
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Coroutine, Sequence
 from pathlib import Path
 
 import pytest
-import torch
 
 import spikemesh
 import spikemesh.run.create
@@ -26,7 +25,7 @@ from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.sim.fixtures import make_delta
 from tests.cli.conftest import Run
 from tests.hang import HANG_S, POLL_S, wait_until
-from tests.run.moderated import LOOPBACK, add_update, assert_no_secrets, create_tiny_run, set_options, train
+from tests.run.moderated import LOOPBACK, add_update, assert_no_secrets, create_tiny_run, set_options
 from tests.volunteers.join import create_fake_run
 
 
@@ -183,37 +182,6 @@ def test_bucket_only_run_is_driven_by_sync(tmp_path: Path, text: Path, run: Run)
     assert not any(bucket.glob("*/submissions/*/*")) and not any(bucket.glob("*/updates/*"))
     logs = [*tmp_path.glob("*/*.json*"), *tmp_path.glob("*/config.toml"), *tmp_path.glob("*/node.sqlite")]
     assert_no_secrets(RunFolder(admin.path), *logs, *filter(Path.is_file, bucket.rglob("*")))
-
-
-# The self-check
-
-
-def make_loop(learning_rate: float, text: Path) -> Callable[[spikemesh.TrainingContext], None]:
-    def loop(context: spikemesh.TrainingContext) -> None:
-        optimizer = torch.optim.AdamW(context.model.parameters(), lr=learning_rate)
-        batch = torch.tensor([*(text / "csv.py").read_bytes()[:132]]).view(4, 33)
-        for _ in context.rounds():
-            for _ in range(4):
-                logits, _ = context.model(batch[:, :-1])
-                optimizer.zero_grad()
-                torch.nn.functional.cross_entropy(logits.flatten(0, 1), batch[:, 1:].flatten()).backward()
-                optimizer.step()
-
-    return loop
-
-
-@pytest.mark.parametrize("factor", [1, 500])
-def test_custom_loop_with_a_wrong_learning_rate_changes_nothing(
-    tmp_path: Path, text: Path, run: Run, factor: int
-) -> None:
-    handle, events = create_tiny_run(tmp_path / "run", text, rounds=4), list[object]()
-    learning_rate = factor * RunFolder(handle.path).read_genesis().train["learning_rate"]
-    train(handle, train=make_loop(learning_rate, text), on_event=events.append)
-    warnings = [str(event) for event in events if "withheld" in str(event)]
-    assert (len(handle.log()), bool(warnings)) == ((4, False) if factor == 1 else (0, True))
-    assert any("none of your updates was merged" in str(event) for event in events) == (factor == 500)
-    assert all("learning rate" in warning for warning in warnings)
-    assert ("4 updates of yours" in run("status", handle.path)[1]) == (factor == 500)
 
 
 # Secrets

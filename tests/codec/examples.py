@@ -34,7 +34,7 @@ from spikemesh.codec import (
     sign_record,
 )
 from spikemesh.coordinates import CHUNK_COORDINATES, TensorSpec, find_chunk_bounds
-from spikemesh.crdt import Contribution, Genesis, Guest, Invite, Manifest, Removal, SyncMessage
+from spikemesh.crdt import Contribution, Genesis, Guest, Invite, LocalTensor, Manifest, Removal, SyncMessage
 from spikemesh.crdt.manifest import describe_page, pack_records
 from spikemesh.kernels.delta.codes import MAX_SCALE, num_groups
 
@@ -63,6 +63,7 @@ GENESIS = Genesis(
     train={"lr": 0.001},
     outer={},
     tensors=(TensorSpec("a.weight", (8, 8), 32, True), TensorSpec("b.bias", (8,), 8, False)),
+    local_tensors=(LocalTensor("b.mean", "buffer"), LocalTensor("c.bias", "tied", "b.bias")),
     init_hash=bytes(32),
     init_bytes=1000,
 )

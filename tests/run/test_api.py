@@ -2,31 +2,20 @@
 
 from __future__ import annotations
 
-import argparse
 import doctest
 import multiprocessing
 import os
-import runpy
-import sys
-import threading
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
-import numpy as np
 import pytest
-import torch
 
 import spikemesh
 from spikemesh.codec import decode_ticket
-from spikemesh.demo.processes import LocalSwarm
-from spikemesh.outer.step import UNSENT_DECAY
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from tests import hang
-from tests.volunteers.processes import ControlledVolunteer, start_all, wait_for
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "custom_loop.py"
 OPTIONS: dict[str, Any] = {"bind": "127.0.0.1:0", "threads": 1}
 
 
@@ -35,25 +24,6 @@ def run_volunteer(run: str, folder: Path, number: int, ticket: Any, stop: Any) -
         ticket.put(node.ticket)
         node.wait()
         stop.wait()
-
-
-def run_example(ticket: str, folder: Path, listening: Any, stop: Any) -> None:
-    """Run the example script as a user would, but on loopback and only until the test ends."""
-    real_join = spikemesh.join
-
-    def join(*args: Any, **kwargs: Any) -> spikemesh.Run:
-        node = real_join(*args, **kwargs, **OPTIONS)
-        listening.set()
-        return node
-
-    spikemesh.join = join  # type: ignore[assignment]
-    sys.argv, sys.stdin = ["", ticket, str(folder), argparse.__file__], SimpleNamespace(read=stop.wait)  # type: ignore[assignment]
-    runpy.run_path(str(EXAMPLE), run_name="__main__")
-
-
-def has_trained(folder: Path) -> bool:
-    stats = spikemesh.open(folder).statistics()
-    return stats is not None and stats.volunteer is not None and stats.volunteer.num_tokens > 0
 
 
 def have_converged(stats: list[Any]) -> bool:
@@ -84,67 +54,14 @@ def test_three_processes_train_one_model(tmp_path: Path) -> None:
     assert len({spikemesh.generate(tmp_path / str(number), temperature=0) for number in range(3)}) == 1
 
 
-def test_custom_loop_converges_with_two_builtin_volunteers(tmp_path: Path) -> None:
-    spikemesh.create(tmp_path / "0", preset="tiny", rounds=3)
-    options = ["--bind", OPTIONS["bind"], "--threads", "1"]
-    crew = [ControlledVolunteer(tmp_path / str(number), options, step_s=None) for number in range(2)]
-    with LocalSwarm([*crew]):
-        for member in crew:
-            member.hold()
-        spawn = multiprocessing.get_context("spawn")
-        listening, stop = spawn.Event(), spawn.Event()
-        args = (start_all(crew), tmp_path / "2", listening, stop)
-        example = spawn.Process(target=run_example, args=args, daemon=True)
-        wait_for(lambda: all(member.is_held for member in crew), crew)  # Otherwise they would join a run in progress.
-        example.start()
-        assert listening.wait(hang.HANG_S)
-        # The example starts at round 1, because no other node has trained yet.
-        hang.wait_until(lambda: has_trained(tmp_path / "2"), lambda: None)
-        for member in crew:
-            member.release()
-
-        def stats() -> list[Any]:
-            return [spikemesh.open(tmp_path / str(number)).statistics() for number in range(3)]
-
-        hang.wait_until(
-            lambda: have_converged(stats()) and [s.num_own_contributions for s in stats()] == [3, 3, 3], stats
-        )
-        stop.set()
-        example.join()
-        assert example.exitcode == 0
-
-
-def test_custom_loop_resumes_an_interrupted_round(tmp_path: Path) -> None:
-    spikemesh.create(tmp_path, preset="tiny", rounds=2)
-    trained, local_changes = threading.Event(), list[float]()
-
-    def loop(run: spikemesh.TrainingContext) -> None:
-        for _ in run.rounds():
-            local_changes.append(
-                float(np.abs(run.outer_optimizer.layout.flatten(run.model) - run.outer_optimizer.base).max())
-            )
-            with torch.no_grad():
-                next(run.model.parameters()).add_(0.25)
-            trained.set()
-            while len(local_changes) == 1:
-                run.rebase()
-
-    with spikemesh.join(tmp_path, train=loop, **OPTIONS):
-        trained.wait()
-    with spikemesh.join(tmp_path, train=loop, **OPTIONS) as run:
-        run.wait()
-    statistics = run.statistics()
-    assert local_changes == pytest.approx([0.0, 0.25, UNSENT_DECAY * 0.5], abs=1e-6)
-    assert statistics is not None and statistics.num_own_contributions == 2
-
-
-def test_wait_raises_the_error_that_stopped_the_node(tmp_path: Path) -> None:
+def test_wait_raises_the_error_that_stopped_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     spikemesh.create(tmp_path / "run", preset="tiny")
 
-    def fail(_: object) -> None:
+    def fail(*_: object) -> None:
         raise spikemesh.errors.DataError("no more text")
 
-    run = spikemesh.join(tmp_path / "run", train=fail, **OPTIONS)
+    monkeypatch.setattr("spikemesh.train.Trainer.train", fail)
+    run = spikemesh.join(tmp_path / "run", **OPTIONS)
     with pytest.raises(spikemesh.errors.DataError, match="no more text"):
         run.wait()
     events: list[Any] = []

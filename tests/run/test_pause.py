@@ -119,32 +119,6 @@ def test_pause_and_resume_emit_events(tmp_path: Path) -> None:
     assert "resume" not in str(next(monitor.poll(paused("until 22:00"), AMPLE_FREE_BYTES)))
 
 
-@pytest.mark.long
-def test_custom_loop_can_be_paused(tmp_path: Path, text: Path) -> None:  # noqa: F811
-    """The loop blocks between two steps, and the node can still stop while it is paused."""
-    steps = list[float]()
-
-    def loop(context: Any) -> None:
-        for progress in context.rounds():
-            steps.append(progress)
-            if len(steps) == 1:
-                created_run.pause()
-            context.rebase()
-
-    def is_paused() -> bool:
-        observed = node_run.statistics()
-        return observed is not None and observed.volunteer is not None and observed.volunteer.state == "paused"
-
-    created_run = spikemesh.create(tmp_path / "node", preset="tiny", data=text, rounds=1 << 20)
-    with spikemesh.join(created_run, train=loop, threads=1, bind="127.0.0.1:0", options={"nice": 15}) as node_run:
-        hang.wait_until(is_paused, lambda: "waiting for the pause")
-        assert len(steps) == 1
-        created_run.resume()
-        hang.wait_until(lambda: len(steps) > 2, lambda: "waiting for training to resume")
-        created_run.pause(for_s=3600.0)
-        hang.wait_until(is_paused, lambda: "waiting for the second pause")
-
-
 def test_node_stops_cleanly_at_its_time_limit(
     run: Run,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,

@@ -61,6 +61,8 @@ class Trainable(NamedTuple):
     """Maps tokens [B, L] to next-byte logits [B, L, 256]."""
     step: Callable[[Tensor, float], None]
     """Takes one optimizer step, given the loss and the progress of the run from 0 to 1."""
+    optimizer: torch.optim.Optimizer | None = None
+    """The optimizer of a dense model."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -316,4 +318,4 @@ def build_baseline(model: Transformer | LSTM, peak_lr: float, beta2: float) -> T
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
 
-    return Trainable(model, model, step)
+    return Trainable(model, model, step, optimizer)

@@ -54,7 +54,7 @@ class TransformerWorker:
     def __init__(self, model: Transformer, config: TrainConfig, outer: OuterConfig, text: Text, seed: int) -> None:
         self.outer_optimizer = OuterOptimizer(model, outer)
         self.compute_update = self.outer_optimizer.compute_update
-        self._trainable, self._config = build_baseline(model, TRANSFORMER_LR, config.beta2), config
+        self.trainable, self._config = build_baseline(model, TRANSFORMER_LR, config.beta2), config
         self._batches = (
             sample_batch(text, seed=seed, step=step, batch_size=config.batch_size, seq_len=config.seq_len)
             for step in range(config.num_steps)
@@ -62,8 +62,8 @@ class TransformerWorker:
 
     def train(self, num_steps: int, progress: float) -> None:
         for index in range(num_steps):
-            loss = _compute_transformer_loss(self._trainable.model, next(self._batches))
-            self._trainable.step(loss, progress + index / self._config.num_steps)
+            loss = _compute_transformer_loss(self.trainable.model, next(self._batches))
+            self.trainable.step(loss, progress + index / self._config.num_steps)
 
 
 def _compute_transformer_loss(model: nn.Module, sequences: npt.NDArray[np.int64]) -> Tensor:

@@ -231,6 +231,22 @@ def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
         else:
             yield from check_range("number of coordinates in a tensor", spec.num_coordinates, 0, math.prod(spec.shape))
     yield from check_range("number of coordinates", genesis.num_coordinates, 1, MAX_COORDINATES)
+    yield from _find_local_tensor_problems(genesis)
+
+
+def _find_local_tensor_problems(genesis: Genesis) -> Iterator[str]:
+    yield from check_range("number of local tensors", len(genesis.local_tensors), 0, MAX_TENSORS)
+    if not is_strictly_ascending([tensor.name for tensor in genesis.local_tensors]):
+        yield "local tensor names must be strictly ascending"
+    trainable = {spec.name for spec in genesis.tensors}
+    targets = trainable | {tensor.name for tensor in genesis.local_tensors if tensor.kind == "frozen"}
+    for tensor in genesis.local_tensors:
+        yield from check_range("length of a local tensor's name", len(tensor.name), 1, MAX_NAME_CHARS)
+        yield from check_range("length of a local tensor's identity", len(tensor.identity), 0, MAX_NAME_CHARS)
+        if tensor.name in trainable:
+            yield f"tensor {tensor.name:.64} cannot be both trainable and local"
+        if tensor.kind == "tied" and tensor.identity not in targets:
+            yield f"tensor {tensor.name:.64} is tied to a parameter that the run does not have"
 
 
 def _find_config_problems(section: str, config: dict[str, Scalar]) -> Iterator[str]:

@@ -9,6 +9,7 @@ This module defines only the types. `spikemesh.codec` encodes, signs and validat
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Literal
 
 import msgspec
 
@@ -25,6 +26,23 @@ Scalar = bool | int | float | str
 
 FORMAT = 4
 """The format version of records, deltas, accumulators and the genesis. It never changes during a run."""
+
+ATTACHED_FAMILY = "torch"
+"""The `Genesis.family` of a run that trains its users' own model through `spikemesh.attach`."""
+
+
+class LocalTensor(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """An entry of an attached model's state dict that is not in the flat parameter vector, and so is never sent.
+
+    Attributes:
+        name: The tensor's key in the state dict.
+        kind: A parameter that is not trained, a buffer, or another name for a tensor that is listed already.
+        identity: The shape and hash of a frozen parameter, the first name of a tied one, or "" for a buffer.
+    """
+
+    name: str
+    kind: Literal["frozen", "buffer", "tied"]
+    identity: str = ""
 
 
 class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -47,6 +65,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
             these rules, it refuses to join the run.
         tensors: The name and shape of each trainable tensor, sorted by name. The flat parameter vector concatenates the
             tensors in this order.
+        local_tensors: The other tensors of an attached model, sorted by name.
         init_hash: BLAKE3 hash of the initial weights file.
         init_bytes: Size of the initial weights file.
         fixed_point_exponent: Sets the resolution of updates. If the accumulator holds the integer `n` for a parameter,
@@ -65,6 +84,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     outer: dict[str, Scalar]
     rules: dict[str, Scalar] = {}
     tensors: tuple[TensorSpec, ...]
+    local_tensors: tuple[LocalTensor, ...] = ()
     init_hash: bytes
     init_bytes: int
     fixed_point_exponent: int = -26
@@ -73,6 +93,11 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     def num_coordinates(self) -> int:
         """The length of the flat parameter vector, which is the number of trainable parameters."""
         return sum(spec.num_coordinates for spec in self.tensors)
+
+    @property
+    def is_attached(self) -> bool:
+        """Whether the model is defined by the users' code. spikemesh then has its weights, but cannot run it."""
+        return self.family == ATTACHED_FAMILY
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

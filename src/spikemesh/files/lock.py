@@ -10,7 +10,7 @@ from pathlib import Path
 
 from spikemesh.errors import StoreBusy, StoreError
 from spikemesh.files.os_errors import os_errors
-from spikemesh.system import lock_file, read_proc
+from spikemesh.system import lock_file, read_proc, unlock_file
 
 LOCKING_UNSUPPORTED = frozenset((errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP))
 
@@ -62,6 +62,8 @@ def folder_lock(folder: Path) -> Iterator[None]:
                 ) from error
         yield
     finally:
+        with contextlib.suppress(OSError):
+            unlock_file(fd)
         os.close(fd)
 
 

@@ -20,7 +20,7 @@ from typing import ClassVar
 import msgspec
 
 from spikemesh.node.clock import Clock
-from spikemesh.units import format_bytes, nats_to_bits
+from spikemesh.units import format_bytes, format_loss
 
 PERIOD_S = 60.0
 MAX_EVENTS_PER_TYPE = 20
@@ -120,12 +120,14 @@ class LossRegressed(Event, frozen=True):
     loss_before_nats: float
     loss_after_nats: float
     num_contributions: int
+    is_attached: bool = False
 
     def __str__(self) -> str:
+        before = format_loss(self.loss_before_nats, is_attached=self.is_attached)
+        after = format_loss(self.loss_after_nats, is_attached=self.is_attached)
         return (
-            f"the merged model's held-out loss rose from {nats_to_bits(self.loss_before_nats):.3f} to "
-            f"{nats_to_bits(self.loss_after_nats):.3f} bpb after {self.num_contributions} new contributions; "
-            "run `spikemesh log --measure` to find the cause"
+            f"the merged model's held-out loss rose from {before} to {after} after {self.num_contributions} new "
+            f"contributions; run `spikemesh log{'' if self.is_attached else ' --measure'}` to find the cause"
         )
 
 

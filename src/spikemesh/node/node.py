@@ -35,7 +35,7 @@ from spikemesh.node.events import AccumulatorUpdated, DeltaMissing, EventBus
 from spikemesh.node.guests import GuestValidator, Validation
 from spikemesh.node.identity import Identity
 from spikemesh.node.ledger import Ledger
-from spikemesh.node.peers import Peer, PeerTable, to_peer_info
+from spikemesh.node.peers import MAX_PEERS, Peer, PeerTable, to_peer_info
 from spikemesh.node.service import Service
 from spikemesh.node.statistics import Role
 from spikemesh.transport import PeerAddress, Transport
@@ -224,6 +224,27 @@ class Node:
                         return
                     await self.gossip.exchange(members[0])
                     await self.clock.sleep(GREET_GRACE_S)
+
+    async def finish_training(self, *, wait_for_others: bool) -> None:
+        """Announce that this node will publish no more updates, and wait until its updates have been delivered.
+
+        With `wait_for_others`, also wait until the other members have finished and have the same records as this node.
+        A member that has crashed may be restarted, and so is waited for too. The caller must therefore set a timeout.
+        """
+        # Peers must see this node's final records before they see that it has finished, or they could leave too early.
+        await asyncio.gather(*map(self.gossip.exchange, self.find_members()), *(b.sync() for b in self.buckets))
+        self._is_training = False
+        await asyncio.gather(*(self.gossip.greet(peer.address) for peer in self.find_members()))
+        while wait_for_others and (others := self._find_unfinished_members() + self.peers.list_untried()):
+            await asyncio.gather(*(self.gossip.greet(peer.address) for peer in others))
+            await asyncio.gather(*map(self.gossip.exchange, others))
+            await self.clock.sleep(GREET_GRACE_S)
+        await self.wait_until_fetched()
+
+    def _find_unfinished_members(self) -> list[Peer]:
+        members = (peer for peer in self.peers.list_recent(MAX_PEERS) if self._is_member(peer.address.id))
+        digest = self.ledger.records.digest
+        return [peer for peer in members if peer.is_training or (peer.is_reachable and peer.set_digest != digest)]
 
     async def _greet(self, contacts: tuple[PeerAddress, ...]) -> list[PeerAddress]:
         """Return the contacts that respond. Some are usually offline, so wait only briefly after the first reply."""

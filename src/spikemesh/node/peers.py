@@ -149,6 +149,10 @@ class PeerTable:
     def reachable(self) -> Collection[Peer]:
         return self._reachable.values()
 
+    def list_untried(self) -> list[Peer]:
+        """Return the peers that other nodes have reported, but that this node has not contacted yet."""
+        return [peer for peer in self._unreachable.values() if not (peer.confirmed_address or peer.failures)]
+
     def num_reachable(self) -> int:
         return len(self._reachable)
 

@@ -24,8 +24,8 @@ MAX_LISTED_CONTRIBUTIONS = 64
 class RegressionDetector:
     """Compares the merged model's held-out loss at the start of each round with that of the previous round."""
 
-    def __init__(self, events: EventBus) -> None:
-        self._events, self._last = events, (float("inf"), frozenset[bytes]())
+    def __init__(self, events: EventBus, *, is_attached: bool = False) -> None:
+        self._events, self._is_attached, self._last = events, is_attached, (float("inf"), frozenset[bytes]())
         self.regressions: deque[Regression] = deque(maxlen=MAX_REGRESSIONS)
 
     def record_loss(self, loss: float, records: RecordSet) -> None:
@@ -41,5 +41,10 @@ class RegressionDetector:
             )
         )
         self._events.emit(
-            LossRegressed(loss_before_nats=previous_loss, loss_after_nats=loss, num_contributions=len(new))
+            LossRegressed(
+                loss_before_nats=previous_loss,
+                loss_after_nats=loss,
+                num_contributions=len(new),
+                is_attached=self._is_attached,
+            )
         )

@@ -259,21 +259,23 @@ class RoundManager:
         self._last_replica, self.records = ref(replica), replica.records
         return self._ledger.materialize(replica.accumulator)
 
-    async def train(self, offload: Offload, work: Callable[..., None], *args: Any) -> None:
-        """Run `work(*args)` through `offload` until it returns or raises `TrainingInterrupted`.
+    async def train(self, offload: Offload, work: Callable[..., None], *args: Any) -> bool:
+        """Run `work(*args)` through `offload`. Return True if it returns, and False if it raises `TrainingInterrupted`.
 
         If canceled, stop `work` at its next call of `poll` or `rebase`, and save the progress of the current round.
         """
         task = asyncio.ensure_future(offload(work, *args))
         try:
-            with contextlib.suppress(TrainingInterrupted):
-                await asyncio.shield(task)
+            await asyncio.shield(task)
+        except TrainingInterrupted:
+            return False
         except asyncio.CancelledError:
             self._stopping = True
             with contextlib.suppress(TrainingInterrupted):
                 await task
             self._save_state(self._seq)
             raise
+        return True
 
     async def publish(self) -> None:
         """End the round: compute the update, then sign it and publish or submit it.

@@ -102,12 +102,13 @@ class AuthorStatistics(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class VolunteerStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """The training status of a node. Losses are in nats per byte."""
+    """The training status of a node. Losses are in nats per byte, or in the user's unit for an attached model."""
 
     state: str
     """One of "starting", "training", "paused" or "done"."""
     round: int
-    num_rounds: int
+    num_rounds: int | None
+    """None if the user's loop decides when to stop."""
     num_tokens: int
     tokens_per_s: float
     progress: float
@@ -181,6 +182,8 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     run_id: str
     run_name: str = ""
     """The run's display name."""
+    is_attached: bool = False
+    """Whether the run trains its users' own model through `spikemesh.attach`."""
     digest: str
     """Digest of the accumulator. Nodes with equal digests have identical merged weights."""
     set_digest: str

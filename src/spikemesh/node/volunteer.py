@@ -2,6 +2,9 @@
 
 As in DiLoCo, a *round* consists of many local (*inner*) optimizer steps, and the *outer optimizer* turns the result of
 these steps into one update. The *merged* weights include the updates of all nodes.
+
+The same loop drives the built-in trainer (`spikemesh.train.Trainer`) and the user's own training loop
+(`spikemesh.attach`).
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
+from spikemesh.codec.records import MAX_ROUNDS
 from spikemesh.node.clock import Clock, Offload
 from spikemesh.node.node import Node
 from spikemesh.node.regressions import RegressionDetector
@@ -38,7 +42,7 @@ class Trainer(OuterOptimizer, Protocol):
     def train(
         self, num_steps: int, progress: float, poll: Callable[[], Theta | None], on_step: Callable[[StepReport], None]
     ) -> None:
-        """Run `num_steps` inner steps.
+        """Run `num_steps` inner steps. The round is complete when this method returns.
 
         Args:
             num_steps: The steps that remain in this round.
@@ -56,14 +60,14 @@ class StepReport(Protocol):
     @property
     def num_tokens(self) -> int: ...
     @property
-    def spike_rate(self) -> float: ...
+    def spike_rate(self) -> float | None: ...
 
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingPlan:
-    """The length of a run: its number of rounds, and the number of inner steps per round."""
+    """The length of a run: its number of rounds (None for no fixed end), and the number of inner steps per round."""
 
-    num_rounds: int
+    num_rounds: int | None
     inner_steps: int
 
 
@@ -93,7 +97,7 @@ class Volunteer:
         self._rounds = RoundManager(
             node=node,
             optimizer=trainer,
-            num_rounds=plan.num_rounds,
+            num_rounds=plan.num_rounds or MAX_ROUNDS,
             folder=folder,
             get_pause_reason=get_pause_reason,
         )
@@ -102,7 +106,8 @@ class Volunteer:
         self._throughput = ThroughputMeter()
         self._loss: float | None = None
         self._spike_rate: float | None = None
-        self._detector = RegressionDetector(node.events)
+        self._evaluated_round: tuple[int, int] | None = None  # An epoch, and the number of rounds completed in it.
+        self._detector = RegressionDetector(node.events, is_attached=node.ledger.genesis.is_attached)
         self._dataset, self._losses = dataset, tuple[LossPoint, ...]()
 
     async def run(self) -> None:
@@ -119,8 +124,7 @@ class Volunteer:
             if rounds.is_finished:  # A rollback has left all of this node's updates in place.
                 break
             await self._evaluate()
-            await rounds.train(self._training_offload, self._train, rounds.progress)
-            if self._trainer.round_steps >= self._plan.inner_steps:
+            if await rounds.train(self._training_offload, self._train, rounds.progress):
                 await rounds.publish()
         self._state = "done"
 
@@ -128,7 +132,14 @@ class Volunteer:
         """Wait until the admin rolls the run back, which may leave rounds to train again."""
         await self._node.admission.wait_for(lambda: self._rounds.is_rolled_back)
 
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the loop is finished, paused or waiting for another node, instead of doing local work."""
+        rounds = self._rounds
+        return rounds.is_finished or self._node.ledger.submission is not None or bool(rounds.get_pause_reason())
+
     def statistics(self) -> VolunteerStatistics:
+        remaining = self._rounds.num_rounds - self._rounds.num_completed
         return VolunteerStatistics(
             state="paused" if self._rounds.pause_reason else self._state,
             pause_reason=self._rounds.pause_reason,
@@ -139,7 +150,7 @@ class Volunteer:
             tokens_per_s=self._throughput.tokens_per_s,
             loss_nats=self._loss,
             merged_loss_nats=self._losses[-1].loss_nats if self._losses else None,
-            eta_s=self._throughput.estimate_remaining_s(self._plan.num_rounds - self._rounds.num_completed),
+            eta_s=self._throughput.estimate_remaining_s(remaining) if self._plan.num_rounds else None,
             spike_rate=self._spike_rate,
             progress=self._rounds.progress,
             regressions=tuple(self._detector.regressions),
@@ -154,8 +165,8 @@ class Volunteer:
 
     async def _evaluate(self) -> None:
         """At the start of a round, measure the merged model's held-out loss. Emit an event if the loss has risen."""
-        if self._trainer.round_steps == 0:
-            records = self._rounds.records
+        if (start := (self._rounds.records.head.manifest.epoch, self._rounds.num_completed)) != self._evaluated_round:
+            records, self._evaluated_round = self._rounds.records, start
             if (loss := await self._training_offload(self._trainer.evaluate)) is not None:
                 self._detector.record_loss(loss, records)
                 self._losses = downsample_losses((*self._losses, LossPoint(records.num_visible, loss)))

@@ -25,10 +25,16 @@ import numpy.typing as npt
 from torch import Tensor, nn
 
 from spikemesh.codec import WEIGHT_ONE, LazyTensor, encode_delta
-from spikemesh.errors import InvalidData, UpdateWithheld
+from spikemesh.errors import InvalidData, UpdateOutOfScale, UpdateWithheld
 from spikemesh.outer.config import OuterConfig
 from spikemesh.outer.layout import Layout
-from spikemesh.outer.step import compress, compute_contribution_weight, compute_momentum, keep_remainder_
+from spikemesh.outer.step import (
+    MAX_SENT_VALUE,
+    compress,
+    compute_contribution_weight,
+    compute_momentum,
+    keep_remainder_,
+)
 
 Floats = npt.NDArray[np.float32]
 State = Mapping[str, npt.NDArray[Any]]
@@ -40,6 +46,8 @@ MAX_LOSS_RATIO = 3.0
 
 The limit is loose because an honest update can overshoot early in a run, and because the loss of one batch is noisy.
 """
+HARMLESS_LOSS_RISE = 0.1
+"""A smaller rise is never withheld. A loss near zero can triple by chance."""
 ROUNDING_TOLERANCE = 1e-6
 """By how much rounding to float32 can change the weights, even if the learning rate is 0."""
 
@@ -56,6 +64,8 @@ class Update:
     """The number of tokens trained on in this round."""
     num_sent: int
     """The number of parameters that the delta changes."""
+    is_clipped: bool = False
+    """Whether some changes exceeded the range of the fixed-point values, and were sent only in part."""
     loss_change: float | None = None
     """The held-out loss with the weighted delta minus the loss without it, or None without an evaluator."""
 
@@ -155,6 +165,7 @@ class OuterOptimizer:
         delta = compress(local_update, scores, self.config.topk_fraction, self._exponent)
         del scores
         sent = delta.dequantize(self._exponent)
+        is_clipped = max(local_update.max(), -local_update.min()) > math.ldexp(MAX_SENT_VALUE, self._exponent)
         loss_change = self._check_loss(delta.indices, sent * np.float32(weight / WEIGHT_ONE))
         self._num_rounds += 1
         momentum = compute_momentum(self.config.topk_fraction, num_authors, self._num_rounds)
@@ -167,6 +178,7 @@ class OuterOptimizer:
             weight=weight,
             num_tokens=num_tokens,
             num_sent=len(delta.indices),
+            is_clipped=is_clipped,
             loss_change=loss_change,
         )
 
@@ -187,7 +199,7 @@ class OuterOptimizer:
                 "in fp16 or faulty hardware"
             )
         if change > self.max_change + ROUNDING_TOLERANCE:
-            raise UpdateWithheld(
+            raise UpdateOutOfScale(
                 f"the weights changed by {change:.2g}, but the run's learning rate explains at most "
                 f"{self.max_change:.2g}. The likely cause is an optimizer with a higher learning rate than the run's"
             )
@@ -205,9 +217,10 @@ class OuterOptimizer:
         before = self._evaluate()
         if not math.isfinite(before):
             return None  # The merged model is broken already, so there is nothing to compare with.
-        if not after - before <= (MAX_LOSS_RATIO - 1) * abs(before):  # This is also true if `after` is NaN.
+        limit = max((MAX_LOSS_RATIO - 1) * abs(before), HARMLESS_LOSS_RISE)
+        if not after - before <= limit:  # This is also true if `after` is NaN.
             raise UpdateWithheld(
-                f"it would raise the held-out loss from {before:.3g} to {after:.3g} nats. The likely cause is a "
+                f"it would raise the held-out loss from {before:.3g} to {after:.3g}. The likely cause is a "
                 "learning rate that is too high, or training data that differs greatly from the held-out data"
             )
         return after - before

@@ -41,6 +41,12 @@ MOMENTUM_WARMUP_ROUNDS = 10
 MAX_MOMENTUM = 0.75
 """About the momentum of 64 workers, the largest swarm whose loss has been measured."""
 
+MIN_SENT_VALUE = 124.0
+"""Half the smallest magnitude that `TOP_K` can encode, in units of `2 ** fixed_point_exponent`.
+
+That codebook has no zero, so sending a smaller change would move a parameter that training has left alone.
+"""
+
 MAX_SENT_VALUE = 110.0 * (1 << 20)
 """The largest magnitude that is sent, in units of `2 ** fixed_point_exponent`.
 
@@ -88,9 +94,11 @@ def compute_momentum(topk_fraction: float, num_authors: int, num_rounds: int) ->
 
 def compress(values: Floats, scores: Floats, topk_fraction: float, fixed_point_exponent: int) -> QuantizedDelta:
     """Compute `sent`: quantize those of the `values` [A] whose `scores` [A] have the largest magnitudes."""
-    indices = select_top_k(scores, topk_fraction)
-    limit = np.float32(np.ldexp(MAX_SENT_VALUE, fixed_point_exponent))
-    selected, codebook = np.clip(values[indices], -limit, limit), DENSE if topk_fraction == 1 else TOP_K
+    indices, codebook = select_top_k(scores, topk_fraction), DENSE if topk_fraction == 1 else TOP_K
+    floor, limit = np.ldexp([MIN_SENT_VALUE, MAX_SENT_VALUE], fixed_point_exponent).astype(np.float32)
+    selected = np.clip(values[indices], -limit, limit)
+    if codebook is TOP_K and not (is_sent := np.abs(selected) >= floor).all():
+        indices, selected = indices[is_sent], selected[is_sent]
     return QuantizedDelta.from_values(selected, indices, len(values), codebook, fixed_point_exponent)
 
 

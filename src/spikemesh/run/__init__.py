@@ -18,7 +18,6 @@ Membership:
 
 Training:
     volunteer: Loads the dataset and builds the trainer.
-    custom_loop: Runs a training loop that the user supplies.
     dataset: Recognizes a dataset across restarts.
     pause: Decides when training is paused.
     idle: Detects whether other programs are using the CPU.
@@ -27,6 +26,7 @@ Files and configuration:
     folder: Reads and writes the files in a node's folder.
     merged_weights: Computes the current merged weights from a node's folder.
     model_file: Saves and loads model files.
+    attached_model: Describes and exports a model that is trained through `spikemesh.attach`.
     merging: Merges checkpoints, including compact model files.
     config: Presets and the node's saved options.
 

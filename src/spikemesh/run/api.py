@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from spikemesh.inference import Datastore
     from spikemesh.models import SpikingLM
     from spikemesh.node import Event, NodeStatistics
-    from spikemesh.run.custom_loop import TrainingContext
 
 
 class Run(Moderation):
@@ -258,7 +257,7 @@ def join(
     column: str | None = None,
     data_shard: tuple[int, int] | None = None,
     seed: int | None = None,
-    train: bool | Callable[[TrainingContext], None] | None = None,
+    train: bool | None = None,
     threads: int | None = None,
     device: str | None = None,
     precision: str | None = None,
@@ -291,8 +290,7 @@ def join(
             torch rank. The default is the whole dataset.
         seed: The random seed for the order of the training data. The default is 0.
         train: True (the default) uses the built-in training loop. With False, the node only stores and forwards the
-            updates of others. You can also pass your own training loop: a function that receives a `TrainingContext`
-            and uses its own optimizer and data, as in `examples/custom_loop.py`.
+            updates of others. To use your own model or training loop, see `attach`.
         threads: The number of CPU threads for training. The default, 0, lets torch decide.
         device: `"cpu"`, `"cuda"` or `"mps"`. The default, `"auto"`, uses a GPU for a block-sparse model.
         precision: The number format of matrix products: `"fp32"`, `"bf16"` or `"fp16"`. The default is `"auto"`.
@@ -336,7 +334,7 @@ def join(
         "column": column,
         "data-shard": data_shard and f"{data_shard[0]}/{data_shard[1]}",
         "seed": seed,
-        "train": train if isinstance(train, bool) else None,
+        "train": train,
         "threads": threads,
         "device": device,
         "precision": precision,
@@ -348,8 +346,7 @@ def join(
         "keep-gb": keep_bytes and keep_bytes / 1e9,
     }
     options = {name: value for name, value in arguments.items() if value is not None} | dict(options)
-    source, loop = run.path if isinstance(run, Run) else run, train if callable(train) else None
-    plan = prepare_join(source, _to_path(folder), options, loop=loop)
+    plan = prepare_join(run.path if isinstance(run, Run) else run, _to_path(folder), options)
     if plan.training is not None:
         keep_freed_memory()
     return Run(plan.folder, NodeThread(plan, on_event))

@@ -94,8 +94,9 @@ def create_run(
         for number in (VOCABULARY_SEQUENCES, CALIBRATION_SEQUENCES)
     )
     config = config.adapt_to_data(vocabulary_sample)
-    store_weights = partial(store_initial_weights, sample=sample, seed=seed, progress=progress)
-    _write_run_folder(folder, name, config, train_config, outer_config, store_weights, node_options, public)
+    store_weights = partial(store_initial_weights, config=config, sample=sample, seed=seed, progress=progress)
+    description = _describe_model(config, train_config, outer_config)
+    write_run_folder(folder, name, description, store_weights, node_options, public=public)
     return config
 
 
@@ -165,32 +166,45 @@ def create_run_from_model(
     """Create a run in `folder` that starts from the weights of `model`. See `create_run`."""
     folder.require_new()
     store_weights = partial(_store_pretrained_weights, weights=model.weights, progress=progress)
-    _write_run_folder(
-        folder, name, model.weights.config, model.train_config, model.outer_config, store_weights, node_options, public
-    )
+    description = _describe_model(model.weights.config, model.train_config, model.outer_config)
+    write_run_folder(folder, name, description, store_weights, node_options, public=public)
 
 
-def _write_run_folder(
+def _describe_model(config: ModelConfig, train_config: TrainConfig, outer_config: OuterConfig) -> dict[str, Any]:
+    return {
+        "family": config.family,
+        "model": config.to_dict(),
+        "train": train_config.to_dict(),
+        "outer": outer_config.to_dict(),
+        "tensors": config.graph.tensor_specs(),
+    }
+
+
+def write_run_folder(
     folder: RunFolder,
     name: str,
-    config: ModelConfig,
-    train_config: TrainConfig,
-    outer_config: OuterConfig,
-    store_weights: Callable[[Store, ModelConfig], bytes],
+    description: Mapping[str, Any],
+    store_weights: Callable[[Store], bytes],
     node_options: Mapping[str, object],
+    *,
     public: bool,
 ) -> None:
     """Write the keys, the weights, the options and the genesis.
 
     A folder counts as a complete run once it has a genesis, so the genesis is written last.
+
+    Args:
+        description: The fields of the genesis that describe the model and its training.
+        store_weights: Stores the initial weights and returns their hash.
     """
     admin = Identity.generate()
     invite = admin.derive_invite(DEFAULT_INVITE)
     with FolderCleanup(folder), Store.open(folder.path) as store, contextlib.ExitStack() as undo:
+        folder.require_new()  # Another process may have created a run here before this one got the lock.
         undo.callback(save_admin_key(admin).unlink)
         identity = Identity.load_or_create(folder.path)
         invite.save(folder.invite_path)
-        init_hash = store_weights(store, config)
+        init_hash = store_weights(store)
         folder.write_config(folder.read_config().with_options({"keep-gb": ADMIN_KEEP_GB, **node_options}))
         folder.write_genesis(
             Genesis(
@@ -199,13 +213,9 @@ def _write_run_folder(
                 founder=identity.id,
                 default_invite=invite.id,
                 guest_slots=GUEST_SLOTS if public else 0,
-                family=config.family,
-                model=config.to_dict(),
-                train=train_config.to_dict(),
-                outer=outer_config.to_dict(),
-                tensors=config.graph.tensor_specs(),
                 init_hash=init_hash,
                 init_bytes=store.blobs.size(init_hash),
+                **description,
             )
         )
         undo.pop_all()
@@ -239,8 +249,8 @@ def store_initial_weights(
     return _write_weights_blob(store, config, write, num_threads)
 
 
-def _store_pretrained_weights(store: Store, config: ModelConfig, *, weights: ModelWeights, progress: Progress) -> bytes:
-    return _write_weights_blob(store, config, partial(write_pretrained_weights, weights, progress=progress))
+def _store_pretrained_weights(store: Store, *, weights: ModelWeights, progress: Progress) -> bytes:
+    return _write_weights_blob(store, weights.config, partial(write_pretrained_weights, weights, progress=progress))
 
 
 def _write_weights_blob(

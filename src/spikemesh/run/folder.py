@@ -9,6 +9,7 @@ identity-*.key      Keys that have been replaced.
 invite.key          The secret invite that makes the node a member.
 node.sqlite blobs/  All nodes' weight updates, and the sum of these updates (see `spikemesh.store`).
 optimizer/          The local training state, saved each time the node publishes an update.
+local/              The buffers and frozen parameters of a model that is trained with `spikemesh.attach`.
 dataset.json        Hashes that identify the dataset that the node last trained on (its *fingerprint*).
 peers.json          The last known addresses of other nodes.
 port                The port that the node last listened on.
@@ -31,7 +32,7 @@ import msgspec
 
 from spikemesh.codec import compute_run_id, decode_genesis, encode_genesis
 from spikemesh.crdt import Genesis
-from spikemesh.errors import InvalidData, StoreCorrupt, TicketError, UnsupportedFormat
+from spikemesh.errors import InvalidData, StoreBusy, StoreCorrupt, TicketError, UnsupportedFormat
 from spikemesh.files import write_file_atomic
 from spikemesh.files.lock import is_locked
 from spikemesh.files.os_errors import os_errors
@@ -98,6 +99,14 @@ class RunFolder:
     @property
     def commands_path(self) -> Path:
         return self.path / "commands"
+
+    @property
+    def buffers_path(self) -> Path:
+        return self.path / "local" / "buffers.safetensors"
+
+    @property
+    def frozen_path(self) -> Path:
+        return self.path / "local" / "frozen.safetensors"
 
     @property
     def status_path(self) -> Path:
@@ -201,8 +210,9 @@ class FolderCleanup:
 
     def __enter__(self) -> None: ...
 
-    def __exit__(self, *error: object) -> None:
-        if self._was_empty and not self._folder.has_genesis:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        # If the folder is busy, its files belong to another process that was started at the same time.
+        if self._was_empty and not self._folder.has_genesis and not isinstance(error, StoreBusy):
             with contextlib.suppress(OSError):
                 for path in self._folder.path.iterdir():
                     shutil.rmtree(path) if path.is_dir() else path.unlink()

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING, Protocol
 
 from spikemesh.codec import decode_ticket
 from spikemesh.crdt import Genesis
@@ -17,11 +18,10 @@ from spikemesh.crdt.moderation import TakeOver
 from spikemesh.errors import DuplicateKey, TicketError, missing_packages, require_extras
 from spikemesh.node import Identity, Listener, Volunteer, to_peer_address
 from spikemesh.progress import SILENT, Progress
-from spikemesh.run import volunteer as training_side
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.config.node_config import NodeConfig, decode_path, make_eval_options
 from spikemesh.run.config.parsing import check_relay, check_separate_folders, check_ticket_prefix, find_folder
-from spikemesh.run.custom_loop import TrainingLoop
+from spikemesh.run.evaluator import Evaluator
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import renew_identity
 from spikemesh.run.moderation.execution import serve_commands
@@ -36,6 +36,23 @@ from spikemesh.run.monitor.events import (
 from spikemesh.run.session import NodeSession, connect_to_run, open_node
 from spikemesh.run.volunteer import TrainingSetup, load_dataset
 
+if TYPE_CHECKING:
+    from spikemesh.train.ranks import Ranks
+
+
+class Training(Protocol):
+    """How a node trains: with the built-in trainer (`TrainingSetup`), or in the user's loop (`spikemesh.attach`)."""
+
+    @property
+    def evaluator(self) -> Evaluator | None:
+        """Judges the updates of guests, if the run's model is not one that the node can evaluate itself."""
+
+    def accept_run(self, genesis: Genesis) -> Training:
+        """Adapt to the run before its weights are downloaded, or refuse it by raising an exception."""
+
+    def make_volunteer(self, session: NodeSession) -> Volunteer:
+        """Return the training loop of a node that has caught up with its peers. This runs in a worker thread."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class JoinPlan:
@@ -45,7 +62,7 @@ class JoinPlan:
     config: NodeConfig
     contact: Contact | None
     """The content of the ticket. None when resuming from an existing folder."""
-    training: TrainingSetup | None
+    training: Training | None
     """None if the node does not train."""
     cleanup: FolderCleanup | None = None
     """Deletes the new node's files if the node stops before it has downloaded the run's description."""
@@ -56,7 +73,8 @@ def prepare_join(
     folder: Path | None,
     options: Mapping[str, object],
     *,
-    loop: TrainingLoop | None = None,
+    training: Training | None = None,
+    ranks: Ranks | None = None,
     progress: Progress = SILENT,
 ) -> JoinPlan:
     """Resolve the node's folder and options and load its dataset, without writing files or using the network.
@@ -66,7 +84,8 @@ def prepare_join(
         folder: The node's folder when `run` is a ticket. None means `runs/` plus the start of the run's ID.
         options: Values by their name in `config.toml`. They override the options saved in the folder. A ticket can
             name a relay server, which overrides the saved relay but not a relay in `options`.
-        loop: A custom training loop to use instead of the built-in one.
+        training: Replaces the built-in trainer.
+        ranks: The processes of `torchrun` between which the built-in trainer splits each batch.
         progress: Receives the progress of loading the dataset.
 
     Raises:
@@ -100,13 +119,12 @@ def prepare_join(
             "this ticket contains no address: its run is in a bucket whose path differs between machines, such as a "
             "folder on a shared disk. Ask where the bucket is, and pass its path or URL with --bucket."
         )
-    training = None
-    if config.train or loop is not None:
+    if config.train and training is None:
         require_extras("train")
         if config.data:
             check_separate_folders(run_folder.path, decode_path(config.data))
         fingerprint = run_folder.read_fingerprint()
-        setup = TrainingSetup(config=config, loop=loop, fingerprint=fingerprint, is_data_explicit="data" in options)
+        setup = TrainingSetup(config=config, ranks=ranks, fingerprint=fingerprint, is_data_explicit="data" in options)
         training = load_dataset(setup, progress)
     return JoinPlan(
         folder=run_folder,
@@ -134,14 +152,20 @@ async def run_node(
     """
     contact, training = plan.contact, plan.training
 
-    def plan_device(genesis: Genesis) -> None:
+    def accept_run(genesis: Genesis) -> None:
         nonlocal training
-        training = training and training_side.plan_device(training, genesis)
+        training = training and training.accept_run(genesis)
 
     lifetime = _Lifetime()
     while True:
         async with open_node(
-            plan.folder, plan.config, contact=contact, listeners=listeners, cleanup=plan.cleanup, accept_run=plan_device
+            plan.folder,
+            plan.config,
+            contact=contact,
+            listeners=listeners,
+            cleanup=plan.cleanup,
+            accept_run=accept_run,
+            evaluator=None if training is None else training.evaluator,
         ) as session:
             await until(_run_tasks(session, contact, training, lifetime))
             if not lifetime.needs_new_key:
@@ -173,7 +197,7 @@ async def _enforce_time_limit(session: NodeSession) -> None:
 
 
 async def _run_tasks(
-    session: NodeSession, contact: Contact | None, training: TrainingSetup | None, lifetime: _Lifetime
+    session: NodeSession, contact: Contact | None, training: Training | None, lifetime: _Lifetime
 ) -> None:
     node = session.node
     try:
@@ -191,7 +215,7 @@ async def _run_tasks(
             if training is not None and node.role == "follower":
                 node.events.emit(NotAdmitted())
             elif training is not None:
-                volunteer = await asyncio.to_thread(training_side.make_volunteer, session, training)
+                volunteer = await asyncio.to_thread(training.make_volunteer, session)
             group.create_task(session.write_status_forever(volunteer))
             while volunteer is not None:
                 await volunteer.run()
@@ -200,8 +224,6 @@ async def _run_tasks(
                 node.events.emit(
                     TrainingFinished(folder=folder, num_own_contributions=num_own, num_unpublished=num_unpublished)
                 )
-                if not isinstance(volunteer, Volunteer):  # A custom loop has returned, and cannot be resumed.
-                    break
                 await volunteer.wait_for_rollback()
             await asyncio.Event().wait()  # Keep serving peers until canceled.
     except* _TimeLimit:

@@ -19,7 +19,7 @@ import numpy.typing as npt
 
 from spikemesh.coordinates import MASK_PREFIX
 from spikemesh.crdt import Genesis
-from spikemesh.errors import DataError, InvalidData, TicketError, require_extras
+from spikemesh.errors import DataError, InvalidData, ModelMismatch, TicketError, require_extras
 from spikemesh.files.safetensors_header import WEIGHT_FORMAT_KEY
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.config.parsing import suggest_run_folder
@@ -40,9 +40,20 @@ CALIBRATED_KEY = "spikemesh.calibrated"
 
 
 def read_model_config(genesis: Genesis) -> ModelConfig:
-    """Return a run's model config. Raise `InvalidData` if this version of spikemesh cannot build that model."""
+    """Return a run's model config.
+
+    Raises:
+        ModelMismatch: If the run trains an attached model, which has no config.
+        InvalidData: If this version of spikemesh cannot build the model.
+    """
     from spikemesh.models import parse_model_config
 
+    if genesis.is_attached:
+        raise ModelMismatch(
+            "this needs one of spikemesh's own spiking models, but the run trains a PyTorch model through "
+            "`spikemesh.attach`. To train it, pass the ticket or folder to `attach` in the run's training script. To "
+            "follow the run without training, use `spikemesh join --no-train`. `spikemesh export` saves its weights."
+        )
     config = parse_model_config(genesis.family, genesis.model)
     if config.graph.tensor_specs() != genesis.tensors:
         raise InvalidData("the run's tensor layout does not match its model config; another version created the run")
@@ -85,11 +96,13 @@ def read_model(source: Path, weight_format: WeightFormat = "float") -> ModelWeig
         weights = read_model_file(source)
         weights.check_quantizable(weight_format)
         return weights
-    from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights  # Slow to import.
+    from spikemesh.run.folder import RunFolder  # These are slow to import.
+    from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights
 
+    config = read_model_config(RunFolder.open_existing(source).read_genesis())
     genesis, theta, *_ = read_merged_weights(source)
     masks = read_initial_tensors(source, genesis, [MASK_PREFIX + spec.name for spec in genesis.tensors if spec.masked])
-    return ModelWeights.from_flat(read_model_config(genesis), theta, masks)
+    return ModelWeights.from_flat(config, theta, masks)
 
 
 def make_inference_model(

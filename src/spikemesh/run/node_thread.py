@@ -1,4 +1,4 @@
-"""Run a node in a background thread, for `spikemesh.join`."""
+"""Run a node in a background thread, for `spikemesh.join` and `spikemesh.attach`."""
 
 from __future__ import annotations
 
@@ -25,19 +25,26 @@ class NodeThread:
         self._listeners = [self._handle_event] if on_event is None else [on_event, self._handle_event]
         self._plan = plan
         self._started: Future[None] = Future()
-        self._ended: Future[None] = Future()
+        self.ended: Future[None] = Future()
         self._stop_requested = threading.Event()
         self._request_stop: Callable[[], None] = lambda: None
         self.done: Future[None] = Future()
         threading.Thread(target=self._run, name="spikemesh node", daemon=True).start()
         self._started.result()
 
-    def leave(self) -> None:
+    def request_stop(self) -> None:
         self._stop_requested.set()
-        if not self._ended.done():
-            with contextlib.suppress(RuntimeError):  # The event loop may have closed since the check above.
-                self._request_stop()
-        self._ended.result()
+        with contextlib.suppress(RuntimeError):  # The event loop has closed already.
+            self._request_stop()
+
+    def leave(self) -> None:
+        """Stop the node and wait for it. Re-raise the error that stopped it, if any."""
+        self.request_stop()
+        self.ended.result()
+
+    def submit(self, work: Coroutine[None, None, None]) -> Future[None]:
+        """Run `work` in the node's event loop."""
+        return asyncio.run_coroutine_threadsafe(work, self._loop)
 
     def _run(self) -> None:
         from spikemesh.run.join import run_node
@@ -49,15 +56,15 @@ class NodeThread:
         except BaseException as caught:  # noqa: BLE001 - passed on to the waiting threads below
             error = caught
             while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
-                error = error.exceptions[0]  # Unwrap the group, so that users can catch their training loop's errors.
+                error = error.exceptions[0]
             error = first_expected_error(error) or error
         for future in (self._started, self.done):
             if not future.done():
                 future.set_exception(error or SpikemeshError("the node stopped before training finished"))
         if error is None:
-            self._ended.set_result(None)
+            self.ended.set_result(None)
         else:
-            self._ended.set_exception(error)
+            self.ended.set_exception(error)
 
     def _handle_event(self, event: Event) -> None:
         match event:
@@ -74,7 +81,7 @@ class NodeThread:
         def request_stop() -> None:
             loop.call_soon_threadsafe(task.cancel)
 
-        self._request_stop = request_stop
+        self._request_stop, self._loop = request_stop, loop
         if self._stop_requested.is_set():
             task.cancel()
         with contextlib.suppress(asyncio.CancelledError):

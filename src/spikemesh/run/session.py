@@ -39,12 +39,14 @@ from spikemesh.node import (
     NodeStatistics,
     SystemClock,
     Validation,
+    Volunteer,
 )
+from spikemesh.node.rounds import Theta
 from spikemesh.node.service import DeferredHandler
 from spikemesh.run.bootstrap import Contact, Tensors, load_or_fetch_genesis, load_or_fetch_initial_weights
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_duration
-from spikemesh.run.evaluator import make_lazy_evaluator
+from spikemesh.run.evaluator import Evaluator, make_lazy_evaluator
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import get_admin_key_path, get_shared_invite, load_admin_key, make_ticket
 from spikemesh.run.monitor.alerts import AlertMonitor
@@ -58,7 +60,7 @@ from spikemesh.run.monitor.events import (
     UnreliableLocks,
 )
 from spikemesh.run.monitor.relay import RelayMonitor
-from spikemesh.run.monitor.statistics import LifetimeTotals, VolunteerLike, collect_statistics
+from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics
 from spikemesh.store import Store
 from spikemesh.transport import MeteredTransport, RateLimiter
 
@@ -89,7 +91,7 @@ class NodeSession:
     deadline_s: float | None
     """The value of `Clock.boottime_s()` at which the node stops. None means no time limit."""
 
-    def statistics(self, volunteer: VolunteerLike | None = None) -> NodeStatistics:
+    def statistics(self, volunteer: Volunteer | None = None) -> NodeStatistics:
         return msgspec.structs.replace(
             collect_statistics(self.node, self.totals, volunteer),
             exit_in_s=self.exit_in_s,
@@ -102,7 +104,7 @@ class NodeSession:
         """The seconds until the time limit, or None if there is no limit."""
         return None if self.deadline_s is None else max(0.0, self.deadline_s - self.node.clock.boottime_s())
 
-    async def write_status_forever(self, volunteer: VolunteerLike | None) -> None:
+    async def write_status_forever(self, volunteer: Volunteer | None) -> None:
         """Call `write_status` periodically and once more on exit, and emit alerts such as low disk space.
 
         `volunteer` is the part of the node that trains, or None if the node does not train.
@@ -117,7 +119,7 @@ class NodeSession:
         finally:
             self.write_status(volunteer)
 
-    def write_status(self, volunteer: VolunteerLike | None) -> NodeStatistics:
+    def write_status(self, volunteer: Volunteer | None) -> NodeStatistics:
         """Update `status.json` and `peers.json`, and return the statistics that were written."""
         self.folder.write_statistics(stats := self.statistics(volunteer))
         if (addresses := self.node.peers.addresses()) and addresses != self.folder.read_peers():
@@ -144,6 +146,7 @@ async def open_node(
     save_config: bool = True,
     cleanup: FolderCleanup | None = None,
     accept_run: Callable[[Genesis], None] = lambda _: None,
+    evaluator: Evaluator | None = None,
 ) -> AsyncIterator[NodeSession]:
     """Open the node in `folder` for the duration of an `async with` block.
 
@@ -156,6 +159,7 @@ async def open_node(
         save_config: Whether to save `config` in the folder once the node is listening.
         cleanup: Deletes the newly created files if this call fails before the genesis has been downloaded.
         accept_run: Called with the genesis before any weights are downloaded. It can refuse the run by raising.
+        evaluator: Judges the updates of guests in a run with an attached model. Without it, they have to wait.
     """
     from spikemesh.transport.p2p import P2PTransport
 
@@ -196,10 +200,10 @@ async def open_node(
             initial_weights = await load_or_fetch_initial_weights(store, transport, buckets, genesis, contact, events)
             theta0, budget_bytes = initial_weights["theta0"], round(config.keep_gb * 1e9)
             ledger = await asyncio.to_thread(Ledger, store, genesis, compute_run_id(genesis), theta0, budget_bytes)
-            admin_key, validation = load_admin_key(genesis), None
-            if admin_key is not None and genesis.guest_slots:
+            admin_key = load_admin_key(genesis)
+            if admin_key is not None and genesis.guest_slots and not genesis.is_attached:
                 is_needed = ledger.head.manifest.admin_node == identity.id
-                validation = await asyncio.to_thread(_make_validation, folder, ledger, config, is_needed=is_needed)
+                evaluator = await asyncio.to_thread(_make_evaluator, folder, genesis, config, theta0, check=is_needed)
             node = Node(
                 identity=identity,
                 ledger=ledger,
@@ -208,7 +212,7 @@ async def open_node(
                 rng=random.Random(identity.id),
                 invite=Identity.load(folder.invite_path),
                 admin_key=admin_key,
-                validation=validation,
+                validation=_make_validation(genesis, evaluator) if evaluator and genesis.guest_slots else None,
                 name=config.name,
                 is_training=config.train,
                 events=events,
@@ -242,21 +246,25 @@ async def open_node(
                 folder.ticket_path.unlink(missing_ok=True)
 
 
-def _make_validation(folder: RunFolder, ledger: Ledger, config: NodeConfig, *, is_needed: bool) -> Validation:
-    """Return what validates the guests of a public run. If `is_needed`, first check that it works."""
-    from spikemesh.outer import OuterConfig
-    from spikemesh.outer.step import compute_contribution_weight
-
-    evaluate = make_lazy_evaluator(folder, ledger.genesis, config)
-    if is_needed:
+def _make_evaluator(folder: RunFolder, genesis: Genesis, config: NodeConfig, theta: Theta, *, check: bool) -> Evaluator:
+    """Return the evaluator for the guests of a public run. With `check`, first try it on the weights `theta`."""
+    evaluate = make_lazy_evaluator(folder, genesis, config)
+    if check:
         try:
-            evaluate(ledger.theta0)
+            evaluate(theta)
         except DataError as error:
             raise DataError(
                 f"this run is public, so this node needs text on which to validate guests' updates, but {error}. Pass "
                 "such text with --eval-data."
             ) from error
-    topk_fraction = OuterConfig.from_dict(ledger.genesis.outer).topk_fraction
+    return evaluate
+
+
+def _make_validation(genesis: Genesis, evaluate: Evaluator) -> Validation:
+    from spikemesh.outer import OuterConfig
+    from spikemesh.outer.step import compute_contribution_weight
+
+    topk_fraction = OuterConfig.from_dict(genesis.outer).topk_fraction
     return Validation(evaluate=evaluate, compute_weight=lambda count: compute_contribution_weight(topk_fraction, count))
 
 

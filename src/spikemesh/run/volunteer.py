@@ -18,7 +18,6 @@ from spikemesh.node import DatasetStatistics, SystemClock, TrainingPlan, Volunte
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.config.node_config import NodeConfig, decode_path
 from spikemesh.run.config.parsing import parse_data_shard
-from spikemesh.run.custom_loop import CustomLoopVolunteer, TrainingLoop
 from spikemesh.run.dataset import RESTORE_DATASET_HINT, DatasetFingerprint
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.idle import IdleDetector
@@ -35,6 +34,7 @@ from spikemesh.run.session import NodeSession
 
 if TYPE_CHECKING:
     from spikemesh.train import Corpus, DevicePlan
+    from spikemesh.train.ranks import Ranks
 
 MIN_SHARD_BYTES = 1000
 """The size of the smallest usable data shard (a node's part of the dataset), enough for a few training sequences."""
@@ -45,14 +45,14 @@ class TrainingSetup:
     """The dataset and the options that a volunteer trains with."""
 
     config: NodeConfig
-    loop: TrainingLoop | None = None
-    """A custom training loop. It loads its own data, so the dataset options in `config` are ignored."""
     corpus: Corpus | None = None
     """The dataset, once `load_dataset` has loaded it."""
     fingerprint: DatasetFingerprint | None = None
     """The fingerprint of the dataset that this node last trained on."""
     plan: DevicePlan | None = None
     """The device, precision and micro-batch size, once `plan_device` has chosen them."""
+    ranks: Ranks | None = None
+    """The processes of `torchrun` that share each batch with this one."""
     is_data_explicit: bool = True
     """True if the user passed the dataset's path at this start, and False if the path comes from the saved options.
 
@@ -64,6 +64,15 @@ class TrainingSetup:
     def data(self) -> Path | None:
         return decode_path(self.config.data) if self.config.data else None
 
+    evaluator = None
+    """The node builds its own evaluator for a spiking model, so that it works without training too."""
+
+    def accept_run(self, genesis: Genesis) -> TrainingSetup:
+        return plan_device(self, genesis)
+
+    def make_volunteer(self, session: NodeSession) -> Volunteer:
+        return make_volunteer(session, self)
+
 
 def load_dataset(training: TrainingSetup, progress: Progress = SILENT) -> TrainingSetup:
     """Return a copy of `training` with its dataset loaded and validated.
@@ -73,8 +82,6 @@ def load_dataset(training: TrainingSetup, progress: Progress = SILENT) -> Traini
     Raises:
         DataError: If the data shard is too small, or if the saved path now holds a different dataset than before.
     """
-    if training.loop is not None:
-        return training
     if training.config.device not in ("auto", "cpu"):
         from spikemesh.train.device import select_device
 
@@ -108,8 +115,6 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     Raises:
         InsufficientMemory: If the model does not fit on this machine.
     """
-    if training.loop is not None:
-        return training
     from spikemesh.train import TrainConfig, plan_training
 
     config, graph = training.config, read_model_config(genesis).graph
@@ -123,7 +128,7 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     return replace(training, plan=plan)
 
 
-def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer | CustomLoopVolunteer:
+def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
     """Build the model from the run's initial weights, and return the volunteer that trains it."""
     import torch
 
@@ -135,8 +140,6 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer |
         torch.set_num_threads(min(config.threads, os.cpu_count() or 1))
     clock = SystemClock()
     pauses = PausePolicy(session.folder.path, config.hours, IdleDetector(clock) if config.only_idle else None)
-    if training.loop is not None:
-        return CustomLoopVolunteer(session, training.loop, pauses=pauses, niceness=config.nice)
     genesis, corpus = session.node.ledger.genesis, training.corpus
     assert corpus is not None, "load_dataset must be called first"
     train_config, text = TrainConfig.from_dict(genesis.train), corpus.get_shard(*parse_data_shard(config.data_shard))
@@ -158,6 +161,7 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer |
         held_out=corpus.held_out_text,
         fixed_point_exponent=genesis.fixed_point_exponent,
         plan=training.plan,
+        ranks=training.ranks,
         on_shrink=lambda plan: session.node.events.emit(RanOutOfMemory(plan=str(plan))),
     )
     return Volunteer(

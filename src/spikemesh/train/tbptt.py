@@ -45,10 +45,15 @@ class TBPTTRunner:
 
     def train_step(self, model: SpikingLM, optimizer: AdamW, step: int, lr: float) -> StepResult:
         """Take one optimizer step with learning rate `lr` on the batch for `step`."""
-        loss, grad_norm, state = self._accumulator.backward(model, self._sample(step))
-        self._carry(step, state)
+        loss, grad_norm = self.backward(model, step)
         clip_and_step(model, optimizer, grad_norm, lr, self._config)
         return StepResult(loss.item(), float(grad_norm), self._config.batch_size * self._config.seq_len)
+
+    def backward(self, model: SpikingLM, step: int) -> tuple[Tensor, Tensor]:
+        """Store the gradient for the batch of `step` in the model. Return the loss and the gradient's norm."""
+        loss, grad_norm, state = self._accumulator.backward(model, self._sample(step))
+        self._carry(step, state)
+        return loss, grad_norm
 
     def compute_loss(self, model: SpikingLM, step: int) -> Tensor:
         """Return the next-byte loss on the whole batch for `step`, for a caller that takes the optimizer step."""

@@ -27,8 +27,10 @@ from spikemesh.train.accumulation import GradientAccumulator, explain_out_of_mem
 from spikemesh.train.config import TrainConfig
 from spikemesh.train.data.corpus import take_eval_sequences
 from spikemesh.train.data.documents import Text
+from spikemesh.train.data_parallel import DataParallelRunner, send_setup
 from spikemesh.train.device import DevicePlan
 from spikemesh.train.evaluation import evaluate_loss
+from spikemesh.train.ranks import Ranks
 from spikemesh.train.step import AdamW
 from spikemesh.train.tbptt import TBPTTRunner
 
@@ -74,6 +76,7 @@ class Trainer:
         plan: The device, precision and micro-batch size (see `plan_training`). None runs whole batches on the CPU in
             float32.
         on_shrink: Called with the smaller plan that the trainer switches to after running out of memory.
+        ranks: The processes that share each batch. This one must be rank 0, and the others run `data_parallel.follow`.
 
     Raises:
         InvalidData: If `tensors` does not match `config`.
@@ -94,6 +97,7 @@ class Trainer:
         sparse: bool | None = None,
         plan: DevicePlan | None = None,
         on_shrink: Callable[[DevicePlan], None] | None = None,
+        ranks: Ranks | None = None,
     ) -> None:
         keep_freed_memory()
         plan = plan or DevicePlan(micro_batch=train_config.batch_size)
@@ -110,7 +114,10 @@ class Trainer:
             lr_multipliers=self._optimizer.lr_multipliers,
             evaluate=None if held_out is None else partial(self._compute_loss, held_out),
         )
-        self._runner = TBPTTRunner(text, train_config, seed=seed, accumulator=self._accumulator)
+        if ranks is not None:
+            send_setup(ranks, config, train_config, tensors, plan, sparse=sparse)
+        make_runner = TBPTTRunner if ranks is None else partial(DataParallelRunner, ranks)
+        self._runner = make_runner(text, train_config, seed=seed, accumulator=self._accumulator)
         self._step = self._round_steps = 0
         self._round_lr = 0.0  # The sum of the learning rates of this round's steps.
         # AdamW can use a different beta1 when other workers train too (`in_swarm`), which matters most in the first
@@ -236,9 +243,6 @@ class Trainer:
     def load_state(self, state: State) -> None:
         """Resume from `state()`.
 
-        This method also accepts the result of `OuterOptimizer.state`, which has no AdamW moments. In that case, AdamW
-        starts from scratch.
-
         Raises:
             InvalidData: If the state is damaged or belongs to a different model.
         """
@@ -250,8 +254,6 @@ class Trainer:
             "steps": ((3,), np.int64),
             "round": ((2,), np.float64),
         }
-        if not spec.keys() & state.keys():
-            return
         check_state(state, spec)
         optimizer = self._optimizer
         self._step, self._round_steps, optimizer.num_steps = (int(n) for n in state["steps"])

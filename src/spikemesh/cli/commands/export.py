@@ -18,6 +18,7 @@ from spikemesh.units import format_bytes
 
 if TYPE_CHECKING:
     from spikemesh.models import ModelWeights
+    from spikemesh.run.folder import RunFolder
 
 
 class Format(StrEnum):
@@ -43,7 +44,7 @@ CONTENTS = {
 
 def export(
     source: Annotated[Path, MODEL_ARGUMENT],
-    out: Annotated[Path, typer.Option("--out", "-o", help="Output file.")],
+    out: Annotated[Path, typer.Option("--out", "-o", help="Output file, or output folder for a LoRA adapter.")],
     file_format: Annotated[
         Format,
         typer.Option(
@@ -71,6 +72,9 @@ def export(
     Simulators load the Neuromorphic Intermediate Representation (NIR), a standard file format for spiking neural
     networks.
 
+    A run that is trained with `spikemesh.attach` is exported as a float32 state dict, or as a PEFT adapter if it trains
+    LoRA.
+
     \b
     Examples:
       spikemesh export my-run -o model.safetensors
@@ -79,6 +83,11 @@ def export(
     """
     if quantize is not Quantization.NONE and (dense or file_format is not Format.SAFETENSORS):
         raise typer.BadParameter("dense files and NIR graphs are always float32", param_hint="--quantize")
+    if (source / "genesis.msgpack").exists() and file_format is Format.SAFETENSORS and quantize is Quantization.NONE:
+        from spikemesh.run.folder import RunFolder
+
+        if (folder := RunFolder.open_existing(source)).read_genesis().is_attached:
+            return _export_attached(folder, out, force=force)
     require_new_file(out, force=force)
     from spikemesh.models import write_model_file
 
@@ -96,6 +105,21 @@ def export(
             contents = CONTENTS[file_format]
     print(f"{out}: {contents}.")
     print(f"{size}, {format_bytes(out.stat().st_size)}")
+
+
+def _export_attached(folder: RunFolder, out: Path, *, force: bool) -> None:
+    from spikemesh.run.attached_model import ADAPTER_WEIGHTS, export_adapter, export_state_dict
+
+    if folder.read_genesis().model:
+        if out.is_file() or out.suffix == ".safetensors":
+            raise typer.BadParameter("a LoRA adapter is a folder. Pass a name such as adapter/", param_hint="--out")
+        require_new_file(out / ADAPTER_WEIGHTS, force=force)
+        export_adapter(folder, out)
+        print(f"{out}: a LoRA adapter for PeftModel.from_pretrained.")
+    else:
+        require_new_file(out, force=force)
+        export_state_dict(folder, out)
+        print(f"{out}: the state dict in float32, {format_bytes(out.stat().st_size)}.")
 
 
 def _serialize_nir(file_format: Format, weights: ModelWeights) -> bytes:

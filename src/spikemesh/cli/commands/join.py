@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import selectors
+import signal
 import sys
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -25,7 +27,7 @@ from spikemesh.cli.options import (
     parse_option,
 )
 from spikemesh.cli.render.node import print_events
-from spikemesh.cli.shutdown import graceful_shutdown
+from spikemesh.cli.shutdown import STOP_SIGNALS, graceful_shutdown
 from spikemesh.report.progress import show_progress
 from spikemesh.run.config.node_config import MAX_KEEP_GB, MAX_NICENESS, encode_path
 from spikemesh.run.config.parsing import (
@@ -40,6 +42,9 @@ from spikemesh.run.idle import check_idle_supported
 from spikemesh.run.join import prepare_join, run_node
 from spikemesh.system import keep_freed_memory
 from spikemesh.transport.rate_limit import check_max_mbit
+
+if TYPE_CHECKING:
+    from spikemesh.train.ranks import Ranks
 
 DATA, COMPUTE, SCHEDULE, NETWORK = "Data", "Compute", "Schedule", "Network"
 NODE, OUTPUT = "Node", "Output"
@@ -60,6 +65,25 @@ def _check_stdin_pollable(requested: bool) -> bool:
                 "standard input must be a pipe or a terminal, but it is a file or is closed. Remove this option."
             ) from None
     return requested
+
+
+def _connect_ranks() -> Ranks | None:
+    """Return the group of processes, if `torchrun` has started several."""
+    if "TORCHELASTIC_RUN_ID" not in os.environ or os.environ.get("WORLD_SIZE", "1") == "1":
+        return None
+    keep_freed_memory()
+    from spikemesh.train.data_parallel import init_ranks
+
+    return init_ranks()
+
+
+def _follow_rank_0(ranks: Ranks) -> None:
+    from spikemesh.train.data_parallel import follow
+
+    # torchrun signals all ranks at once, but rank 0 needs the others to finish its current step.
+    for signal_number in (*STOP_SIGNALS, signal.SIGHUP):
+        signal.signal(signal_number, signal.SIG_IGN)
+    follow(ranks)
 
 
 def _option(section: str, help: str, *names: str, **kwargs: Any) -> Any:
@@ -161,11 +185,14 @@ def join(
     Options for data, compute, schedule and network are saved in the node's folder and reused on later starts. Use
     `spikemesh config FOLDER` to show or reset them.
 
+    Under `torchrun`, all processes form one volunteer and split each batch between them.
+
     \b
     Examples:
       spikemesh join my-run
       spikemesh join TICKET --data ./books --data-shard 1/4
       spikemesh join TICKET --hours 22-7 --max-mbit 5
+      torchrun --nproc-per-node 2 -m spikemesh join my-run
     """
     if data_shard is not None:
         parse_option(parse_data_shard, data_shard, "--data-shard")
@@ -192,9 +219,12 @@ def join(
         "keep-gb": keep_gb,
     }
     options = {name: value for name, value in options.items() if value is not None}
+    ranks = _connect_ranks()
+    if ranks is not None and ranks.rank:
+        return _follow_rank_0(ranks)
     shutdown = context.with_resource(graceful_shutdown(on_eof=exit_on_eof))
     with show_progress(hidden=json_lines) as progress:
-        setup = prepare_join(run, folder, options, progress=progress)
+        setup = prepare_join(run, folder, options, ranks=ranks, progress=progress)
     if setup.training is not None:
         keep_freed_memory()  # This tunes malloc for training, which must be done before the network threads start.
     listener = context.with_resource(print_events(setup.folder, json_lines=json_lines, verbose=verbose, quiet=quiet))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
 
@@ -17,6 +18,8 @@ from spikemesh.run.pause import YEAR_3000_S
 from spikemesh.units import format_bytes, nats_to_bits
 
 NUMBERS = ("round", "size", "change (bpb)", "loss (bpb)")
+ATTACHED_NUMBERS = ("round", "size", "loss change")
+"""An attached model's loss has the user's unit, and this command cannot measure it."""
 
 
 def log(
@@ -43,22 +46,25 @@ def log(
     Example:
       spikemesh log my-run --measure -n 50
     """
+    run = RunFolder.open_existing(folder)
     with show_progress(hidden=as_json) as progress:
-        entries = read_log(RunFolder.open_existing(folder), limit=limit or None, measure=measure, progress=progress)
+        entries = read_log(run, limit=limit or None, measure=measure, progress=progress)
     if as_json:
         print_json(entries)
     elif not entries:
         print("this node has no updates yet")
     else:
-        headings = ("update", "time", "author", "name", "invite", *NUMBERS[: None if measure else -1], "")
-        print_table(headings, (_format_row(entry, measure=measure) for entry in entries), right=NUMBERS)
+        is_attached = run.read_genesis().is_attached
+        numbers = ATTACHED_NUMBERS if is_attached else NUMBERS[: None if measure else -1]
+        rows = (_format_row(entry, float if is_attached else nats_to_bits, measure=measure) for entry in entries)
+        print_table(("update", "time", "author", "name", "invite", *numbers, ""), rows, right=numbers)
         if any(entry.loss_source == "author" for entry in entries):
-            print("\n* as reported by the author" + ("" if measure else "; --measure checks it"))
+            print("\n* as reported by the author" + ("" if measure or is_attached else "; --measure checks it"))
 
 
-def _format_row(entry: LogEntry, *, measure: bool) -> tuple[object, ...]:
+def _format_row(entry: LogEntry, convert: Callable[[float], float], *, measure: bool) -> tuple[object, ...]:
     mark = "*" if entry.loss_source == "author" else " "
-    loss = "" if entry.loss_nats is None else f"{nats_to_bits(entry.loss_nats):.4g}"
+    loss = "" if entry.loss_nats is None else f"{convert(entry.loss_nats):.4g}"
     return (
         entry.id[:ID_DIGITS],
         time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(entry.time_s, YEAR_3000_S))),
@@ -67,7 +73,7 @@ def _format_row(entry: LogEntry, *, measure: bool) -> tuple[object, ...]:
         "(guest)" if entry.is_guest else entry.invite,
         "" if entry.is_guest else entry.round,
         format_bytes(entry.num_bytes),
-        "" if entry.loss_change_nats is None else f"{nats_to_bits(entry.loss_change_nats):+.3g}{mark}",
+        "" if entry.loss_change_nats is None else f"{convert(entry.loss_change_nats):+.3g}{mark}",
         *([loss] if measure else []),
         "" if entry.state == "merged" else entry.state,
     )

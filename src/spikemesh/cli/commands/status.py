@@ -15,7 +15,8 @@ from __future__ import annotations
 import shutil
 import textwrap
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Annotated
@@ -32,7 +33,7 @@ from spikemesh.report.formatting import draw_sparkline, format_percent
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.monitor.status import read_statistics
 from spikemesh.run.pause import read_pause
-from spikemesh.units import format_bytes, format_duration, nats_to_bits
+from spikemesh.units import format_bytes, format_duration, format_loss, nats_to_bits
 
 NAME_COLUMNS = 15
 """The width of the label column. A 64-digit hash still fits next to a label on an 80-column terminal."""
@@ -61,7 +62,7 @@ def status(
     """Show a node's progress, peers and traffic.
 
     This reads the statistics that the node saves in its folder, so it also works while the node is stopped. Losses are
-    in bits per byte (bpb).
+    in bits per byte (bpb), except for a model that is trained with `spikemesh.attach`.
     """
     statistics, is_running = read_statistics(folder), is_locked(folder)
     if statistics is None:
@@ -141,15 +142,20 @@ def _describe_peer(peer: PeerStatistics, name: str, age_s: float) -> str:
 
 
 def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: bool) -> Iterator[tuple[str, str]]:
+    show = partial(format_loss, is_attached=stats.is_attached)
     if (pause := read_pause(folder, time.time())) is not None:
         yield "paused", f"{pause.describe(time.time())}. To continue, run spikemesh resume {quote_path(folder)}"
     elif is_running and stats.volunteer and stats.volunteer.pause_reason:
         yield "paused", stats.volunteer.pause_reason
     if (volunteer := stats.volunteer) is not None:
-        speed = f", {volunteer.tokens_per_s:.0f} tokens/s" if is_running and volunteer.state == "training" else ""
-        loss = "" if volunteer.loss_nats is None else f", loss {nats_to_bits(volunteer.loss_nats):.3f} bpb"
+        has_speed = is_running and volunteer.state == "training" and volunteer.tokens_per_s
+        speed = f", {volunteer.tokens_per_s:.0f} tokens/s" if has_speed else ""
+        loss = "" if volunteer.loss_nats is None else f", loss {show(volunteer.loss_nats)}"
         state = f"{volunteer.state}, " if is_running or volunteer.state == "done" else ""
-        yield "training", f"{state}round {volunteer.round} of {volunteer.num_rounds}{speed}{loss}"
+        total = "" if volunteer.num_rounds is None else f" of {volunteer.num_rounds}"
+        yield "training", f"{state}round {volunteer.round}{total}{speed}{loss}"
+        if stats.is_attached and volunteer.merged_loss_nats is not None:
+            yield "merged model", f"held-out loss {show(volunteer.merged_loss_nats)}"
     if stats.dataset is not None and stats.dataset.num_steps:
         yield "dataset", _describe_dataset(stats.dataset)
         if losses := [nats_to_bits(point.loss_nats) for point in stats.dataset.loss_history_nats]:
@@ -157,7 +163,7 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
             yield "merged model", f"held-out loss {losses[-1]:.3f} bpb, initially {losses[0]:.3f}{curve}"
     if volunteer is not None:
         for regression in volunteer.regressions:
-            yield "regression", _describe_regression(regression)
+            yield "regression", _describe_regression(regression, show)
     if volunteer is not None and volunteer.state == "done":
         commands = f"generate {folder}", f"export {folder} -o model.safetensors", f"init NEW --from {folder}"
         yield "next steps", "\n".join(f"spikemesh {line}" for line in commands)
@@ -191,12 +197,12 @@ def _build_problem_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
         yield "not merged", f"{count} of yours. The last one was {stats.volunteer.unpublished_reason}"
 
 
-def _describe_regression(regression: Regression) -> str:
+def _describe_regression(regression: Regression, show: Callable[[float], str]) -> str:
     """Describe a rise in the held-out loss, and name the contributions that were merged just before it."""
     names = _format_ids(regression.contributions)
     count = format_count(regression.num_contributions, "new contribution")
-    before, after = nats_to_bits(regression.loss_before_nats), nats_to_bits(regression.loss_after_nats)
-    return f"held-out loss rose from {before:.3f} to {after:.3f} bpb after {count}: {names}"
+    before, after = show(regression.loss_before_nats), show(regression.loss_after_nats)
+    return f"held-out loss rose from {before} to {after} after {count}: {names}"
 
 
 def _format_ids(ids: tuple[str, ...]) -> str:

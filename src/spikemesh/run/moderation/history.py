@@ -195,6 +195,8 @@ def measure_removal(
     Raises:
         BlobMissing: If the node no longer has one of the deltas.
     """
+    if merged.genesis.is_attached:
+        return None, None
     try:
         evaluate = make_evaluator(folder, merged.genesis, folder.read_config())
     except (DataError, InvalidData) as error:

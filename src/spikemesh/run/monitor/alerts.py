@@ -7,13 +7,14 @@ A *contribution* is a weight update that a node has signed and published. `str(e
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
 from spikemesh.node import Event, NodeStatistics
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.pause import read_pause
-from spikemesh.units import format_bytes, format_duration, nats_to_bits
+from spikemesh.units import format_bytes, format_duration, format_loss
 
 MIN_SPIKE_RATE = 0.01
 """Warn below this many spikes per neuron per token, because silent neurons do not learn. New models start at 0.2."""
@@ -133,16 +134,17 @@ class AlertMonitor:
 def _describe_progress(stats: NodeStatistics) -> Iterator[str]:
     if (volunteer := stats.volunteer) is not None:
         state = f"{volunteer.state} {volunteer.pause_reason}".strip()
-        yield f"round {volunteer.round + 1} of {volunteer.num_rounds}" if volunteer.state == "training" else state
+        total = "" if volunteer.num_rounds is None else f" of {volunteer.num_rounds}"
+        yield f"round {volunteer.round + 1}{total}" if volunteer.state == "training" else state
         if volunteer.state == "training" and volunteer.eta_s is not None:
             yield f"{format_duration(volunteer.eta_s)} left"
     if stats.exit_in_s is not None:
         yield f"stopping in {format_duration(stats.exit_in_s)}"
     if volunteer is not None:
         if volunteer.loss_nats is not None:
-            merged_nats = volunteer.merged_loss_nats
-            merged = "" if merged_nats is None else f" (merged {nats_to_bits(merged_nats):.3f})"
-            yield f"loss {nats_to_bits(volunteer.loss_nats):.3f} bpb{merged}"
+            show, merged_nats = partial(format_loss, is_attached=stats.is_attached), volunteer.merged_loss_nats
+            merged = "" if merged_nats is None else f" (merged {show(merged_nats).removesuffix(' bpb')})"
+            yield f"loss {show(volunteer.loss_nats)}{merged}"
         if volunteer.state == "training" and volunteer.tokens_per_s:
             yield f"{volunteer.tokens_per_s:.0f} tokens/s"
     yield "1 peer" if stats.num_peers == 1 else f"{stats.num_peers} peers"

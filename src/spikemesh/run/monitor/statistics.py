@@ -10,12 +10,11 @@ import time
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from itertools import chain, islice
-from typing import Protocol
 
 import msgspec
 
 from spikemesh.crdt import Head
-from spikemesh.node import DatasetStatistics, Ledger, Node, NodeStatistics, PeerStatistics, VolunteerStatistics
+from spikemesh.node import DatasetStatistics, Ledger, Node, NodeStatistics, PeerStatistics, Volunteer
 from spikemesh.node.peers import Peer
 from spikemesh.node.statistics import AuthorStatistics
 from spikemesh.system import peak_rss_bytes
@@ -25,14 +24,6 @@ MAX_LISTED = 16
 
 MAX_PROBLEMS = 64
 """The maximum length of each list of problems, such as excluded contributions. Peers can cause unlimited problems."""
-
-
-class VolunteerLike(Protocol):
-    """The part of a node that trains, with either the built-in training loop or the user's own."""
-
-    def statistics(self) -> VolunteerStatistics: ...
-    @property
-    def dataset(self) -> DatasetStatistics | None: ...
 
 
 class LifetimeTotals(msgspec.Struct, frozen=True):
@@ -50,7 +41,7 @@ class LifetimeTotals(msgspec.Struct, frozen=True):
         return cls() if last is None else cls(*(getattr(last, name) for name in cls.__struct_fields__))
 
 
-def collect_statistics(node: Node, totals: LifetimeTotals, volunteer: VolunteerLike | None) -> NodeStatistics:
+def collect_statistics(node: Node, totals: LifetimeTotals, volunteer: Volunteer | None) -> NodeStatistics:
     """Return the node's current statistics, with `totals` from its earlier starts added."""
     replica, traffic = node.ledger.replica, node.transport.statistics()
     head, proof = replica.records.head, node.context.proof
@@ -60,6 +51,7 @@ def collect_statistics(node: Node, totals: LifetimeTotals, volunteer: VolunteerL
         id=node.id.hex(),
         run_id=node.ledger.run_id.hex(),
         run_name=node.ledger.genesis.name,
+        is_attached=node.ledger.genesis.is_attached,
         digest=replica.accumulator.digest.hex(),
         set_digest=replica.records.digest.hex(),
         num_parameters=node.ledger.num_coordinates,

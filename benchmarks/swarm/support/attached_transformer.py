@@ -1,0 +1,41 @@
+"""Train the plain transformer of `swarm_scaling` with `spikemesh.attach` and its default settings."""
+
+from __future__ import annotations
+
+import argparse
+
+import spikemesh
+from benchmarks.model.support.baselines import Shape, Transformer
+from benchmarks.model.support.training import DATASETS
+from benchmarks.swarm.support.emulation import Task, TransformerWorker
+from spikemesh.outer import Layout
+from spikemesh.run.attached_model import AttachConfig
+from spikemesh.run.config.presets import load_preset
+from spikemesh.train import Corpus
+
+
+def make_task(num_steps: int) -> Task:
+    """Return the task with `nano`'s batches, and with rounds of `attach`'s default length."""
+    sync_every = AttachConfig().sync_every
+    overrides = {"train.inner_steps": sync_every, "train.num_rounds": -(-num_steps // sync_every)}
+    _, train_config, outer_config = load_preset("nano", overrides)
+    return Task(Transformer(Shape(), seed=0), Corpus.load(DATASETS["dictionary"]), train_config, outer_config)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("run")
+    parser.add_argument("--shard", type=int, nargs=2)
+    parser.add_argument("--steps", type=int)
+    args = parser.parse_args()
+    task = make_task(args.steps)
+    worker = task.make_worker(task.corpus.get_shard(*args.shard), args.shard[0], task.train_config)
+    assert isinstance(worker, TransformerWorker)
+    model = worker.trainable.model
+    with spikemesh.attach(model, worker.trainable.optimizer, args.run):
+        worker.train(args.steps, 0.0)
+    print(f"held-out loss {task.compute_loss(Layout.from_model(model).flatten(model)):.4f}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,110 @@
+"""Sort the entries of a model's state dict into trainable parameters, frozen parameters, tied names and buffers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+WRAPPED_CHILDREN = ("_orig_mod", "_checkpoint_wrapped_module")
+"""The attributes in which `torch.compile` and activation checkpointing keep the module that they wrap."""
+
+
+@dataclass(frozen=True)
+class Buffer:
+    """The location of a buffer. Modules often replace their buffers, so the tensor itself cannot be kept."""
+
+    module: nn.Module
+    attribute: str
+
+    @property
+    def tensor(self) -> Tensor:
+        return self.module.get_buffer(self.attribute)
+
+
+@dataclass(frozen=True)
+class ModelTensors:
+    """A model's tensors, under the names that they have without wrappers such as DDP and `torch.compile`.
+
+    Attributes:
+        trainable: The parameters that require gradients and belong to an optimizer, sorted by name.
+        frozen: All other parameters.
+        tied: The first name of each parameter that has several, by its other names.
+        buffers: The persistent buffers, except for `masks`.
+        masks: The masks of `torch.nn.utils.prune`, by the name of the trainable parameter that they belong to.
+    """
+
+    trainable: dict[str, Tensor] = field(default_factory=dict)
+    frozen: dict[str, Tensor] = field(default_factory=dict)
+    tied: dict[str, str] = field(default_factory=dict)
+    buffers: dict[str, Buffer] = field(default_factory=dict)
+    masks: dict[str, Buffer] = field(default_factory=dict)
+
+    @classmethod
+    def from_model(cls, model: nn.Module, optimizers: Sequence[Optimizer]) -> ModelTensors:
+        """List the tensors of `model`.
+
+        Raises:
+            ValueError: If the optimizers do not train this model, or if a parameter cannot be shared.
+        """
+        optimized = {id(p): p for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]}
+        modules, tensors, first_names = [*_iter_modules(model)], cls(), dict[int, str]()
+        parameters = {
+            prefix + attribute: parameter
+            for prefix, module in modules
+            for attribute, parameter in module.named_parameters(recurse=False, remove_duplicate=False)
+        }
+        for name, parameter in sorted(parameters.items()):
+            _check_parameter(name, parameter)
+            if first_names.setdefault(id(parameter), name) != name:
+                tensors.tied[name] = first_names[id(parameter)]
+            elif parameter.requires_grad and id(parameter) in optimized and parameter.numel():
+                tensors.trainable[name] = parameter
+            else:
+                tensors.frozen[name] = parameter
+        for prefix, module in modules:
+            for attribute, _ in module.named_buffers(recurse=False, remove_duplicate=False):
+                pruned = f"{prefix}{attribute.removesuffix('_mask')}_orig"
+                if attribute.endswith("_mask") and pruned in tensors.trainable:
+                    tensors.masks[pruned] = Buffer(module, attribute)
+                elif attribute not in module._non_persistent_buffers_set:
+                    tensors.buffers[prefix + attribute] = Buffer(module, attribute)
+        if foreign := [p for key, p in optimized.items() if key not in first_names and p.requires_grad]:
+            raise ValueError(
+                f"the optimizer has a parameter of shape {[*foreign[0].shape]} that is not in the model. Pass a module "
+                "that contains everything that you train, such as nn.ModuleList([encoder, head]). With FSDP2, create "
+                "the optimizer after calling fully_shard"
+            )
+        if not tensors.trainable:
+            raise ValueError("there is nothing to train: none of the optimizer's parameters requires a gradient")
+        return tensors
+
+
+def unwrap(module: nn.Module) -> nn.Module:
+    """Remove the wrappers around `module`, such as DDP and `torch.compile`."""
+    if isinstance(module, nn.parallel.DistributedDataParallel | nn.DataParallel):
+        return unwrap(module.module)
+    children = dict(module.named_children())
+    if "_fsdp_wrapped_module" in children:
+        raise ValueError("FullyShardedDataParallel is not supported. Use torch.distributed.fsdp.fully_shard (FSDP2)")
+    return next((unwrap(children[name]) for name in WRAPPED_CHILDREN if name in children), module)
+
+
+def _iter_modules(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module]]:
+    """Yield every module with its state dict prefix. Unlike `named_children`, this repeats a shared module."""
+    yield prefix, (module := unwrap(module))
+    for name, child in module._modules.items():
+        if child is not None:
+            yield from _iter_modules(child, f"{prefix}{name}.")
+
+
+def _check_parameter(name: str, parameter: Tensor) -> None:
+    if nn.parameter.is_lazy(parameter):
+        raise ValueError(f"{name} belongs to a lazy module and has no shape yet. Run one forward pass before attaching")
+    if parameter.is_meta:
+        raise ValueError(f"{name} is on the meta device and has no values. Load or initialize it before attaching")
+    if parameter.is_complex() or parameter.layout != torch.strided:
+        raise ValueError(f"{name} is complex or sparse. Store it as a dense real tensor, as in torch.view_as_real")

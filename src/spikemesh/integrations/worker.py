@@ -1,0 +1,250 @@
+"""Start and stop the node of an attached model. With several ranks, only rank 0 has one."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import re
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Annotated, Any
+
+import numpy as np
+from blake3 import blake3
+from msgspec import Meta
+
+from spikemesh.codec import decode_ticket
+from spikemesh.config import BaseConfig
+from spikemesh.crdt import Genesis
+from spikemesh.errors import StoreBusy, TicketError
+from spikemesh.integrations.description import create_attached_run, describe_model
+from spikemesh.integrations.loop_thread import LoopThread
+from spikemesh.integrations.model import AttachedModel
+from spikemesh.integrations.trainer import AttachedTrainer
+from spikemesh.node import Event, Volunteer
+from spikemesh.node import events as node_events
+from spikemesh.outer import OuterConfig
+from spikemesh.outer.optimizer import Floats
+from spikemesh.run.attached_model import AttachConfig
+from spikemesh.run.config.parsing import find_folder, quote_path
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.join import prepare_join
+from spikemesh.run.keys import get_current_ticket
+from spikemesh.run.monitor import alerts, events
+from spikemesh.run.node_thread import NodeThread
+from spikemesh.run.session import NodeSession
+
+logger = logging.getLogger("spikemesh")
+
+ROUTINE_EVENTS = (
+    alerts.ProgressUpdate,
+    events.DownloadingInitialWeights,
+    events.NodeReturned,
+    events.NodeStarted,
+    events.NodeStopped,
+    events.NoPeersReachable,
+    events.RequestingRun,
+    node_events.BucketWasEmpty,
+    node_events.PeerConnected,
+)
+"""The important events that are logged at the level INFO. The others are warnings, which Python shows by default."""
+
+
+class Settings(BaseConfig, frozen=True, kw_only=True):
+    """The validated arguments of `attach`."""
+
+    sync_every: Annotated[int, Meta(ge=1, le=1 << 30)] | None
+    workers: Annotated[int, Meta(ge=1)]
+    exit_timeout_s: Annotated[float, Meta(ge=0)]
+    node_options: dict[str, Any]
+    topk_fraction: Annotated[float, Meta(ge=1e-5, le=1)]
+    max_change: Annotated[float, Meta(gt=0, le=1e30)] | None
+    public: bool
+
+
+class Worker:
+    """A running node whose trainer is the user's loop. Use it from the user's thread.
+
+    The constructor creates or joins the run, and loads the run's weights into the model. The worker is also the node's
+    `run.join.Training`, whose methods the node's threads call.
+    """
+
+    trainer: AttachedTrainer
+
+    def __init__(self, model: AttachedModel, run: str | Path, folder: Path | None, settings: Settings) -> None:
+        self._model, self._settings, self._description = model, settings, describe_model(model)
+        self._loop, self._is_ready, self._has_reported_failure = LoopThread(), Future[None](), False
+        self._node = self._join(run, folder) if _is_ticket(run) else self._create_or_resume(Path(run), folder)
+        try:
+            self._serve(lambda: not (self._is_ready.done() or self._node.done.done()))
+            if not self._is_ready.done():
+                raise self._explain_failed_start()
+            self.ticket = get_current_ticket(self.folder)
+            self._wait_for_workers()
+        except BaseException:
+            self.abort()
+            raise
+        seed = blake3(self._session.node.id + self.trainer.step.to_bytes(8)).digest(4)
+        self.data_seed = int.from_bytes(seed) >> 2  # Leave room for adding an epoch or a rank within 31 bits.
+
+    def _create_or_resume(self, path: Path, unused_folder: Path | None) -> NodeThread:
+        if unused_folder is not None and unused_folder != path:
+            raise ValueError(f"`folder` applies only to a ticket, but `run` is the folder {path}")
+        if path.is_file():
+            raise TicketError(f"{path} is a file. If it contains a ticket, pass its text. Otherwise choose a folder.")
+        settings, self.folder = self._settings, RunFolder(path)
+        self.folder.read_config().with_options(settings.node_options)  # Reject bad options before writing anything.
+        try:
+            if not self.folder.has_genesis:
+                create_attached_run(
+                    self.folder,
+                    self._model,
+                    self._description,
+                    sync_every=settings.sync_every or AttachConfig().sync_every,
+                    outer_config=OuterConfig(topk_fraction=settings.topk_fraction),
+                    max_change=settings.max_change,
+                    public=settings.public,
+                    node_options=settings.node_options,
+                )
+            return self._start_node(path, None)
+        except StoreBusy as error:
+            raise StoreBusy(
+                f"another process is using {path}. Each worker needs its own folder, so attach this one with the "
+                f"ticket that `spikemesh ticket {quote_path(path)}` prints."
+            ) from error
+
+    def _join(self, ticket: str | Path, folder: Path | None) -> NodeThread:
+        if folder is not None:
+            return self._start_node(ticket, folder)
+        for candidate in _iter_default_folders(str(ticket)):  # Several workers may share a working directory.
+            try:
+                return self._start_node(ticket, candidate)
+            except StoreBusy:
+                continue
+        raise AssertionError("there is no last candidate")
+
+    def _start_node(self, run: str | Path, folder: Path | None) -> NodeThread:
+        plan = prepare_join(run, folder, self._settings.node_options, training=self)
+        self.folder = plan.folder
+        return NodeThread(plan, _log_event)
+
+    def _explain_failed_start(self) -> BaseException:
+        if self._node.ended.done() and (error := self._node.ended.exception()):
+            return error
+        return TicketError("the ticket has no invite. Ask the run's admin for a ticket from `spikemesh invite`.")
+
+    def _wait_for_workers(self) -> None:
+        def is_incomplete() -> bool:
+            node = self._session.node
+            num_others = sum(peer.is_training for peer in node.find_members())
+            return 1 + num_others < self._settings.workers and not node.ledger.records.num_visible
+
+        if is_incomplete() and self._session.node.role == "admin":
+            logger.warning(
+                "spikemesh: waiting until %d workers have joined. `spikemesh ticket %s` prints their ticket",
+                self._settings.workers,
+                quote_path(self.folder.path),
+            )
+        self._serve(is_incomplete)
+
+    def _serve(self, should_wait: Callable[[], bool]) -> None:
+        self._loop.serve(lambda: self._is_running() and should_wait())
+
+    def _is_running(self) -> bool:
+        return not self._node.ended.done()
+
+    def after_step(self) -> None:
+        self.trainer.after_step(self._is_running)
+        if not self._is_running() and not self._has_reported_failure:
+            self._has_reported_failure = True
+            reason = self._node.ended.exception() or "it has reached its time limit"
+            logger.error("spikemesh: training continues alone, because the node has stopped: %s", reason)
+
+    def close(self) -> Worker:
+        """Publish the last round, stop the node and load the merged weights. See `Swarm.close`."""
+        trainer, timeout_s = self.trainer, self._settings.exit_timeout_s
+        try:
+            trainer.finish()
+            end_s = time.monotonic() + timeout_s
+            self._serve(lambda: not (trainer.is_flushed or (trainer.is_blocked and time.monotonic() > end_s)))
+            if trainer.is_flushed and self._is_running():
+                self._wait_for_delivery(timeout_s)
+            self._node.request_stop()
+            self._serve(lambda: True)
+        finally:
+            self.abort()
+        self._node.ended.result()
+        if trainer.is_flushed:
+            ledger = self._session.node.ledger
+            np.copyto(trainer.mirror.values, ledger.materialize(ledger.replica.accumulator))
+            trainer.mirror.overwrite_model()
+            self.digest = ledger.replica.accumulator.digest.hex()
+        else:
+            logger.warning("spikemesh: the last round was not published, so the model keeps this worker's own weights")
+        return self
+
+    def _wait_for_delivery(self, timeout_s: float) -> None:
+        work = self._session.node.finish_training(wait_for_others=self._settings.workers > 1)
+        delivery, end_s = self._node.submit(work), time.monotonic() + timeout_s
+        self._serve(lambda: not delivery.done() and time.monotonic() < end_s)
+        if delivery.cancel():
+            logger.warning(
+                "spikemesh: stopped waiting for the other workers after %g s. To exchange the remaining updates, run "
+                "`spikemesh sync %s`",
+                timeout_s,
+                quote_path(self.folder.path),
+            )
+
+    def abort(self) -> None:
+        """Stop the node without touching the model."""
+        self._node.request_stop()
+        self._loop.close()
+        self._node.ended.exception()
+
+    # --- In the node's threads
+
+    @property
+    def evaluator(self) -> Callable[[Floats], float] | None:
+        return self._evaluate if self._model.can_evaluate else None
+
+    def _evaluate(self, theta: Floats) -> float:
+        self._is_ready.result(timeout=0)  # After a `TimeoutError`, a guest submits its update again.
+        return self.trainer.compute_loss(theta)
+
+    def accept_run(self, genesis: Genesis) -> Worker:
+        self._description.check_matches(genesis)
+        return self
+
+    def make_volunteer(self, session: NodeSession) -> Volunteer:
+        self._session = session
+        if self._is_ready.done():
+            return self.trainer.make_volunteer(session)
+        replica = session.node.ledger.replica
+        self.digest = replica.accumulator.digest.hex()
+        theta = session.node.ledger.materialize(replica.accumulator)
+        self.trainer = AttachedTrainer(self._model, self._loop, session, theta, self._settings.sync_every)
+        volunteer = self.trainer.make_volunteer(session)
+        self._loop.call(self._load)
+        return volunteer
+
+    def _load(self) -> None:
+        self.trainer.load(self._session.node.ledger.genesis)
+        self._is_ready.set_result(None)
+
+
+def _is_ticket(run: str | Path) -> bool:
+    """Return whether `run` looks like a ticket, even a damaged one, and not like a folder such as "spikemesh-run"."""
+    return bool(re.match(r"spikemesh\d[^/]{24}", "".join(str(run).split()), re.IGNORECASE)) and not find_folder(run)
+
+
+def _iter_default_folders(ticket: str) -> Iterator[Path]:
+    name = decode_ticket(ticket).run_id.hex()[:12]
+    return (Path("runs", name if number == 1 else f"{name}-{number}") for number in itertools.count(1))
+
+
+def _log_event(event: Event) -> None:
+    is_problem = event.is_important and not isinstance(event, ROUTINE_EVENTS)
+    level = logging.WARNING if is_problem else logging.INFO if event.is_important else logging.DEBUG
+    logger.log(level, "spikemesh: %s", event)

@@ -1,0 +1,47 @@
+"""Send commands and tensors from rank 0 to the other processes of `torch.distributed`, without pickling."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import TypeVar
+
+import msgspec
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+T = TypeVar("T")
+
+TIMEOUT = timedelta(days=365)
+"""Rank 0 may be downloading or paused for a long time. If its process dies, the other ranks fail at once anyway."""
+
+
+class Ranks:
+    """The processes that together form one volunteer. Without `torch.distributed`, this is a single process.
+
+    All ranks must construct this object and call its methods in the same order. It communicates through a gloo group of
+    its own, so it neither waits for a GPU nor interferes with the collectives of training.
+    """
+
+    def __init__(self) -> None:
+        is_initialized = dist.is_available() and dist.is_initialized()
+        self.rank, self.size = (dist.get_rank(), dist.get_world_size()) if is_initialized else (0, 1)
+        self._group = dist.new_group(backend="gloo", timeout=TIMEOUT) if self.size > 1 else None
+
+    def broadcast_(self, tensor: Tensor) -> Tensor:
+        """Overwrite the contiguous CPU tensor `tensor` with that of rank 0, and return it."""
+        if self._group is not None and tensor.numel():
+            dist.broadcast(tensor.view(-1).view(torch.uint8), 0, self._group)
+        return tensor
+
+    def send(self, message: object) -> None:
+        """On rank 0, send a value that msgspec can encode. The other ranks must call `receive`."""
+        if self._group is not None:
+            data = torch.frombuffer(bytearray(msgspec.msgpack.encode(message)), dtype=torch.uint8)
+            self.broadcast_(torch.tensor([len(data)]))
+            self.broadcast_(data)
+
+    def receive(self, kind: type[T]) -> T:
+        """Return the value that rank 0 sends next."""
+        data = torch.empty(int(self.broadcast_(torch.tensor([0]))), dtype=torch.uint8)
+        return msgspec.msgpack.decode(self.broadcast_(data).numpy().data, type=kind)
