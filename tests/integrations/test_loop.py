@@ -15,9 +15,10 @@ from accelerate import Accelerator
 from torch import nn
 
 import spikemesh
-from spikemesh.errors import StoreFull
+from spikemesh.errors import StoreFull, TicketError
 from spikemesh.node.ledger import Ledger
 from tests.cli.conftest import Run, run  # noqa: F401 - a fixture
+from tests.codec.test_messages import TICKET
 from tests.hang import HANG_S
 from tests.integrations.support import INPUTS, Loop, get_relative_error, make_model
 
@@ -118,6 +119,7 @@ def test_resuming_restores_weights_buffers_and_step_but_not_the_optimizer(tmp_pa
 def test_loaded_weights_last_until_the_next_step(tmp_path: Path, caplog: pytest.LogCaptureFixture, part: str) -> None:
     loop, other = Loop(), make_model(seed=5).get_submodule(part)
     with loop.attach(tmp_path, sync_every=50):
+        caplog.clear()
         loop.train(2)
         trained, snapshot = loop.weights, copy.deepcopy(loop.model)
         torch.save(loop.model, io.BytesIO())
@@ -174,6 +176,7 @@ def test_self_check_withholds_a_bad_round(
 def test_rising_schedule_passes_the_self_check(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     loop = Loop(lr=1e-4)
     with loop.attach(tmp_path) as swarm:
+        caplog.clear()
         loop.optimizer.param_groups[0]["lr"] = 3e-3
         loop.train(6)
         assert not caplog.text
@@ -257,7 +260,7 @@ loop.attach(sys.argv[1])
 [loop.train() for _ in torch.utils.data.DataLoader(range(2), num_workers=1)]
 """
     done = subprocess.run([sys.executable, "-c", script, tmp_path], timeout=HANG_S, capture_output=True, text=True)
-    assert (done.returncode, done.stderr) == (0, "")
+    assert done.returncode == 0 and done.stderr.count("\n") == 2, done.stderr
     assert len(spikemesh.open(tmp_path).log()) == 2
 
 
@@ -276,6 +279,24 @@ def test_bad_argument_creates_nothing(tmp_path: Path, options: dict[str, Any], m
     with pytest.raises(ValueError, match=message):
         Loop().attach(tmp_path / "run", **options)
     assert not any(tmp_path.iterdir())
+
+
+def test_wrong_run_creates_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    (own_file := Path("status.json")).write_text("mine")
+    for source in ("", " ", None, ".", own_file, TICKET[3:], f'"{TICKET}"', TICKET[:60]):
+        with pytest.raises((ValueError, TicketError)):
+            Loop().attach(source)
+    with pytest.raises(TicketError, match="contains other files"):
+        Loop().attach(TICKET, folder=".")
+    assert [*Path().iterdir()] == [own_file] and own_file.read_text() == "mine"
+
+
+def test_training_with_another_optimizer_is_not_discarded(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with (loop := Loop()).attach(tmp_path):
+        Loop(loop.model).train(2)
+        trained = loop.weights
+    assert torch.equal(loop.weights, trained) and "took no step" in caplog.text
 
 
 def test_unusable_model_creates_nothing(tmp_path: Path) -> None:

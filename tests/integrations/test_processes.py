@@ -31,6 +31,13 @@ def test_example_survives_a_kill(tmp_path: Path, name: str) -> None:
     assert count_added_lines(EXAMPLES[name]) <= 3
 
 
+def test_script_of_the_guide(tmp_path: Path) -> None:
+    guide = (ROOT / "docs" / "how-to" / "attach.md").read_text()
+    (script := tmp_path / "train.py").write_text(guide.split("```python\n")[1].partition("```")[0])
+    first, second = run_workers(script, tmp_path, num_workers=2, num_steps=0, options={"exit_timeout_s": hang.HANG_S})
+    assert first.output == second.output == f"{first.digest}\n"
+
+
 @pytest.fixture(scope="module")
 def single(tmp_path_factory: pytest.TempPathFactory) -> dict[str, torch.Tensor]:
     return attached_ranks.train("single", tmp_path_factory.mktemp("single"), hang.HANG_S)[0]

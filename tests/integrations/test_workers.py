@@ -14,7 +14,7 @@ from torch import nn
 from torch.nn.utils import prune
 
 import spikemesh
-from spikemesh.errors import ModelMismatch, StoreBusy, TicketError
+from spikemesh.errors import ModelMismatch, SpikemeshError, StoreBusy, TicketError
 from spikemesh.integrations import swarm as swarm_module
 from tests import hang
 from tests.cli.conftest import Run, run  # noqa: F401 - a fixture
@@ -124,9 +124,12 @@ def test_export_needs_the_buffers_of_a_worker(tmp_path: Path, run: Run) -> None:
     loop, out = Loop(make_full_model()), tmp_path / "model.safetensors"
     with loop.attach(tmp_path / "worker") as swarm:
         loop.train(4)
-        spikemesh.join(swarm.invite(), tmp_path / "relay", train=False, **LOOPBACK).leave()
+        relay = spikemesh.join(swarm.invite(), tmp_path / "relay", **LOOPBACK)
+        with relay, pytest.raises(SpikemeshError, match="only stores and forwards"):
+            relay.wait(hang.HANG_S)
     code, _, err = run("export", tmp_path / "relay", "-o", out)
     assert code == 3 and "3.num_batches_tracked" in err and "a worker that has trained" in err and not out.exists()
+    assert "Name it model.safetensors" in " ".join(run("export", tmp_path / "worker", "-o", "model.pt")[2].split())
     assert run("export", tmp_path / "worker", "-o", out)[0] == 0
     torch.testing.assert_close(load_file(out), dict(loop.model.state_dict()), rtol=0, atol=0)
 
@@ -142,7 +145,6 @@ def test_commands_use_the_unit_of_the_loss_or_say_what_they_need(tmp_path: Path,
     for command in (
         ["generate", folder],
         ["eval", folder, "--data", __file__],
-        ["join", folder],
         ["log", folder, "--measure"],
         ["export", folder, "-o", tmp_path / "out.nir", "--format", "nir"],
         ["init", tmp_path / "new", "--from", folder],

@@ -53,6 +53,11 @@ class Mirror:
             part.sub_(self._last_seen[name]).add_(read_flat(self._model, name, self._masks))
             self._write(name, self._last_seen[name].copy_(part))
 
+    def has_model_changed(self) -> bool:
+        """Return whether the model has changed since the last exchange."""
+        seen = self._last_seen.items()
+        return not all(torch.equal(read_flat(self._model, name, self._masks), values) for name, values in seen)
+
     def overwrite_model(self) -> None:
         """Load the copy into the model, and discard the model's changes since the last exchange."""
         for name, part in self._parts.items():

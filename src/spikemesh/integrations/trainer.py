@@ -148,6 +148,10 @@ class AttachedTrainer:
         )
 
     @property
+    def has_stepped(self) -> bool:
+        return self.step > self._first_step
+
+    @property
     def is_blocked(self) -> bool:
         return self._volunteer.is_blocked
 
@@ -179,7 +183,7 @@ class AttachedTrainer:
 
     def _is_round_due(self) -> bool:
         if self._is_finishing:
-            return not self._is_last_round and self.step > self._first_step
+            return self.has_stepped and not self._is_last_round
         return self.round_steps >= self._sync_every
 
     def _check_frozen(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import logging
 import re
@@ -18,7 +19,7 @@ from msgspec import Meta
 from spikemesh.codec import decode_ticket
 from spikemesh.config import BaseConfig
 from spikemesh.crdt import Genesis
-from spikemesh.errors import StoreBusy, TicketError
+from spikemesh.errors import SpikemeshError, StoreBusy, TicketError
 from spikemesh.integrations.description import create_attached_run, describe_model
 from spikemesh.integrations.loop_thread import LoopThread
 from spikemesh.integrations.model import AttachedModel
@@ -28,7 +29,7 @@ from spikemesh.node import events as node_events
 from spikemesh.outer import OuterConfig
 from spikemesh.outer.optimizer import Floats
 from spikemesh.run.attached_model import AttachConfig
-from spikemesh.run.config.parsing import find_folder, quote_path
+from spikemesh.run.config.parsing import find_folder, quote_path, suggest_run_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare_join
 from spikemesh.run.keys import get_current_ticket
@@ -37,6 +38,9 @@ from spikemesh.run.node_thread import NodeThread
 from spikemesh.run.session import NodeSession
 
 logger = logging.getLogger("spikemesh")
+
+QUIET_EXIT_S = 5.0
+"""A longer wait for other nodes on exit is logged."""
 
 ROUTINE_EVENTS = (
     alerts.ProgressUpdate,
@@ -76,11 +80,14 @@ class Worker:
     def __init__(self, model: AttachedModel, run: str | Path, folder: Path | None, settings: Settings) -> None:
         self._model, self._settings, self._description = model, settings, describe_model(model)
         self._loop, self._is_ready, self._has_reported_failure = LoopThread(), Future[None](), False
-        self._node = self._join(run, folder) if _is_ticket(run) else self._create_or_resume(Path(run), folder)
+        with _translate_advice():
+            self._node = self._join(run, folder) if _is_ticket(run) else self._create_or_resume(Path(run), folder)
         try:
             self._serve(lambda: not (self._is_ready.done() or self._node.done.done()))
             if not self._is_ready.done():
-                raise self._explain_failed_start()
+                with _translate_advice():
+                    raise self._explain_failed_start()
+            logger.warning("spikemesh: %s", self._summary)  # Otherwise a mistyped folder would go unnoticed.
             self.ticket = get_current_ticket(self.folder)
             self._wait_for_workers()
         except BaseException:
@@ -92,12 +99,12 @@ class Worker:
     def _create_or_resume(self, path: Path, unused_folder: Path | None) -> NodeThread:
         if unused_folder is not None and unused_folder != path:
             raise ValueError(f"`folder` applies only to a ticket, but `run` is the folder {path}")
-        if path.is_file():
-            raise TicketError(f"{path} is a file. If it contains a ticket, pass its text. Otherwise choose a folder.")
-        settings, self.folder = self._settings, RunFolder(path)
+        settings, self.folder = self._settings, _check_folder(path)
+        is_new = not self.folder.has_genesis
+        self._summary = f"created a new run in {path}{suggest_run_folder(path)}" if is_new else f"resumed {path}"
         self.folder.read_config().with_options(settings.node_options)  # Reject bad options before writing anything.
         try:
-            if not self.folder.has_genesis:
+            if is_new:
                 create_attached_run(
                     self.folder,
                     self._model,
@@ -116,14 +123,15 @@ class Worker:
             ) from error
 
     def _join(self, ticket: str | Path, folder: Path | None) -> NodeThread:
-        if folder is not None:
-            return self._start_node(ticket, folder)
-        for candidate in _iter_default_folders(str(ticket)):  # Several workers may share a working directory.
+        candidates = _iter_default_folders(str(ticket)) if folder is None else iter([folder])
+        while True:
+            path = _check_folder(next(candidates)).path
+            self._summary = f"joined the run; this worker's folder is {path}"
             try:
-                return self._start_node(ticket, candidate)
-            except StoreBusy:
-                continue
-        raise AssertionError("there is no last candidate")
+                return self._start_node(ticket, path)
+            except StoreBusy:  # Several workers may share a working directory.
+                if folder is not None:
+                    raise
 
     def _start_node(self, run: str | Path, folder: Path | None) -> NodeThread:
         plan = prepare_join(run, folder, self._settings.node_options, training=self)
@@ -166,6 +174,12 @@ class Worker:
         """Publish the last round, stop the node and load the merged weights. See `Swarm.close`."""
         trainer, timeout_s = self.trainer, self._settings.exit_timeout_s
         try:
+            if not trainer.has_stepped and trainer.mirror.has_model_changed():
+                logger.warning(
+                    "spikemesh: the weights have changed, but the optimizer that was passed to `attach` took no step. "
+                    "Nothing was published, and the model keeps its weights"
+                )
+                return self
             trainer.finish()
             end_s = time.monotonic() + timeout_s
             self._serve(lambda: not (trainer.is_flushed or (trainer.is_blocked and time.monotonic() > end_s)))
@@ -188,11 +202,14 @@ class Worker:
     def _wait_for_delivery(self, timeout_s: float) -> None:
         work = self._session.node.finish_training(wait_for_others=self._settings.workers > 1)
         delivery, end_s = self._node.submit(work), time.monotonic() + timeout_s
+        self._serve(lambda: not delivery.done() and time.monotonic() < min(end_s, end_s - timeout_s + QUIET_EXIT_S))
+        if not delivery.done() and timeout_s > QUIET_EXIT_S:
+            logger.warning("spikemesh: waiting up to %g s for workers that are still training or offline", timeout_s)
         self._serve(lambda: not delivery.done() and time.monotonic() < end_s)
         if delivery.cancel():
             logger.warning(
                 "spikemesh: stopped waiting for the other workers after %g s. To exchange the remaining updates, run "
-                "`spikemesh sync %s`",
+                "`spikemesh sync %s` while one of them is running",
                 timeout_s,
                 quote_path(self.folder.path),
             )
@@ -236,7 +253,27 @@ class Worker:
 
 def _is_ticket(run: str | Path) -> bool:
     """Return whether `run` looks like a ticket, even a damaged one, and not like a folder such as "spikemesh-run"."""
-    return bool(re.match(r"spikemesh\d[^/]{24}", "".join(str(run).split()), re.IGNORECASE)) and not find_folder(run)
+    text = "".join(str(run).split()).lower()
+    return bool(re.search(r"^\W?spikemesh\d[a-z2-7]{24}|[a-z2-7]{80}", text)) and not find_folder(run)
+
+
+def _check_folder(path: Path) -> RunFolder:
+    """Refuse a path whose files a node could overwrite. A folder with a lock file has been used by a node before."""
+    if path.is_file():
+        raise TicketError(f"{path} is a file. If it contains a ticket, pass its text. Otherwise choose a folder.")
+    if not (folder := RunFolder(path)).has_genesis and any(path.glob("*")) and not (path / "lock").exists():
+        raise TicketError(f"{path.absolute()} contains other files and no run. Choose a new or empty folder.")
+    return folder
+
+
+@contextlib.contextmanager
+def _translate_advice() -> Iterator[None]:
+    """Make errors that are shared with the command line name the arguments of `attach` instead of flags."""
+    try:
+        yield
+    except SpikemeshError as error:
+        error.args = (str(error).replace("--bucket", "`buckets=[...]`").replace("--folder", "`folder`"),)
+        raise
 
 
 def _iter_default_folders(ticket: str) -> Iterator[Path]:

@@ -86,7 +86,7 @@ class Node:
         offload: Offload = run_in_thread,
     ) -> None:
         self.ledger, self.transport, self.clock, self.offload = ledger, transport, clock, offload
-        self.id, self.name, self._is_training = identity.id, name, is_training
+        self.id, self.name, self.is_training = identity.id, name, is_training
         self.events = events or EventBus(clock)
         for reason in ledger.load_errors:
             self.events.emit(DeltaMissing(reason=reason))
@@ -233,7 +233,7 @@ class Node:
         """
         # Peers must see this node's final records before they see that it has finished, or they could leave too early.
         await asyncio.gather(*map(self.gossip.exchange, self.find_members()), *(b.sync() for b in self.buckets))
-        self._is_training = False
+        self.is_training = False
         await asyncio.gather(*(self.gossip.greet(peer.address) for peer in self.find_members()))
         while wait_for_others and (others := self._find_unfinished_members() + self.peers.list_untried()):
             await asyncio.gather(*(self.gossip.greet(peer.address) for peer in others))
@@ -267,7 +267,7 @@ class Node:
             address=to_peer_info(self.transport.address),
             name=self.name,
             software=__version__,
-            is_training=self._is_training,
+            is_training=self.is_training,
             proof=self.context.proof,
         )
 

@@ -27,6 +27,7 @@ from spikemesh.run.keys import renew_identity
 from spikemesh.run.moderation.execution import serve_commands
 from spikemesh.run.monitor.events import (
     IdentityRenewed,
+    NeedsTrainingScript,
     NodeStopped,
     NoPeersReachable,
     NotAdmitted,
@@ -47,8 +48,8 @@ class Training(Protocol):
     def evaluator(self) -> Evaluator | None:
         """Judges the updates of guests, if the run's model is not one that the node can evaluate itself."""
 
-    def accept_run(self, genesis: Genesis) -> Training:
-        """Adapt to the run before its weights are downloaded, or refuse it by raising an exception."""
+    def accept_run(self, genesis: Genesis) -> Training | None:
+        """Adapt to the run before its weights are downloaded. Return None to only follow it, or raise to refuse it."""
 
     def make_volunteer(self, session: NodeSession) -> Volunteer:
         """Return the training loop of a node that has caught up with its peers. This runs in a worker thread."""
@@ -167,6 +168,9 @@ async def run_node(
             accept_run=accept_run,
             evaluator=None if training is None else training.evaluator,
         ) as session:
+            if plan.training is not None and training is None:
+                session.node.is_training = False
+                session.node.events.emit(NeedsTrainingScript())
             await until(_run_tasks(session, contact, training, lifetime))
             if not lifetime.needs_new_key:
                 replica = session.node.ledger.replica

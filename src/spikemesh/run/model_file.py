@@ -51,8 +51,7 @@ def read_model_config(genesis: Genesis) -> ModelConfig:
     if genesis.is_attached:
         raise ModelMismatch(
             "this needs one of spikemesh's own spiking models, but the run trains a PyTorch model through "
-            "`spikemesh.attach`. To train it, pass the ticket or folder to `attach` in the run's training script. To "
-            "follow the run without training, use `spikemesh join --no-train`. `spikemesh export` saves its weights."
+            "`spikemesh.attach`. Save its weights with `spikemesh export`, and load them in your own code."
         )
     config = parse_model_config(genesis.family, genesis.model)
     if config.graph.tensor_specs() != genesis.tensors:

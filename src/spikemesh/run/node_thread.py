@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
 from spikemesh.errors import SpikemeshError, first_expected_error
-from spikemesh.run.monitor.events import NodeStarted, NotAdmitted, TrainingFinished
+from spikemesh.run.monitor.events import NeedsTrainingScript, NodeStarted, NotAdmitted, TrainingFinished
 
 if TYPE_CHECKING:
     from spikemesh.node import Event
@@ -72,7 +72,7 @@ class NodeThread:
                 self._started.set_result(None)
             case TrainingFinished() if not self.done.done():  # Training finishes again after a rollback.
                 self.done.set_result(None)
-            case NotAdmitted() if not self.done.done():
+            case NotAdmitted() | NeedsTrainingScript() if not self.done.done():
                 self.done.set_exception(SpikemeshError(str(event)))
 
     async def _run_until_stopped(self, work: Coroutine[None, None, None]) -> None:

@@ -67,8 +67,8 @@ class TrainingSetup:
     evaluator = None
     """The node builds its own evaluator for a spiking model, so that it works without training too."""
 
-    def accept_run(self, genesis: Genesis) -> TrainingSetup:
-        return plan_device(self, genesis)
+    def accept_run(self, genesis: Genesis) -> TrainingSetup | None:
+        return None if genesis.is_attached else plan_device(self, genesis)
 
     def make_volunteer(self, session: NodeSession) -> Volunteer:
         return make_volunteer(session, self)

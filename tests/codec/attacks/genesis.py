@@ -79,3 +79,13 @@ def _invalid_fields() -> Iterator[tuple[str, Any]]:
         [[f"{n:08}", [1], 1, False] for n in range(65_537)],
     ):
         yield "tensors", tensors
+    for local_tensors in (
+        [["x", "constant", ""]],
+        [["", "buffer", ""]],
+        [["x", "frozen", "0" * 257]],
+        [["y", "buffer", ""], ["x", "buffer", ""]],
+        [["b.bias", "buffer", ""]],
+        [["x", "tied", "missing"]],
+        [["x", "tied", "y"], ["y", "tied", "x"]],
+    ):
+        yield "local_tensors", local_tensors

@@ -41,6 +41,8 @@ CONTENTS = {
 }
 """What each NIR format contains, printed after the export."""
 
+MODEL_SUFFIXES = (".safetensors", ".nir", ".pt", ".pth", ".bin", ".ckpt", ".pkl", ".onnx", ".gguf", ".npy", ".npz")
+
 
 def export(
     source: Annotated[Path, MODEL_ARGUMENT],
@@ -83,6 +85,7 @@ def export(
     """
     if quantize is not Quantization.NONE and (dense or file_format is not Format.SAFETENSORS):
         raise typer.BadParameter("dense files and NIR graphs are always float32", param_hint="--quantize")
+    _check_suffix(out, file_format)
     if (source / "genesis.msgpack").exists() and file_format is Format.SAFETENSORS and quantize is Quantization.NONE:
         from spikemesh.run.folder import RunFolder
 
@@ -105,6 +108,15 @@ def export(
             contents = CONTENTS[file_format]
     print(f"{out}: {contents}.")
     print(f"{size}, {format_bytes(out.stat().st_size)}")
+
+
+def _check_suffix(out: Path, file_format: Format) -> None:
+    """Refuse a name that promises another format, because the tools for that format would reject the file."""
+    suffix, expected = out.suffix.lower(), ".safetensors" if file_format is Format.SAFETENSORS else ".nir"
+    if suffix != expected and suffix in MODEL_SUFFIXES:
+        alternative = f", or pass --format {suffix[1:]}" if suffix in (".nir", ".safetensors") else ""
+        message = f"{out.name} would not be a {suffix} file. Name it {out.with_suffix(expected).name}{alternative}"
+        raise typer.BadParameter(message, param_hint="--out")
 
 
 def _export_attached(folder: RunFolder, out: Path, *, force: bool) -> None:

@@ -90,6 +90,18 @@ class NotAdmitted(Event, frozen=True):
         )
 
 
+class NeedsTrainingScript(Event, frozen=True):
+    """The node was asked to train, but the run's model is defined by its users' code."""
+
+    is_important: ClassVar[bool] = True
+
+    def __str__(self) -> str:
+        return (
+            "this run's model is trained with `spikemesh.attach`, so this node only stores and forwards updates. To "
+            "train, pass the ticket or folder to `attach` in the run's training script"
+        )
+
+
 class IdentityRenewed(Event, frozen=True):
     """The node restarts with a new key, because a copy of its folder was training with the old one."""
 
