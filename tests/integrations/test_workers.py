@@ -167,6 +167,20 @@ def test_run_that_cannot_be_joined_is_explained(tmp_path: Path) -> None:
             loop.attach(tmp_path / "fourth")
 
 
+def test_banned_worker_keeps_its_own_weights(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    loop, plain = Loop(), Loop()
+    with (
+        Loop().attach(tmp_path / "admin") as swarm,
+        loop.attach(swarm.invite("eve"), folder=tmp_path / "eve", exit_timeout_s=0) as other,
+    ):
+        swarm.run.ban(invite="eve")
+        hang.wait_until(lambda: other.run.statistics().role == "revoked", other.run.statistics)
+    with loop.attach(tmp_path / "eve", exit_timeout_s=0):
+        loop.train(10)
+    plain.train(10)
+    assert torch.equal(loop.weights, plain.weights) and "keeps this worker's own weights" in caplog.text
+
+
 def test_workers_exchange_through_a_bucket_without_meeting(tmp_path: Path) -> None:
     first, second, buckets = Loop(), Loop(make_model(seed=1)), [tmp_path / "bucket"]
     with first.attach(tmp_path / "first", buckets=buckets) as swarm:

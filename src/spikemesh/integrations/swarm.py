@@ -213,7 +213,9 @@ class Swarm:
                 run's creator can do that. By default, the ticket carries this worker's own invite, or none if the run
                 is public.
         """
-        return self._ticket if name is None else self.run.invite(name)
+        if name is not None:
+            return self.run.invite(name)
+        return self._ticket if self._worker is None else self.run.ticket
 
     def close(self) -> None:
         """Publish the partial round, wait for its delivery, and load the merged weights into the model.

@@ -19,7 +19,7 @@ from msgspec import Meta
 from spikemesh.codec import decode_ticket
 from spikemesh.config import BaseConfig
 from spikemesh.crdt import Genesis
-from spikemesh.errors import SpikemeshError, StoreBusy, TicketError
+from spikemesh.errors import ModerationError, SpikemeshError, StoreBusy, TicketError
 from spikemesh.integrations.description import create_attached_run, describe_model
 from spikemesh.integrations.loop_thread import LoopThread
 from spikemesh.integrations.model import AttachedModel
@@ -80,19 +80,20 @@ class Worker:
     def __init__(self, model: AttachedModel, run: str | Path, folder: Path | None, settings: Settings) -> None:
         self._model, self._settings, self._description = model, settings, describe_model(model)
         self._loop, self._is_ready, self._has_reported_failure = LoopThread(), Future[None](), False
-        with _translate_advice():
+        with _translate_advice(), contextlib.ExitStack() as undo:
+            undo.callback(self._loop.close)
             self._node = self._join(run, folder) if _is_ticket(run) else self._create_or_resume(Path(run), folder)
-        try:
+            undo.callback(self.abort)
             self._serve(lambda: not (self._is_ready.done() or self._node.done.done()))
             if not self._is_ready.done():
-                with _translate_advice():
-                    raise self._explain_failed_start()
+                raise self._explain_failed_start()
             logger.warning("spikemesh: %s", self._summary)  # Otherwise a mistyped folder would go unnoticed.
-            self.ticket = get_current_ticket(self.folder)
+            try:
+                self.ticket = get_current_ticket(self.folder)
+            except ModerationError:  # A member can outlive its invite.
+                self.ticket = get_current_ticket(self.folder, invite=False)
             self._wait_for_workers()
-        except BaseException:
-            self.abort()
-            raise
+            undo.pop_all()
         seed = blake3(self._session.node.id + self.trainer.step.to_bytes(8)).digest(4)
         self.data_seed = int.from_bytes(seed) >> 2  # Leave room for adding an epoch or a rank within 31 bits.
 

@@ -30,7 +30,11 @@ class NodeThread:
         self._request_stop: Callable[[], None] = lambda: None
         self.done: Future[None] = Future()
         threading.Thread(target=self._run, name="spikemesh node", daemon=True).start()
-        self._started.result()
+        try:
+            self._started.result()
+        except KeyboardInterrupt:  # Nobody else could stop the node, which would keep its folder locked.
+            self.request_stop()
+            raise
 
     def request_stop(self) -> None:
         self._stop_requested.set()
