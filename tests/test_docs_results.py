@@ -46,6 +46,17 @@ ROWS = {
     "Merged loss / centralized loss": (f"{EMULATION}.async.seed0.loss_ratio", ".3f"),
     "Mean shift of firing rates by a merge (%)": (f"{EMULATION}.async.seed0.rate_shift", "%"),
     "Largest shift of firing rates by a merge (%)": (f"{EMULATION}.async.seed0.rate_shift.max", "%"),
+    "snnTorch, three workers": ("attach.examples:snntorch_digits.loss.{alone,together}", ".3f"),
+    "SpikingJelly with BatchNorm, three workers": ("attach.examples:spikingjelly_digits.loss.{alone,together}", ".3f"),
+    "Transformer, three workers": ("attach.examples:transformer.loss.{alone,together}", ".3f"),
+    "LoRA on distilgpt2, two workers": ("attach.examples:lora_trainer.loss.{alone,together}", ".3f"),
+    "Loss with `attach` (bpb)": ("attach.diloco:attach.loss", "bpb"),
+    "Loss with DiLoCo (bpb)": ("attach.diloco:diloco.lr1_momentum0.3.loss", "bpb"),
+    "Loss above DiLoCo's (%)": ("attach.diloco:attach.cost", ".1%"),
+    "Size of fp32 / mean size of an update": ("attach.diloco:attach.compression", ".1f"),
+    "Time that the loop is blocked per round (s)": ("attach.overhead:blocked_per_round", ".1f"),
+    "Extra memory while training (bytes per parameter)": ("attach.overhead:memory.extra.loop.per_parameter", ".0f"),
+    "Extra memory on exit (bytes per parameter)": ("attach.overhead:memory.extra.exit.per_parameter", ".0f"),
     "Never wait (spikemesh)": ("heterogeneous:ours.{139,278,557}s", "bpb"),
     "Drop late updates": ("heterogeneous:drop.{139,278,557}s", "bpb"),
     "Wait for the slowest": ("heterogeneous:wait.{139,278,557}s", "bpb"),
@@ -153,6 +164,7 @@ PHRASES = {
     "{} times smaller than fp32": ("wire:wire.top25_times_smaller", ".0f"),
     "Top 1/64 thus costs {} % in loss": ("swarm_scaling.targets:top1_64.cost", ".1%"),
     "Sixteen volunteers reach {} bpb": (f"{SCALING}.16x24.top1_4", "bpb"),
+    "one process by {} and {} of its norm": ("attach.ranks:{ddp,fsdp2}.local_update_error", ".1e"),
     "ready to train after {} s": ("late_join:join.seconds", ".0f"),
     "downloads {} times the size of both, or {} times": ("late_join:{join,killed}.bytes", ".2f"),
     "starts training after {} s": ("fault_recovery:large_dataset.seconds", ".0f"),
@@ -236,7 +248,7 @@ def test_table_row_matches_the_results(label: str) -> None:
 
 
 def test_every_row_with_figures_is_checked() -> None:
-    labels = [label.strip() for label, first, *_ in TABLE_ROWS if re.fullmatch(r"[\d.,* ]+", first)]
+    labels = [label.strip() for label, first, *_ in TABLE_ROWS if re.fullmatch(r"-?[\d.,* ]+", first)]
     assert sorted(labels) == sorted(ROWS)
 
 

@@ -53,6 +53,17 @@ def test_partial_round_reaches_the_merged_weights(tmp_path: Path, name: str, opt
     attached.train()
 
 
+def test_unused_rows_of_a_sparse_embedding_stay_as_they_are(tmp_path: Path) -> None:
+    model = nn.Embedding(100, 4, sparse=True)
+    start, optimizer = model.weight.detach().clone(), torch.optim.SparseAdam(model.parameters())
+    with Loop(model, optimizer).attach(tmp_path):
+        for _ in range(7):
+            model(torch.tensor([0, 1])).square().sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    assert (model.weight != start).any(1).nonzero().flatten().tolist() == [0, 1]
+
+
 def test_only_steps_that_are_taken_count(tmp_path: Path) -> None:
     """Gradient accumulation, a step that AMP skips, and an optimizer whose `step` calls that of its base class."""
 

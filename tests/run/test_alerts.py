@@ -38,7 +38,8 @@ def make_statistics(*, spike_rate: float = 0.2, **changes: object) -> Any:
         spike_rate=spike_rate,
     )
     traffic = {"exit_in_s": None, "num_peers": 3, "num_contributions": 120, "sent_bytes": 2e6, "received_bytes": 1e6}
-    return SimpleNamespace(**{"volunteer": volunteer, "excluded_contributions": (), **traffic, **changes})
+    fields = {"volunteer": volunteer, "excluded_contributions": (), "is_attached": False}
+    return SimpleNamespace(**fields | traffic | changes)
 
 
 def test_alerts_fire_once_and_again_on_recurrence() -> None:

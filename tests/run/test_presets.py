@@ -14,7 +14,7 @@ from spikemesh.run.create import create_run
 from spikemesh.run.folder import RunFolder
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
 
-TINY_RUN_ID = "e7f58e4b21eb5398ddb8e5522ea8996439d27a647c157646f58516644008aaaf"
+TINY_RUN_ID = "67dc314ddffec78af4221d1c661f00f3894e6ffe0efbb9031af5fa1a8c075826"
 TINY_INIT_HASH = "852552f5899fdaeaac8b837ebed84d5b71d8006b7b34039928266b0999f91ff5"
 
 
