@@ -24,7 +24,13 @@ DEMO = "swarm_quality:seed{0,1}"
 EMULATION = "swarm_emulation.{nano:nano,small:small}"
 MERGE = "merge_checkpoints.{avx512,avx2}:side.{400MB,3GB}"
 LARGE_MERGE = "merge_checkpoints.{avx512,avx2}:shape"
-SCALING = "swarm_scaling.targets:nano.swarm"
+COMPRESSION = "swarm_scaling.compression:nano"
+METHODS = (
+    "{diloco.4x96.lr0.8_momentum0.6,"
+    "swarm.4x96.top1_4,swarm.4x96.top1_16,swarm.4x96.top1_64,sparseloco.4x96.top1_64.lr1.6}"
+)
+VOLUNTEERS = "swarm_scaling.volunteers"
+TRANSFORMER = "swarm_scaling.transformer:transformer"
 SETS = "{avx2,avx512}"
 FUZZ = "fuzz.{delta,record,manifest,page,message,ticket,genesis,safetensors}"
 QUALITY = "quality:{prose,code}.1500"
@@ -32,8 +38,11 @@ RECALL = "800.{nano,nano_no_copy_head,transformer.0.004}"
 
 # Each table row's label, with the pattern and format of its cells. One further cell, if present, is the target.
 ROWS = {
-    "Size of fp32 / size of an update": (f"{SCALING}.4x96.top1_{{4,64}}.compression", ".0f"),
-    "Loss (bpb)": (f"{SCALING}.4x96.top1_{{4,64}}", "bpb"),
+    "Size of fp32 / size of an update": (f"{COMPRESSION}.{METHODS}.compression", ".0f"),
+    "Loss (bpb)": (f"{COMPRESSION}.{METHODS}", "bpb"),
+    "Loss of the swarm (bpb)": (f"{VOLUNTEERS}:nano.swarm.{{4,16,64}}x24.top1_4", "bpb"),
+    "Loss of centralized training on as many bytes (bpb)": (f"{VOLUNTEERS}:nano.centralized.{{4,16,64}}x24", "bpb"),
+    "Share of the centralized gain over one worker (%)": (f"{VOLUNTEERS}:share.{{4,16,64}}", "%"),
     "Loss of the merged model (bpb)": (f"{DEMO}.loss.merged", "bpb"),
     "Loss of a single worker (bpb)": (f"{DEMO}.loss.single_worker", "bpb"),
     "Loss of centralized training (bpb)": (f"{DEMO}.loss.centralized", "bpb"),
@@ -162,8 +171,15 @@ ROWS = {
 # Phrases in the page's prose, with the pattern and format of their figures.
 PHRASES = {
     "{} times smaller than fp32": ("wire:wire.top25_times_smaller", ".0f"),
-    "Top 1/64 thus costs {} % in loss": ("swarm_scaling.targets:top1_64.cost", ".1%"),
-    "Sixteen volunteers reach {} bpb": (f"{SCALING}.16x24.top1_4", "bpb"),
+    "costs {} % in loss, and {} % with four real": ("swarm_scaling.{targets,processes}:top1_64.cost", ".1%"),
+    "volunteer reaches {} bpb at top 1/4 and {} bpb": (f"{COMPRESSION}.swarm.1x96.top1_{{4,64}}", "bpb"),
+    "against {} bpb without compression": (f"{COMPRESSION}.centralized.1x96", "bpb"),
+    "One worker alone reaches {} bpb": (f"{VOLUNTEERS}:nano.centralized.1x24", "bpb"),
+    "volunteers reach {} bpb at top 1/4 and {} bpb": (f"{TRANSFORMER}.swarm.4x24.top1_{{4,64}}", "bpb"),
+    "DiLoCo reaches {} bpb": (f"{TRANSFORMER}.diloco.4x24.lr1_momentum0.3", "bpb"),
+    "centralized training {} bpb and one worker {} bpb": (f"{TRANSFORMER}.centralized.{{4,1}}x24", "bpb"),
+    "by {} bpb with sixteen volunteers": ("swarm_scaling.ablations:no_momentum.change", "bpb"),
+    "by {} bpb with four": ("swarm_scaling.ablations:no_swarm_beta1.change", "bpb"),
     "one process by {} and {} of its norm": ("attach.ranks:{ddp,fsdp2}.local_update_error", ".1e"),
     "ready to train after {} s": ("late_join:join.seconds", ".0f"),
     "downloads {} times the size of both, or {} times": ("late_join:{join,killed}.bytes", ".2f"),

@@ -10,9 +10,9 @@ All runs train on `dict-gcide`, in rounds of 22 steps of 1,024 bytes per volunte
     transformer   a plain transformer of the same size with `torch.optim.AdamW`
 
 Except in `processes`, the swarm is emulated in one process, with the real outer optimizer and codec. DiLoCo and
-SparseLoCo are synchronous, and each gets the best of three outer settings in a run of 24 rounds.
+SparseLoCo are synchronous, and get the best of three and four outer settings in a run of 24 rounds.
 
-Everything takes about five hours on one core of an older Xeon. Finished runs are cached, so an interrupted benchmark
+Everything takes about three hours on one core of an AMD EPYC. Finished runs are cached, so an interrupted benchmark
 resumes, and two processes can work on different parts. With --commit, `volunteers` and `compression`
 also save their plots.
 """

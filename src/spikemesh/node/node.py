@@ -49,6 +49,9 @@ GREET_GRACE_S = 0.5
 EXCHANGE_TIMEOUT_S = 30.0
 """Longest time that a starting node exchanges records with its contacts. Gossip delivers any remaining records."""
 
+GONE_FAILURES = 4
+"""A finished peer has left after this many failed requests in a row. Fewer may have been sent before it restarted."""
+
 MAX_CATCH_UP_PASSES = 8
 """How often a starting node asks its contacts again, because the admin signed another manifest during the download."""
 
@@ -234,17 +237,23 @@ class Node:
         # Peers must see this node's final records before they see that it has finished, or they could leave too early.
         await asyncio.gather(*map(self.gossip.exchange, self.find_members()), *(b.sync() for b in self.buckets))
         self.is_training = False
-        await asyncio.gather(*(self.gossip.greet(peer.address) for peer in self.find_members()))
+        members = self._list_known_members() if wait_for_others else self.find_members()
+        await asyncio.gather(*(self.gossip.greet(peer.address) for peer in members))
         while wait_for_others and (others := self._find_unfinished_members() + self.peers.list_untried()):
             await asyncio.gather(*(self.gossip.greet(peer.address) for peer in others))
             await asyncio.gather(*map(self.gossip.exchange, others))
             await self.clock.sleep(GREET_GRACE_S)
         await self.wait_until_fetched()
 
+    def _list_known_members(self) -> list[Peer]:
+        return [peer for peer in self.peers.list_recent(MAX_PEERS) if self._is_member(peer.address.id)]
+
     def _find_unfinished_members(self) -> list[Peer]:
-        members = (peer for peer in self.peers.list_recent(MAX_PEERS) if self._is_member(peer.address.id))
-        digest = self.ledger.records.digest
-        return [peer for peer in members if peer.is_training or (peer.is_reachable and peer.set_digest != digest)]
+        return [
+            peer
+            for peer in self._list_known_members()
+            if peer.is_training or (peer.set_digest != self.ledger.records.digest and peer.failures < GONE_FAILURES)
+        ]
 
     async def _greet(self, contacts: tuple[PeerAddress, ...]) -> list[PeerAddress]:
         """Return the contacts that respond. Some are usually offline, so wait only briefly after the first reply."""
