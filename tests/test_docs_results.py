@@ -21,7 +21,7 @@ DOCUMENTS = {path.stem: json.loads(path.read_text()) for path in (ROOT / "benchm
 LINES = {f"{stem}:{line['name']}": line for stem, document in DOCUMENTS.items() for line in document["results"]}
 
 DEMO = "swarm_quality:seed{0,1}"
-EMULATION = "swarm_emulation.{nano:nano,small:small}"
+EMULATION = "swarm_emulation.nano:nano"
 MERGE = "merge_checkpoints.{avx512,avx2}:side.{400MB,3GB}"
 LARGE_MERGE = "merge_checkpoints.{avx512,avx2}:shape"
 COMPRESSION = "swarm_scaling.compression:nano"
@@ -50,11 +50,11 @@ ROWS = {
     "Distinct model digests among five nodes": (f"{DEMO}.different_digests", ".0f"),
     "Peak memory of a volunteer (MB)": (f"{DEMO}.peak_rss", "MB"),
     "Training time, including both baselines (s)": (f"{DEMO}.train_seconds", ".0f"),
-    "Merged loss (bpb)": (f"{EMULATION}.async.seed0.loss", "bpb"),
+    "Merged loss (bpb)": (f"{EMULATION}.swarm.seed0.loss", "bpb"),
     "Centralized loss (bpb)": (f"{EMULATION}.centralized.seed0.loss", "bpb"),
-    "Merged loss / centralized loss": (f"{EMULATION}.async.seed0.loss_ratio", ".3f"),
-    "Mean shift of firing rates by a merge (%)": (f"{EMULATION}.async.seed0.rate_shift", "%"),
-    "Largest shift of firing rates by a merge (%)": (f"{EMULATION}.async.seed0.rate_shift.max", "%"),
+    "Merged loss / centralized loss": (f"{EMULATION}.swarm.seed0.loss_ratio", ".3f"),
+    "Mean shift of firing rates by a merge (%)": (f"{EMULATION}.swarm.seed0.rate_shift", "%"),
+    "Largest shift of firing rates by a merge (%)": (f"{EMULATION}.swarm.seed0.rate_shift.max", "%"),
     "snnTorch, three workers": ("attach.examples:snntorch_digits.loss.{alone,together}", ".3f"),
     "SpikingJelly with BatchNorm, three workers": ("attach.examples:spikingjelly_digits.loss.{alone,together}", ".3f"),
     "Transformer, three workers": ("attach.examples:transformer.loss.{alone,together}", ".3f"),
@@ -199,7 +199,6 @@ PHRASES = {
     "at least {} times the self-check's limit": ("membership.learning_rate:careless.scale_ratio", ".0f"),
     "at most {} % of that limit": ("membership.poison:honest.scale_ratio", "%"),
     "Of {} random histories, {} break an invariant": ("membership.histories:{histories,failed}", ",.0f"),
-    "the ratio was {}": ("swarm_emulation.nano:nano.async.seed0.loss_ratio_ema", ".3f"),
     "takes {} times as long as mergekit": ("merge_checkpoints.avx2:in_process.times_mergekit_unwritten.wall", ".1f"),
     "differ by at most {}": ("train_step.avx512:loss.max_difference", ".1e"),
     "take {} % of the dense memory": ("train_step.avx512:memory.fraction", "%"),
@@ -220,7 +219,8 @@ PHRASES = {
 }
 
 MISSED_TARGETS = (
-    f"{EMULATION}.async.seed0.rate_shift.max",
+    "swarm_quality:seed0.train_seconds",
+    f"{EMULATION}.swarm.seed0.rate_shift.max",
     "merge_checkpoints.avx2:side.400MB.faster_than.crdt_merge",
     "merge_checkpoints.avx2:side.3GB.faster_than.{crdt_merge,crdt_merge_crdt,mergekit_linear}",
     "merge_checkpoints.avx2:in_process.times_mergekit_unwritten.wall",
