@@ -244,6 +244,8 @@ class Node:
             await asyncio.gather(*map(self.gossip.exchange, others))
             await self.clock.sleep(GREET_GRACE_S)
         await self.wait_until_fetched()
+        if wait_for_others:  # Stay for the next poll of a peer that has not seen this node's final state yet.
+            await self.clock.sleep(3 * GREET_GRACE_S)
 
     def _list_known_members(self) -> list[Peer]:
         return [peer for peer in self.peers.list_recent(MAX_PEERS) if self._is_member(peer.address.id)]

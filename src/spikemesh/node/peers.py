@@ -58,6 +58,8 @@ class Peer:
     proof: Proof | None = None
     """The verified proof of the peer's invite."""
     is_training: bool = False
+    num_greetings: int = 0
+    """How many greetings of the peer have been recorded, so that a delayed one can be recognized."""
     name: str = ""
     """The peer's self-reported display name."""
     version: str = ""
@@ -203,7 +205,7 @@ class PeerTable:
         is_new = peer_id not in self._reachable
         self.record_success(peer_id)
         if (peer := self.get(peer_id)) is not None:
-            peer.name, peer.version = greeting.name, greeting.software
+            peer.name, peer.version, peer.num_greetings = greeting.name, greeting.software, peer.num_greetings + 1
             peer.is_training, proof = greeting.is_training, greeting.proof
             peer.proof = proof if proof is not None and is_valid_proof(proof, run_id, peer_id) else None
             if is_new:

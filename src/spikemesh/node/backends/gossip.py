@@ -21,6 +21,8 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+import msgspec
+
 from spikemesh.codec import Hello, Message, Refusal, Submission, Verdict
 from spikemesh.crdt import Rank, Record, SyncMessage, drop_unasked, make_push, respond, start_comparison
 from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable
@@ -213,12 +215,17 @@ class GossipBackend:
 
     async def greet(self, address: PeerAddress, timeout_s: float = REQUEST_TIMEOUT_S) -> bool:
         """Send this node's address to a peer and learn of other peers. Return False if the greeting fails."""
+        peer = self._peers.get(address.id)
+        num_greetings = 0 if peer is None else peer.num_greetings
         try:
             welcome = await greet(self._transport, address, self.make_hello(), timeout_s)
         except (PeerUnreachable, InvalidData) as error:
             self._events.emit(Failure(peer=address.id.hex(), summary="greeting failed", reason=str(error)))
             self._peers.record_failure(address.id)
             return False
+        if peer is not None and peer.num_greetings != num_greetings and not peer.is_training:
+            # The peer may have finished training, and announced it, while this reply was on its way.
+            welcome = msgspec.structs.replace(welcome, is_training=False)
         self._peers.record_greeting(address.id, welcome, self._ledger.run_id)
         for other in welcome.peers:
             self._peers.add(to_peer_address(other), secondhand=True)
