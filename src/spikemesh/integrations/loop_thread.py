@@ -17,7 +17,7 @@ POLL_S = 0.02
 
 
 class LoopThread:
-    """A queue of function calls, which the user's thread works off between two training steps."""
+    """A queue of function calls, which the user's thread runs between two training steps."""
 
     def __init__(self) -> None:
         self._calls: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]]] = queue.SimpleQueue()

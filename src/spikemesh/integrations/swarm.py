@@ -122,7 +122,7 @@ def _unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
 
 
 class _Status(NamedTuple):
-    """What rank 0 tells the other ranks after attaching and after closing."""
+    """The state that rank 0 sends to the other ranks after attaching and after closing."""
 
     step: int = 0
     data_seed: int = 0
@@ -206,7 +206,7 @@ class Swarm:
                 self._worker.trainer.loss = loss.detach() if isinstance(loss, Tensor) else float(loss)
 
     def invite(self, name: str | None = None) -> str:
-        """Return a ticket that others can pass to `attach`. It is a secret: whoever has it can change the model.
+        """Return a ticket that others can pass to `attach`. Keep it secret, because it grants write access.
 
         Args:
             name: Create a separate invite with this name, which can later be banned on its own. Only rank 0 of the

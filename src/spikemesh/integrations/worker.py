@@ -95,7 +95,7 @@ class Worker:
             self._wait_for_workers()
             undo.pop_all()
         seed = blake3(self._session.node.id + self.trainer.step.to_bytes(8)).digest(4)
-        self.data_seed = int.from_bytes(seed) >> 2  # Leave room for adding an epoch or a rank within 31 bits.
+        self.data_seed = int.from_bytes(seed) >> 2  # 30 bits, so that adding an epoch or a rank cannot overflow int32.
 
     def _create_or_resume(self, path: Path, unused_folder: Path | None) -> NodeThread:
         if unused_folder is not None and unused_folder != path:
