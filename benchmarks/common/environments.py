@@ -10,8 +10,6 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks import ROOT
-
 TORCH = "torch==2.13.0"
 
 
@@ -34,8 +32,8 @@ def ensure_environment(folder: Path, *, packages: Sequence[str], no_deps: Sequen
     folder.mkdir(parents=True, exist_ok=True)
     subprocess.run([sys.executable, "-m", "venv", "--clear", bin_folder.parent], check=True)
     pip = [bin_folder / "python", "-m", "pip", "install", "-qq", "--disable-pip-version-check"]
-    pip += ["--constraint", ROOT / "constraints.txt"]
-    # Install the pinned torch first, so that no other package pulls in a different build.
+    # Only torch is constrained, because these tools pin versions that conflict with constraints.txt. It is installed
+    # first, so that no other package pulls in a different build.
     for requirements in ((TORCH,), (TORCH, *packages), ("--no-deps", *no_deps) if no_deps else ()):
         if requirements:
             subprocess.run([*pip, *requirements], check=True, stdout=sys.stderr)
