@@ -285,29 +285,25 @@ def test_force_replaces(folder: Path, out: str, old: str) -> None:
 # ---- overwriting an input --------------------------------------------------------------------------------------------
 
 
-def test_output_can_overwrite_an_input_file(folder: Path) -> None:
-    a, b = write(folder, a={"w": f32(1)}, b={"w": f32(3)})
-    merge([a, b], out=a, force=True)
-    assert values(read_safetensors(a)["w"]) == [2]
-    assert inspect(a).unchanged
-    (c,) = write(folder, c={"w": f32(5)})
-    with pytest.raises(CheckpointError, match="cannot find 1 of 3 source checkpoints"):
-        merge([a, c], out=folder / "out.safetensors")  # The original `a` was overwritten.
+@pytest.mark.parametrize("out", ["a", "a/model.safetensors", "b.safetensors", "base.safetensors", "mask.safetensors"])
+def test_force_never_overwrites_an_original(folder: Path, out: str) -> None:
+    (folder / "a").mkdir()
+    a = write_safetensors(folder / "a" / "model.safetensors", {"w": f32(1)})
+    b, base, mask = write(folder, b={"w": f32(3)}, base={"w": f32(2)}, mask={"w": f32(1)})
+    (link := folder / "link.safetensors").symlink_to(b)
+    before = [path.read_bytes() for path in (a, b, base, mask)]
+    with pytest.raises(CheckpointError, match="would destroy the input"):
+        merge([a.parent, link], base=base, mask_from=mask, out=folder / out, force=True)
+    assert [path.read_bytes() for path in (a, b, base, mask)] == before
 
 
-def test_output_can_overwrite_an_input_folder(folder: Path) -> None:
-    for name, value in (("a", 1), ("b", 3)):
-        (folder / name).mkdir()
-        write_safetensors(folder / name / "model.safetensors", {"w": f32(value)})
-        (folder / name / "config.json").write_text("{}")
-    merge([folder / "a", folder / "b"], out=folder / "a", force=True)
-    assert sorted(path.name for path in (folder / "a").iterdir()) == ["config.json", "model.safetensors"]
-    assert inspect(folder / "a").unchanged
-    # Writing a file into an input folder must invalidate the folder's cached hash.
-    merge([folder / "b"], out=folder / "b" / "model.safetensors", force=True, dtype="bf16")
-    assert merge([folder / "b"], out=folder / "again", no_expand=True).sources.keys() == {
-        inspect(folder / "b").content_hash
-    }
+def test_merged_input_can_be_extended_in_place_but_its_sources_are_kept(folder: Path) -> None:
+    a, b, c = write(folder, a={"w": f32(1)}, b={"w": f32(3)}, c={"w": f32(5)})
+    merge([a, b], out=(out := folder / "out.safetensors"))
+    with pytest.raises(CheckpointError, match=r"would destroy the input .*a\.safetensors"):
+        merge([out, c], out=a, force=True)
+    merge([out, c], out=out, force=True)
+    assert values(read_safetensors(out)["w"]) == [3] and inspect(out).unchanged
 
 
 # ---- disks -----------------------------------------------------------------------------------------------------------

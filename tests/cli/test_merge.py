@@ -29,6 +29,7 @@ from tests.checkpoint.files import (
     to_torch_tensors,
     values,
     write_safetensors,
+    write_shards,
     write_torch,
 )
 from tests.cli.conftest import Run
@@ -284,9 +285,21 @@ def test_errors_and_exit_codes(run: Run, files: Path, arguments: list[str], code
 
 
 def test_force_replaces(run: Run, files: Path) -> None:
-    assert run("merge", "a.safetensors", "b.safetensors", "-o", "a.safetensors", "--force")[0] == 0
-    assert values(read_safetensors(files / "a.safetensors")["w"]) == [2, 2, 3]
-    assert "spikemesh.merge" in read_metadata(files / "a.safetensors")
+    shutil.copy("a.safetensors", "old.safetensors")
+    assert run("merge", "a.safetensors", "b.safetensors", "-o", "old.safetensors", "--force")[0] == 0
+    assert values(read_safetensors(files / "old.safetensors")["w"]) == [2, 2, 3]
+    assert "spikemesh.merge" in read_metadata(files / "old.safetensors")
+
+
+def test_single_shards_and_running_statistics_are_reported(run: Run, files: Path) -> None:
+    for name, value in (("A", 1), ("B", 3)):
+        write_shards(files / name, {"bn.running_var": f32(value), "w": f32(value)})
+    command = ("merge", *(f"{name}/model-00001-of-00002.safetensors" for name in "AB"), "-o", "m.safetensors")
+    for flags in (["--dry-run"], ["--json"], ["--force"]):
+        code, stdout, _ = run(*command, *flags)
+        assert code == 0 and "only one of 2 shards" in stdout and "pass the folder B instead" in stdout
+    assert "Running statistics are averaged under every method: bn.running_var." in stdout
+    assert "shard" not in run("merge", "A", "B", "-o", "whole")[1]
 
 
 @pytest.mark.parametrize(

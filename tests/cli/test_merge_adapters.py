@@ -78,6 +78,37 @@ def test_force_never_makes_the_base_unrecoverable(cli: RunLine) -> None:
     np.testing.assert_equal(load_file("base/model.safetensors"), before)
 
 
+def test_force_never_overwrites_an_original(cli: RunLine) -> None:
+    cli("merge a b -o a --force", error="would destroy the input a/")
+    cli("merge a --base base -o base --force", error="would destroy the input base")
+    cli("merge a b --base base -o both")
+    cli("unmerge both a -o base --force", error="would destroy the input")
+
+
+def test_unmerge_names_the_remaining_adapters(cli: RunLine) -> None:
+    cli("merge a b --base base -o both --keep-residual")
+    assert f" {Path('b').resolve()} " in cli("unmerge both a -o only-b")
+    cli("unmerge only-b a -o out", error="merged into only-b. List them with `spikemesh inspect only-b`")
+    shutil.rmtree("b")
+    assert "(stored in both.residual.safetensors)" in cli("unmerge both a -o out")
+
+
+def test_base_that_is_a_single_shard_is_reported(cli: RunLine) -> None:
+    shard = Path("base/model.safetensors").rename("base/model-00001-of-00002.safetensors")
+    for flag in ("--dry-run", ""):
+        assert "pass the folder base instead" in cli(f"merge a --base {shard} -o out {flag}")
+
+
+def test_classifiers_of_different_classes_are_not_added(cli: RunLine) -> None:
+    write_safetensors(Path("base/model.safetensors"), {"score.weight": f32(0, 0)})
+    for seed, (name, labels) in enumerate({"c": ("no", "yes"), "d": ("yes", "no"), "e": ("no", "yes")}.items()):
+        head = {"base_model.model.score.weight": np.full(2, seed, np.float32)}
+        write_adapter(Path(name), seed=seed, shapes={}, tensors=head, modules_to_save=["score"])
+        Path(name, "config.json").write_text(json.dumps({"id2label": dict(enumerate(labels))}))
+    cli("merge c d --base base -o out", error="row 0 of 'score.weight' is the class")
+    cli("merge c e --base base -o out")
+
+
 def test_force_does_not_confuse_models_adapters_and_data_files(cli: RunLine) -> None:
     cli("merge a -o base --force", error="model.safetensors")
     cli("merge a --base base -o b --force", error="adapter_model.safetensors")

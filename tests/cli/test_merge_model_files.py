@@ -11,10 +11,11 @@ import pytest
 import spikemesh
 from spikemesh import checkpoint
 from spikemesh.codec import read_metadata, read_tensor_file
-from spikemesh.errors import CheckpointError, InvalidData
+from spikemesh.errors import CheckpointError
 from spikemesh.files.safetensors_header import WEIGHT_FORMAT_KEY
-from spikemesh.models import MODEL_KEY, ModelConfig, SpikingLM, read_model_file, write_model_file
+from spikemesh.models import ModelConfig, SpikingLM, read_model_file, write_model_file
 from spikemesh.run.model_file import read_model
+from tests.checkpoint.adapter_folders import write_adapter
 from tests.cli.conftest import Run
 from tests.cli.test_model_files import TEXT
 from tests.models.conftest import BLOCK_CONFIG
@@ -87,17 +88,37 @@ def test_merge_of_different_masks_is_calibrated_but_not_made_compact(run: Run) -
     inputs = save(0), save(1, CONFIG.replace(mask_seed=1))
     assert run("merge", *inputs, "-o", "merged.safetensors", "--calibrate", TEXT)[0] == 0
     assert run("verify", "merged.safetensors")[0] == 0
+    assert "would destroy the input" in run("merge", *inputs, "-o", inputs[0], "--force", "--calibrate", TEXT)[2]
     code, _, err = run("init", "run", "--from", "merged.safetensors")
     assert code == 10 and "different masks" in err and not Path("run").exists()
     code, _, err = run("export", "merged.safetensors", "-o", "out")
     assert code == 11 and "--dense" in err
 
 
-def test_different_architectures_give_a_dense_file_without_a_config() -> None:
-    merged = merge("merged", save(0), save(1, CONFIG.replace(bursts=False)))
-    assert not {MODEL_KEY, WEIGHT_FORMAT_KEY} & read_metadata(merged.read_bytes()).keys()
-    with pytest.raises(InvalidData, match="same architecture"):
-        read_model_file(merged)
+def test_different_architectures_are_rejected() -> None:
+    with pytest.raises(CheckpointError, match=r"0\.safetensors and 1\.safetensors have different architectures"):
+        merge("merged", save(0), save(1, CONFIG.replace(bursts=False)))
+
+
+def test_different_masks_are_reported() -> None:
+    a, b, c = save(0), save(1), save(2, CONFIG.replace(mask_seed=1))
+    assert spikemesh.merge([a, b], out=None).warnings == ()
+    for other in (c, expand(c)):
+        (warning,) = spikemesh.merge([a, other], out=None).warnings
+        assert warning.startswith(f"{a} and {other} have different masks")
+
+
+def test_advice_for_adapters_and_a_compact_base_works(run: Run) -> None:
+    base = save(0)
+    write_adapter(
+        Path("adapter"), seed=0, shapes={"head.weight": read_model_file(base).to_dense()["head.weight"].shape}
+    )
+    code, _, err = run("merge", "adapter", "--base", base, "-o", "out.safetensors")
+    assert code == 11 and run(*err.split("`")[1].split()[1:])[0] == 0
+    with pytest.raises(CheckpointError, match=r"`spikemesh\.checkpoint\.lora\.merge_adapters\(adapters, base=model"):
+        spikemesh.merge(["adapter"], base="dense.safetensors", out="out.safetensors")
+    checkpoint.lora.merge_adapters(["adapter"], base="dense.safetensors", out="out.safetensors")
+    assert run("generate", "out.safetensors", "--length", "3")[0] == 0
 
 
 def test_no_entry_point_averages_the_values_of_different_synapses() -> None:
@@ -109,5 +130,5 @@ def test_no_entry_point_averages_the_values_of_different_synapses() -> None:
         spikemesh.merge(state_dicts, out=None, integers="max")
     with pytest.raises(CheckpointError, match="different values of 'mask_seed'"):
         spikemesh.merge(state_dicts[:1], base=state_dicts[1], out=None)
-    with pytest.raises(CheckpointError, match="incompatible tensors"):
+    with pytest.raises(CheckpointError, match=r"state dict 2 holds sparse layers.*save_pretrained"):
         spikemesh.merge([inputs[0], state_dicts[1]], out=None)

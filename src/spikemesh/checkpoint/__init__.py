@@ -5,8 +5,9 @@ without PyTorch installed.
 """
 
 from spikemesh.checkpoint.dry_run import preview
-from spikemesh.checkpoint.full.merge import MergeReport, merge
+from spikemesh.checkpoint.full.merge import merge
 from spikemesh.checkpoint.full.options import MergeKwargs
+from spikemesh.checkpoint.full.report import MergeReport
 from spikemesh.checkpoint.inspect import InspectReport, TensorReport, inspect
 from spikemesh.checkpoint.io.destination import check_destination
 from spikemesh.checkpoint.io.loader import open_checkpoint

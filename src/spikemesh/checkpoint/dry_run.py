@@ -45,7 +45,8 @@ def preview(
     paths = [Path(item) for item in inputs if not isinstance(item, Mapping)]
     with JobContext(dry_run=True, converter=converter) as context:
         if not paths or len(paths) < len(inputs) or not all(map(is_adapter, paths)):
-            return open_full_job(context, inputs, base, mask_from, weights, MergeOptions(**options)).preview(spec)
+            job = open_full_job(context, inputs, base, mask_from, weights, MergeOptions(**options), aux_from)
+            return job.preview(spec)
         method, dtype = options.pop("method", None) or "sum", options.pop("dtype", None) or "keep"
         if isinstance(base, Mapping) or mask_from or aux_from or any(options.values()):
             raise ValueError("LoRA adapters support only `base` (as a path), `weights`, `method` and `dtype`")

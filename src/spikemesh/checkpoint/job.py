@@ -182,6 +182,7 @@ class Preview:
     result_bytes: int = 0
     """Total size of the output tensors. Not computed (0) when stacking."""
     renamed: Mapping[str, Renaming] = field(default_factory=dict)
+    warnings: tuple[str, ...] = ()
     excluded: tuple[str, ...] = ()
     ignored: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     alignment: AlignmentReport | None = None

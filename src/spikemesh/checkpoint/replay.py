@@ -15,7 +15,8 @@ from pathlib import Path
 from spikemesh.checkpoint.file_index import FileIndex, FileKey, locate_files
 from spikemesh.checkpoint.full.conversion import Converter, refuse_compact_files
 from spikemesh.checkpoint.full.inputs import InputResolver
-from spikemesh.checkpoint.full.merge import FullMergeJob, MergeReport
+from spikemesh.checkpoint.full.merge import FullMergeJob
+from spikemesh.checkpoint.full.report import MergeReport
 from spikemesh.checkpoint.io.destination import check_destination
 from spikemesh.checkpoint.io.loader import open_checkpoint
 from spikemesh.checkpoint.job import Job, JobContext, OutputSpec, PathLike

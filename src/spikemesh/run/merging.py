@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial, update_wrapper
+from itertools import pairwise, product
+from pathlib import Path
 from typing import Any, TypeVar, cast
 
 import numpy as np
@@ -27,18 +29,23 @@ from spikemesh.models.file_format import read_model_file
 from spikemesh.models.metadata import MODEL_KEY, build_model_metadata, parse_model_metadata
 from spikemesh.models.weights import DenseView, Floats, ModelWeights
 
+Configs = Mapping[Path, ModelConfig]
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 def convert_model_files(models: Sequence[Checkpoint], mask: Checkpoint | None) -> Conversion:
     """Bring spikemesh models into a form in which equal indices are the same synapse. This is a `Converter`."""
     files = [*models] if mask is None else [*models, mask]
-    config = _choose_config([read_config(model) for model in models])
+    configs = {model.path: config for model in models if (config := read_config(model)) is not None}
+    _require_same_architecture(configs)
+    _reject_sparse_state_dicts(models, configs)
+    # Any of the configs would do. Taking the first in sorted order makes the choice independent of input order.
+    config = min(configs.values(), key=_encode_config) if all(model.path in configs for model in models) else None
     patterns = {_get_pattern(file) for file in files}
     is_dense = config is None or len(patterns) > 1 or None in patterns
     metadata: dict[str, str | None] = {} if config is None else {**build_model_metadata(config)}
     metadata[WEIGHT_FORMAT_KEY] = None if is_dense else "float"
-    return Conversion([_convert(file, dense=is_dense) for file in files], metadata)
+    return Conversion([_convert(file, dense=is_dense) for file in files], metadata, _describe_masks(configs))
 
 
 def read_config(file: Checkpoint) -> ModelConfig | None:
@@ -49,15 +56,45 @@ def read_config(file: Checkpoint) -> ModelConfig | None:
         return None
 
 
-def _choose_config(configs: Sequence[ModelConfig | None]) -> ModelConfig | None:
-    """Return a config for the output, if all inputs compute the same function of their dense tensors.
+def _encode_config(config: ModelConfig) -> str:
+    return build_model_metadata(config)[MODEL_KEY]
 
-    Any of their configs would then do. Taking the first in sorted order makes the choice independent of input order.
-    """
-    known = [config for config in configs if config is not None]
-    if len(known) < len(configs) or any(_get_architecture(c) != _get_architecture(known[0]) for c in known):
-        return None
-    return min(known, key=lambda config: build_model_metadata(config)[MODEL_KEY])
+
+def _find_differing(configs: Configs, get_key: Callable[[ModelConfig], object]) -> str | None:
+    """Name two files whose configs have different keys, or return None if all keys are equal."""
+    pairs = pairwise((path, get_key(config)) for path, config in configs.items())
+    return next((f"{path} and {other}" for (path, key), (other, other_key) in pairs if key != other_key), None)
+
+
+def _require_same_architecture(configs: Configs) -> None:
+    if files := _find_differing(configs, _get_architecture):
+        raise CheckpointError(
+            f"{files} have different architectures, so no model could load their merge. Merge models that were "
+            "created with the same preset and the same model settings."
+        )
+
+
+def _reject_sparse_state_dicts(models: Sequence[Checkpoint], configs: Configs) -> None:
+    """Reject a `SpikingLM` state dict with sparse layers next to a model file, because it cannot be expanded."""
+    for model, (path, config) in product(models, configs.items()):
+        shapes = config.graph.tensor_shapes
+        is_state_dict = model.path not in configs and MASK_SEED_NAME in model.tensors
+        if is_state_dict and any(len(t.shape) != len(shapes.get(name, t.shape)) for name, t in model.tensors.items()):
+            raise CheckpointError(
+                f"{model.path} holds sparse layers without a config, so they cannot be matched with those of the model "
+                f"file {path}. Save the model with `save_pretrained`, and merge that file."
+            )
+
+
+def _describe_masks(configs: Configs) -> tuple[str, ...]:
+    """Return a warning if the models have different masks."""
+    if (files := _find_differing(configs, _get_masks)) is None:
+        return ()
+    return (
+        f"{files} have different masks, for example from another mask_seed or density. Unless they descend from the "
+        "same model, their merge is likely to be worse than either. Check it with `spikemesh eval`. The output is a "
+        "dense file, which `init --from` does not accept.",
+    )
 
 
 def _get_architecture(config: ModelConfig) -> tuple[object, ...]:
@@ -72,6 +109,10 @@ def _get_pattern(file: Checkpoint) -> tuple[object, ...] | None:
     """Return what determines the positions of a compact file's values, or None for any other file."""
     if WEIGHT_FORMAT_KEY not in file.metadata or (config := read_config(file)) is None:
         return None
+    return _get_masks(config)
+
+
+def _get_masks(config: ModelConfig) -> tuple[object, ...]:
     graph = config.graph
     return graph.mask_seed, graph.rare_bytes, tuple(graph.compact_shapes.items())
 

@@ -36,7 +36,20 @@ def test_wrapped_model_is_matched_next_to_unwrapped_optimizer_state(model: str, 
     changed = merge_first_values(
         [make_state_dict(2, *plain), make_state_dict(3, *plain)], base=make_state_dict(1, *wrapped), method="sum"
     )
-    assert changed == dict.fromkeys(plain, 4.0)
+    assert changed == dict.fromkeys(plain, 4.0) | {"optimizer.state.0.exp_avg_sq": 2.5}
+
+
+@pytest.mark.parametrize("key", ["model", "state_dict", "module"])
+def test_training_checkpoint_of_a_language_model_gets_the_plain_names(folder: Path, key: str) -> None:
+    """The names of such a model start with `model.`, except for that of its head."""
+    names = ["model.embed_tokens.weight", "model.norm.weight", "lm_head.weight"]
+    plain, *wrapped = paths = [folder / f"{number}.pt" for number in range(3)]
+    for number, path in enumerate(paths):
+        model = {name: torch.full((2,), 2.0 * number + i + 1) for i, name in enumerate(names)}
+        torch.save(model if path == plain else {key: model, "optimizer": {"step": torch.tensor(9.0)}}, path)
+    for report in (merge(paths, out=None), merge(wrapped, base=plain, weights=[0.5, 0.25], method="sum", out=None)):
+        merged = {name: values.flat[0] for name, values in (report.tensors or {}).items() if name != "optimizer.step"}
+        assert merged == dict(zip(names, (3, 4, 5), strict=True))
 
 
 def test_a_tied_weight_is_merged_under_all_its_names() -> None:

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from fractions import Fraction
 from pathlib import Path
 
+from spikemesh.checkpoint.full.config_checks import has_class_rows, read_labels
 from spikemesh.checkpoint.full.plan import BASE_INDEX
 from spikemesh.checkpoint.full.sources import PreparedMerge, SourceCheckpoint
 from spikemesh.checkpoint.hf.auxiliary_files import (
@@ -36,7 +37,8 @@ def choose_aux_files(prepared: PreparedMerge, spec: OutputSpec) -> AuxSelection:
     candidates = _list_candidates(prepared.sources)
     base, alignment = prepared.engine_inputs.base, prepared.options.alignment
     base_files = None if base is None else find_aux_files(base)
-    preferred = select_aux_files(_list_candidates(_find_config_sources(prepared))).source or base_files
+    config_sources = _find_label_sources(prepared) or _find_config_sources(prepared)
+    preferred = select_aux_files(_list_candidates(config_sources)).source or base_files
     if aux_from is not None and not aux_from.is_dir():
         raise CheckpointError(f"{aux_from} is not a folder. --aux-from needs the folder with the config and tokenizer.")
     if alignment is not None and not is_single_file(spec.out):
@@ -55,6 +57,20 @@ def _list_candidates(sources: Iterable[SourceCheckpoint]) -> list[tuple[Fraction
     """
     copies = [(source.weight, copy) for source in sources for copy in (source.checkpoint, *source.aliases)]
     return [(weight, aux_folder) for weight, copy in copies if (aux_folder := find_aux_files(copy)) is not None]
+
+
+def _find_label_sources(prepared: PreparedMerge) -> list[SourceCheckpoint]:
+    """Return the sources whose config names the classes of the output, unless all configs have the same labels."""
+    labels, base = [read_labels(source.checkpoint) for source in prepared.sources], prepared.engine_inputs.base
+    if len({*labels, *([] if base is None else [read_labels(base)])}) == 1:
+        return []
+    indices = {
+        index
+        for tensor in prepared.plan.tensors
+        for index, _ in tensor.sources
+        if index != BASE_INDEX and has_class_rows(tensor.result, labels[index])
+    }
+    return [prepared.sources[index] for index in sorted(indices)]
 
 
 def _find_config_sources(prepared: PreparedMerge) -> list[SourceCheckpoint]:

@@ -8,22 +8,24 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence, Set
+from collections.abc import Collection, Iterator, Sequence, Set
 
-import msgspec
-
+from spikemesh.checkpoint.full.config_checks import check_labels
 from spikemesh.checkpoint.full.plan import MASK_SUFFIXES, MAX_LISTED, MergedTensor, Plan
+from spikemesh.checkpoint.hf.model_config import load_config
+from spikemesh.checkpoint.hf.quantization import find_scales
 from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS, TensorTable, guess_prefix
-from spikemesh.checkpoint.io.filenames import STANDARD_STEM, parse_stem
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
-from spikemesh.errors import CheckpointError, StoreError
-from spikemesh.files.os_errors import os_errors
+from spikemesh.errors import CheckpointError
 from spikemesh.files.safetensors_header import MASK_SEED_NAME
 
 LORA_FACTOR = re.compile(r"(?P<module>.+)\.lora[_.](embedding_)?(?P<side>A|B|down|up)(\..*)?", re.S)
 """Matches the name of a LoRA factor as PEFT, diffusers or kohya save it."""
 MAX_SCALE_BYTES = 64 << 20
-MAX_CONFIG_BYTES = 1 << 20
+OTHER_FORMS = re.compile(
+    r"(?P<module>(.*\.)?)(weight_(v|orig|packed)|qweight|base_layer\.weight|parametrizations\.weight\.original1?)", re.S
+)
+"""Matches the tensors that replace a module's `weight` under weight norm, spectral norm, quantization or PEFT."""
 LM_HEAD_ARCHITECTURES = ("ForCausalLM", "LMHeadModel", "ForMaskedLM", "ForConditionalGeneration")
 """Suffixes of the transformers architectures that have a language modeling head."""
 
@@ -33,12 +35,13 @@ def check_plan(plan: Plan, *, disjoint: bool, recorded: bool = False) -> None:
 
     Args:
         disjoint: Whether the user has allowed files that share no tensor names with the other inputs.
-        recorded: Whether this merge repeats an earlier one. If so, the check for tied heads skips the base, because the
-            check would read the base's `config.json`, which may have changed since the earlier merge.
+        recorded: Whether this merge repeats an earlier one. If so, labels and the tying of the base are not checked,
+            because they come from `config.json`, which may have changed since the earlier merge.
 
     Raises:
-        CheckpointError: If a file shares no tensor names with the other inputs, if LoRA factors would be averaged, if
-            FP8 tensors have different scales, or if only some of the models have a tied output head.
+        CheckpointError: If a file shares no tensor names with the other inputs, or if the inputs' tensors differ in
+            meaning: in their FP8 scales, masks, parametrization, tied heads or class labels. Also raised if LoRA
+            factors would be averaged.
     """
     if not disjoint:
         _require_shared_names(plan)
@@ -46,6 +49,9 @@ def check_plan(plan: Plan, *, disjoint: bool, recorded: bool = False) -> None:
     _require_equal_scales(plan)
     _require_equal_mask_seeds(plan)
     _require_consistent_tying(plan, None if recorded else plan.base)
+    _require_same_form(plan)
+    if not recorded:
+        check_labels(plan)
 
 
 def _require_shared_names(plan: Plan) -> None:
@@ -109,6 +115,21 @@ def _require_equal_mask_seeds(plan: Plan) -> None:
             )
 
 
+def _require_same_form(plan: Plan) -> None:
+    """Reject a weight that is plain in one model and reparametrized in another. The output would hold both forms."""
+    tables = plan.inputs if plan.base is None else [*plan.inputs, plan.base]
+    names = {tensor.name for tensor in plan.tensors}
+    for match in filter(None, map(OTHER_FORMS.fullmatch, sorted(names))):
+        plain, other = match["module"] + "weight", match[0]
+        if plain in names and not any(plain in table.tensors and other in table.tensors for table in tables):
+            paths = [next(t.checkpoint.path for t in tables if name in t.tensors) for name in (plain, other)]
+            raise CheckpointError(
+                f"{paths[0]} stores {plain[:200]!r} as a plain weight, but {paths[1]} stores it as {other[:200]!r}. "
+                "Save all models in the same form: dequantize them, remove the weight norm or spectral norm, or call "
+                "PEFT's merge_and_unload."
+            )
+
+
 # ---- LoRA factors ----------------------------------------------------------------------------------------------------
 
 
@@ -156,24 +177,6 @@ def _find_differing_scales(tensor: MergedTensor, plan: Plan) -> Iterator[str]:
     for name in sorted({name for table in tables for name in find_scales(tensor.name, table.tensors)}):
         if len({_read_scale(table.tensors.get(name)) for table in tables}) > 1:
             yield name
-
-
-def find_scales(name: str, tensors: Mapping[str, Tensor]) -> list[str]:
-    """Return the names of the tensors that scale the FP8 tensor `name`. Other dtypes have no scales."""
-    if not tensors[name].dtype.name.startswith("F8"):
-        return []
-    module = name.rpartition(".")[0]
-    return [other for other in tensors if _is_scale_of(other, name, module)]
-
-
-def _is_scale_of(candidate: str, fp8_name: str, module: str) -> bool:
-    """Match names such as `p.weight_scale`, `p.weight_scale_inv` and `p.weight.scale` for the tensor `p.weight`."""
-    return (
-        candidate != fp8_name
-        and candidate.startswith(module)
-        and "scale" in candidate[len(module) :].lower()
-        and (candidate.rpartition(".")[0] in (module, fp8_name))
-    )
 
 
 def _read_scale(tensor: Tensor | None) -> bytes | None:
@@ -225,29 +228,13 @@ def _find_matching_embedding(head: MergedTensor, table: TensorTable) -> str | No
 
 
 def _is_declared_untied(checkpoint: Checkpoint) -> bool:
-    return _read_model_config(checkpoint).get("tie_word_embeddings") is False
+    return load_config(checkpoint).get("tie_word_embeddings") is False
 
 
 def is_tied(checkpoint: Checkpoint) -> bool:
     """Return whether config.json describes a model with an output head that is tied, explicitly or by default."""
-    config = _read_model_config(checkpoint)
+    config = load_config(checkpoint)
     architectures, tied = config.get("architectures"), config.get("tie_word_embeddings")
     if not isinstance(architectures, list) or not architectures:
         return tied is True
     return tied is not False and any(str(name).endswith(LM_HEAD_ARCHITECTURES) for name in architectures)
-
-
-def _read_model_config(checkpoint: Checkpoint) -> Mapping[str, object]:
-    """Read the checkpoint's config.json. Return an empty mapping if it is missing or unreadable."""
-    location = checkpoint.path
-    path = (
-        location.parent if STANDARD_STEM.fullmatch(parse_stem(location.name)) and location.is_file() else location
-    ) / "config.json"
-    if not path.is_file():
-        return {}
-    try:
-        with os_errors("reading", path):
-            config = msgspec.json.decode(path.read_bytes()) if path.stat().st_size <= MAX_CONFIG_BYTES else None
-    except (StoreError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return {}
-    return config if isinstance(config, dict) else {}

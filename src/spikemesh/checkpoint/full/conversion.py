@@ -7,6 +7,7 @@ matrices follow from its config. This subpackage does not depend on any model, s
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -23,6 +24,7 @@ class Conversion:
     """What to merge in place of each checkpoint. A converted tensor must be a `TensorView`."""
     metadata: Mapping[str, str | None] = field(default_factory=dict)
     """Changes to the output's metadata. None removes an entry."""
+    warnings: tuple[str, ...] = ()
 
 
 Converter = Callable[[Sequence[Checkpoint], Checkpoint | None], Conversion]
@@ -38,7 +40,8 @@ def refuse_compact_files(models: Sequence[Checkpoint], mask: Checkpoint | None =
     for checkpoint in checkpoints:
         if WEIGHT_FORMAT_KEY in checkpoint.metadata:
             raise CheckpointError(
-                f"{checkpoint.path} is a compact spikemesh model, which only `spikemesh.merge` and `spikemesh merge` "
-                "can merge, and only with other models. Convert it with `spikemesh export --dense`."
+                f"{checkpoint.path} is a compact spikemesh model, but this merge needs full weight matrices. Write "
+                f"them with `spikemesh export {shlex.quote(str(checkpoint.path))} --dense -o dense.safetensors`, and "
+                "pass that file instead."
             )
     return Conversion(checkpoints)

@@ -322,7 +322,7 @@ class Engine:
                     raise InvalidData(f"{path} has values other than 0 and 1 in the BOOL tensor {tensor.name[:200]!r}.")
         if all(np.array_equal(values[0], other) for other in values[1:]):
             return values[0]
-        if tensor.integers == "refuse":
+        if tensor.integers in ("refuse", "quantized"):
             self._raise_integer_conflict(tensor, tile, values)
         maximum, num_differing = compute_maximum(values, tensor.dtype)
         self._count_per_tensor(self.stats.integer_conflicts, tensor, num_differing)
@@ -332,11 +332,15 @@ class Engine:
         inputs, indices = self._inputs.inputs, [index for index, _ in tensor.sources]
         position = next(i for i, other in enumerate(values) if not np.array_equal(values[0], other))
         offset = int(np.flatnonzero(values[0] != values[position])[0]) // tensor.dtype.size_bytes
+        advice = (
+            "It holds quantized weights, which cannot be averaged. Merge the unquantized models and quantize the result"
+            if tensor.integers == "quantized"
+            else "Integers cannot be averaged. Choose a policy (--integers max or first), take the tensor from one "
+            "input (--take), or exclude it (--exclude)"
+        )
         raise CheckpointError(
             f"the {tensor.dtype.name} tensor {tensor.name[:200]!r} differs between {inputs[indices[0]].path} and "
-            f"{inputs[indices[position]].path}, first at element {tile.start + offset}. Integers cannot be averaged. "
-            "Choose a policy (--integers max or first), take the tensor from one input (--take), or exclude it "
-            "(--exclude)."
+            f"{inputs[indices[position]].path}, first at element {tile.start + offset}. {advice}."
         )
 
 

@@ -21,10 +21,10 @@ from functools import partial
 from pathlib import Path
 
 from spikemesh.checkpoint.full.checks import check_plan
-from spikemesh.checkpoint.full.conversion import Converter
+from spikemesh.checkpoint.full.conversion import Conversion, Converter
 from spikemesh.checkpoint.full.engine import EngineInputs
-from spikemesh.checkpoint.full.options import MergeOptions, TensorSelection, parse_selection
-from spikemesh.checkpoint.full.plan import Plan, ResolvedOptions, plan_merge
+from spikemesh.checkpoint.full.options import MergeOptions, ResolvedOptions, TensorSelection, parse_selection
+from spikemesh.checkpoint.full.plan import Plan, plan_merge
 from spikemesh.checkpoint.full.resolve import (
     TensorRules,
     TensorWeightResolver,
@@ -73,8 +73,9 @@ class InputResolver:
             return item
         if is_adapter(item):
             raise CheckpointError(
-                f"{item} is a LoRA adapter, and averaging LoRA factors does not average the adapters. Make every input "
-                "an adapter, and pass the model with --base. In Python, use spikemesh.checkpoint.lora."
+                f"{item} is a LoRA adapter, and averaging LoRA factors does not average the adapters. To add adapters "
+                "to a model, run `spikemesh merge ADAPTERS --base MODEL -o OUT`, or in Python call "
+                "`spikemesh.checkpoint.lora.merge_adapters(adapters, base=model, out=out)`."
             )
         return self._context.open(item)
 
@@ -361,12 +362,12 @@ def _convert_and_plan(
     *,
     base: Checkpoint | None,
     mask: Checkpoint | None,
-) -> tuple[Plan, Mapping[str, str | None]]:
-    """Plan the merge of the converted files. Also return the changes to the output's metadata."""
+) -> tuple[Plan, Conversion]:
+    """Convert the files and plan their merge."""
     conversion = converter([*inputs] if base is None else [*inputs, base], mask)
     converted = conversion.checkpoints
     base, mask = base and converted[len(inputs)], mask and converted[-1]
-    return plan_merge(converted[: len(inputs)], options, base=base, mask=mask), conversion.metadata
+    return plan_merge(converted[: len(inputs)], options, base=base, mask=mask), conversion
 
 
 def _plan_and_check(
@@ -393,7 +394,7 @@ def _plan_and_check(
         raise ValueError("--vocab cannot be combined with slerp or --mask-from, which need every row in every input")
     if alignment is not None and alignment.mode == "union" and resolved.method == "sum" and alignment.base is not None:
         raise ValueError("a sum with a base needs a base row for every token: use --vocab base instead of union")
-    plan, metadata = _convert_and_plan(converter, inputs, resolved, **extras)
+    plan, conversion = _convert_and_plan(converter, inputs, resolved, **extras)
     check_plan(plan, disjoint=resolved.disjoint, recorded=recorded)
     engine_inputs = EngineInputs(
         inputs=inputs, tensors=plan.tensors, allow_non_finite=resolved.allow_non_finite, **extras
@@ -403,6 +404,6 @@ def _plan_and_check(
         sources=sources,
         plan=plan,
         options=resolved,
-        metadata=metadata,
+        conversion=conversion,
         weights_rounded=rounded,
     )

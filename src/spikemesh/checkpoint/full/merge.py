@@ -10,24 +10,24 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Unpack
+from typing import Unpack
 
 from spikemesh.checkpoint.full.auxiliary import choose_aux_files
+from spikemesh.checkpoint.full.config_checks import check_settings
 from spikemesh.checkpoint.full.conversion import Converter, refuse_compact_files
 from spikemesh.checkpoint.full.engine import Engine
 from spikemesh.checkpoint.full.inputs import InputResolver
 from spikemesh.checkpoint.full.options import MergeKwargs, MergeOptions
 from spikemesh.checkpoint.full.plan import BASE_INDEX, MergedTensor, Plan
+from spikemesh.checkpoint.full.report import MergeReport
 from spikemesh.checkpoint.full.sources import PreparedMerge
 from spikemesh.checkpoint.full.weights import Weight, to_fraction
 from spikemesh.checkpoint.hf import model_config
 from spikemesh.checkpoint.hf.auxiliary_files import AuxSelection
-from spikemesh.checkpoint.hf.tensor_names import Renaming
-from spikemesh.checkpoint.hf.vocab_alignment import AlignmentReport, VocabAlignment
-from spikemesh.checkpoint.hf.vocabulary import TokenConflicts
-from spikemesh.checkpoint.io.destination import check_destination, is_single_file
+from spikemesh.checkpoint.hf.vocab_alignment import VocabAlignment
+from spikemesh.checkpoint.io.destination import check_destination, is_single_file, require_inputs_kept
 from spikemesh.checkpoint.io.filenames import choose_output_stem
 from spikemesh.checkpoint.io.hashing import PLACEHOLDER_HASH
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
@@ -53,65 +53,6 @@ from spikemesh.files.capacity import check_space, require_memory
 from spikemesh.progress import SILENT, Progress
 
 Input = PathLike | StateDict
-
-
-@dataclass(frozen=True, kw_only=True)
-class MergeReport:
-    """The result of `merge`, including the conditions that a user may want to be warned about."""
-
-    out: Path | None
-    """The output path, or None for a merge in memory."""
-    tensors: Mapping[str, Any] | None = None
-    """The merged state dict, if the merge was in memory."""
-    recipe: MergeRecipe
-    checksum: str
-    """Checksum of the output tensors, which is also stored in the file. Identical merges have the same checksum."""
-    sources: Mapping[str, Path]
-    """The path of each original checkpoint that was merged, by content hash."""
-    num_tensors: int
-    num_floats: int
-    """Total number of floating-point elements in the output."""
-    num_nonzero: int
-    copies: Mapping[str, str] = field(default_factory=dict)
-    """Maps the path of each duplicate input to the path of the input that has the same tensors."""
-    renamed: Mapping[str, Renaming] = field(default_factory=dict)
-    """For each input path, how that input's tensor names were changed to match the other inputs."""
-    partial_tensors: Mapping[str, tuple[str, ...]]
-    """Maps each tensor that only some inputs have to the paths of those inputs."""
-    from_base: tuple[str, ...] = ()
-    """Tensors that were copied from the base model, because no input has them or the `take` option requested it."""
-    missing_from_base: tuple[str, ...] = ()
-    """Tensors that the base lacks. Their values were merged directly, not as differences from the base."""
-    pruned: tuple[str, ...] = ()
-    """Tensors that an input stored as values plus a pruning mask. The mask was applied before merging."""
-    excluded: tuple[str, ...] = ()
-    """Tensors that were omitted because of the `exclude` option."""
-    ignored: Mapping[str, tuple[str, ...]]
-    """For each input path, the names of its entries that were skipped, such as values that are not tensors."""
-    underflows: Mapping[str, int]
-    """Per tensor, the number of values that rounded to zero in the output dtype."""
-    non_finite: Mapping[str, int] = field(default_factory=dict)
-    """Per tensor, the number of NaN and infinite values in the output."""
-    integer_conflicts: Mapping[str, int] = field(default_factory=dict)
-    """Per integer or boolean tensor, the number of elements that differed between the inputs."""
-    alignment: AlignmentReport | None = None
-    """How the rows of embeddings and output heads were matched by token. None unless the `vocab` option was set."""
-    token_conflicts: TokenConflicts | None = None
-    """Embedding rows that were merged with each other although they stand for different tokens in different inputs."""
-    weights_rounded: bool = False
-    """Whether the merge weights had too many digits and were rounded. `recipe` has the rounded weights."""
-    aux_files: AuxSelection | None = None
-    """The auxiliary files (config, tokenizer and so on) that were copied or skipped. None for a merge in memory."""
-    config_changes: tuple[model_config.ConfigChange, ...] = ()
-    """The entries of config.json that were updated to match the output tensors."""
-    bytes_read: int
-    bytes_written: int
-    seconds: float
-
-    @property
-    def density(self) -> float:
-        """The fraction of floating-point elements that are nonzero."""
-        return self.num_nonzero / self.num_floats if self.num_floats else 0.0
 
 
 def merge(
@@ -151,8 +92,9 @@ def merge(
             None, duplicate inputs count once.
         aux_from: The folder to copy the config, tokenizer and other auxiliary files from. By default, they come from
             the base. If there is no base, or if an input has layers that the base lacks, the files come from an input.
+            Required if the configs disagree on a setting such as `rope_theta`.
         shard_bytes: Maximum size of each output shard.
-        force: Overwrite `out` if it exists.
+        force: Overwrite `out` if it exists. A source, the base or the mask is never overwritten.
         converter: Converts compact spikemesh model files. `spikemesh.merge` sets it, so leave it out.
         **options: The fields of `MergeOptions`, such as `method="mean"` or `dtype="bf16"`.
 
@@ -176,7 +118,7 @@ def merge(
     if out is not None:
         check_destination(Path(out), force=force, shard_bytes=shard_bytes)
     with JobContext(progress, num_threads, converter=converter) as context:
-        job = open_full_job(context, inputs, base, mask_from, weights, merge_options)
+        job = open_full_job(context, inputs, base, mask_from, weights, merge_options, aux_from)
         if out is None:
             return job.write_to_memory(as_torch=any(map(_has_torch_tensors, [*inputs, base, mask_from])))
         return job.write(OutputSpec(out=Path(out), aux_from=aux_from, shard_bytes=shard_bytes, force=force))
@@ -189,6 +131,7 @@ def open_full_job(
     mask_from: Input | None,
     weights: Sequence[Weight] | None,
     options: MergeOptions,
+    aux_from: PathLike | None,
 ) -> FullMergeJob:
     """Open and check the inputs of a new merge."""
     check_is_list(inputs, "inputs")
@@ -201,6 +144,8 @@ def open_full_job(
         weights=None if weights is None else [to_fraction(weight, signed=signed) for weight in weights],
         options=options,
     )
+    if aux_from is None:
+        check_settings(prepared.plan)
     return FullMergeJob(context, prepared)
 
 
@@ -239,6 +184,7 @@ class FullMergeJob:
             tensors=[_preview_tensor(tensor, plan) for tensor in plan.tensors],
             result_bytes=sum(result.size_bytes for result in self.outputs),
             renamed=plan.renamed,
+            warnings=prepared.warnings,
             excluded=plan.excluded,
             ignored=prepared.ignored,
             alignment=plan.alignment,
@@ -261,6 +207,7 @@ class FullMergeJob:
 
     def write(self, spec: OutputSpec) -> MergeReport:
         prepared, outputs = self.prepared, self.outputs
+        require_inputs_kept(spec.out, [*prepared.engine_inputs.inputs, *prepared.engine_inputs.extras])
         aux_files = choose_aux_files(prepared, spec)
         tokenizer = _build_tokenizer_files(prepared.options.alignment, aux_files, spec.out)
         common = find_common_metadata(prepared)
@@ -272,8 +219,6 @@ class FullMergeJob:
             spec.out, outputs, header, shard_bytes=spec.shard_bytes, stem=stem, aux_files=files, force=spec.force
         )
         try:
-            # This cached property reads the inputs' tokenizers. Compute it before the output can replace an input.
-            _ = prepared.token_conflicts
             engine, recipe = self._run(writer, "merging")
             config, config_changes = _update_config(aux_files, outputs, engine, prepared.plan)
             writer.finish(build_metadata(common, recipe, engine.checksum.hexdigest()), {**config, **tokenizer})
@@ -322,6 +267,8 @@ class FullMergeJob:
             from_base=prepared.plan.from_base,
             missing_from_base=prepared.plan.missing_from_base,
             pruned=prepared.plan.pruned,
+            statistics=prepared.plan.statistics,
+            warnings=prepared.warnings,
             excluded=prepared.plan.excluded,
             ignored=prepared.ignored,
             underflows=dict(sorted(stats.underflows.items())),
@@ -339,11 +286,12 @@ class FullMergeJob:
 def _preview_tensor(tensor: MergedTensor, plan: Plan) -> PlannedTensor:
     is_base = tensor.sources[0][0] == BASE_INDEX
     tables = [plan.base if index == BASE_INDEX else plan.inputs[index] for index, _ in tensor.sources]
+    verb = "averaged as running statistics" if tensor.is_statistic else "merged"
     return PlannedTensor(
         name=tensor.name,
         dtype=tensor.result.dtype.name,
         shape=tensor.result.shape,
-        action="kept from the base" if is_base else "copied" if tensor.copied else "merged",
+        action="kept from the base" if is_base else "copied" if tensor.copied else verb,
         sources=tuple(str(table.checkpoint.path) for table in tables if table is not None),
     )
 
@@ -364,7 +312,8 @@ def find_common_metadata(prepared: PreparedMerge) -> dict[str, str]:
     """Return the metadata on which all sources agree, plus the `format` entry that model loaders require."""
     per_source = [_combine_metadata([source.checkpoint, *source.aliases]) for source in prepared.sources]
     common = {key: text for key, text in per_source[0].items() if all(other.get(key) == text for other in per_source)}
-    return {key: text for key, text in {"format": "pt", **common, **prepared.metadata}.items() if text is not None}
+    changes = prepared.conversion.metadata
+    return {key: text for key, text in {"format": "pt", **common, **changes}.items() if text is not None}
 
 
 def _combine_metadata(copies: Sequence[Checkpoint]) -> dict[str, str]:

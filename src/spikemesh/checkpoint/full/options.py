@@ -6,12 +6,17 @@ an earlier merge. By default it is replaced by its *sources*, the original check
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from fractions import Fraction
+from functools import cached_property
 from pathlib import Path
 from typing import TypedDict
 
-from spikemesh.checkpoint.full.weights import WeightOverride, to_fraction
+from spikemesh.checkpoint.full.weights import WeightOverride, to_fraction, to_integer_weights
+from spikemesh.checkpoint.hf.tensor_names import compile_patterns
+from spikemesh.checkpoint.hf.vocab_alignment import VocabAlignment
 from spikemesh.checkpoint.recipe import BASE, DTYPES, INTEGER_POLICIES, METHOD_NAMES, TASK_ARITHMETIC, VOCAB_MODES
 from spikemesh.errors import check_is_list
 from spikemesh.files.hub import resolve_model_path, shorten_cache_paths
@@ -164,3 +169,60 @@ def _find_input(name: str, paths: Sequence[Path]) -> int | None:
 def _describe_inputs(paths: Sequence[Path], has_base: bool) -> str:
     names = [path.name if (text := shorten_cache_paths(str(path))) == str(path) else text for path in paths[:5]]
     return f"INPUT must be one of {', '.join(names)}{' or base' if has_base else ''}, or a position counting from 1."
+
+
+@dataclass(frozen=True, kw_only=True)
+class ResolvedOptions:
+    """The user's `MergeOptions`, translated so that weights and rules refer to inputs by their index."""
+
+    method: str = "active-mean"
+    dtype: str = "keep"
+    weights: Sequence[Fraction]
+    exclude: Sequence[str] = ()
+    take: Sequence[tuple[str, frozenset[int]]] = ()
+    """(pattern, indices of the allowed inputs) pairs. If several patterns match a name, the last one applies."""
+    tensor_weights: Sequence[WeightOverride] = ()
+    integers: str = "counters"
+    ranks: Sequence[int] = ()
+    """Each input's position (its rank) when the inputs are sorted by hash.
+
+    With `integers="first"`, an integer tensor is taken from the input with the lowest rank.
+    """
+    allow_non_finite: bool = False
+    disjoint: bool = False
+    alignment: VocabAlignment | None = None
+    """How to match the rows of embeddings and output heads by token. None matches them by row number."""
+
+    @cached_property
+    def _exclude_regex(self) -> re.Pattern[str]:
+        return compile_patterns(self.exclude)
+
+    @cached_property
+    def _take_regexes(self) -> Sequence[tuple[re.Pattern[str], frozenset[int]]]:
+        return [(compile_patterns([pattern]), indices) for pattern, indices in self.take]
+
+    @cached_property
+    def _weight_regexes(self) -> Sequence[tuple[re.Pattern[str], int, Fraction]]:
+        return [(compile_patterns([pattern]), index, weight) for pattern, index, weight in self.tensor_weights]
+
+    @cached_property
+    def integer_weights(self) -> tuple[list[int], int]:
+        return to_integer_weights(self.weights)
+
+    def is_excluded(self, name: str) -> bool:
+        return self._exclude_regex.match(name) is not None
+
+    def get_allowed_sources(self, name: str) -> frozenset[int] | None:
+        """Return the inputs that a take rule restricts this tensor to, or None if no rule matches."""
+        return next((indices for pattern, indices in reversed(self._take_regexes) if pattern.match(name)), None)
+
+    def get_tensor_weights(self, name: str, indices: Sequence[int]) -> tuple[list[int], int]:
+        """Return the weights of the inputs at `indices` for tensor `name`, as integers and a common divisor.
+
+        An input with weight 0 does not contribute to the tensor.
+        """
+        overrides = {index: weight for pattern, index, weight in self._weight_regexes if pattern.match(name)}
+        if not overrides:
+            integers, divisor = self.integer_weights
+            return [integers[index] for index in indices], divisor
+        return to_integer_weights([overrides.get(index, self.weights[index]) for index in indices])

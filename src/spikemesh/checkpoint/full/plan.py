@@ -15,10 +15,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from fractions import Fraction
-from functools import cached_property
 
-from spikemesh.checkpoint.full.weights import WeightOverride, to_integer_weights
+from spikemesh.checkpoint.full.options import ResolvedOptions
+from spikemesh.checkpoint.hf.quantization import find_integer_scale
 from spikemesh.checkpoint.hf.tensor_names import (
     EMBEDDINGS,
     HEADS,
@@ -31,7 +30,7 @@ from spikemesh.checkpoint.hf.tensor_names import (
     unify_names,
 )
 from spikemesh.checkpoint.hf.tied_and_pruned import MASK_SUFFIX, add_tied_aliases, apply_pruning_masks, find_pruned
-from spikemesh.checkpoint.hf.vocab_alignment import AlignmentReport, RowCoverage, VocabAlignment, compute_row_coverage
+from spikemesh.checkpoint.hf.vocab_alignment import AlignmentReport, RowCoverage, compute_row_coverage
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorInfo
 from spikemesh.checkpoint.recipe import DTYPES, METHODS, PASSTHROUGH, SLERP
 from spikemesh.errors import CheckpointError
@@ -44,63 +43,8 @@ MAX_LISTED = 5
 BASE_INDEX = -1
 """The value that stands for the base wherever an index into the list of inputs is expected."""
 ONLY_BASE = frozenset({BASE_INDEX})
-
-
-@dataclass(frozen=True, kw_only=True)
-class ResolvedOptions:
-    """The user's `MergeOptions`, translated so that weights and rules refer to inputs by their index."""
-
-    method: str = "active-mean"
-    dtype: str = "keep"
-    weights: Sequence[Fraction]
-    exclude: Sequence[str] = ()
-    take: Sequence[tuple[str, frozenset[int]]] = ()
-    """(pattern, indices of the allowed inputs) pairs. If several patterns match a name, the last one applies."""
-    tensor_weights: Sequence[WeightOverride] = ()
-    integers: str = "counters"
-    ranks: Sequence[int] = ()
-    """Each input's position (its rank) when the inputs are sorted by hash.
-
-    With `integers="first"`, an integer tensor is taken from the input with the lowest rank.
-    """
-    allow_non_finite: bool = False
-    disjoint: bool = False
-    alignment: VocabAlignment | None = None
-    """How to match the rows of embeddings and output heads by token. None matches them by row number."""
-
-    @cached_property
-    def _exclude_regex(self) -> re.Pattern[str]:
-        return compile_patterns(self.exclude)
-
-    @cached_property
-    def _take_regexes(self) -> Sequence[tuple[re.Pattern[str], frozenset[int]]]:
-        return [(compile_patterns([pattern]), indices) for pattern, indices in self.take]
-
-    @cached_property
-    def _weight_regexes(self) -> Sequence[tuple[re.Pattern[str], int, Fraction]]:
-        return [(compile_patterns([pattern]), index, weight) for pattern, index, weight in self.tensor_weights]
-
-    @cached_property
-    def integer_weights(self) -> tuple[list[int], int]:
-        return to_integer_weights(self.weights)
-
-    def is_excluded(self, name: str) -> bool:
-        return self._exclude_regex.match(name) is not None
-
-    def get_allowed_sources(self, name: str) -> frozenset[int] | None:
-        """Return the inputs that a take rule restricts this tensor to, or None if no rule matches."""
-        return next((indices for pattern, indices in reversed(self._take_regexes) if pattern.match(name)), None)
-
-    def get_tensor_weights(self, name: str, indices: Sequence[int]) -> tuple[list[int], int]:
-        """Return the weights of the inputs at `indices` for tensor `name`, as integers and a common divisor.
-
-        An input with weight 0 does not contribute to the tensor.
-        """
-        overrides = {index: weight for pattern, index, weight in self._weight_regexes if pattern.match(name)}
-        if not overrides:
-            integers, divisor = self.integer_weights
-            return [integers[index] for index in indices], divisor
-        return to_integer_weights([overrides.get(index, self.weights[index]) for index in indices])
+STATISTICS = re.compile(r"(.*[._])?((running|moving)_(mean|var|variance|std)|exp_avg_sq|square_avg)", re.DOTALL)
+"""Names of running statistics: those of normalization layers, and the second moments of Adam and RMSprop."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -126,7 +70,12 @@ class MergedTensor:
     slerp: bool = False
     """Whether to interpolate spherically, in which case the `slerp` module computes the final weights."""
     integers: str | int = "refuse"
-    """How to resolve differing integers or booleans: "max", "refuse", or the index of the input to use."""
+    """How to resolve differing integers or booleans: "max", "refuse", or the index of the input to use.
+
+    "quantized" refuses too, but the user cannot override it.
+    """
+    is_statistic: bool = False
+    """Whether the tensor is a running statistic, which is averaged regardless of the merge method."""
 
     @property
     def name(self) -> str:
@@ -171,6 +120,11 @@ class Plan:
         """The merged tensors that the base lacks. Empty if there is no base."""
         merged = (t for t in self.tensors if t.dtype.kind == "float" and not t.copied)
         return () if self.base is None else tuple(t.name for t in merged if t.name not in self.base.tensors)
+
+    @property
+    def statistics(self) -> tuple[str, ...]:
+        """The running statistics that are averaged."""
+        return tuple(tensor.name for tensor in self.tensors if tensor.is_statistic)
 
     @property
     def partial_tensors(self) -> Mapping[str, tuple[str, ...]]:
@@ -224,11 +178,9 @@ def plan_merge(
 
 def _build_tables(inputs: Sequence[Checkpoint], base: Checkpoint | None, options: ResolvedOptions) -> list[TensorTable]:
     """Return a table for each input and then for the base, with tensors renamed so that equivalent names match."""
-    tables = align_prefixes(inputs)
-    input_names = {name for table in tables for name in table.tensors}
-    all_tables = [*tables, *([] if base is None else [rename_to_match(base, input_names)])]
+    all_tables = align_prefixes(inputs if base is None else [*inputs, base])
     if not options.disjoint:
-        all_tables = strip_nested_wrappers(all_tables, references=tables)
+        all_tables = strip_nested_wrappers(all_tables, references=all_tables[: len(inputs)])
     return unify_names(all_tables, disjoint=options.disjoint)
 
 
@@ -240,6 +192,22 @@ def _make_mask_union(mask: MergedTensor) -> MergedTensor:
     """
     ones = [1] * len(mask.sources)
     return replace(mask, method=Method.MAX_MAGNITUDE, weights=ones, divisor=1, base=None, slerp=False, integers="max")
+
+
+def _make_average(tensor: MergedTensor) -> MergedTensor:
+    """Plan a running statistic as a weighted average, because extrapolation can make a variance negative.
+
+    Inputs with negative weights are left out. A sum that only interpolates between the base and the inputs is already
+    such an average. As in "active-mean", an input that has not changed the base's statistics does not dilute the rest.
+    """
+    terms = [(source, weight) for source, weight in zip(tensor.sources, tensor.weights, strict=True) if weight > 0]
+    if not terms and tensor.base is not None:
+        terms, tensor = [((BASE_INDEX, tensor.base), 1)], replace(tensor, base=None)
+    sources, weights = zip(*(terms or [(source, 1) for source in tensor.sources]), strict=True)
+    method = Method.MEAN if tensor.base is None or tensor.method == Method.MEAN else Method.ACTIVE_MEAN
+    if tensor.method == Method.SUM and tensor.base is not None and sum(weights) <= tensor.divisor:
+        method = Method.SUM
+    return replace(tensor, sources=sources, weights=weights, method=method, slerp=False, is_statistic=True)
 
 
 class _Planner:
@@ -259,6 +227,7 @@ class _Planner:
         self._conflicts: list[str] = []
         self._needs_dtype = False
         self._needs_vocab = False
+        self._has_shape_conflict = False
         self.excluded: list[str] = []
 
     def plan_tensors(self) -> list[MergedTensor]:
@@ -301,7 +270,8 @@ class _Planner:
         elif options.method == PASSTHROUGH:
             self._conflicts.append(f"{name[:200]!r} is in {len(sources)} inputs, but passthrough needs exactly one")
         elif self._check_compatible(name, sources, base_tensor):
-            yield self._plan_combination(name, sources, base_tensor, weights, divisor)
+            planned = self._plan_combination(name, sources, base_tensor, weights, divisor)
+            yield _make_average(planned) if planned.dtype.kind == "float" and STATISTICS.fullmatch(name) else planned
 
     def _lacks_rows(self, name: str, sources: Sequence[tuple[int, Tensor]], base_tensor: Tensor | None) -> bool:
         """Return whether some token of the output has no embedding row in `sources` or `base_tensor`.
@@ -347,22 +317,24 @@ class _Planner:
             rows=compute_row_coverage([tensor for _, tensor in sources], base_tensor) if is_float else None,
             mask=self._find_mask(name, first) if is_float and self._mask is not None else None,
             slerp=is_slerp,
-            integers=self._choose_integer_policy(first, sources),
+            integers=self._choose_integer_policy(name, sources),
         )
 
     def _get_output_dtype(self, input_dtype: DType) -> DType:
         option = self._options.dtype
         return ALL_DTYPES[DTYPES[option]] if input_dtype.kind == "float" and option != "keep" else input_dtype
 
-    def _choose_integer_policy(self, tensor: Tensor, sources: Sequence[tuple[int, Tensor]]) -> str | int:
+    def _choose_integer_policy(self, name: str, sources: Sequence[tuple[int, Tensor]]) -> str | int:
         """Return the value of `MergedTensor.integers` for one tensor.
 
         With `integers="counters"`, a tensor with a single element is assumed to be a counter, so the policy is "max".
         For a larger tensor, the policy is "refuse".
         """
         options = self._options
+        if any(find_integer_scale(name, self._inputs[index].tensors) for index, _ in sources):
+            return "quantized"
         if options.integers == "counters":
-            return "max" if tensor.num_elements == 1 else "refuse"
+            return "max" if sources[0][1].num_elements == 1 else "refuse"
         if options.integers == "first":
             return min((index for index, _ in sources), key=options.ranks.__getitem__)
         return options.integers
@@ -375,11 +347,13 @@ class _Planner:
         if len({tensor.describe() for _, tensor in operands}) == 1:
             return True
         same_shape = len({tensor.shape for _, tensor in operands}) == 1
-        if same_shape and all(tensor.dtype.kind == "float" for _, tensor in operands):
-            if self._options.dtype != "keep":
+        dtypes = {tensor.dtype for _, tensor in operands}
+        if len(dtypes) > 1 and all(dtype.kind == "float" for dtype in dtypes):
+            if same_shape and self._options.dtype != "keep":
                 return True
-            self._needs_dtype = True
-        has_token_rows = HEADS.fullmatch(name) or EMBEDDINGS.fullmatch(name)
+            self._needs_dtype |= self._options.dtype == "keep"
+        self._has_shape_conflict |= not same_shape
+        has_token_rows = not same_shape and (HEADS.fullmatch(name) or EMBEDDINGS.fullmatch(name))
         self._needs_vocab |= bool(has_token_rows) and len({tensor.shape[1:] for _, tensor in operands}) == 1
         self._conflicts.append(f"{name[:200]!r} is " + ", ".join(f"{t.describe()} in {c.path}" for c, t in operands))
         return False
@@ -402,7 +376,8 @@ class _Planner:
         advice = "Merge checkpoints of the same model"
         if self._needs_vocab:
             advice = "Align the rows by token (--vocab base or --vocab union)"
-        elif self._needs_dtype:
+            advice += " and set the output dtype (--dtype f32)" if self._needs_dtype else ""
+        elif self._needs_dtype and not self._has_shape_conflict:
             advice = "Set the output dtype (--dtype f32)"
         raise CheckpointError(
             f"incompatible tensors: {'; '.join(self._conflicts[:MAX_LISTED])}.{more} {advice}, exclude these tensors "

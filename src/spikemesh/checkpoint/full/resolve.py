@@ -19,8 +19,8 @@ from fractions import Fraction
 from functools import cache
 from typing import Any
 
-from spikemesh.checkpoint.full.options import MergeOptions, TensorSelection
-from spikemesh.checkpoint.full.plan import BASE_INDEX, ResolvedOptions
+from spikemesh.checkpoint.full.options import MergeOptions, ResolvedOptions, TensorSelection
+from spikemesh.checkpoint.full.plan import BASE_INDEX
 from spikemesh.checkpoint.full.sources import SourceCheckpoint
 from spikemesh.checkpoint.full.weights import WeightOverride, binarize_overrides, select_overrides
 from spikemesh.checkpoint.hf.tensor_names import compile_patterns

@@ -12,11 +12,14 @@ from dataclasses import dataclass
 from fractions import Fraction
 from functools import cached_property
 
+from spikemesh.checkpoint.full.conversion import Conversion
 from spikemesh.checkpoint.full.engine import EngineInputs
-from spikemesh.checkpoint.full.plan import BASE_INDEX, Plan, ResolvedOptions
+from spikemesh.checkpoint.full.options import ResolvedOptions
+from spikemesh.checkpoint.full.plan import BASE_INDEX, Plan
 from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS
 from spikemesh.checkpoint.hf.vocab_alignment import VocabAlignment
 from spikemesh.checkpoint.hf.vocabulary import TokenConflicts, find_token_conflicts
+from spikemesh.checkpoint.io.loader import describe_single_shards
 from spikemesh.checkpoint.io.source import Checkpoint
 from spikemesh.checkpoint.recipe import BASE, MergeRecipe, Source, Take, TensorWeight, VocabHash
 from spikemesh.errors import CheckpointError
@@ -51,8 +54,7 @@ class PreparedMerge:
     sources: Sequence[SourceCheckpoint]
     plan: Plan
     options: ResolvedOptions
-    metadata: Mapping[str, str | None]
-    """See `Conversion.metadata`."""
+    conversion: Conversion
     weights_rounded: bool = False
     """Whether the merge weights had too many digits and were rounded. The recipe has the rounded weights."""
 
@@ -65,6 +67,12 @@ class PreparedMerge:
     def ignored(self) -> Mapping[str, tuple[str, ...]]:
         """For each source path, the names of its entries that are skipped, such as values that are not tensors."""
         return {str(source.path): source.ignored for source in self.engine_inputs.inputs if source.ignored}
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """Reasons why the output may not be the model that the user expects."""
+        files = [*self.engine_inputs.inputs, *self.engine_inputs.extras]
+        return (*describe_single_shards(files), *self.conversion.warnings)
 
     @cached_property
     def token_conflicts(self) -> TokenConflicts | None:

@@ -14,7 +14,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from spikemesh.checkpoint.hf.auxiliary_files import AuxFile
-from spikemesh.checkpoint.io.source import TensorInfo
+from spikemesh.checkpoint.io.filenames import STANDARD_STEM, parse_stem
+from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
 
 NAME = "config.json"
 MAX_BYTES = 4 << 20
@@ -53,6 +54,19 @@ def read_config(files: Mapping[str, AuxFile]) -> bytes | None:
         return text if isinstance(json.loads(text), dict) else None
     except (ValueError, RecursionError):
         return None
+
+
+def load_config(checkpoint: Checkpoint) -> Mapping[str, object]:
+    """Parse the `config.json` that belongs to a checkpoint. Return an empty mapping if it is missing or unreadable."""
+    location = checkpoint.path
+    is_standard_file = STANDARD_STEM.fullmatch(parse_stem(location.name)) and location.is_file()
+    path = (location.parent if is_standard_file else location) / NAME
+    try:
+        is_readable = checkpoint.files and path.is_file() and path.stat().st_size <= MAX_BYTES
+        config = json.loads(path.read_bytes()) if is_readable else None
+    except (OSError, ValueError, RecursionError):
+        return {}
+    return config if isinstance(config, dict) else {}
 
 
 def has_labels(files: Mapping[str, AuxFile]) -> bool:

@@ -115,6 +115,8 @@ def rename_to_match(checkpoint: Checkpoint, known: Collection[str], suffixes: Se
         return table
     old = _find_most_common(map(_get_wrapper_prefix, matching))
     new = _find_most_common(_get_wrapper_prefix(known_by_bare_name[_strip_wrappers(stem)]) for stem in matching)
+    # A shared ending can belong to the model. If `model.model.w` becomes `model.w`, `model.head` becomes `head`.
+    old, new = _strip_common_suffix(old, new) if old != new else (old, new)
     new_names = {name: _replace_prefix(name, old, new, known) for name in table.tensors}
     num_matches = sum(_strip_suffix(name, suffixes) in known for name in new_names.values())
     if len(set(new_names.values())) < len(new_names) or num_matches <= sum(stem in known for stem in stems.values()):

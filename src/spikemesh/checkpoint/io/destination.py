@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from pathlib import Path
 
@@ -23,6 +23,7 @@ from spikemesh.checkpoint.io.filenames import (
     make_index_name,
     parse_stem,
 )
+from spikemesh.checkpoint.io.source import Checkpoint
 from spikemesh.errors import CheckpointError
 from spikemesh.files.os_errors import os_errors
 
@@ -75,6 +76,23 @@ def check_destination(out: Path, *, force: bool, shard_bytes: int | None = None)
         if is_single_file(out):
             _require_no_conflicts(out)
     check_replaceable(out, None)
+
+
+def would_replace(out: Path, checkpoint: Checkpoint) -> bool:
+    """Return whether writing `out` would delete a file of `checkpoint`, or a symlink through which it was opened."""
+    paths = [file.path for file in checkpoint.files]
+    locations = [*(path.resolve() for path in paths), *(path.parent.resolve() / path.name for path in paths)]
+    return any(location.is_relative_to(out.resolve()) for location in locations)
+
+
+def require_inputs_kept(out: Path, inputs: Iterable[Checkpoint]) -> None:
+    """Refuse to overwrite an original, even with `--force`. It is needed to verify, repeat or extend the merge."""
+    for checkpoint in inputs:
+        if would_replace(out, checkpoint):
+            raise CheckpointError(
+                f"writing {out} would destroy the input {checkpoint.path}, which cannot be recovered from the merge. "
+                "Choose another output name."
+            )
 
 
 def check_replaceable(out: Path, new_names: Collection[str] | None) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -84,6 +84,16 @@ def open_checkpoint(path: Path) -> Checkpoint:
     if is_index(path.name):
         return _open_shards(path)
     return _open_file(path)
+
+
+def describe_single_shards(checkpoints: Iterable[Checkpoint]) -> tuple[str, ...]:
+    """Return a warning for each checkpoint that is only one shard of a model."""
+    return tuple(
+        f"{path} is only one of {int(shard[3])} shards, so the output is not a complete model. To merge all shards, "
+        f"pass the folder {path.parent} instead."
+        for path in (checkpoint.path for checkpoint in checkpoints)
+        if (shard := SHARD.fullmatch(path.name)) and int(shard[3]) > 1
+    )
 
 
 def _open_file(path: Path) -> Checkpoint:

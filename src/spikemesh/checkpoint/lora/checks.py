@@ -9,10 +9,13 @@ These checks run only for a new merge. They do not run when a merge is repeated,
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 
-from spikemesh.checkpoint.full.checks import find_scales, is_tied
+from spikemesh.checkpoint.full.checks import is_tied
+from spikemesh.checkpoint.full.config_checks import read_labels, require_same_labels
+from spikemesh.checkpoint.hf.quantization import find_scales
 from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
 from spikemesh.checkpoint.io.tiles import Bytes
@@ -45,6 +48,7 @@ def check_adapters(adapter_set: AdapterSet, base: Checkpoint | None, *, has_weig
     else:
         _require_matching_base(base, adapter_set.adapters)
         _reject_scaled_fp8(base, adapter_set.adapters)
+        _require_same_classes(adapter_set.adapters)
 
 
 def _reject_duplicates(adapter_set: AdapterSet, base: Checkpoint | None) -> None:
@@ -84,6 +88,14 @@ def _require_stackable(adapters: Sequence[Adapter]) -> None:
                     f"{first.path} and {adapter.path} were trained on bases that differ in {name[:200]!r}. Pass "
                     "adapters for the same base."
                 )
+
+
+def _require_same_classes(adapters: Sequence[Adapter]) -> None:
+    """Reject fully trained classifiers for different classes. Only an adapter with a config.json names its classes."""
+    labeled = [(adapter, read_labels(adapter.checkpoint)) for adapter in adapters]
+    for name, tensor in {name: t for adapter in adapters for name, t in adapter.fully_trained.items()}.items():
+        models = [(adapter.checkpoint, labels) for adapter, labels in labeled if name in adapter.fully_trained]
+        require_same_labels(replace(tensor, name=name), models, "Merge only one of the two adapters.")
 
 
 def _reject_scaled_fp8(base: Checkpoint, adapters: Sequence[Adapter]) -> None:

@@ -19,9 +19,10 @@ from spikemesh.checkpoint.full.conversion import refuse_compact_files
 from spikemesh.checkpoint.full.weights import Weight
 from spikemesh.checkpoint.hf import model_config
 from spikemesh.checkpoint.hf.auxiliary_files import AuxSelection, build_selection, find_aux_files
-from spikemesh.checkpoint.io.destination import check_destination, is_single_file
+from spikemesh.checkpoint.io.destination import check_destination, is_single_file, require_inputs_kept
 from spikemesh.checkpoint.io.filenames import choose_output_stem
 from spikemesh.checkpoint.io.hashing import PLACEHOLDER_HASH
+from spikemesh.checkpoint.io.loader import describe_single_shards
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
 from spikemesh.checkpoint.io.writer import CheckpointWriter
 from spikemesh.checkpoint.job import JobContext, OutputSpec, PathLike, PlannedTensor, Preview, Sink
@@ -53,7 +54,10 @@ class AdapterReport:
     """The recipe of the output. None if `unmerge` removed all adapters, so that the output is the base."""
     checksum: str
     adapters: Mapping[str, Path] = field(default_factory=dict)
-    """The paths of the adapters that were merged into the output, by content hash."""
+    """The paths of the adapters that are in the output, by content hash.
+
+    If `unmerge` read an adapter from the residual file and its folder is unknown, this is the residual file.
+    """
     copies: Mapping[str, str] = field(default_factory=dict)
     """Maps the path of each duplicate adapter to the path of the one that was used."""
     aux_files: AuxSelection
@@ -63,6 +67,8 @@ class AdapterReport:
     residual: Path | None = None
     """The residual file that was written or read, if any."""
     residual_bytes: int = 0
+    warnings: tuple[str, ...] = ()
+    """Reasons why the output may not be the model that you expect, such as a base that is a single shard."""
     num_tensors: int
     num_changed: int
     """Number of tensors that at least one adapter changes."""
@@ -166,6 +172,7 @@ class AdapterMergeJob:
             aux_files=choose_aux_files(self.base, self.adapter_set.adapters, spec.out),
             tensors=[self._preview_tensor(tensor) for tensor in self._tensors],
             result_bytes=sum(result.size_bytes for result in self.outputs),
+            warnings=describe_single_shards([self.base]),
         )
 
     def recompute(self, sink: Sink) -> Mapping[str, str]:
@@ -176,6 +183,8 @@ class AdapterMergeJob:
         return build_metadata(self.base.metadata, self._check_hashes(engine), engine.checksum.hexdigest())
 
     def write(self, spec: OutputSpec, *, keep_residual: bool = False) -> AdapterReport:
+        if not keep_residual:  # With a residual, `unmerge` can restore the base.
+            require_inputs_kept(spec.out, [self.base])
         output_plan = OutputPlan(
             base=CheckpointBase(self.base),
             base_metadata=self.base.metadata,
@@ -202,6 +211,7 @@ class AdapterMergeJob:
             writer.discard()
         self.context.file_index.record(self.base, recipe.base)
         report = build_report(self.context, output_plan, engine, recipe)
+        report = replace(report, warnings=describe_single_shards([self.base]))
         return replace(report, config_changes=changes, residual=residual_path, residual_bytes=residual_bytes)
 
     def _build_recipe(self, base_hash: str) -> AdapterRecipe:

@@ -28,7 +28,7 @@ import msgspec
 import numpy as np
 
 from spikemesh.checkpoint.file_index import FileIndex
-from spikemesh.checkpoint.io.destination import check_destination, is_single_file
+from spikemesh.checkpoint.io.destination import check_destination, is_single_file, would_replace
 from spikemesh.checkpoint.io.filenames import SUFFIX
 from spikemesh.checkpoint.io.loader import open_checkpoint
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorInfo
@@ -200,8 +200,7 @@ def require_base_recoverable(merged: Checkpoint, out: Path, file_index: FileInde
     the base is known on this machine.
     """
     recipe = read_adapter_recipe(merged.metadata, path=merged.path)
-    is_replaced = any(file.path.resolve().is_relative_to(out.resolve()) for file in merged.files)
-    if recipe is None or not is_replaced or file_index.find(recipe.base) is not None:
+    if recipe is None or not would_replace(out, merged) or file_index.find(recipe.base) is not None:
         return
     with ExitStack() as stack:
         if (residual := find_residual(merged, stack) or find_residual(replace(merged, path=out), stack)) is not None:

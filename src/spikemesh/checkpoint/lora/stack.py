@@ -26,7 +26,7 @@ import numpy as np
 
 from spikemesh.checkpoint.full.weights import Weight
 from spikemesh.checkpoint.hf.auxiliary_files import AuxSelection, select_aux_files
-from spikemesh.checkpoint.io.destination import check_destination
+from spikemesh.checkpoint.io.destination import check_destination, require_inputs_kept
 from spikemesh.checkpoint.io.hashing import CHECKSUM, TreeHash
 from spikemesh.checkpoint.io.source import Tensor, TensorInfo
 from spikemesh.checkpoint.io.tiles import Bytes
@@ -167,6 +167,7 @@ class StackJob:
 
     def write(self, spec: OutputSpec) -> StackReport:
         _require_folder(spec.out)
+        require_inputs_kept(spec.out, [adapter.checkpoint for adapter in self.adapter_set.adapters])
         outputs, aux_files = self.outputs, choose_stack_aux_files(self.adapter_set)
         config = msgspec.json.encode(_build_config(self.modules, self.adapter_set, aux_files))
         check_space(spec.out.parent, sum(info.size_bytes for info in outputs) + aux_files.size_bytes)

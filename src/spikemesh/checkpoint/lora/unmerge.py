@@ -14,9 +14,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from spikemesh.checkpoint.io.destination import check_destination
+from spikemesh.checkpoint.io.destination import check_destination, require_inputs_kept
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
 from spikemesh.checkpoint.job import JobContext, OutputSpec, PathLike
+from spikemesh.checkpoint.lora.adapter import WEIGHT_NAMES
 from spikemesh.checkpoint.lora.engine import CheckpointBase
 from spikemesh.checkpoint.lora.inputs import AdapterSet, find_adapters, find_base, load_adapter
 from spikemesh.checkpoint.lora.merge import AdapterReport, OutputPlan, build_report, choose_aux_files
@@ -78,7 +79,7 @@ def unmerge(
                 f"{merged} has no record of merged adapters. Only a model that spikemesh has merged adapters into can "
                 "be unmerged."
             )
-        remaining = recipe.without(_find_keys(context, recipe, [Path(path) for path in removed]))
+        remaining = recipe.without(_find_keys(context, checkpoint.path, recipe, [Path(path) for path in removed]))
         if remaining.sources:
             require_base_recoverable(checkpoint, spec.out, context.file_index)
         if residual is not None:
@@ -104,10 +105,17 @@ def unmerge(
         finally:
             writer.discard()
         report = build_report(context, output_plan, engine, new_recipe)
-        return replace(report, config_changes=changes, residual=residual_path)
+        paths = {digest: _find_folder(context, digest) or path for digest, path in report.adapters.items()}
+        return replace(report, adapters=paths, config_changes=changes, residual=residual_path)
 
 
-def _find_keys(context: JobContext, recipe: AdapterRecipe, paths: Sequence[Path]) -> set[tuple[str, str]]:
+def _find_folder(context: JobContext, content_hash: str) -> Path | None:
+    """Return the last known folder of an adapter."""
+    path = context.file_index.find(content_hash)
+    return path.parent if path is not None and path.name in WEIGHT_NAMES else path
+
+
+def _find_keys(context: JobContext, merged: Path, recipe: AdapterRecipe, paths: Sequence[Path]) -> set[tuple[str, str]]:
     """Return the hashes of the adapters at `paths`. Raise `CheckpointError` if an adapter is not in the recipe."""
     keys = set()
     for path in paths:
@@ -115,7 +123,10 @@ def _find_keys(context: JobContext, recipe: AdapterRecipe, paths: Sequence[Path]
         if source.key not in {other.key for other in recipe.sources}:
             if any(source.content_hash == other.content_hash for other in recipe.sources):
                 raise CheckpointError(f"{path} was merged with a different adapter_config.json. Restore the original.")
-            raise CheckpointError(f"{path} is not among the {len(recipe.sources)} adapters merged into this file.")
+            raise CheckpointError(
+                f"{path} is not among the {len(recipe.sources)} adapters merged into {merged}. List them with "
+                f"`spikemesh inspect {merged}`."
+            )
         keys.add(source.key)
     if not keys:
         raise ValueError("expected at least one adapter to remove, got none")
@@ -127,6 +138,7 @@ def _plan_from_sources(
 ) -> OutputPlan:
     """Plan a merge of the remaining adapters from their original files."""
     base = find_base(context, remaining, base_path)
+    require_inputs_kept(spec.out, [base])
     adapter_set = find_adapters(context, remaining.sources)
     dtype = remaining.dtype if remaining.sources else "keep"
     return OutputPlan(

@@ -301,7 +301,7 @@ def merge(
     from spikemesh.run.merging import merge as run
 
     if calibrate is not None:
-        check_calibration(inputs, out, calibrate, dtype)
+        check_calibration(inputs if base is None else [*inputs, base], out, calibrate, dtype)
     # The uncalibrated merge goes to a temporary file, so that only the finished model appears at `out`.
     merge_path = out if calibrate is None else out.with_name(f"{out.stem}.{os.getpid()}.uncalibrated.safetensors")
     with show_progress(hidden=as_json) as progress, usage_errors():
@@ -398,6 +398,7 @@ def check_calibration(inputs: list[Path], out: Path, data: Path, dtype: str | No
     """Check before merging that `--calibrate` can work: it needs text, spikemesh models and one float32 output file."""
     require_extras("train", what="--calibrate")
     from spikemesh.checkpoint import open_checkpoint
+    from spikemesh.checkpoint.io.destination import require_inputs_kept
     from spikemesh.models import MODEL_KEY
     from spikemesh.train import Corpus
 
@@ -406,6 +407,7 @@ def check_calibration(inputs: list[Path], out: Path, data: Path, dtype: str | No
     Corpus.load(data)
     for path in inputs:
         with closing(open_checkpoint(path)) as checkpoint:
+            require_inputs_kept(out, [checkpoint])
             if MODEL_KEY not in checkpoint.metadata:
                 raise CheckpointError(
                     f"{path} is not a spikemesh model, so it cannot be calibrated. Remove --calibrate."

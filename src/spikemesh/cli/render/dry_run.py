@@ -23,6 +23,7 @@ from spikemesh.cli.render.text import (
     escape_name,
     format_count,
     format_names,
+    print_warnings,
 )
 from spikemesh.cli.render.vocabulary import describe_alignment, describe_conflicts
 from spikemesh.units import format_bytes
@@ -58,6 +59,7 @@ def _print_adapter_plan(plan: Preview) -> None:
     _print_inputs(plan.weights, plan.copies)
     _print_tensors(plan.tensors)
     print_aux_files(plan.aux_files, for_adapters=True)
+    print_warnings(plan.warnings)
 
 
 def _print_inputs(weights: Mapping[str, Fraction], copies: Mapping[str, str]) -> None:
@@ -92,3 +94,4 @@ def _print_plan(plan: Preview) -> None:
     if plan.token_conflicts is not None:
         print(describe_conflicts(plan.token_conflicts))
     print_aux_files(plan.aux_files)
+    print_warnings(plan.warnings)

@@ -15,7 +15,14 @@ import msgspec
 import typer
 
 from spikemesh.cli.render.auxiliary_files import build_aux_json, print_aux_files
-from spikemesh.cli.render.text import describe_copy, encode_json_value, escape_name, format_count, select_fields
+from spikemesh.cli.render.text import (
+    describe_copy,
+    encode_json_value,
+    escape_name,
+    format_count,
+    print_warnings,
+    select_fields,
+)
 from spikemesh.errors import CheckpointError
 from spikemesh.files.hub import resolve_model_path
 from spikemesh.units import format_bytes
@@ -67,7 +74,7 @@ def print_adapter_report(report: AdapterReport, *, as_json: bool) -> None:
                 {"content_hash": s.content_hash, "weight": s.weight, "path": report.adapters[s.content_hash]}
                 for s in sources
             ],
-            "copies": report.copies,
+            **select_fields(report, "copies", "warnings"),
             **build_aux_json(report.aux_files, report.config_changes),
             **select_fields(report, "residual", "residual_bytes", "num_tensors", "num_changed", "num_elements"),
             **select_fields(report, "num_exact_fallbacks", "bytes_read", "bytes_written", "seconds"),
@@ -80,13 +87,15 @@ def print_adapter_report(report: AdapterReport, *, as_json: bool) -> None:
         f"({report.num_changed} changed), {format_bytes(report.bytes_written)}, in {report.seconds:.1f} s."
     )
     for source in sources:
-        adapter = escape_name(report.adapters[source.content_hash])
+        path = report.adapters[source.content_hash]
+        adapter = f"(stored in {escape_name(path)})" if path == report.residual else escape_name(path)
         print(f"  weight {source.weight}  hash {source.content_hash[:16]}  {adapter}")
     for path, original in report.copies.items():
         print(describe_copy(path, original))
     print_aux_files(report.aux_files, report.config_changes, for_adapters=True)
     if report.residual_bytes:
         print(f"Rounding residual: {escape_name(report.residual or '')} ({format_bytes(report.residual_bytes)}).")
+    print_warnings(report.warnings)
 
 
 def print_stack_aux_files(selection: AuxSelection) -> None:

@@ -22,6 +22,7 @@ from spikemesh.cli.render.text import (
     escape_name,
     format_count,
     format_names,
+    print_warnings,
     select_fields,
 )
 from spikemesh.cli.render.vocabulary import describe_alignment, describe_conflicts
@@ -52,6 +53,7 @@ def _build_json(report: MergeReport, calibration: CalibrationReport | None) -> d
         **select_fields(report, "alignment", "token_conflicts", "weights_rounded", "copies", "renamed"),
         **select_fields(report, "num_tensors", "density", "partial_tensors", "from_base", "missing_from_base"),
         **select_fields(report, "pruned", "excluded", "integer_conflicts", "non_finite", "ignored", "underflows"),
+        **select_fields(report, "statistics", "warnings"),
         **build_aux_json(report.aux_files, report.config_changes),
         **select_fields(report, "bytes_read", "bytes_written", "seconds"),
         "calibration": None if calibration is None else [asdict(refit) for refit in calibration.populations],
@@ -71,6 +73,7 @@ def _print_summary(report: MergeReport, calibration: CalibrationReport | None) -
     for line in _iter_notes(report):
         print(line)
     print_aux_files(report.aux_files, report.config_changes)
+    print_warnings(report.warnings)
     if calibration is not None:
         print(
             "Calibrated the thresholds: the largest deviation from the inputs' mean firing rate went from "
@@ -106,6 +109,8 @@ def _iter_notes(report: MergeReport) -> Iterator[str]:
         yield f"Merged directly, because the base lacks these tensors: {format_names(report.missing_from_base)}."
     if report.pruned:
         yield f"Pruned entries were treated as zero in {format_names(report.pruned)}."
+    if report.statistics:
+        yield f"Running statistics are averaged under every method: {format_names(report.statistics)}."
     paths = {BASE: "the base", **{content_hash: str(path) for content_hash, path in report.sources.items()}}
     for take in recipe.take:
         origins = format_names([paths[content_hash] for content_hash in take.content_hashes])

@@ -62,3 +62,9 @@ def encode_json_value(value: object) -> str:
 def format_model_size(num_weights: int, num_parameters: int) -> str:
     """Format a model's dense weight count together with its number of trainable parameters."""
     return f"{num_weights:,} weights ({num_parameters:,} trainable parameters)"
+
+
+def print_warnings(warnings: Collection[str]) -> None:
+    """Print the warnings of a merge, which can contain paths."""
+    for warning in warnings:
+        print(f"Warning: {escape_name(warning)}")

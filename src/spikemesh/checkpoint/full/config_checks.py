@@ -1,0 +1,102 @@
+"""Reject models whose tensors have matching names and shapes, but different meanings according to `config.json`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import combinations
+
+from spikemesh.checkpoint.full.plan import BASE_INDEX, MergedTensor, Plan
+from spikemesh.checkpoint.hf.model_config import load_config
+from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
+from spikemesh.errors import CheckpointError
+
+CLASS_HEAD = re.compile(r"class|score|head|logits|\bfc\b")
+"""Occurs in the names of classifiers, such as `classifier.out_proj.weight` and `class_labels_classifier.bias`."""
+DEFAULT_LABEL = re.compile(r"LABEL_[0-9]+")
+"""The label that transformers gives to a class that has no name."""
+SETTINGS = (
+    *("hidden_act", "hidden_activation", "activation", "activation_function", "feed_forward_proj"),
+    *("num_attention_heads", "num_heads", "n_head", "n_heads", "position_embedding_type"),
+    *("rope_theta", "rope_type", "rotary_emb_base", "rotary_pct", "partial_rotary_factor"),
+)
+"""Config keys that change what a model computes without changing the shape of any tensor."""
+ACTIVATION_ALIASES = {"gelu_new": "gelu", "gelu_fast": "gelu", "gelu_pytorch_tanh": "gelu", "swish": "silu"}
+
+
+def read_labels(checkpoint: Checkpoint) -> tuple[str, ...]:
+    """Return the label of each classifier row. The result is empty if the config does not name the classes."""
+    by_id = load_config(checkpoint).get("id2label")
+    if not isinstance(by_id, dict):
+        return ()
+    labels = tuple(str(by_id.get(str(row))) for row in range(len(by_id)))
+    return () if all(map(DEFAULT_LABEL.fullmatch, labels)) else labels
+
+
+def has_class_rows(tensor: TensorInfo, labels: Sequence[str]) -> bool:
+    """Return whether the tensor has one row per label. Object detectors have another row for "no object"."""
+    return bool(labels and tensor.shape and CLASS_HEAD.search(tensor.name)) and tensor.shape[0] - len(labels) in (0, 1)
+
+
+def require_same_labels(tensor: TensorInfo, models: Iterable[tuple[Checkpoint, Sequence[str]]], advice: str) -> None:
+    """Raise `CheckpointError` if a row of `tensor` stands for different classes in the (model, labels) pairs."""
+    labeled = [(model.path, labels) for model, labels in models if has_class_rows(tensor, labels)]
+    for (path, labels), (other_path, other_labels) in combinations(labeled, 2):
+        for row, (label, other) in enumerate(zip(labels, other_labels, strict=False)):
+            if label.casefold() != other.casefold():
+                raise CheckpointError(
+                    f"row {row} of {tensor.name[:200]!r} is the class {label[:50]!r} in {path}, but {other[:50]!r} in "
+                    f"{other_path} (id2label in config.json). {advice} If the classes differ only in name, edit "
+                    "id2label to match."
+                )
+
+
+def check_labels(plan: Plan) -> None:
+    """Reject a merge that combines the classifier rows of different classes."""
+    models = {index: (model, read_labels(model)) for index, model in _list_models(plan).items()}
+    for tensor in plan.tensors:
+        operands = [models[index] for index, _ in tensor.sources]
+        # Fine-tuning often reuses the base's classifier for new classes, so only a reordering counts for the base.
+        if tensor.base is not None and any(sorted(labels) == sorted(models[BASE_INDEX][1]) for _, labels in operands):
+            operands.append(models[BASE_INDEX])
+        pattern = re.sub(r"(weight|bias)$", "*", tensor.name[:200])
+        require_same_labels(tensor.result, operands, f"Take the classifier from one input (--take '{pattern}=INPUT').")
+
+
+def check_settings(plan: Plan) -> None:
+    """Reject a merge of models whose configs disagree on one of the `SETTINGS`."""
+    merged = {index for tensor in plan.tensors if not tensor.copied for index in _list_operands(tensor)}
+    models = [model for index, model in _list_models(plan).items() if index in merged]
+    seen: dict[str, tuple[Checkpoint, object]] = {}
+    for model in models:
+        for key, value in _iter_settings(load_config(model)):
+            first, expected = seen.setdefault(key, (model, value))
+            if value != expected:
+                raise CheckpointError(
+                    f"{key[:200]} is {expected!r:.50} in the config of {first.path}, but {value!r:.50} in that of "
+                    f"{model.path}, so the same weights compute different things. Merge models with the same "
+                    "settings. To merge these anyway, choose the config of the result with --aux-from FOLDER."
+                )
+
+
+def _list_models(plan: Plan) -> dict[int, Checkpoint]:
+    tables = {**dict(enumerate(plan.inputs)), BASE_INDEX: plan.base}
+    return {index: table.checkpoint for index, table in tables.items() if table is not None}
+
+
+def _list_operands(tensor: MergedTensor) -> list[int]:
+    return [*(index for index, _ in tensor.sources), *([] if tensor.base is None else [BASE_INDEX])]
+
+
+def _iter_settings(config: Mapping[str, object], prefix: str = "") -> Iterator[tuple[str, object]]:
+    """Yield the `SETTINGS` of a config and of its submodels' configs, such as `text_config`."""
+    # transformers 5 moved `rope_theta` and the contents of `rope_scaling` into `rope_parameters`.
+    sections = [config, config.get("rope_scaling"), config.get("rope_parameters")]
+    values = {key: value for section in sections if isinstance(section, dict) for key, value in section.items()}
+    if "rope_theta" in values:
+        values.setdefault("rope_type", values.get("type", "default"))
+    for key, value in values.items():
+        if key in SETTINGS and value is not None:
+            yield prefix + key, ACTIVATION_ALIASES.get(str(value), value)
+        elif key.endswith("_config") and isinstance(value, dict) and not prefix:
+            yield from _iter_settings(value, f"{key}.")
