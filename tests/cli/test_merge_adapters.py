@@ -13,7 +13,7 @@ from safetensors.numpy import load_file
 
 from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from tests.checkpoint.adapter_folders import write_adapter, write_base
-from tests.checkpoint.files import Raw, f32, write_safetensors
+from tests.checkpoint.files import Raw, f32, i64, write_safetensors
 from tests.cli.conftest import Run
 
 RunLine = Callable[..., str]
@@ -107,6 +107,20 @@ def test_classifiers_of_different_classes_are_not_added(cli: RunLine) -> None:
         Path(name, "config.json").write_text(json.dumps({"id2label": dict(enumerate(labels))}))
     cli("merge c d --base base -o out", error="row 0 of 'score.weight' is the class")
     cli("merge c e --base base -o out")
+
+
+def test_fully_trained_batch_norm_is_averaged(cli: RunLine) -> None:
+    write_safetensors(Path("base/model.safetensors"), {"bn.running_var": f32(1), "bn.num_batches_tracked": i64(7)})
+    for name, variance in (("c", 0.5), ("d", 0.25)):
+        norm = {"running_var": np.full(1, variance, np.float32), "num_batches_tracked": np.array([9])}
+        tensors = {f"base_model.model.bn.{key}": value for key, value in norm.items()}
+        write_adapter(Path(name), seed=0, shapes={}, tensors=tensors, modules_to_save=["bn"])
+    for flags in ("", "--weight 1 --weight -1"):
+        cli(f"merge c d --base base -o out {flags}", error="can only be averaged. Use --method mean")
+    cli("merge c d --base base -o out --method mean --keep-residual")
+    np.testing.assert_equal(load_file("out/model.safetensors"), {"bn.running_var": 0.375, "bn.num_batches_tracked": 7})
+    cli("unmerge out c d -o restored")
+    np.testing.assert_equal(load_file("restored/model.safetensors"), load_file("base/model.safetensors"))
 
 
 def test_force_does_not_confuse_models_adapters_and_data_files(cli: RunLine) -> None:

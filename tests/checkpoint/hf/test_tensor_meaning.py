@@ -169,3 +169,17 @@ def test_plain_and_reparametrized_weights_are_not_mixed(name: str) -> None:
 def test_advice_for_mismatched_embeddings_fits_the_mismatch(other: Any, advice: str) -> None:
     with pytest.raises(CheckpointError, match=advice):
         merge([{"wte.weight": floats(1, 2, 4)}, {"wte.weight": other}], out=None)
+
+
+@pytest.mark.parametrize("name", ["fc.weight_u", "fc.parametrizations.weight.0._u"])
+def test_merged_spectral_norm_is_reported(name: str) -> None:
+    inputs = [{name: floats(value), "w": floats(1)} for value in (1, -1)]
+    (warning,) = merge(inputs, out=None).warnings
+    assert name in warning and "training mode" in warning
+    assert merge(inputs, take=[f"{name}=1"], out=None).warnings == ()
+
+
+def test_reset_rules_of_snntorch_are_not_treated_as_counters() -> None:
+    inputs = [{"lif.beta": floats(0.5), "lif.reset_mechanism_val": np.array(rule)} for rule in (0, 1)]
+    with pytest.raises(CheckpointError, match="reset_mechanism_val' differs"):
+        merge(inputs, out=None)

@@ -130,6 +130,16 @@ def _require_same_form(plan: Plan) -> None:
             )
 
 
+def describe_spectral_norm(plan: Plan) -> tuple[str, ...]:
+    """Return a warning if the singular vectors of spectral norm are merged. They can cancel each other out."""
+    names = [t.name for t in plan.tensors if len(t.sources) > 1 and t.name.endswith(("weight_u", "weight.0._u"))]
+    return tuple(
+        f"the singular vectors of spectral norm, such as {name[:200]}, no longer fit the merged weights. Run a few "
+        "forward passes in training mode to update them before you evaluate the model."
+        for name in names[:1]
+    )
+
+
 # ---- LoRA factors ----------------------------------------------------------------------------------------------------
 
 

@@ -333,8 +333,8 @@ class _Planner:
         options = self._options
         if any(find_integer_scale(name, self._inputs[index].tensors) for index, _ in sources):
             return "quantized"
-        if options.integers == "counters":
-            return "max" if sources[0][1].num_elements == 1 else "refuse"
+        if options.integers == "counters":  # snnTorch stores a neuron's reset rule as a scalar, which is no counter.
+            return "max" if sources[0][1].num_elements == 1 and not name.endswith("reset_mechanism_val") else "refuse"
         if options.integers == "first":
             return min((index for index, _ in sources), key=options.ranks.__getitem__)
         return options.integers

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 from functools import cached_property
 
+from spikemesh.checkpoint.full.checks import describe_spectral_norm
 from spikemesh.checkpoint.full.conversion import Conversion
 from spikemesh.checkpoint.full.engine import EngineInputs
 from spikemesh.checkpoint.full.options import ResolvedOptions
@@ -72,7 +73,7 @@ class PreparedMerge:
     def warnings(self) -> tuple[str, ...]:
         """Reasons why the output may not be the model that the user expects."""
         files = [*self.engine_inputs.inputs, *self.engine_inputs.extras]
-        return (*describe_single_shards(files), *self.conversion.warnings)
+        return (*describe_single_shards(files), *self.conversion.warnings, *describe_spectral_norm(self.plan))
 
     @cached_property
     def token_conflicts(self) -> TokenConflicts | None:

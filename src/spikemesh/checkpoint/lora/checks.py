@@ -15,6 +15,7 @@ import numpy as np
 
 from spikemesh.checkpoint.full.checks import is_tied
 from spikemesh.checkpoint.full.config_checks import read_labels, require_same_labels
+from spikemesh.checkpoint.full.plan import STATISTICS
 from spikemesh.checkpoint.hf.quantization import find_scales
 from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
@@ -49,6 +50,7 @@ def check_adapters(adapter_set: AdapterSet, base: Checkpoint | None, *, has_weig
         _require_matching_base(base, adapter_set.adapters)
         _reject_scaled_fp8(base, adapter_set.adapters)
         _require_same_classes(adapter_set.adapters)
+        _require_averaged_statistics(adapter_set)
 
 
 def _reject_duplicates(adapter_set: AdapterSet, base: Checkpoint | None) -> None:
@@ -96,6 +98,19 @@ def _require_same_classes(adapters: Sequence[Adapter]) -> None:
     for name, tensor in {name: t for adapter in adapters for name, t in adapter.fully_trained.items()}.items():
         models = [(adapter.checkpoint, labels) for adapter, labels in labeled if name in adapter.fully_trained]
         require_same_labels(replace(tensor, name=name), models, "Merge only one of the two adapters.")
+
+
+def _require_averaged_statistics(adapter_set: AdapterSet) -> None:
+    """Reject weights that would extrapolate a fully trained running statistic, which can make a variance negative."""
+    pairs = list(zip(adapter_set.sources, adapter_set.adapters, strict=True))
+    for adapter in adapter_set.adapters:
+        for name in filter(STATISTICS.fullmatch, adapter.fully_trained):
+            weights = [source.weight for source, other in pairs if name in other.fully_trained]
+            if min(weights) < 0 or sum(weights) > 1:
+                raise CheckpointError(
+                    f"{adapter.path} replaces the running statistic {name[:200]!r}, which can only be averaged. Use "
+                    "--method mean, or positive weights that add up to at most 1."
+                )
 
 
 def _reject_scaled_fp8(base: Checkpoint, adapters: Sequence[Adapter]) -> None:

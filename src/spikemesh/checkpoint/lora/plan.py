@@ -159,12 +159,19 @@ def _plan_tensor(tensor: TensorInfo, adapters: Sequence[Adapter], dtype: str) ->
     fully_trained = tuple(
         (i, a.fully_trained[tensor.name]) for i, a in enumerate(adapters) if tensor.name in a.fully_trained
     )
+    if not is_float and tensor.num_elements == 1:  # A counter, such as `num_batches_tracked`, keeps the base's value.
+        fully_trained = tuple((i, trained) for i, trained in fully_trained if trained.shape != tensor.shape)
     for i, trained in fully_trained:
-        if trained.shape != tensor.shape or trained.dtype.kind != "float" or not is_float:
+        if trained.shape != tensor.shape:
             raise CheckpointError(
                 f"{tensor.name[:200]!r} is {trained.describe()} in {adapters[i].path} but {tensor.describe()} in "
                 "the base. The tensor was probably resized for training, for example by adding tokens or labels. "
                 "Resize the base model in the same way, save it, and pass that copy as --base."
+            )
+        if trained.dtype.kind != "float" or not is_float:
+            raise CheckpointError(
+                f"{tensor.name[:200]!r} is {trained.describe()} in {adapters[i].path} and {tensor.describe()} in the "
+                "base, but only floats can be added. Use an unquantized base, or PEFT's merge_and_unload."
             )
     if fully_trained and products:
         raise CheckpointError(
