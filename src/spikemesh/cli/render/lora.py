@@ -87,8 +87,8 @@ def print_adapter_report(report: AdapterReport, *, as_json: bool) -> None:
         f"({report.num_changed} changed), {format_bytes(report.bytes_written)}, in {report.seconds:.1f} s."
     )
     for source in sources:
-        path = report.adapters[source.content_hash]
-        adapter = f"(stored in {escape_name(path)})" if path == report.residual else escape_name(path)
+        origin = report.adapters[source.content_hash]
+        adapter = f"(stored in {escape_name(origin)})" if origin == report.residual else escape_name(origin)
         print(f"  weight {source.weight}  hash {source.content_hash[:16]}  {adapter}")
     for path, original in report.copies.items():
         print(describe_copy(path, original))
