@@ -64,10 +64,10 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "inference": _layer("the event engine runs without torch", "kernels models snn", "numpy", "torch"),
     "train": _layer(
-        "training runs without a network",
-        "config coordinates snn models outer codec",
+        "training runs without a network, once its dataset is loaded",
+        "config coordinates snn models outer codec files",
         "numpy torch msgspec",
-        "pyarrow",
+        "pyarrow datasets",
     ),
     "checkpoint": _layer(
         "merging needs torch only to read a .pt file",

@@ -162,7 +162,7 @@ def test_ticket_requires_running_node_or_bucket(run: Run, tmp_path: Path) -> Non
         (None, "does not exist"),
         (b"", "empty"),
         (bytes(range(256)) * 9, "binary data, not text"),
-        ("some words".encode("utf-16"), "iconv -f UTF-16"),
+        ("some words".encode("utf-16-le"), "iconv -f UTF-16"),
         (b"hello", "expected at least 1000 bytes of text"),
     ],
 )

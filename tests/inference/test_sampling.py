@@ -11,7 +11,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.inference import EventEngine, generate, sample
+from spikemesh.inference import EventEngine, generate, sample, sampling
 from spikemesh.inference.sampling import _truncate_at_stop, sample_token
 from spikemesh.models import SpikingLM, initialize, to_dense_tensors
 from spikemesh.models.burst import BurstConfig
@@ -21,10 +21,10 @@ STOPS = [b"\0", b"\0\1", b"\0\1\0\2", b"\1\1\2", b"\2\0\0"]
 
 def test_same_seed_gives_same_text(model: SpikingLM) -> None:
     first = generate(model, b"def ", num_bytes=40, temperature=1.0, seed=1)
-    assert len(first) == 40
+    assert 37 <= len(first) <= 40
     assert first == generate(model, b"def ", num_bytes=40, temperature=1.0, seed=1)
     assert first != generate(model, b"def ", num_bytes=40, temperature=1.0, seed=2)
-    assert len(generate(model, b"", num_bytes=3)) == 3
+    assert 3 <= len(generate(model, b"", num_bytes=6)) <= 6
 
 
 def test_greedy_text_matches_argmax_of_full_pass(model: SpikingLM) -> None:
@@ -35,7 +35,25 @@ def test_greedy_text_matches_argmax_of_full_pass(model: SpikingLM) -> None:
     text = generate(model, b"x = ", num_bytes=20, temperature=0.0)
     with torch.no_grad():
         logits, _ = model(torch.tensor([list(b"x = " + text)]))
-    assert bytes(logits[0, 3:-1].argmax(1).tolist()) == text
+    for index, row in enumerate(logits[0, 3:-1]):
+        ranked = row.argsort(descending=True, stable=True).tolist()
+        assert text[index] == next(byte for byte in ranked if can_be_completed(text[:index] + bytes([byte])))
+
+
+def can_be_completed(text: bytes) -> bool:
+    """Return whether `text` is the start of some valid UTF-8."""
+    candidates = (text + byte * count for byte in (b"\x80", b"\xbf") for count in range(4))
+    return any(candidate.decode(errors="ignore").encode() == candidate for candidate in candidates)
+
+
+@pytest.mark.parametrize("prompt", [b"", "春眠".encode(), "春眠".encode()[:-1], b"\xed", b"\xf4"])
+def test_output_is_valid_utf8(prompt: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The model prefers non-ASCII bytes, in any order. A prompt's unfinished character is completed."""
+    logits = np.where(np.arange(256) < 128, -9.0, 0.0)
+    monkeypatch.setattr(sampling, "_make_logits_fn", lambda _: lambda *_: logits)
+    texts = [bytes(sample(None, prompt, num_bytes=50, seed=seed)) for seed in range(50)]  # type: ignore[arg-type]
+    assert {len(text) for text in texts} == {47, 48, 49, 50}
+    assert {len(character.encode()) for text in texts for character in (prompt + text).decode()} >= {2, 3, 4}
 
 
 def test_invalid_options_are_rejected(model: SpikingLM) -> None:

@@ -48,6 +48,12 @@ def test_watch_generates_same_text_as_generate(
     assert result.text[: result.prompt_length] == (prompt or b"\n")
 
 
+def test_trace_ends_with_the_last_whole_character(model: tuple[ModelConfig, Tensors]) -> None:
+    traces = (watch(*model, b"a", num_bytes=1, temperature=99, seed=seed) for seed in range(50))
+    trace = next(trace for trace in traces if trace.text == b"a")
+    assert {len(spikes) for spikes in trace.spikes.values()} == {1}
+
+
 def test_trace_has_every_spike(model: tuple[ModelConfig, Tensors], trace: SpikeTrace) -> None:
     session = EventEngine(*model).new_session()
     session.feed(trace.text)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import queue
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -11,12 +12,15 @@ import pytest
 
 import spikemesh
 from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
-from spikemesh.errors import InvalidData
+from spikemesh.errors import DataError, InvalidData
 from spikemesh.models import ModelWeights, write_model_file
-from spikemesh.run.config.presets import load_preset
+from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.config.presets import PRESET_NAMES, find_closest_preset, load_preset
+from spikemesh.run.evaluator import make_evaluator
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.model_file import read_model_config
+from spikemesh.run.monitor.events import DatasetLoaded
 from spikemesh.store import Store
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
 from tests.run.moderated import add_update, make_noise
@@ -60,6 +64,60 @@ def test_init_from_file_takes_train_config_from_preset(trained: Any, tmp_path: P
     genesis = RunFolder(tmp_path / "new").read_genesis()
     assert [genesis.train, genesis.outer] == [config.to_dict() for config in load_preset("140m")[1:]]
     assert genesis.model == {**trained.genesis.model, "surrogate_slope": 0.75}
+
+
+def test_init_from_file_uses_the_closest_preset(trained: Any, tmp_path: Path, run: Run) -> None:  # noqa: F811
+    code, out, _ = run("init", tmp_path / "new", "--from", trained.file)
+    assert code == 0 and "closest preset, tiny" in out and "will train on Python's standard library" in out
+    assert RunFolder(tmp_path / "new").read_genesis().train == load_preset("tiny").train.to_dict()
+    for name in PRESET_NAMES:
+        assert find_closest_preset(load_preset(name, {"model.mask_seed": 5}).model) == name
+    assert find_closest_preset(load_preset("small", {"model.ascii": False, "model.d_model": 512}).model) == "small"
+
+
+def test_init_from_run_keeps_the_dataset_and_options(tmp_path: Path, run: Run) -> None:  # noqa: F811
+    rows, prose, old = tmp_path / "rows.csv", tmp_path / "prose.txt", RunFolder(tmp_path / "old")
+    rows.write_text("body\n" + "".join(f"row {number} of some prose\n" for number in range(200)))
+    prose.write_text("other prose " * 200)
+    spikemesh.create(old.path, preset="tiny", data=rows, column="body")
+    old.write_config(old.read_config().with_options({"data-shard": "1/2", "hours": "22-7", "bucket": ["/old"]}))
+
+    code, out, _ = run("init", tmp_path / "same", "--from", old.path)
+    assert code == 0 and f"will train on {rows}" in out and "data-shard, hours" in out
+    spikemesh.create(tmp_path / "library", init_from=old.path)
+    expected = NodeConfig(data=str(rows), column="body", data_shard="1/2", hours="22-7", keep_gb=16)
+    assert RunFolder(tmp_path / "same").read_config() == RunFolder(tmp_path / "library").read_config() == expected
+
+    rows.unlink()
+    with pytest.raises(DataError, match=r"(?s)rows.csv does not exist.*pass another with --data"):
+        spikemesh.create(tmp_path / "other", init_from=old.path)
+    assert not (tmp_path / "other").exists()
+    assert run("init", tmp_path / "other", "--from", old.path, "--data", prose)[0] == 0
+    assert RunFolder(tmp_path / "other").read_config() == NodeConfig(data=str(prose), hours="22-7", keep_gb=16)
+
+
+def test_ascii_model_warns_about_other_text(tmp_path: Path, run: Run) -> None:  # noqa: F811
+    english, chinese, old = tmp_path / "english.txt", tmp_path / "chinese.txt", tmp_path / "old"
+    english.write_text("some prose " * 300)
+    chinese.write_bytes("春眠不觉晓".encode() * 300)
+    spikemesh.create(old, data=english, overrides={"model.d_model": 64, "model.d_ff": 64, "train.seq_len": 32})
+    assert "not ASCII" not in run("init", tmp_path / "a", "--from", old)[1]
+    assert "not ASCII" in run("init", tmp_path / "b", "--from", old, "--data", chinese)[1]
+    events: queue.Queue[object] = queue.Queue()
+    with spikemesh.join(old, data=chinese, bind="127.0.0.1:0", on_event=events.put):
+        while not isinstance(event := events.get(timeout=120), DatasetLoaded):
+            pass
+    assert "not ASCII" in str(event)
+
+
+def test_eval_data_with_splits_uses_the_validation_split(trained: Any, tmp_path: Path) -> None:
+    losses = []
+    for train, validation in (("a", "b"), ("c", "b"), ("c", "d")):
+        (tmp_path / "train.txt").write_text(train * 99)
+        (tmp_path / "valid.txt").write_text(validation * 99)
+        evaluate = make_evaluator(trained.folder, trained.genesis, NodeConfig(eval_data=str(tmp_path)))
+        losses.append(evaluate(trained.theta))
+    assert losses[0] == losses[1] != losses[2]
 
 
 def test_preset_of_another_family_supplies_only_train_config(trained: Any, tmp_path: Path) -> None:

@@ -110,8 +110,8 @@ def test_load_files_and_folders(tmp_path: Path) -> None:
         ("x.txt", b"", "cannot use .*: empty"),
         ("x.txt", b"abc", "longer text|at least"),
         ("x.jsonl", b'{"text": "ok"}\n{oops\n', "line 2"),
-        ("x.jsonl", b'{"words": 1}\n', 'no string field "text"'),
-        ("x.jsonl", b'["text"]\n', 'no string field "text"'),
+        ("x.jsonl", b'{"words": 1}\n', "no text in the column 'text'"),
+        ("x.jsonl", b"[1]\n", "must be an object"),
         ("x.jsonl", b"[" * 100_000, "not JSON"),
     ],
 )
@@ -240,7 +240,7 @@ def test_skipped_files_are_reported_with_reasons(tmp_path: Path) -> None:
         "empty.txt": b"",
         "damaged.txt": gzip.compress(TEXT)[:-100],
         "noise.txt": np.random.default_rng(0).bytes(3000),
-        "utf16.txt": "ein Text".encode("utf-16"),
+        "utf16.txt": "ein Text".encode("utf-16-be"),
         "utf16le.txt": ("some words " * 50).encode("utf-16-le"),
         "rows.jsonl": b'{"body": "x"}\n',
         ".netrc": b"password",
@@ -264,9 +264,9 @@ def test_skipped_files_are_reported_with_reasons(tmp_path: Path) -> None:
         "empty.txt": "empty",
         "damaged.txt": "damaged",
         "noise.txt": "binary",
-        "utf16.txt": "iconv",
-        "utf16le.txt": "iconv",
-        "rows.jsonl": "(its fields are 'body'). Select the field with --column",
+        "utf16.txt": "iconv -f UTF-16BE",
+        "utf16le.txt": "iconv -f UTF-16LE",
+        "rows.jsonl": "(its columns are 'body'). Select one with --column",
         ".netrc": "hidden",
         "deep/.git": "hidden",
         "runs/mine": "a spikemesh node folder",
@@ -294,7 +294,7 @@ def test_load_parquet_column_and_zstd(tmp_path: Path) -> None:
     corpus = Corpus.load(path, column="body")
     texts_by_name = {d.name: bytes(d.text).decode() for d in corpus.train + corpus.held_out}
     assert texts_by_name == {f"train-00000#{n}": text for n, text in enumerate(texts[:-1], 1)}
-    with pytest.raises(DataError, match="no string column named 'text' among 'id', 'body'"):
+    with pytest.raises(DataError, match="'text' .its columns are 'id', 'body'.* such as 'body'"):
         Corpus.load(path)
     compressed_path = tmp_path / "book.txt.zst"
     compressed_path.write_bytes(pyarrow.Codec("zstd").compress(TEXT, asbytes=True))

@@ -40,11 +40,11 @@ def check_threads(num_threads: int | None) -> int | None:
 
 DATA_FORMATS_HELP = (
     "Give a file or a folder of files. Supported files are UTF-8 text (plain, .gz or .zst), such as source code, and "
-    "tables (.jsonl or .parquet)."
+    "tables (.jsonl, .json, .csv, .tsv, .parquet or .arrow). hf:OWNER/NAME streams a Hugging Face dataset."
 )
 DATA_HELP = f"{DATA_FORMATS_HELP} Default: the source code of Python's standard library."
 
-COLUMN_HELP = "Column that holds the text in .jsonl and .parquet files."
+COLUMN_HELP = "Column of a table that holds the text or the chat turns."
 
 FOLDER_ARGUMENT: Any = typer.Argument(
     metavar="FOLDER", help="The node's folder, created by `spikemesh init` or `spikemesh join`."

@@ -12,6 +12,8 @@ from pathlib import Path
 from spikemesh.files.os_errors import os_errors
 
 REPO_ID = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)
+DATASET_PREFIX = "hf:"
+"""Marks the name of a Hub dataset where a path is expected, so that a mistyped path never starts a download."""
 COMMIT = re.compile(r"[0-9a-f]{40}")
 SNAPSHOT = re.compile(
     r"(?:(?:[\w.~][\w.~+-]{0,254})?(?:/[^/\s]{1,255}){0,64}/)?"
@@ -35,6 +37,11 @@ def resolve_model_path(path: Path) -> Path:
 def is_repo_id(path: Path) -> bool:
     """Return whether `path` has the form of a Hub repository id."""
     return REPO_ID.fullmatch(str(path)) is not None and ".." not in path.parts
+
+
+def is_hub_dataset(path: str | Path) -> bool:
+    """Return whether `path` names a Hub dataset, such as `hf:Salesforce/wikitext:wikitext-2-raw-v1`."""
+    return str(path).startswith(DATASET_PREFIX)
 
 
 def shorten_cache_paths(text: str) -> str:

@@ -5,6 +5,7 @@ The model can be a torch `SpikingLM` or a torch-free `EventEngine`. A given seed
 
 from __future__ import annotations
 
+import codecs
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -24,6 +25,17 @@ LogitsFn = Callable[[bytes, bool], npt.NDArray[np.floating]]
 `generated` is true if the model produced `text` itself.
 """
 
+FIRST_BYTES = np.r_[0x00:0x80, 0xC2:0xF5]
+CONTINUATION_BYTES = np.r_[0x80:0xC0]
+NEXT_BYTES: dict[bytes, npt.NDArray[np.int64]] = {
+    b"": FIRST_BYTES,
+    b"\xe0": np.r_[0xA0:0xC0],
+    b"\xed": np.r_[0x80:0xA0],
+    b"\xf0": np.r_[0x90:0xC0],
+    b"\xf4": np.r_[0x80:0x90],
+}
+"""The bytes that may follow an unfinished UTF-8 character (RFC 3629). For any other, they are `CONTINUATION_BYTES`."""
+
 
 def sample(
     model: SpikingLM | EventEngine | Session,
@@ -38,6 +50,8 @@ def sample(
     datastore: Datastore | None = None,
 ) -> Iterator[int]:
     """Yield up to `num_bytes` bytes that continue `prompt`. The same seed gives the same bytes.
+
+    Only bytes that keep the text valid UTF-8 are sampled. The output ends early if its next character would not fit.
 
     Args:
         model: A model, or a `Session` with batch size 1. A session continues from the text that it has already read.
@@ -75,12 +89,17 @@ def _iter_tokens(
     rng = np.random.default_rng(seed % (1 << 64))
     text, generated = prompt or b"\n", False
     context = b""
-    for _ in range(num_bytes):
+    decoder = codecs.getincrementaldecoder("utf-8")(errors="ignore")
+    for num_remaining in range(num_bytes, 0, -1):
         logits = next_logits(text, generated)
         if datastore is not None:
             context = (context + text)[-MAX_MATCH:]
             logits = datastore.interpolate(logits, context)
-        token = sample_token(logits, temperature, rng, top_k=top_k, top_p=top_p)
+        decoder.decode(text)
+        allowed = NEXT_BYTES.get(decoder.getstate()[0], CONTINUATION_BYTES)
+        token = int(allowed[sample_token(logits[allowed], temperature, rng, top_k=top_k, top_p=top_p)])
+        if 1 + (token >= 0xC0) + (token >= 0xE0) + (token >= 0xF0) > num_remaining:  # the character's length
+            return
         yield token
         text, generated = bytes([token]), True
 

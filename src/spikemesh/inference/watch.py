@@ -84,7 +84,7 @@ def watch(
     weight_format: WeightFormat = "float",
     progress: Progress = SILENT,
 ) -> SpikeTrace:
-    """Generate `num_bytes` bytes after `prompt` and record the model's activity.
+    """Generate up to `num_bytes` bytes after `prompt` and record the model's activity.
 
     The generated text is the same as `sample` gives with the same seed and temperature. The model runs in NumPy instead
     of the compiled kernels, so large models are slow.
@@ -114,7 +114,8 @@ def watch(
     for byte in sample(session, prompt_bytes[-1:], num_bytes=num_bytes, temperature=temperature, seed=seed):
         text.append(byte)
         progress.advance(1)
-    session.step([text[-1]], generated=num_bytes > 0)  # the last byte has not been fed yet
+    if len(text) == len(prompt_bytes) + num_bytes:  # `sample` feeds the last byte only if it ends early
+        session.step([text[-1]], generated=num_bytes > 0)
     copy_logits = session.copy_logits()
     if copy_logits is not None:  # shift down by one row: the session's row t - 1 holds the prediction of byte t
         copy_logits = np.pad(copy_logits, ((1, 0), (0, 0)))[:-1]

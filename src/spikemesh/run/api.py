@@ -146,7 +146,7 @@ def create(
     folder: str | Path,
     *,
     data: str | Path | None = None,
-    column: str = "text",
+    column: str | None = None,
     name: str = "spikemesh",
     init_from: str | Path | Run | None = None,
     preset: str | Path | None = None,
@@ -170,10 +170,11 @@ def create(
         data: A text file or a folder of text. The initial firing thresholds are tuned on this text, so that the neurons
             start at their intended spike rate. Your node also trains on this text when you `join`. None uses the source
             code of Python's standard library.
-        column: The field that holds the text in `.jsonl` and `.parquet` files.
+        column: The column of a table that holds the text or the chat turns. The default is `"text"`.
         name: A human-readable name for the run.
         init_from: An earlier run or a model file that supplies the new run's weights and model config. An earlier run
-            also supplies the training config, unless `preset` is given. `init_from` cannot be combined with `data`.
+            also supplies its node's dataset and options, and the training config unless `preset` is given. A model
+            file gets the training config of the built-in preset that is closest to its model.
         preset: The model and training config, as the name of a built-in preset or the path of a TOML file. The default
             is `"nano"`.
         overrides: Config values that replace the preset's, such as `{"model.d_model": 256}`.
@@ -191,7 +192,7 @@ def create(
     Raises:
         TicketError: If `folder` already contains a run.
         DataError: If `data` cannot be read as text.
-        ValueError: If the preset or an override is invalid, or if both `data` and `init_from` are given.
+        ValueError: If the preset or an override is invalid.
 
     Example:
         >>> import spikemesh
@@ -200,21 +201,26 @@ def create(
         'mine'
     """
     require_extras("node", "train")
-    from spikemesh.run.create import PretrainedModel, create_run, create_run_from_model, upload_to_buckets
+    from spikemesh.run.create import (
+        PretrainedModel,
+        create_run,
+        create_run_from_model,
+        inherit_options,
+        upload_to_buckets,
+    )
     from spikemesh.train import Corpus
 
     run_folder, urls, name = RunFolder(Path(folder)), normalize_bucket_urls(buckets), check_run_name(name)
     overrides = with_rounds(overrides, rounds)
-    if init_from is not None and data is not None:
-        raise ValueError("pass either data (to calibrate new weights) or init_from (to reuse trained ones), not both")
-    options = make_eval_options(_to_path(eval_data), column)
     if init_from is not None:
         source = init_from.path if isinstance(init_from, Run) else Path(init_from)
         model = PretrainedModel.read(source, preset, overrides)
+        options, _ = inherit_options(source, _to_path(data), column, _to_path(eval_data))
         create_run_from_model(run_folder, model, name=name, node_options=options, public=public)
     else:
+        column = column or "text"
         corpus, preset = Corpus.load(data, column=column), preset or DEFAULT_PRESET
-        options = {**options, **make_dataset_options(_to_path(data), column)}
+        options = {**make_eval_options(_to_path(eval_data), column), **make_dataset_options(_to_path(data), column)}
         create_run(
             run_folder,
             data=corpus,
@@ -285,7 +291,7 @@ def join(
         run: A ticket, or a run that you created or joined before (its `Run` or its folder).
         folder: The folder for the node when `run` is a ticket. The default is `runs/` plus the start of the run's ID.
         data: A text file or a folder of text to train on. The default is the source code of Python's standard library.
-        column: The field that holds the text in `.jsonl` and `.parquet` files. The default is `"text"`.
+        column: The column of a table that holds the text or the chat turns. The default is `"text"`.
         data_shard: A pair `(i, n)` to train on shard `i` of `n` equal parts of the dataset. `i` counts from 0, like a
             torch rank. The default is the whole dataset.
         seed: The random seed for the order of the training data. The default is 0.

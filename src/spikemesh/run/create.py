@@ -24,13 +24,14 @@ import numpy.typing as npt
 from spikemesh.codec import TensorFileLayout
 from spikemesh.coordinates import get_initial_shapes
 from spikemesh.crdt import DEFAULT_INVITE, Genesis
+from spikemesh.errors import DataError
 from spikemesh.models import ModelConfig, ModelWeights, write_initial_weights, write_pretrained_weights
 from spikemesh.node import Identity
 from spikemesh.outer import OuterConfig
 from spikemesh.progress import SILENT, Progress
-from spikemesh.run.config.node_config import decode_path
+from spikemesh.run.config.node_config import decode_path, get_changed_options, make_dataset_options, make_eval_options
 from spikemesh.run.config.parsing import check_separate_folders
-from spikemesh.run.config.presets import DEFAULT_PRESET, build_preset, flatten_sections, load_preset
+from spikemesh.run.config.presets import build_preset, find_closest_preset, flatten_sections, load_preset
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import save_admin_key
 from spikemesh.run.model_file import is_run_folder, read_model
@@ -39,6 +40,7 @@ from spikemesh.store import Store
 from spikemesh.store.writer import BlobWriter
 from spikemesh.system import usable_cores
 from spikemesh.train import Corpus, TrainConfig, take_spaced_sequences
+from spikemesh.train.data.corpus import DEFAULT_COLUMN
 
 GUEST_SLOTS = 4
 """In a public run, all guests together count as at most this many volunteers."""
@@ -48,8 +50,6 @@ ADMIN_KEEP_GB = 16.0
 
 CALIBRATION_SEQUENCES = 16
 """The number of training sequences on which the initial weights are calibrated."""
-VOCABULARY_SEQUENCES = 1024
-"""The number of training sequences that are sampled to find out which byte values occur in the dataset."""
 
 
 def create_run(
@@ -84,16 +84,11 @@ def create_run(
         ValueError: If the preset or an override is invalid.
         TicketError: If the folder already holds a run.
     """
-    folder.require_new()
-    if data_path := folder.read_config().with_options(node_options).data:
-        check_separate_folders(folder.path, decode_path(data_path))
+    _check_folder(folder, node_options)
     config, train_config, outer_config = load_preset(preset, overrides)
-    text = (data if isinstance(data, Corpus) else Corpus.load(data)).train_text
-    vocabulary_sample, sample = (
-        take_spaced_sequences(text, num_sequences=number, seq_len=train_config.seq_len)
-        for number in (VOCABULARY_SEQUENCES, CALIBRATION_SEQUENCES)
-    )
-    config = config.adapt_to_data(vocabulary_sample)
+    corpus = data if isinstance(data, Corpus) else Corpus.load(data)
+    sample = take_spaced_sequences(corpus.train_text, num_sequences=CALIBRATION_SEQUENCES, seq_len=train_config.seq_len)
+    config = config.adapt_to_data(corpus.sample_bytes())
     store_weights = partial(store_initial_weights, config=config, sample=sample, seed=seed, progress=progress)
     description = _describe_model(config, train_config, outer_config)
     write_run_folder(folder, name, description, store_weights, node_options, public=public)
@@ -107,6 +102,8 @@ class PretrainedModel:
     weights: ModelWeights
     train_config: TrainConfig
     outer_config: OuterConfig
+    preset: str | Path | None
+    """The preset that supplied the training config. None if it comes from the earlier run."""
 
     @classmethod
     def read(
@@ -117,7 +114,7 @@ class PretrainedModel:
         Args:
             source: A run's folder or a model file.
             preset: The preset that supplies the training config. If None, the new run takes the training config of the
-                run in `source`, or the default training config if `source` is a model file.
+                run in `source`, or that of the closest built-in preset if `source` is a model file.
             overrides: Config values to replace. They must not change the model's tensor layout.
 
         Raises:
@@ -131,10 +128,9 @@ class PretrainedModel:
             genesis = RunFolder(source).read_genesis()
             source_values |= flatten_sections({"train": genesis.train, "outer": genesis.outer})
         else:
-            base = load_preset(DEFAULT_PRESET if preset is None else preset)
-            # The default preset is tuned for one architecture (family). Others get the config classes' defaults.
-            if preset is not None or base.model.family == config.family:
-                source_values |= flatten_sections({"train": base.train.to_dict(), "outer": base.outer.to_dict()})
+            preset = preset or find_closest_preset(config)
+            base = load_preset(preset)
+            source_values |= flatten_sections({"train": base.train.to_dict(), "outer": base.outer.to_dict()})
         new_config, train_config, outer_config = build_preset({**source_values, **overrides})
         if _get_layout_key(new_config) != _get_layout_key(config):
             new = {name: value for name, value in overrides.items() if source_values.get(name, value) != value}
@@ -142,7 +138,37 @@ class PretrainedModel:
             raise ValueError(
                 f"the weights of {source} are for {_format_values(old)} and do not fit {_format_values(new)}"
             )
-        return cls(ModelWeights(new_config, tensors), train_config, outer_config)
+        return cls(ModelWeights(new_config, tensors), train_config, outer_config, preset)
+
+
+def inherit_options(
+    source: Path, data: Path | None, column: str | None, eval_data: Path | None, progress: Progress = SILENT
+) -> tuple[dict[str, object], Corpus | None]:
+    """Return the options of a node that continues from `source`, and its dataset unless it uses the default one.
+
+    A run's folder passes on its saved options, except for its buckets, which do not hold the new run. The other
+    arguments replace saved options. A new dataset does not inherit the old one's column and shard.
+
+    Raises:
+        DataError: If the dataset cannot be used.
+    """
+    saved = get_changed_options(RunFolder(source).read_config()) if is_run_folder(source) else {}
+    dropped = ("bucket",) if data is None else ("bucket", "data", "column", "data-shard")
+    options = {name: value for name, value in saved.items() if name not in dropped}
+    if column is not None:
+        options["column"] = column
+    column = str(options.get("column", DEFAULT_COLUMN))
+    options |= {**make_eval_options(eval_data, column), **make_dataset_options(data, column)}
+    if "data" not in options:
+        return options, None
+    try:
+        return options, Corpus.load(decode_path(str(options["data"])), column=column, progress=progress)
+    except DataError as error:
+        if data is not None:
+            raise
+        raise DataError(
+            f"{error}\nThat is the dataset of {source}. Restore it, or pass another with --data."
+        ) from error
 
 
 def _format_values(values: Mapping[str, object]) -> str:
@@ -164,10 +190,16 @@ def create_run_from_model(
     progress: Progress = SILENT,
 ) -> None:
     """Create a run in `folder` that starts from the weights of `model`. See `create_run`."""
-    folder.require_new()
+    _check_folder(folder, node_options)
     store_weights = partial(_store_pretrained_weights, weights=model.weights, progress=progress)
     description = _describe_model(model.weights.config, model.train_config, model.outer_config)
     write_run_folder(folder, name, description, store_weights, node_options, public=public)
+
+
+def _check_folder(folder: RunFolder, node_options: Mapping[str, object]) -> None:
+    folder.require_new()
+    if data_path := folder.read_config().with_options(node_options).data:
+        check_separate_folders(folder.path, decode_path(data_path))
 
 
 def _describe_model(config: ModelConfig, train_config: TrainConfig, outer_config: OuterConfig) -> dict[str, Any]:

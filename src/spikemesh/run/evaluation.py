@@ -59,8 +59,9 @@ def evaluate(
 
     Args:
         source: A `Run`, a run's folder, or a model file.
-        data: A file or a folder, in any format that `join` can train on.
-        column: The field that holds the text in `.jsonl` and `.parquet` files.
+        data: Any dataset that `join` can train on. If it has splits, only the test split is scored, or else the
+            validation split.
+        column: The column of a table that holds the text or the chat turns.
         quantize: `"int8"` or `"int4"` to round the weights to 8 or 4 bits. None does not round them.
         progress: Receives progress updates.
 

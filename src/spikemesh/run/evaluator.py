@@ -40,7 +40,7 @@ def make_evaluator(folder: RunFolder, genesis: Genesis, config: NodeConfig) -> E
     path = config.eval_data or config.data
     corpus = Corpus.load(decode_path(path) if path else None, column=config.column)
     num_bytes = max(MIN_SAMPLE_BYTES, min(MAX_SAMPLE_BYTES, MAX_SAMPLE_COST // genesis.num_coordinates))
-    text = corpus.train_text if config.eval_data else corpus.held_out_text
+    text = corpus.train_text if config.eval_data and not corpus.has_validation_split else corpus.held_out_text
     sample = [
         row.astype(np.uint8).tobytes() for row in take_eval_sequences(text, num_bytes=num_bytes, seq_len=SEQUENCE_BYTES)
     ]

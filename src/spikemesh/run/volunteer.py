@@ -143,7 +143,7 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
     genesis, corpus = session.node.ledger.genesis, training.corpus
     assert corpus is not None, "load_dataset must be called first"
     train_config, text = TrainConfig.from_dict(genesis.train), corpus.get_shard(*parse_data_shard(config.data_shard))
-    session.node.events.emit(DatasetLoaded.from_corpus(corpus))
+    session.node.events.emit(DatasetLoaded.from_corpus(corpus, read_model_config(genesis)))
     session.node.events.emit(TrainingStarted.from_corpus(training.config, len(text), corpus, training.fingerprint))
     fingerprint = DatasetFingerprint.from_corpus(config.data, corpus)
     session.folder.write_fingerprint(fingerprint)

@@ -36,7 +36,7 @@ def eval(
 
     Every byte is scored, so use text that the model was not trained on. The model's state is carried through each
     document (a file, or a row of a table). A document's first byte is predicted from a newline. For the word
-    perplexity, words are separated by whitespace.
+    perplexity, words are separated by whitespace. If the dataset has splits, only the test split is scored.
 
     \b
     Examples:

@@ -43,16 +43,16 @@ def init(
             f"that the neurons start out firing neither too rarely nor too often. {DATA_HELP}"
         ),
     ] = None,
-    column: Annotated[str, typer.Option(help=COLUMN_HELP)] = "text",
+    column: Annotated[str | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
     name: Annotated[str, typer.Option(help="Display name of the run.")] = "spikemesh",
     model: Annotated[
         Path | None,
         typer.Option(
             "--from",
             help="Start from a trained model: another run's folder or a model file. The new run keeps the model's "
-            "architecture. If you give a run's folder, the new run also keeps that run's training hyperparameters, "
-            "unless you pass --preset. A model file has none, so pass the --preset that it was trained with. "
-            "Otherwise those of the default preset apply.",
+            "architecture. A run's folder also passes on its node's dataset and options, and its training "
+            "hyperparameters. A model file gets the hyperparameters of the preset that is closest to its model. "
+            "--data and --preset replace these.",
         ),
     ] = None,
     preset: Annotated[str | None, typer.Option(help=f"{PRESET_HELP} Default: {DEFAULT_PRESET}.")] = None,
@@ -120,13 +120,20 @@ def init(
     require_extras("node", "train")
     run, buckets = RunFolder(folder), parse_bucket_urls(bucket)
     run.require_new()
-    options = make_eval_options(eval_data, column)
     if model is not None:
         _create_from_model(
-            run, model, data, preset=preset, overrides=overrides, name=name, options=options, public=public
+            run,
+            model,
+            data,
+            column=column,
+            eval_data=eval_data,
+            preset=preset,
+            overrides=overrides,
+            name=name,
+            public=public,
         )
     else:
-        preset = preset or DEFAULT_PRESET
+        preset, column = preset or DEFAULT_PRESET, column or "text"
         _create_from_scratch(
             run,
             data,
@@ -135,7 +142,7 @@ def init(
             overrides=overrides,
             name=name,
             seed=seed,
-            options=options,
+            options=make_eval_options(eval_data, column),
             public=public,
         )
     print(f"run {run.read_run_id().hex()} in {folder}")
@@ -146,7 +153,8 @@ def init(
     print(f"the admin key is {escape_name(get_admin_key_path(run.read_genesis().admin))}")
     print("back it up and keep it secret: whoever has it controls the run, and it cannot be replaced")
     if public:
-        text = eval_data or f"the held-out part of {data or 'the standard library'}"
+        saved = run.read_config()
+        text = saved.eval_data or f"the held-out part of {saved.data or 'the standard library'}"
         print(f"the run is public. Your node will validate guests' updates on {escape_name(text)} (see --eval-data)")
     print(f"start the run's first node with: spikemesh join {quote_path(folder)}")
     if buckets:
@@ -161,22 +169,31 @@ def _create_from_model(
     source: Path,
     data: Path | None,
     *,
+    column: str | None,
+    eval_data: Path | None,
     preset: str | None,
     overrides: Mapping[str, object],
     name: str,
-    options: Mapping[str, object],
     public: bool,
 ) -> None:
-    if data is not None:
-        raise typer.BadParameter(
-            "--data cannot be used with --from. `init` uses the data to tune the firing rates of a new model, and a "
-            "trained model needs no such tuning. Pass --data to `spikemesh join` instead."
-        )
-    from spikemesh.run.create import PretrainedModel, create_run_from_model
+    from spikemesh.run.create import PretrainedModel, create_run_from_model, inherit_options
 
     model = parse_option(partial(PretrainedModel.read, preset=preset, overrides=overrides), source)
     with show_progress() as progress:
+        options, corpus = inherit_options(source, data, column, eval_data, progress)
         create_run_from_model(run, model, name=name, node_options=options, public=public, progress=progress)
+    if corpus is not None:
+        _print_dataset(DatasetLoaded.from_corpus(corpus, model.weights.config))
+    dataset = options.get("data", "Python's standard library, unless you pass --data to `spikemesh join`")
+    print(escape_name(f"the node will train on {dataset}"))
+    if others := [option for option in options if option not in ("data", "column", "keep-gb")]:
+        print(f"its other options are {', '.join(others)} (see `spikemesh config {quote_path(run.path)}`)")
+    if preset is None and model.preset is not None:
+        print(f"the training hyperparameters are those of the closest preset, {model.preset} (see --preset)")
+
+
+def _print_dataset(dataset: DatasetLoaded) -> None:
+    print("\n".join(map(escape_name, str(dataset).split("\n"))))
 
 
 def _create_from_scratch(
@@ -196,7 +213,7 @@ def _create_from_scratch(
     with show_progress() as progress:
         corpus = Corpus.load(data, column=column, progress=progress)
     if data is not None:
-        print("\n".join(map(escape_name, str(DatasetLoaded.from_corpus(corpus)).split("\n"))))
+        _print_dataset(DatasetLoaded.from_corpus(corpus))
     config = parse_option(partial(load_preset, overrides=overrides), preset).model
     from spikemesh.run.create import create_run  # Importing torch is slow, so invalid options are rejected first.
 

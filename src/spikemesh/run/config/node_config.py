@@ -22,6 +22,7 @@ from msgspec import Meta, field
 from spikemesh.errors import StoreError
 from spikemesh.files import write_file_atomic
 from spikemesh.files.atomic import make_folder
+from spikemesh.files.hub import is_hub_dataset
 from spikemesh.files.os_errors import os_errors
 from spikemesh.node.clock import NICENESS
 from spikemesh.run.config.parsing import (
@@ -54,7 +55,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     """The options that control how a node takes part in a run. An empty string means "not set"."""
 
     data: Annotated[str, Meta(description="dataset to train on; default: Python's standard library")] = ""
-    column: Annotated[str, Meta(description="text field of .jsonl and .parquet files")] = "text"
+    column: Annotated[str, Meta(description="column of a table that holds the text")] = "text"
     data_shard: Annotated[str, Meta(description="part of the dataset to train on: 0/4 is the first quarter")] = "0/1"
     eval_data: Annotated[str, Meta(description="private text for judging updates; default: the held-out data")] = ""
     seed: Annotated[int, Meta(description="random seed for the order of the training data", ge=0)] = 0
@@ -109,9 +110,19 @@ _FIELDS = {info.encode_name: info for info in msgspec.structs.fields(NodeConfig)
 _DEFAULTS: dict[str, Any] = msgspec.to_builtins(NodeConfig())
 
 
+def get_changed_options(config: NodeConfig) -> dict[str, object]:
+    """Return the options that differ from their defaults, by their name in `config.toml`."""
+    return {name: value for name, value in msgspec.to_builtins(config).items() if value != _DEFAULTS[name]}
+
+
 def _check_absolute(location: str) -> None:
     if "://" not in location and not Path(location).is_absolute():
         raise ValueError("expected an absolute path, because the node may be started from any directory")
+
+
+def _check_dataset(location: str) -> None:
+    if not is_hub_dataset(location):
+        _check_absolute(location)
 
 
 def _check_buckets(urls: tuple[str, ...]) -> None:
@@ -121,8 +132,8 @@ def _check_buckets(urls: tuple[str, ...]) -> None:
 
 
 _VALIDATORS: Mapping[str, Callable[[Any], object]] = {
-    "data": _check_absolute,
-    "eval-data": _check_absolute,
+    "data": _check_dataset,
+    "eval-data": _check_dataset,
     "data-shard": parse_data_shard,
     "hours": parse_hours,
     "only-idle": check_idle_supported,
@@ -157,6 +168,8 @@ def _as_list(value: object) -> list[object]:
 
 def encode_path(path: Path) -> str:
     """Convert a path to an absolute string for TOML. A path that is not valid UTF-8 becomes a file:// URL."""
+    if is_hub_dataset(path):
+        return str(path)
     path = path.absolute()
     try:
         str(path).encode()

@@ -1,10 +1,11 @@
 """Split a dataset into training and held-out text, assign data shards, and sample batches.
 
-One byte is one token. A *document* is one file, or one row of a JSONL or Parquet file. A *data shard* is the part of
+One byte is one token. A *document* is one file, or one row of a table. A *data shard* is the part of
 the training text that one worker trains on.
 
-The split depends only on document names and sizes, so all workers hold out the same text without communicating. A batch
-depends only on `(seed, step)`, so a resumed run sees the same batches as an uninterrupted one.
+A dataset's own validation split is held out if it has one. Otherwise the split depends only on document names and
+sizes, so all workers hold out the same text without communicating. A batch depends only on `(seed, step)`, so a resumed
+run sees the same batches as an uninterrupted one.
 
 A *span* is a series of consecutive sequences. The model's recurrent neuron state is carried from one sequence of a span
 to the next, for truncated backpropagation through time (TBPTT).
@@ -44,8 +45,10 @@ If shards of whole documents would exceed this ratio, the text is cut into equal
 MAX_UNSPLIT_BYTES = 64 << 10
 """A document up to this size is held out entirely or not at all. A larger document has its last 5% held out."""
 
+SAMPLE_BYTES = 256 << 10
+
 DEFAULT_COLUMN = "text"
-"""The default name of the text field in JSONL and Parquet files."""
+"""The default name of the text column in tables."""
 
 _STDLIB_EXCLUDES = frozenset({"test", "tests", "idle_test", "site-packages", "dist-packages", "__pycache__"})
 
@@ -60,6 +63,8 @@ class Corpus:
     held_out: tuple[Document, ...]
     skipped: Mapping[str, str] = field(default_factory=dict)
     """The files and rows that were not used, with the reason for each."""
+    has_validation_split: bool = False
+    """Whether `held_out` is the dataset's own validation split."""
 
     @classmethod
     def standard_library(cls) -> Corpus:
@@ -79,8 +84,8 @@ class Corpus:
         """Load and split a dataset.
 
         Args:
-            path: A file or folder (see `discovery` for the supported formats). None loads the standard library.
-            column: The name of the text field in JSONL and Parquet files.
+            path: A file, a folder or `hf:NAME` (see `discovery` for the formats). None loads the standard library.
+            column: The name of the text column in tables.
             progress: Receives the progress of scanning files.
 
         Raises:
@@ -88,9 +93,10 @@ class Corpus:
         """
         if path is None:
             return cls.standard_library()
-        if path == "":
-            raise DataError("the dataset path is empty. Specify a text file or a folder.")
-        scan = find_documents(Path(path), column, progress)
+        scan = find_documents(path, column, progress)
+        train, validation = _sort_non_empty(scan.documents), _sort_non_empty(scan.validation)
+        if train and validation:
+            return cls(train, validation, scan.skipped, has_validation_split=True)
         return cls.from_documents(scan.documents, scan.skipped)
 
     @classmethod
@@ -100,7 +106,7 @@ class Corpus:
         Raises:
             DataError: If the documents are empty or too short to split.
         """
-        non_empty = sorted((d for d in documents if len(d.text)), key=lambda d: d.name)
+        non_empty = _sort_non_empty(documents)
         skipped = skipped or {}
         if not non_empty:
             reasons = "".join(f"; skipped {name}: {reason}" for name, reason in list(skipped.items())[:3])
@@ -123,6 +129,10 @@ class Corpus:
         text = self.train_text
         bounds = np.linspace(0, len(text), num_shards + 1).astype(np.int64)
         return text[int(bounds[index]) : int(bounds[index + 1])]
+
+    def sample_bytes(self) -> npt.NDArray[np.int64]:
+        """Return evenly spaced pieces of the training text, which show the byte values that occur in it."""
+        return take_eval_sequences(self.train_text, num_bytes=SAMPLE_BYTES, seq_len=256)
 
     @property
     def train_text(self) -> Text:
@@ -229,6 +239,10 @@ def take_eval_spans(text: Text, *, num_bytes: int, seq_len: int, num_spans: int)
         resets[:, 0] |= index == 0
         batches.append(TBPTTBatch(read_sequences(text, offsets, length + 1), resets))
     return batches
+
+
+def _sort_non_empty(documents: Iterable[Document]) -> tuple[Document, ...]:
+    return tuple(sorted((d for d in documents if len(d.text)), key=lambda d: d.name))
 
 
 def _hash_name(name: str) -> int:

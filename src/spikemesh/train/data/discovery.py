@@ -1,7 +1,7 @@
 """Find the text documents in a file or folder, and skip everything that is unsuitable for training.
 
-The supported formats are plain text, JSONL and Parquet. Text and JSONL may be compressed with gzip or Zstandard. JSONL
-is recognized by its extension, and everything else by its content. Binary files, hidden files, private keys and
+The supported formats are plain text and the tables in `tables`. Parquet, Arrow and compression (gzip or Zstandard) are
+recognized by a file's content, and the other tables by its extension. Binary files, hidden files, private keys and
 duplicates are skipped. To decide whether a large file is text, only samples of it are read.
 """
 
@@ -12,130 +12,181 @@ import os
 import stat
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import IO, TypeVar
+from typing import TypeAlias, TypeVar
 
 from spikemesh.errors import DataError, MissingPackage
+from spikemesh.files.hub import DATASET_PREFIX, is_hub_dataset, is_repo_id
 from spikemesh.progress import SILENT, Progress
+from spikemesh.train.data import hub, layout
 from spikemesh.train.data.documents import FileSlice, Source
-from spikemesh.train.data.extraction import (
-    PARQUET_MAGIC,
-    ScratchFile,
-    iter_blocks,
-    open_compressed,
-    read_jsonl_column,
-    read_parquet_column,
-)
+from spikemesh.train.data.encoding import SAMPLE_BYTES, NotText, check_text, find_bom_encoding, iter_utf8_blocks
+from spikemesh.train.data.extraction import ScratchFile, iter_blocks, open_compressed
+from spikemesh.train.data.tables import COLUMNAR_MAGICS, ROW_PARSERS, iter_columnar_rows, read_column
 
 T = TypeVar("T")
 
-SAMPLE_BYTES = 16 << 10
-MAX_CONTROL_FRACTION = 0.02
-"""The largest fraction of control characters allowed in text. Random or compressed data has about 0.1."""
+MAX_FAILED_RATIO = 4
+"""A folder is refused if its files with a wrong encoding, column or format are this many times as large as its text."""
 
-CONTROL_BYTES = bytes({*range(32), 127} - set(b"\t\n\v\f\r\x1b"))
-
-PRIVATE_KEY_MARKER = b" PRIVATE KEY-----\n"
 REASON_NODE_FOLDER = "a spikemesh node folder, which contains a private key"
-REASON_UTF16 = "UTF-16 is not supported; convert it with `iconv -f UTF-16 -t UTF-8 OLD > NEW`"
-REASON_BINARY = "binary data, not text; convert or extract it first"
 REASON_HIDDEN = "hidden or generated"
 REASON_FOLDER_LINK = "a symbolic link to a folder, which is not followed; use that folder's own path"
 
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """One file, or one row of a JSONL or Parquet file."""
+    """One file, or one row of a table."""
 
     name: str
     text: Source
+
+
+Reader: TypeAlias = Callable[[ScratchFile], Iterator[Document]]
+"""Yields the documents in one file, or in one split of a Hub dataset. Extracted text goes to the scratch file."""
 
 
 @dataclass(frozen=True)
 class ScanResult:
     """The documents found at a path, and the reason why each skipped file or row was not used."""
 
-    documents: list[Document] = field(default_factory=list)
-    skipped: dict[str, str] = field(default_factory=dict)
+    documents: list[Document]
+    validation: list[Document]
+    """The dataset's own validation split, if it has one. These documents are not in `documents`."""
+    skipped: dict[str, str]
 
 
-def find_documents(path: Path, column: str, progress: Progress = SILENT) -> ScanResult:
-    """Collect the documents in a file or folder. Unusable files within a folder are skipped.
+def find_documents(path: str | os.PathLike[str], column: str, progress: Progress = SILENT) -> ScanResult:
+    """Collect the documents to train on. Unusable files within a folder are skipped, and so is a test split.
 
     Args:
-        path: The file or folder to scan.
-        column: The name of the text field in JSONL and Parquet files.
+        path: A file, a folder or the name of a Hub dataset.
+        column: The name of the text column in tables.
         progress: Receives one step per file.
 
     Raises:
-        DataError: If `path` does not exist, or is a single file that cannot be used.
+        DataError: If `path` does not exist, or if most of its text cannot be used.
     """
     skipped, scratch = dict[str, str](), ScratchFile()
-    files = _scan_files(path, lambda file, name: [*_iter_documents(file, name, column, scratch)], skipped, progress)
-    return _deduplicate(ScanResult([document for documents in files for document in documents], skipped))
+
+    def read(reader: Reader) -> tuple[list[Document], int]:
+        documents = list(reader(scratch))
+        return documents, _count_bytes(documents)
+
+    files, splits = _scan(path, column, read, skipped, progress, for_scoring=False)
+    copies = _find_copies([document for documents in files.values() for document in documents])
+    result = ScanResult([], [], skipped | {name: f"a copy of {original}" for name, original in copies.items()})
+    for name, documents in files.items():
+        part = result.validation if splits.get(name) == layout.VALIDATION else result.documents
+        part.extend(document for document in documents if document.name not in copies)
+    return result
 
 
 @dataclass(frozen=True)
 class DocumentStream:
-    """All documents at a path, including duplicates. Iterating reads the files again, so no list of rows is kept."""
+    """The documents to score, including duplicates. Iterating reads the files again, so no list of rows is kept."""
 
-    files: Sequence[tuple[Path, str]]
-    """The path and the name of each usable file."""
-    column: str
+    readers: Mapping[str, Reader]
+    """The reader of each usable file, by the file's name."""
     num_bytes: int
     skipped: Mapping[str, str]
     """The reason why each other file is not used."""
 
     @classmethod
     def scan(cls, path: str | Path, column: str, progress: Progress = SILENT) -> DocumentStream:
-        """Validate and measure the files that `find_documents` would read. Raise `DataError` if they have no text."""
+        """Validate and measure a dataset, or its test split if it has one. Raise `DataError` if it has no text."""
 
-        def measure(file: Path, name: str) -> tuple[Path, str, int]:
-            return (
-                file,
-                name,
-                sum(len(document.text) for document in _iter_documents(file, name, column, ScratchFile())),
-            )
+        def measure(reader: Reader) -> tuple[tuple[Reader, int], int]:
+            num_bytes = _count_bytes(reader(ScratchFile()))
+            return (reader, num_bytes), num_bytes
 
-        if path == "":
-            raise DataError("the dataset path is empty. Specify a text file or a folder.")
         skipped = dict[str, str]()
-        files = _scan_files(Path(path), measure, skipped, progress)
-        if not (num_bytes := sum(size for *_, size in files)):
-            reasons = "".join(f"; skipped {name}: {reason}" for name, reason in list(skipped.items())[:3])
-            raise DataError(f"{path} has no non-empty document, so check the path{reasons}")
-        return cls([(file, name) for file, name, size in files if size], column, num_bytes, skipped)
+        files, _ = _scan(path, column, measure, skipped, progress, for_scoring=True)
+        return cls({name: reader for name, (reader, _) in files.items()}, sum(n for _, n in files.values()), skipped)
 
     def __iter__(self) -> Iterator[Document]:
         scratch = ScratchFile()
-        for file, name in self.files:
+        for name, reader in self.readers.items():
             try:
-                yield from _iter_documents(file, name, self.column, scratch)
+                yield from reader(scratch)
             except DataError as error:
-                raise DataError(f"{file} changed after the dataset was scanned: {error}") from error
+                raise DataError(f"{name} changed after the dataset was scanned: {error}") from error
 
 
-def _scan_files(path: Path, read: Callable[[Path, str], T], skipped: dict[str, str], progress: Progress) -> list[T]:
-    """Return `read(file, name)` for each file at `path`. In a folder, an unusable file is added to `skipped`."""
-    if not path.exists():
-        raise DataError(f"the dataset {path} does not exist. Specify a text file or a folder.")
-    if not path.is_dir():
-        progress.begin(f"scanning {path.name}", 0)
+def _count_bytes(documents: Iterable[Document]) -> int:
+    return sum(len(document.text) for document in documents)
+
+
+def _scan(
+    location: str | os.PathLike[str],
+    column: str,
+    read: Callable[[Reader], tuple[T, int]],
+    skipped: dict[str, str],
+    progress: Progress,
+    *,
+    for_scoring: bool,
+) -> tuple[dict[str, T], dict[str, str]]:
+    """Read the files that belong to the data, and add the others to `skipped`.
+
+    Args:
+        read: Reads one file, and returns a result and the number of bytes of text.
+
+    Returns:
+        The result of `read` and the split, each by file name.
+    """
+    if location == "":
+        raise DataError("the dataset path is empty. Specify a text file or a folder.")
+    path = Path(location)
+    readers, sizes = _list_readers(path, column, skipped)
+    splits = layout.find_splits(sizes)
+    unused = layout.find_unused(sizes, splits, for_scoring=for_scoring)
+    skipped |= unused
+    results, used_sizes, failed_sizes = dict[str, T](), dict[str, int](), dict[str, int]()
+    progress.begin("scanning the dataset", len(readers) - len(unused), "files")
+    for name in (name for name in readers if name not in unused):
         try:
-            return [read(path, path.name)]
-        except DataError as error:
-            raise DataError(f"cannot use {path}: {error}") from error
-    files, results = list(_iter_files(path, skipped)), []
-    progress.begin("scanning the dataset", len(files), "files")
-    for name, file in files:
-        try:
-            results.append(read(file, name))
+            results[name], used_sizes[name] = read(readers[name])
         except (DataError, MissingPackage) as error:
+            if not path.is_dir():
+                raise error if isinstance(error, MissingPackage) else DataError(f"cannot use {path}: {error}") from None
             skipped[name] = str(error)
+            failed_sizes[name] = 0 if isinstance(error, NotText) else sizes[name]
         progress.advance(1)
-    return results
+    for name in [name for name in skipped if not failed_sizes.get(name)]:
+        skipped[name] = skipped.pop(name)  # Only the first reasons are shown, so those that need action come first.
+    _check_enough_used(path, used_sizes, failed_sizes, skipped)
+    return results, splits
+
+
+def _check_enough_used(
+    path: Path, used_sizes: Mapping[str, int], failed_sizes: Mapping[str, int], skipped: Mapping[str, str]
+) -> None:
+    """Raise `DataError` if there is no text, or if there is little beside the files that could not be read."""
+    num_used_bytes = sum(size for name, size in used_sizes.items() if not layout.is_description(name))
+    if sum(failed_sizes.values()) > MAX_FAILED_RATIO * num_used_bytes:
+        largest = max(failed_sizes, key=failed_sizes.__getitem__)
+        raise DataError(f"cannot use most of {path}, such as {largest}: {skipped[largest]}")
+    if not any(used_sizes.values()):
+        reasons = "".join(f"; skipped {name}: {reason}" for name, reason in list(skipped.items())[:3])
+        raise DataError(f"{path} has no non-empty document, so check the path{reasons}")
+
+
+def _list_readers(path: Path, column: str, skipped: dict[str, str]) -> tuple[dict[str, Reader], dict[str, int]]:
+    """Return the reader and the size on disk of each file. A split of a Hub dataset counts as a file of size 1."""
+    readers: dict[str, Reader]
+    if is_hub_dataset(path):
+        splits = hub.open_splits(path)
+        readers = {name: partial(_iter_split, name, rows, column, skipped) for name, rows in splits.items()}
+        return readers, dict.fromkeys(splits, 1)
+    if not path.exists():
+        hint = f" For a dataset on the Hugging Face Hub, use {DATASET_PREFIX}{path}." if is_repo_id(path) else ""
+        raise DataError(f"the dataset {path} does not exist. Specify a text file or a folder.{hint}")
+    files = dict(_iter_files(path, skipped)) if path.is_dir() else {path.name: path}
+    readers = {name: partial(_iter_documents, file, name, column) for name, file in files.items()}
+    return readers, {name: file.stat().st_size for name, file in files.items()}
 
 
 def _iter_files(root: Path, skipped: dict[str, str]) -> Iterator[tuple[str, Path]]:
@@ -162,6 +213,9 @@ def _iter_files(root: Path, skipped: dict[str, str]) -> Iterator[tuple[str, Path
             if path.name.startswith("."):  # Hidden files may contain credentials.
                 skipped[relative_name(path)] = REASON_HIDDEN
                 continue
+            if layout.GENERATED.fullmatch(path.name):
+                skipped[relative_name(path)] = layout.REASON_METADATA
+                continue
             try:
                 info = path.stat()
             except OSError as error:
@@ -186,64 +240,48 @@ def _iter_documents(path: Path, name: str, column: str, scratch: ScratchFile) ->
     try:
         info = path.stat()
         if not stat.S_ISREG(info.st_mode):
-            raise DataError("not a regular file or folder")
+            raise NotText("not a regular file or folder")
         if not info.st_size:
-            raise DataError("empty")
+            raise NotText("empty")
         with path.open("rb") as file:
             head = file.read(SAMPLE_BYTES)
-            middle = os.pread(file.fileno(), SAMPLE_BYTES, info.st_size // 2)
-        if head.startswith(PARQUET_MAGIC):
-            rows = scratch.append_rows(read_parquet_column(path, column))
-            yield from (Document(f"{name}#{n}", row) for n, row in rows)
+            middle = os.pread(file.fileno(), SAMPLE_BYTES, info.st_size // 2) if info.st_size > SAMPLE_BYTES else b""
+        if head.startswith(COLUMNAR_MAGICS):
+            yield from _iter_rows(name, read_column(iter_columnar_rows(path, head, column), column), scratch)
             return
-        if (stream := open_compressed(path, head)) is not None:
+        if stream := open_compressed(path, head) or (path.open("rb") if find_bom_encoding(head) else None):
             with stream:
-                text = scratch.append(_iter_text_blocks(stream))
-            inner_name = Path(name).with_suffix("")
+                text = scratch.append(iter_utf8_blocks(iter_blocks(stream)))
         else:
-            text, inner_name = FileSlice(path, 0, info.st_size), Path(name)
-            _check_text(head)
-            _check_text(middle)
-        if inner_name.suffix.lower() != ".jsonl":
+            text = FileSlice(path, 0, info.st_size)
+            check_text(head)
+            check_text(middle)
+        if parse := ROW_PARSERS.get(layout.get_suffix(name)):
+            yield from _iter_rows(name, read_column(parse(text), column), scratch)
+        else:
             yield Document(name, text)
-            return
-        rows = scratch.append_rows(read_jsonl_column(text.iter_lines(), column))
-        yield from (Document(f"{name}#{n}", row) for n, row in rows)
     except OSError as error:
         raise DataError(_describe_os_error(error)) from error
     except (EOFError, zlib.error) as error:
         raise DataError(f"damaged ({error}); download or copy it again") from error
 
 
-def _iter_text_blocks(stream: IO[bytes]) -> Iterator[bytes]:
-    """Yield decompressed blocks. Check that the first block is text, so that a large binary file is rejected early."""
-    for index, block in enumerate(iter_blocks(stream)):
-        if not index:
-            _check_text(block[:SAMPLE_BYTES])
-        yield block
+def _iter_split(
+    name: str, rows: Iterable[object], column: str, skipped: dict[str, str], scratch: ScratchFile
+) -> Iterator[Document]:
+    return _iter_rows(name, hub.read_split(name, rows, column, skipped), scratch)
 
 
-def _check_text(sample: bytes) -> None:
-    """Raise `DataError` unless `sample` looks like text in UTF-8 or a single-byte encoding."""
-    # In UTF-16 text, zero bytes are frequent, and either nearly all are at even offsets or nearly all at odd offsets.
-    min_nulls, max_nulls = sorted((sample[::2].count(0), sample[1::2].count(0)))
-    if sample.startswith((b"\xff\xfe", b"\xfe\xff")) or max_nulls > len(sample) / 8 > 16 * min_nulls:
-        raise DataError(REASON_UTF16)
-    if PRIVATE_KEY_MARKER in sample:
-        raise DataError("contains a private key, which could leak through the shared model")
-    num_controls = len(sample) - len(sample.translate(None, CONTROL_BYTES))
-    if sample.startswith(b"%PDF") or min_nulls + max_nulls or num_controls > MAX_CONTROL_FRACTION * len(sample):
-        raise DataError(REASON_BINARY)
+def _iter_rows(name: str, texts: Iterable[str], scratch: ScratchFile) -> Iterator[Document]:
+    return (Document(f"{name}#{number}", row) for number, row in scratch.append_rows(texts))
 
 
-def _deduplicate(result: ScanResult) -> ScanResult:
-    """Keep only the first of identical documents, so that one copy is not trained on while another is held out."""
+def _find_copies(documents: Iterable[Document]) -> dict[str, str]:
+    """Map each duplicate's name to the original's, so that one copy is not trained on while another is held out."""
     by_size: dict[int, list[Document]] = defaultdict(list)
-    for document in result.documents:
+    for document in documents:
         by_size[len(document.text)].append(document)
-    copies = dict(copy for group in by_size.values() if len(group) > 1 for copy in _find_duplicates(group))
-    skipped = result.skipped | {name: f"a copy of {original_name}" for name, original_name in copies.items()}
-    return ScanResult([document for document in result.documents if document.name not in copies], skipped)
+    return dict(copy for group in by_size.values() if len(group) > 1 for copy in _find_duplicates(group))
 
 
 def _find_duplicates(documents: Sequence[Document]) -> Iterator[tuple[str, str]]:

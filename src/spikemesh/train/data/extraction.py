@@ -1,4 +1,4 @@
-"""Extract the text from compressed, JSONL and Parquet files.
+"""Extract the text from compressed files and tables.
 
 Training reads text at random offsets, which these formats do not allow. Their text is therefore streamed into an
 anonymous temporary file, which is deleted when the process exits.
@@ -7,18 +7,17 @@ anonymous temporary file, which is deleted when the process exits.
 from __future__ import annotations
 
 import gzip
-import json
 import os
 import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import IO, Any, cast
 
-from spikemesh.errors import DataError, MissingPackage, StoreError, StoreFull
+from spikemesh.errors import MissingPackage, StoreError, StoreFull
 from spikemesh.system import NO_SPACE_ERRNOS
 from spikemesh.train.data.documents import FileSlice
 
-GZIP_MAGIC, ZSTD_MAGIC, PARQUET_MAGIC = b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"PAR1"
+GZIP_MAGIC, ZSTD_MAGIC = b"\x1f\x8b", b"\x28\xb5\x2f\xfd"
 """The leading bytes that identify each format, regardless of the file name."""
 
 READ_BYTES = 1 << 20
@@ -55,7 +54,7 @@ class ScratchFile:
             self._end += len(block)
         return FileSlice(self._file or Path(os.devnull), start, self._end - start)
 
-    def append_rows(self, texts: Iterable[str | None]) -> Iterator[tuple[int, FileSlice]]:
+    def append_rows(self, texts: Iterable[str]) -> Iterator[tuple[int, FileSlice]]:
         """Append each non-empty row as its own document, and yield `(row number, view)`. Row numbers start at 1."""
         buffer: list[tuple[int, bytes]] = []
         num_bytes = 0
@@ -80,7 +79,7 @@ def open_compressed(path: Path, head: bytes) -> IO[bytes] | None:
     if head.startswith(GZIP_MAGIC):
         return cast(IO[bytes], gzip.open(path))
     if head.startswith(ZSTD_MAGIC):
-        stream: IO[bytes] = _import_pyarrow("a .zst file").input_stream(str(path), compression="zstd")
+        stream: IO[bytes] = import_pyarrow("a .zst file").input_stream(str(path), compression="zstd")
         return stream
     return None
 
@@ -90,57 +89,7 @@ def iter_blocks(stream: IO[bytes]) -> Iterator[bytes]:
         yield block
 
 
-def read_jsonl_column(lines: Iterable[bytes], column: str) -> Iterator[str | None]:
-    """Yield the `column` field of each line, or None for a blank line or a null value.
-
-    Raises:
-        DataError: If a line is not a JSON object, or its `column` field is missing or not a string.
-    """
-    for line_number, line in enumerate(lines, 1):
-        yield _parse_jsonl_row(line, column, line_number) if line.strip() else None
-
-
-def _parse_jsonl_row(line: bytes, column: str, line_number: int) -> str | None:
-    expectation = f'expected {{"{column}": "..."}} on line {line_number}'
-    try:
-        row = json.loads(line)
-    except (ValueError, RecursionError) as error:
-        raise DataError(f"{expectation}, but that line is not JSON. Each line must be one JSON object.") from error
-    text = row.get(column, 0) if isinstance(row, dict) else 0
-    if text is not None and not isinstance(text, str):
-        names = f" (its fields are {', '.join(map(repr, list(row)[:8]))})" if isinstance(row, dict) else ""
-        raise DataError(f'{expectation}, but it has no string field "{column}"{names}. Select the field with --column.')
-    return text
-
-
-def read_parquet_column(path: Path, column: str) -> Iterator[str | None]:
-    """Yield the `column` value of each row, or None for a null value.
-
-    Raises:
-        DataError: If the file is damaged or has no string column of that name.
-    """
-    pyarrow = _import_pyarrow("a .parquet file")
-    from pyarrow import parquet
-
-    try:
-        with parquet.ParquetFile(path) as file:
-            types = {field.name: field.type for field in file.schema_arrow}
-            if column not in types or not _is_string_type(pyarrow, types[column]):
-                raise DataError(
-                    f"no string column named {column!r} among {', '.join(map(repr, list(types)[:8]))}. "
-                    "Select the column with --column."
-                )
-            for batch in file.iter_batches(columns=[column], batch_size=1024):
-                yield from batch.column(0).to_pylist()
-    except pyarrow.ArrowException as error:
-        raise DataError(f"damaged: {error}") from error
-
-
-def _is_string_type(pyarrow: Any, data_type: Any) -> bool:
-    return bool(pyarrow.types.is_string(data_type) or pyarrow.types.is_large_string(data_type))
-
-
-def _import_pyarrow(file_kind: str) -> Any:
+def import_pyarrow(file_kind: str) -> Any:
     try:
         import pyarrow
     except ModuleNotFoundError as error:

@@ -32,6 +32,7 @@ from spikemesh.errors import (
     missing_packages,
 )
 from spikemesh.files import write_file_atomic
+from spikemesh.files.hub import is_hub_dataset
 from spikemesh.run.config.node_config import decode_path
 from spikemesh.run.dataset import RESTORE_DATASET_HINT
 from spikemesh.run.folder import RunFolder
@@ -163,7 +164,7 @@ def check_membership(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 def check_dataset(run: RunFolder) -> Iterator[Finding]:
     """Check that the node's configured dataset exists, if it has one."""
     node_config = run.read_config()
-    if node_config.train and node_config.data:
+    if node_config.train and node_config.data and not is_hub_dataset(node_config.data):
         path = decode_path(node_config.data)
         if path.exists():
             yield ok("dataset", f"{path} exists")

@@ -66,6 +66,18 @@ def load_preset(preset: str | Path, overrides: Mapping[str, object] = {}) -> Pre
     return build_preset({**flatten_sections(sections), **overrides})
 
 
+def find_closest_preset(model: ModelConfig) -> str:
+    """Return the built-in preset of the same family that differs in the fewest values. Size breaks a tie."""
+
+    def measure_distance(name: str) -> tuple[bool, int, int]:
+        other = load_preset(name).model
+        values = other.to_dict()
+        num_different = sum(values.get(key) != value for key, value in model.to_dict().items())
+        return other.family != model.family, num_different, abs(other.graph.num_weights - model.graph.num_weights)
+
+    return min(PRESET_NAMES, key=measure_distance)
+
+
 def format_preset(preset: str | Path, overrides: Mapping[str, object] = {}) -> str:
     """Return a preset as TOML that lists every key with its description. The file's leading comment is preserved."""
     lines = [*takewhile(lambda line: line.startswith("#"), _read_toml(preset).splitlines())]

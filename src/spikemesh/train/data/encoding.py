@@ -1,0 +1,84 @@
+"""Check that a file holds text, and convert it to UTF-8 if a byte order mark (BOM) names its encoding.
+
+Other encodings are refused, because a wrong guess would silently train the model on garbled text.
+"""
+
+from __future__ import annotations
+
+import codecs
+from collections.abc import Iterable, Iterator
+from itertools import chain
+
+from spikemesh.errors import DataError
+
+SAMPLE_BYTES = 16 << 10
+MAX_CONTROL_FRACTION = 0.02
+"""The largest fraction of control characters allowed in text. Random or compressed data has about 0.1."""
+MAX_INVALID_FRACTION = 0.002
+"""The largest fraction of bytes that may be invalid UTF-8. German text in Latin-1 has about 0.015."""
+
+CONTROL_BYTES = bytes({*range(32), 127} - set(b"\t\n\v\f\r\x1b"))
+CONTINUATION_BYTES = bytes(range(0x80, 0xC0))
+
+ENCODINGS_BY_BOM = {
+    codecs.BOM_UTF8: "utf-8-sig",
+    codecs.BOM_UTF32_LE: "utf-32",  # It starts with the UTF-16 mark, so it must come first.
+    codecs.BOM_UTF32_BE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}
+
+PRIVATE_KEY_MARKERS = (b" PRIVATE KEY-----\n", b" PRIVATE KEY-----\r\n")
+LFS_POINTER = b"version https://git-lfs.github.com/spec/"
+REASON_BINARY = "binary data, not text; convert or extract it first"
+
+
+class NotText(DataError):
+    """A file is not meant as training text, unlike one that has the wrong encoding or column."""
+
+
+def find_bom_encoding(head: bytes) -> str | None:
+    return next((encoding for bom, encoding in ENCODINGS_BY_BOM.items() if head.startswith(bom)), None)
+
+
+def iter_utf8_blocks(blocks: Iterator[bytes]) -> Iterator[bytes]:
+    """Yield a file's blocks in UTF-8. Check the first block, so that a large binary file is rejected early."""
+    first = next(blocks, b"")
+    text: Iterable[bytes] = chain([first], blocks)
+    if encoding := find_bom_encoding(first):
+        text = (part.encode() for part in codecs.iterdecode(text, encoding))
+    try:
+        for index, block in enumerate(text):
+            if not index:
+                check_text(block[:SAMPLE_BYTES])
+            yield block
+    except UnicodeDecodeError as error:
+        raise NotText(f"starts with a byte order mark, but is not valid {error.encoding}") from error
+
+
+def check_text(sample: bytes) -> None:
+    """Raise `DataError` unless `sample`, which may be cut from anywhere in a file, looks like UTF-8 text."""
+    # In UTF-16 text, zero bytes are frequent, and either nearly all are at even offsets or nearly all at odd offsets.
+    even_nulls, odd_nulls = sample[::2].count(0), sample[1::2].count(0)
+    if max(even_nulls, odd_nulls) > len(sample) / 8 > 16 * min(even_nulls, odd_nulls):
+        encoding = "UTF-16LE" if odd_nulls > even_nulls else "UTF-16BE"
+        raise DataError(f"UTF-16 without a byte order mark; convert it with `iconv -f {encoding} -t UTF-8 OLD > NEW`")
+    if any(marker in sample for marker in PRIVATE_KEY_MARKERS):
+        raise NotText("contains a private key, which could leak through the shared model")
+    if sample.startswith(LFS_POINTER):
+        raise DataError("a Git LFS pointer instead of the data; download the data with `git lfs pull`")
+    num_controls = len(sample) - len(sample.translate(None, CONTROL_BYTES))
+    if sample.startswith(b"%PDF") or even_nulls + odd_nulls or num_controls > MAX_CONTROL_FRACTION * len(sample):
+        raise NotText(REASON_BINARY)
+    if _count_invalid(sample) > MAX_INVALID_FRACTION * len(sample):
+        raise DataError(
+            "not UTF-8; convert it with `iconv -f ENCODING -t UTF-8 OLD > NEW`, where ENCODING is the file's, such as "
+            "CP1252 (Western European), CP1251 (Cyrillic), GB18030 (Chinese) or SHIFT_JIS"
+        )
+
+
+def _count_invalid(sample: bytes) -> int:
+    """Count the bytes that are not valid UTF-8, apart from a cut character at either end."""
+    sample = sample[:3].lstrip(CONTINUATION_BYTES) + sample[3:]
+    text, num_consumed = codecs.utf_8_decode(sample, "ignore", False)
+    return num_consumed - len(text.encode())
