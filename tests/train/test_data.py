@@ -294,7 +294,7 @@ def test_load_parquet_column_and_zstd(tmp_path: Path) -> None:
     corpus = Corpus.load(path, column="body")
     texts_by_name = {d.name: bytes(d.text).decode() for d in corpus.train + corpus.held_out}
     assert texts_by_name == {f"train-00000#{n}": text for n, text in enumerate(texts[:-1], 1)}
-    with pytest.raises(DataError, match="'text' .its columns are 'id', 'body'.* such as 'body'"):
+    with pytest.raises(DataError, match=r"'text' \(its columns are 'id', 'body'.* such as 'body'"):
         Corpus.load(path)
     compressed_path = tmp_path / "book.txt.zst"
     compressed_path.write_bytes(pyarrow.Codec("zstd").compress(TEXT, asbytes=True))
