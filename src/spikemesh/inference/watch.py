@@ -114,7 +114,7 @@ def watch(
     for byte in sample(session, prompt_bytes[-1:], num_bytes=num_bytes, temperature=temperature, seed=seed):
         text.append(byte)
         progress.advance(1)
-    if len(text) == len(prompt_bytes) + num_bytes:  # `sample` feeds the last byte only if it ends early
+    if session.num_tokens < len(text):  # `sample` feeds the last byte only if it ends early
         session.step([text[-1]], generated=num_bytes > 0)
     copy_logits = session.copy_logits()
     if copy_logits is not None:  # shift down by one row: the session's row t - 1 holds the prediction of byte t
