@@ -26,8 +26,8 @@ LogitsFn = Callable[[bytes, bool], npt.NDArray[np.floating]]
 """
 
 FIRST_BYTES = np.r_[0x00:0x80, 0xC2:0xF5]
-CONTINUATION_BYTES = np.r_[0x80:0xC0]
-NEXT_BYTES: dict[bytes, npt.NDArray[np.int64]] = {
+CONTINUATION_BYTES: npt.NDArray[np.int64] = np.r_[0x80:0xC0]
+NEXT_BYTES = {
     b"": FIRST_BYTES,
     b"\xe0": np.r_[0xA0:0xC0],
     b"\xed": np.r_[0x80:0xA0],
