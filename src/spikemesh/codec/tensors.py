@@ -101,6 +101,12 @@ def iter_tensor_file_parts(tensors: Tensors, metadata: Mapping[str, str] | None 
                 yield np.ascontiguousarray(tile, DTYPES[_DTYPE_NAMES[array.dtype]]).data.cast("B")
 
 
+def is_finite(tensors: Tensors) -> bool:
+    """Return whether no tensor contains NaN or infinity."""
+    tiles = (array.iter_tiles() if isinstance(array, LazyTensor) else (array,) for array in tensors.values())
+    return all(np.isfinite(tile).all() for parts in tiles for tile in parts)
+
+
 def read_tensor_file(data: bytes) -> dict[str, Array]:
     """Deserialize an untrusted safetensors file into writable arrays.
 

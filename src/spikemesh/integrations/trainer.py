@@ -71,6 +71,7 @@ class AttachedTrainer:
     ) -> None:
         ledger = session.node.ledger
         self._model, self._loop, self._folder = model, loop, session.folder
+        self._is_new_run = session.node.id == ledger.genesis.founder and not ledger.records.num_visible
         self._config = AttachConfig.from_dict(ledger.genesis.train)
         self._sync_every = sync_every or self._config.sync_every
         masks = unpack_masks(ledger.genesis, session.initial_weights)
@@ -126,6 +127,8 @@ class AttachedTrainer:
         self._round_start = self._reported_step = self.step
         self._wait_from_step = self.step + self._sync_every
         make_folder(folder.frozen_path.parent)
+        if self._is_new_run and not folder.buffers_path.exists():  # These buffers belong to the initial weights.
+            self._save_buffers(model.read_buffers())
         # An adapter is exported without its base model, which can be far larger.
         if model.tensors.frozen and not genesis.model and not folder.frozen_path.exists():
             frozen = {name: self._read_lazily(name, values) for name, values in model.tensors.frozen.items()}
@@ -260,9 +263,15 @@ class AttachedTrainer:
                 "lag behind. Start a new run with `max_change` above %.2g",
                 self._config.max_change,
             )
-        buffers = {name: to_numpy(values) for name, values in self._buffers.items()}
-        write_file_atomic(self._folder.buffers_path, iter_tensor_file_parts(buffers, {"step": str(self._round_start)}))
+        self._save_buffers(self._buffers)
         return update
+
+    def _save_buffers(self, buffers: Mapping[str, Tensor]) -> None:
+        """Save the buffers and the step. A buffer that contains NaN does not replace its saved copy."""
+        path, arrays = self._folder.buffers_path, {name: to_numpy(values) for name, values in buffers.items()}
+        if diverged := {name for name, values in buffers.items() if values.isnan().any()}:
+            arrays |= {name: values for name, values in read_local_file(path).items() if name in diverged}
+        write_file_atomic(path, iter_tensor_file_parts(arrays, {"step": str(self._round_start)}))
 
     def state(self) -> dict[str, npt.NDArray[Any]]:
         """Return nothing. Saving the unsent changes in every round would take longer than publishing the rest."""

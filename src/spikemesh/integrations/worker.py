@@ -34,7 +34,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare_join
 from spikemesh.run.keys import get_current_ticket
 from spikemesh.run.monitor import alerts, events
-from spikemesh.run.node_thread import NodeThread
+from spikemesh.run.node_thread import NodeThread, find_node
 from spikemesh.run.session import NodeSession
 
 logger = logging.getLogger("spikemesh")
@@ -100,8 +100,9 @@ class Worker:
     def _create_or_resume(self, path: Path, unused_folder: Path | None) -> NodeThread:
         if unused_folder is not None and unused_folder != path:
             raise ValueError(f"`folder` applies only to a ticket, but `run` is the folder {path}")
-        settings, self.folder = self._settings, _check_folder(path)
-        is_new = not self.folder.has_genesis
+        settings, self.folder = self._settings, RunFolder(path)
+        if is_new := not self.folder.has_genesis:
+            self.folder.require_new()
         self._summary = f"created a new run in {path}{suggest_run_folder(path)}" if is_new else f"resumed {path}"
         self.folder.read_config().with_options(settings.node_options)  # Reject bad options before writing anything.
         try:
@@ -118,6 +119,8 @@ class Worker:
                 )
             return self._start_node(path, None)
         except StoreBusy as error:
+            if find_node(path) is not None:
+                raise
             raise StoreBusy(
                 f"another process is using {path}. Each worker needs its own folder, so attach this one with the "
                 f"ticket that `spikemesh ticket {quote_path(path)}` prints."
@@ -126,7 +129,7 @@ class Worker:
     def _join(self, ticket: str | Path, folder: Path | None) -> NodeThread:
         candidates = _iter_default_folders(str(ticket)) if folder is None else iter([folder])
         while True:
-            path = _check_folder(next(candidates)).path
+            path = next(candidates)
             self._summary = f"joined the run; this worker's folder is {path}"
             try:
                 return self._start_node(ticket, path)
@@ -136,8 +139,9 @@ class Worker:
 
     def _start_node(self, run: str | Path, folder: Path | None) -> NodeThread:
         plan = prepare_join(run, folder, self._settings.node_options, training=self)
-        self.folder = plan.folder
-        return NodeThread(plan, _log_event)
+        node = NodeThread(plan, _log_event, is_attached=True)
+        self.folder = node.folder
+        return node
 
     def _explain_failed_start(self) -> BaseException:
         if self._node.ended.done() and (error := self._node.ended.exception()):
@@ -256,15 +260,6 @@ def _is_ticket(run: str | Path) -> bool:
     """Return whether `run` looks like a ticket, even a damaged one, and not like a folder such as "spikemesh-run"."""
     text = "".join(str(run).split()).lower()
     return bool(re.search(r"^\W?spikemesh\d[a-z2-7]{24}|[a-z2-7]{80}", text)) and not find_folder(run)
-
-
-def _check_folder(path: Path) -> RunFolder:
-    """Refuse a path whose files a node could overwrite. A folder with a lock file has been used by a node before."""
-    if path.is_file():
-        raise TicketError(f"{path} is a file. If it contains a ticket, pass its text. Otherwise choose a folder.")
-    if not (folder := RunFolder(path)).has_genesis and any(path.glob("*")) and not (path / "lock").exists():
-        raise TicketError(f"{path.absolute()} contains other files and no run. Choose a new or empty folder.")
-    return folder
 
 
 @contextlib.contextmanager

@@ -29,6 +29,7 @@ import numpy.typing as npt
 from blake3 import blake3
 
 from spikemesh.codec import Tensors, iter_tensor_file_parts, sign_record, view_weights
+from spikemesh.codec.tensors import is_finite
 from spikemesh.crdt import Contribution, Record, Replica
 from spikemesh.errors import DuplicateKey, InvalidData, UpdateWithheld
 from spikemesh.files import write_file_atomic
@@ -125,6 +126,15 @@ def never_pause() -> str:
     return ""
 
 
+def read_state(path: Path) -> Mapping[str, npt.NDArray[Any]]:
+    """Read a saved optimizer state. Raise `InvalidData` if it is damaged."""
+    with os_errors("reading", path):
+        state = view_weights(path.read_bytes())
+    if not is_finite(state):
+        raise InvalidData("it contains NaN or infinity")
+    return state
+
+
 class RoundManager:
     """Connects an outer optimizer to a node for the rounds of a run.
 
@@ -193,9 +203,10 @@ class RoundManager:
         self._seq = min((int(seq) for seq in saved if seq.isdecimal() and int(seq) >= first_seq), default=first_seq)
         try:
             if (path := self._state_path(self._seq)).exists():
-                self._optimizer.load_state(view_weights(path.read_bytes()))
+                self._optimizer.load_state(read_state(path))
         except InvalidData as error:
-            self._node.events.emit(ImportantFailure(summary="starting with a fresh optimizer state", reason=str(error)))
+            reason = f"{path} is damaged: {error}"
+            self._node.events.emit(ImportantFailure(summary="starting with a fresh optimizer state", reason=reason))
             self._optimizer.reset(theta)
         self._optimizer.rebase(theta)
 
@@ -223,7 +234,7 @@ class RoundManager:
                 self.pause_reason = reason
                 await self._node.clock.sleep(PAUSE_POLL_S)
         except asyncio.CancelledError:
-            self._save_state(self._seq)
+            self._save_progress()
             raise
         self.pause_reason = ""
         return not self.is_finished
@@ -273,7 +284,7 @@ class RoundManager:
             self._stopping = True
             with contextlib.suppress(TrainingInterrupted):
                 await task
-            self._save_state(self._seq)
+            self._save_progress()
             raise
         return True
 
@@ -378,6 +389,11 @@ class RoundManager:
                 raise DuplicateKey(f"another node also publishes updates with the key {self._node.id.hex()[:10]}")
             reason = "stop one of the two, or ask the run's admin for a new ticket and run `spikemesh identity new`"
             self._node.events.emit(ImportantFailure(summary="another node uses this node's key", reason=reason))
+
+    def _save_progress(self) -> None:
+        """Save the unfinished round. If it has diverged, keep the state of the last published round instead."""
+        if is_finite(self._optimizer.state()):
+            self._save_state(self._seq)
 
     def _save_state(self, seq: int) -> None:
         """Save the optimizer state under the sequence number `seq`.

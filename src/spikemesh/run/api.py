@@ -20,13 +20,13 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from spikemesh.errors import require_extras
+from spikemesh.errors import StoreBusy, require_extras
 from spikemesh.run.config.node_config import encode_path, make_dataset_options, make_eval_options
 from spikemesh.run.config.parsing import check_run_name, normalize_bucket_urls
 from spikemesh.run.config.presets import DEFAULT_PRESET, with_rounds
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.moderation.api import Moderation
-from spikemesh.run.node_thread import NodeThread
+from spikemesh.run.node_thread import NodeThread, find_node
 from spikemesh.run.pause import Pause
 
 if TYPE_CHECKING:
@@ -120,6 +120,9 @@ class Run(Moderation):
 
         Args:
             for_s: The length of the pause, in seconds. None pauses until `resume()` is called.
+
+        Raises:
+            ValueError: If `for_s` is not positive, or is more than 366 days.
         """
         self._folder.write_pause(Pause(since_s=time.time(), for_s=for_s))
 
@@ -131,15 +134,25 @@ class Run(Moderation):
         """Shut the node down cleanly and wait until it has stopped.
 
         Progress is saved, and a later `join` on the same folder resumes from there. A second `leave()` has no effect.
+
+        A handle from `open` or `create` stops the node that `join` started in this process.
+
+        Raises:
+            StoreBusy: If the node runs in another process, or was started by `attach`.
         """
-        if self._node is not None:
-            self._node.leave()
+        if (node := self._node or find_node(self.path)) is not None:
+            if node.is_attached:
+                raise node.make_busy_error()
+            node.leave()
+        elif self._folder.is_running:
+            raise StoreBusy(f"another process is running the node in {self.path}. Stop it there, such as with Ctrl-C.")
 
     def __enter__(self) -> Run:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.leave()
+        if self._node is not None:
+            self.leave()
 
 
 def create(
@@ -166,7 +179,7 @@ def create(
     run without it.
 
     Args:
-        folder: The folder for the founder's node. It is created if necessary.
+        folder: The folder for the founder's node. It must be new or empty.
         data: A text file or a folder of text. The initial firing thresholds are tuned on this text, so that the neurons
             start at their intended spike rate. Your node also trains on this text when you `join`. None uses the source
             code of Python's standard library.
@@ -189,7 +202,8 @@ def create(
         A handle to the new run, with no node running.
 
     Raises:
-        TicketError: If `folder` already contains a run.
+        TicketError: If `folder` already contains a run or other files.
+        TransportError: If a bucket cannot be written. No run is created.
         DataError: If `data` cannot be read as text.
         ValueError: If the preset or an override is invalid, or if both `data` and `init_from` are given.
 
@@ -200,14 +214,15 @@ def create(
         'mine'
     """
     require_extras("node", "train")
-    from spikemesh.run.create import PretrainedModel, create_run, create_run_from_model, upload_to_buckets
+    from spikemesh.run.create import PretrainedModel, create_run, create_run_from_model
     from spikemesh.train import Corpus
 
     run_folder, urls, name = RunFolder(Path(folder)), normalize_bucket_urls(buckets), check_run_name(name)
+    run_folder.require_new()
     overrides = with_rounds(overrides, rounds)
     if init_from is not None and data is not None:
         raise ValueError("pass either data (to calibrate new weights) or init_from (to reuse trained ones), not both")
-    options = make_eval_options(_to_path(eval_data), column)
+    options = {**make_eval_options(_to_path(eval_data), column), "bucket": urls}
     if init_from is not None:
         source = init_from.path if isinstance(init_from, Run) else Path(init_from)
         model = PretrainedModel.read(source, preset, overrides)
@@ -225,8 +240,6 @@ def create(
             node_options=options,
             public=public,
         )
-    if urls:
-        upload_to_buckets(run_folder, urls)
     return Run(run_folder)
 
 
@@ -349,7 +362,8 @@ def join(
     plan = prepare_join(run.path if isinstance(run, Run) else run, _to_path(folder), options)
     if plan.training is not None:
         keep_freed_memory()
-    return Run(plan.folder, NodeThread(plan, on_event))
+    node = NodeThread(plan, on_event)
+    return Run(node.folder, node)
 
 
 def generate(

@@ -27,7 +27,7 @@ from spikemesh.files import write_file_atomic
 from spikemesh.files.atomic import make_folder
 from spikemesh.files.os_errors import os_errors
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights
+from spikemesh.run.merged_weights import MergedWeights, read_initial_tensors
 
 Arrays = dict[str, npt.NDArray[Any]]
 
@@ -125,7 +125,7 @@ def read_local_file(path: Path) -> Arrays:
         raise StoreCorrupt(f"{path} is damaged ({error}). Delete it, and run the training script again.") from error
 
 
-def read_state_dict(folder: RunFolder) -> Arrays:
+def read_state_dict(folder: RunFolder, merged: MergedWeights) -> Arrays:
     """Return the merged model's whole state dict, with the buffers and frozen parameters of the worker in `folder`.
 
     Raises:
@@ -139,12 +139,12 @@ def read_state_dict(folder: RunFolder) -> Arrays:
                 f"the {kind} {tensor.name} is not shared between workers, and {folder.path} has no copy of it. Export "
                 "from the folder of a worker that has trained, or first train in this folder with `spikemesh.attach`."
             )
-    state = local | _read_trainable(folder)
+    state = local | _read_trainable(folder, merged)
     return state | {tensor.name: state[tensor.identity] for tensor in genesis.local_tensors if tensor.kind == "tied"}
 
 
-def _read_trainable(folder: RunFolder) -> Arrays:
-    genesis, theta, *_ = read_merged_weights(folder.path)
+def _read_trainable(folder: RunFolder, merged: MergedWeights) -> Arrays:
+    genesis, theta, *_ = merged
     names = [MASK_PREFIX + spec.name for spec in genesis.tensors if spec.masked]
     masks, state, start = unpack_masks(genesis, read_initial_tensors(folder.path, genesis, names)), {}, 0
     for spec in genesis.tensors:
@@ -158,16 +158,16 @@ def _read_trainable(folder: RunFolder) -> Arrays:
     return state
 
 
-def export_state_dict(folder: RunFolder, out: Path) -> None:
-    """Write `read_state_dict(folder)` to the safetensors file `out`."""
-    write_file_atomic(out, iter_tensor_file_parts(read_state_dict(folder), {"format": "pt"}))
+def export_state_dict(folder: RunFolder, merged: MergedWeights, out: Path) -> None:
+    """Write `read_state_dict(folder, merged)` to the safetensors file `out`."""
+    write_file_atomic(out, iter_tensor_file_parts(read_state_dict(folder, merged), {"format": "pt"}))
 
 
-def export_adapter(folder: RunFolder, out: Path) -> None:
+def export_adapter(folder: RunFolder, merged: MergedWeights, out: Path) -> None:
     """Write the merged weights of a LoRA run to the folder `out`, in the format of PEFT's `save_pretrained`."""
     # PEFT imports the module that "auto_mapping" names, so that key must not come from a peer.
     config = {key: _parse_json(value) for key, value in folder.read_genesis().model.items() if key != "auto_mapping"}
-    weights = {_ADAPTER_NAME.sub(r"\1", name): values for name, values in _read_trainable(folder).items()}
+    weights = {_ADAPTER_NAME.sub(r"\1", name): values for name, values in _read_trainable(folder, merged).items()}
     with os_errors("creating", out):
         make_folder(out)
     write_file_atomic(out / ADAPTER_WEIGHTS, iter_tensor_file_parts(weights, {"format": "pt"}))

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -21,15 +22,14 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.codec import TensorFileLayout
+from spikemesh.codec import TensorFileLayout, compute_run_id
 from spikemesh.coordinates import get_initial_shapes
 from spikemesh.crdt import DEFAULT_INVITE, Genesis
 from spikemesh.models import ModelConfig, ModelWeights, write_initial_weights, write_pretrained_weights
 from spikemesh.node import Identity
 from spikemesh.outer import OuterConfig
 from spikemesh.progress import SILENT, Progress
-from spikemesh.run.config.node_config import decode_path
-from spikemesh.run.config.parsing import check_separate_folders
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.presets import DEFAULT_PRESET, build_preset, flatten_sections, load_preset
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import save_admin_key
@@ -85,8 +85,6 @@ def create_run(
         TicketError: If the folder already holds a run.
     """
     folder.require_new()
-    if data_path := folder.read_config().with_options(node_options).data:
-        check_separate_folders(folder.path, decode_path(data_path))
     config, train_config, outer_config = load_preset(preset, overrides)
     text = (data if isinstance(data, Corpus) else Corpus.load(data)).train_text
     vocabulary_sample, sample = (
@@ -189,7 +187,7 @@ def write_run_folder(
     *,
     public: bool,
 ) -> None:
-    """Write the keys, the weights, the options and the genesis.
+    """Write the keys, the weights, the options and the genesis, and upload the run to the buckets in the options.
 
     A folder counts as a complete run once it has a genesis, so the genesis is written last.
 
@@ -197,6 +195,7 @@ def write_run_folder(
         description: The fields of the genesis that describe the model and its training.
         store_weights: Stores the initial weights and returns their hash.
     """
+    config = NodeConfig().with_options({"keep-gb": ADMIN_KEEP_GB, **node_options})
     admin = Identity.generate()
     invite = admin.derive_invite(DEFAULT_INVITE)
     with FolderCleanup(folder), Store.open(folder.path) as store, contextlib.ExitStack() as undo:
@@ -205,19 +204,21 @@ def write_run_folder(
         identity = Identity.load_or_create(folder.path)
         invite.save(folder.invite_path)
         init_hash = store_weights(store)
-        folder.write_config(folder.read_config().with_options({"keep-gb": ADMIN_KEEP_GB, **node_options}))
-        folder.write_genesis(
-            Genesis(
-                name=name,
-                admin=admin.id,
-                founder=identity.id,
-                default_invite=invite.id,
-                guest_slots=GUEST_SLOTS if public else 0,
-                init_hash=init_hash,
-                init_bytes=store.blobs.size(init_hash),
-                **description,
-            )
+        genesis = Genesis(
+            name=name,
+            admin=admin.id,
+            founder=identity.id,
+            default_invite=invite.id,
+            guest_slots=GUEST_SLOTS if public else 0,
+            init_hash=init_hash,
+            init_bytes=store.blobs.size(init_hash),
+            **description,
         )
+        if config.bucket:
+            with ThreadPoolExecutor(1) as thread:  # In a notebook, this thread already has an event loop.
+                thread.submit(asyncio.run, _upload_to_buckets(store, genesis, config.bucket)).result()
+        folder.write_config(config)
+        folder.write_genesis(genesis)
         undo.pop_all()
 
 
@@ -275,16 +276,8 @@ class _BlobSink:
         self.blob.write(self.offsets[name] + start * values.itemsize, values.data)
 
 
-def upload_to_buckets(folder: RunFolder, buckets: Sequence[str]) -> None:
-    """Upload the genesis and the initial weights to `buckets` (shared folders or object storage URLs)."""
-    folder.write_config(folder.read_config().with_options({"bucket": [*buckets]}))
-    asyncio.run(_upload_to_buckets(folder))
-
-
-async def _upload_to_buckets(folder: RunFolder) -> None:
-    genesis = folder.read_genesis()
-    with Store.open(folder.path, create=False) as store:
-        for url in folder.read_config().bucket:
-            await open_bucket(url, folder.read_run_id()).initialize_run(
-                genesis, lambda: asyncio.to_thread(store.blobs.get, genesis.init_hash)
-            )
+async def _upload_to_buckets(store: Store, genesis: Genesis, urls: Sequence[str]) -> None:
+    for url in urls:
+        await open_bucket(url, compute_run_id(genesis)).initialize_run(
+            genesis, lambda: asyncio.to_thread(store.blobs.get, genesis.init_hash)
+        )

@@ -23,8 +23,10 @@ events.jsonl        The event log, rotated to events.older.jsonl at 8 MiB.
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 import time
+from collections.abc import Iterator
 from itertools import takewhile
 from pathlib import Path
 
@@ -44,6 +46,8 @@ from spikemesh.run.monitor.status import FILE_NAME as STATUS
 from spikemesh.run.monitor.status import read_statistics, write_statistics
 from spikemesh.run.pause import Pause, read_pause, write_pause
 from spikemesh.transport import PeerAddress
+
+RESTORE_GENESIS = "To restore it, copy it from any other node of the run, or join with a ticket and this --folder."
 
 
 class _StoredPeer(msgspec.Struct, frozen=True):
@@ -68,21 +72,51 @@ class RunFolder:
                 f"`spikemesh init {quote_path(path)}`."
             )
         if not folder.has_genesis:
+            folder._refuse_lost_genesis()
             raise TicketError(
-                f"{path} is not a run's folder: it has no genesis.msgpack. Create a run with "
-                f"`spikemesh init {quote_path(path)}`, or join one with a ticket from another volunteer."
+                f"{path} is not a run's folder: it has no genesis.msgpack. Create a run in a new folder with "
+                "`spikemesh init`, or join one with a ticket from another volunteer."
             )
         with contextlib.suppress(StoreCorrupt):  # Damage is reported later, by the code that needs the genesis.
             folder.read_genesis()
         return folder
 
     def require_new(self) -> None:
-        """Raise `TicketError` if the folder already holds a run."""
+        """Raise `TicketError` unless a run can be created here without overwriting anything."""
         if self.has_genesis:
             raise TicketError(
                 f"{self.path} already holds a run. Start its node with `spikemesh join {quote_path(self.path)}`, or "
                 "choose another folder."
             )
+        self._refuse_foreign_files()
+        self._refuse_lost_genesis()
+
+    def require_joinable(self, run_id: bytes) -> None:
+        """Raise `TicketError` unless the folder is new or empty, or belongs to the run `run_id`."""
+        if self.has_genesis:
+            own_id: str | None = self.read_run_id().hex()
+        else:
+            self._refuse_foreign_files()
+            own_id = stats.run_id if (stats := self.read_statistics()) else None
+        if own_id not in (None, run_id.hex()):
+            raise TicketError(f"{self.path} holds a different run than the ticket's. Choose another --folder.")
+
+    def _refuse_foreign_files(self) -> None:
+        """Refuse a folder whose files a node could overwrite. One with a lock file has been used by a node before."""
+        if self.path.is_file():
+            raise TicketError(f"{self.path} is a file. If it contains a ticket, pass its text. If not, pass a folder.")
+        with os_errors("reading", self.path):
+            names = sorted(path.name for path in self.path.iterdir()) if os.path.lexists(self.path) else []
+        foreign = [name for name in names if not name.startswith(".") and name != "lost+found"]
+        if foreign and "lock" not in names:
+            raise TicketError(
+                f"{self.path.absolute()} contains other files, such as {foreign[0]}, and no run. Choose a new or empty "
+                "folder."
+            )
+
+    def _refuse_lost_genesis(self) -> None:
+        if self.read_statistics() is not None:
+            raise TicketError(f"a node has run in {self.path}, but {self.genesis_path} is missing. {RESTORE_GENESIS}")
 
     @property
     def genesis_path(self) -> Path:
@@ -130,9 +164,7 @@ class RunFolder:
         except UnsupportedFormat as error:
             raise TicketError(f"{self.path}: {error}") from error
         except InvalidData as error:
-            raise StoreCorrupt(
-                f"{self.genesis_path} is damaged ({error}). Join the run again with a ticket, and use a new folder."
-            ) from error
+            raise StoreCorrupt(f"{self.genesis_path} is damaged ({error}). Delete it. {RESTORE_GENESIS}") from error
 
     def write_genesis(self, genesis: Genesis) -> None:
         write_file_atomic(self.genesis_path, encode_genesis(genesis))
@@ -170,7 +202,7 @@ class RunFolder:
 
     def read_fingerprint(self) -> DatasetFingerprint | None:
         """Return the fingerprint of the last dataset, or None if it is missing or damaged."""
-        with contextlib.suppress(OSError, msgspec.DecodeError):
+        with contextlib.suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
             return msgspec.json.decode((self.path / "dataset.json").read_bytes(), type=DatasetFingerprint)
         return None
 
@@ -194,6 +226,18 @@ class RunFolder:
 
     def write_statistics(self, statistics: NodeStatistics) -> None:
         write_statistics(self.path, statistics)
+
+
+@contextlib.contextmanager
+def explain_foreign_records(folder: Path) -> Iterator[None]:
+    """Name the genesis if stored records do not decode. They have checksums, so it is the genesis that has changed."""
+    try:
+        yield
+    except UnsupportedFormat:
+        raise
+    except InvalidData as error:
+        path = RunFolder(folder).genesis_path
+        raise StoreCorrupt(f"{path} does not match the node's data ({error}). Delete it. {RESTORE_GENESIS}") from error
 
 
 class FolderCleanup:

@@ -99,6 +99,8 @@ def prepare_join(
         require_extras("node", *(["train"] if options.get("train", True) else []))
     contact = cleanup = None
     if (path := find_folder(run)) is not None:
+        if folder is not None and folder.resolve() != path.resolve():
+            raise TicketError(f"--folder applies only to a ticket, but {path} is a node's folder. Remove --folder.")
         run_folder = RunFolder.open_existing(path)
         config = run_folder.read_config()
     else:
@@ -106,8 +108,7 @@ def prepare_join(
         run_id, invite = ticket.run_id, None if ticket.invite is None else Identity(ticket.invite)
         contact = Contact(run_id, tuple(map(to_peer_address, ticket.peers)), invite)
         run_folder = RunFolder(folder or Path("runs") / run_id.hex()[:12])
-        if run_folder.has_genesis and run_folder.read_run_id() != run_id:
-            raise TicketError(f"{run_folder.path} holds a different run than the ticket's. Choose another --folder.")
+        run_folder.require_joinable(run_id)
         relay = check_relay(ticket.peers[0].relay_url)
         ticket_options = {"bucket": ticket.buckets, **({"relay": relay} if relay else {})}
         config = run_folder.read_config().with_options(ticket_options)

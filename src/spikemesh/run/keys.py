@@ -13,7 +13,7 @@ from pathlib import Path
 
 from spikemesh.codec import decode_ticket, encode_ticket, is_portable_url
 from spikemesh.codec.ticket import MAX_TICKET_PEERS, Contact
-from spikemesh.crdt import Genesis
+from spikemesh.crdt import DEFAULT_INVITE, Genesis
 from spikemesh.errors import ModerationError, StoreCorrupt, TicketError
 from spikemesh.files.os_errors import os_errors
 from spikemesh.node.identity import KEY_FILE_NAME, NAME_DIGITS, Identity
@@ -74,6 +74,20 @@ def renew_identity(folder: RunFolder) -> tuple[Path, Identity]:
     return backup, new
 
 
+def describe_lost_identity(folder: RunFolder) -> str | None:
+    """Describe the problem if the key that the node last ran with is gone. `renew_identity` keeps the old key."""
+    key, stats = Identity.load(path := folder.path / KEY_FILE_NAME), folder.read_statistics()
+    if stats is None or (key is not None and key.id.hex() == stats.id):
+        return None
+    if (folder.path / f"identity-{stats.id[:NAME_DIGITS]}.key").exists():
+        return None
+    take_over = f", or run `spikemesh sync {quote_path(folder.path)} --take-over`" if stats.role == "admin" else ""
+    return (
+        f"{path} was deleted or changed, so peers will treat this node as a new one. Restore the file from a "
+        f"backup{take_over}."
+    )
+
+
 def make_ticket(folder: RunFolder, peers: Sequence[Contact], invite: Identity | None) -> str:
     """Encode a ticket. It includes only the buckets whose URLs also work on other machines."""
     buckets = tuple(filter(is_portable_url, folder.read_config().bucket))
@@ -100,13 +114,20 @@ def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
     # A named invite may be used much later, so its ticket also lists other nodes, in case this one is offline.
     others = folder.read_peers()[: MAX_TICKET_PEERS - 1] if isinstance(invite, str) else ()
     if folder.is_running and folder.ticket_path.is_file():
-        return make_ticket(folder, [*decode_ticket(folder.ticket_path.read_text()).peers, *others], key)
+        return make_ticket(folder, [*_read_own_addresses(folder), *others], key)
     if others or folder.read_config().bucket:
         return make_ticket(folder, others or [PeerAddress(id=Identity.load_or_create(folder.path).id)], key)
     raise TicketError(
         f"no node is running in {folder.path}, so a ticket would lead nowhere. Start the node with "
         f"`spikemesh join {quote_path(folder.path)}`."
     )
+
+
+def _read_own_addresses(folder: RunFolder) -> Sequence[Contact]:
+    try:
+        return decode_ticket(folder.ticket_path.read_text(errors="replace")).peers
+    except TicketError as error:
+        raise StoreCorrupt(f"{folder.ticket_path} is damaged. Restart the node, which writes it again.") from error
 
 
 def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
@@ -117,7 +138,10 @@ def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
         is_own = own is not None and own.id == invite.key
         key = own if is_own else require_admin_key(folder.read_genesis()).derive_invite(name)
     else:
-        key = get_shared_invite(folder)
+        key, genesis = get_shared_invite(folder), folder.read_genesis()
+        is_founder = (identity := Identity.load(folder.path / KEY_FILE_NAME)) and identity.id == genesis.founder
+        if is_founder and not genesis.guest_slots and (key is None or key.id not in invites):  # invite.key is damaged.
+            key = require_admin_key(genesis).derive_invite(DEFAULT_INVITE)
     if key is not None and key.id in invites and not invites[key.id].is_open:
         raise ModerationError(
             f"the invite {invites[key.id].name!r} has been closed, so its ticket would admit nobody. The admin can "

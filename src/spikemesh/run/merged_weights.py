@@ -41,7 +41,7 @@ from spikemesh.crdt.accumulator import hash_zero_chunk
 from spikemesh.errors import BlobMissing, InvalidData, StoreBusy, StoreCorrupt
 from spikemesh.files.os_errors import os_errors
 from spikemesh.node.storage import HEAD_KEY
-from spikemesh.run.folder import RunFolder
+from spikemesh.run.folder import RunFolder, explain_foreign_records
 from spikemesh.store import get_blob_path, open_store_view
 
 Result = TypeVar("Result")
@@ -101,9 +101,10 @@ def _read_consistently(folder: Path, genesis: Genesis, read: Callable[[RecordSet
                 manifest, wires = view.get_value(HEAD_KEY) or b"", view.records()
         except StoreBusy:
             continue
-        tail = [decode_stored_record(wire, run_id=run_id) for wire in wires]
         try:
-            head = decode_stored_head(manifest, genesis, run_id, partial(_read_blob, folder))
+            with explain_foreign_records(folder):
+                tail = [decode_stored_record(wire, run_id=run_id) for wire in wires]
+                head = decode_stored_head(manifest, genesis, run_id, partial(_read_blob, folder))
             return read(RecordSet(head).insert(record for record in tail if record.body.delta_hash not in damaged))
         except _UnusableBlob as error:
             # A node deletes a blob only after a new manifest, so a second failure under the same one means damage.

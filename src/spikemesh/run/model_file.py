@@ -87,7 +87,7 @@ def read_model(source: Path, weight_format: WeightFormat = "float") -> ModelWeig
         InvalidData: If the file does not contain a spikemesh model.
         CheckpointError: If the file is already quantized, and `weight_format` is the other quantized format.
     """
-    from spikemesh.models import ModelWeights, read_model_file
+    from spikemesh.models import read_model_file
 
     if not source.exists():
         raise TicketError(f"there is no model file or run folder at {source}{suggest_run_folder(source)}.")
@@ -95,13 +95,19 @@ def read_model(source: Path, weight_format: WeightFormat = "float") -> ModelWeig
         weights = read_model_file(source)
         weights.check_quantizable(weight_format)
         return weights
+    return read_run_model(source)[0]
+
+
+def read_run_model(source: Path) -> tuple[ModelWeights, int]:
+    """Return the merged model in a node's folder, and the number of updates in it."""
+    from spikemesh.models import ModelWeights
     from spikemesh.run.folder import RunFolder  # These are slow to import.
     from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights
 
     config = read_model_config(RunFolder.open_existing(source).read_genesis())
-    genesis, theta, *_ = read_merged_weights(source)
+    genesis, theta, _, records = read_merged_weights(source)
     masks = read_initial_tensors(source, genesis, [MASK_PREFIX + spec.name for spec in genesis.tensors if spec.masked])
-    return ModelWeights.from_flat(config, theta, masks)
+    return ModelWeights.from_flat(config, theta, masks), records.num_visible
 
 
 def make_inference_model(

@@ -4,37 +4,65 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
+from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
-from spikemesh.errors import SpikemeshError, first_expected_error
+from spikemesh.errors import SpikemeshError, StoreBusy, first_expected_error
+from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.events import NeedsTrainingScript, NodeStarted, NotAdmitted, TrainingFinished
 
 if TYPE_CHECKING:
     from spikemesh.node import Event
     from spikemesh.run.join import JoinPlan
 
+_RUNNING: dict[Path, NodeThread] = {}
+"""The nodes of this process, by their resolved folder."""
+
+os.register_at_fork(after_in_child=_RUNNING.clear)
+
+
+def find_node(folder: Path) -> NodeThread | None:
+    """Return the node that this process is running in `folder`, if any."""
+    return _RUNNING.get(folder.resolve())
+
 
 class NodeThread:
-    """Runs a node in a background thread with its own event loop."""
+    """Runs a node in a background thread with its own event loop.
 
-    def __init__(self, plan: JoinPlan, on_event: Callable[[Event], None] | None) -> None:
+    Attributes:
+        folder: The node's folder. Its path is absolute, because the program may change its working directory.
+        is_attached: Whether the node belongs to a `Swarm`, which must be the one to stop it.
+    """
+
+    def __init__(self, plan: JoinPlan, on_event: Callable[[Event], None] | None, *, is_attached: bool = False) -> None:
         """Start the thread and block until the node is listening. Re-raise any startup error."""
         self._listeners = [self._handle_event] if on_event is None else [on_event, self._handle_event]
-        self._plan = plan
+        self.folder, self.is_attached = RunFolder(plan.folder.path.absolute()), is_attached
+        self._plan, self._key = replace(plan, folder=self.folder), self.folder.path.resolve()
         self._started: Future[None] = Future()
         self.ended: Future[None] = Future()
         self._stop_requested = threading.Event()
         self._request_stop: Callable[[], None] = lambda: None
         self.done: Future[None] = Future()
+        if (other := _RUNNING.setdefault(self._key, self)) is not self:
+            raise other.make_busy_error()
         threading.Thread(target=self._run, name="spikemesh node", daemon=True).start()
         try:
             self._started.result()
         except KeyboardInterrupt:  # Nobody else could stop the node, which would keep its folder locked.
             self.request_stop()
             raise
+
+    def make_busy_error(self) -> StoreBusy:
+        """Return the error for another attempt to use this node's folder."""
+        path = str(self.folder.path)
+        call = "close() on the Swarm from `attach`" if self.is_attached else f"spikemesh.open({path!r}).leave()"
+        return StoreBusy(f"this process is already running a node in {path}. To stop it, call {call}.")
 
     def request_stop(self) -> None:
         self._stop_requested.set()
@@ -62,6 +90,7 @@ class NodeThread:
             while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
                 error = error.exceptions[0]
             error = first_expected_error(error) or error
+        del _RUNNING[self._key]
         for future in (self._started, self.done):
             if not future.done():
                 future.set_exception(error or SpikemeshError("the node stopped before training finished"))

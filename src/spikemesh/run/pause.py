@@ -30,7 +30,11 @@ class Pause(msgspec.Struct, frozen=True):
     """A requested pause that starts at Unix time `since_s` and lasts `for_s` seconds, or until resumed if None."""
 
     since_s: Annotated[float, Meta(ge=0, lt=YEAR_3000_S)]
-    for_s: Annotated[float, Meta(gt=0, le=MAX_DURATION_S)] | None = None
+    for_s: float | None = None
+
+    def __post_init__(self) -> None:
+        if self.for_s is not None and not 0 < self.for_s <= MAX_DURATION_S:
+            raise ValueError(f"expected a pause of more than 0 seconds and at most 366 days, got {self.for_s}")
 
     def is_expired(self, now_s: float) -> bool:
         """Return whether the pause is over.
@@ -48,7 +52,7 @@ class Pause(msgspec.Struct, frozen=True):
 
 def read_pause(folder: Path, now_s: float) -> Pause | None:
     """Return the pause that is in effect for the node in `folder`, or None."""
-    with contextlib.suppress(OSError, msgspec.DecodeError):
+    with contextlib.suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
         pause = msgspec.json.decode((folder / FILE_NAME).read_bytes(), type=Pause)
         return None if pause.is_expired(now_s) else pause
     return None

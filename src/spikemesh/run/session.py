@@ -41,14 +41,21 @@ from spikemesh.node import (
     Validation,
     Volunteer,
 )
+from spikemesh.node.events import ImportantFailure
 from spikemesh.node.rounds import Theta
 from spikemesh.node.service import DeferredHandler
 from spikemesh.run.bootstrap import Contact, Tensors, load_or_fetch_genesis, load_or_fetch_initial_weights
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_duration
 from spikemesh.run.evaluator import Evaluator, make_lazy_evaluator
-from spikemesh.run.folder import FolderCleanup, RunFolder
-from spikemesh.run.keys import get_admin_key_path, get_shared_invite, load_admin_key, make_ticket
+from spikemesh.run.folder import FolderCleanup, RunFolder, explain_foreign_records
+from spikemesh.run.keys import (
+    describe_lost_identity,
+    get_admin_key_path,
+    get_shared_invite,
+    load_admin_key,
+    make_ticket,
+)
 from spikemesh.run.monitor.alerts import AlertMonitor
 from spikemesh.run.monitor.events import (
     AdminKeyMissing,
@@ -156,7 +163,7 @@ async def open_node(
         contact: The content of the ticket, or None if the node is restarted without one. If the folder lacks the
             genesis or the initial weights, they are downloaded from a bucket or from the ticket's peers.
         listeners: Callbacks that receive the node's events, in addition to the folder's event log.
-        save_config: Whether to save `config` in the folder once the node is listening.
+        save_config: Whether to save `config` in the folder once the node is listening and has accepted the run.
         cleanup: Deletes the newly created files if this call fails before the genesis has been downloaded.
         accept_run: Called with the genesis before any weights are downloaded. It can refuse the run by raising.
         evaluator: Judges the updates of guests in a run with an attached model. Without it, they have to wait.
@@ -176,6 +183,8 @@ async def open_node(
             events.emit(RequestingRun(peer=", ".join((*config.bucket, *map(str, contact.dialable_peers[:1])))))
         if contact is not None and contact.invite is not None:
             contact.invite.save(folder.invite_path)
+        if (reason := describe_lost_identity(folder)) is not None:
+            events.emit(ImportantFailure(summary="continuing with a new key", reason=reason))
         identity = Identity.load_or_create(folder.path)
         # The transport needs the node's request handler, but the node cannot be built until the transport has
         # downloaded the genesis. `deferred_handler` stands in until `deferred_handler.bind` is called below.
@@ -190,16 +199,20 @@ async def open_node(
         )
         transport = MeteredTransport(network)
         await transport.start(deferred_handler)
-        if save_config:  # This happens only now, so that an unusable --bind address is not remembered.
-            folder.write_config(config)
-        folder.write_port(transport.address)
+
+        def accept(genesis: Genesis) -> None:
+            accept_run(genesis)
+            if save_config:  # This happens only now, so that options that cannot work are not remembered.
+                folder.write_config(config)
+
         try:
+            folder.write_port(transport.address)
             expected_run_id = folder.read_run_id() if contact is None else contact.run_id
             buckets = [open_bucket(url, expected_run_id, rate_limiter) for url in config.bucket]
-            genesis = await load_or_fetch_genesis(folder, transport, buckets, contact, accept_run)
+            genesis = await load_or_fetch_genesis(folder, transport, buckets, contact, accept)
             initial_weights = await load_or_fetch_initial_weights(store, transport, buckets, genesis, contact, events)
-            theta0, budget_bytes = initial_weights["theta0"], round(config.keep_gb * 1e9)
-            ledger = await asyncio.to_thread(Ledger, store, genesis, compute_run_id(genesis), theta0, budget_bytes)
+            theta0 = initial_weights["theta0"]
+            ledger = await asyncio.to_thread(load_ledger, store, genesis, theta0, config)
             admin_key = load_admin_key(genesis)
             if admin_key is not None and genesis.guest_slots and not genesis.is_attached:
                 is_needed = ledger.head.manifest.admin_node == identity.id
@@ -244,6 +257,12 @@ async def open_node(
             await transport.close()
             with contextlib.suppress(OSError):  # Do not mask the original error if the disk is full or read-only.
                 folder.ticket_path.unlink(missing_ok=True)
+
+
+def load_ledger(store: Store, genesis: Genesis, theta0: Theta, config: NodeConfig) -> Ledger:
+    """Load the records and the merged model that a node has saved. Raise `StoreCorrupt` if they are damaged."""
+    with explain_foreign_records(store.folder):
+        return Ledger(store, genesis, compute_run_id(genesis), theta0, round(config.keep_gb * 1e9))
 
 
 def _make_evaluator(folder: RunFolder, genesis: Genesis, config: NodeConfig, theta: Theta, *, check: bool) -> Evaluator:

@@ -108,7 +108,7 @@ class Bucket:
         except Exception as error:
             raise TransportError(
                 f"could not {action} {self}: {type(error).__name__} {error!s:.200}. Check the URL, the credentials and "
-                "the network. The operation will be retried."
+                "the network."
             ) from error
 
 

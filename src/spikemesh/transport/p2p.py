@@ -90,11 +90,14 @@ class P2PTransport:
         self._num_refused = 0
         self._wire_bytes = (0, 0)
         self._endpoint: Any = None
+        self._final_address: PeerAddress | None = None
         self._dispatcher: Dispatcher | None = None
         self._closed = False
 
     @property
     def address(self) -> PeerAddress:
+        if self._final_address is not None:
+            return self._final_address
         if self._endpoint is None:
             raise ValueError("the address is not available before start() is called")
         sockets = self._endpoint.bound_sockets()
@@ -267,7 +270,7 @@ class P2PTransport:
         if self._closed or self._endpoint is None:
             self._closed = True
             return
-        self._closed = True
+        self._closed, self._final_address = True, self.address
         await self._requests.close()
         self._pool.close()
         # `endpoint.close()` notifies connected peers at once, and then waits for pending connection attempts to end.
@@ -277,6 +280,8 @@ class P2PTransport:
         for task in [*self._tasks]:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        self.statistics()  # This saves the endpoint's counters.
+        self._endpoint = self._pool.endpoint = None  # iroh keeps the port until the last reference is gone.
 
 
 class _StaleConnection(Exception):

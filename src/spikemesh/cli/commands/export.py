@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from spikemesh.cli.options import FORCE_OPTION, MODEL_ARGUMENT, Quantization, require_new_file
-from spikemesh.cli.render.text import format_model_size
+from spikemesh.cli.render.text import format_count, format_model_size
 from spikemesh.files import write_file_atomic
+from spikemesh.files.lock import is_locked
 from spikemesh.report.progress import show_progress
-from spikemesh.run.model_file import read_model
+from spikemesh.run.model_file import is_run_folder, read_model, read_run_model
 from spikemesh.units import format_bytes
 
 if TYPE_CHECKING:
@@ -96,7 +97,7 @@ def export(
 
     with show_progress() as progress:
         progress.begin(f"reading {source.name}", 0)
-        weights = read_model(source)
+        weights, num_updates = read_run_model(source) if is_run_folder(source) else (read_model(source), None)
         size = format_model_size(weights.config.graph.num_weights, weights.num_parameters)
         progress.begin(f"writing {out.name}", 0)
         if file_format is Format.SAFETENSORS:
@@ -108,6 +109,13 @@ def export(
             contents = CONTENTS[file_format]
     print(f"{out}: {contents}.")
     print(f"{size}, {format_bytes(out.stat().st_size)}")
+    if num_updates is not None:
+        _print_updates(source, num_updates)
+
+
+def _print_updates(folder: Path, num_updates: int) -> None:
+    note = ". The node is running, so more may follow" if is_locked(folder) else ""
+    print(f"the model has {format_count(num_updates, 'update')}{note}")
 
 
 def _check_suffix(out: Path, file_format: Format) -> None:
@@ -121,17 +129,19 @@ def _check_suffix(out: Path, file_format: Format) -> None:
 
 def _export_attached(folder: RunFolder, out: Path, *, force: bool) -> None:
     from spikemesh.run.attached_model import ADAPTER_WEIGHTS, export_adapter, export_state_dict
+    from spikemesh.run.merged_weights import read_merged_weights
 
     if folder.read_genesis().model:
         if out.is_file() or out.suffix == ".safetensors":
             raise typer.BadParameter("a LoRA adapter is a folder. Pass a name such as adapter/", param_hint="--out")
         require_new_file(out / ADAPTER_WEIGHTS, force=force)
-        export_adapter(folder, out)
+        export_adapter(folder, merged := read_merged_weights(folder.path), out)
         print(f"{out}: a LoRA adapter for PeftModel.from_pretrained.")
     else:
         require_new_file(out, force=force)
-        export_state_dict(folder, out)
+        export_state_dict(folder, merged := read_merged_weights(folder.path), out)
         print(f"{out}: the state dict in float32, {format_bytes(out.stat().st_size)}.")
+    _print_updates(folder.path, merged.records.num_visible)
 
 
 def _serialize_nir(file_format: Format, weights: ModelWeights) -> bytes:

@@ -34,7 +34,7 @@ from spikemesh.run.monitor.events import DatasetLoaded
 def init(
     folder: Annotated[
         Path | None,
-        typer.Argument(metavar="FOLDER", file_okay=False, help="New folder for the run's first node."),
+        typer.Argument(metavar="FOLDER", file_okay=False, help="New or empty folder for the run's first node."),
     ] = None,
     data: Annotated[
         Path | None,
@@ -120,7 +120,7 @@ def init(
     require_extras("node", "train")
     run, buckets = RunFolder(folder), parse_bucket_urls(bucket)
     run.require_new()
-    options = make_eval_options(eval_data, column)
+    options = {**make_eval_options(eval_data, column), "bucket": buckets}
     if model is not None:
         _create_from_model(
             run, model, data, preset=preset, overrides=overrides, name=name, options=options, public=public
@@ -150,9 +150,6 @@ def init(
         print(f"the run is public. Your node will validate guests' updates on {escape_name(text)} (see --eval-data)")
     print(f"start the run's first node with: spikemesh join {quote_path(folder)}")
     if buckets:
-        from spikemesh.run.create import upload_to_buckets
-
-        upload_to_buckets(run, buckets)
         print(describe_ticket(run))
 
 

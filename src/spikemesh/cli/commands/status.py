@@ -71,7 +71,7 @@ def status(
         RunFolder.open_existing(folder)
         if is_running:
             raise TicketError(f"the node in {folder} is starting for the first time and has no status yet. Try again.")
-        raise TicketError(f"the node in {folder} has not run yet. Start it with `spikemesh join {quote_path(folder)}`.")
+        raise TicketError(f"{folder} has no status yet. Start its node with `spikemesh join {quote_path(folder)}`.")
     age_s = time.time() - statistics.time_s
     if as_json:
         output = {"is_running": is_running, "age_s": round(age_s, 1), **msgspec.to_builtins(statistics)}

@@ -28,6 +28,7 @@ from spikemesh.run.config.parsing import (
     check_bind,
     check_name,
     check_relay,
+    normalize_bucket_url,
     normalize_bucket_urls,
     parse_data_shard,
     parse_duration,
@@ -95,13 +96,21 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
             name: An option's name. To remove one bucket and keep the others, pass `bucket=URL`.
 
         Raises:
-            ValueError: If the option already has its default value, or if `URL` is not one of the saved buckets.
+            ValueError: If the option is unknown or has its default value, or if `URL` is not one of the saved buckets.
         """
         name, _, value = name.partition("=")
         values = msgspec.to_builtins(self)
-        if values.get(name) == _DEFAULTS.get(name) or (value and value not in _as_list(values[name])):
-            raise ValueError(f"cannot reset {name}{value and f'={value}'}: it is not set")
-        remaining = [item for item in _as_list(values[name]) if item != value] if value else _DEFAULTS[name]
+        _validate_options({name: _DEFAULTS.get(name)})
+        if value and name != "bucket":
+            raise ValueError(f"cannot reset {name}={value}: only a bucket takes a value. Pass just {name}")
+        if values[name] == _DEFAULTS[name]:
+            raise ValueError(f"cannot reset {name}: it is not set")
+        remaining = _DEFAULTS[name]
+        if value:
+            removed = os.path.normpath(normalize_bucket_url(value))
+            remaining = tuple(url for url in self.bucket if os.path.normpath(url) != removed)
+            if remaining == self.bucket:
+                raise ValueError(f"cannot reset bucket={value}: it is not set. The buckets are {', '.join(remaining)}")
         return msgspec.convert(values | {name: remaining}, NodeConfig)
 
 
@@ -149,10 +158,6 @@ def _validate_options(options: Mapping[str, object]) -> dict[str, Any]:
             entry = name if may_hold_secret else f"{name} = {value!r:.80}"
             raise ValueError(f"{entry}: {error}") from error
     return dict(options)
-
-
-def _as_list(value: object) -> list[object]:
-    return [*value] if isinstance(value, list | tuple) else [value]
 
 
 def encode_path(path: Path) -> str:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import difflib
 import ipaddress
+import os
 import re
 import shlex
 import time
@@ -31,6 +32,7 @@ SECONDS_PER_UNIT = {"d": 86_400, "h": 3600, "m": 60}
 MAX_DURATION_S = 366 * 86_400
 MINUTES_PER_DAY = 24 * 60
 
+_MISTYPED_URL = re.compile(r"[A-Za-z][A-Za-z0-9+]*(:|;?//)")
 _DURATION_PART = re.compile(r"([0-9]{1,9})([dhm])")
 _HOUR_RANGE = re.compile(r"([0-9]{1,2})(?::([0-5][0-9]))?-([0-9]{1,2})(?::([0-5][0-9]))?")
 
@@ -145,10 +147,19 @@ def normalize_bucket_urls(locations: Sequence[str | Path]) -> tuple[str, ...]:
         return ()
     from spikemesh.transport.bucket import Bucket
 
-    urls = tuple(str(url) if "://" in str(url) else str(Path(url).absolute()) for url in locations)
+    urls = tuple(map(normalize_bucket_url, locations))
     for url in urls:
         Bucket(url)  # The constructor rejects invalid URLs.
     return urls
+
+
+def normalize_bucket_url(location: str | Path) -> str:
+    """Return a URL unchanged and make a local path absolute. Reject a mistyped URL, which would become a folder."""
+    text = os.fspath(location)
+    if not text.strip() or text.endswith("://") or ("://" not in text and _MISTYPED_URL.match(text)):
+        shown = "" if set("@?") & set(text) else f", got {text!r:.80}"  # It may contain credentials.
+        raise ValueError(f"expected a bucket as a URL such as s3://name/folder, or as a path such as ./shared{shown}")
+    return text if "://" in text else str(Path(os.path.expanduser(text)).absolute())  # noqa: PTH111  It never raises.
 
 
 def parse_data_shard(text: str) -> tuple[int, int]:

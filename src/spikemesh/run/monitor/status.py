@@ -20,7 +20,7 @@ FILE_NAME = "status.json"
 def read_statistics(folder: Path) -> NodeStatistics | None:
     """Return the statistics last saved in `folder`, or None if the file is missing or invalid."""
     path = folder / FILE_NAME
-    with os_errors("reading", path), contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
+    with os_errors("reading", path), contextlib.suppress(FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
         return msgspec.json.decode(path.read_bytes(), type=NodeStatistics)
     return None
 

@@ -20,11 +20,11 @@ from rich.text import Text
 
 from spikemesh.cli.commands.doctor import machine
 from spikemesh.cli.commands.doctor.finding import Finding
+from spikemesh.cli.commands.doctor.folder import check_folder, load_genesis
 from spikemesh.cli.options import JSON_OPTION, parse_option
 from spikemesh.cli.render.text import escape_name
 from spikemesh.crdt import Genesis
-from spikemesh.errors import TicketError
-from spikemesh.run.config.parsing import check_bind, check_relay, find_folder
+from spikemesh.run.config.parsing import check_bind, check_relay, check_ticket_prefix, find_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.system import available_memory_bytes
 
@@ -81,14 +81,12 @@ def _run_checks(run: str | None, folder: Path | None, bind: str | None) -> Itera
     yield machine.check_kernels(instruction_set)
     num_coordinates = None
     if run_folder.has_genesis:
-        genesis = machine.load_genesis(run_folder)
+        genesis = load_genesis(run_folder)
         if isinstance(genesis, Genesis):
             num_coordinates = genesis.num_coordinates
-            yield from machine.check_membership(run_folder, genesis)
+            yield from check_folder(run_folder, genesis)
         else:
             yield genesis
-        yield machine.check_store(run_folder, genesis if isinstance(genesis, Genesis) else None)
-        yield from machine.check_dataset(run_folder)
     yield machine.check_memory(available_memory_bytes(), num_coordinates)
     yield from machine.check_disk(run_folder.path, num_coordinates)
     bind, last_port = bind or run_folder.read_config().bind, run_folder.read_port()
@@ -115,11 +113,10 @@ def _resolve_target(run: str | None, folder: Path | None) -> tuple[RunFolder, Co
             relay_url=node_config.relay or None,
             has_run=True,
         )
-    ticket = decode_ticket(run)
+    ticket = decode_ticket(str(check_ticket_prefix(run)))
     run_id, peers = ticket.run_id, tuple(map(to_peer_address, ticket.peers))
     run_folder = RunFolder(folder or Path("runs") / run_id.hex()[:12])
-    if run_folder.has_genesis and _read_run_id(run_folder) not in (None, run_id):
-        raise TicketError(f"{run_folder.path} belongs to a different run than this ticket. Choose another --folder.")
+    run_folder.require_joinable(run_id)
     node_config = run_folder.read_config()
     buckets = tuple(dict.fromkeys((*node_config.bucket, *ticket.buckets)))
     relay_url = check_relay(peers[0].relay_url) or node_config.relay or None
@@ -128,7 +125,7 @@ def _resolve_target(run: str | None, folder: Path | None) -> tuple[RunFolder, Co
 
 def _read_run_id(run_folder: RunFolder) -> bytes | None:
     """Return the run ID, or None if the genesis is corrupt. `_run_checks` reports a corrupt genesis separately."""
-    return None if isinstance(machine.load_genesis(run_folder), Finding) else run_folder.read_run_id()
+    return None if isinstance(load_genesis(run_folder), Finding) else run_folder.read_run_id()
 
 
 def _print_findings(findings: list[Finding]) -> None:

@@ -1,7 +1,5 @@
-"""Local checks of `spikemesh doctor`: installation, memory, disk, node folder and clock. They use no network.
+"""Local checks of `spikemesh doctor`: installation, memory, disk and clock. They use no network.
 
-A node's folder holds the genesis (the run's immutable description) and records (signed entries that add or retract a
-weight update). A record's author is the key that signed it, and each author numbers its records in sequence.
 `num_coordinates` is the model's number of trainable parameters, or None if the run is not known yet.
 """
 
@@ -18,23 +16,14 @@ from pathlib import Path
 
 from spikemesh import __version__
 from spikemesh.cli.commands.doctor.finding import Finding, note, ok, problem
-from spikemesh.crdt import Genesis
 from spikemesh.errors import (
-    BlobMissing,
-    DataError,
     MissingPackage,
     SpikemeshError,
-    StoreBusy,
-    StoreCorrupt,
     StoreError,
     StoreFull,
-    TicketError,
     missing_packages,
 )
 from spikemesh.files import write_file_atomic
-from spikemesh.run.config.node_config import decode_path
-from spikemesh.run.dataset import RESTORE_DATASET_HINT
-from spikemesh.run.folder import RunFolder
 from spikemesh.units import format_bytes
 
 BASE_MEMORY_BYTES, MEMORY_PER_COORDINATE = 500_000_000, 64
@@ -120,63 +109,6 @@ def _measure_disk(folder: Path, sample_bytes: int) -> tuple[float, float]:
     finally:
         with contextlib.suppress(OSError):  # If the disk is not writable, the writes above have already raised.
             path.unlink(missing_ok=True)
-
-
-def check_store(run: RunFolder, genesis: Genesis | None) -> Finding:
-    """Check that the node's store has a supported format, an intact index and intact weights."""
-    from spikemesh.run.merged_weights import read_merged_weights
-    from spikemesh.store import Store
-
-    try:
-        with Store.open(run.path, create=False) as store:
-            num_records = len(store.records())
-            if genesis is not None:
-                store.blobs.get(genesis.init_hash)
-                num_records = len(read_merged_weights(run.path).records)
-        return ok("folder", f"{run.path} is intact and holds {num_records} records")
-    except BlobMissing:
-        corruption = StoreCorrupt(f"{run.path} is missing the run's initial weights.")
-        return problem("folder", corruption, "Join again with a ticket to download them.")
-    except StoreBusy:
-        return ok("folder", f"{run.path} is in use by a running node, so its records were not checked")
-    except StoreError as error:
-        return problem("folder", error)
-
-
-def check_membership(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
-    """Report why the node cannot contribute or seal updates. This only reads the statistics that it last saved."""
-    from spikemesh.run.keys import get_admin_key_path
-
-    if (statistics := run.read_statistics()) is None:
-        return
-    if statistics.admin_node == statistics.id and not (path := get_admin_key_path(genesis.admin)).exists():
-        message = f"this is the admin's node, but there is no admin key at {path}"
-        yield note("membership", message, "Copy the key there from your backup, and restart the node.")
-    if statistics.role == "banned":
-        advice = f"If the admin gives you a new ticket, run `spikemesh identity new {run.path}` before you use it."
-        yield note("membership", "the run's admin has banned this node", advice)
-    elif statistics.role in ("follower", "revoked") and run.read_config().train:
-        advice = f"Ask the run's admin for a ticket, and run `spikemesh join TICKET --folder {run.path}`."
-        yield note("membership", "this node has no open invite, so it cannot contribute", advice)
-
-
-def check_dataset(run: RunFolder) -> Iterator[Finding]:
-    """Check that the node's configured dataset exists, if it has one."""
-    node_config = run.read_config()
-    if node_config.train and node_config.data:
-        path = decode_path(node_config.data)
-        if path.exists():
-            yield ok("dataset", f"{path} exists")
-        else:
-            yield problem("dataset", DataError(f"this node's dataset {path} does not exist"), RESTORE_DATASET_HINT)
-
-
-def load_genesis(run: RunFolder) -> Genesis | Finding:
-    """Return the run's genesis, or an error finding if it cannot be read."""
-    try:
-        return run.read_genesis()
-    except (TicketError, StoreError) as error:
-        return problem("run", error)
 
 
 def check_clock(folder: Path, now_s: float, jumped_s: float) -> Finding:

@@ -63,7 +63,12 @@ def load_preset(preset: str | Path, overrides: Mapping[str, object] = {}) -> Pre
         sections = tomllib.loads(text)
     except (ValueError, RecursionError) as error:
         raise ValueError(f"{str(preset)!r} is not valid TOML: {error}") from error
-    return build_preset({**flatten_sections(sections), **overrides})
+    try:
+        return build_preset({**flatten_sections(sections), **overrides})
+    except ValueError as error:
+        if preset in _FILES:
+            raise
+        raise ValueError(f"{preset}{' with the overrides' if overrides else ''}: {error}") from error
 
 
 def format_preset(preset: str | Path, overrides: Mapping[str, object] = {}) -> str:
