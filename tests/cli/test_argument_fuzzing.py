@@ -255,7 +255,7 @@ def stub_networking_and_training(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(sys.modules["spikemesh.sim.simulate"], "run_in_virtual_time", fake_simulation)
     patch.setattr(spikemesh.inference, "sample", sample_one_byte)
     patch.setattr(spikemesh.run.create, "store_initial_weights", lambda store, *_, **__: store.blobs.put(b"start"))
-    patch.setattr(spikemesh.run.create, "upload_to_buckets", lambda *_: "ticket")
+    patch.setattr(spikemesh.run.create, "_upload_to_buckets", nothing)
 
 
 class Hang(BaseException):

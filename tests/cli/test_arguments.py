@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import socket
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 import spikemesh
 from spikemesh.codec import encode_ticket
-from spikemesh.errors import StoreError
+from spikemesh.errors import InsufficientMemory, StoreError, TicketError
 from spikemesh.files import write_file_atomic
 from spikemesh.files.lock import folder_lock
 from spikemesh.run.config.node_config import NodeConfig
@@ -202,9 +204,67 @@ def test_node_folder_cannot_be_dataset_folder(run: Run, tmp_path: Path, monkeypa
     (tmp_path / "words.txt").write_text("words of my own, again and again\n" * 400)
     monkeypatch.chdir(tmp_path)
     code, _, err = run("init", ".", "--preset", "tiny", "--data", ".")
-    assert code == 8 and "is the dataset's folder" in err and [*tmp_path.iterdir()] == [tmp_path / "words.txt"]
+    assert code == 3 and "contains other files" in err and [*tmp_path.iterdir()] == [tmp_path / "words.txt"]
     assert run("init", "run", "--preset", "tiny", "--data", ".")[0] == 0
     assert prepare_join("run", None, {}).training is not None
+    code, _, err = run("join", "run", "--data", "run")
+    assert code == 8 and "is the dataset's folder" in err
+
+
+@pytest.mark.parametrize("bucket", ["s3:/x", "s3//x", "s3:x", "s3://", " ", "s3:/key:secret@x", "file.txt"])
+def test_unusable_bucket_leaves_nothing_behind(
+    run: Run, text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bucket: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SPIKEMESH_ADMIN_KEYS", str(tmp_path))
+    Path("file.txt").touch()
+    code, out, err = run("init", "runs/new", "--preset", "tiny", "--data", text, "--bucket", bucket)
+    assert code == (4 if bucket == "file.txt" else 2) and "bucket" in err and "secret" not in out + err
+    assert [*Path().iterdir()] == [Path("file.txt")]
+
+
+def test_bucket_in_home_folder_works_inside_an_event_loop(
+    text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def notebook_cell() -> spikemesh.Run:
+        return spikemesh.create("run", preset="tiny", data=text, buckets=["~/shared"])
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    assert (tmp_path / "home" / "shared" / asyncio.run(notebook_cell()).id / "genesis").is_file()
+
+
+def test_folder_with_other_files_is_refused(run: Run, text: Path, tmp_path: Path) -> None:
+    for name in ("lost+found", ".ipynb_checkpoints"):
+        (tmp_path / name).mkdir()
+    (own_file := tmp_path / "config.toml").write_text("[tool]")
+    ticket = encode_ticket(bytes(32), [PeerAddress(id=bytes(32), addresses=("127.0.0.1:9",))])
+    for command in (("init",), ("join", ticket, "--folder"), ("doctor", ticket, "--folder")):
+        code, _, err = run(*command, tmp_path)
+        assert code == 3 and f"{tmp_path} contains other files, such as config.toml" in err
+    assert own_file.read_text() == "[tool]" and len([*tmp_path.iterdir()]) == 3
+    own_file.unlink()
+    assert run("init", tmp_path, "--preset", "tiny", "--data", text)[0] == 0
+
+
+def test_folder_option_is_not_ignored(new_run: RunFolder, tmp_path: Path) -> None:
+    with pytest.raises(TicketError, match="applies only to a ticket"):
+        prepare_join(new_run.path, tmp_path / "other", {"train": False})
+
+
+def test_error_names_invalid_preset_file(run: Run, tmp_path: Path) -> None:
+    (preset := tmp_path / "mine.toml").write_text('[model]\nd_model = "wide"')
+    code, _, err = run("init", tmp_path / "run", "--preset", preset)
+    assert code == 2 and f"{preset}: invalid d_model" in err
+
+
+def test_options_are_not_saved_if_the_run_does_not_fit(
+    run: Run, new_run: RunFolder, text: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("spikemesh.run.volunteer.plan_device", Mock(side_effect=InsufficientMemory("too large")))
+    before = new_run.read_config()
+    assert "too large" in run("join", new_run.path, "--data", text, "--micro-batch", 999, "--bind", "127.0.0.1:0")[2]
+    assert new_run.read_config() == before
 
 
 def test_unusable_bind_address_is_not_saved(run: Run, new_run: RunFolder) -> None:

@@ -194,11 +194,12 @@ def test_missing_initial_weights(doctor: Callable[..., Report], node: RunFolder)
     with Store.open(node.path) as store:
         store.blobs.delete(node.read_genesis().init_hash)
     code, findings = doctor(node.path, "--bind", "127.0.0.1:0")
-    assert code == 6 and "missing the run's initial weights" in findings["folder"]["message"]
+    assert code == 6 and "initial weights are missing" in findings["folder"]["message"]
 
 
 def test_invalid_arguments(run: Run, tmp_path: Path) -> None:
-    assert run("doctor", "nonsense")[0] == 3
+    code, _, err = run("doctor", "nonsense")
+    assert code == 3 and "there is no folder 'nonsense'" in err
     assert run("doctor", tmp_path)[0] == 3
     code, _, err = run("doctor", "--bind", "nowhere")
     assert code == 2 and "expected ip:port" in err
@@ -214,6 +215,7 @@ def test_a_port_in_use(doctor: Callable[..., Report], tmp_path: Path) -> None:
         port = other.getsockname()[1]
         code, findings = doctor("--folder", tmp_path, "--bind", f"127.0.0.1:{port}")
         assert code == 4 and findings["socket"]["state"] == "error" and "is in use" in findings["socket"]["message"]
+        (tmp_path / "lock").touch()
         (tmp_path / "port").write_text(str(port))
         code, findings = doctor("--folder", tmp_path, "--bind", "127.0.0.1:0")
         assert (

@@ -12,10 +12,11 @@ from typing import Any
 import pytest
 import torch
 from accelerate import Accelerator
+from safetensors.torch import load_file
 from torch import nn
 
 import spikemesh
-from spikemesh.errors import StoreFull, TicketError
+from spikemesh.errors import StoreBusy, StoreFull, TicketError
 from spikemesh.node.ledger import Ledger
 from tests.cli.conftest import Run, run  # noqa: F401 - a fixture
 from tests.codec.test_messages import TICKET
@@ -182,6 +183,29 @@ def test_self_check_withholds_a_bad_round(
     assert torch.equal(loop.weights, start)
     assert {"learning rate": "max_change", "not finite": "finite", "loss": "held-out loss"}[fault] in caplog.text
     assert "1 update of yours" in run("status", tmp_path)[1]
+
+
+def test_folder_always_yields_finite_buffers(tmp_path: Path, run: Run) -> None:  # noqa: F811
+    folder, out, loop = tmp_path / "run", tmp_path / "out.safetensors", Loop(make_model(batch_norm=True))
+    loop.attach(folder).close()
+    assert "the model has 0 updates" in run("export", folder, "-o", out)[1]
+    with loop.attach(folder):
+        loop.model[1].running_mean[0] = torch.nan
+        loop.train(2)
+    assert "the model has 1 update\n" in run("export", folder, "-o", out, "--force")[1]
+    state = load_file(out)
+    assert state["1.running_mean"].isfinite().all() and state["1.num_batches_tracked"] == 2
+    assert run("doctor", folder)[0] == 0
+    (folder / "local" / "buffers.safetensors").write_bytes(b"damaged")
+    code, report, _ = run("doctor", folder, "--json")
+    assert code == 6 and "buffers.safetensors is damaged" in report
+
+
+def test_notebook_cell_run_twice_names_close(tmp_path: Path) -> None:
+    with Loop().attach(tmp_path) as swarm:
+        for attempt in (lambda: Loop().attach(tmp_path), swarm.run.leave):
+            with pytest.raises(StoreBusy, match=r"this process .* call close\(\)"):
+                attempt()
 
 
 def test_rising_schedule_passes_the_self_check(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

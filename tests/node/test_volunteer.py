@@ -191,6 +191,22 @@ async def _fail_to_publish(node: Node, worker: Volunteer, *, after: int) -> None
     raise AssertionError("expected a simulated crash")
 
 
+def test_diverged_state_does_not_replace_the_last_published_one(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        worker, trainer = make_volunteer(cluster, node, 1, get_pause_reason=lambda: "now" if trainer.step > 3 else "")
+        task = asyncio.ensure_future(worker.run())
+        await cluster.clock.sleep(3600.0)
+        trainer.live[0] = np.nan
+        task.cancel()
+        await asyncio.wait({task})
+        worker, restarted = make_volunteer(cluster, node, 1, num_rounds=1)
+        await worker.run()
+        assert restarted.step == 3 and np.isfinite(restarted.live).all()
+
+    run_in_cluster(tmp_path, scenario)
+
+
 def test_clean_shutdown_resumes_mid_round(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)

@@ -182,7 +182,8 @@ def test_node_that_does_not_train_has_a_model_without_optional_packages(tmp_path
                 "from spikemesh.cli import main; main()"
             )
             command = [sys.executable, "-c", code, "export", relay.path, "-o", tmp_path / "model.safetensors"]
-            subprocess.run(command, check=True, timeout=HANG_S)
+            out = subprocess.check_output(command, text=True, timeout=HANG_S)
+    assert "the model has 2 updates. The node is running" in out
     assert read_merged_weights(relay.path).digest.hex() == trainer.statistics().digest
     assert spikemesh.generate(tmp_path / "model.safetensors") == spikemesh.generate(run) != initial_text
     assert not [*tmp_path.glob("[ab]/*.safetensors")]

@@ -93,16 +93,22 @@ def test_unchanged_config_keeps_user_comments(tmp_path: Path) -> None:
     assert "lucky" in (tmp_path / "config.toml").read_text()
 
 
-def test_config_command_shows_and_resets_options(tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_config_command_shows_and_resets_options(
+    tmp_path: Path,
+    run: Run,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.chdir("/")
     folder = create_fake_run(tmp_path)
     folder.write_config(NodeConfig(bucket=("/one", "/two"), relay="http://relay:1", name="Ada"))
-    code, out, _ = run("config", tmp_path, "--unset", "bucket=/one", "--unset", "relay")
+    code, out, _ = run("config", tmp_path, "--unset", "bucket=one/", "--unset", "relay")
     assert code == 0 and tomllib.loads(out)["bucket"] == ["/two"] and '# relay = ""' in out
     assert folder.read_config() == NodeConfig(bucket=("/two",), name="Ada")
     assert (tmp_path / "config.toml").read_text() == to_toml(folder.read_config()) == out
-    for name in ("relay", "bucket=/one", "buckets", "name=Bob", ""):
+    reasons = {"relay": "not set", "bucket=/one": "are /two", "buckets": "unknown", "name=Bob": "just name"}
+    for name, reason in reasons.items():
         code, _, err = run("config", tmp_path, "--unset", name)
-        assert code == 2 and "it is not set" in err
+        assert code == 2 and reason in err
     assert folder.read_config() == NodeConfig(bucket=("/two",), name="Ada")
 
 

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 import spikemesh
+from spikemesh.files.lock import folder_lock
 from spikemesh.run import idle as idle_module
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.idle import QUIET_S, SAMPLE_PERIOD_S, IdleDetector, check_idle_supported, read_other_cpu_s
@@ -146,7 +147,15 @@ def test_pause_and_resume_commands(run: Run, tmp_path: Path) -> None:  # noqa: F
     with spikemesh.join(folder.path, train=False, bind="127.0.0.1:0") as node_run:
         hang.wait_until(lambda: node_run.statistics() is not None, lambda: "waiting for the first statistics")
         assert "spikemesh resume" in " ".join(run("status", folder.path)[1].split())
-        assert "training resumed" in run("resume", folder.path)[1]
+        assert "nothing to train" in run("resume", folder.path)[1]
     assert "spikemesh resume" not in run("status", folder.path)[1]
+    folder.write_config(NodeConfig())
+    for role, message in (("member", "training resumed"), ("banned", "stays paused because the admin has banned")):
+        folder.write_statistics(msgspec.structs.replace(folder.read_statistics(), role=role))
+        node_run.pause()
+        with folder_lock(folder.path):
+            assert message in run("resume", folder.path)[1]
+    with pytest.raises(ValueError, match="more than 0 seconds"):
+        node_run.pause(-1)
     for subcommand in ("pause", "resume"):
         assert run(subcommand, tmp_path)[0] == 3 and not (tmp_path / "pause.json").exists()

@@ -47,6 +47,7 @@ class ControlledVolunteer(VolunteerProcess):
     def hold(self, after: int = 0) -> None:
         """Make the process wait before its next round, once it has run `after` rounds. See `is_held`."""
         self.folder.path.mkdir(exist_ok=True)
+        self._path("lock").touch()  # Otherwise the node would refuse a folder that contains other files.
         self._path(GATE).write_text(str(after))
 
     def release(self) -> None:

@@ -1,0 +1,161 @@
+"""A node can always be stopped and started again, and a damaged file in its folder is named or replaced."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import spikemesh
+from spikemesh.codec import decode_ticket
+from spikemesh.errors import StoreBusy, StoreCorrupt, TicketError
+from spikemesh.files.lock import folder_lock
+from spikemesh.run.folder import RunFolder
+from tests.cli.conftest import Run, run, text  # noqa: F401  fixtures
+from tests.run.moderated import create_tiny_run, train
+
+
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Path:  # noqa: F811
+    path = tmp_path_factory.mktemp("runs") / "trained"
+    return train(create_tiny_run(path, text, rounds=1, name="original")).path
+
+
+@pytest.fixture
+def folder(trained: Path, tmp_path: Path) -> Path:
+    return shutil.copytree(trained, tmp_path / "node")
+
+
+@pytest.fixture
+def doctor(run: Run, folder: Path) -> Callable[[], tuple[int, str]]:  # noqa: F811
+    """Return a function that returns the doctor's exit code and its complaints about `folder`."""
+
+    def call() -> tuple[int, str]:
+        code, out, _ = run("doctor", folder, "--json")
+        return code, " ".join(one["message"] for one in json.loads(out)["findings"] if one["state"] != "ok")
+
+    return call
+
+
+def read_log(folder: Path) -> str:
+    """Start and stop the node, and return what it has logged."""
+    events: list[Any] = []
+    train(folder, on_event=events.append)
+    return "\n".join(map(str, events))
+
+
+def test_second_join_names_the_call_that_stops_the_first(folder: Path) -> None:
+    node = spikemesh.join(folder, train=False)
+    with pytest.raises(StoreBusy, match="this process is already running") as error:
+        spikemesh.join(folder / ".." / "node")
+    assert f"spikemesh.open({str(folder)!r}).leave()" in str(error.value)
+    with spikemesh.open(folder):
+        pass
+    address = decode_ticket(node.ticket).peers[0].addresses[0]
+    spikemesh.open(folder).leave()
+    assert not RunFolder(folder).is_running
+    spikemesh.join(folder, bind=address).leave()  # The port is free again, although `node` still exists.
+
+
+def test_leave_raises_if_another_process_runs_the_node(folder: Path) -> None:
+    spikemesh.open(folder).leave()
+    with folder_lock(folder), pytest.raises(StoreBusy, match="another process"):
+        spikemesh.open(folder).leave()
+
+
+def test_node_survives_a_change_of_directory(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(folder.parent)
+    with spikemesh.join("node", train=False) as node:
+        monkeypatch.chdir(folder)
+        assert node.ticket and node.name == "original"
+
+
+def test_inessential_files_are_replaced(folder: Path, doctor: Any) -> None:
+    for name in ("status.json", "dataset.json", "peers.json", "pause.json", "port", "ticket", "events.jsonl"):
+        (folder / name).write_bytes(b'{"\xff')
+    assert doctor()[0] == 0
+    train(folder)
+
+
+@pytest.mark.parametrize(("name", "key"), [("status.json", "run_name"), ("dataset.json", "data")])
+def test_invalid_utf8_in_a_value_is_tolerated(folder: Path, name: str, key: str) -> None:
+    data = json.dumps(json.loads((folder / name).read_text()) | {key: "DAMAGE"}).encode()
+    (folder / name).write_bytes(data.replace(b"DAMAGE", b"\xff"))
+    train(folder)
+
+
+@pytest.mark.parametrize("name", ["identity.key", "invite.key", "admin key"])
+def test_doctor_and_join_name_a_truncated_key(
+    folder: Path, doctor: Any, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SPIKEMESH_ADMIN_KEYS", str(folder.parent))
+    path = spikemesh.open(folder).admin_key_path if name == "admin key" else folder / name
+    path.write_bytes(b"short")
+    code, complaints = doctor()
+    assert code == 6 and str(path) in complaints
+    with pytest.raises(StoreCorrupt, match=path.name):
+        train(folder)
+
+
+def test_lost_identity_is_reported(folder: Path, doctor: Any) -> None:
+    (folder / "identity.key").unlink()
+    for message in (doctor()[1], read_log(folder)):
+        assert "identity.key was deleted or changed" in message and "--take-over" in message
+
+
+def test_renewed_identity_is_not_reported(folder: Path, run: Run) -> None:  # noqa: F811
+    assert run("identity", "new", folder)[0] == 0 and "identity.key" not in read_log(folder)
+
+
+def test_ticket_is_valid_or_names_the_damaged_file(folder: Path) -> None:
+    invite = (path := folder / "invite.key").read_bytes()
+    with spikemesh.join(folder, train=False) as node:
+        for damage in (lambda: path.write_bytes(bytes(32)), path.unlink):
+            damage()
+            assert decode_ticket(node.ticket).invite == invite
+        (folder / "ticket").write_bytes(b"\xff")
+        with pytest.raises(StoreCorrupt, match="ticket is damaged"):
+            node.get_ticket()
+
+
+def test_changed_genesis_is_named_and_can_be_restored(
+    folder: Path,
+    trained: Path,
+    doctor: Any,
+    run: Run,  # noqa: F811
+) -> None:
+    path = folder / "genesis.msgpack"
+    path.write_bytes(path.read_bytes().replace(b"original", b"origimal"))
+    for code, *_, message in (doctor(), run("generate", folder), run("join", folder, "--no-train")):
+        assert code == 6 and f"{path} does not match" in message
+    path.unlink()
+    for command in ("join", "init"):  # A new run in this folder would destroy the old one.
+        code, _, err = run(command, folder)
+        assert code == 3 and f"{path} is missing" in err
+    peer = shutil.copytree(trained, folder.with_name("peer"))
+    assert run("identity", "new", peer)[0] == 0
+    with spikemesh.join(peer, train=False) as node:
+        with pytest.raises(TicketError, match="different run"):
+            RunFolder(folder).require_joinable(bytes(32))
+        spikemesh.join(node.ticket, folder, train=False).leave()
+    assert spikemesh.generate(folder) == spikemesh.generate(trained)
+
+
+def test_damaged_training_state_is_named_and_replaced(folder: Path, doctor: Any) -> None:
+    for path in (folder / "optimizer").iterdir():
+        path.write_bytes(path.read_bytes()[:-1])
+    code, complaints = doctor()
+    assert code == 0 and str(folder / "optimizer") in complaints
+    assert str(folder / "optimizer") in read_log(folder)
+
+
+def test_doctor_loads_the_dataset_like_join(folder: Path, doctor: Any) -> None:
+    (data := folder.with_name("data.txt")).write_text("words of my own, again and again\n" * 400)
+    train(folder, data=data)
+    data.write_text("something else entirely\n" * 400)
+    code, complaints = doctor()
+    assert code == 8 and "now holds a different dataset" in complaints
