@@ -99,6 +99,7 @@ class LocalRun:
         index = len(self.volunteers)
         node = Node(self.root / name, behavior, "--data-shard", f"{index}/{NUM_HONEST + 1}", "--seed", str(index))
         node.folder.path.mkdir()
+        (node.folder.path / "lock").touch()  # Otherwise `join` refuses a folder that contains files.
         write_pause(node.folder.path, Pause(time.time()))
         node.start(self.admin.wait_for_ticket() if self._is_public else self.command("invite", name)["ticket"])
         self.volunteers.append(node)

@@ -138,6 +138,7 @@ def _train_processes(run: Run) -> tuple[Floats, int]:
         with LocalSwarm(volunteers):
             for index, volunteer in enumerate(volunteers):
                 volunteer.folder.path.mkdir(exist_ok=True)
+                (volunteer.folder.path / "lock").touch()  # Otherwise `join` refuses a folder that contains files.
                 write_pause(volunteer.folder.path, Pause(time.time()))
                 volunteer.start(volunteers[0].wait_for_ticket() if index else str(volunteer.folder.path))
             monitor = Monitor(volunteers)

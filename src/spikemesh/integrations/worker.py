@@ -34,7 +34,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare_join
 from spikemesh.run.keys import get_current_ticket
 from spikemesh.run.monitor import alerts, events
-from spikemesh.run.node_thread import NodeThread, find_node
+from spikemesh.run.node_thread import NodeThread
 from spikemesh.run.session import NodeSession
 
 logger = logging.getLogger("spikemesh")
@@ -119,10 +119,8 @@ class Worker:
                 )
             return self._start_node(path, None)
         except StoreBusy as error:
-            if find_node(path) is not None:
-                raise
             raise StoreBusy(
-                f"another process is using {path}. Each worker needs its own folder, so attach this one with the "
+                f"{error} Each worker needs its own folder, so attach a second worker with the "
                 f"ticket that `spikemesh ticket {quote_path(path)}` prints."
             ) from error
 
