@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -34,7 +34,7 @@ from spikemesh.run.monitor.events import DatasetLoaded
 def init(
     folder: Annotated[
         Path | None,
-        typer.Argument(metavar="FOLDER", file_okay=False, help="New folder for the run's first node."),
+        typer.Argument(metavar="FOLDER", file_okay=False, help="New or empty folder for the run's first node."),
     ] = None,
     data: Annotated[
         Path | None,
@@ -127,6 +127,7 @@ def init(
             data,
             column=column,
             eval_data=eval_data,
+            buckets=buckets,
             preset=preset,
             overrides=overrides,
             name=name,
@@ -142,7 +143,7 @@ def init(
             overrides=overrides,
             name=name,
             seed=seed,
-            options=make_eval_options(eval_data, column),
+            options={**make_eval_options(eval_data, column), "bucket": buckets},
             public=public,
         )
     print(f"run {run.read_run_id().hex()} in {folder}")
@@ -158,9 +159,6 @@ def init(
         print(f"the run is public. Your node will validate guests' updates on {escape_name(text)} (see --eval-data)")
     print(f"start the run's first node with: spikemesh join {quote_path(folder)}")
     if buckets:
-        from spikemesh.run.create import upload_to_buckets
-
-        upload_to_buckets(run, buckets)
         print(describe_ticket(run))
 
 
@@ -171,6 +169,7 @@ def _create_from_model(
     *,
     column: str | None,
     eval_data: Path | None,
+    buckets: Sequence[str],
     preset: str | None,
     overrides: Mapping[str, object],
     name: str,
@@ -181,7 +180,9 @@ def _create_from_model(
     model = parse_option(partial(PretrainedModel.read, preset=preset, overrides=overrides), source)
     with show_progress() as progress:
         options, corpus = inherit_options(source, data, column, eval_data, progress)
-        create_run_from_model(run, model, name=name, node_options=options, public=public, progress=progress)
+        create_run_from_model(
+            run, model, name=name, node_options={**options, "bucket": buckets}, public=public, progress=progress
+        )
     if corpus is not None:
         _print_dataset(DatasetLoaded.from_corpus(corpus, model.weights.config))
     dataset = options.get("data", "Python's standard library, unless you pass --data to `spikemesh join`")
