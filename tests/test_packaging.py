@@ -18,6 +18,7 @@ from packaging.requirements import Requirement
 
 from spikemesh.checkpoint.file_index import CACHE_VARIABLE
 from spikemesh.cli import SUBCOMMANDS
+from spikemesh.models import ClassicConfig, SpikingLM
 from tests.checkpoint.adapter_folders import write_adapter, write_base
 from tests.checkpoint.files import f32, write_safetensors
 from tests.hang import HANG_S
@@ -119,11 +120,12 @@ for sys.argv[1:] in commands:
 """A script that runs commands while hiding all packages except the listed ones."""
 
 
-def test_merging_and_help_need_no_other_packages(inputs: list[Path], tmp_path: Path) -> None:
+def test_merging_inference_and_help_need_no_other_packages(inputs: list[Path], tmp_path: Path) -> None:
     write_base(tmp_path / "base.safetensors")
     for number in range(2):
         write_adapter(tmp_path / f"lora{number}", seed=number)
     out, adapted, loras = tmp_path / "out.safetensors", tmp_path / "adapted.safetensors", sorted(tmp_path.glob("lora?"))
+    model = SpikingLM(ClassicConfig(d_model=8, d_ff=8)).save_pretrained(tmp_path / "model")
     commands = [
         *([name, "--help"] for name in SUBCOMMANDS),
         ["merge", *inputs, "-o", out],
@@ -131,6 +133,12 @@ def test_merging_and_help_need_no_other_packages(inputs: list[Path], tmp_path: P
         ["inspect", out],
         ["merge", *loras, "--base", tmp_path / "base.safetensors", "-o", adapted, "--keep-residual"],
         ["unmerge", adapted, loras[0], "-o", tmp_path / "back.safetensors"],
+        ["init", "--show", "nano"],
+        ["inspect", "--preset", "nano"],
+        ["generate", model, "--length", "2", "--quantize", "int8", "--datastore", __file__],
+        ["eval", model, "--data", __file__],
+        ["watch", model, "--length", "2", "--quantize", "int8"],
+        ["export", model, "-o", tmp_path / "dense.safetensors", "--dense"],
     ]
     visible = {
         name.partition(".")[0]

@@ -1,45 +1,32 @@
-"""Check that SpikingJelly reproduces the spikes of a model exported as a NIR graph.
+"""Check which simulators reproduce the spikes of a model exported as a NIR graph.
 
-SpikingJelly is installed under build/nir_exchange on first use. Its importer supports Linear nodes and LIF nodes whose
-neurons are all equal, but no Delay or LI nodes, so it gets the output of `spikemesh export --format nir-core`. Its
-response to `--format nir` is reported too.
-
-Our model computes the input currents. SpikingJelly returns the spikes of every population, and the script feeds delayed
-spikes back in.
-
-Shapes: L tokens, N neurons of all populations, D model width.
+SpikingJelly and snnTorch must reproduce every spike of `spikemesh export --format nir-core`, when run as in
+examples/run_nir.py. Norse's result is reported too, as is each importer's response to `--format nir`. Norse is
+installed under build/nir_exchange on first use, without its dependencies, which include torchvision.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
+import contextlib
 import subprocess
 import sys
 import tempfile
-import time
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
-import numpy as np
-import numpy.typing as npt
+import nir
 import torch
 
 from benchmarks import ROOT
-from benchmarks.common.environments import ensure_environment
 from benchmarks.common.report import Report
-from benchmarks.model.support.init_schemes import record_spikes
-from spikemesh.codec import write_tensors
-from spikemesh.models import ClassicConfig, SpikingLM, build_model_metadata, initialize, to_dense_tensors
+from examples.run_nir import LOADERS, run_graph, run_model
+from spikemesh.models import ClassicConfig, SpikingLM, initialize
 from spikemesh.run.config.presets import load_preset
 from spikemesh.train import AdamW, Corpus, sample_batch, train_step
 
-ENVIRONMENT_FOLDER = ROOT / "build" / "nir_exchange"
-PACKAGES = ("spikingjelly==2.0.0", "nir==1.0.8", "nirtorch==2.6")
-"""These packages are installed without their dependencies.
-
-SpikingJelly declares torchvision and torchaudio, which have no CPU-only build for this torch and are not used here.
-"""
-DEPENDENCIES = ("numpy", "h5py", "loguru", "scipy", "tqdm", "matplotlib", "packaging", "requests")
+NORSE, NORSE_FOLDER = "norse==1.1.0", ROOT / "build" / "nir_exchange"
 
 
 def train_briefly(config: ClassicConfig, corpus: Corpus, num_steps: int) -> SpikingLM:
@@ -56,32 +43,48 @@ def train_briefly(config: ClassicConfig, corpus: Corpus, num_steps: int) -> Spik
     return model
 
 
-def run_our_model(
-    model: SpikingLM, tokens: npt.NDArray[np.int64]
-) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32]]:
-    """Run our model on one sequence. Return the spikes [L, N] and the input currents [L, D]."""
-    spikes = record_spikes(model, torch.from_numpy(tokens)[None])
-    with torch.no_grad():
-        currents, _ = model.embed(torch.from_numpy(tokens)[:, None], model.initial_state(1).last_tokens)
-    return np.concatenate([spikes[name][:, 0].numpy() for name in model.config.graph.populations], axis=1), currents[
-        :, 0
-    ].numpy()
+def load_norse(path: Path) -> Any:
+    if not (NORSE_FOLDER / "norse").exists():
+        command = [sys.executable, "-m", "pip", "install", "-qq", "--no-deps", "--target", NORSE_FOLDER, NORSE]
+        subprocess.run(command, check=True)
+    sys.path.append(str(NORSE_FOLDER))
+    import norse.torch
+
+    return norse.torch.from_nir(nir.read(path), dt=1e-4, ignore_warnings=True)
 
 
-def export_graph(model: SpikingLM, graph_format: str, folder: Path) -> Path:
-    source, out = folder / "model.safetensors", folder / f"{graph_format}.nir"
-    source.write_bytes(write_tensors(to_dense_tensors(model), build_model_metadata(model.config)))
+def export_graph(source: Path, graph_format: str) -> Path:
+    out = source.with_name(f"{graph_format}.nir")
     command = [sys.executable, "-m", "spikemesh", "export", source, "-o", out, "--format", graph_format]
     subprocess.run(command, check=True, stdout=sys.stderr)
     return out
 
 
-def run_spikingjelly(python: Path, graph: Path, **arrays: npt.NDArray[np.generic]) -> dict[str, object]:
-    """Run a graph in SpikingJelly. Return `{"spikes": [L, N]}`, or `{"error": message}` if the import fails."""
-    np.savez(graph.with_suffix(".npz"), **arrays)
-    script = [python, Path(__file__).parent / "scripts" / "run_spikingjelly.py", graph, graph.with_suffix(".npz")]
-    process = subprocess.run([*map(str, script)], check=True, stdout=subprocess.PIPE, text=True, env={"PYTHONPATH": ""})
-    return json.loads(process.stdout.splitlines()[-1])
+def describe_import(load: Callable[[Path], Any], graph: Path) -> str:
+    """Return the importer's error, or the number of values that the graph returns for one time step."""
+    (node,) = nir.read(graph).inputs.values()
+    try:
+        output, _ = load(graph)(torch.zeros(1, *node.input_type["input"]))
+    except (ValueError, KeyError, AssertionError) as error:
+        return f"{type(error).__name__}: {error}"
+    return f"{output.shape[1]} outputs"
+
+
+def check_model(report: Report, name: str, source: Path, tokens: torch.Tensor) -> None:
+    model, core = SpikingLM.from_pretrained(source), export_graph(source, "nir-core")
+    expected = run_model(model, tokens)
+    note = f"{model.config.num_layers} blocks, trained, so each neuron has its own decay and threshold"
+    report.record(f"{name}.neurons", expected.shape[1], "neurons", note=note)
+    report.record(f"{name}.spikes", float(expected.sum()), "spikes", note=f"in {len(tokens)} tokens")
+    for simulator, load in LOADERS.items():
+        with contextlib.redirect_stdout(sys.stderr):  # snnTorch prints while it imports.
+            num_different = int((run_graph(load(core), model, tokens) != expected).sum())
+        report.at_most(f"{name}.{simulator}.different", num_different, "spikes", target=0, note="--format nir-core")
+    if name == "tiny":
+        report.record(f"{name}.norse.core", describe_import(load_norse, core), "", note="--format nir-core")
+        full = export_graph(source, "nir")
+        for simulator, load in {**LOADERS, "norse": load_norse}.items():
+            report.record(f"{name}.{simulator}.full_graph", describe_import(load, full), "", note="--format nir")
 
 
 def main() -> int:
@@ -89,49 +92,16 @@ def main() -> int:
     parser.add_argument("--tokens", type=int, default=200)
     parser.add_argument("--steps", type=int, default=60, help="training steps before the export")
     report = Report(__file__, parser=parser)
-    python = ensure_environment(ENVIRONMENT_FOLDER, packages=DEPENDENCIES, no_deps=PACKAGES) / "python"
     corpus = Corpus.standard_library()
+    tokens = torch.tensor([*bytes(corpus.held_out_text[: report.arguments.tokens])])
     torch.set_num_threads(1)
     configs = {
-        "tiny": load_preset("tiny")[0],
-        "classic-nano": load_preset("classic-nano")[0],
+        "tiny": load_preset("tiny").model,
+        "classic-nano": load_preset("classic-nano").model,
         "deep": ClassicConfig(d_model=24, d_ff=40, num_layers=3, density=0.25),
     }
-    with tempfile.TemporaryDirectory() as temp_dir:
-        for name, config in configs.items():
+    for name, config in configs.items():
+        with tempfile.TemporaryDirectory() as folder:
             model = train_briefly(config, corpus, report.arguments.steps)
-            tokens = np.asarray(corpus.held_out_text[: report.arguments.tokens], np.int64)
-            expected, currents = run_our_model(model, tokens)
-            folder = Path(temp_dir, name)
-            folder.mkdir()
-            start = time.perf_counter()
-            sizes = [config.d_model, config.d_ff] * config.num_layers + [config.d_model]
-            result = run_spikingjelly(
-                python,
-                export_graph(model, "nir-core", folder),
-                currents=currents,
-                delays=config.graph.populations["blocks.0.stream"].delays()
-                if config.num_axon_delays > 1
-                else np.zeros(0, np.int64),
-                sizes=np.array(sizes),
-            )
-            report.record(f"{name}.seconds", time.perf_counter() - start, "s", note="export, import and run")
-            if "error" in result:
-                raise SystemExit(f"SpikingJelly cannot import the nir-core graph: {result['error']}")
-            spikes = np.array(result["spikes"], np.float32)
-            num_different = int((spikes != expected).sum())
-            report.record(
-                f"{name}.neurons",
-                sum(sizes),
-                "neurons",
-                note=f"{config.num_layers} blocks, trained, so each neuron has its own decay and threshold",
-            )
-            report.record(f"{name}.spikes", float(expected.sum()), "spikes", note=f"in {len(tokens)} tokens")
-            report.at_most(
-                f"{name}.different", num_different, "spikes", target=0, note="between SpikingJelly 2.0 and our model"
-            )
-            full_result = run_spikingjelly(python, export_graph(model, "nir", folder), currents=currents)
-            report.record(
-                f"{name}.full_graph", str(full_result.get("error", "accepted")), "SpikingJelly", note="--format nir"
-            )
+            check_model(report, name, model.save_pretrained(folder), tokens)
     return report.finish()

@@ -268,6 +268,13 @@ def test_reachable_bucket_is_sufficient(doctor: Callable[..., Report], run: Run,
     shutil.rmtree(bucket)
     code, findings = doctor(folder, "--bind", "127.0.0.1:0")
     assert code == 0 and "was not found in" in findings[f"bucket {bucket}"]["message"]
+    assert "mounted" in findings["peers"]["advice"] and "reachable" not in findings
+
+
+def test_ticket_without_address_fails_like_join(doctor: Callable[..., Report], run: Run, tmp_path: Path) -> None:
+    arguments = (make_ticket(bytes(32)), "--folder", tmp_path / "new", "--bind", "127.0.0.1:0")
+    code, findings = doctor(*arguments)
+    assert code == run("join", *arguments)[0] == 3 and "join TICKET --bucket" in findings["peers"]["advice"]
 
 
 def test_peer_in_same_or_different_run(doctor: Callable[..., Report], tmp_path: Path) -> None:

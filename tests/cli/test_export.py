@@ -7,9 +7,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 
 from spikemesh.codec import read_metadata, read_tensor_file, write_tensors
-from spikemesh.models import SpikingLM, build_model_metadata, to_dense_tensors
+from spikemesh.models import ClassicConfig, SpikingLM, build_model_metadata, to_dense_tensors
 from spikemesh.run.model_file import load_model_file
 from tests.cli.conftest import Run
 from tests.cli.test_model_files import CONFIG, parents
@@ -68,7 +69,7 @@ def test_nir(run: Run, source: Path, tmp_path: Path, form: str, size: int) -> No
     nir = pytest.importorskip("nir", reason="pip install '.[nir]'")
     out = tmp_path / "out.nir"
     code, output, _ = run("export", source, "-o", out, "--format", form)
-    assert code == 0 and "omitted" in output
+    assert code == 0 and "SpikingJelly and snnTorch" in output
     graph = nir.read(out)
     (input_node,) = graph.inputs.values()
     assert input_node.input_type["input"].tolist() == [size]
@@ -77,9 +78,10 @@ def test_nir(run: Run, source: Path, tmp_path: Path, form: str, size: int) -> No
 
 def test_overwrite_requires_force(run: Run, source: Path, tmp_path: Path) -> None:
     before = source.read_bytes()
+    (folder := tmp_path / "folder.safetensors").mkdir()
     code, _, err = run("export", source, "-o", source)
     assert code == 11 and "--force" in err and source.read_bytes() == before
-    assert run("export", source, "-o", tmp_path, "--force")[0] == 11
+    assert run("export", source, "-o", folder, "--force")[0] == 11
     assert run("export", source, "-o", source, "--force")[0] == 0
     assert run("generate", source, "--length", "3")[0] == 0
 
@@ -87,7 +89,48 @@ def test_overwrite_requires_force(run: Run, source: Path, tmp_path: Path) -> Non
 def test_non_model_file_is_rejected(run: Run, tmp_path: Path) -> None:
     foreign = tmp_path / "stranger.safetensors"
     foreign.write_bytes(write_tensors({"a": np.zeros(3, np.float32)}))
-    assert run("export", foreign, "-o", tmp_path / "out")[0] == 10
-    assert run("export", tmp_path / "nowhere", "-o", tmp_path / "out")[0] == 3
+    assert run("export", foreign, "-o", tmp_path / "out.safetensors")[0] == 10
+    assert run("export", tmp_path / "nowhere", "-o", tmp_path / "out.safetensors")[0] == 3
     assert run("export", foreign, "-o", tmp_path / "out", "--format", "onnx")[0] == 2
-    assert not (tmp_path / "out").exists()
+    assert not (tmp_path / "out.safetensors").exists()
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        ("-o m.pt", "Name it m.safetensors"),
+        ("-o m.h5", "Name it m.safetensors"),
+        ("-o m/", "Name it m.safetensors"),
+        ("-o .", "Name it model.safetensors"),
+        ("-o m.nir", "Name it m.safetensors, or pass --format nir"),
+        ("-o m.safetensors --format nir-core", "Name it m.nir, or pass --format safetensors"),
+        ("-o m.nir --format nir-core --dense", "applies only to --format safetensors"),
+    ],
+)
+def test_output_must_match_the_format(
+    run: Run, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: str, advice: str
+) -> None:
+    (folder := tmp_path / "outputs").mkdir()
+    monkeypatch.chdir(folder)
+    code, _, err = run("export", source, *options.split())
+    assert code == 2 and advice in " ".join(err.split()) and not any(folder.iterdir())
+
+
+@pytest.mark.parametrize("simulator", [pytest.param("spikingjelly", marks=pytest.mark.long), "snntorch"])
+def test_documented_simulators_run_the_core_but_not_the_whole_model(run: Run, tmp_path: Path, simulator: str) -> None:
+    for package in ("nirtorch", simulator):
+        pytest.importorskip(package, reason="make develop")
+    from examples import run_nir
+
+    torch.manual_seed(0)
+    model = SpikingLM(ClassicConfig(d_model=4, d_ff=4, num_layers=2, density=0.5))
+    for name, parameter in model.named_parameters():
+        parameter.data.normal_(std=0.5 if name.endswith("threshold") else 1)  # Some thresholds are negative.
+    source, tokens = model.save_pretrained(tmp_path), torch.randint(256, (60,))
+    for form in ("nir", "nir-core"):
+        assert run("export", source, "-o", tmp_path / f"{form}.nir", "--format", form)[0] == 0
+    load, expected = run_nir.LOADERS[simulator], run_nir.run_model(model, tokens)
+    assert 0.1 < expected.mean() < 0.9
+    assert torch.equal(run_nir.run_graph(load(tmp_path / "nir-core.nir"), model, tokens), expected)
+    with pytest.raises((ValueError, AssertionError), match=r"Delay|all neurons"):
+        load(tmp_path / "nir.nir")

@@ -146,11 +146,13 @@ def test_commands_use_the_unit_of_the_loss_or_say_what_they_need(tmp_path: Path,
         ["generate", folder],
         ["eval", folder, "--data", __file__],
         ["log", folder, "--measure"],
-        ["export", folder, "-o", tmp_path / "out.nir", "--format", "nir"],
         ["init", tmp_path / "new", "--from", folder],
     ):
         code, _, err = run(*command)
         assert code == 3 and "needs one of spikemesh's own spiking models" in err, command
+    for options in (["out.nir", "--format", "nir"], ["out.safetensors", "--quantize", "int8"]):
+        code, _, err = run("export", folder, "-o", tmp_path / options[0], *options[1:])
+        assert code == 2 and "Omit --format and --quantize" in " ".join(err.split())
 
 
 def test_run_that_cannot_be_joined_is_explained(tmp_path: Path) -> None:

@@ -92,6 +92,10 @@ def test_rounds_option_sets_num_rounds(tmp_path: Path, text: Path, run: Run) -> 
 INVALID_OPTIONS = [
     ("--set model.d_modle=64", "'model.d_modle'; did you mean model.d_model?"),
     ("--set d_model=64", "'d_model'; did you mean model.d_model?"),
+    ("--set train.lr=0.1", "'train.lr'; did you mean train.learning_rate?"),
+    ("--set model.batch_size=2", "did you mean train.batch_size?"),
+    ("--set model.dropout=0.1", "'model.dropout'; `spikemesh init --show PRESET` lists all keys"),
+    ("--set model.family=classic --set model.ngram_order=1", "belongs to the burst family"),
     ("--set network.width=64", "'network.width'"),
     ("--set model=64", "'model'"),
     ("--set model.=64", "'model.'"),

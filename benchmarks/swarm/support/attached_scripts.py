@@ -21,7 +21,8 @@ import msgspec
 import spikemesh
 
 ROOT = Path(__file__).parents[3]
-EXAMPLES = {path.stem: path for path in sorted((ROOT / "examples").glob("*.py"))}
+EXAMPLES = {path.stem: path for path in sorted((ROOT / "examples").glob("*.py")) if "# added" in path.read_text()}
+"""The training scripts among the examples."""
 POLL_S = 0.1
 
 

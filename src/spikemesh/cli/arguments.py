@@ -16,6 +16,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from spikemesh.cli.render.text import escape_name
+from spikemesh.errors import DataError
 
 PATH_TYPES = ("path", "file", "directory")
 """Click's names for the parameter types that hold a path."""
@@ -89,6 +90,18 @@ def usage_errors(option: str | None = None) -> Iterator[None]:
         yield
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint=option) from error
+
+
+@contextlib.contextmanager
+def without_column_option() -> Iterator[None]:
+    """Correct a dataset error that recommends `--column`, for a subcommand that does not have this option."""
+    try:
+        yield
+    except DataError as error:
+        if "--column" not in str(error):
+            raise
+        problem = str(error).rpartition(". ")[0]  # The advice is the last sentence.
+        raise DataError(f"{problem}. This command reads only the column 'text', so rename yours.") from error
 
 
 def _simplify(name: str, text: str) -> tuple[str, str]:

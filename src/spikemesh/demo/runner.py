@@ -65,11 +65,11 @@ def run_demo(folder: Path, *, data: Path | None, seed: int, preset: str, fresh: 
     if full and state.length is not None and state.length.shortened:
         raise SpikemeshError(
             f"{folder} holds a demo shortened to {state.length.num_rounds} of {state.length.full_rounds} rounds, and "
-            "it cannot be extended. Start over with `spikemesh demo --fresh --full`, or choose another --folder."
+            "it cannot be extended. Add --fresh to start over, or choose another --folder."
         )
     if (folder / "report.json").exists():
         show_report(folder, read_report(folder))
-        show(f"This demo is complete. To repeat it, run `spikemesh demo --fresh --seed {seed}`.")
+        show("This demo is complete. To repeat it, add --fresh.")
         return
     if data is not None:  # Reject an unusable dataset before anything is written.
         load_dataset(TrainingSetup(config=NodeConfig(data=encode_path(data), data_shard=f"0/{NUM_VOLUNTEERS}")))

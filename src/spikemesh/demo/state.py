@@ -50,7 +50,7 @@ class DemoState(msgspec.Struct, kw_only=True):
         try:
             state = msgspec.json.decode(path.read_bytes(), type=cls)
         except msgspec.MsgspecError as error:
-            raise StoreCorrupt(f"{path} is corrupt ({error}). Start over with `spikemesh demo --fresh`.") from error
+            raise StoreCorrupt(f"{path} is corrupt ({error}). Add --fresh to start over.") from error
         if state.seed != seed:
             raise SpikemeshError(
                 f"{folder} holds a demo with seed {state.seed}, not {seed}. Use another --folder or --fresh."

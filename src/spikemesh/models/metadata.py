@@ -29,8 +29,8 @@ def parse_model_metadata(metadata: Mapping[str, str]) -> ModelConfig:
     text = metadata.get(MODEL_KEY)
     if text is None:
         raise InvalidData(
-            f"the file's metadata has no model config under {MODEL_KEY!r}. A merged file has a config only if all of "
-            "its inputs had the same architecture. Use a file from `spikemesh export`"
+            f"its metadata has no config under {MODEL_KEY!r}, so it is not one of spikemesh's own spiking models, or "
+            "it is a merge of different architectures. Load other models with their own library, such as transformers"
         )
     try:
         if len(text) > MAX_CONFIG_BYTES:

@@ -24,9 +24,9 @@ therefore becomes three NIR neurons with 1, 2 and 3 times its threshold. All thr
 a token takes two steps, each with a decay of sqrt(beta). In the first step the byte arrives, the neurons fire and the
 logits are read. In the second step, the spike of the lowest-threshold neuron forces the other two to reset.
 
-`to_nir_core` exports only the spiking layers, in a subset of NIR that all importers support. The subset has Linear
-nodes, and LIF nodes in which all neurons have the same parameters. A population whose neurons differ becomes a subgraph
-with one LIF node per distinct set of parameters.
+`to_nir_core` exports only the spiking layers, in a subset of NIR that SpikingJelly and snnTorch support. The subset has
+Linear nodes, and LIF nodes in which all neurons have the same parameters. A population whose neurons differ becomes a
+subgraph with one LIF node per distinct set of parameters.
 """
 
 from __future__ import annotations
@@ -194,7 +194,7 @@ def _check_supported(graph: Graph) -> None:
     if unsupported:
         raise SpikemeshError(
             f"this model has parts which NIR cannot express: {', '.join(unsupported)}. Export it as safetensors, or "
-            "train a model without these parts (see docs/how-to/run-a-model.md)"
+            "train a model without these parts, as `spikemesh init --preset classic-nano` creates"
         )
 
 

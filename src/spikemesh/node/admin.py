@@ -38,7 +38,7 @@ in which they build on each other, which a rollback relies on.
 
 BEYOND_ARCHIVE = (
     "this node no longer has the deltas of all updates that would have to be subtracted, so nothing was changed. "
-    "`spikemesh status` shows how far a rollback can reach. To reach further in the future, raise --keep-gb."
+    "`spikemesh status` shows how far a rollback can reach. To reach further in the future, raise `join --keep-gb`."
 )
 
 

@@ -255,7 +255,7 @@ def join(
     *,
     data: str | Path | None = None,
     column: str | None = None,
-    data_shard: tuple[int, int] | None = None,
+    data_shard: tuple[int, int] | str | None = None,
     seed: int | None = None,
     train: bool | None = None,
     threads: int | None = None,
@@ -286,8 +286,8 @@ def join(
         folder: The folder for the node when `run` is a ticket. The default is `runs/` plus the start of the run's ID.
         data: A text file or a folder of text to train on. The default is the source code of Python's standard library.
         column: The field that holds the text in `.jsonl` and `.parquet` files. The default is `"text"`.
-        data_shard: A pair `(i, n)` to train on shard `i` of `n` equal parts of the dataset. `i` counts from 0, like a
-            torch rank. The default is the whole dataset.
+        data_shard: A pair `(i, n)` or a string `"i/n"`, to train on shard `i` of `n` equal parts of the dataset. `i`
+            counts from 0, like a torch rank. The default is the whole dataset.
         seed: The random seed for the order of the training data. The default is 0.
         train: True (the default) uses the built-in training loop. With False, the node only stores and forwards the
             updates of others. To use your own model or training loop, see `attach`.
@@ -332,7 +332,7 @@ def join(
     arguments = {
         "data": data and encode_path(Path(data)),
         "column": column,
-        "data-shard": data_shard and f"{data_shard[0]}/{data_shard[1]}",
+        "data-shard": "/".join(map(str, data_shard)) if isinstance(data_shard, tuple | list) else data_shard,
         "seed": seed,
         "train": train,
         "threads": threads,

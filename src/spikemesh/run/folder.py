@@ -62,15 +62,11 @@ class RunFolder:
     def open_existing(cls, path: Path) -> RunFolder:
         """Return the folder at `path`. Raise `TicketError` unless it holds a run in a supported format."""
         folder = cls(path)
-        if not path.exists():
-            raise TicketError(
-                f"there is no folder {path}{suggest_run_folder(path)}. Create a run there with "
-                f"`spikemesh init {quote_path(path)}`."
-            )
         if not folder.has_genesis:
+            problem = f"{path} has no genesis.msgpack" if path.exists() else f"there is no folder {path}"
             raise TicketError(
-                f"{path} is not a run's folder: it has no genesis.msgpack. Create a run with "
-                f"`spikemesh init {quote_path(path)}`, or join one with a ticket from another volunteer."
+                f"{problem}{suggest_run_folder(path)}. Pass a run's folder, which `spikemesh init`, `spikemesh join` "
+                "or `spikemesh.attach` creates."
             )
         with contextlib.suppress(StoreCorrupt):  # Damage is reported later, by the code that needs the genesis.
             folder.read_genesis()

@@ -91,6 +91,11 @@ def read_model(source: Path, weight_format: WeightFormat = "float") -> ModelWeig
 
     if not source.exists():
         raise TicketError(f"there is no model file or run folder at {source}{suggest_run_folder(source)}.")
+    if is_run_folder(source) and (source / "config.json").exists() and not (source / "genesis.msgpack").exists():
+        raise ModelMismatch(
+            f"this needs one of spikemesh's own spiking models, but {source} looks like a Hugging Face model. Load it "
+            "with transformers."
+        )
     if not is_run_folder(source):
         weights = read_model_file(source)
         weights.check_quantizable(weight_format)

@@ -255,7 +255,7 @@ def test_downloaded_model_is_found_by_hub_name(folder: Path, monkeypatch: pytest
     for name in ("some.body/other", "x/../y"):
         with pytest.raises(CheckpointError, match="does not exist"):
             merge([name], out=folder / "O")
-    with pytest.raises(CheckpointError, match=r"download it first: hf download some\.body/other"):
+    with pytest.raises(CheckpointError, match=r"huggingface_hub && hf download some\.body/other"):
         merge(["some.body/other"], out=folder / "O")
 
 

@@ -79,7 +79,8 @@ def open_checkpoint(path: Path) -> Checkpoint:
     if is_folder:
         return _open_folder(path)
     if not exists:
-        hint = f" If it is a Hugging Face Hub model, download it first: hf download {path}" if is_repo_id(path) else ""
+        download = f" If it is a Hugging Face Hub model, run: pip install huggingface_hub && hf download {path}"
+        hint = download if is_repo_id(path) and not path.parent.exists() else ""
         raise CheckpointError(f"{path} does not exist. Expected a checkpoint file or a folder that contains one.{hint}")
     if is_index(path.name):
         return _open_shards(path)

@@ -19,8 +19,8 @@ def config(
         list[str] | None,
         typer.Option(
             metavar="NAME",
-            help="Reset an option of `join`, such as relay, to its default. To remove just one of several --bucket "
-            "values, pass bucket=URL. Can be repeated.",
+            help="Reset an option of `join`, such as relay, to its default. To remove just one of several buckets, "
+            "pass bucket=URL. Can be repeated.",
         ),
     ] = None,
 ) -> None:

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from spikemesh.cli.arguments import without_column_option
 from spikemesh.cli.options import DATA_HELP, MAX_SEED, PRESET_HELP, parse_option
 from spikemesh.errors import require_extras
 from spikemesh.run.config.presets import DEFAULT_PRESET, load_preset
@@ -53,4 +54,5 @@ def demo(
     if fresh or not (folder / "report.json").exists():
         parse_option(load_preset, preset, "--preset")  # Reject a bad preset before anything is deleted or written.
     command = " ".join(["spikemesh", *sys.argv[1:]])
-    run_demo(folder, data=data, seed=seed, preset=preset, fresh=fresh, full=full, command=command)
+    with without_column_option():
+        run_demo(folder, data=data, seed=seed, preset=preset, fresh=fresh, full=full, command=command)

@@ -31,29 +31,30 @@ CONTENTS = {
     Format.NIR: (
         "the whole model. The input is one byte, as a spike on one of 256 channels, and the output is the logits of "
         "the next byte. If the model's neurons can spike several times per byte, simulate two time steps per byte, "
-        "and feed the input only in the first. The surrogate gradient is omitted, because only training needs it"
+        "and feed the input only in the first. SpikingJelly and snnTorch cannot load this graph. For them, export a "
+        "`classic` model with --format nir-core"
     ),
     Format.NIR_CORE: (
         "only the spiking layers, which turn input currents into spikes. The embedding, the spike delays and the "
-        "output layer are omitted, because most simulators cannot load them. To get the omitted weights, export with "
-        "--dense"
+        "output layer are omitted, because most simulators cannot load them. examples/run_nir.py shows how to run "
+        "this graph in SpikingJelly and snnTorch"
     ),
 }
 """What each NIR format contains, printed after the export."""
 
-MODEL_SUFFIXES = (".safetensors", ".nir", ".pt", ".pth", ".bin", ".ckpt", ".pkl", ".onnx", ".gguf", ".npy", ".npz")
-
 
 def export(
     source: Annotated[Path, MODEL_ARGUMENT],
-    out: Annotated[Path, typer.Option("--out", "-o", help="Output file, or output folder for a LoRA adapter.")],
+    out: Annotated[
+        Path, typer.Option("--out", "-o", help="A .safetensors or .nir file, or a folder for a LoRA adapter.")
+    ],
     file_format: Annotated[
         Format,
         typer.Option(
             "--format",
             help="`safetensors`: a model file. `nir`: the whole model in the NIR format. `nir-core`: only the "
             "spiking layers in the NIR format, without the embedding and the output layer. `nir-core` uses only basic "
-            "operations, so more simulators can load it, including SpikingJelly.",
+            "operations, so SpikingJelly and snnTorch can load it.",
         ),
     ] = Format.SAFETENSORS,
     quantize: Annotated[
@@ -85,12 +86,19 @@ def export(
     """
     if quantize is not Quantization.NONE and (dense or file_format is not Format.SAFETENSORS):
         raise typer.BadParameter("dense files and NIR graphs are always float32", param_hint="--quantize")
-    _check_suffix(out, file_format)
-    if (source / "genesis.msgpack").exists() and file_format is Format.SAFETENSORS and quantize is Quantization.NONE:
+    if dense and file_format is not Format.SAFETENSORS:
+        raise typer.BadParameter("applies only to --format safetensors", param_hint="--dense")
+    if (source / "genesis.msgpack").exists():
         from spikemesh.run.folder import RunFolder
 
         if (folder := RunFolder.open_existing(source)).read_genesis().is_attached:
+            if file_format is not Format.SAFETENSORS or quantize is not Quantization.NONE:
+                raise typer.BadParameter(
+                    f"{source} is trained with `spikemesh.attach`, so it can be exported only as float32 safetensors. "
+                    "Omit --format and --quantize"
+                )
             return _export_attached(folder, out, force=force)
+    _check_suffix(out, file_format)
     require_new_file(out, force=force)
     from spikemesh.models import write_model_file
 
@@ -111,11 +119,11 @@ def export(
 
 
 def _check_suffix(out: Path, file_format: Format) -> None:
-    """Refuse a name that promises another format, because the tools for that format would reject the file."""
+    """Require the format's suffix, because other tools choose their loader by it."""
     suffix, expected = out.suffix.lower(), ".safetensors" if file_format is Format.SAFETENSORS else ".nir"
-    if suffix != expected and suffix in MODEL_SUFFIXES:
+    if suffix != expected:
         alternative = f", or pass --format {suffix[1:]}" if suffix in (".nir", ".safetensors") else ""
-        message = f"{out.name} would not be a {suffix} file. Name it {out.with_suffix(expected).name}{alternative}"
+        message = f"expected a {expected} file, got {out}. Name it {out.stem or 'model'}{expected}{alternative}"
         raise typer.BadParameter(message, param_hint="--out")
 
 
@@ -123,12 +131,13 @@ def _export_attached(folder: RunFolder, out: Path, *, force: bool) -> None:
     from spikemesh.run.attached_model import ADAPTER_WEIGHTS, export_adapter, export_state_dict
 
     if folder.read_genesis().model:
-        if out.is_file() or out.suffix == ".safetensors":
+        if out.is_file() or out.suffix[1:].isalpha():
             raise typer.BadParameter("a LoRA adapter is a folder. Pass a name such as adapter/", param_hint="--out")
         require_new_file(out / ADAPTER_WEIGHTS, force=force)
         export_adapter(folder, out)
         print(f"{out}: a LoRA adapter for PeftModel.from_pretrained.")
     else:
+        _check_suffix(out, Format.SAFETENSORS)
         require_new_file(out, force=force)
         export_state_dict(folder, out)
         print(f"{out}: the state dict in float32, {format_bytes(out.stat().st_size)}.")

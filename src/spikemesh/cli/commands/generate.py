@@ -15,6 +15,7 @@ import msgspec
 import typer
 
 from spikemesh.cli.options import (
+    COLUMN_HELP,
     MODEL_ARGUMENT,
     PROMPT_OPTION,
     QUANTIZE_OPTION,
@@ -74,6 +75,7 @@ def generate(
             "byte.",
         ),
     ] = None,
+    column: Annotated[str, typer.Option(help=f"{COLUMN_HELP} Applies to --datastore.")] = "text",
     quantize: Annotated[Quantization, QUANTIZE_OPTION] = Quantization.NONE,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per prompt.")] = False,
 ) -> None:
@@ -88,7 +90,7 @@ def generate(
     """
     config, tensors = read_model(source, quantize.weight_format)
     model = make_inference_model(config, tensors, quantize.weight_format)
-    datastore = None if datastore_path is None else _load_datastore(datastore_path, hidden=as_json)
+    datastore = None if datastore_path is None else _load_datastore(datastore_path, column, hidden=as_json)
     from spikemesh.inference import sample
 
     if temperature is None:
@@ -107,7 +109,7 @@ def generate(
         _stream_text(prompt_bytes, complete(prompt_bytes))
 
 
-def _load_datastore(path: Path, *, hidden: bool) -> Datastore:
+def _load_datastore(path: Path, column: str, *, hidden: bool) -> Datastore:
     """Index all text under `path`, so that sampling can favor continuations that occur in that text.
 
     Skipped files are reported on stderr. `hidden` hides the progress bar.
@@ -116,7 +118,7 @@ def _load_datastore(path: Path, *, hidden: bool) -> Datastore:
     from spikemesh.train import Corpus
 
     with show_progress(hidden=hidden) as progress:
-        corpus = Corpus.load(path, progress=progress)
+        corpus = Corpus.load(path, column=column, progress=progress)
         for reason, names in DatasetLoaded.from_corpus(corpus).skipped.items():
             print(escape_name(f"left out of the datastore: {', '.join(names)}: {reason}"), file=sys.stderr)
         return build_datastore(corpus, progress)

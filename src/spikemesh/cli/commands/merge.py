@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from spikemesh.cli.arguments import usage_errors
+from spikemesh.cli.arguments import usage_errors, without_column_option
 from spikemesh.cli.render.dry_run import print_dry_run
 from spikemesh.cli.render.lora import are_adapters, print_adapter_report, print_stack_report, require_base_for
 from spikemesh.cli.render.merge import print_merge_report
@@ -403,7 +403,8 @@ def check_calibration(inputs: list[Path], out: Path, data: Path, dtype: str | No
 
     if out.suffix != ".safetensors":
         raise typer.BadParameter(f"--calibrate needs an output file that ends in .safetensors, got {out}")
-    Corpus.load(data)
+    with without_column_option():
+        Corpus.load(data)
     for path in inputs:
         with closing(open_checkpoint(path)) as checkpoint:
             if MODEL_KEY not in checkpoint.metadata:

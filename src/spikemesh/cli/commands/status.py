@@ -128,7 +128,7 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
         yield "bucket", f"{bucket.url}: {counts}{f'; {bucket.error}' if bucket.error else ''}"
     yield from _build_training_rows(folder, stats, is_running=is_running)
     if is_running and stats.exit_in_s is not None:
-        yield "exits", f"in {format_duration(stats.exit_in_s - age_s)} (set by --for)"
+        yield "exits", f"in {format_duration(stats.exit_in_s - age_s)} (set by `join --for`)"
 
 
 def _describe_peer(peer: PeerStatistics, name: str, age_s: float) -> str:
@@ -165,8 +165,8 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
         for regression in volunteer.regressions:
             yield "regression", _describe_regression(regression, show)
     if volunteer is not None and volunteer.state == "done":
-        commands = f"generate {folder}", f"export {folder} -o model.safetensors", f"init NEW --from {folder}"
-        yield "next steps", "\n".join(f"spikemesh {line}" for line in commands)
+        export = f"spikemesh export {folder} -o model.safetensors"
+        yield "next steps", f"spikemesh generate {folder}\n{export}\nspikemesh init NEW --from {folder}"
 
 
 def _describe_dataset(dataset: DatasetStatistics) -> str:
@@ -178,7 +178,7 @@ def _describe_dataset(dataset: DatasetStatistics) -> str:
 
 def _build_budget_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
     free, total = format_bytes(max(0, stats.budget_bytes - stats.unsealed_bytes)), format_bytes(stats.budget_bytes)
-    yield "disk budget", f"{free} of {total} left for updates that the admin's node has not sealed (--keep-gb)"
+    yield "disk budget", f"{free} of {total} left for updates that the admin's node has not sealed (`join --keep-gb`)"
     if stats.reversible_since_s is not None:
         age = format_duration(max(0.0, time.time() - stats.reversible_since_s))
         is_all = stats.num_reversible >= stats.num_contributions

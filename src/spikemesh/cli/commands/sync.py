@@ -11,6 +11,7 @@ from spikemesh.cli.options import FOLDER_ARGUMENT, JSON_OPTION
 from spikemesh.cli.render.moderation import describe_delivery, print_json
 from spikemesh.cli.render.text import format_count
 from spikemesh.errors import PeerUnreachable
+from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.folder import RunFolder
 
 if TYPE_CHECKING:
@@ -47,7 +48,9 @@ def sync(
     else:
         _print_summary(outcome, folder)
     if not outcome.num_reached and (run.read_peers() or run.read_config().bucket):
-        raise PeerUnreachable("none of this node's peers and buckets responded. `spikemesh doctor` can show why.")
+        raise PeerUnreachable(
+            f"none of this node's peers and buckets responded. `spikemesh doctor {quote_path(folder)}` can show why."
+        )
 
 
 def _print_summary(outcome: Outcome, folder: Path) -> None:

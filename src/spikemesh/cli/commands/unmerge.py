@@ -38,7 +38,7 @@ def unmerge(
     """Remove LoRA adapters from a merged model, exactly.
 
     The output is bit-identical to what `spikemesh merge` would produce from only the remaining adapters, with the same
-    --weight values. If no adapters remain, the output is bit-identical to the base model.
+    weights. If no adapters remain, the output is bit-identical to the base model.
 
     Merging rounds the model's values, so simply subtracting an adapter would not be exact. This command corrects the
     rounding with the file that `merge --keep-residual` writes. If that file is missing, the command needs the base

@@ -46,12 +46,17 @@ def find_folder(run: str | Path) -> Path | None:
 
 
 def suggest_run_folder(path: Path) -> str:
-    """Return " (did you mean ...?)" if a run's folder next to `path` has a similar name, else ""."""
+    """Return " (did you mean ...?)" if a run's folder is inside `path`, or has a similar name, else ""."""
     with contextlib.suppress(OSError):
-        runs = [genesis_path.parent.name for genesis_path in path.parent.glob("*/genesis.msgpack")]
-        if matches := difflib.get_close_matches(path.name, runs, n=1):
-            return f" (did you mean {path.parent / matches[0]}?)"
+        nearby = {run.name: run for parent in (Path("runs"), path.parent) for run in _list_run_folders(parent)}
+        similar = [nearby[name] for name in difflib.get_close_matches(path.name, nearby, n=1)]
+        if matches := _list_run_folders(path) or similar:
+            return f" (did you mean {matches[0]}?)"
     return ""
+
+
+def _list_run_folders(parent: Path) -> list[Path]:
+    return sorted(genesis_path.parent for genesis_path in parent.glob("*/genesis.msgpack"))
 
 
 def quote_path(path: Path | str) -> str:

@@ -24,7 +24,7 @@ from spikemesh.cli.options import JSON_OPTION, parse_option
 from spikemesh.cli.render.text import escape_name
 from spikemesh.crdt import Genesis
 from spikemesh.errors import TicketError
-from spikemesh.run.config.parsing import check_bind, check_relay, find_folder
+from spikemesh.run.config.parsing import check_bind, check_relay, check_ticket_prefix, find_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.system import available_memory_bytes
 
@@ -110,12 +110,12 @@ def _resolve_target(run: str | None, folder: Path | None) -> tuple[RunFolder, Co
         node_config = run_folder.read_config()
         return run_folder, Contacts(
             run_id=_read_run_id(run_folder),
-            peers=run_folder.read_peers(),
+            peers=[peer for peer in run_folder.read_peers() if peer.addresses or peer.relay_url],
             buckets=node_config.bucket,
             relay_url=node_config.relay or None,
             has_run=True,
         )
-    ticket = decode_ticket(run)
+    ticket = decode_ticket(str(check_ticket_prefix(run)))
     run_id, peers = ticket.run_id, tuple(map(to_peer_address, ticket.peers))
     run_folder = RunFolder(folder or Path("runs") / run_id.hex()[:12])
     if run_folder.has_genesis and _read_run_id(run_folder) not in (None, run_id):
@@ -123,7 +123,8 @@ def _resolve_target(run: str | None, folder: Path | None) -> tuple[RunFolder, Co
     node_config = run_folder.read_config()
     buckets = tuple(dict.fromkeys((*node_config.bucket, *ticket.buckets)))
     relay_url = check_relay(peers[0].relay_url) or node_config.relay or None
-    return run_folder, Contacts(run_id=run_id, peers=peers, buckets=buckets, relay_url=relay_url)
+    dialable = [peer for peer in peers if peer.addresses or peer.relay_url or relay_url]
+    return run_folder, Contacts(run_id=run_id, peers=dialable, buckets=buckets, relay_url=relay_url)
 
 
 def _read_run_id(run_folder: RunFolder) -> bytes | None:

@@ -59,7 +59,7 @@ CLOCK_SLACK_S = 60.0
 def check_version() -> Finding:
     """Check that all packages needed for training are installed."""
     if packages := missing_packages("node", "train"):
-        advice = "" if missing_packages("node") else "Or join with --no-train, which only stores and forwards updates."
+        advice = "" if missing_packages("node") else "Or use `join --no-train`, which only stores and forwards updates."
         return problem("version", MissingPackage(packages, f"joining a run with spikemesh {__version__}"), advice)
     torch = importlib.metadata.version("torch")
     return ok("version", f"spikemesh {__version__}, Python {platform.python_version()}, torch {torch}")
@@ -80,7 +80,7 @@ def check_memory(available_bytes: int, num_coordinates: int | None) -> Finding:
     needed = BASE_MEMORY_BYTES + MEMORY_PER_COORDINATE * (num_coordinates or 0)
     message = f"{format_bytes(available_bytes)} available; training needs about {format_bytes(needed)}"
     if available_bytes < needed:
-        return problem("memory", SpikemeshError(message), "Close other programs, or join with --no-train.")
+        return problem("memory", SpikemeshError(message), "Close other programs, or use `join --no-train`.")
     return ok("memory", message)
 
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 
 from spikemesh.cli.commands.doctor.finding import Finding, note, ok, problem
 from spikemesh.codec import GenesisReply, GetGenesis
-from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable, TransportError, missing_packages
+from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable, TicketError, TransportError, missing_packages
 from spikemesh.node.rpc import call_peer
 from spikemesh.transport import PeerAddress, Transport
 from spikemesh.transport.base import VERSION_MISMATCH
@@ -78,7 +78,8 @@ async def check_network(
 
     try:
         await transport.start(refuse)
-        findings.append(check_nat(address.rpartition(":")[0] for address in transport.address.addresses))
+        if contacts.peers or not contacts.buckets:  # A node that only uses buckets does not need to be reachable.
+            findings.append(check_nat(address.rpartition(":")[0] for address in transport.address.addresses))
         if contacts.relay_url is not None:
             is_relayed = await transport.is_relayed(timeout_s=RELAY_TIMEOUT_S)
             findings.append(report_relay(contacts.relay_url, is_relayed=is_relayed))
@@ -87,7 +88,7 @@ async def check_network(
                 *(_probe_peer(transport, peer, contacts.run_id) for peer in contacts.peers[:MAX_PROBED_PEERS]),
                 *(_probe_bucket(url, contacts.run_id) for url in contacts.buckets),
             )
-            findings += report_peers(results, has_run=contacts.has_run)
+            findings += report_peers(results, contacts)
     except TransportError as error:
         findings.append(problem("socket", error))
     finally:
@@ -214,7 +215,7 @@ def _find_send_error(address: str) -> str | None:
     return None
 
 
-def report_peers(results: Sequence[ProbeResult], *, has_run: bool) -> list[Finding]:
+def report_peers(results: Sequence[ProbeResult], contacts: Contacts) -> list[Finding]:
     """Return a finding for each peer and bucket, and a summary. One reachable contact is enough to join."""
     num_reached = sum(result.problem is None for result in results)
     findings = [
@@ -223,14 +224,19 @@ def report_peers(results: Sequence[ProbeResult], *, has_run: bool) -> list[Findi
         else note(result.name, result.problem, "")
         for result in results
     ]
+    if not results and not contacts.has_run:
+        error = TicketError("this ticket has no address, because its run is in a bucket, such as a shared folder")
+        return [problem("peers", error, "Ask where the bucket is, and run `spikemesh join TICKET --bucket PATH`.")]
     if not results:
         return [note("peers", "no peers are known yet", "Give others your ticket, or join with one of theirs.")]
     if num_reached:
         return [*findings, ok("peers", f"{num_reached} of {len(results)} reachable")]
     advice = "Ask a participant for a fresh ticket from a running node, and allow UDP in your firewall."
+    if not contacts.peers:
+        advice = "Check the bucket's path or URL, and that its disk is mounted or its credentials are set."
     if any(VERSION_MISMATCH in str(result.problem) for result in results):
         advice = "Install the version of spikemesh that the run uses."
     summary = f"none of {len(results)} known peers and buckets is reachable"
-    if has_run:
+    if contacts.has_run:
         return [*findings, note("peers", f"{summary}. The node can still train alone and accept connections", advice)]
     return [*findings, problem("peers", PeerUnreachable(summary), advice)]

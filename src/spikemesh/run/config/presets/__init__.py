@@ -39,6 +39,18 @@ DEFAULT_FAMILY = "classic"
 ROUNDS_KEY = "train.num_rounds"
 FAMILY_KEY = "model.family"
 
+COMMON_NAMES = {
+    "lr": "learning_rate",
+    "epochs": "num_rounds",
+    "hidden_size": "d_model",
+    "n_embd": "d_model",
+    "intermediate_size": "d_ff",
+    "block_size": "seq_len",
+    "context_length": "seq_len",
+    "max_grad_norm": "grad_clip",
+}
+"""The names that other libraries use for our keys. They only improve the error for an unknown key."""
+
 
 class Preset(NamedTuple):
     """The three configs of a run, one per TOML section."""
@@ -127,8 +139,7 @@ def build_preset(values: Mapping[str, object]) -> Preset:
     sections: dict[str, dict[str, object]] = {section: {} for section in classes}
     for key, value in values.items():
         if key not in valid_keys:
-            hint = "".join(f"did you mean {match}? " for match in difflib.get_close_matches(key, valid_keys, n=1))
-            raise ValueError(f"unknown config key {key!r}; {hint}`spikemesh init --show nano` lists all keys")
+            raise ValueError(f"unknown config key {key!r}; {_suggest_key(key, valid_keys, family)}")
         section, _, name = key.partition(".")
         if key != FAMILY_KEY:
             sections[section][name] = value
@@ -137,6 +148,20 @@ def build_preset(values: Mapping[str, object]) -> Preset:
         return Preset(model, TrainConfig.from_dict(sections["train"]), OuterConfig.from_dict(sections["outer"]))
     except InvalidData as error:
         raise ValueError(str(error)) from error
+
+
+def _suggest_key(key: str, valid_keys: Sequence[str], family: str) -> str:
+    """Return advice for an unknown key. Sections are ignored, because they would make unrelated keys look similar."""
+    from spikemesh.models import FAMILIES
+
+    name = key.rpartition(".")[2]
+    keys_by_name = {valid.partition(".")[2]: valid for valid in valid_keys}
+    owners = [other for other, cls in FAMILIES.items() if name in cls.__struct_fields__]
+    if owners and name not in keys_by_name:
+        return f"it belongs to the {owners[0]} family, but this model's family is {family}. Remove it, or change preset"
+    matches = difflib.get_close_matches(COMMON_NAMES.get(name, name), keys_by_name, n=1, cutoff=0.7)
+    hint = f"did you mean {keys_by_name[matches[0]]}? " if matches else ""
+    return f"{hint}`spikemesh init --show PRESET` lists all keys"
 
 
 def _read_toml(preset: str | Path) -> str:
