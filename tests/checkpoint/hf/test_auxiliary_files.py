@@ -255,8 +255,8 @@ def test_downloaded_model_is_found_by_hub_name(folder: Path, monkeypatch: pytest
     for name in ("some.body/other", "x/../y"):
         with pytest.raises(CheckpointError, match="does not exist"):
             merge([name], out=folder / "O")
-    with pytest.raises(CheckpointError, match=r"huggingface_hub && hf download some\.body/other"):
-        merge(["some.body/other"], out=folder / "O")
+    with pytest.raises(CheckpointError, match=r"huggingface_hub && hf download no\.body/other"):
+        merge(["no.body/other"], out=folder / "O")
 
 
 def test_size_and_count_limits_are_enforced(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
