@@ -108,7 +108,7 @@ def _resolve_target(run: str | None, folder: Path | None) -> tuple[RunFolder, Co
         node_config = run_folder.read_config()
         return run_folder, Contacts(
             run_id=_read_run_id(run_folder),
-            peers=run_folder.read_peers(),
+            peers=[peer for peer in run_folder.read_peers() if peer.addresses or peer.relay_url],
             buckets=node_config.bucket,
             relay_url=node_config.relay or None,
             has_run=True,
@@ -120,7 +120,8 @@ def _resolve_target(run: str | None, folder: Path | None) -> tuple[RunFolder, Co
     node_config = run_folder.read_config()
     buckets = tuple(dict.fromkeys((*node_config.bucket, *ticket.buckets)))
     relay_url = check_relay(peers[0].relay_url) or node_config.relay or None
-    return run_folder, Contacts(run_id=run_id, peers=peers, buckets=buckets, relay_url=relay_url)
+    dialable = [peer for peer in peers if peer.addresses or peer.relay_url or relay_url]
+    return run_folder, Contacts(run_id=run_id, peers=dialable, buckets=buckets, relay_url=relay_url)
 
 
 def _read_run_id(run_folder: RunFolder) -> bytes | None:
