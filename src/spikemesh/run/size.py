@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, get_args
 
 import msgspec
@@ -90,6 +91,7 @@ def estimate_size(config: ModelConfig, train_config: TrainConfig, outer_config: 
     graph, formats = config.graph, get_args(WeightFormat)
     num_synapses = sum(math.prod(graph.compact_shapes[name]) for name in {*graph.projections, *graph.fan_ins})
     num_parameters, seq_len, operations = graph.num_parameters, train_config.seq_len, count_operations(graph)
+    device_bytes = partial(estimate_device_bytes, graph, moment_bits=train_config.moment_bits)
     return SizeEstimate(
         family=config.family,
         num_layers=graph.num_layers,
@@ -100,10 +102,8 @@ def estimate_size(config: ModelConfig, train_config: TrainConfig, outer_config: 
         num_parameters=num_parameters,
         file_bytes={kind: _count_file_bytes(graph, kind) for kind in formats},
         inference_bytes={kind: _estimate_inference_bytes(graph, kind) for kind in formats},
-        train_bytes=PROCESS_BYTES
-        + estimate_host_bytes(num_parameters)
-        + estimate_device_bytes(graph, seq_len, compiled=True),
-        gpu_bytes=estimate_device_bytes(graph, train_config.batch_size * seq_len, compiled=False, half=True),
+        train_bytes=PROCESS_BYTES + estimate_host_bytes(num_parameters) + device_bytes(seq_len, compiled=True),
+        gpu_bytes=device_bytes(train_config.batch_size * seq_len, compiled=False, half=True),
         folder_bytes=estimate_disk_bytes(num_parameters),
         synaptic_events=round(operations.synaptic_events),
         operations=round(sum(operations)),

@@ -105,7 +105,7 @@ def measure_device(
         neuron_kernel=_describe_neuron_kernel(plan),
         bytes_per_s=train_config.batch_size * train_config.seq_len / statistics.median(seconds[1:]),
         peak_bytes=_get_peak_bytes(plan.device),
-        estimated_bytes=accumulator.plan.estimate_bytes(config.graph, train_config.seq_len),
+        estimated_bytes=accumulator.plan.estimate_bytes(config.graph, train_config),
         first_loss_bpb=nats_to_bits(losses[0]),
         last_loss_bpb=nats_to_bits(losses[-1]),
         agreements=agreements,

@@ -7,7 +7,7 @@ A worker trains in rounds. Each round is `inner_steps` AdamW steps, after which 
 from __future__ import annotations
 
 import math
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta
 
@@ -50,6 +50,9 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
         float, Meta(ge=0, le=0.9999, description="Used instead of beta1 while other workers train too. 0 disables.")
     ] = 0.0
     beta2: Annotated[float, Meta(ge=0, le=0.999999, description="AdamW second-moment decay.")] = 0.99
+    moment_bits: Annotated[
+        Literal[32, 8], Meta(description="Bits per AdamW moment of the weight matrices. 8 needs the adam8 extra.")
+    ] = 32
     weight_decay: Annotated[float, Meta(ge=0, le=10, description="Weight decay. Embeddings have none.")] = 0.0
     grad_clip: Annotated[float, Meta(ge=1e-6, le=1e6, description="Maximum gradient norm.")] = 1.0
 

@@ -60,11 +60,15 @@ class DevicePlan:
             return replace(self, micro_batch=self.micro_batch // 2)
         return None if self.checkpointing else replace(self, checkpointing=True)
 
-    def estimate_bytes(self, graph: Graph, seq_len: int) -> int:
+    def estimate_bytes(self, graph: Graph, config: TrainConfig) -> int:
         """Estimate the peak memory on the device during a step."""
-        half, num_tokens = self.precision != "fp32", self.micro_batch * seq_len
         return estimate_device_bytes(
-            graph, num_tokens, compiled=self.is_compiled, half=half, checkpointing=self.checkpointing
+            graph,
+            self.micro_batch * config.seq_len,
+            compiled=self.is_compiled,
+            half=self.precision != "fp32",
+            checkpointing=self.checkpointing,
+            moment_bits=config.moment_bits,
         )
 
     def __str__(self) -> str:
@@ -85,7 +89,7 @@ def plan_training(
 
     Args:
         graph: The model's graph.
-        config: Gives the batch size and the sequence length.
+        config: Gives the batch size, the sequence length and the size of Adam's moments.
         device: "cpu", "cuda", "mps" or "auto". See `select_device`.
         precision: "fp32", "bf16", "fp16" or "auto". See `select_precision`.
         micro_batch: Sequences per pass. 0 chooses the most that fit. Any other value is used even if it may not fit.
@@ -103,9 +107,9 @@ def plan_training(
     host_bytes, available_bytes = estimate_host_bytes(graph.num_parameters) * is_volunteer, available_memory_bytes()
     free_bytes = _get_free_device_bytes(device, available_bytes - host_bytes)
     if micro_batch:
-        return replace(plan, checkpointing=plan.estimate_bytes(graph, config.seq_len) > free_bytes)
+        return replace(plan, checkpointing=plan.estimate_bytes(graph, config) > free_bytes)
     for candidate in _iter_candidates(plan):
-        needed_bytes = candidate.estimate_bytes(graph, config.seq_len)
+        needed_bytes = candidate.estimate_bytes(graph, config)
         # A process that exhausts the main memory is killed and cannot retry, so only the last resort may use it all.
         margin = (1 - USABLE_FRACTION) * available_bytes if device == "cpu" and candidate.micro_batch > 1 else 0
         if needed_bytes + margin <= free_bytes and host_bytes <= available_bytes:

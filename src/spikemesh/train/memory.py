@@ -21,10 +21,16 @@ is computed and merged.
 """
 DISK_BYTES_PER_PARAMETER = 4 + 8 + 2 * 16
 """The initial weights, the accumulator, and two copies of the trainer's state while a new one is being saved."""
-DEVICE_BYTES_PER_PARAMETER = 16
-"""The float32 weight, its gradient and Adam's two moments."""
-DEVICE_BYTES_PER_MASKED_WEIGHT = 24
-"""Without the compiled kernels, a masked matrix is dense. Besides 16 bytes, it needs the mask and masked copies."""
+DEVICE_BYTES_PER_PARAMETER = 8
+"""The float32 weight and its gradient."""
+DEVICE_BYTES_PER_MASKED_WEIGHT = 16
+"""Without the compiled kernels, a masked matrix is dense. Besides 8 bytes, it needs the mask and masked copies."""
+FLOAT_MOMENT_BYTES = 8
+"""Adam's two moments of one weight, in float32."""
+MOMENT_BLOCK_SIZE = 256
+"""The number of 8-bit moments that share one float32 scale. The kernels of bitsandbytes fix this value."""
+MIN_QUANTIZED_SIZE = 4096
+"""A matrix with fewer trainable weights keeps float32 moments."""
 PACKED_BYTES_PER_CURRENT = 35
 """The activations of a masked model under the compiled kernels, per token and per input of a neuron."""
 
@@ -39,8 +45,31 @@ def estimate_host_bytes(num_parameters: int) -> int:
     return HOST_BYTES_PER_PARAMETER * num_parameters
 
 
+def select_quantized(graph: Graph, moment_bits: int) -> set[str]:
+    """Return the names of the parameters that have 8-bit Adam moments: the large projections, if `moment_bits` is 8.
+
+    Embedding tables are never quantized. Most of their rows get no gradient in a step, and 8 bits cannot represent the
+    moments of such rows next to those of frequent rows.
+    """
+    names = graph.projections if moment_bits == 8 else ()
+    return {name for name in names if math.prod(graph.compact_shapes[name]) >= MIN_QUANTIZED_SIZE}
+
+
+def estimate_moment_bytes(graph: Graph, moment_bits: int) -> int:
+    """Return the size of Adam's two moments of all trainable parameters, on the device or in a saved state."""
+    sizes = [math.prod(graph.compact_shapes[name]) for name in select_quantized(graph, moment_bits)]
+    num_blocks = sum(math.ceil(size / MOMENT_BLOCK_SIZE) for size in sizes)
+    return 2 * sum(sizes) + FLOAT_MOMENT_BYTES * (num_blocks + graph.num_parameters - sum(sizes))
+
+
 def estimate_device_bytes(
-    graph: Graph, num_tokens: int, *, compiled: bool, half: bool = False, checkpointing: bool = False
+    graph: Graph,
+    num_tokens: int,
+    *,
+    compiled: bool,
+    half: bool = False,
+    checkpointing: bool = False,
+    moment_bits: int = 32,
 ) -> int:
     """Estimate the peak memory of weights, gradients, Adam's moments and activations during a training step.
 
@@ -50,12 +79,14 @@ def estimate_device_bytes(
         compiled: True for a CPU with the compiled kernels, and False for plain torch, as on a GPU.
         half: Whether matrix products use 16-bit floats.
         checkpointing: Whether the backward pass recomputes each block's activations.
+        moment_bits: The bits per Adam moment, 32 or 8. See `select_quantized`.
     """
-    num_bytes = DEVICE_BYTES_PER_PARAMETER * graph.num_parameters
+    num_bytes = DEVICE_BYTES_PER_PARAMETER * graph.num_parameters + estimate_moment_bytes(graph, moment_bits)
     if not compiled:
-        num_bytes += DEVICE_BYTES_PER_MASKED_WEIGHT * sum(
-            math.prod(graph.tensor_shapes[name]) for name in graph.fan_ins
-        )
+        quantized = select_quantized(graph, moment_bits)
+        for name in graph.fan_ins:  # Float32 moments are dense like their matrix, but 8-bit moments are not.
+            weight_bytes = DEVICE_BYTES_PER_MASKED_WEIGHT + (0 if name in quantized else FLOAT_MOMENT_BYTES)
+            num_bytes += weight_bytes * math.prod(graph.tensor_shapes[name])
     if half and not checkpointing:
         num_bytes += 2 * graph.num_parameters  # The backward pass keeps a 16-bit copy of each matrix.
     return num_bytes + num_tokens * _estimate_token_bytes(graph, compiled, 2 if half else 4, checkpointing)
