@@ -67,7 +67,7 @@ LAYERS: Mapping[str, Layer] = {
         "training runs without a network",
         "config coordinates snn models outer codec",
         "numpy torch msgspec",
-        "pyarrow",
+        "pyarrow bitsandbytes",
     ),
     "checkpoint": _layer(
         "merging needs torch only to read a .pt file",

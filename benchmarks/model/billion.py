@@ -35,7 +35,7 @@ def measure_device(report: Report, preset: str) -> None:
     config, train_config, _ = load_preset(preset, {"train.batch_size": 8, "train.seq_len": 512})
     for name, checkpointing in (("memory", False), ("memory.checkpointing", True)):
         plan = DevicePlan(device="meta", precision="fp16", micro_batch=8, checkpointing=checkpointing)
-        peak_bytes, estimate = step_on_meta(config, train_config, plan), plan.estimate_bytes(config.graph, 512)
+        peak_bytes, estimate = step_on_meta(config, train_config, plan), plan.estimate_bytes(config.graph, train_config)
         report.at_most(
             name, peak_bytes, "bytes", target=8e9, note=f"8 x 512 bytes, plain torch; {plan}; not a real GPU"
         )

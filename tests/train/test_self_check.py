@@ -15,8 +15,8 @@ from spikemesh.models import initialize, to_flat_tensors
 from spikemesh.outer.optimizer import Update
 from spikemesh.run.config.presets import load_preset
 from spikemesh.train import TrainConfig, Trainer, sample_batch
+from spikemesh.train.adamw import AdamW
 from spikemesh.train.data.documents import Bytes
-from spikemesh.train.step import AdamW
 from tests.train.test_trainer import get_live_weights, make_remote_update, round_trip_state
 
 MakeTrainer = Callable[..., Trainer]

@@ -1,3 +1,4 @@
+from .adamw import AdamW
 from .calibration import CalibrationReport, average_rates, calibrate, take_calibration_tokens
 from .config import TrainConfig
 from .data.corpus import Corpus, sample_batch, take_eval_sequences, take_eval_spans, take_spaced_sequences
@@ -6,7 +7,7 @@ from .data.documents import Text
 from .device import DevicePlan, plan_training
 from .evaluation import EVAL_BYTES, EVAL_SEQ_LEN, evaluate_loss, held_out_loss, streaming_loss
 from .ngram_baseline import bigram_loss, unigram_loss
-from .step import AdamW, train_step
+from .step import train_step
 from .tbptt import TBPTTRunner
 from .trainer import Trainer
 

@@ -15,11 +15,11 @@ from spikemesh.progress import SILENT, Progress
 from spikemesh.snn.functional import find_fused_lif_problem
 from spikemesh.system import keep_freed_memory, peak_rss_bytes, usable_cores
 from spikemesh.train.accumulation import Batch, GradientAccumulator, explain_out_of_memory
+from spikemesh.train.adamw import AdamW
 from spikemesh.train.config import TrainConfig
 from spikemesh.train.data.corpus import sample_batch
 from spikemesh.train.data.documents import Text
 from spikemesh.train.device import DevicePlan
-from spikemesh.train.step import AdamW
 from spikemesh.train.tbptt import TBPTTRunner
 from spikemesh.units import nats_to_bits
 

@@ -19,6 +19,7 @@ from spikemesh.snn.functional import find_fused_lif_problem
 from spikemesh.system import available_memory_bytes
 from spikemesh.train.config import TrainConfig
 from spikemesh.train.memory import estimate_device_bytes, estimate_host_bytes
+from spikemesh.train.quantized_moments import import_kernels
 from spikemesh.units import format_bytes
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
@@ -96,11 +97,13 @@ def plan_training(
         is_volunteer: Whether to reserve main memory for exchanging updates with other workers.
 
     Raises:
-        SpikemeshError: The machine lacks the device, or the device lacks the precision.
+        SpikemeshError: The machine lacks the device, the device lacks the precision, or 8-bit moments are unavailable.
         InsufficientMemory: Even one sequence at a time does not fit.
     """
     device = select_device(device, graph)
     precision = select_precision(precision, device, graph)
+    if config.moment_bits == 8:
+        import_kernels(device)  # Fail early, and let the import take its memory before the free memory is measured.
     plan = DevicePlan(
         device=device, precision=precision, micro_batch=min(micro_batch or config.batch_size, config.batch_size)
     )

@@ -11,15 +11,13 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import NamedTuple
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
-from torch.optim.adamw import adamw
 
-from spikemesh.models import Graph, ModelState, SpikingLM
-from spikemesh.models.graph import READOUT, STREAM
+from spikemesh.models import ModelState, SpikingLM
+from spikemesh.train.adamw import AdamW
 from spikemesh.train.config import TrainConfig
 
 
@@ -30,88 +28,6 @@ class StepResult:
     loss: float
     grad_norm: float
     num_tokens: int
-
-
-class AdamW:
-    """AdamW (Loshchilov and Hutter 2019) with per-tensor learning rates, using PyTorch's fused kernel.
-
-    This class replaces `torch.optim.AdamW`, whose constructor imports PyTorch's compiler (140 MB and one second).
-    """
-
-    def __init__(self, model: SpikingLM, train_config: TrainConfig) -> None:
-        self._train_config, self._parameters = train_config, dict(sorted(model.named_parameters()))
-        self._groups: dict[_ParamGroup, list[str]] = {}
-        for name in self._parameters:
-            self._groups.setdefault(_get_param_group(name, model.graph, train_config), []).append(name)
-        self.exp_avg = {name: torch.zeros_like(values) for name, values in self._parameters.items()}
-        self.exp_avg_sq = {name: torch.zeros_like(values) for name, values in self._parameters.items()}
-        """The first and second moments of the gradient, by parameter name."""
-        self.num_steps = 0
-        self.in_swarm = False
-        """Whether other workers train too. While True, a nonzero `swarm_beta1` in the config replaces `beta1`."""
-
-    @property
-    def lr_multipliers(self) -> dict[str, float]:
-        """The factor by which each parameter's learning rate differs from the `lr` passed to `step`."""
-        return {name: group.lr_multiplier for group, names in self._groups.items() for name in names}
-
-    def reset(self) -> None:
-        """Clear the moments and the step count."""
-        for moment in (*self.exp_avg.values(), *self.exp_avg_sq.values()):
-            moment.zero_()
-        self.num_steps = 0
-
-    def step(self, lr: float) -> None:
-        """Update the parameters from their gradients, and then clear the gradients."""
-        for group, names in self._groups.items():
-            params_with_grad = {
-                name: self._parameters[name] for name in names if self._parameters[name].grad is not None
-            }
-            adamw(
-                [*params_with_grad.values()],
-                [values.grad for values in params_with_grad.values() if values.grad is not None],
-                [self.exp_avg[name] for name in params_with_grad],
-                [self.exp_avg_sq[name] for name in params_with_grad],
-                [],
-                [torch.tensor(float(self.num_steps), device=values.device) for values in params_with_grad.values()],
-                fused=True,
-                amsgrad=False,
-                beta1=(self.in_swarm and self._train_config.swarm_beta1) or self._train_config.beta1,
-                beta2=self._train_config.beta2,
-                lr=lr * group.lr_multiplier,
-                weight_decay=group.weight_decay,
-                eps=1e-8,
-                maximize=False,
-            )
-        self.num_steps += 1
-        for values in self._parameters.values():
-            values.grad = None
-
-
-class _ParamGroup(NamedTuple):
-    """The optimizer options that a group of parameters shares."""
-
-    lr_multiplier: float
-    weight_decay: float
-
-
-def _get_param_group(name: str, graph: Graph, train_config: TrainConfig) -> _ParamGroup:
-    """Return the learning-rate multiplier and the weight decay of the parameter `name`.
-
-    Only projections (the weight matrices between layers) have weight decay. The projection that targets `READOUT` is
-    the output head.
-    """
-    if name == graph.embedding_name or name in {table.name for table in graph.ngrams}:
-        return _ParamGroup(train_config.embedding_lr_mult, 0.0)
-    if name not in graph.projections:
-        return _ParamGroup(1.0, 0.0)
-    projection = graph.projections[name]
-    multiplier = train_config.head_lr_mult if projection.target == READOUT else 1.0
-    if projection.target == STREAM:
-        multiplier /= graph.num_layers**train_config.depth_lr_exponent
-    if train_config.lr_base_fan_in:
-        multiplier *= train_config.lr_base_fan_in / projection.fan_in
-    return _ParamGroup(multiplier, train_config.weight_decay)
 
 
 def train_step(

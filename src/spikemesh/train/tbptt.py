@@ -15,11 +15,12 @@ from torch import Tensor
 
 from spikemesh.models import ModelState, SpikingLM
 from spikemesh.train.accumulation import Batch, GradientAccumulator
+from spikemesh.train.adamw import AdamW
 from spikemesh.train.config import TrainConfig
 from spikemesh.train.data.corpus import INTERLEAVE_STEPS, sample_batch, sample_tbptt_batch
 from spikemesh.train.data.documents import Text
 from spikemesh.train.device import DevicePlan
-from spikemesh.train.step import AdamW, StepResult, clip_and_step
+from spikemesh.train.step import StepResult, clip_and_step
 
 
 class TBPTTRunner:

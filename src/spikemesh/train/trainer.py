@@ -21,9 +21,10 @@ import numpy.typing as npt
 from spikemesh.codec import LazyTensor
 from spikemesh.models import ModelConfig, SpikeMeter, SpikingLM, model_from_flat_tensors
 from spikemesh.outer.config import OuterConfig
-from spikemesh.outer.optimizer import Floats, OuterOptimizer, State, StateSpec, Update, check_state
+from spikemesh.outer.optimizer import Floats, OuterOptimizer, State, Update, check_state
 from spikemesh.system import keep_freed_memory, trim_heap
 from spikemesh.train.accumulation import GradientAccumulator, explain_out_of_memory
+from spikemesh.train.adamw import AdamW
 from spikemesh.train.config import TrainConfig
 from spikemesh.train.data.corpus import take_eval_sequences
 from spikemesh.train.data.documents import Text
@@ -31,7 +32,6 @@ from spikemesh.train.data_parallel import DataParallelRunner, send_setup
 from spikemesh.train.device import DevicePlan
 from spikemesh.train.evaluation import evaluate_loss
 from spikemesh.train.ranks import Ranks
-from spikemesh.train.step import AdamW
 from spikemesh.train.tbptt import TBPTTRunner
 
 Poll = Callable[[], Floats | None]
@@ -234,10 +234,9 @@ class Trainer:
         """Return the step counters and the states of the outer optimizer and AdamW. The arrays are not copies."""
         return {
             **self.outer_optimizer.state(),
-            "adam.exp_avg": self.outer_optimizer.to_lazy_vector(self._optimizer.exp_avg),
-            "adam.exp_avg_sq": self.outer_optimizer.to_lazy_vector(self._optimizer.exp_avg_sq),
-            "steps": np.array([self._step, self._round_steps, self._optimizer.num_steps], np.int64),
-            "round": np.array([self._optimizer.in_swarm, self._round_lr], np.float64),
+            **self._optimizer.state(),
+            "steps": np.array([self._step, self._round_steps], np.int64),
+            "round_lr": np.array([self._round_lr], np.float64),
         }
 
     def load_state(self, state: State) -> None:
@@ -247,16 +246,7 @@ class Trainer:
             InvalidData: If the state is damaged or belongs to a different model.
         """
         self.outer_optimizer.load_state(state)
-        vector_spec = ((self.outer_optimizer.layout.num_coordinates,), np.float32)
-        spec: StateSpec = {
-            "adam.exp_avg": vector_spec,
-            "adam.exp_avg_sq": vector_spec,
-            "steps": ((3,), np.int64),
-            "round": ((2,), np.float64),
-        }
-        check_state(state, spec)
-        optimizer = self._optimizer
-        self._step, self._round_steps, optimizer.num_steps = (int(n) for n in state["steps"])
-        optimizer.in_swarm, self._round_lr = bool(state["round"][0]), float(state["round"][1])
-        self.outer_optimizer.layout.unflatten_values_(self.model, state["adam.exp_avg"], optimizer.exp_avg)
-        self.outer_optimizer.layout.unflatten_values_(self.model, state["adam.exp_avg_sq"], optimizer.exp_avg_sq)
+        self._optimizer.load_state(state)
+        check_state(state, {"steps": ((2,), np.int64), "round_lr": ((1,), np.float64)})
+        self._step, self._round_steps = state["steps"][0:2].tolist()
+        self._round_lr = state["round_lr"][0:1].item()
