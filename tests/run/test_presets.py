@@ -14,7 +14,7 @@ from spikemesh.run.create import create_run
 from spikemesh.run.folder import RunFolder
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
 
-TINY_RUN_ID = "67dc314ddffec78af4221d1c661f00f3894e6ffe0efbb9031af5fa1a8c075826"
+TINY_RUN_ID = "d79ea626ab57a63c7f7d83921586ff809a5d1dc6103354778e0ce18647e55c56"
 TINY_INIT_HASH = "852552f5899fdaeaac8b837ebed84d5b71d8006b7b34039928266b0999f91ff5"
 
 
@@ -65,6 +65,7 @@ def test_every_key_can_be_overridden(tmp_path: Path, text: Path, run: Run) -> No
     sections = [config.to_dict() for config in load_preset("tiny")]
     changed = [{name: change_value(value) for name, value in section.items()} for section in sections]
     changed[0] |= {"d_model": 40, "d_ff": 80}  # blocks need sizes that are multiples of 1 / density
+    changed[1] |= {"moment_bits": 8}
     changes = [
         f"--set={section}.{name}={str(value).lower()}"
         for section, values in zip(("model", "train", "outer"), changed, strict=True)

@@ -69,6 +69,16 @@ def test_a_tensor_left_on_the_cpu_is_detected(monkeypatch: pytest.MonkeyPatch) -
         step_on_meta(BLOCK_CONFIG, TrainConfig(batch_size=2, seq_len=4), DevicePlan(micro_batch=2))
 
 
+@pytest.mark.parametrize("block_sparse", [False, True])
+def test_estimate_matches_the_memory_that_8_bit_moments_save(block_sparse: bool) -> None:
+    config = BLOCK_CONFIG.replace(d_model=512, d_ff=1024, num_layers=1, block_sparse=block_sparse)
+    plan = DevicePlan(device="meta", micro_batch=1)
+    train_configs = [TrainConfig(batch_size=1, seq_len=2, moment_bits=bits) for bits in (32, 8)]
+    full, compact = (step_on_meta(config, train_config, plan) for train_config in train_configs)
+    estimates = [plan.estimate_bytes(config.graph, train_config) for train_config in train_configs]
+    assert compact / full < 0.8 and estimates[1] / estimates[0] == pytest.approx(compact / full, rel=0.05)
+
+
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_1b_fits_a_t4_and_the_estimate_matches_live_tensors(checkpointing: bool) -> None:
     """The batch has the tokens of 8 x 512 bytes in shorter sequences, because each time step takes long on `meta`."""

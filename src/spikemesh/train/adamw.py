@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -18,7 +19,7 @@ from spikemesh.models import Graph, SpikingLM
 from spikemesh.models.graph import READOUT, STREAM
 from spikemesh.outer.layout import iter_parameters
 from spikemesh.outer.optimizer import State
-from spikemesh.snn import AnyLinear
+from spikemesh.snn import AnyLinear, MaskedLinear
 from spikemesh.train.config import TrainConfig
 from spikemesh.train.memory import select_quantized
 from spikemesh.train.quantized_moments import QuantizedMoments
@@ -48,11 +49,13 @@ class AdamW:
         quantized_names = select_quantized(model.graph, train_config.moment_bits)
         for name, values, layer in iter_parameters(model):
             self._groups.setdefault(_get_param_group(name, model.graph, train_config), []).append(name)
+            size = math.prod(model.graph.compact_shapes[name])
             if name in quantized_names:
-                self._quantized[name] = QuantizedMoments(values, layer)
-                buffers = {key: _Buffer(vector) for key, vector in self._quantized[name].buffers.items()}
+                mask = layer.mask if isinstance(layer, MaskedLinear) else None
+                self._quantized[name] = QuantizedMoments(values, size, mask)
+                buffers = {key: _Buffer(vector, len(vector)) for key, vector in self._quantized[name].buffers.items()}
             else:
-                buffers = {key: _Buffer(torch.zeros_like(values), layer) for key in ("exp_avg", "exp_avg_sq")}
+                buffers = {key: _Buffer(torch.zeros_like(values), size, layer) for key in ("exp_avg", "exp_avg_sq")}
                 self.exp_avg[name], self.exp_avg_sq[name] = (buffer.tensor for buffer in buffers.values())
             for key, buffer in buffers.items():
                 self._vectors.setdefault(f"adam.{key}", []).append(buffer)
@@ -144,11 +147,9 @@ class _Buffer(NamedTuple):
     """A tensor of optimizer state. If it is shaped like the weight of a masked `layer`, only its synapses are saved."""
 
     tensor: Tensor
+    size: int
+    """The number of values that are saved."""
     layer: AnyLinear | None = None
-
-    @property
-    def size(self) -> int:
-        return self.tensor.numel() if self.layer is None else self.layer.num_synapses
 
     def read(self) -> npt.NDArray[Any]:
         return (self.tensor.flatten() if self.layer is None else self.layer.to_synapses(self.tensor)).cpu().numpy()

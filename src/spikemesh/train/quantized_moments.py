@@ -14,7 +14,6 @@ import torch
 from torch import Tensor
 
 from spikemesh.errors import MissingPackage, SpikemeshError
-from spikemesh.snn import AnyLinear, MaskedLinear
 from spikemesh.train.memory import MOMENT_BLOCK_SIZE
 
 CPU_TILE_SIZE = 256 * MOMENT_BLOCK_SIZE
@@ -44,18 +43,18 @@ class QuantizedMoments:
 
     Args:
         parameter: The parameter to update.
-        layer: The layer that owns `parameter`, if it is a masked matrix.
+        size: The number of its trainable weights.
+        mask: The mask of a `MaskedLinear`, which selects these weights. None if all are trainable.
     """
 
-    def __init__(self, parameter: Tensor, layer: AnyLinear | None) -> None:
-        self._kernels, self._parameter = import_kernels(parameter.device.type), parameter
-        self._mask = layer.mask if isinstance(layer, MaskedLinear) else None
-        self._size = parameter.numel() if layer is None else layer.num_synapses
-        num_blocks = math.ceil(self._size / MOMENT_BLOCK_SIZE)
+    def __init__(self, parameter: Tensor, size: int, mask: Tensor | None = None) -> None:
+        self._kernels = import_kernels(parameter.device.type)
+        self._parameter, self._size, self._mask = parameter, size, mask
+        num_blocks = math.ceil(size / MOMENT_BLOCK_SIZE)
         self.buffers = {
-            "exp_avg.codes": parameter.new_zeros(self._size, dtype=torch.uint8),
+            "exp_avg.codes": parameter.new_zeros(size, dtype=torch.uint8),
             "exp_avg.scales": parameter.new_zeros(num_blocks),
-            "exp_avg_sq.codes": parameter.new_zeros(self._size, dtype=torch.uint8),
+            "exp_avg_sq.codes": parameter.new_zeros(size, dtype=torch.uint8),
             "exp_avg_sq.scales": parameter.new_zeros(num_blocks),
         }
         """The whole state, as vectors. Filling them with zeros clears the moments."""
