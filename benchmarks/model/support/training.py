@@ -129,7 +129,7 @@ def train(run: Run, *, extra_metrics: Callable[[SpikingLM, Corpus], dict[str, fl
     The main loss resets the state for every sequence. `extra_metrics` adds further results for a spiking model.
     """
     corpus = Corpus.load(DATASETS[run.dataset])
-    (model, logits, _), steps = _start_run(run, corpus.train_text)
+    (model, logits, *_), steps = _start_run(run, corpus.train_text)
     curve, losses, seconds = [], [], []
     for index, step in enumerate(steps):
         losses.append(step.loss)
