@@ -129,7 +129,7 @@ def train(run: Run, *, extra_metrics: Callable[[SpikingLM, Corpus], dict[str, fl
     The main loss resets the state for every sequence. `extra_metrics` adds further results for a spiking model.
     """
     corpus = Corpus.load(DATASETS[run.dataset])
-    (model, logits, *_), steps = _start_run(run, corpus.train_text)
+    (model, logits, *_), steps = start_run(run, corpus.train_text)
     curve, losses, seconds = [], [], []
     for index, step in enumerate(steps):
         losses.append(step.loss)
@@ -153,7 +153,7 @@ def train(run: Run, *, extra_metrics: Callable[[SpikingLM, Corpus], dict[str, fl
 def compare_step_times(ours: Run, baseline: Run) -> dict[str, Any]:
     """Alternate the steps of two runs, and return the median and quartiles of their ratio of CPU times."""
     text, ratios, elapsed_s = Corpus.load(DATASETS[ours.dataset]).train_text, [], 0.0
-    for our_step, baseline_step in zip(_start_run(ours, text)[1], _start_run(baseline, text)[1], strict=True):
+    for our_step, baseline_step in zip(start_run(ours, text)[1], start_run(baseline, text)[1], strict=True):
         ratios.append(our_step.seconds / baseline_step.seconds)
         elapsed_s += our_step.seconds + baseline_step.seconds
         if elapsed_s > MIN_TIMING_S and len(ratios) >= MIN_PAIRS:
@@ -167,7 +167,7 @@ class Step(NamedTuple):
     seconds: float
 
 
-def _start_run(run: Run, text: Text) -> tuple[Trainable, Iterator[Step]]:
+def start_run(run: Run, text: Text) -> tuple[Trainable, Iterator[Step]]:
     """Create a model, and an iterator that takes one training step per item."""
     torch.set_num_threads(1)
     keep_freed_memory()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from functools import cache
 from types import ModuleType
+from typing import cast
 
 import torch
 from torch import Tensor
@@ -33,7 +34,7 @@ def import_kernels(device: str) -> ModuleType:
         from bitsandbytes import functional
     except ModuleNotFoundError as error:
         raise MissingPackage({"bitsandbytes": "adam8"}, what) from error
-    return functional
+    return cast(ModuleType, functional)
 
 
 class QuantizedMoments:
