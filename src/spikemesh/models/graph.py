@@ -50,6 +50,7 @@ READOUT = "readout"
 """Name of the current that drives the 256 output neurons."""
 
 MAX_WEIGHTS = 1 << 31
+"""The most weights that a model may store. Masked matrices may be stored with their zeros, but blocks never are."""
 MAX_COPY_LENGTH = 255
 """The upper limit of `CopyHeadSpec.max_match`."""
 RARE_BYTE_DIVISOR = 8
@@ -235,7 +236,8 @@ class Graph:
         _require(READOUT in driven, f"no projection targets {READOUT!r}")
         max_match = 1 if self.copy_head is None else self.copy_head.max_match
         _require(0 < max_match <= MAX_COPY_LENGTH, f"the copy head's max_match must be in 1..{MAX_COPY_LENGTH}")
-        _require(self.num_weights <= MAX_WEIGHTS, f"it has {self.num_weights} weights, more than {MAX_WEIGHTS}")
+        num_stored = self.num_parameters if self.is_block_sparse else self.num_weights
+        _require(num_stored <= MAX_WEIGHTS, f"it stores {num_stored} weights, more than {MAX_WEIGHTS}")
 
     def _check_groups(self, projection: Projection) -> None:
         name, groups = projection.name, projection.num_groups

@@ -19,7 +19,7 @@ The same config, sample and seed give bit-identical weights on every machine, wi
 Random numbers come from a counter-based generator, and no result depends on a math library's rounding.
 
 The neurons of a layer are independent, so they are sampled, calibrated and written to a `WeightSink` in *tiles* of a
-few rows. Memory holds only one tile, the residual stream and bit-packed spikes, never the whole model.
+few rows. Memory holds only one tile, the residual stream and one block's bit-packed spikes, never the whole model.
 
 Two optional parts of a model are written without calibration. *Fast weights* are an associative memory that is updated
 at every token. The *copy head* looks for *matches*, which are earlier occurrences of the most recent bytes. It scores
@@ -166,6 +166,8 @@ class _Initializer:
         u = self._init_input()
         recorded: dict[str, _RecordedSpikes] = {}
         pending: dict[str, tuple[Projection, _RecordedSpikes]] = {}
+        calibrated = [projection for projection in self.graph.projections.values() if projection.target != READOUT]
+        last_readers = {name: projection for projection in calibrated for name in projection.sources}
         for part in self.graph.parts:
             if isinstance(part, Population):
                 currents, source = u if part.reads == STREAM else None, pending.pop(part.current, None)
@@ -173,7 +175,7 @@ class _Initializer:
                     currents, source = self._init_fast_weights(*source), None
                 recorded[part.name] = self._init_population(part, currents, source)
             elif part.target == READOUT:
-                self._init_head(part, _concat_spikes([recorded[name] for name in part.sources]))
+                self._init_head(part)
             elif part.target in pending:
                 raise ValueError(
                     f"cannot initialize {part.name}: an earlier projection also targets {part.target!r}. "
@@ -181,6 +183,7 @@ class _Initializer:
                 )
             else:
                 pending[part.target] = part, _concat_spikes([recorded[name] for name in part.sources])
+                recorded = {name: spikes for name, spikes in recorded.items() if last_readers.get(name) is not part}
         if self.graph.readout_beta:
             self.writer.put("readout.leak_logit", 0, np.full(VOCAB_SIZE, _logit(self.graph.readout_beta), np.float32))
         self.writer.put("readout.bias", 0, np.zeros(VOCAB_SIZE, np.float32))
@@ -284,9 +287,10 @@ class _Initializer:
         outputs = np.stack([step_fast_weights(inputs, state) for inputs in heads])  # [L, B * H, 32]
         return np.ascontiguousarray(outputs.reshape(self.tokens.size, -1).T)
 
-    def _init_head(self, head: Projection, source: _RecordedSpikes) -> None:
+    def _init_head(self, head: Projection) -> None:
         """Write the output head. It needs no calibration, because the readout does not spike."""
-        for _ in self.writer.write_matrix(head.weight_name, lambda fan_in: head.gain / math.sqrt(fan_in * source.rate)):
+        rate = statistics.mean(self.graph.populations[name].target_rate for name in head.sources)
+        for _ in self.writer.write_matrix(head.weight_name, lambda fan_in: head.gain / math.sqrt(fan_in * rate)):
             pass
 
     def _sample_synapses(self, projection: Projection, source: _RecordedSpikes, rows: range) -> IncomingSynapses:
