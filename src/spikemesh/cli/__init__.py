@@ -25,7 +25,7 @@ from spikemesh.cli.streams import prepare_streams, translate_os_error
 from spikemesh.errors import first_expected_error
 
 SECTIONS = {
-    "Train together": ("demo", "init", "join", "ticket"),
+    "Train together": ("demo", "plan", "init", "join", "ticket"),
     "Moderate a run": ("invite", "members", "log", "ban", "retract", "rollback", "sync"),
     "Manage a node": ("status", "pause", "resume", "config", "identity", "service"),
     "Use a model": ("generate", "eval", "watch", "export"),

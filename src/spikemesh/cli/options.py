@@ -93,8 +93,11 @@ PRESET_HELP = (
     "A preset sets the model size and the training hyperparameters. Give the path of a TOML file or one of these "
     f"names: {', '.join(PRESET_NAMES)}. `tiny` trains in seconds and is meant for testing. `nano`, `small` and `base` "
     "have about 0.25, 1 and 10 million trainable parameters. The `classic` presets use a simpler architecture. `140m`, "
-    "`618m` and `1b` are named after their dense weight counts, and have 12, 51 and 82 million trainable parameters. "
-    "`spikemesh inspect --preset NAME` shows what a preset needs."
+    "`618m`, `1b` and `10b` are named after their dense weight counts, and have 12, 51, 82 and 682 million trainable "
+    "parameters. `spikemesh inspect --preset NAME` shows what a preset needs."
+)
+SET_OPTION = typer.Option(
+    "--set", metavar="NAME=VALUE", help="Override a preset value, such as model.d_model=256. Can be repeated."
 )
 
 
@@ -114,7 +117,7 @@ class Precision(StrEnum):
 
 DEVICE_HELP = (
     "Device to train on: `cuda` is an NVIDIA GPU, and `mps` an Apple GPU. `auto` uses a GPU if there is one and the "
-    "model is block-sparse, like the presets `base`, `140m`, `618m` and `1b`."
+    "model is block-sparse, like the presets `base`, `140m`, `618m`, `1b` and `10b`."
 )
 PRECISION_HELP = (
     "Number format of the matrix products. Weights always stay in fp32. `auto` uses bf16 if the hardware has it, fp16 "

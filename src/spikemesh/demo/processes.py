@@ -38,6 +38,12 @@ class VolunteerProcess:
     def log_path(self) -> Path:
         return self.folder.path.with_suffix(".log")
 
+    @property
+    def pid(self) -> int | None:
+        """The process ID, or None before `start` and after the process was stopped."""
+        process = self._process
+        return None if process is None else process.pid
+
     def start(self, run: str) -> None:
         """Start the process. `run` is a ticket (another node's invitation) or this volunteer's own folder.
 

@@ -28,9 +28,10 @@ from spikemesh.models import ModelConfig, ModelWeights, write_initial_weights, w
 from spikemesh.node import Identity
 from spikemesh.outer import OuterConfig
 from spikemesh.progress import SILENT, Progress
+from spikemesh.run.capacity import check_new_run
 from spikemesh.run.config.node_config import decode_path
 from spikemesh.run.config.parsing import check_separate_folders
-from spikemesh.run.config.presets import DEFAULT_PRESET, build_preset, flatten_sections, load_preset
+from spikemesh.run.config.presets import DEFAULT_PRESET, Preset, build_preset, flatten_sections, load_preset
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import save_admin_key
 from spikemesh.run.model_file import is_run_folder, read_model
@@ -48,6 +49,8 @@ ADMIN_KEEP_GB = 16.0
 
 CALIBRATION_SEQUENCES = 16
 """The number of training sequences on which the initial weights are calibrated."""
+HUGE_MODEL_PARAMETERS, HUGE_MODEL_SEQ_LEN = 1 << 28, 64
+"""A larger model is calibrated on shorter sequences, because calibration takes time per parameter and token."""
 VOCABULARY_SEQUENCES = 1024
 """The number of training sequences that are sampled to find out which byte values occur in the dataset."""
 
@@ -83,17 +86,20 @@ def create_run(
     Raises:
         ValueError: If the preset or an override is invalid.
         TicketError: If the folder already holds a run.
+        StoreFull: If the initial weights do not fit on the disk.
     """
     folder.require_new()
     if data_path := folder.read_config().with_options(node_options).data:
         check_separate_folders(folder.path, decode_path(data_path))
-    config, train_config, outer_config = load_preset(preset, overrides)
+    config, train_config, outer_config = configs = load_preset(preset, overrides)
+    _check_capacity(folder, configs, node_options)
     text = (data if isinstance(data, Corpus) else Corpus.load(data)).train_text
-    vocabulary_sample, sample = (
-        take_spaced_sequences(text, num_sequences=number, seq_len=train_config.seq_len)
-        for number in (VOCABULARY_SEQUENCES, CALIBRATION_SEQUENCES)
+    config = config.adapt_to_data(
+        take_spaced_sequences(text, num_sequences=VOCABULARY_SEQUENCES, seq_len=train_config.seq_len)
     )
-    config = config.adapt_to_data(vocabulary_sample)
+    is_huge = config.graph.num_parameters > HUGE_MODEL_PARAMETERS
+    seq_len = min(train_config.seq_len, HUGE_MODEL_SEQ_LEN) if is_huge else train_config.seq_len
+    sample = take_spaced_sequences(text, num_sequences=CALIBRATION_SEQUENCES, seq_len=seq_len)
     store_weights = partial(store_initial_weights, config=config, sample=sample, seed=seed, progress=progress)
     description = _describe_model(config, train_config, outer_config)
     write_run_folder(folder, name, description, store_weights, node_options, public=public)
@@ -165,9 +171,15 @@ def create_run_from_model(
 ) -> None:
     """Create a run in `folder` that starts from the weights of `model`. See `create_run`."""
     folder.require_new()
+    _check_capacity(folder, Preset(model.weights.config, model.train_config, model.outer_config), node_options)
     store_weights = partial(_store_pretrained_weights, weights=model.weights, progress=progress)
     description = _describe_model(model.weights.config, model.train_config, model.outer_config)
     write_run_folder(folder, name, description, store_weights, node_options, public=public)
+
+
+def _check_capacity(folder: RunFolder, preset: Preset, node_options: Mapping[str, object]) -> None:
+    config = folder.read_config().with_options({"keep-gb": ADMIN_KEEP_GB, **node_options})
+    check_new_run(folder.path, preset, keep_gb=config.keep_gb)
 
 
 def _describe_model(config: ModelConfig, train_config: TrainConfig, outer_config: OuterConfig) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from spikemesh.errors import DuplicateKey, TicketError, missing_packages, requir
 from spikemesh.node import Identity, Listener, Volunteer, to_peer_address
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.bootstrap import Contact
+from spikemesh.run.capacity import check_join
 from spikemesh.run.config.node_config import NodeConfig, decode_path, make_eval_options
 from spikemesh.run.config.parsing import check_relay, check_separate_folders, check_ticket_prefix, find_folder
 from spikemesh.run.evaluator import Evaluator
@@ -156,6 +157,7 @@ async def run_node(
     def accept_run(genesis: Genesis) -> None:
         nonlocal training
         training = training and training.accept_run(genesis)
+        check_join(plan.folder.path, genesis, is_training=training is not None, keep_gb=plan.config.keep_gb)
 
     lifetime = _Lifetime()
     while True:

@@ -16,30 +16,30 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, get_args
 
 import msgspec
-import numpy as np
 
-from spikemesh.codec import TOP_K, QuantizedDelta, encode_delta
-from spikemesh.coordinates import CHUNK_COORDINATES
 from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, NUM_KEY_GROUPS
 from spikemesh.models.graph import VOCAB_SIZE
 from spikemesh.models.quantization import WeightFormat, get_stored_shapes
+from spikemesh.run.capacity import Footprint
 from spikemesh.snn.connectivity import COPY_WINDOW
-from spikemesh.train.memory import PROCESS_BYTES, estimate_device_bytes, estimate_disk_bytes, estimate_host_bytes
+from spikemesh.train.memory import (
+    FOLLOWER_PROCESS_BYTES,
+    PROCESS_BYTES,
+    estimate_cpu_volunteer_bytes,
+    estimate_device_bytes,
+    estimate_host_bytes,
+)
 
 if TYPE_CHECKING:
-    from spikemesh.models import Graph, ModelConfig
+    from spikemesh.models import Graph
     from spikemesh.models.graph import Projection
-    from spikemesh.outer import OuterConfig
-    from spikemesh.train import TrainConfig
+    from spikemesh.run.config.presets import Preset
 
 FLOAT_BYTES, INDEX_BYTES = 4, 2
 """For a masked matrix, the inference engine stores a neuron index of `INDEX_BYTES` with each synapse."""
-SAMPLE_CHUNKS = 16
-"""The number of chunks (fixed-size slices of a weight update) that are encoded to estimate an update's size."""
 BYTE_MATCH_RATE = 1 / 16
 """The approximate fraction of earlier bytes that equal the latest byte. Each match costs the copy head one addition.
 
@@ -75,9 +75,13 @@ class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
     train_bytes: int
     """The peak memory of a volunteer that trains on a CPU, one sequence at a time. Larger micro-batches need more."""
     gpu_bytes: int
-    """The peak memory of tensors on a GPU that trains on a whole batch at once in half precision."""
+    """The peak memory of tensors on a GPU that trains in half precision, one sequence at a time."""
+    gpu_host_bytes: int
+    """The peak main memory of a volunteer that trains on a GPU, without the GPU's libraries."""
+    follower_bytes: int
+    """The peak memory of a node that does not train."""
     folder_bytes: int
-    """The peak size of a volunteer's folder, without the updates that it keeps for peers."""
+    """The peak size of a volunteer's folder in a long run, without the updates that it keeps for peers."""
     synaptic_events: int
     """The number of times per token that a spike crosses a synapse, at the spike rates of an untrained model."""
     operations: int
@@ -86,14 +90,13 @@ class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
     """The size of the weight update that a volunteer publishes after each round of training steps."""
 
 
-def estimate_size(config: ModelConfig, train_config: TrainConfig, outer_config: OuterConfig) -> SizeEstimate:
-    """Estimate the size and cost of a model from its config."""
-    graph, formats = config.graph, get_args(WeightFormat)
+def estimate_size(preset: Preset) -> SizeEstimate:
+    """Estimate the size and cost of a preset's model."""
+    graph, config, formats = preset.model.graph, preset.train, get_args(WeightFormat)
     num_synapses = sum(math.prod(graph.compact_shapes[name]) for name in {*graph.projections, *graph.fan_ins})
-    num_parameters, seq_len, operations = graph.num_parameters, train_config.seq_len, count_operations(graph)
-    device_bytes = partial(estimate_device_bytes, graph, moment_bits=train_config.moment_bits)
+    num_parameters, operations, footprint = graph.num_parameters, count_operations(graph), Footprint.from_preset(preset)
     return SizeEstimate(
-        family=config.family,
+        family=preset.model.family,
         num_layers=graph.num_layers,
         num_neurons=sum(population.size for population in graph.populations.values()),
         num_weights=graph.num_weights,
@@ -102,12 +105,16 @@ def estimate_size(config: ModelConfig, train_config: TrainConfig, outer_config: 
         num_parameters=num_parameters,
         file_bytes={kind: _count_file_bytes(graph, kind) for kind in formats},
         inference_bytes={kind: _estimate_inference_bytes(graph, kind) for kind in formats},
-        train_bytes=PROCESS_BYTES + estimate_host_bytes(num_parameters) + device_bytes(seq_len, compiled=True),
-        gpu_bytes=device_bytes(train_config.batch_size * seq_len, compiled=False, half=True),
-        folder_bytes=estimate_disk_bytes(num_parameters),
+        train_bytes=estimate_cpu_volunteer_bytes(graph, config),
+        gpu_bytes=estimate_device_bytes(
+            graph, config.seq_len, compiled=False, half=True, moment_bits=config.moment_bits
+        ),
+        gpu_host_bytes=PROCESS_BYTES + estimate_host_bytes(num_parameters, has_gpu=True),
+        follower_bytes=FOLLOWER_PROCESS_BYTES + estimate_host_bytes(num_parameters),
+        folder_bytes=footprint.estimate_folder_bytes(),
         synaptic_events=round(operations.synaptic_events),
         operations=round(sum(operations)),
-        contribution_bytes=estimate_contribution_bytes(num_parameters, outer_config.topk_fraction),
+        contribution_bytes=footprint.update_bytes,
     )
 
 
@@ -164,14 +171,3 @@ def _estimate_inference_bytes(graph: Graph, weight_format: WeightFormat) -> int:
         num_synapses = sum(_count_synapses(graph, projection) for projection in graph.projections.values())
         num_bytes += file_bytes + INDEX_BYTES * num_synapses
     return num_bytes
-
-
-def estimate_contribution_bytes(num_coordinates: int, topk_fraction: float) -> int:
-    """Estimate the encoded size of an update that sends a random `topk_fraction` of the parameters.
-
-    Only a few chunks are encoded, and their size is scaled up to the whole model.
-    """
-    size = min(num_coordinates, SAMPLE_CHUNKS * CHUNK_COORDINATES)
-    indices = np.sort(np.random.default_rng(0).permutation(size)[: math.ceil(topk_fraction * size)])
-    delta = QuantizedDelta.from_values(np.ones(len(indices), np.float32), indices, size, TOP_K, fixed_point_exponent=0)
-    return round(len(encode_delta(delta)) * num_coordinates / size)

@@ -107,7 +107,8 @@ def plan_training(
     plan = DevicePlan(
         device=device, precision=precision, micro_batch=min(micro_batch or config.batch_size, config.batch_size)
     )
-    host_bytes, available_bytes = estimate_host_bytes(graph.num_parameters) * is_volunteer, available_memory_bytes()
+    host_bytes = estimate_host_bytes(graph.num_parameters, has_gpu=device == "cuda") * is_volunteer
+    available_bytes = available_memory_bytes()
     free_bytes = _get_free_device_bytes(device, available_bytes - host_bytes)
     if micro_batch:
         return replace(plan, checkpointing=plan.estimate_bytes(graph, config) > free_bytes)

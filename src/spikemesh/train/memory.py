@@ -1,7 +1,7 @@
-"""Estimate the memory and disk space that training needs, from a model's graph alone. This module does not need torch.
+"""Estimate the memory that a node needs, from a model's graph alone. This module does not need torch.
 
 The coefficients are checked against live tensors on the `meta` device (tests/train/test_gpu_path.py), and against real
-processes (`python -m benchmarks billion` and `python -m benchmarks volunteer_memory`).
+processes (`python -m benchmarks ten_billion`). They count private memory, and not the files that a process has mapped.
 """
 
 from __future__ import annotations
@@ -10,17 +10,14 @@ import math
 
 from spikemesh.models.graph import VOCAB_SIZE, Graph
 from spikemesh.snn.connectivity import COPY_WINDOW
+from spikemesh.train.config import TrainConfig
 
 PROCESS_BYTES = 330_000_000
 """The memory of a volunteer's process with torch loaded and no model."""
-HOST_BYTES_PER_PARAMETER = 32
-"""What a volunteer keeps outside the device.
-
-The initial weights, the accumulator and the outer optimizer's vector take 16 bytes. The rest is needed while an update
-is computed and merged.
-"""
-DISK_BYTES_PER_PARAMETER = 4 + 8 + 2 * 16
-"""The initial weights, the accumulator, and two copies of the trainer's state while a new one is being saved."""
+FOLLOWER_PROCESS_BYTES = 80_000_000
+"""The memory of a node that does not train, with no model."""
+HOST_BYTES_PER_PARAMETER, MAX_HOST_BYTES = 22, 350_000_000
+"""The memory for merging and publishing updates. It stops growing once the accumulator has to be kept on disk."""
 DEVICE_BYTES_PER_PARAMETER = 8
 """The float32 weight and its gradient."""
 DEVICE_BYTES_PER_MASKED_WEIGHT = 16
@@ -35,14 +32,18 @@ PACKED_BYTES_PER_CURRENT = 35
 """The activations of a masked model under the compiled kernels, per token and per input of a neuron."""
 
 
-def estimate_disk_bytes(num_parameters: int) -> int:
-    """Estimate the peak size of a volunteer's folder, without the updates that it keeps for peers."""
-    return DISK_BYTES_PER_PARAMETER * num_parameters
+def estimate_host_bytes(num_parameters: int, *, has_gpu: bool = False) -> int:
+    """Estimate the main memory that a node needs in addition to its process and `estimate_device_bytes`.
+
+    A volunteer with a GPU also builds the float32 model in main memory, before moving it to the GPU.
+    """
+    return min(HOST_BYTES_PER_PARAMETER * num_parameters, MAX_HOST_BYTES) + (4 * num_parameters if has_gpu else 0)
 
 
-def estimate_host_bytes(num_parameters: int) -> int:
-    """Estimate the main memory that a volunteer needs in addition to `PROCESS_BYTES` and `estimate_device_bytes`."""
-    return HOST_BYTES_PER_PARAMETER * num_parameters
+def estimate_cpu_volunteer_bytes(graph: Graph, config: TrainConfig) -> int:
+    """Estimate all the memory of a volunteer that trains on a CPU, one sequence at a time."""
+    device_bytes = estimate_device_bytes(graph, config.seq_len, compiled=True, moment_bits=config.moment_bits)
+    return PROCESS_BYTES + estimate_host_bytes(graph.num_parameters) + device_bytes
 
 
 def select_quantized(graph: Graph, moment_bits: int) -> set[str]:

@@ -16,6 +16,7 @@ from spikemesh.cli.options import (
     EVAL_DATA_HELP,
     MAX_SEED,
     PRESET_HELP,
+    SET_OPTION,
     parse_bucket_urls,
     parse_option,
 )
@@ -56,12 +57,7 @@ def init(
         ),
     ] = None,
     preset: Annotated[str | None, typer.Option(help=f"{PRESET_HELP} Default: {DEFAULT_PRESET}.")] = None,
-    assignments: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--set", metavar="NAME=VALUE", help="Override a preset value, such as model.d_model=256. Can be repeated."
-        ),
-    ] = None,
+    assignments: Annotated[list[str] | None, SET_OPTION] = None,
     show: Annotated[
         str | None,
         typer.Option("--show", metavar="PRESET", help="Print all values of a preset as TOML and exit."),

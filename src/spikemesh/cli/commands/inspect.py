@@ -99,7 +99,7 @@ def _inspect_preset(preset: str, *, as_json: bool) -> None:
     from spikemesh.cli.options import parse_option  # Imported late, so that inspecting a file starts faster.
     from spikemesh.run.size import estimate_size
 
-    size = estimate_size(*parse_option(load_preset, preset))
+    size = estimate_size(parse_option(load_preset, preset))
     if as_json:
         print(msgspec.json.encode({"preset": preset, **msgspec.to_builtins(size)}).decode())
         return
@@ -119,7 +119,7 @@ def _iter_size_rows(size: SizeEstimate) -> Iterator[tuple[str, str]]:
     yield "  synapses", f"{size.num_synapses:,}"
     yield "  others", f"{size.num_other_parameters:,} (embedding tables, thresholds, leaks)"
     yield "training on a CPU", f"{format_bytes(size.train_bytes)} of memory, one sequence at a time"
-    yield "training on a GPU", f"{format_bytes(size.gpu_bytes)} of GPU memory for a whole batch in half precision"
+    yield "training on a GPU", f"{format_bytes(size.gpu_bytes)} of GPU memory, one sequence at a time in half precision"
     yield "volunteer's folder", f"{format_bytes(size.folder_bytes)}, plus recent updates"
     yield "model file", by_format(size.file_bytes)
     yield "generation memory", by_format(size.inference_bytes)
