@@ -12,7 +12,10 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from benchmarks.common.report import Report
+from benchmarks.model.support.processes import report_estimate
 from spikemesh.models import ModelConfig, SpikeMeter, SpikingLM
+from spikemesh.run.config.presets import load_preset
 from spikemesh.train import AdamW, DevicePlan, TrainConfig
 from spikemesh.train.accumulation import Batch, accumulate_gradients
 
@@ -72,3 +75,20 @@ def step_on_meta(config: ModelConfig, train_config: TrainConfig, plan: DevicePla
         with torch.no_grad():
             optimizer.step(train_config.learning_rate)
     return gpu.peak_bytes
+
+
+def report_device_memory(
+    report: Report, preset: str, *, micro_batch: int, target_bytes: float, seq_len: int = 512
+) -> None:
+    """Report the peak of a step on `micro_batch` x 512 tokens, with and without checkpointing, and its estimate.
+
+    A shorter `seq_len` splits the tokens into more sequences. That is faster, because `meta` is slow per time step.
+    """
+    batch_size = micro_batch * 512 // seq_len
+    config, train_config, _ = load_preset(preset, {"train.batch_size": batch_size, "train.seq_len": seq_len})
+    for name, checkpointing in (("memory", False), ("memory.checkpointing", True)):
+        plan = DevicePlan(device="meta", precision="fp16", micro_batch=batch_size, checkpointing=checkpointing)
+        peak_bytes = step_on_meta(config, train_config, plan)
+        note = f"{batch_size} x {seq_len} bytes, plain torch; {plan}; not a real GPU"
+        report.at_most(name, peak_bytes, "bytes", target=target_bytes, note=note)
+        report_estimate(report, name, peak_bytes, plan.estimate_bytes(config.graph, train_config))

@@ -18,7 +18,7 @@ import torch
 
 from benchmarks.common.cache import Rerun, load_or_measure
 from benchmarks.model.support.baselines import Shape, Transformer
-from benchmarks.model.support.billion_processes import LOCAL, Monitor, create_run
+from benchmarks.model.support.processes import LOCAL, create_run, wait_until
 from benchmarks.model.support.training import DATASETS
 from benchmarks.swarm.support import emulation
 from benchmarks.swarm.support.emulation import Floats, Task
@@ -140,11 +140,10 @@ def _train_processes(run: Run) -> tuple[Floats, int]:
                 volunteer.folder.path.mkdir(exist_ok=True)
                 write_pause(volunteer.folder.path, Pause(time.time()))
                 volunteer.start(volunteers[0].wait_for_ticket() if index else str(volunteer.folder.path))
-            monitor = Monitor(volunteers)
-            monitor.wait_until(lambda: all(map(_is_paused, volunteers)))
+            wait_until(volunteers, lambda: all(map(_is_paused, volunteers)))
             for folder in folders:
                 write_pause(folder.path, None)
-            monitor.wait_until(lambda: have_converged([volunteer.statistics() for volunteer in volunteers]))
+            wait_until(volunteers, lambda: have_converged([volunteer.statistics() for volunteer in volunteers]))
         merged = read_merged_weights(folders[0].path)
     return merged.theta, sum(body.delta_bytes for body in merged.records.visible.values())
 

@@ -1,0 +1,116 @@
+"""The `swarm` part of the `billion` benchmark, which runs the command line in real processes."""
+
+from __future__ import annotations
+
+import math
+import shutil
+import time
+from pathlib import Path
+
+import spikemesh
+from benchmarks.common.report import Report
+from benchmarks.model.support.processes import (
+    LOCAL,
+    Monitor,
+    count_rounds,
+    create_run,
+    export,
+    wait_until,
+    write_held_out_text,
+)
+from benchmarks.model.support.training import DATASETS
+from spikemesh.demo.processes import LocalSwarm, VolunteerProcess, have_converged
+from spikemesh.run.config.presets import load_preset
+from spikemesh.run.folder import RunFolder
+from spikemesh.train import Corpus, bigram_loss
+from spikemesh.train.data.corpus import Document
+from spikemesh.units import nats_to_bits
+
+SWARM_TRAIN = {"train.batch_size": 2, "train.inner_steps": 30, "outer.topk_fraction": 0.25}
+"""Small batches, because one CPU core reads less than 1 MB in 45 minutes. So short a run also needs denser updates."""
+HELD_OUT_BYTES = 16_000
+KILL_AT, LATE_JOIN_AT = 0.4, 0.7
+"""When one volunteer is killed, and when the late peer joins, as fractions of the rounds."""
+
+
+def estimate_rounds(root: Path, preset: str, duration_s: float) -> int:
+    """Return how many rounds fit in `duration_s`, from timing the second round of a throwaway run of two volunteers."""
+    volunteers = start_volunteers(root / "trial", preset, 1000)
+    with LocalSwarm(volunteers):
+        times = []
+        for number in (1, 2):
+            wait_until(volunteers, lambda number=number: count_rounds(volunteers[0]) >= number)
+            times.append(time.monotonic())
+        for volunteer in volunteers:
+            volunteer.kill()
+    shutil.rmtree(root / "trial")
+    return max(5, math.floor(duration_s / (times[1] - times[0])) - 1)  # The restart takes about one round.
+
+
+def start_volunteers(root: Path, preset: str, num_rounds: int) -> list[VolunteerProcess]:
+    data = str(DATASETS["prose"])
+    create_run(root / "first", preset, SWARM_TRAIN | {"train.num_rounds": num_rounds}, "--data", data)
+    first, second = (
+        VolunteerProcess(
+            RunFolder(root / name),
+            [*LOCAL, "--micro-batch", "2", "--data", data, "--data-shard", f"{shard}/2", "--seed", str(shard)],
+        )
+        for shard, name in enumerate(("first", "second"))
+    )
+    first.start(str(first.folder.path))
+    second.start(first.wait_for_ticket())
+    return [first, second]
+
+
+def measure_swarm(report: Report, root: Path, preset: str, duration_s: float) -> None:
+    num_rounds = estimate_rounds(root, preset, duration_s)
+    first, second = start_volunteers(root, preset, num_rounds)
+    late, start_s = VolunteerProcess(RunFolder(root / "late"), [*LOCAL, "--no-train"]), time.monotonic()
+    with LocalSwarm(nodes := [first, second, late]), Monitor(nodes) as monitor:
+        wait_until(nodes, lambda: count_rounds(second) >= KILL_AT * num_rounds)
+        second.kill()
+        second.start(str(second.folder.path))
+        wait_until(nodes, lambda: count_rounds(first) >= LATE_JOIN_AT * num_rounds)
+        late.start(first.wait_for_ticket())
+        wait_until(nodes, lambda: have_converged([first.statistics(), second.statistics()]))
+        report.record("minutes", (time.monotonic() - start_s) / 60, "minutes", note=f"{num_rounds} rounds")
+        wait_until(nodes, lambda: len({s and s.set_digest for s in map(VolunteerProcess.statistics, nodes)}) == 1)
+        statistics = [node.statistics() for node in nodes]
+    report.at_most("digests", len({s.digest for s in statistics}), "distinct", target=1, note="among three nodes")
+    report.record("memory", max(s.peak_rss_bytes for s in statistics), "bytes", note="peak of any node")
+    report.record("folder", max(monitor.peak_disk.values()), "bytes", note="peak of any node")
+    train_config = load_preset(preset, SWARM_TRAIN).train
+    num_bytes = (
+        statistics[0].num_contributions * train_config.inner_steps * train_config.batch_size * train_config.seq_len
+    )
+    report.record("trained", num_bytes, "bytes of text", note=f"{statistics[0].num_contributions} updates")
+    report_losses(report, late.folder.path, num_bytes)
+
+
+def report_losses(report: Report, run: Path, num_bytes: int) -> None:
+    """Score the run's model, a bigram model and `nano` on the same held-out text."""
+    corpus, path = Corpus.load(DATASETS["prose"]), run.with_name("held_out.txt")
+    text = write_held_out_text(path, corpus, HELD_OUT_BYTES)
+    bigram = nats_to_bits(bigram_loss(Corpus(train=corpus.train, held_out=(Document("held_out", text),))))
+    report.record("loss.bigram", bigram, "bits per byte", note="fitted on the whole training split")
+    for kind in ("float", "int8", "int4"):
+        loss = spikemesh.evaluate(export(run, kind), path).bits_per_byte
+        report.at_most(f"loss.{kind}", loss, "bits per byte", target=bigram, note=f"{len(text):,} held-out bytes")
+    create_run(
+        nano := run.with_name("nano"),
+        "nano",
+        {"train.num_rounds": count_nano_rounds(num_bytes)},
+        "--data",
+        DATASETS["prose"],
+    )
+    volunteer = VolunteerProcess(RunFolder(nano), [*LOCAL, "--data", str(DATASETS["prose"])])
+    with LocalSwarm([volunteer]):
+        volunteer.start(str(nano))
+        wait_until([volunteer], lambda: have_converged([volunteer.statistics()]))
+    note = "one volunteer that trained on as many bytes as the whole swarm"
+    report.record("loss.nano", spikemesh.evaluate(nano, path).bits_per_byte, "bits per byte", note=note)
+
+
+def count_nano_rounds(num_bytes: int) -> int:
+    config = load_preset("nano").train
+    return max(1, round(num_bytes / (config.inner_steps * config.batch_size * config.seq_len)))

@@ -1,0 +1,162 @@
+"""Run the command line in real processes, and measure their memory and their folders. This needs Linux's `/proc`.
+
+*Private memory* is `RssAnon`. It excludes mapped files, whose pages the kernel can drop at any time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Self
+
+import numpy as np
+
+from benchmarks.common.report import Report
+from spikemesh.demo.processes import VolunteerProcess
+from spikemesh.train import Corpus
+
+COMMAND = sys.executable, "-m", "spikemesh"
+LOCAL = "--bind", "127.0.0.1:0", "--threads", "1", "--device", "cpu", "--nice", "0"
+POLL_S, SAMPLE_S, HANG_S = 0.25, 0.02, 3600.0
+SAMPLING_SHARE = 0.1
+"""The largest share of a core that one kind of sample may take. Listing a large folder takes a while."""
+BLOCK_BYTES = 512
+
+PEAK_OF_COMMAND = """
+import os, subprocess, sys
+os.sched_setaffinity(0, [max(os.sched_getaffinity(0))])
+_, status, usage = os.wait4(subprocess.Popen(sys.argv[1:], stdout=subprocess.DEVNULL).pid, 0)
+print(usage.ru_maxrss * 1024)
+sys.exit(status != 0)
+"""
+"""Prints a command's peak memory. A child inherits its parent's peak, so the parent must be a small process."""
+
+
+def run_command(*arguments: object) -> tuple[float, int]:
+    """Run a subcommand, and return its wall time in seconds and its peak private memory in bytes."""
+    start_s, peak_bytes = time.perf_counter(), 0
+    with subprocess.Popen([*COMMAND, *map(str, arguments)], stdout=subprocess.DEVNULL) as process:
+        while process.poll() is None:
+            peak_bytes = max(peak_bytes, read_private_bytes(process.pid))
+            time.sleep(SAMPLE_S)
+    if process.returncode:
+        raise subprocess.CalledProcessError(process.returncode, process.args)
+    return time.perf_counter() - start_s, peak_bytes
+
+
+def run_on_one_core(*arguments: object) -> tuple[float, int]:
+    """Run a subcommand, and return its wall time in seconds and its peak memory in bytes, including mapped files."""
+    start_s = time.perf_counter()
+    output = subprocess.check_output([sys.executable, "-c", PEAK_OF_COMMAND, *COMMAND, *map(str, arguments)])
+    return time.perf_counter() - start_s, int(output)
+
+
+def create_run(folder: Path, preset: str, overrides: Mapping[str, object], *options: object) -> tuple[float, int]:
+    assignments = [item for key, value in overrides.items() for item in ("--set", f"{key}={value}")]
+    return run_command("init", folder, "--preset", preset, *assignments, *options)
+
+
+def export(run: Path, weight_format: str) -> Path:
+    """Export a run's model to a file beside its folder."""
+    path = run.with_name(f"{weight_format}.safetensors")
+    path.unlink(missing_ok=True)
+    run_command("export", run, "-o", path, "--quantize", "none" if weight_format == "float" else weight_format)
+    return path
+
+
+def write_held_out_text(path: Path, corpus: Corpus, num_bytes: int) -> bytes:
+    path.write_bytes(text := bytes(np.asarray(corpus.held_out_text[:num_bytes])).decode(errors="ignore").encode())
+    return text
+
+
+def count_rounds(volunteer: VolunteerProcess) -> int:
+    statistics = volunteer.statistics()
+    return statistics.volunteer.round if statistics and statistics.volunteer else 0
+
+
+def wait_until(nodes: Sequence[VolunteerProcess], condition: Callable[[], bool]) -> None:
+    """Wait for `condition`, and raise an error if a node exits."""
+    deadline_s = time.monotonic() + HANG_S
+    while not condition():
+        if time.monotonic() > deadline_s:
+            raise TimeoutError("the nodes have stopped making progress")
+        for node in nodes:
+            node.check()
+        time.sleep(POLL_S)
+
+
+def report_estimate(report: Report, name: str, measured: float, estimate: float) -> None:
+    note = f"the estimate is {estimate:,.0f} bytes"
+    report.at_most(f"{name}.estimate_error", abs(estimate / measured - 1), "of measured", target=0.25, note=note)
+
+
+def read_private_bytes(pid: int | None) -> int:
+    """Return the private memory of a process, or 0 if it is not running."""
+    with contextlib.suppress(OSError):
+        for line in Path(f"/proc/{pid}/status").read_text().splitlines():
+            if line.startswith("RssAnon:"):
+                return 1024 * int(line.split()[1])
+    return 0
+
+
+def count_disk_bytes(folder: Path, pid: int | None) -> int:
+    """Return the blocks of the files in `folder`, and of the unlinked files that a process holds open, in bytes."""
+    blocks: dict[tuple[int, int], int] = {}  # By inode, because a file may be open twice or renamed while it is listed.
+    for root, is_open in ((folder, False), (f"/proc/{pid}/fd", True)):
+        for path in (f"{parent}/{name}" for parent, _, names in os.walk(root) for name in names):
+            with contextlib.suppress(OSError):
+                file = os.stat(path)  # noqa: PTH116  A `Path` for each of 20,000 files would double the time.
+                if stat.S_ISREG(file.st_mode) and not (is_open and file.st_nlink):
+                    blocks[file.st_dev, file.st_ino] = file.st_blocks
+    return BLOCK_BYTES * sum(blocks.values())
+
+
+class Monitor:
+    """Samples the nodes' private memory and folder sizes in the background, during a `with` block.
+
+    Attributes:
+        peak_memory: Each node's peak in bytes, by the node's name.
+        peak_disk: Likewise.
+        peak_total_disk: The peak of all folders together.
+    """
+
+    def __init__(self, nodes: Sequence[VolunteerProcess]) -> None:
+        self.peak_memory, self.peak_disk, self.peak_total_disk = Counter[str](), Counter[str](), 0
+        self._nodes, self._is_done, self._threads = nodes, threading.Event(), ThreadPoolExecutor(2)
+
+    def __enter__(self) -> Self:
+        self._loops = [
+            self._threads.submit(self._repeat, sample) for sample in (self._sample_memory, self._sample_disk)
+        ]
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._is_done.set()
+        self._threads.shutdown()
+        for loop in self._loops:
+            loop.result()
+
+    def _repeat(self, sample: Callable[[], None]) -> None:
+        busy_s = 0.0
+        while not self._is_done.wait(max(SAMPLE_S, busy_s / SAMPLING_SHARE)):
+            start_s = time.thread_time()
+            sample()
+            busy_s = time.thread_time() - start_s
+        sample()
+
+    def _sample_memory(self) -> None:
+        self.peak_memory |= Counter({node.name: read_private_bytes(node.pid) for node in self._nodes})
+
+    def _sample_disk(self) -> None:
+        sizes = Counter({node.name: count_disk_bytes(node.folder.path, node.pid) for node in self._nodes})
+        self.peak_disk |= sizes
+        self.peak_total_disk = max(self.peak_total_disk, sizes.total())

@@ -1,0 +1,259 @@
+"""Create, train and run the `10b` preset on a CPU, and compare memory and disk with the planner's estimates.
+
+The benchmark has five parts, and saves each as its own result file:
+
+    device      GPU memory for 512 bytes, from counting live tensors on the `meta` device.
+    1b          `init`, `run` and all model files with the preset `1b`.
+    init        The time and the memory of `spikemesh init`.
+    run         A volunteer trains three rounds and is killed once. A second node follows it without training.
+    model       The follower's model in 4 bits: its held-out loss, and `generate` on one core.
+
+The last three build on each other, in a temporary folder. To run or repeat them one at a time, pass the same `--folder`
+to each, and delete it afterward. The benchmark needs Linux, 16 GB of memory, the Debian package `anarchism`, and 45 GB
+of disk. With less disk, it halves the layers. With `--preset`, a smaller model can check that the benchmark works.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import shutil
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from benchmarks.common.report import Report, Spread
+from benchmarks.model.support.meta_device import report_device_memory
+from benchmarks.model.support.processes import (
+    COMMAND,
+    LOCAL,
+    Monitor,
+    count_rounds,
+    create_run,
+    export,
+    report_estimate,
+    run_command,
+    run_on_one_core,
+    wait_until,
+    write_held_out_text,
+)
+from benchmarks.model.support.training import DATASETS
+from spikemesh.demo.processes import LocalSwarm, VolunteerProcess
+from spikemesh.files.capacity import check_space
+from spikemesh.outer import OuterConfig
+from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.config.presets import Preset, load_preset
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import read_records
+from spikemesh.run.model_file import read_model_config
+from spikemesh.run.planner import RunPlan, Scenario, plan_run
+from spikemesh.train import Corpus, TrainConfig
+
+PARTS = "device", "1b", "init", "run", "model"
+NUM_ROUNDS, INNER_STEPS = 3, 4
+TRAIN = {"train.batch_size": 1, "train.seq_len": 256, "train.inner_steps": INNER_STEPS, "train.num_rounds": NUM_ROUNDS}
+HELD_OUT_BYTES, GENERATED_BYTES = 4000, 500
+MIN_GAIN_BPB = 0.01
+"""A smaller fall in the loss could be noise."""
+DISK_BYTES = 45e9
+
+TARGETS_10B = {
+    "init.seconds": 1800,
+    "init.memory": 4e9,
+    "memory": 12e9,
+    "follower.memory": 1e9,
+    "folders": DISK_BYTES,
+    "generate.int4.memory": 1e9,
+}
+TARGETS_1B = {
+    "memory": 3e9,
+    "folder": 3.5e9,
+    "follower.memory": 1e9,
+    "file.float": 350e6,
+    "file.int8": 100e6,
+    "file.int4": 55e6,
+    "generate.int8.memory": 400e6,
+    "generate.int8.startup": 2,
+}
+
+
+@dataclass
+class Experiment:
+    """The measurements of one model, whose folders `initial`, `volunteer` and `follower` are in `root`."""
+
+    report: Report
+    root: Path
+    targets: Mapping[str, float]
+    _lap_s: float = field(default=0.0, init=False)
+
+    def measure_init(self, preset: str, overrides: Mapping[str, object] = {}) -> None:
+        plan = _plan(load_preset(preset, TRAIN | dict(overrides)))
+        shutil.rmtree(self.root / "initial", ignore_errors=True)
+        check_space(self.root, plan.disk_bytes + plan.follower_disk_bytes)
+        note = f"{preset}, with {plan.size.num_layers} layers" + " because the disk is small" * bool(overrides)
+        self.report.record("weights", plan.size.num_weights, "weights", note=note)
+        self.report.record("parameters", plan.size.num_parameters, "trainable parameters", note="all others are zero")
+        seconds, peak_bytes = create_run(
+            self.root / "initial", preset, {**TRAIN, **overrides}, "--data", DATASETS["prose"]
+        )
+        self._check("init.seconds", seconds, "s", "`spikemesh init` on all cores")
+        self._check("init.memory", peak_bytes, "bytes", "peak private memory")
+
+    def measure_run(self) -> None:
+        plan = self._read_plan()
+        for name in ("volunteer", "follower"):
+            shutil.rmtree(self.root / name, ignore_errors=True)
+        check_space(self.root, plan.disk_bytes + plan.follower_disk_bytes)
+        shutil.copytree(self.root / "initial", self.root / "volunteer", copy_function=_link_or_copy)
+        volunteer = VolunteerProcess(RunFolder(self.root / "volunteer"), [*LOCAL, "--micro-batch", "1"])
+        follower = VolunteerProcess(RunFolder(self.root / "follower"), [*LOCAL, "--no-train"])
+        with LocalSwarm(nodes := [volunteer, follower]), Monitor(nodes) as monitor:
+            self._train(volunteer, follower)
+            digests = {node.statistics().digest for node in nodes}
+        self.report.at_most("digests", len(digests), "distinct", target=1, note="of the volunteer and the follower")
+        sizes = [body.delta_bytes for body in read_records(follower.folder.path).visible.values()]
+        self.report.at_least("updates", len(sizes), "updates", target=NUM_ROUNDS, note="that the follower has merged")
+        self._compare("update", max(sizes, default=1), plan.size.contribution_bytes, "the largest")
+
+        note = "peak private memory; micro-batch 1 x 256, with a restart and two manifests"
+        self._compare("memory", monitor.peak_memory["volunteer"], plan.size.train_bytes, note)
+        self._compare(
+            "follower.memory", monitor.peak_memory["follower"], plan.size.follower_bytes, "peak private memory"
+        )
+        note = "peak, including unlinked scratch files and the three deltas"
+        self._compare("folder", monitor.peak_disk["volunteer"], plan.disk_bytes, note)
+        self._compare("follower.folder", monitor.peak_disk["follower"], plan.follower_disk_bytes, note)
+        self._check("folders", monitor.peak_total_disk, "bytes", "peak of both together")
+
+    def _train(self, volunteer: VolunteerProcess, follower: VolunteerProcess) -> None:
+        """Train one round, seal it, kill the volunteer, train the other rounds, and seal again."""
+        nodes, path = [volunteer, follower], volunteer.folder.path
+
+        def wait(phase: str, note: str, condition: Callable[[], bool]) -> None:
+            wait_until(nodes, condition)
+            self._record_phase(phase, note)
+
+        def count_steps(num_starts: int) -> int:
+            status = volunteer.statistics()
+            return status.volunteer.step if status and status.volunteer and status.num_starts == num_starts else 0
+
+        def has_followed(revision: int) -> bool:
+            ours, theirs = (node.statistics() for node in nodes)
+            return theirs is not None and theirs.revision >= revision and theirs.set_digest == ours.set_digest
+
+        self._lap_s = time.monotonic()
+        volunteer.start(str(path))
+        follower.start(volunteer.wait_for_ticket())
+        wait("start", "start-up, an evaluation and the first step", lambda: count_steps(1) >= 1)
+        wait("steps", f"{INNER_STEPS - 1} steps on one core", lambda: count_steps(1) >= INNER_STEPS)
+        wait("publish", "computing, checking, saving and merging an update", lambda: count_rounds(volunteer) >= 1)
+        run_command("sync", path)
+        self._record_phase("seal", "`spikemesh sync` while the volunteer trains")
+        wait("join", "what remains of the follower's start-up", lambda: follower.statistics() is not None)
+        volunteer.kill()
+        volunteer.start(str(path))
+        wait("restart", "until the next step", lambda: count_steps(2) >= 1 or count_rounds(volunteer) >= NUM_ROUNDS)
+        wait("rounds", "the rest of the training", lambda: count_rounds(volunteer) >= NUM_ROUNDS)
+        run_command("sync", path)
+        self._record_phase("second_seal", "`spikemesh sync`")
+        revision = read_records(path).head.manifest.revision
+        wait("follow", "until the follower has adopted the last manifest", lambda: has_followed(revision))
+
+    def measure_file(self, weight_format: str) -> Path:
+        """Export the follower's model, and measure `generate` with that file."""
+        size, name, self._lap_s = self._read_plan().size, f"generate.{weight_format}", time.monotonic()
+        path = export(self.root / "follower", weight_format)
+        self._record_phase(f"export.{weight_format}", "`spikemesh export`")
+        self._compare(f"file.{weight_format}", path.stat().st_size, size.file_bytes[weight_format], "on disk")
+        seconds, peak_bytes = run_on_one_core("generate", path, "--length", 1 + GENERATED_BYTES)
+        self._compare(f"{name}.memory", peak_bytes, size.inference_bytes[weight_format], "including the mapped file")
+        startup_s = Spread.from_values([run_on_one_core("generate", path, "--length", 1)[0] for _ in range(3)]).median
+        self._check(
+            f"{name}.startup", startup_s, "s", "a process that generates one byte; the file is in the page cache"
+        )
+        self.report.record(f"{name}.speed", GENERATED_BYTES / (seconds - startup_s), "bytes/s", note="on one core")
+        return path
+
+    def measure_loss(self, trained: Path) -> None:
+        """Score the initial weights and the 4-bit file `trained` on held-out text, at the same time."""
+        text = write_held_out_text(path := self.root / "held_out.txt", Corpus.load(DATASETS["prose"]), HELD_OUT_BYTES)
+        self._lap_s = time.monotonic()
+        with ThreadPoolExecutor(2) as threads:
+            before, after = threads.map(lambda model: score(model, path), (self.root / "initial", trained))
+        self._record_phase("eval", "`spikemesh eval` of both models")
+        note = f"{len(text):,} held-out bytes, in 4 bits"
+        self.report.record("loss.before", before, "bits per byte", note=note)
+        self.report.at_most("loss.after", after, "bits per byte", target=round(before - MIN_GAIN_BPB, 3), note=note)
+
+    def _read_plan(self) -> RunPlan:
+        genesis = RunFolder.open_existing(self.root / "initial").read_genesis()
+        configs = TrainConfig.from_dict(genesis.train), OuterConfig.from_dict(genesis.outer)
+        return _plan(Preset(read_model_config(genesis), *configs))
+
+    def _check(self, name: str, value: float, unit: str, note: str) -> None:
+        self.report.at_most(name, value, unit, target=self.targets.get(name), note=note)
+
+    def _compare(self, name: str, num_bytes: int, estimate: int, note: str) -> None:
+        self._check(name, num_bytes, "bytes", note)
+        report_estimate(self.report, name, num_bytes, estimate)
+
+    def _record_phase(self, name: str, note: str) -> None:
+        start_s, self._lap_s = self._lap_s, time.monotonic()
+        self.report.record(f"seconds.{name}", self._lap_s - start_s, "s", note=note)
+
+
+def _plan(preset: Preset) -> RunPlan:
+    return plan_run(preset, Scenario(num_volunteers=1, mbit=50, keep_gb=NodeConfig().keep_gb))
+
+
+def _link_or_copy(source: str, target: str) -> None:
+    """Link blobs, which never change, so that the initial weights take no extra space."""
+    (os.link if "blobs" in Path(source).parts[-3:] else shutil.copy2)(source, target)
+
+
+def score(model: Path, text: Path) -> float:
+    output = subprocess.check_output([*COMMAND, "eval", model, "--data", text, "--quantize", "int4", "--json"])
+    return float(json.loads(output)["bits_per_byte"])
+
+
+def run_part(report: Report, part: str, root: Path) -> None:
+    preset, experiment = report.arguments.preset or "10b", Experiment(report, root, TARGETS_10B)
+    if part == "device":
+        report_device_memory(report, preset, micro_batch=1, target_bytes=13e9)
+    elif part == "1b":
+        with tempfile.TemporaryDirectory(dir=root) as folder:
+            experiment = Experiment(report, Path(folder), TARGETS_1B)
+            experiment.measure_init(report.arguments.preset or "1b")
+            experiment.measure_run()
+            for weight_format in ("float", "int8", "int4"):
+                experiment.measure_file(weight_format)
+    elif part == "init":
+        is_short = preset == "10b" and shutil.disk_usage(root).free < DISK_BYTES
+        num_layers = load_preset(preset).model.graph.num_layers
+        experiment.measure_init(preset, {"model.num_layers": num_layers // 2} if is_short else {})
+    elif part == "run":
+        experiment.measure_run()
+    else:
+        experiment.measure_loss(experiment.measure_file("int4"))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--part", choices=PARTS, nargs="+", default=PARTS, help="run only these parts")
+    parser.add_argument("--preset", help="a block-sparse preset to use instead of both 1b and 10b")
+    parser.add_argument("--folder", type=Path, help="work in this folder, and keep it")
+    arguments, code = parser.parse_known_args()[0], 0
+    with contextlib.nullcontext(arguments.folder) if arguments.folder else tempfile.TemporaryDirectory() as folder:
+        (root := Path(folder).absolute()).mkdir(parents=True, exist_ok=True)
+        os.environ["SPIKEMESH_ADMIN_KEYS"] = str(root / "keys")  # A later `run` needs the key from `init`.
+        for part in arguments.part:
+            report = Report(__file__, parser=argparse.ArgumentParser(parents=[parser], add_help=False))
+            run_part(report, part, root)
+            code |= report.finish(part)
+    return code
