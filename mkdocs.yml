@@ -9,6 +9,7 @@ not_in_nav: |
   /decisions/0*.md
 hooks:
   - docs/hooks.py
+  - docs/planner_tables.py
 watch: [src, benchmarks/results]
 
 validation:
@@ -85,6 +86,7 @@ nav:
       - concepts/exact-merge.md
       - concepts/networking.md
       - concepts/models.md
+      - concepts/scaling.md
       - design/merging.md
       - design/threat-model.md
   - Reference:

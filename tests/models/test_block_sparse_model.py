@@ -63,7 +63,19 @@ def test_1b_has_the_promised_size() -> None:
     assert 1 - graph.num_parameters / graph.num_weights == pytest.approx(0.93, abs=0.006)
 
 
-@pytest.mark.parametrize("name", ["base", "140m", "618m", "1b"])
+def test_10b_has_the_promised_size() -> None:
+    graph = load_preset("10b").model.graph
+    assert graph.num_weights == pytest.approx(1e10, rel=0.01)
+    assert 1 - graph.num_parameters / graph.num_weights == pytest.approx(0.93, abs=0.006)
+
+
+@pytest.mark.parametrize("overrides", [{"model.block_sparse": False}, {"model.density": 0.25}])
+def test_only_stored_weights_count_toward_the_size_limit(overrides: dict[str, object]) -> None:
+    with pytest.raises(ValueError, match=r"stores \d+ weights, more than"):
+        load_preset("10b", overrides)
+
+
+@pytest.mark.parametrize("name", ["base", "140m", "618m", "1b", "10b"])
 def test_large_presets_are_block_sparse_and_treat_all_bytes_alike(name: str) -> None:
     graph = load_preset(name).model.graph
     assert graph.is_block_sparse and not graph.rare_bytes

@@ -12,8 +12,9 @@ from spikemesh.inference import EventEngine
 from spikemesh.models import ModelWeights
 from spikemesh.models.file_format import save_weights
 from spikemesh.report.formatting import format_count
+from spikemesh.run.capacity import Footprint
 from spikemesh.run.config.presets import PRESET_NAMES, load_preset
-from spikemesh.run.size import estimate_contribution_bytes, estimate_size
+from spikemesh.run.size import estimate_size
 from spikemesh.units import format_bytes
 from tests.cli.conftest import Run, run  # noqa: F401  a command in this process
 
@@ -25,7 +26,7 @@ ROOT = Path(__file__).parents[2]
 )
 def test_estimate_matches_the_built_model(name: str, overrides: dict[str, int], tmp_path: Path) -> None:
     preset = load_preset(name, overrides)
-    size, graph = estimate_size(*preset), preset.model.graph
+    size, graph = estimate_size(preset), preset.model.graph
     weights = ModelWeights.from_flat(preset.model, np.ones(graph.num_parameters, np.float32))
     dense = weights.to_dense()
     assert size.num_weights == sum(tensor.size for tensor in dense.values())
@@ -44,15 +45,13 @@ def test_contribution_size_matches_the_benchmark() -> None:
     committed = json.loads((ROOT / "benchmarks" / "results" / "wire.json").read_text())["results"]
     per_coordinate = {line["name"]: line["value"] for line in committed}
     for name, density in (("wire.top25", 0.25), ("wire.top1_64", 1 / 64)):
-        assert estimate_contribution_bytes(1 << 20, density) / (1 << 20) == pytest.approx(
-            per_coordinate[name], rel=0.02
-        )
+        assert Footprint(1 << 20, density).update_bytes / (1 << 20) == pytest.approx(per_coordinate[name], rel=0.02)
 
 
 def test_documented_table_matches_the_estimates() -> None:
     text = (ROOT / "docs" / "concepts" / "models.md").read_text()
     for name in PRESET_NAMES:
-        size = estimate_size(*load_preset(name))
+        size = estimate_size(load_preset(name))
         amounts = size.num_parameters, size.num_weights
         memory = size.train_bytes, size.inference_bytes["int8"]
         cells = [f"`{name}`", size.family, *map(format_count, amounts), *map(format_bytes, memory)]

@@ -49,6 +49,7 @@ class Machine:
         (Machine(host_gb=32, gpu="cuda", has_gpu_kernels=False), "1b", "cpu, fp32, micro-batch 8"),
         (Machine(host_gb=32), "1b", "cpu, fp32, micro-batch 8"),
         (Machine(host_gb=32, has_cpu_bf16=True), "1b", "cpu, bf16, micro-batch 8"),
+        (Machine(gpu="cuda", has_triton=True), "10b", "cuda, fp16, micro-batch 1"),
         (Machine(gpu="cuda", has_cpu_bf16=True), "nano", "cpu, fp32, micro-batch 8"),
     ],
 )
@@ -57,7 +58,7 @@ def test_automatic_choices(machine: Machine, preset: str, expected: str) -> None
 
 
 def test_less_memory_never_gives_a_larger_micro_batch() -> None:
-    sizes = [Machine(host_gb=gb).plan().micro_batch for gb in (6, 8, 12, 24)]
+    sizes = [Machine(host_gb=gb).plan().micro_batch for gb in (3, 5, 12, 24)]
     assert sizes == sorted(sizes) and (sizes[0], sizes[-1]) == (1, 8)
 
 
@@ -65,8 +66,8 @@ def test_less_memory_never_gives_a_larger_micro_batch() -> None:
     ("machine", "message"),
     [
         (Machine(gpu="cuda", gpu_gb=2), r"about [\d.]+ GB of GPU memory, but only 1.7\d* GB is usable"),
-        (Machine(gpu="cuda", host_gb=1), r"about [\d.]+ GB of memory, but only 1(.0+)? GB is available"),
-        (Machine(host_gb=3), r"about [\d.]+ GB of memory, but only 3(.0+)? GB is available"),
+        (Machine(gpu="cuda", host_gb=0.5), r"about [\d.]+ MB of memory, but only 500 MB is available"),
+        (Machine(host_gb=2), r"about [\d.]+ GB of memory, but only 2(.0+)? GB is available"),
     ],
 )
 def test_a_model_that_cannot_fit_is_refused_with_the_numbers(machine: Machine, message: str) -> None:

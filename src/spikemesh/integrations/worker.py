@@ -231,6 +231,9 @@ class Worker:
         self._is_ready.result(timeout=0)  # After a `TimeoutError`, a guest submits its update again.
         return self.trainer.compute_loss(theta)
 
+    state_bytes = 0
+    """An attached model saves no training state."""
+
     def accept_run(self, genesis: Genesis) -> Worker:
         self._description.check_matches(genesis)
         return self

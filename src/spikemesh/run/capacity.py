@@ -11,7 +11,7 @@ import logging
 import math
 import shutil
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache
 from pathlib import Path
 
 import numpy as np
@@ -21,10 +21,10 @@ from spikemesh.coordinates import CHUNK_COORDINATES
 from spikemesh.crdt import Genesis
 from spikemesh.errors import InsufficientMemory, StoreFull
 from spikemesh.files.os_errors import os_errors
+from spikemesh.models import Graph
 from spikemesh.node.ledger import MIN_BUDGET_DELTAS
 from spikemesh.outer import OuterConfig
 from spikemesh.run.config.presets import Preset
-from spikemesh.run.model_file import read_model_config
 from spikemesh.system import available_memory_bytes
 from spikemesh.train import TrainConfig
 from spikemesh.train.memory import estimate_cpu_volunteer_bytes, estimate_host_bytes, estimate_moment_bytes
@@ -67,25 +67,21 @@ class Footprint:
     state_bytes: int | None = None
 
     @classmethod
-    def from_preset(cls, preset: Preset, *, is_training: bool = True) -> Footprint:
-        """Describe a node that trains with the built-in trainer, or only follows the run."""
+    def from_preset(cls, preset: Preset) -> Footprint:
+        """Describe a volunteer that uses the built-in trainer."""
         graph = preset.model.graph
-        state_bytes = WEIGHT_BYTES * graph.num_parameters + estimate_moment_bytes(graph, preset.train.moment_bits)
-        return cls(graph.num_parameters, preset.outer.topk_fraction, state_bytes if is_training else None)
+        return cls(graph.num_parameters, preset.outer.topk_fraction, estimate_state_bytes(graph, preset.train))
 
     @property
     def initial_bytes(self) -> int:
         """The size of the initial weights."""
         return WEIGHT_BYTES * self.num_parameters
 
-    @cached_property
+    @property
     def update_bytes(self) -> int:
         """The size of an update that changes random parameters, from encoding a few of its chunks."""
         size = min(self.num_parameters, SAMPLE_CHUNKS * CHUNK_COORDINATES)
-        indices = np.sort(np.random.default_rng(0).permutation(size)[: math.ceil(self.topk_fraction * size)])
-        values = np.ones(len(indices), np.float32)
-        delta = QuantizedDelta.from_values(values, indices, size, TOP_K, fixed_point_exponent=0)
-        return round(len(encode_delta(delta)) * self.num_parameters / size)
+        return round(_measure_update_bytes(size, self.topk_fraction) * self.num_parameters / size)
 
     def get_budget_bytes(self, keep_gb: float) -> int:
         """Return the total size of the updates that a node with the option `--keep-gb` stores."""
@@ -104,6 +100,18 @@ class Footprint:
         if keep_gb is not None:
             num_bytes += round(min(self.get_budget_bytes(keep_gb), num_updates * self.update_bytes))
         return max(num_bytes, DOWNLOAD_COPIES * self.initial_bytes)
+
+
+@cache
+def _measure_update_bytes(size: int, topk_fraction: float) -> int:
+    indices = np.sort(np.random.default_rng(0).permutation(size)[: math.ceil(topk_fraction * size)])
+    delta = QuantizedDelta.from_values(np.ones(len(indices), np.float32), indices, size, TOP_K, fixed_point_exponent=0)
+    return len(encode_delta(delta))
+
+
+def estimate_state_bytes(graph: Graph, config: TrainConfig) -> int:
+    """Estimate the size of the built-in trainer's saved state: the unpublished changes and Adam's moments."""
+    return WEIGHT_BYTES * graph.num_parameters + estimate_moment_bytes(graph, config.moment_bits)
 
 
 def check_new_run(folder: Path, preset: Preset, *, keep_gb: float) -> None:
@@ -129,23 +137,23 @@ def check_new_run(folder: Path, preset: Preset, *, keep_gb: float) -> None:
         )
 
 
-def check_join(folder: Path, genesis: Genesis, *, is_training: bool, keep_gb: float) -> None:
+def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, keep_gb: float) -> None:
     """Check that this machine can hold a node of a run. `train.plan_training` checks the memory of a volunteer.
+
+    Args:
+        state_bytes: The size of one saved training state, or None if the node does not train.
+        keep_gb: The node's disk budget for updates.
 
     Raises:
         StoreFull: The disk is too small.
         InsufficientMemory: The memory is too small even for a node that does not train.
     """
-    num_parameters, outer_config = genesis.num_coordinates, OuterConfig.from_dict(genesis.outer)
+    footprint = Footprint(genesis.num_coordinates, OuterConfig.from_dict(genesis.outer).topk_fraction, state_bytes)
     # An attached run has no fixed number of rounds, so the default is assumed.
     train_config = TrainConfig() if genesis.is_attached else TrainConfig.from_dict(genesis.train)
-    if is_training and not genesis.is_attached:
-        footprint = Footprint.from_preset(Preset(read_model_config(genesis), train_config, outer_config))
-    else:  # An attached model saves no training state.
-        footprint = Footprint(num_parameters, outer_config.topk_fraction, state_bytes=0 if is_training else None)
     _check_disk(folder, footprint, num_rounds=train_config.num_rounds, keep_gb=keep_gb)
-    needed_bytes, available_bytes = estimate_host_bytes(num_parameters), available_memory_bytes()
-    if not is_training and needed_bytes > available_bytes:
+    needed_bytes, available_bytes = estimate_host_bytes(genesis.num_coordinates), available_memory_bytes()
+    if state_bytes is None and needed_bytes > available_bytes:
         raise InsufficientMemory(
             f"in this run, a node that does not train needs about {format_bytes(needed_bytes)} of memory, but only "
             f"{format_bytes(available_bytes)} is available. Close other programs."

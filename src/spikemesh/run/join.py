@@ -49,6 +49,10 @@ class Training(Protocol):
     def evaluator(self) -> Evaluator | None:
         """Judges the updates of guests, if the run's model is not one that the node can evaluate itself."""
 
+    @property
+    def state_bytes(self) -> int:
+        """The size of the training state that is saved after each round. `accept_run` determines it."""
+
     def accept_run(self, genesis: Genesis) -> Training | None:
         """Adapt to the run before its weights are downloaded. Return None to only follow it, or raise to refuse it."""
 
@@ -157,7 +161,8 @@ async def run_node(
     def accept_run(genesis: Genesis) -> None:
         nonlocal training
         training = training and training.accept_run(genesis)
-        check_join(plan.folder.path, genesis, is_training=training is not None, keep_gb=plan.config.keep_gb)
+        state_bytes = None if training is None else training.state_bytes
+        check_join(plan.folder.path, genesis, state_bytes=state_bytes, keep_gb=plan.config.keep_gb)
 
     lifetime = _Lifetime()
     while True:

@@ -16,6 +16,7 @@ from spikemesh.crdt import Genesis
 from spikemesh.errors import DataError
 from spikemesh.node import DatasetStatistics, SystemClock, TrainingPlan, Volunteer, make_low_priority_offload
 from spikemesh.progress import SILENT, Progress
+from spikemesh.run.capacity import estimate_state_bytes
 from spikemesh.run.config.node_config import NodeConfig, decode_path
 from spikemesh.run.config.parsing import parse_data_shard
 from spikemesh.run.dataset import RESTORE_DATASET_HINT, DatasetFingerprint
@@ -51,6 +52,8 @@ class TrainingSetup:
     """The fingerprint of the dataset that this node last trained on."""
     plan: DevicePlan | None = None
     """The device, precision and micro-batch size, once `plan_device` has chosen them."""
+    state_bytes: int = 0
+    """The size of one saved training state, once `plan_device` has estimated it."""
     ranks: Ranks | None = None
     """The processes of `torchrun` that share each batch with this one."""
     is_data_explicit: bool = True
@@ -118,14 +121,15 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     from spikemesh.train import TrainConfig, plan_training
 
     config, graph = training.config, read_model_config(genesis).graph
+    train_config = TrainConfig.from_dict(genesis.train)
     plan = plan_training(
         graph,
-        TrainConfig.from_dict(genesis.train),
+        train_config,
         device=config.device,
         precision=config.precision,
         micro_batch=config.micro_batch,
     )
-    return replace(training, plan=plan)
+    return replace(training, plan=plan, state_bytes=estimate_state_bytes(graph, train_config))
 
 
 def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:

@@ -1,0 +1,93 @@
+"""An MkDocs hook that replaces each `<!-- planner: NAME -->` with a table of the planner's estimates for `10b`."""
+
+import math
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.config.presets import load_preset
+from spikemesh.run.planner import RunPlan, Scenario, plan_run
+
+SCENARIO = Scenario(num_volunteers=200, mbit=50, data_gb=100, keep_gb=NodeConfig().keep_gb)
+
+COLUMNS: Mapping[str, Callable[[RunPlan], str]] = {
+    "traffic per round (GB)": lambda plan: f"{plan.traffic_bytes / 1e9:,.1f}",
+    "round (min)": lambda plan: _format_minutes(plan.round_s),
+    "connection busy (%)": lambda plan: f"{100 * plan.busy_s['network'] / plan.round_s:.0f}",
+    "time to join (min)": lambda plan: _format_minutes(plan.join_s),
+    "admin may be away (min)": lambda plan: _format_minutes(plan.admin_away_s),
+    "days to finish": lambda plan: f"{plan.duration_s / 86_400:,.1f}",
+    "bottleneck": lambda plan: plan.bottleneck,
+}
+
+
+def on_page_markdown(markdown: str, **_: Any) -> str:
+    return re.sub(r"<!-- planner: (\w+) -->", lambda marker: TABLES[marker[1]](), markdown)
+
+
+def render_node() -> str:
+    plan = _plan()
+    rows = (
+        ("Volunteer with a GPU", plan.size.gpu_bytes, plan.size.gpu_host_bytes, plan.disk_bytes),
+        ("Volunteer on a CPU", 0, plan.size.train_bytes, plan.disk_bytes),
+        ("Node with `--no-train`", 0, plan.size.follower_bytes, plan.follower_disk_bytes),
+    )
+    cells = ((name, *(f"{size / 1e9:.1f}" if size else "" for size in sizes)) for name, *sizes in rows)
+    return _format_table(("node", "GPU memory (GB)", "main memory (GB)", "disk (GB)"), cells)
+
+
+def render_swarm() -> str:
+    plans = {f"{count:,}": _plan(num_volunteers=count) for count in (10, 30, 100, 300, 1000, 3000, 10_000)}
+    caption = f"These runs train on {SCENARIO.data_gb:g} GB of text, with connections of {SCENARIO.mbit:g} Mbit/s."
+    return f"{caption}\n\n{_format_plans('volunteers', plans)}"
+
+
+def render_saturation() -> str:
+    limits = {mbit: _plan(mbit=mbit).max_volunteers for mbit in (10, 20, 50, 100, 1000)}
+    rows = ((f"{mbit:,}", f"{limit['network']:,}", f"{limit['merging']:,}") for mbit, limit in limits.items())
+    return _format_table(
+        ("connection (Mbit/s)", "volunteers that saturate it", "volunteers that saturate a core"), rows
+    )
+
+
+def render_settings() -> str:
+    base = load_preset("base")
+    short = {"train.inner_steps": base.train.inner_steps, "train.batch_size": base.train.batch_size}
+    dense = {"outer.topk_fraction": base.outer.topk_fraction}
+    settings = {"`10b`": {}, "Updates of `base`": dense, "Rounds of `base`": short, "Both": short | dense}
+    return _format_plans("settings", {name: _plan(overrides) for name, overrides in settings.items()})
+
+
+def render_inputs() -> str:
+    rows = ((item.name, item.quantity, item.origin, item.note) for item in _plan().inputs)
+    return _format_table(("input", "value", "origin", "note"), rows, align="---")
+
+
+TABLES = {
+    "node": render_node,
+    "swarm": render_swarm,
+    "saturation": render_saturation,
+    "settings": render_settings,
+    "inputs": render_inputs,
+}
+
+
+def _plan(overrides: Mapping[str, object] = {}, **changes: float) -> RunPlan:
+    return plan_run(load_preset("10b", overrides), replace(SCENARIO, **changes))
+
+
+def _format_minutes(seconds: float) -> str:
+    return f"{seconds / 60:,.0f}" if math.isfinite(seconds) else "never"
+
+
+def _format_plans(heading: str, plans: Mapping[str, RunPlan]) -> str:
+    rows = ((label, *(format_cell(plan) for format_cell in COLUMNS.values())) for label, plan in plans.items())
+    return _format_table((heading, *COLUMNS), rows)
+
+
+def _format_table(headings: Sequence[str], rows: Iterable[Sequence[str]], align: str = "--:") -> str:
+    lines = headings, ("---", *[align] * (len(headings) - 1)), *rows
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)

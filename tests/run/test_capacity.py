@@ -1,0 +1,108 @@
+"""Tests of the disk estimates, and that `init` and `join` refuse a run that does not fit before they write anything."""
+
+# ruff: noqa: F811  Fixtures are imported by name.
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from spikemesh.crdt.records import ATTACHED_FAMILY
+from spikemesh.errors import StoreFull
+from spikemesh.run.capacity import Footprint, check_join
+from spikemesh.run.config.presets import load_preset
+from spikemesh.run.folder import RunFolder
+from spikemesh.units import format_bytes
+from tests.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and a small dataset
+
+TINY = Footprint.from_preset(load_preset("tiny"))
+ROUNDS = load_preset("tiny").train.num_rounds
+VOLUNTEER_BYTES = TINY.estimate_folder_bytes(ROUNDS, keep_gb=4)
+FOLLOWER_BYTES = Footprint(TINY.num_parameters, TINY.topk_fraction).estimate_folder_bytes(ROUNDS, keep_gb=4)
+
+
+def set_free_bytes(monkeypatch: pytest.MonkeyPatch, free: int) -> None:
+    usage = shutil.disk_usage(".")._replace(free=free)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+
+
+@pytest.fixture
+def founder(tmp_path: Path, text: Path, run: Run) -> RunFolder:
+    assert (
+        run("init", tmp_path / "founder", "--preset", "tiny", "--data", text, "--bucket", tmp_path / "bucket")[0] == 0
+    )
+    return RunFolder(tmp_path / "founder")
+
+
+def test_folder_grows_with_the_updates_until_every_parameter_has_changed() -> None:
+    volunteer = Footprint(10**9, 1 / 64, state_bytes=6 * 10**9)
+    sizes = [volunteer.estimate_folder_bytes(count) for count in (1, 10, 100, 10_000)]
+    assert sizes == sorted({*sizes}) and sizes[-1] == volunteer.estimate_folder_bytes()
+    assert volunteer.estimate_folder_bytes(10, keep_gb=50) - sizes[1] == 10 * volunteer.update_bytes
+    assert volunteer.estimate_folder_bytes(10_000, keep_gb=50) - sizes[-1] == 50 * 10**9
+
+
+def test_init_refuses_only_if_the_initial_weights_do_not_fit(
+    tmp_path: Path,
+    text: Path,
+    run: Run,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    command = "init", tmp_path / "runs" / "new", "--preset", "tiny", "--data", text
+    set_free_bytes(monkeypatch, TINY.initial_bytes - 1000)
+    code, _, err = run(*command)
+    assert code == 5 and f"need about {format_bytes(TINY.initial_bytes)}" in err and not (tmp_path / "runs").exists()
+
+    set_free_bytes(monkeypatch, TINY.initial_bytes)
+    monkeypatch.setattr("spikemesh.run.capacity.available_memory_bytes", lambda: 100_000)
+    assert run(*command)[0] == 0
+    assert f"a volunteer needs about {format_bytes(VOLUNTEER_BYTES)} of disk space" in caplog.text
+    assert "of memory, but only 100 kB is available" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("options", "free_bytes", "exit_code", "message"),
+    [
+        ((), VOLUNTEER_BYTES - 1, 5, f"a volunteer needs about {format_bytes(VOLUNTEER_BYTES)}"),
+        (("--no-train",), FOLLOWER_BYTES - 1, 5, f"does not train needs about {format_bytes(FOLLOWER_BYTES)}"),
+        (("--no-train",), FOLLOWER_BYTES, 1, "of memory, but only 1.00 kB is available"),
+    ],
+)
+def test_join_refuses_before_downloading(
+    founder: RunFolder,
+    text: Path,
+    run: Run,
+    monkeypatch: pytest.MonkeyPatch,
+    options: tuple[str, ...],
+    free_bytes: int,
+    exit_code: int,
+    message: str,
+) -> None:
+    ticket, folder = run("ticket", founder.path)[1].strip(), founder.path.with_name("joiner")
+    set_free_bytes(monkeypatch, free_bytes)
+    monkeypatch.setattr("spikemesh.run.capacity.available_memory_bytes", lambda: 1000)
+    monkeypatch.setattr("spikemesh.run.session.load_or_fetch_initial_weights", pytest.fail)
+    places = "--bucket", folder.with_name("bucket"), "--folder", folder, "--bind", "127.0.0.1:0"
+    code, _, err = run("join", ticket, *places, *(options or ("--data", text)))
+    assert code == exit_code and message in err and not folder.exists()
+
+
+def test_a_restart_counts_what_the_folder_holds(
+    founder: RunFolder, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    set_free_bytes(monkeypatch, FOLLOWER_BYTES - TINY.initial_bytes)
+    check_join(founder.path, founder.read_genesis(), state_bytes=None, keep_gb=4)
+    assert "if this run has 100 volunteers" in caplog.text
+    with pytest.raises(StoreFull):
+        check_join(founder.path.with_name("new"), founder.read_genesis(), state_bytes=None, keep_gb=4)
+
+
+def test_the_disk_of_an_attached_run_is_checked(founder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+    genesis = replace(founder.read_genesis(), family=ATTACHED_FAMILY, train={"sync_every": 5})
+    set_free_bytes(monkeypatch, TINY.initial_bytes)
+    with pytest.raises(StoreFull, match=r"a volunteer needs .* another disk\.$"):
+        check_join(founder.path, genesis, state_bytes=0, keep_gb=4)
