@@ -58,7 +58,7 @@ from spikemesh.train import Corpus, TrainConfig
 PARTS = "device", "1b", "init", "run", "model"
 NUM_ROUNDS, INNER_STEPS = 3, 4
 TRAIN = {"train.batch_size": 1, "train.seq_len": 256, "train.inner_steps": INNER_STEPS, "train.num_rounds": NUM_ROUNDS}
-HELD_OUT_BYTES, GENERATED_BYTES = 4000, 500
+HELD_OUT_BYTES, GENERATED_BYTES = 4000, 2000
 MIN_GAIN_BPB = 0.01
 """A smaller fall in the loss could be noise."""
 DISK_BYTES = 45e9

@@ -28,6 +28,7 @@ class Machine:
             patch.setattr(device, "available_memory_bytes", lambda: int(self.host_gb * 1e9))
             patch.setattr(device, "find_fused_lif_problem", lambda _: None if self.has_triton else "not supported")
             patch.setattr(device, "_can_compute", lambda _: self.has_gpu_kernels)
+            patch.setattr(device, "import_kernels", lambda _: None)
             patch.setattr(torch.cuda, "is_available", lambda: self.gpu == "cuda")
             patch.setattr(torch.cuda, "get_device_capability", lambda: self.capability)
             patch.setattr(torch.cuda, "get_device_name", lambda: "Tesla T4")
@@ -49,7 +50,7 @@ class Machine:
         (Machine(host_gb=32, gpu="cuda", has_gpu_kernels=False), "1b", "cpu, fp32, micro-batch 8"),
         (Machine(host_gb=32), "1b", "cpu, fp32, micro-batch 8"),
         (Machine(host_gb=32, has_cpu_bf16=True), "1b", "cpu, bf16, micro-batch 8"),
-        (Machine(gpu="cuda", has_triton=True), "10b", "cuda, fp16, micro-batch 1"),
+        (Machine(gpu="cuda", has_triton=True), "10b", "cuda, fp16, micro-batch 1, activation checkpointing"),
         (Machine(gpu="cuda", has_cpu_bf16=True), "nano", "cpu, fp32, micro-batch 8"),
     ],
 )

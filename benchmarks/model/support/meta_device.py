@@ -77,18 +77,12 @@ def step_on_meta(config: ModelConfig, train_config: TrainConfig, plan: DevicePla
     return gpu.peak_bytes
 
 
-def report_device_memory(
-    report: Report, preset: str, *, micro_batch: int, target_bytes: float, seq_len: int = 512
-) -> None:
-    """Report the peak of a step on `micro_batch` x 512 tokens, with and without checkpointing, and its estimate.
-
-    A shorter `seq_len` splits the tokens into more sequences. That is faster, because `meta` is slow per time step.
-    """
-    batch_size = micro_batch * 512 // seq_len
-    config, train_config, _ = load_preset(preset, {"train.batch_size": batch_size, "train.seq_len": seq_len})
+def report_device_memory(report: Report, preset: str, *, micro_batch: int, target_bytes: float) -> None:
+    """Report the peak of a step on `micro_batch` x 512 bytes, with and without checkpointing, and its estimate."""
+    config, train_config, _ = load_preset(preset, {"train.batch_size": micro_batch, "train.seq_len": 512})
     for name, checkpointing in (("memory", False), ("memory.checkpointing", True)):
-        plan = DevicePlan(device="meta", precision="fp16", micro_batch=batch_size, checkpointing=checkpointing)
+        plan = DevicePlan(device="meta", precision="fp16", micro_batch=micro_batch, checkpointing=checkpointing)
         peak_bytes = step_on_meta(config, train_config, plan)
-        note = f"{batch_size} x {seq_len} bytes, plain torch; {plan}; not a real GPU"
+        note = f"{micro_batch} x 512 bytes, plain torch; {plan}; not a real GPU"
         report.at_most(name, peak_bytes, "bytes", target=target_bytes, note=note)
         report_estimate(report, name, peak_bytes, plan.estimate_bytes(config.graph, train_config))
