@@ -89,7 +89,7 @@ class Footprint:
 
     def estimate_snapshot_bytes(self, num_updates: float = math.inf) -> int:
         """Estimate the size of a snapshot, assuming that each update changes a random set of parameters."""
-        changed_fraction = 1 - (1 - self.topk_fraction) ** num_updates
+        changed_fraction = 1 - math.pow(1 - self.topk_fraction, num_updates)
         return round(self.num_parameters * (BITMAP_BYTES + VALUE_BYTES * changed_fraction))
 
     def estimate_folder_bytes(self, num_updates: float = math.inf, *, keep_gb: float | None = None) -> int:
