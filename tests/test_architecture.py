@@ -67,7 +67,7 @@ LAYERS: Mapping[str, Layer] = {
         "training runs without a network, once its dataset is loaded",
         "config coordinates snn models outer codec files",
         "numpy torch msgspec",
-        "pyarrow datasets",
+        "pyarrow datasets bitsandbytes",
     ),
     "checkpoint": _layer(
         "merging needs torch only to read a .pt file",

@@ -19,6 +19,7 @@ from spikemesh.errors import DuplicateKey, TicketError, missing_packages, requir
 from spikemesh.node import Identity, Listener, Volunteer, to_peer_address
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.bootstrap import Contact
+from spikemesh.run.capacity import check_join
 from spikemesh.run.config.node_config import NodeConfig, decode_path, make_eval_options
 from spikemesh.run.config.parsing import check_relay, check_separate_folders, check_ticket_prefix, find_folder
 from spikemesh.run.evaluator import Evaluator
@@ -47,6 +48,10 @@ class Training(Protocol):
     @property
     def evaluator(self) -> Evaluator | None:
         """Judges the updates of guests, if the run's model is not one that the node can evaluate itself."""
+
+    @property
+    def state_bytes(self) -> int:
+        """The size of the training state that is saved after each round. `accept_run` determines it."""
 
     def accept_run(self, genesis: Genesis) -> Training | None:
         """Adapt to the run before its weights are downloaded. Return None to only follow it, or raise to refuse it."""
@@ -157,6 +162,8 @@ async def run_node(
     def accept_run(genesis: Genesis) -> None:
         nonlocal training
         training = training and training.accept_run(genesis)
+        state_bytes = None if training is None else training.state_bytes
+        check_join(plan.folder.path, genesis, state_bytes=state_bytes, keep_gb=plan.config.keep_gb)
 
     lifetime = _Lifetime()
     while True:

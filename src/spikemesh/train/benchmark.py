@@ -15,11 +15,11 @@ from spikemesh.progress import SILENT, Progress
 from spikemesh.snn.functional import find_fused_lif_problem
 from spikemesh.system import keep_freed_memory, peak_rss_bytes, usable_cores
 from spikemesh.train.accumulation import Batch, GradientAccumulator, explain_out_of_memory
+from spikemesh.train.adamw import AdamW
 from spikemesh.train.config import TrainConfig
 from spikemesh.train.data.corpus import sample_batch
 from spikemesh.train.data.documents import Text
 from spikemesh.train.device import DevicePlan
-from spikemesh.train.step import AdamW
 from spikemesh.train.tbptt import TBPTTRunner
 from spikemesh.units import nats_to_bits
 
@@ -105,7 +105,7 @@ def measure_device(
         neuron_kernel=_describe_neuron_kernel(plan),
         bytes_per_s=train_config.batch_size * train_config.seq_len / statistics.median(seconds[1:]),
         peak_bytes=_get_peak_bytes(plan.device),
-        estimated_bytes=accumulator.plan.estimate_bytes(config.graph, train_config.seq_len),
+        estimated_bytes=accumulator.plan.estimate_bytes(config.graph, train_config),
         first_loss_bpb=nats_to_bits(losses[0]),
         last_loss_bpb=nats_to_bits(losses[-1]),
         agreements=agreements,

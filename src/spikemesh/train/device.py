@@ -19,6 +19,7 @@ from spikemesh.snn.functional import find_fused_lif_problem
 from spikemesh.system import available_memory_bytes
 from spikemesh.train.config import TrainConfig
 from spikemesh.train.memory import estimate_device_bytes, estimate_host_bytes
+from spikemesh.train.quantized_moments import import_kernels
 from spikemesh.units import format_bytes
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
@@ -60,11 +61,15 @@ class DevicePlan:
             return replace(self, micro_batch=self.micro_batch // 2)
         return None if self.checkpointing else replace(self, checkpointing=True)
 
-    def estimate_bytes(self, graph: Graph, seq_len: int) -> int:
+    def estimate_bytes(self, graph: Graph, config: TrainConfig) -> int:
         """Estimate the peak memory on the device during a step."""
-        half, num_tokens = self.precision != "fp32", self.micro_batch * seq_len
         return estimate_device_bytes(
-            graph, num_tokens, compiled=self.is_compiled, half=half, checkpointing=self.checkpointing
+            graph,
+            self.micro_batch * config.seq_len,
+            compiled=self.is_compiled,
+            half=self.precision != "fp32",
+            checkpointing=self.checkpointing,
+            moment_bits=config.moment_bits,
         )
 
     def __str__(self) -> str:
@@ -85,27 +90,30 @@ def plan_training(
 
     Args:
         graph: The model's graph.
-        config: Gives the batch size and the sequence length.
+        config: Gives the batch size, the sequence length and the size of Adam's moments.
         device: "cpu", "cuda", "mps" or "auto". See `select_device`.
         precision: "fp32", "bf16", "fp16" or "auto". See `select_precision`.
         micro_batch: Sequences per pass. 0 chooses the most that fit. Any other value is used even if it may not fit.
         is_volunteer: Whether to reserve main memory for exchanging updates with other workers.
 
     Raises:
-        SpikemeshError: The machine lacks the device, or the device lacks the precision.
+        SpikemeshError: The machine lacks the device, the device lacks the precision, or 8-bit moments are unavailable.
         InsufficientMemory: Even one sequence at a time does not fit.
     """
     device = select_device(device, graph)
     precision = select_precision(precision, device, graph)
+    if config.moment_bits == 8:
+        import_kernels(device)  # Fail early, and let the import take its memory before the free memory is measured.
     plan = DevicePlan(
         device=device, precision=precision, micro_batch=min(micro_batch or config.batch_size, config.batch_size)
     )
-    host_bytes, available_bytes = estimate_host_bytes(graph.num_parameters) * is_volunteer, available_memory_bytes()
+    host_bytes = estimate_host_bytes(graph.num_parameters, has_gpu=device == "cuda") * is_volunteer
+    available_bytes = available_memory_bytes()
     free_bytes = _get_free_device_bytes(device, available_bytes - host_bytes)
     if micro_batch:
-        return replace(plan, checkpointing=plan.estimate_bytes(graph, config.seq_len) > free_bytes)
+        return replace(plan, checkpointing=plan.estimate_bytes(graph, config) > free_bytes)
     for candidate in _iter_candidates(plan):
-        needed_bytes = candidate.estimate_bytes(graph, config.seq_len)
+        needed_bytes = candidate.estimate_bytes(graph, config)
         # A process that exhausts the main memory is killed and cannot retry, so only the last resort may use it all.
         margin = (1 - USABLE_FRACTION) * available_bytes if device == "cpu" and candidate.micro_batch > 1 else 0
         if needed_bytes + margin <= free_bytes and host_bytes <= available_bytes:
