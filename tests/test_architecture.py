@@ -54,7 +54,9 @@ LAYERS: Mapping[str, Layer] = {
     "transport": _layer("the transport does not interpret what it carries", "", "iroh fsspec"),
     "snn": _layer("neurons and layers do not depend on any model", "kernels", "numpy torch triton"),
     "outer": _layer(
-        "the outer optimizer does not depend on any model", "config coordinates crdt codec snn", "numpy torch msgspec"
+        "the outer optimizer does not depend on any model",
+        "config coordinates crdt codec files snn",
+        "numpy torch msgspec",
     ),
     "models": _layer(
         "a model needs no network, and no file but its own",

@@ -33,7 +33,17 @@ import numpy.typing as npt
 from benchmarks import ROOT
 from benchmarks.common.instruction_sets import run_per_instruction_set, target_if_simd
 from benchmarks.common.report import Report, Spread
-from spikemesh.codec import DENSE, TOP_K, Codebook, QuantizedDelta, encode_delta, quantize, read_delta, select_top_k
+from spikemesh.codec import (
+    DENSE,
+    TOP_K,
+    Codebook,
+    QuantizedDelta,
+    encode_delta,
+    open_delta,
+    quantize,
+    read_delta,
+    select_top_k,
+)
 from spikemesh.coordinates import CHUNK_COORDINATES
 from spikemesh.crdt import Accumulator
 from spikemesh.kernels import dispatch, instruction_set
@@ -106,7 +116,7 @@ class AccumulateStep:
         return read_delta(self.data, num_coordinates=self.accumulator.num_coordinates)
 
     def __call__(self) -> None:
-        delta = read_delta(self.data, num_coordinates=self.accumulator.num_coordinates)
+        delta = open_delta(self.data, num_coordinates=self.accumulator.num_coordinates)  # Adding validates it.
         self.accumulator = self.accumulator.accumulate([(delta, WEIGHT)])
 
 

@@ -27,8 +27,7 @@ from benchmarks.common.report import Report
 from benchmarks.swarm.support.history import seal_tail
 from benchmarks.swarm.support.peer_process import SPIKEMESH_PEER, Peer, create_vector_run
 from benchmarks.swarm.support.spikemesh_peer import WEIGHT, sample_delta
-from spikemesh.codec import compute_run_id, read_tensors, sign_record
-from spikemesh.coordinates import get_initial_shapes
+from spikemesh.codec import compute_run_id, sign_record, view_weights
 from spikemesh.crdt import Contribution
 from spikemesh.node import Identity, Ledger
 from spikemesh.run.folder import RunFolder
@@ -48,7 +47,7 @@ def write_history(folder: Path, num_contributions: int) -> int:
     genesis = RunFolder(folder).read_genesis()
     identity = Identity.load_or_create(folder)
     with Store.open(folder) as store:
-        initial_tensors = read_tensors(store.blobs.get(genesis.init_hash), expected=get_initial_shapes(genesis.tensors))
+        initial_tensors = view_weights(store.blobs.get(genesis.init_hash))
         ledger = Ledger(store, genesis, compute_run_id(genesis), initial_tensors["theta0"])
         deltas = [
             sample_delta(ledger.num_coordinates, genesis.fixed_point_exponent, 0, index, TOPK_FRACTION)

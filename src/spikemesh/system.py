@@ -126,12 +126,6 @@ def keep_freed_memory() -> bool:
     return bool(avoids_mmap and mallopt(_M_TRIM_THRESHOLD, -1) and mallopt(_M_ARENA_MAX, 1))
 
 
-def trim_heap() -> None:
-    """Return the freed memory that `keep_freed_memory` has kept to the OS, once. Does nothing without glibc."""
-    if (malloc_trim := _libc_function("malloc_trim")) is not None:
-        malloc_trim(ctypes.c_size_t(0))
-
-
 def return_freed_memory() -> bool:
     """Make the allocator return freed blocks above 128 KiB to the OS. Return False if the C library is not glibc.
 

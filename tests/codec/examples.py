@@ -35,7 +35,7 @@ from spikemesh.codec import (
 )
 from spikemesh.coordinates import CHUNK_COORDINATES, TensorSpec, find_chunk_bounds
 from spikemesh.crdt import Contribution, Genesis, Guest, Invite, LocalTensor, Manifest, Removal, SyncMessage
-from spikemesh.crdt.manifest import describe_page, pack_records
+from spikemesh.crdt.manifest import BlobRef, describe_page, pack_records
 from spikemesh.kernels.delta.codes import MAX_SCALE, num_groups
 
 CHUNK = CHUNK_COORDINATES
@@ -102,7 +102,7 @@ MANIFEST = sign_manifest(
         num_updates=len(HISTORY),
         pages=(describe_page(HISTORY),),
         removals=(Removal(1, 2, "retracted"),),
-        chunk_hashes=(b"\x09" * 32,),
+        chunks=(BlobRef(b"\x09" * 32, 9),),
     ),
     GENESIS,
     ADMIN_KEY,

@@ -21,10 +21,11 @@ from spikemesh.codec import (
     sign_record,
 )
 from spikemesh.codec.canonical import encode
+from spikemesh.codec.chunks import MAX_CHUNK_BYTES
 from spikemesh.codec.delta import MAX_COORDINATES
 from spikemesh.codec.manifests import MAX_PAGE_BYTES
 from spikemesh.coordinates import TensorSpec, count_chunks
-from spikemesh.crdt import WEIGHT_ONE, Genesis, Guest, Head, Invite, Page
+from spikemesh.crdt import WEIGHT_ONE, BlobRef, Genesis, Guest, Head, Invite
 from spikemesh.crdt.manifest import PAGE_RECORDS
 from spikemesh.crdt.records import FORMAT, MAX_COUNTER
 from spikemesh.errors import ModerationError, UnsupportedFormat
@@ -115,15 +116,15 @@ def test_sign_manifest_rejects_what_peers_would_reject() -> None:
         sign_manifest(replace(MANIFEST.body, invites=(Invite("", INVITE),)), GENESIS, ADMIN_KEY)
 
 
-def test_manifest_has_room_for_the_largest_model_and_ten_million_updates() -> None:
+def test_manifest_has_room_for_the_largest_model_and_five_million_updates() -> None:
     genesis = replace(GENESIS, tensors=(TensorSpec("w", (MAX_COORDINATES,), MAX_COORDINATES, False),))
     keys = tuple(number.to_bytes(32, "big") for number in range(10_000))
     body = replace(
         MANIFEST.body,
         admitted=keys,
-        num_updates=10**7,
-        pages=(Page(bytes(32), MAX_PAGE_BYTES),) * (10**7 // PAGE_RECORDS + 1),
-        chunk_hashes=(bytes(32),) * count_chunks(MAX_COORDINATES),
+        num_updates=5 * 10**6,
+        pages=(BlobRef(bytes(32), MAX_PAGE_BYTES),) * (5 * 10**6 // PAGE_RECORDS + 1),
+        chunks=(BlobRef(bytes(32), MAX_CHUNK_BYTES),) * count_chunks(MAX_COORDINATES),
     )
     assert decode_manifest(sign_manifest(body, genesis, ADMIN_KEY).wire, genesis, run_id=RUN_ID).body == body
 

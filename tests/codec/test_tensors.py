@@ -10,7 +10,7 @@ import numpy.typing as npt
 import pytest
 from safetensors import numpy as safetensors_numpy
 
-from spikemesh.codec import read_metadata, read_tensor_file, read_tensors, write_tensors
+from spikemesh.codec import check_tensors, open_vectors, read_metadata, read_tensor_file, write_tensors
 from spikemesh.codec.tensors import DTYPES
 from spikemesh.errors import InvalidData
 
@@ -101,13 +101,15 @@ def test_write_rejects_unsupported_dtypes() -> None:
             write_tensors({"a": array})
 
 
-def test_read_tensors_checks_names_dtypes_and_shapes() -> None:
+def test_vectors_are_read_in_slices_and_checked_for_names_dtypes_and_shapes() -> None:
     data = write_tensors({"theta0": np.arange(3, dtype=np.float32), "mask": np.array([7], np.uint8)})
     expected: dict[str, tuple[npt.DTypeLike, tuple[int, ...]]] = {
         "theta0": (np.float32, (3,)),
         "mask": (np.uint8, (1,)),
     }
-    assert read_tensors(data, expected=expected)["theta0"].tolist() == [0, 1, 2]
+    vectors = open_vectors(lambda offset, length: data[offset : offset + length], len(data))
+    check_tensors(vectors, expected)
+    assert vectors["theta0"][1:].tolist() == [1, 2]
     for change in (
         {"theta0": (np.float32, (4,))},
         {"theta0": (np.float32, (3, 1))},
@@ -115,9 +117,12 @@ def test_read_tensors_checks_names_dtypes_and_shapes() -> None:
         {"more": (np.float32, (3,))},
     ):
         with pytest.raises(InvalidData, match="expected"):
-            read_tensors(data, expected={**expected, **change})
+            check_tensors(vectors, {**expected, **change})
     with pytest.raises(InvalidData, match="expected"):
-        read_tensors(data, expected={"theta0": (np.float32, (3,))})
+        check_tensors(vectors, {"theta0": (np.float32, (3,))})
+    for bad in (b"", data[:20], data[:-1], data + b"0", write_tensors({"matrix": np.zeros((2, 2), np.float32)})):
+        with pytest.raises(InvalidData):
+            open_vectors(lambda offset, length, bad=bad: bad[offset : offset + length], len(bad))
 
 
 def make_file(header: object, data: bytes = b"") -> bytes:

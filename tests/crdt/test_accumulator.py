@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from spikemesh.codec import encode_delta, read_delta
 from spikemesh.coordinates import CHUNK_COORDINATES
-from spikemesh.crdt import WEIGHT_ONE, Accumulator, Addend, Delta, RunningSum
+from spikemesh.crdt import WEIGHT_ONE, Accumulator, ArrayChunk, Delta
 from tests.codec.examples import random_delta
 from tests.crdt.builders import MAX_VALUE, make_delta
 from tests.kernels.implementations import ALL, using
@@ -32,14 +32,7 @@ def wrap(value: int) -> int:
 
 def from_values(values: np.ndarray) -> Accumulator:
     starts = range(0, len(values), CHUNK_COORDINATES)
-    return Accumulator.from_bytes(len(values), (values[n : n + CHUNK_COORDINATES].tobytes() for n in starts))
-
-
-def add_in_place(start: Accumulator, terms: list[tuple[Addend, int]]) -> Accumulator:
-    total = RunningSum(start.num_coordinates, (chunk.to_bytes() for chunk in start.chunks))
-    for addend, weight in terms:
-        total.add(addend, weight)
-    return total.finish()
+    return Accumulator(len(values), tuple(ArrayChunk(values[n : n + CHUNK_COORDINATES].copy()) for n in starts))
 
 
 @given(INITIAL_VALUES, TERMS, st.data())
@@ -53,7 +46,6 @@ def test_any_order_and_grouping_gives_the_sum_of_python_integers(
             expected[index] = wrap(int(expected[index]) + weight * value)
     shuffled, split = data.draw(st.permutations(terms)), data.draw(st.integers(0, len(terms)))
     assert start.accumulate(shuffled[:split]).accumulate(shuffled[split:]) == from_values(expected)
-    assert add_in_place(start, [*shuffled]) == from_values(expected)
 
 
 @given(INITIAL_VALUES, TERMS, TERMS, st.data())
@@ -78,25 +70,15 @@ def test_encoded_deltas_wrap_around_in_every_implementation(implementation: str,
         values = Accumulator.zero(size).accumulate([(delta, 1)]).chunks[0].values.tolist()
         exact = [old + WEIGHT_ONE * value for old, value in zip(initial.tolist(), values, strict=True)]
         assert min(exact) < INT64_MIN and max(exact) > INT64_MAX
-        for result in (start.accumulate([(delta, WEIGHT_ONE)]), add_in_place(start, [(delta, WEIGHT_ONE)])):
-            assert result.chunks[0].values.tolist() == [*map(wrap, exact)]
-            assert result.accumulate([(delta, -WEIGHT_ONE)]) == start
-
-
-def test_running_sum_reads_none_as_zeros_and_cannot_change_its_result() -> None:
-    total, delta = RunningSum(SIZE, [None, None]), make_delta(SIZE, {0: 1})
-    result = total.finish()
-    with pytest.raises(IndexError):
-        total.add(delta, 1)
-    assert result == Accumulator.zero(SIZE)
+        result = start.accumulate([(delta, WEIGHT_ONE)])
+        assert result.chunks[0].values.tolist() == [*map(wrap, exact)]
+        assert result.accumulate([(delta, -WEIGHT_ONE)]) == start
 
 
 @pytest.mark.parametrize("weight", [0, WEIGHT_ONE + 1, -WEIGHT_ONE - 1, 1 << 40])
 def test_accumulate_rejects_out_of_range_weight(weight: int) -> None:
     with pytest.raises(ValueError, match="weight"):
         Accumulator.zero(2).accumulate([(make_delta(2, {0: 1}), weight)])
-    with pytest.raises(ValueError, match="weight"):
-        RunningSum(2, [None]).add(make_delta(2, {0: 1}), weight)
 
 
 @pytest.mark.parametrize("value", [MAX_VALUE + 1, -MAX_VALUE - 1, (1 << 31) - 1, -(1 << 31)])
@@ -125,16 +107,9 @@ def test_delta_rejects_malformed_arrays(indices: list[int], values: list[int], r
 def test_accumulator_rejects_mismatched_sizes() -> None:
     with pytest.raises(ValueError, match="coordinates, but the accumulator has"):
         Accumulator.zero(3).accumulate([(make_delta(2, {0: 1}), 1)])
-    for num_coordinates, sizes in ((3, [2]), (3, [3, 1]), (3, []), (CHUNK_COORDINATES + 1, [CHUNK_COORDINATES])):
-        with pytest.raises(ValueError, match="expected chunks"):
-            Accumulator.from_bytes(num_coordinates, [bytes(8 * size) for size in sizes])
-    with pytest.raises(ValueError):
-        Accumulator.from_bytes(1, [bytes(7)])
     for num_coordinates in (0, -1):
         with pytest.raises(ValueError, match="at least one coordinate"):
             Accumulator.zero(num_coordinates)
-        with pytest.raises(ValueError, match="at least one coordinate"):
-            Accumulator.from_bytes(num_coordinates, [])
 
 
 def test_accumulate_shares_untouched_chunks() -> None:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from spikemesh.codec import sign_record
 from spikemesh.coordinates import CHUNK_COORDINATES
-from spikemesh.crdt import WEIGHT_ONE, Accumulator, Delta, Head, RecordSet, Replica, start_comparison
+from spikemesh.crdt import WEIGHT_ONE, Accumulator, BlobRef, Delta, Head, RecordSet, Replica, start_comparison
 from tests.codec.examples import BODY, GENESIS, KEY, RUN_ID
 
 NUM_COORDINATES = CHUNK_COORDINATES + 1000
@@ -38,4 +38,4 @@ def test_set_digest_and_fingerprint_follow_the_specification() -> None:
     ids = b"".join(sorted(record.id for record in tail))
     assert message.set_digest == blake3(RUN_ID + ids).digest()
     assert message.fingerprints == {"": blake3(ids).digest()[:16]}
-    assert records.head.manifest.chunk_hashes == (blake3(bytes(8 * 40)).digest(),)
+    assert records.head.manifest.chunks == (BlobRef(blake3().digest(), 0),)

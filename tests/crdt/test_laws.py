@@ -80,7 +80,7 @@ def test_repeated_delivery_changes_nothing(items: list[Item]) -> None:
 def test_every_state_is_as_if_only_its_visible_updates_had_existed(items: list[Item], data: st.DataObject) -> None:
     replica = Replica(START, ZERO)
     for item in data.draw(st.permutations(items)):
-        old, before = replica, (dict(replica.records.visible), replica.accumulator.chunks[0].to_bytes())
+        old, before = replica, (dict(replica.records.visible), replica.accumulator.chunks[0].values.tobytes())
         records, accumulator = (replica := deliver(old, [item])).records, replica.accumulator
         assert accumulator == ZERO.accumulate((load_delta(body), body.weight) for body in records.visible.values())
         assert records.counts == Counter(body.author for body in records.visible.values())
@@ -89,7 +89,7 @@ def test_every_state_is_as_if_only_its_visible_updates_had_existed(items: list[I
         }
         assert {key: body.seq for key, body in records.latest.items()} == latest
         assert records.num_visible == len(records.visible) and records.head.rank >= old.records.head.rank
-        assert (dict(old.records.visible), old.accumulator.chunks[0].to_bytes()) == before
+        assert (dict(old.records.visible), old.accumulator.chunks[0].values.tobytes()) == before
 
 
 @pytest.mark.parametrize(

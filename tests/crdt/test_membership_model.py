@@ -15,7 +15,7 @@ from itertools import permutations
 import pytest
 from msgspec.structs import replace
 
-from spikemesh.crdt import Contribution, Guest, Head, Record, RecordSet, find_terms
+from spikemesh.crdt import BlobRef, Contribution, Guest, Head, Record, RecordSet, find_terms
 from spikemesh.crdt.moderation import (
     AddInvite,
     BanInvite,
@@ -113,7 +113,7 @@ class ModelNode:
         """Switch heads by deltas if they are all available, and otherwise by the accumulator that the admin signed."""
         if (records := self.records.with_head(head)) is self.records:
             return
-        signed_total, terms = int.from_bytes(head.manifest.chunk_hashes[0], "big"), self._find_terms(head)
+        signed_total, terms = int.from_bytes(head.manifest.chunks[0].hash, "big"), self._find_terms(head)
         if all(body.delta_hash in self.deltas | available for body, _ in terms):
             assert self.total + sum(get_value(body) * weight for body, weight in terms) == signed_total
             self.deltas |= {body.delta_hash for body, _ in terms}
@@ -127,7 +127,7 @@ class ModelNode:
         if any(body.delta_hash not in self.deltas for body, _ in terms):
             raise ModerationError("beyond the archive")
         total = self.total + sum(get_value(body) * weight for body, weight in terms)
-        return make_head(replace(draft.manifest, chunk_hashes=(total.to_bytes(32, "big"),)), draft.history)
+        return make_head(replace(draft.manifest, chunks=(BlobRef(total.to_bytes(32, "big"), 1),)), draft.history)
 
     def _find_terms(self, head: Head) -> list[tuple[Contribution, int]]:
         return find_terms(self.records.visible, head.sealed)

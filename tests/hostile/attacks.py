@@ -10,7 +10,7 @@ from blake3 import blake3
 
 from spikemesh.codec import GetBlob, Hello, Message, PeerInfo, Welcome, decode_message, encode_message
 from spikemesh.codec.messages import MAX_PEERS
-from spikemesh.crdt import Accumulator, Record, Replica, SyncMessage, make_push
+from spikemesh.crdt import Accumulator, ArrayChunk, Record, Replica, SyncMessage, make_push
 from spikemesh.node import Identity, Node
 from spikemesh.sim.fixtures import INVITE, RUN_ID, make_contribution, make_identity
 from tests.node.cluster import Cluster
@@ -36,8 +36,8 @@ def forge_contribution(
 
 def forge_replica(replica: Replica, *records: Record) -> Replica:
     """Return a replica that also has `records`, and whose accumulator is not the sum of its deltas."""
-    values = [np.full(len(chunk.values), 777_777_777, "<i8").tobytes() for chunk in replica.accumulator.chunks]
-    return Replica(replica.records.insert(records), Accumulator.from_bytes(replica.accumulator.num_coordinates, values))
+    chunks = tuple(ArrayChunk(np.full_like(chunk.values, 777_777_777)) for chunk in replica.accumulator.chunks)
+    return Replica(replica.records.insert(records), Accumulator(replica.accumulator.num_coordinates, chunks))
 
 
 async def push_records(attacker: Node, node: Node, *records: Record) -> None:

@@ -13,13 +13,15 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from pathlib import Path
 
+import numpy as np
 import pytest
 from blake3 import blake3
 from msgspec.structs import replace
 
 from spikemesh.codec import decode_ticket, sign_manifest
+from spikemesh.codec.chunks import encode_chunk
 from spikemesh.codec.records import MAX_ROUNDS
-from spikemesh.crdt import Head, Replica
+from spikemesh.crdt import BlobRef, Head, Replica
 from spikemesh.crdt.records import MAX_COUNTER
 from spikemesh.crdt.sync import MAX_RECORDS
 from spikemesh.demo.processes import LocalSwarm
@@ -239,9 +241,9 @@ def test_member_causes_neither_disagreement_nor_a_forged_accumulator(tmp_path: P
             for address, seed in zip(swarm.addresses, (11, 12, 11), strict=True):
                 await attacker.push(address, [attacker.sign(1, make_delta(seed)).wire])
             await swarm.train_and_converge(num_others=2)
-            chunk = b"\1" * 8 * genesis.num_coordinates
-            attacker.blobs[digest := blake3(chunk).digest()] = chunk
-            body = replace(Head.initial(genesis, folder.read_run_id()).manifest, revision=9, chunk_hashes=(digest,))
+            chunk = encode_chunk(np.ones(genesis.num_coordinates, np.int64))
+            attacker.blobs[(ref := BlobRef.describe(chunk)).hash] = chunk
+            body = replace(Head.initial(genesis, folder.read_run_id()).manifest, revision=9, chunks=(ref,))
             forged = sign_manifest(body, replace(genesis, admin=attacker.identity.id), attacker.identity.private_key)
             claim = replace(EMPTY_MESSAGE, rank=replace(forged.rank, num_updates=MAX_COUNTER), manifest=forged.wire)
             for address in swarm.addresses:

@@ -14,10 +14,11 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from spikemesh.codec.canonical import encode
+from spikemesh.codec.chunks import encode_chunk
 from spikemesh.codec.manifests import DOMAIN
 from spikemesh.codec.records import MAX_ROUNDS
 from spikemesh.codec.signatures import SIGNATURE_BYTES
-from spikemesh.crdt import Record, SignedManifest
+from spikemesh.crdt import BlobRef, Record, SignedManifest
 from spikemesh.crdt.moderation import AddInvite, BanKey, Retract, Seal
 from spikemesh.node import Identity, Node, RoundManager
 from spikemesh.sim.fixtures import ADMIN_KEY, make_identity
@@ -61,15 +62,15 @@ class Attack:
     async def offer_forged_snapshots(self, nodes: Sequence[Node]) -> None:
         """Offer a false accumulator in manifests with every signature that the attacker can make or copy."""
         genuine = self.run.admin.ledger.head.signed
-        chunks = forge_replica(self.run.admin.ledger.replica).accumulator.chunks
-        body = replace(genuine.body, revision=1000, chunk_hashes=tuple(chunk.digest for chunk in chunks))
+        chunks = [encode_chunk(c.values) for c in forge_replica(self.run.admin.ledger.replica).accumulator.chunks]
+        body = replace(genuine.body, revision=1000, chunks=tuple(map(BlobRef.describe, chunks)))
         data, signers = encode(body), (make_identity(FIRST_KEY), ATTACKER_INVITE)
         signatures = [*(signer.private_key.sign(DOMAIN + data) for signer in signers), genuine.wire[:SIGNATURE_BYTES]]
         for key, signature in enumerate(signatures):
             forged = SignedManifest(blake3(signature + data).digest(), body, signature + data)
-            await self.attacker.offer(key, forged, {chunk.digest: chunk.to_bytes() for chunk in chunks}, nodes)
+            await self.attacker.offer(key, forged, {blake3(chunk).digest(): chunk for chunk in chunks}, nodes)
         # The last offer is the admin's own manifest, but with false data in place of its chunks.
-        false_chunks = {digest: chunks[0].to_bytes() for digest in genuine.body.chunk_hashes}
+        false_chunks = {ref.hash: bytes(ref.num_bytes) for ref in genuine.body.chunks}
         await self.attacker.offer(len(signatures), genuine, false_chunks, nodes)
         await self.run.cluster.clock.sleep(10)
 

@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, select_top_k
+from spikemesh.coordinates import Vector
 from spikemesh.crdt import Genesis
 from spikemesh.node import BUDGET_BYTES, Identity, Ledger, Node
 from spikemesh.node.clock import run_inline
@@ -152,12 +153,12 @@ class NumpyTrainer:
     def evaluate(self) -> float | None:
         return self.loss
 
-    def rebase(self, theta: npt.NDArray[np.float32]) -> None:
-        self.live, self.base = theta + (self.live - self.base), theta.copy()
-        self.rebased_on.append(theta)
+    def rebase(self, theta: Vector) -> None:
+        self.live, self.base = theta[:] + (self.live - self.base), theta[:]
+        self.rebased_on.append(theta[:])
 
-    def reset(self, theta: npt.NDArray[np.float32]) -> None:
-        self.live, self.base, self.round_steps = theta.copy(), theta.copy(), 0
+    def reset(self, theta: Vector) -> None:
+        self.live, self.base, self.round_steps = theta[:], theta[:], 0
         self.num_resets += 1
 
     def train(self, num_steps: int, progress: float, poll: Any, on_step: Any) -> None:
@@ -182,11 +183,11 @@ class NumpyTrainer:
         return FakeUpdate(delta=encode_delta(delta), weight=max(1, 4096 // num_authors))
 
     def state(self) -> dict[str, npt.NDArray[Any]]:
-        return {"live": self.live.copy(), "base": self.base.copy(), "steps": np.array([self.step, self.round_steps])}
+        return {"local_update": self.live - self.base, "steps": np.array([self.step, self.round_steps])}
 
-    def load_state(self, state: Mapping[str, npt.NDArray[Any]], /) -> None:
-        self.live, self.base = state["live"].copy(), state["base"].copy()
-        self.step, self.round_steps = (int(number) for number in state["steps"])
+    def load_state(self, state: Mapping[str, Vector], /) -> None:
+        self.live = self.base + state["local_update"][:]
+        self.step, self.round_steps = (int(number) for number in state["steps"][:])
 
 
 def run_in_cluster(

@@ -23,7 +23,7 @@ from tests.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
 def count_delta_bytes(ledger: Ledger) -> int:
     """Return the size of all stored blobs, except for the pages and chunks of the head and of a download."""
     manifests = [head.manifest for head in (ledger.head, ledger.staged) if head is not None]
-    others = {key for m in manifests for key in (*m.chunk_hashes, *(page.hash for page in m.pages))}
+    others = {blob.hash for m in manifests for blob in (*m.chunks, *m.pages)}
     return sum(map(ledger.store.blobs.size, set(ledger.store.blobs.hashes()) - others))
 
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from spikemesh.codec import TOP_K, QuantizedDelta, encode_delta
 from spikemesh.coordinates import CHUNK_COORDINATES, TensorSpec
-from spikemesh.crdt.manifest import PAGE_RECORDS
+from spikemesh.crdt.manifest import PAGE_RECORDS, Manifest
 from spikemesh.crdt.moderation import Retract, Seal
 from spikemesh.node import Node
 from spikemesh.sim.fixtures import GENESIS, NUM_COORDINATES
@@ -18,6 +18,10 @@ from tests.node.mesh import Mesh, each_backend, run_in_mesh
 NUM_CHUNKS = 6
 WIDTH = NUM_CHUNKS * CHUNK_COORDINATES
 WIDE_GENESIS = replace(GENESIS, tensors=(TensorSpec("w", (WIDTH,), WIDTH, False),))
+
+
+def list_chunks(manifest: Manifest) -> list[bytes]:
+    return [chunk.hash for chunk in manifest.chunks]
 
 
 def make_wide_delta(seed: int, stride: int) -> bytes:
@@ -99,7 +103,7 @@ def test_node_that_has_the_tail_downloads_only_the_last_page_of_a_new_manifest(b
 def test_chunk_download_does_not_start_over(backend: str, interruption: str) -> None:
     async def scenario(mesh: Mesh) -> None:
         admin = await start_wide_run(mesh)
-        old = admin.ledger.head.manifest.chunk_hashes
+        old = list_chunks(admin.ledger.head.manifest)
         mesh.is_withheld = lambda digest: digest not in old[:4] and digest not in pages
         pages = {page.hash for page in admin.ledger.head.manifest.pages}
         joiner = await mesh.join(1)
@@ -110,12 +114,12 @@ def test_chunk_download_does_not_start_over(backend: str, interruption: str) -> 
         if interruption != "restart":
             await mesh.publish(0, delta=make_wide_delta(2, stride=64))
             await seal(mesh)
-            assert not set(old) & set(admin.ledger.head.manifest.chunk_hashes)
+            assert not set(old) & set(list_chunks(admin.ledger.head.manifest))
         mesh.is_withheld = lambda digest: False
         if interruption != "newer manifest":
             await mesh.join(1)
         await mesh.settle()
-        chunks = {*old, *admin.ledger.head.manifest.chunk_hashes}
+        chunks = {*old, *list_chunks(admin.ledger.head.manifest)}
         assert sum(mesh.downloads[digest] for digest in chunks) == NUM_CHUNKS
         assert mesh.nodes[1].admission.num_deltas_fetched <= 1
 
@@ -130,7 +134,7 @@ def test_partial_download_is_given_up_only_if_the_newer_deltas_are_gone(backend:
     async def scenario(mesh: Mesh) -> None:
         admin = await start_wide_run(mesh)
         old = admin.ledger.head.manifest
-        mesh.is_withheld = lambda digest: digest not in (*old.chunk_hashes[:4], old.pages[0].hash)
+        mesh.is_withheld = lambda digest: digest not in (*list_chunks(old)[:4], old.pages[0].hash)
         await mesh.join(1)
         await mesh.stop(1)
         (newer,) = await mesh.publish(0, delta=make_wide_delta(2, stride=64))
@@ -151,7 +155,7 @@ def test_partial_download_is_given_up_only_if_the_newer_deltas_are_gone(backend:
             mesh.is_withheld = lambda digest: False
             await mesh.join(1)
         await mesh.settle()
-        chunks = {*old.chunk_hashes, *admin.ledger.head.manifest.chunk_hashes}
+        chunks = {*list_chunks(old), *list_chunks(admin.ledger.head.manifest)}
         assert (sum(mesh.downloads[digest] for digest in chunks) == NUM_CHUNKS) == is_outage
 
     run_in_mesh(backend, scenario, genesis=WIDE_GENESIS)
@@ -163,7 +167,10 @@ def test_chunks_are_downloaded_from_all_peers_that_offer_the_manifest() -> None:
         before = [node.transport.statistics().wire_sent_bytes for node in sources]
         await mesh.join(2)
         after = [node.transport.statistics().wire_sent_bytes for node in sources]
-        assert min(np.subtract(after, before)) > 8 * CHUNK_COORDINATES
+        assert (
+            min(np.subtract(after, before))
+            > sum(chunk.num_bytes for chunk in sources[0].ledger.head.manifest.chunks) / 3
+        )
 
     run_in_mesh("gossip", scenario, genesis=WIDE_GENESIS)
 

@@ -38,7 +38,7 @@ def damage_memory(node: Node) -> None:
 def find_blob(node: Node, kind: str) -> bytes:
     head = node.ledger.head
     return {
-        "chunk": head.manifest.chunk_hashes[0],
+        "chunk": head.manifest.chunks[0].hash,
         "page": head.manifest.pages[0].hash,
         "sealed delta": head.history[0].body.delta_hash,
         "tail delta": next(iter(node.ledger.records.tail.values())).body.delta_hash,

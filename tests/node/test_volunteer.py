@@ -149,7 +149,7 @@ def test_restart_resumes_after_the_last_published_round(tmp_path: Path, lost: st
         worker._rounds.start()
         assert restarted.step == {"nothing": 9, "the record of the last round": 6, "the newest state": 0}[lost]
         if lost == "nothing":
-            np.testing.assert_array_equal(restarted.live - restarted.base, state["live"] - state["base"])
+            np.testing.assert_array_equal(restarted.live, restarted.base + state["local_update"])
         await worker.run()
         assert [(record.body.seq, record.body.round) for record in node.ledger.records] == [(n, n) for n in range(1, 6)]
 

@@ -17,7 +17,7 @@ author_counts = st.integers(1, 100_000)
 @pytest.mark.parametrize(("topk_fraction", "codebook"), [(0.25, "topk"), (1.0, "dense")])
 def test_compress_sends_the_values_with_the_largest_scores(topk_fraction: float, codebook: str) -> None:
     values = np.random.default_rng(0).uniform(0.05, 0.1, 1000).astype(np.float32)
-    delta = compress(values, np.arange(-1000, 0, dtype=np.float32), topk_fraction, -26)
+    delta = compress(values, np.arange(round(1000 * topk_fraction)), topk_fraction, -26)
     assert delta.codebook.name == codebook and delta.indices.tolist() == [*range(int(1000 * topk_fraction))]
     np.testing.assert_allclose(delta.dequantize(-26), values[delta.indices], rtol=0.2)
 

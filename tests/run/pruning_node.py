@@ -56,10 +56,8 @@ def contribute(ledger: Ledger) -> Record:
 def sign(ledger: Ledger, decision: Decision) -> None:
     """Sign and adopt the manifest for `decision`, as the admin's node would."""
     draft = decide(ledger.records, decision)
-    sealed = ledger.compute_sealed(draft)
-    manifest = msgspec.structs.replace(draft.manifest, chunk_hashes=tuple(chunk.digest for chunk in sealed.chunks))
+    manifest = msgspec.structs.replace(draft.manifest, chunks=ledger.seal(draft))
     head = Head(sign_manifest(manifest, ledger.genesis, ADMIN_KEY.private_key), draft.history)
-    ledger.store_chunks(head, sealed)
     assert ledger.adopt(head)
 
 

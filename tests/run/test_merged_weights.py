@@ -152,7 +152,7 @@ def test_damaged_sealed_blob_is_reported(folder: Path, kind: str) -> None:
         contribute(ledger)
         seal(ledger)
     manifest = ledger.head.manifest
-    digest = manifest.chunk_hashes[2] if kind == "chunk" else manifest.pages[0].hash
+    digest = manifest.chunks[2].hash if kind == "chunk" else manifest.pages[0].hash
     get_blob_path(folder / "blobs", digest).write_bytes(b"damaged")
     with pytest.raises(StoreCorrupt, match="is missing or damaged"):
         read_merged_weights(folder)

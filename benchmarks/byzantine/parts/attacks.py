@@ -15,7 +15,7 @@ import msgspec
 import numpy as np
 
 from spikemesh.codec import GetBlob, Hello, Message, decode_message, encode_message, sign_record
-from spikemesh.crdt import Accumulator, Record, Replica, SyncMessage, make_push
+from spikemesh.crdt import Accumulator, ArrayChunk, Record, Replica, SyncMessage, make_push
 from spikemesh.errors import InvalidData, PeerUnreachable
 from spikemesh.node import Node, call_peer
 from spikemesh.sim.fixtures import make_contribution
@@ -64,8 +64,8 @@ def invent_records(node: Node) -> None:
 def corrupt_accumulator(node: Node) -> None:
     """Give the node a wrong accumulator for its record set."""
     records, accumulator = node.ledger.replica.records, node.ledger.replica.accumulator
-    values = [np.full(len(chunk.values), 777_777_777, "<i8").tobytes() for chunk in accumulator.chunks]
-    node.ledger.replica = Replica(records, Accumulator.from_bytes(accumulator.num_coordinates, values))
+    chunks = tuple(ArrayChunk(np.full_like(chunk.values, 777_777_777)) for chunk in accumulator.chunks)
+    node.ledger.replica = Replica(records, Accumulator(accumulator.num_coordinates, chunks))
 
 
 def flood_records(node: Node) -> None:

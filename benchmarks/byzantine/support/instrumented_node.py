@@ -68,7 +68,7 @@ def measure_training(emit: Emit) -> None:
         finally:
             self._evaluate = evaluate
             if losses:
-                emit("loss_ratio", losses[0] / losses[1])
+                emit("loss_ratio", losses[1] / losses[0])
 
     measure_cpu_time(emit, Trainer, "train", "round_s")
     wrap(OuterOptimizer, "_check_scale", check_scale)

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 
 from benchmarks.model.support.baselines import Shape, Transformer
 from benchmarks.model.support.training import build_baseline
-from spikemesh.codec import WEIGHT_ONE, decode_delta, encode_delta
+from spikemesh.codec import WEIGHT_ONE, decode_delta, encode_delta, select_top_k
 from spikemesh.models import SpikingLM, to_flat_tensors
 from spikemesh.node.participation import Activity, estimate_participation
 from spikemesh.outer import Layout, OuterConfig, OuterOptimizer, Update
@@ -256,7 +256,8 @@ def run_sparseloco(workers: Sequence[Worker], config: TrainConfig, outer_lr: flo
         for error, local_update in zip(errors, local_updates, strict=True):
             error *= error_decay
             error += local_update
-            delta = compress(error, outer._divide_by_lr(error), outer.config.topk_fraction, FIXED_POINT_EXPONENT)
+            indices = select_top_k(outer._divide_by_lr(error, slice(0, len(error))), outer.config.topk_fraction)
+            delta = compress(error, indices, outer.config.topk_fraction, FIXED_POINT_EXPONENT)
             sent = delta.dequantize(FIXED_POINT_EXPONENT)
             error[delta.indices] -= sent
             theta[delta.indices] += outer_lr / len(workers) * sent

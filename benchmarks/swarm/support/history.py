@@ -12,8 +12,6 @@ from spikemesh.node import Identity, Ledger
 
 def seal_tail(ledger: Ledger, admin_key: Identity) -> None:
     """Seal all of the ledger's updates, as the admin's node does."""
-    draft, accumulator = decide(ledger.records, Seal()), ledger.replica.accumulator
-    manifest = replace(draft.manifest, chunk_hashes=tuple(chunk.digest for chunk in accumulator.chunks))
-    head = Head(sign_manifest(manifest, ledger.genesis, admin_key.private_key), draft.history)
-    ledger.store_chunks(head, accumulator)
-    ledger.adopt(head)
+    draft = decide(ledger.records, Seal())
+    manifest = replace(draft.manifest, chunks=ledger.store_chunks(ledger.replica.accumulator))
+    ledger.adopt(Head(sign_manifest(manifest, ledger.genesis, admin_key.private_key), draft.history))

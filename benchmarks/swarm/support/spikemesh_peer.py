@@ -95,7 +95,7 @@ async def serve(folder: Path, seed: int, ticket: str | None) -> None:
                 reply(read_status(session))
             elif request["action"] == "materialize":
                 ledger = session.node.ledger
-                theta = await asyncio.to_thread(ledger.materialize, ledger.replica.accumulator)
+                theta = await asyncio.to_thread(ledger.materialize(ledger.replica.accumulator).__getitem__, slice(None))
                 reply({"sample": [float(value) for value in theta[:: max(1, len(theta) // 64)]]})
         running.cancel()
 

@@ -7,7 +7,16 @@ Input is untrusted. Each format has one decoder, which validates everything befo
 specified in docs/design/wire-format.md.
 """
 
-from spikemesh.codec.delta import PackedDelta, QuantizedDelta, decode_delta, encode_delta, max_delta_bytes, read_delta
+from spikemesh.codec.delta import (
+    PackedDelta,
+    QuantizedDelta,
+    decode_delta,
+    encode_delta,
+    encode_tiles,
+    max_delta_bytes,
+    open_delta,
+    read_delta,
+)
 from spikemesh.codec.manifests import decode_manifest, decode_page, decode_stored_head, sign_manifest
 from spikemesh.codec.messages import (
     MAX_PART_BYTES,
@@ -28,7 +37,7 @@ from spikemesh.codec.messages import (
     decode_message,
     encode_message,
 )
-from spikemesh.codec.quantizer import DENSE, TOP_K, Codebook, dequantize, quantize, select_top_k
+from spikemesh.codec.quantizer import DENSE, TOP_K, Codebook, TiledTopK, dequantize, quantize, select_top_k
 from spikemesh.codec.records import (
     MAX_RECORD_BYTES,
     compute_run_id,
@@ -42,12 +51,14 @@ from spikemesh.codec.records import (
 )
 from spikemesh.codec.tensors import (
     LazyTensor,
+    StoredVector,
     TensorFileLayout,
     Tensors,
+    check_tensors,
     iter_tensor_file_parts,
+    open_vectors,
     read_metadata,
     read_tensor_file,
-    read_tensors,
     view_weights,
     write_tensors,
 )
@@ -75,12 +86,15 @@ __all__ = [
     "PeerInfo",
     "QuantizedDelta",
     "Refusal",
+    "StoredVector",
     "Submission",
     "TensorFileLayout",
     "Tensors",
     "Ticket",
+    "TiledTopK",
     "Verdict",
     "Welcome",
+    "check_tensors",
     "compute_run_id",
     "decode_delta",
     "decode_genesis",
@@ -96,15 +110,17 @@ __all__ = [
     "encode_genesis",
     "encode_message",
     "encode_ticket",
+    "encode_tiles",
     "is_portable_url",
     "is_valid_proof",
     "iter_tensor_file_parts",
     "max_delta_bytes",
+    "open_delta",
+    "open_vectors",
     "quantize",
     "read_delta",
     "read_metadata",
     "read_tensor_file",
-    "read_tensors",
     "select_top_k",
     "sign_manifest",
     "sign_proof",

@@ -16,18 +16,20 @@ Shape letters: K is the number of sent values, C the number of chunks, and G the
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
 from spikemesh.codec.quantizer import CODEBOOKS, NUM_CODES, Codebook, dequantize, quantize
-from spikemesh.coordinates import CHUNK_COORDINATES, compute_chunk_sizes, count_chunks, find_chunk_bounds
+from spikemesh.coordinates import CHUNK_COORDINATES, compute_chunk_sizes, count_chunks, find_chunk_bounds, iter_tiles
 from spikemesh.crdt import Delta
 from spikemesh.errors import InvalidData
 from spikemesh.files.safetensors_header import HEADER_LENGTH, pack_header
+from spikemesh.files.scratch import Blob, Scratch
 from spikemesh.kernels.delta.codes import (
     GROUP_VALUES,
     MAX_SCALE,
@@ -129,21 +131,43 @@ class QuantizedDelta:
 
 @dataclass(frozen=True, eq=False)
 class PackedDelta:
-    """A validated delta whose codes and scales are still packed as they were received.
+    """A delta whose sections are still encoded as they were received, possibly in a memory-mapped file.
 
-    The delta can be added to the sum of all updates without being unpacked (see `crdt.Addend`). That saves memory,
-    because unpacked indices and values would take 12 bytes per sent value.
+    It can be added to the sum of all updates without being unpacked (see `crdt.Addend`). Its positions are decoded one
+    tile at a time, so that needs a constant amount of memory.
     """
 
     num_coordinates: int
+    forms: Bytes
+    """How the positions of each chunk are encoded [C]."""
     num_sent: Integers
     """The number of sent values in each chunk [C]."""
     num_bytes: Integers
     """The size of the encoded positions in each chunk [C]."""
-    positions: npt.NDArray[np.uint16]
-    """The sent values' positions within their chunks, chunk after chunk. A fully sent chunk has no entries here."""
     sections: Bytes
     codebook: Codebook
+
+    @cached_property
+    def positions(self) -> npt.NDArray[np.uint16]:
+        """The sent values' positions within their chunks, chunk after chunk. A fully sent chunk has no entries here.
+
+        Raises:
+            InvalidData: If a section is malformed or not canonical.
+        """
+        return decode_sections(self.forms, self.num_sent, self.num_bytes, self.sections, self.num_coordinates)
+
+    @cached_property
+    def _section_offsets(self) -> Integers:
+        return np.concatenate([[0], np.cumsum(_count_section_bytes(self.num_sent, self.num_bytes))])
+
+    def get_tile(self, span: slice) -> PackedDelta:
+        """Return the coordinates `span`, which must consist of whole chunks, as a delta of their own."""
+        if (size := span.stop - span.start) == self.num_coordinates:
+            return self
+        chunks = slice(span.start // CHUNK_COORDINATES, count_chunks(span.stop))
+        sections = self.sections[self._section_offsets[chunks.start] : self._section_offsets[chunks.stop]]
+        table = self.forms[chunks], self.num_sent[chunks], self.num_bytes[chunks]
+        return PackedDelta(size, *table, sections, self.codebook)
 
     def touched_chunks(self) -> list[int]:
         return [int(chunk) for chunk in np.flatnonzero(self.num_sent)]
@@ -152,16 +176,6 @@ class PackedDelta:
         """Write `before + weight * delta` to `after`, as described in `Addend.add_to`."""
         encoded = self.num_sent, self.num_bytes, self.num_coordinates, self.positions, self.sections
         accumulate(*encoded, self.codebook.level_array, weight, before, after)
-
-    def split_chunks(self) -> Iterator[PackedDelta]:
-        """Yield each chunk as a delta of its own, without copying, so that a sum can be computed chunk by chunk."""
-        positions, sections = self.positions, self.sections
-        section_bytes = -(-self.num_sent // 2) + self.num_bytes + num_groups(self.num_sent)
-        for chunk, size in enumerate(compute_chunk_sizes(self.num_coordinates).tolist()):
-            num_sent, num_bytes = self.num_sent[chunk : chunk + 1], self.num_bytes[chunk : chunk + 1]
-            num_positions, end = 0 if num_sent[0] == size else num_sent[0], section_bytes[chunk]
-            yield PackedDelta(size, num_sent, num_bytes, positions[:num_positions], sections[:end], self.codebook)
-            positions, sections = positions[num_positions:], sections[end:]
 
     def unpack(self) -> QuantizedDelta:
         """Unpack the indices, codes and scales into separate arrays."""
@@ -195,6 +209,35 @@ def max_delta_bytes(num_coordinates: int) -> int:
 
 def encode_delta(delta: QuantizedDelta) -> bytes:
     """Return the only valid encoding of `delta`. Nodes identify the delta by the BLAKE3 hash of these bytes."""
+    table, sections = _encode_body(delta)
+    return b"".join(
+        (_encode_header(delta.num_coordinates, delta.codebook, [len(table), len(sections)]), table, sections)
+    )
+
+
+def encode_tiles(tiles: Iterable[QuantizedDelta], num_coordinates: int, folder: Path | None = None) -> Blob:
+    """Encode a delta from its consecutive tiles, holding only one at a time. The result equals `encode_delta`'s.
+
+    Args:
+        tiles: Deltas with one codebook. All but the last must consist of whole chunks.
+        num_coordinates: The total length of the tiles.
+        folder: Where a large delta is buffered (see `Scratch`).
+    """
+    buffer, table = Scratch(max_delta_bytes(num_coordinates), folder), bytearray()
+    # The header and the chunk table come first, but depend on the sections. Leave room for them.
+    start = end = HEADER_LENGTH.size + MAX_HEADER_BYTES + count_chunks(num_coordinates) * CHUNK_ENTRY.itemsize
+    for tile in tiles:
+        entries, sections = _encode_body(tile)
+        buffer.write(end, sections)
+        table += entries
+        end += len(sections)
+    prefix = _encode_header(num_coordinates, tile.codebook, [len(table), end - start]) + table
+    buffer.write(start := start - len(prefix), prefix)
+    return buffer.view(start, end - start)
+
+
+def _encode_body(delta: QuantizedDelta) -> tuple[bytes, bytes]:
+    """Return the chunk table and the sections."""
     encoded = encode_positions(delta.indices, delta.num_coordinates)
     chunks = np.empty(len(encoded.forms), CHUNK_ENTRY)
     chunks["form_and_count"] = encoded.forms.astype(np.uint32) << 24 | encoded.num_sent.astype(np.uint32)
@@ -210,20 +253,19 @@ def encode_delta(delta: QuantizedDelta) -> bytes:
         code_offset += num_sent
         position_offset += num_bytes
         scale_offset += num_scales
-    parts = chunks.tobytes(), np.concatenate(sections).tobytes()
-    return b"".join((_encode_header(delta.num_coordinates, delta.codebook, [len(part) for part in parts]), *parts))
+    return chunks.tobytes(), np.concatenate(sections).tobytes()
 
 
-def decode_delta(data: bytes, *, num_coordinates: int) -> QuantizedDelta:
+def decode_delta(data: Blob, *, num_coordinates: int) -> QuantizedDelta:
     """Validate an encoded delta with `read_delta`, and unpack it."""
     return read_delta(data, num_coordinates=num_coordinates).unpack()
 
 
-def read_delta(data: bytes, *, num_coordinates: int) -> PackedDelta:
+def read_delta(data: Blob, *, num_coordinates: int) -> PackedDelta:
     """Validate an encoded delta and return it in packed form.
 
     Only the exact (canonical) bytes that `encode_delta` would produce are accepted. Every size is checked before memory
-    is allocated, so memory use is linear in `len(data)` and `num_coordinates`.
+    is allocated, and only the chunk table and one tile are decoded at a time.
 
     Args:
         data: Untrusted bytes.
@@ -232,25 +274,37 @@ def read_delta(data: bytes, *, num_coordinates: int) -> PackedDelta:
     Raises:
         InvalidData: If `data` is malformed, out of range or not canonical.
     """
+    delta = open_delta(data, num_coordinates=num_coordinates)
+    for span in iter_tiles(num_coordinates):
+        _ = delta.get_tile(span).positions
+    return delta
+
+
+def open_delta(data: Blob, *, num_coordinates: int) -> PackedDelta:
+    """Like `read_delta`, but validate each section only when it is used. This saves a pass over a known delta."""
     if len(data) > max_delta_bytes(num_coordinates):
         raise InvalidData(f"a delta of this run has at most {max_delta_bytes(num_coordinates)} bytes, got {len(data)}")
     body_offset = _read_body_offset(data)
     forms, num_sent, num_bytes = _read_chunk_table(data, body_offset, num_coordinates)
     sections_offset = body_offset + len(forms) * CHUNK_ENTRY.itemsize
-    sections_bytes = int((-(-num_sent // 2) + num_bytes + num_groups(num_sent)).sum())
+    sections_bytes = int(_count_section_bytes(num_sent, num_bytes).sum())
     if len(data) - sections_offset != sections_bytes:
         raise InvalidData(
             f"a delta with {num_sent.sum()} sent values needs {sections_bytes} bytes of sections, "
             f"got {len(data) - sections_offset}"
         )
-    codebook = next((book for book in CODEBOOKS.values() if _encode_codebook_field(book) in data[:body_offset]), None)
-    if codebook is None or data[:body_offset] != _encode_header(
+    header = bytes(data[:body_offset])
+    codebook = next((book for book in CODEBOOKS.values() if _encode_codebook_field(book) in header), None)
+    if codebook is None or header != _encode_header(
         num_coordinates, codebook, [sections_offset - body_offset, sections_bytes]
     ):
-        raise InvalidData(f"not a {FORMAT} header for {num_coordinates} coordinates: {data[8:body_offset]!r:.200}")
+        raise InvalidData(f"not a {FORMAT} header for {num_coordinates} coordinates: {header[8:]!r:.200}")
     sections = np.frombuffer(data, np.uint8, offset=sections_offset)
-    positions = decode_sections(forms, num_sent, num_bytes, sections, num_coordinates)
-    return PackedDelta(num_coordinates, num_sent, num_bytes, positions, sections, codebook)
+    return PackedDelta(num_coordinates, forms, num_sent, num_bytes, sections, codebook)
+
+
+def _count_section_bytes(num_sent: Integers, num_bytes: Integers) -> Integers:
+    return -(-num_sent // 2) + num_bytes + num_groups(num_sent)
 
 
 def _encode_codebook_field(codebook: Codebook) -> bytes:
@@ -264,7 +318,7 @@ def _encode_header(num_coordinates: int, codebook: Codebook, lengths: list[int])
     )
 
 
-def _read_body_offset(data: bytes) -> int:
+def _read_body_offset(data: Blob) -> int:
     """Return the offset of the first byte after the safetensors header."""
     if len(data) < HEADER_LENGTH.size:
         raise InvalidData(f"a delta must have at least {HEADER_LENGTH.size} bytes, got {len(data)}")
@@ -277,7 +331,7 @@ def _read_body_offset(data: bytes) -> int:
     return HEADER_LENGTH.size + int(length)
 
 
-def _read_chunk_table(data: bytes, body_offset: int, num_coordinates: int) -> tuple[Bytes, Integers, Integers]:
+def _read_chunk_table(data: Blob, body_offset: int, num_coordinates: int) -> tuple[Bytes, Integers, Integers]:
     """Validate the chunk table. Return each chunk's form, number of sent values and size of encoded positions."""
     num_chunks = count_chunks(num_coordinates)
     if len(data) - body_offset < num_chunks * CHUNK_ENTRY.itemsize:

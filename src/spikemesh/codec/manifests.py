@@ -16,6 +16,7 @@ import msgspec
 from blake3 import blake3
 
 from spikemesh.codec.canonical import HASH_BYTES, ID_BYTES, encode, is_strictly_ascending, parse_canonical
+from spikemesh.codec.chunks import MAX_CHUNK_BYTES
 from spikemesh.codec.records import MAX_LABEL_CHARS, MAX_RECORD_BYTES, check_range, decode_stored_record
 from spikemesh.codec.signatures import SIGNATURE_BYTES, is_valid_signature
 from spikemesh.coordinates import count_chunks
@@ -23,6 +24,7 @@ from spikemesh.crdt import Genesis, Head, Manifest, Record, SignedManifest
 from spikemesh.crdt.manifest import PAGE_RECORDS
 from spikemesh.crdt.records import MAX_COUNTER
 from spikemesh.errors import InvalidData, ModerationError
+from spikemesh.files.scratch import Blob
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -31,7 +33,7 @@ DOMAIN = b"spikemesh/4 manifest\0"
 """Prepended to the signed data, so that a signature made for another purpose is never valid for a manifest."""
 
 MAX_MANIFEST_BYTES = 4 << 20
-"""Enough for the largest model, 10,000 members and 10 million updates."""
+"""Enough for the largest model, 10,000 members and 5 million updates."""
 
 MAX_PAGE_BYTES = PAGE_RECORDS * (2 + MAX_RECORD_BYTES)
 
@@ -64,7 +66,7 @@ def decode_manifest(wire: bytes, genesis: Genesis, *, run_id: bytes) -> SignedMa
     return _decode_body(wire, genesis, run_id)
 
 
-def decode_stored_head(wire: bytes, genesis: Genesis, run_id: bytes, read_blob: Callable[[bytes], bytes]) -> Head:
+def decode_stored_head(wire: bytes, genesis: Genesis, run_id: bytes, read_blob: Callable[[bytes], Blob]) -> Head:
     """Decode a manifest that a local node has verified, and its history, whose pages `read_blob` returns by hash.
 
     An empty `wire` stands for the head that the genesis implies.
@@ -76,7 +78,7 @@ def decode_stored_head(wire: bytes, genesis: Genesis, run_id: bytes, read_blob: 
     return Head(signed, tuple(record for page in pages for record in page))
 
 
-def decode_page(data: bytes, manifest: Manifest, index: int) -> tuple[Record, ...]:
+def decode_page(data: Blob, manifest: Manifest, index: int) -> tuple[Record, ...]:
     """Decode page `index` of a manifest's history. The caller must have checked the page's hash.
 
     Raises:
@@ -87,7 +89,7 @@ def decode_page(data: bytes, manifest: Manifest, index: int) -> tuple[Record, ..
         end = start + 2 + int.from_bytes(data[start : start + 2], "little")
         if end > len(data):
             raise InvalidData(f"the record at byte {start} of page {index} is truncated")
-        records.append(decode_stored_record(data[start + 2 : end], run_id=manifest.run_id))
+        records.append(decode_stored_record(bytes(data[start + 2 : end]), run_id=manifest.run_id))
         start = end
     if len(records) != (expected := min(PAGE_RECORDS, manifest.num_updates - index * PAGE_RECORDS)):
         raise InvalidData(f"page {index} of the history must have {expected} records, got {len(records)}")
@@ -108,7 +110,7 @@ def _find_problems(body: Manifest, genesis: Genesis) -> Iterator[str]:
     yield from check_range("epoch", body.epoch, 0, MAX_COUNTER)
     yield from check_range("num_updates", body.num_updates, 0, MAX_COUNTER)
     keys = (body.admin_node, *body.admitted, *body.banned, *(invite.key for invite in body.invites))
-    hashes = (*body.chunk_hashes, *(page.hash for page in body.pages))
+    hashes = (blob.hash for blob in (*body.chunks, *body.pages))
     if any(len(key) != ID_BYTES for key in keys) or any(len(digest) != HASH_BYTES for digest in hashes):
         yield f"each key in a manifest must have {ID_BYTES} bytes, and each hash {HASH_BYTES} bytes"
     if not (is_strictly_ascending(body.admitted) and is_strictly_ascending(body.banned)):
@@ -119,8 +121,10 @@ def _find_problems(body: Manifest, genesis: Genesis) -> Iterator[str]:
         yield from check_range("size of a page", page.num_bytes, 1, MAX_PAGE_BYTES)
     if len(body.pages) != -(-body.num_updates // PAGE_RECORDS):
         yield f"a history of {body.num_updates} updates cannot have {len(body.pages)} pages"
-    if len(body.chunk_hashes) != (num_chunks := count_chunks(genesis.num_coordinates)):
-        yield f"the run's accumulator has {num_chunks} chunks, but the manifest lists {len(body.chunk_hashes)}"
+    if len(body.chunks) != (num_chunks := count_chunks(genesis.num_coordinates)):
+        yield f"the run's accumulator has {num_chunks} chunks, but the manifest lists {len(body.chunks)}"
+    for chunk in body.chunks:
+        yield from check_range("size of a chunk", chunk.num_bytes, 0, MAX_CHUNK_BYTES)
     previous_stop = 0
     for removal in body.removals:
         if not previous_stop <= removal.start < removal.stop <= body.num_updates:

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from fractions import Fraction
 from functools import cached_property
 
 import numpy as np
@@ -98,6 +99,45 @@ def select_top_k(values: npt.NDArray[np.float32], density: float) -> npt.NDArray
     if indices is None:
         raise ValueError(NOT_FINITE)
     return indices
+
+
+class TiledTopK:
+    """Selects the largest magnitudes of a vector that is read one tile at a time, in two passes.
+
+    Call `count` on each tile, and then `select` on each tile in the same order. In all, `ceil(density * A)` values are
+    selected. The first pass builds a histogram of the magnitudes, whose bins are less than 1 % wide. The tiles share
+    the bin at the threshold in proportion, so a vector of one tile gets exactly the result of `select_top_k`.
+    """
+
+    def __init__(self, density: float) -> None:
+        self._density, self._histogram, self._num_tied_so_far = density, np.zeros(1 << 15, np.int64), 0
+
+    def count(self, values: npt.NDArray[np.float32]) -> None:
+        self._histogram += np.bincount(_find_bins(values), minlength=len(self._histogram))
+
+    def select(self, values: npt.NDArray[np.float32]) -> npt.NDArray[np.int64]:
+        """Return the ascending indices of this tile's selected values. Raise `ValueError` if one is not finite."""
+        threshold, tied_share = self._threshold
+        bins, num_taken = _find_bins(values), math.floor(tied_share * self._num_tied_so_far)
+        self._num_tied_so_far += int(np.count_nonzero(bins == threshold))
+        num_tied = math.floor(tied_share * self._num_tied_so_far) - num_taken
+        indices = kernels.select_largest(values, int(np.count_nonzero(bins > threshold)) + num_tied)
+        if indices is None:
+            raise ValueError(NOT_FINITE)
+        return indices
+
+    @cached_property
+    def _threshold(self) -> tuple[int, Fraction]:
+        """The lowest bin with a selected value, and the fraction of its values that are selected."""
+        num_at_least = np.cumsum(self._histogram[::-1])[::-1]
+        num_selected = math.ceil(self._density * int(num_at_least[0]))
+        threshold = int(np.count_nonzero(num_at_least >= num_selected)) - 1
+        return threshold, 1 - Fraction(int(num_at_least[threshold]) - num_selected, int(self._histogram[threshold]))
+
+
+def _find_bins(values: npt.NDArray[np.float32]) -> npt.NDArray[np.int32]:
+    """Return the exponent and the first seven mantissa bits of each value, which order the magnitudes."""
+    return (values.view(np.int32) >> 16) & 0x7FFF
 
 
 def quantize(

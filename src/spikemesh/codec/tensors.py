@@ -18,11 +18,14 @@ import numpy as np
 import numpy.typing as npt
 from safetensors import SafetensorError, deserialize
 
+from spikemesh.coordinates import Vector
 from spikemesh.errors import InvalidData
 from spikemesh.files.safetensors_header import HEADER_LENGTH, pack_header
 from spikemesh.kernels import ALL_DTYPES
 
 Array = npt.NDArray[Any]
+ReadRange = Callable[[int, int], bytes]
+"""Reads a file: `read(offset, length)` returns the bytes in that range."""
 
 MAX_HEADER_BYTES = 100_000_000
 """The limit of the safetensors library."""
@@ -101,7 +104,7 @@ def iter_tensor_file_parts(tensors: Tensors, metadata: Mapping[str, str] | None 
                 yield np.ascontiguousarray(tile, DTYPES[_DTYPE_NAMES[array.dtype]]).data.cast("B")
 
 
-def is_finite(tensors: Tensors) -> bool:
+def are_finite(tensors: Tensors) -> bool:
     """Return whether no tensor contains NaN or infinity."""
     tiles = (array.iter_tiles() if isinstance(array, LazyTensor) else (array,) for array in tensors.values())
     return all(np.isfinite(tile).all() for parts in tiles for tile in parts)
@@ -153,14 +156,7 @@ def view_weights(data: bytes | memoryview) -> dict[str, Array]:
         InvalidData: If the file is malformed or has an unsupported dtype.
     """
     header, body = _split_file(data)
-    header.pop("__metadata__", None)
-    try:
-        entries = msgspec.convert(header, dict[str, _Entry])
-    except msgspec.ValidationError as error:
-        raise InvalidData(f"the safetensors header is damaged: {error!s:.200}") from error
-    bounds = [0, *(offset for pair in sorted(e.data_offsets for e in entries.values()) for offset in pair), len(body)]
-    if bounds[::2] != bounds[1::2] or bounds != sorted(bounds):
-        raise InvalidData("the tensors overlap or do not fill the file, which may be truncated")
+    entries = _parse_entries(header, len(body))
     dtypes, tensors = {**DTYPES, "F16": "<f2", "BF16": "<u2"}, {}
     for name, entry in entries.items():
         array = _to_array(name, entry.dtype, entry.shape, body[slice(*entry.data_offsets)], dtypes)
@@ -169,6 +165,51 @@ def view_weights(data: bytes | memoryview) -> dict[str, Array]:
         except ValueError as error:  # An empty array's shape can be within NumPy's limit only until it is upcast.
             raise InvalidData(f"tensor {name:.64} has an unsupported shape: {entry.shape!s:.100}") from error
     return tensors
+
+
+def _parse_entries(header: dict[str, Any], body_bytes: int) -> dict[str, _Entry]:
+    header.pop("__metadata__", None)
+    try:
+        entries = msgspec.convert(header, dict[str, _Entry])
+    except msgspec.ValidationError as error:
+        raise InvalidData(f"the safetensors header is damaged: {error!s:.200}") from error
+    bounds = [0, *(offset for pair in sorted(e.data_offsets for e in entries.values()) for offset in pair), body_bytes]
+    if bounds[::2] != bounds[1::2] or bounds != sorted(bounds):
+        raise InvalidData("the tensors overlap or do not fill the file, which may be truncated")
+    return entries
+
+
+@dataclass(frozen=True)
+class StoredVector:
+    """A 1-D tensor at `offset` in a file, as a `Vector`. Unlike a memory map, it adds nothing to resident memory."""
+
+    read: ReadRange
+    offset: int
+    dtype: np.dtype[Any]
+    shape: tuple[int]
+
+    def __getitem__(self, span: slice, /) -> Array:
+        start, stop, _ = span.indices(self.shape[0])
+        size = self.dtype.itemsize
+        return np.frombuffer(self.read(self.offset + start * size, (stop - start) * size), self.dtype)
+
+
+def open_vectors(read: ReadRange, num_bytes: int) -> dict[str, StoredVector]:
+    """Open an untrusted safetensors file of `num_bytes` that holds only 1-D tensors. Only its header is read.
+
+    Raises:
+        InvalidData: If the file is malformed, or a tensor has an unsupported dtype or shape.
+    """
+    body_offset = HEADER_LENGTH.size + int.from_bytes(read(0, HEADER_LENGTH.size), "little")
+    header, _ = _split_file(read(0, min(body_offset, num_bytes, MAX_HEADER_BYTES)))
+    vectors = {}
+    for name, entry in _parse_entries(header, num_bytes - body_offset).items():
+        start, stop = entry.data_offsets
+        dtype = np.dtype(DTYPES[entry.dtype]) if entry.dtype in DTYPES else None
+        if dtype is None or len(entry.shape) != 1 or entry.shape[0] * dtype.itemsize != stop - start:
+            raise InvalidData(f"tensor {name:.64} is not a vector of {stop - start} bytes: {entry!s:.100}")
+        vectors[name] = StoredVector(read, body_offset + start, dtype, (entry.shape[0],))
+    return vectors
 
 
 def _upcast_half(array: Array, dtype_name: str) -> Array:
@@ -206,17 +247,11 @@ def read_metadata(data: bytes | memoryview) -> dict[str, str]:
     return metadata
 
 
-def read_tensors(data: bytes, *, expected: Mapping[str, tuple[npt.DTypeLike, tuple[int, ...]]]) -> dict[str, Array]:
-    """Deserialize like `read_tensor_file`, and check each tensor against its `expected` dtype and shape.
-
-    Raises:
-        InvalidData: If the file is malformed, or the names, dtypes or shapes do not match exactly.
-    """
-    tensors = read_tensor_file(data)
+def check_tensors(tensors: Mapping[str, Vector], expected: Mapping[str, tuple[npt.DTypeLike, tuple[int, ...]]]) -> None:
+    """Raise `InvalidData` unless `tensors` have exactly the `expected` names, dtypes and shapes."""
     if tensors.keys() != expected.keys():
         raise InvalidData(f"expected the tensors {sorted(expected)!s:.500}, got {sorted(tensors)!s:.500}")
     for name, (dtype, shape) in expected.items():
         array = tensors[name]
         if array.dtype != np.dtype(dtype) or array.shape != shape:
             raise InvalidData(f"expected {name} as {np.dtype(dtype)} {shape}, got {array.dtype} {array.shape!s:.100}")
-    return tensors

@@ -1,7 +1,7 @@
 """The layout of a model's trainable parameters in one flat vector.
 
 A *coordinate* is an index into that vector. `table` maps the model's tensors to coordinates. `chunks` splits the vector
-into fixed-size blocks, and `merkle` combines the hashes of those blocks into one hash.
+into fixed-size blocks, and `merkle` combines the hashes of those blocks into one hash. `vector` reads it in pieces.
 
 This package imports nothing else from spikemesh.
 """
@@ -14,15 +14,20 @@ from spikemesh.coordinates.table import (
     TensorSpec,
     get_initial_shapes,
 )
+from spikemesh.coordinates.vector import TILE_COORDINATES, Vector, is_finite, iter_tiles
 
 __all__ = [
     "CHUNK_COORDINATES",
     "INITIAL_WEIGHTS_KEY",
     "MASK_PREFIX",
+    "TILE_COORDINATES",
     "TensorSpec",
+    "Vector",
     "compute_chunk_sizes",
     "compute_merkle_root",
     "count_chunks",
     "find_chunk_bounds",
     "get_initial_shapes",
+    "is_finite",
+    "iter_tiles",
 ]

@@ -11,8 +11,8 @@ the other lacks.
 This package is pure: it uses no files, sockets, clocks or randomness.
 """
 
-from spikemesh.crdt.accumulator import FIXED_POINT_BITS, Accumulator, Addend, Chunk, Delta, RunningSum
-from spikemesh.crdt.manifest import DEFAULT_INVITE, Head, Invite, Manifest, Page, Rank, Removal, SignedManifest
+from spikemesh.crdt.accumulator import FIXED_POINT_BITS, Accumulator, Addend, ArrayChunk, Chunk, Delta
+from spikemesh.crdt.manifest import DEFAULT_INVITE, BlobRef, Head, Invite, Manifest, Rank, Removal, SignedManifest
 from spikemesh.crdt.record_set import RecordSet
 from spikemesh.crdt.records import ATTACHED_FAMILY, WEIGHT_ONE, Contribution, Genesis, Guest, LocalTensor, Proof, Record
 from spikemesh.crdt.replica import Replica, Term, find_terms
@@ -25,6 +25,8 @@ __all__ = [
     "WEIGHT_ONE",
     "Accumulator",
     "Addend",
+    "ArrayChunk",
+    "BlobRef",
     "Chunk",
     "Contribution",
     "Delta",
@@ -34,14 +36,12 @@ __all__ = [
     "Invite",
     "LocalTensor",
     "Manifest",
-    "Page",
     "Proof",
     "Rank",
     "Record",
     "RecordSet",
     "Removal",
     "Replica",
-    "RunningSum",
     "SignedManifest",
     "SyncMessage",
     "Term",

@@ -14,21 +14,32 @@ See Hallberg and Adcroft 2014 (order-invariant fixed-point sums) and Sapio et al
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
 from functools import cache, cached_property
+from itertools import islice
 from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from spikemesh.coordinates import CHUNK_COORDINATES, compute_chunk_sizes, compute_merkle_root, find_chunk_bounds
+from spikemesh.coordinates import (
+    CHUNK_COORDINATES,
+    Vector,
+    compute_chunk_sizes,
+    compute_merkle_root,
+    count_chunks,
+    find_chunk_bounds,
+    iter_tiles,
+)
 from spikemesh.crdt.records import WEIGHT_ONE
 
 FIXED_POINT_BITS = 27
 """The magnitude of a fixed-point value in a delta is below `2**FIXED_POINT_BITS`."""
 
+TERMS_PER_PASS = 32
+"""Number of deltas that are held at once, and added in one pass over the accumulator."""
 
 ChunkValues = npt.NDArray[np.int64]
 
@@ -41,6 +52,10 @@ class Addend(Protocol):
 
     @property
     def num_coordinates(self) -> int: ...
+
+    def get_tile(self, span: slice) -> Addend:
+        """Return the coordinates `span`, which must consist of whole chunks, as a delta of their own."""
+        ...
 
     def touched_chunks(self) -> Sequence[int]:
         """Return the ascending indices of the chunks in which the delta may be nonzero."""
@@ -83,6 +98,10 @@ class Delta:
         if int(np.abs(self.values.astype(np.int64)).max()) >= 1 << FIXED_POINT_BITS:
             raise ValueError(f"the magnitude of a fixed-point value must fit in {FIXED_POINT_BITS} bits")
 
+    def get_tile(self, span: slice) -> Delta:
+        part = slice(*np.searchsorted(self.indices, [span.start, span.stop]))
+        return Delta(span.stop - span.start, self.indices[part] - span.start, self.values[part])
+
     def touched_chunks(self) -> list[int]:
         bounds = find_chunk_bounds(self.indices, self.num_coordinates)
         return [int(index) for index in np.flatnonzero(bounds[:-1] < bounds[1:])]
@@ -96,97 +115,87 @@ class Delta:
             new[self.indices[part] - index * CHUNK_COORDINATES] += self.values[part] * np.int64(weight)
 
 
+class Chunk(Protocol):
+    """One block of an accumulator, in memory or on disk. It is immutable, so several accumulators can share it."""
+
+    @property
+    def values(self) -> ChunkValues:
+        """The sums. Each access may read them from the disk again."""
+        ...
+
+    @property
+    def digest(self) -> bytes:
+        """The BLAKE3 hash of the values as little-endian bytes."""
+        ...
+
+
 @dataclass(frozen=True, eq=False)
-class Chunk:
-    """One block of an accumulator's values. It is read-only, so several accumulators can share it."""
+class ArrayChunk:
+    """A chunk in memory. It makes `values` read-only."""
 
     values: ChunkValues
 
+    def __post_init__(self) -> None:
+        self.values.flags.writeable = False
+
     @cached_property
     def digest(self) -> bytes:
-        return blake3(self.data).digest()
-
-    @property
-    def data(self) -> memoryview:
-        """The little-endian bytes used for storage and transfer. No copy is made on little-endian machines."""
-        return self.values.astype("<i8", copy=False).data.cast("B")
-
-    def to_bytes(self) -> bytes:
-        return self.data.tobytes()
+        return blake3(self.values.astype("<i8", copy=False).data.cast("B")).digest()
 
 
 @cache
-def hash_zero_chunk(num_coordinates: int) -> bytes:
-    """Return the digest of a chunk of zeros."""
-    return blake3(bytes(8 * num_coordinates)).digest()
-
-
-def _check_term(addend: Addend, weight: int, num_coordinates: int) -> None:
-    if addend.num_coordinates != num_coordinates:
-        raise ValueError(f"a delta has {addend.num_coordinates} coordinates, but the accumulator has {num_coordinates}")
-    if not 0 < abs(weight) <= WEIGHT_ONE:
-        raise ValueError(f"the magnitude of a weight must be in 1..{WEIGHT_ONE}, got {weight}")
-
-
-def _freeze_chunk(values: ChunkValues) -> Chunk:
-    values.flags.writeable = False
-    return Chunk(values)
+def get_zero_chunk(size: int) -> ArrayChunk:
+    return ArrayChunk(np.zeros(size, np.int64))
 
 
 @dataclass(frozen=True, eq=False)
 class Accumulator:
-    """An immutable int64 vector with one element per coordinate, stored in chunks."""
+    """An immutable int64 vector with one element per coordinate, stored in chunks.
+
+    Attributes:
+        make_chunk: Stores the new chunks of the sums that are derived from this one. By default they stay in memory.
+    """
 
     num_coordinates: int
     chunks: tuple[Chunk, ...]
+    make_chunk: Callable[[ChunkValues], Chunk] = ArrayChunk
 
     @classmethod
     def zero(cls, num_coordinates: int) -> Accumulator:
         """Create an accumulator that is zero everywhere."""
-        sizes = compute_chunk_sizes(num_coordinates)
-        return cls(num_coordinates, tuple(_freeze_chunk(np.zeros(size, np.int64)) for size in sizes))
-
-    @classmethod
-    def from_bytes(cls, num_coordinates: int, chunks: Iterable[bytes]) -> Accumulator:
-        """Create an accumulator from the results of `Chunk.to_bytes`, without copying on little-endian machines.
-
-        Raises:
-            ValueError: If the chunk sizes do not match `num_coordinates`.
-        """
-        arrays = [np.frombuffer(data, "<i8").astype(np.int64, copy=False) for data in chunks]
-        sizes = compute_chunk_sizes(num_coordinates).tolist()
-        if [len(a) for a in arrays] != sizes:
-            raise ValueError(f"expected chunks of {sizes} coordinates, got {[len(a) for a in arrays]}")
-        return cls(num_coordinates, tuple(_freeze_chunk(a) for a in arrays))
+        return cls(num_coordinates, tuple(map(get_zero_chunk, compute_chunk_sizes(num_coordinates).tolist())))
 
     def accumulate(self, terms: Iterable[tuple[Addend, int]]) -> Accumulator:
         """Return a new accumulator with `weight * addend` added for each term.
 
-        Chunks that no addend touches are shared with the result instead of being copied.
+        The sum is computed one tile at a time. Chunks that no addend touches are shared with the result.
 
         Args:
-            terms: Pairs `(addend, weight)`. The weight is a multiplier in which `WEIGHT_ONE` represents 1.0. A negative
-                weight undoes an earlier addition exactly.
+            terms: Pairs `(addend, weight)`, which are consumed `TERMS_PER_PASS` at a time. The weight is a multiplier
+                in which `WEIGHT_ONE` represents 1.0. A negative weight undoes an earlier addition exactly.
 
         Raises:
             ValueError: If an addend's length differs from the accumulator's, or `abs(weight)` is not in 1..WEIGHT_ONE.
         """
-        new_values: dict[int, ChunkValues] = {}
-        for addend, weight in terms:
-            _check_term(addend, weight, self.num_coordinates)
-            chunk_indices = addend.touched_chunks()
-            before = [new_values.get(index, self.chunks[index].values) for index in chunk_indices]
-            for index in chunk_indices:
-                if index not in new_values:
-                    new_values[index] = np.empty_like(self.chunks[index].values)
-            addend.add_to(weight, before, [new_values[index] for index in chunk_indices])
-        if not new_values:
-            return self
-        chunks = (_freeze_chunk(new_values[i]) if i in new_values else chunk for i, chunk in enumerate(self.chunks))
-        return Accumulator(self.num_coordinates, tuple(chunks))
+        chunks, remaining = [*self.chunks], iter(terms)
+        while batch := [*map(self._check_term, islice(remaining, TERMS_PER_PASS))]:
+            for span in iter_tiles(self.num_coordinates):
+                first = span.start // CHUNK_COORDINATES
+                tile_terms = ((addend.get_tile(span), weight) for addend, weight in batch)
+                for index, values in _add_terms(chunks[first : count_chunks(span.stop)], tile_terms).items():
+                    chunks[first + index] = self.make_chunk(values)
+        return self if chunks == [*self.chunks] else replace(self, chunks=tuple(chunks))
+
+    def _check_term(self, term: tuple[Addend, int]) -> tuple[Addend, int]:
+        addend, weight = term
+        if (size := addend.num_coordinates) != self.num_coordinates:
+            raise ValueError(f"a delta has {size} coordinates, but the accumulator has {self.num_coordinates}")
+        if not 0 < abs(weight) <= WEIGHT_ONE:
+            raise ValueError(f"the magnitude of a weight must be in 1..{WEIGHT_ONE}, got {weight}")
+        return term
 
     def materialize(
-        self, initial_weights: npt.NDArray[np.float32], fixed_point_exponent: int
+        self, initial_weights: Vector, fixed_point_exponent: int, span: slice = slice(None)
     ) -> npt.NDArray[np.float32]:
         """Compute the model's parameters, `initial_weights + accumulator * 2**fixed_point_exponent / WEIGHT_ONE`.
 
@@ -195,17 +204,20 @@ class Accumulator:
         Args:
             initial_weights: The run's initial flat parameter vector [num_coordinates].
             fixed_point_exponent: The fixed-point values of the deltas count multiples of `2**fixed_point_exponent`.
+            span: The coordinates to compute. By default, all of them.
 
         Returns:
-            The flat parameter vector [num_coordinates], rounded to float32.
+            That slice of the flat parameter vector, rounded to float32.
         """
         if initial_weights.shape != (self.num_coordinates,):
             raise ValueError(f"initial_weights needs {self.num_coordinates} elements, got {initial_weights.shape}")
-        scale = 2.0**fixed_point_exponent / WEIGHT_ONE
-        weights = np.empty(self.num_coordinates, np.float32)
-        for index, chunk in enumerate(self.chunks):
-            part = slice(index * CHUNK_COORDINATES, index * CHUNK_COORDINATES + len(chunk.values))
-            weights[part] = initial_weights[part].astype(np.float64) + chunk.values.astype(np.float64) * scale
+        scale, (start, stop, _) = 2.0**fixed_point_exponent / WEIGHT_ONE, span.indices(self.num_coordinates)
+        weights = np.empty(stop - start, np.float32)
+        for index in range(start // CHUNK_COORDINATES, count_chunks(stop)):
+            offset = index * CHUNK_COORDINATES
+            low, high = max(start, offset), min(stop, offset + CHUNK_COORDINATES)
+            change = self.chunks[index].values[low - offset : high - offset].astype(np.float64) * scale
+            weights[low - start : high - start] = initial_weights[low:high] + change
         return weights
 
     @cached_property
@@ -222,28 +234,12 @@ class Accumulator:
         return hash(self.digest)
 
 
-class RunningSum:
-    """An accumulator under construction. It adds in place, and so needs half the memory of `Accumulator.accumulate`.
-
-    Args:
-        num_coordinates: Length of the parameter vector.
-        chunks: The initial content of each chunk, as `Chunk.to_bytes` returns it. None stands for zeros.
-    """
-
-    def __init__(self, num_coordinates: int, chunks: Iterable[bytes | None]) -> None:
-        self._num_coordinates = num_coordinates
-        self._values = [
-            np.zeros(size, np.int64) if data is None else np.frombuffer(data, "<i8", size).astype(np.int64)
-            for size, data in zip(compute_chunk_sizes(num_coordinates).tolist(), chunks, strict=True)
-        ]
-
-    def add(self, addend: Addend, weight: int) -> None:
-        """Add `weight * addend`. See `Accumulator.accumulate`."""
-        _check_term(addend, weight, self._num_coordinates)
-        touched = [self._values[index] for index in addend.touched_chunks()]
-        addend.add_to(weight, touched, touched)
-
-    def finish(self) -> Accumulator:
-        """Return the sum. Nothing can be added afterward."""
-        values, self._values = self._values, []
-        return Accumulator(self._num_coordinates, tuple(map(_freeze_chunk, values)))
+def _add_terms(chunks: Sequence[Chunk], terms: Iterable[tuple[Addend, int]]) -> dict[int, ChunkValues]:
+    """Return the new values of those `chunks` that the terms touch, by index."""
+    sums: dict[int, ChunkValues] = {}
+    for addend, weight in terms:
+        touched = addend.touched_chunks()
+        before = [sums[index] if index in sums else chunks[index].values for index in touched]
+        sums |= {index: np.empty_like(old) for index, old in zip(touched, before, strict=True) if index not in sums}
+        addend.add_to(weight, before, [sums[index] for index in touched])
+    return sums

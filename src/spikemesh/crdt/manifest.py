@@ -18,8 +18,7 @@ from typing import Literal
 import msgspec
 from blake3 import blake3
 
-from spikemesh.coordinates import compute_chunk_sizes
-from spikemesh.crdt.accumulator import hash_zero_chunk
+from spikemesh.coordinates import count_chunks
 from spikemesh.crdt.records import Contribution, Genesis, Proof, Record
 
 DEFAULT_INVITE = "default"
@@ -39,11 +38,15 @@ class Invite(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     is_open: bool = True
 
 
-class Page(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The BLAKE3 hash and the size of one page of the history, as encoded by `pack_records`."""
+class BlobRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The BLAKE3 hash and the size of a blob, such as a page of the history."""
 
     hash: bytes
     num_bytes: int
+
+    @classmethod
+    def describe(cls, data: bytes) -> BlobRef:
+        return cls(blake3(data).digest(), len(data))
 
 
 class Removal(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -68,7 +71,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         num_updates: Length of the history.
         pages: The pages of the history, in order.
         removals: Disjoint ranges of the history, ascending.
-        chunk_hashes: The hash of each chunk of the *sealed accumulator*, which is the sum of the sealed updates.
+        chunks: The compressed chunks of the *sealed accumulator*, which is the sum of the sealed updates. A chunk of
+            zeros has no bytes.
     """
 
     run_id: bytes
@@ -79,9 +83,9 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     admitted: tuple[bytes, ...]
     banned: tuple[bytes, ...]
     num_updates: int
-    pages: tuple[Page, ...]
+    pages: tuple[BlobRef, ...]
     removals: tuple[Removal, ...]
-    chunk_hashes: tuple[bytes, ...]
+    chunks: tuple[BlobRef, ...]
 
 
 class Rank(msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True):
@@ -130,7 +134,7 @@ class Head:
             num_updates=0,
             pages=(),
             removals=(),
-            chunk_hashes=tuple(map(hash_zero_chunk, compute_chunk_sizes(genesis.num_coordinates).tolist())),
+            chunks=(BlobRef.describe(b""),) * count_chunks(genesis.num_coordinates),
         )
         return cls(SignedManifest(run_id, manifest, b""))
 
@@ -219,7 +223,6 @@ def pack_records(records: Iterable[Record]) -> bytes:
     return b"".join(len(record.wire).to_bytes(2, "little") + record.wire for record in records)
 
 
-def describe_page(records: Iterable[Record]) -> Page:
+def describe_page(records: Iterable[Record]) -> BlobRef:
     """Return the hash and size of the page that holds `records`."""
-    data = pack_records(records)
-    return Page(blake3(data).digest(), len(data))
+    return BlobRef.describe(pack_records(records))

@@ -82,7 +82,7 @@ Decision = Seal | TakeOver | AddInvite | BanKey | BanInvite | Retract | Rollback
 def decide(records: RecordSet, decision: Decision) -> Head:
     """Return a draft of the head that follows `records.head`.
 
-    The draft is not signed, and it still has the old `chunk_hashes`.
+    The draft is not signed, and it still has the old `chunks`.
 
     Raises:
         ModerationError: If the decision names an unknown invite or update, reuses the name of an invite, repeats the

@@ -78,7 +78,7 @@ def train_baselines(folder: Path, founder: RunFolder, data: Path | None, *, seed
         return msgspec.json.decode(path.read_bytes(), type=Baselines)
     start_s, genesis = time.monotonic(), founder.read_genesis()
     with Store.open(founder.path, create=False) as store:
-        initial_weights = store.blobs.get(genesis.init_hash)
+        initial_weights = bytes(store.blobs.get(genesis.init_hash))
     run, num_steps = (encode_genesis(genesis), initial_weights), TrainConfig.from_dict(genesis.train).num_steps
     context = get_context("spawn")
     steps = context.Array("q", 2)

@@ -131,7 +131,7 @@ def _choose_length(founder: RunFolder, preset: str, *, full: bool) -> RunLength:
     with show_progress() as progress:
         progress.begin("measuring a training step", 0)
         with Store.open(founder.path, create=False) as store:
-            initial_weights = read_tensor_file(store.blobs.get(genesis.init_hash))
+            initial_weights = read_tensor_file(bytes(store.blobs.get(genesis.init_hash)))
         step_s = measure_step_s(genesis, initial_weights)
     train_config = load_preset(preset).train
     workload = Workload(train_config.num_rounds, train_config.inner_steps, usable_cores())

@@ -20,7 +20,7 @@ MIN_ABANDONED_AGE_S = 60.0
 """`remove_abandoned` keeps temporary files younger than this, because their writers may not have locked them yet."""
 
 
-Data = bytes | Iterable[bytes | memoryview]
+Data = bytes | memoryview | Iterable[bytes | memoryview]
 """File contents, either whole or as a sequence of parts that need not be in memory together."""
 
 
@@ -46,7 +46,7 @@ def write_temp_file(path: Path, data: Data, mode: int = 0o644) -> Path:
     fd = os.open(temp, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     try:
         try:
-            for part in (data,) if isinstance(data, bytes) else data:
+            for part in (data,) if isinstance(data, bytes | memoryview) else data:
                 _write_all(fd, part)
             os.fsync(fd)
         finally:

@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from spikemesh.coordinates import Vector, iter_tiles
 from spikemesh.integrations.model import AttachedModel
 from spikemesh.outer.optimizer import Floats
 
@@ -25,26 +26,28 @@ class Mirror:
 
     Args:
         masks: For each pruned parameter, a boolean CPU tensor of its shape that is True for the remaining weights.
-        theta: The initial values [A]. The mirror takes ownership of this array, and does not load it into the model.
+        theta: The initial values [A]. They are not loaded into the model.
 
     Attributes:
         values: The flat parameter vector [A].
         module: A module whose parameters are views of `values`, one per trainable parameter and in the same order.
     """
 
-    def __init__(self, model: AttachedModel, masks: Mapping[str, Tensor], theta: Floats) -> None:
-        self._model, self._masks, self.values = model, masks, theta
+    def __init__(self, model: AttachedModel, masks: Mapping[str, Tensor], theta: Vector) -> None:
+        self._model, self._masks = model, masks
+        self.values: Floats = np.empty(theta.shape, np.float32)
+        for span in iter_tiles(len(self.values)):
+            self.values[span] = theta[span]
         self._sizes = count_weights(model, masks)
-        self._parts = self._split(theta)
+        self._parts = dict(
+            zip(self._sizes, torch.split(torch.from_numpy(self.values), [*self._sizes.values()]), strict=True)
+        )
         self._last_seen = {  # The model's values after the last exchange.
             name: torch.empty(size, dtype=model.tensors.trainable[name].dtype) for name, size in self._sizes.items()
         }
         self.module = nn.ParameterDict(
             {f"{index:05}": nn.Parameter(part, requires_grad=False) for index, part in enumerate(self._parts.values())}
         )
-
-    def _split(self, theta: Floats) -> dict[str, Tensor]:
-        return dict(zip(self._sizes, torch.split(torch.from_numpy(theta), [*self._sizes.values()]), strict=True))
 
     def exchange(self) -> None:
         """Add the model's changes since the last exchange to the copy, and load the result into the model."""
@@ -64,12 +67,13 @@ class Mirror:
             self._write(name, self._last_seen[name].copy_(part))
 
     @contextmanager
-    def lend(self, theta: Floats) -> Iterator[None]:
+    def lend(self, theta: Vector) -> Iterator[None]:
         """Load the weights `theta` [A] into the model for the duration of a `with` block. The copy is not used."""
         self._model.stash()
         try:
-            for name, part in self._split(theta).items():
-                self._write(name, part)
+            start = 0
+            for name, size in self._sizes.items():
+                self._write(name, torch.tensor(theta[start : (start := start + size)]))
             yield
         finally:
             self._model.unstash()

@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from spikemesh.codec import LazyTensor, iter_tensor_file_parts, read_metadata
+from spikemesh.coordinates import Vector
 from spikemesh.crdt import Genesis
 from spikemesh.errors import UpdateOutOfScale
 from spikemesh.files import write_file_atomic
@@ -32,7 +33,7 @@ from spikemesh.integrations.mirror import Mirror, to_numpy
 from spikemesh.integrations.model import AttachedModel
 from spikemesh.node import TrainingPlan, Volunteer
 from spikemesh.outer import OuterConfig, OuterOptimizer
-from spikemesh.outer.optimizer import Floats, Update
+from spikemesh.outer.optimizer import Update
 from spikemesh.run.attached_model import AttachConfig, is_same_fingerprint, read_local_file, unpack_masks
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
@@ -67,7 +68,7 @@ class AttachedTrainer:
     """
 
     def __init__(
-        self, model: AttachedModel, loop: LoopThread, session: NodeSession, theta: Floats, sync_every: int | None
+        self, model: AttachedModel, loop: LoopThread, session: NodeSession, theta: Vector, sync_every: int | None
     ) -> None:
         ledger = session.node.ledger
         self._model, self._loop, self._folder = model, loop, session.folder
@@ -83,6 +84,8 @@ class AttachedTrainer:
             fixed_point_exponent=ledger.genesis.fixed_point_exponent,
             lr_multipliers=dict(zip(self.mirror.module, find_lr_multipliers(model), strict=True)),
             evaluate=partial(self.compute_loss, self.mirror.values) if model.can_evaluate else None,
+            base=theta,
+            scratch_folder=session.folder.path,
         )
         self._fingerprints = {t.name: t.identity for t in ledger.genesis.local_tensors if t.kind == "frozen"}
         self._versions = {name: parameter._version for name, parameter in model.tensors.frozen.items()}
@@ -201,13 +204,13 @@ class AttachedTrainer:
                     )
                     return self._versions.clear()
 
-    def _evaluate_weights(self, theta: Floats) -> float:
+    def _evaluate_weights(self, theta: Vector) -> float:
         with self.mirror.lend(theta):
             return self._model.evaluate()
 
     # --- In the node's threads
 
-    def compute_loss(self, theta: Floats) -> float:
+    def compute_loss(self, theta: Vector) -> float:
         """Return the held-out loss of the weights `theta`, which the user's thread measures after its next step."""
         return self._loop.call(partial(self._evaluate_weights, theta))
 
@@ -220,7 +223,7 @@ class AttachedTrainer:
         return loss if math.isfinite(loss) else None
 
     def train(
-        self, num_steps: int, progress: float, poll: Callable[[], Floats | None], on_step: Callable[[Any], None]
+        self, num_steps: int, progress: float, poll: Callable[[], Vector | None], on_step: Callable[[Any], None]
     ) -> None:
         while True:
             self._wake.clear()
@@ -241,11 +244,11 @@ class AttachedTrainer:
             on_step(_StepReport(float(self.loss), self._counted_tokens - self._reported_tokens))
             self._reported_step, self._reported_tokens = self._reported_step + 1, self._counted_tokens
 
-    def rebase(self, theta: Floats) -> None:
+    def rebase(self, theta: Vector) -> None:
         self._outer.rebase(theta)
         self._is_stale = True
 
-    def reset(self, theta: Floats) -> None:
+    def reset(self, theta: Vector) -> None:
         self._outer.reset(theta)
         self._is_stale = self._is_reset = True
 
@@ -277,4 +280,4 @@ class AttachedTrainer:
         """Return nothing. Saving the unsent changes in every round would take longer than publishing the rest."""
         return {}
 
-    def load_state(self, state: Mapping[str, npt.NDArray[Any]], /) -> None: ...
+    def load_state(self, state: Mapping[str, Vector], /) -> None: ...

@@ -12,7 +12,6 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Annotated, Any
 
-import numpy as np
 from blake3 import blake3
 from msgspec import Meta
 
@@ -195,7 +194,7 @@ class Worker:
         self._node.ended.result()
         if trainer.is_flushed:
             ledger = self._session.node.ledger
-            np.copyto(trainer.mirror.values, ledger.materialize(ledger.replica.accumulator))
+            trainer.reset(ledger.materialize(ledger.replica.accumulator))
             trainer.mirror.overwrite_model()
             self.digest = ledger.replica.accumulator.digest.hex()
         else:

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.coordinates import INITIAL_WEIGHTS_KEY, MASK_PREFIX
+from spikemesh.coordinates import INITIAL_WEIGHTS_KEY, MASK_PREFIX, Vector, is_finite
 from spikemesh.errors import InvalidData
 from spikemesh.models.config import ModelConfig
 from spikemesh.models.module import SpikingLM
@@ -33,9 +33,7 @@ def to_flat_tensors(model: SpikingLM) -> dict[str, npt.NDArray[Any]]:
     return tensors
 
 
-def model_from_flat_tensors(
-    config: ModelConfig, tensors: Mapping[str, npt.NDArray[Any]], *, sparse: bool = False
-) -> SpikingLM:
+def model_from_flat_tensors(config: ModelConfig, tensors: Mapping[str, Vector], *, sparse: bool = False) -> SpikingLM:
     """Build a model from the result of `to_flat_tensors`, which may be untrusted.
 
     Args:
@@ -61,7 +59,7 @@ def model_from_flat_tensors(
         raise InvalidData(
             f"theta0 must be float32 [{layout.num_coordinates}], got {weights.dtype} of shape {weights.shape[:4]}"
         )
-    if not bool(np.isfinite(weights).all()):
+    if not is_finite(weights):
         raise InvalidData("expected finite weights in theta0, got an infinity or NaN")
     layout.unflatten_(model, weights)
     return model
@@ -80,7 +78,7 @@ def model_from_dense_tensors(
 
 
 def _unpack_mask(
-    name: str, packed: npt.NDArray[Any], shape: tuple[int, int], fan_ins: npt.NDArray[np.int64]
+    name: str, packed: Vector, shape: tuple[int, int], fan_ins: npt.NDArray[np.int64]
 ) -> npt.NDArray[np.bool_]:
     """Unpack a mask, and check that its padding bits are zero and that its row sums equal `fan_ins`."""
     num_bits = shape[0] * shape[1]
@@ -88,7 +86,7 @@ def _unpack_mask(
         raise InvalidData(
             f"expected {name} as {-(-num_bits // 8)} uint8 values, got {packed.dtype} of shape {packed.shape[:4]}"
         )
-    bits = np.unpackbits(packed)
+    bits = np.unpackbits(packed[:])
     if bits[num_bits:].any():
         raise InvalidData(f"expected zeros after bit {num_bits} of {name}, got ones")
     mask = bits[:num_bits].view(np.bool_).reshape(shape)

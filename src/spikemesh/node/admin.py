@@ -81,13 +81,10 @@ class Admin:
         ledger = self._ledger
         draft = decide(ledger.records, decision)
         try:
-            sealed = ledger.compute_sealed(draft)
+            manifest = replace(draft.manifest, chunks=ledger.seal(draft))
         except (BlobMissing, StoreCorrupt) as error:
             raise ModerationError(BEYOND_ARCHIVE) from error
-        manifest = replace(draft.manifest, chunk_hashes=tuple(chunk.digest for chunk in sealed.chunks))
-        head = Head(sign_manifest(manifest, ledger.genesis, self._key.private_key), draft.history)
-        ledger.store_chunks(head, sealed)
-        return head
+        return Head(sign_manifest(manifest, ledger.genesis, self._key.private_key), draft.history)
 
     async def run(self) -> None:
         """Seal the tail whenever it has grown large. Run until canceled."""

@@ -23,8 +23,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections import OrderedDict, deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate, islice
 from typing import Any, Literal, Protocol, TypeVar
@@ -35,6 +35,7 @@ from blake3 import blake3
 from spikemesh.codec import PART_BYTES, decode_record, decode_stored_record
 from spikemesh.crdt import Contribution, Head, Record
 from spikemesh.errors import InvalidData, PeerUnreachable, TransportError
+from spikemesh.files.scratch import Blob
 from spikemesh.node.clock import Offload
 from spikemesh.node.events import DeltaMissing, EventBus, RecordRejected
 from spikemesh.node.ledger import Ledger
@@ -53,8 +54,10 @@ A slow sender gets only one download at a time, because it may be withholding it
 """
 MAX_OVERDUE_BYTES = 256 << 20
 """Maximum total size of the overdue downloads in progress. Each download counts as at least `PART_BYTES`."""
+MAX_DOWNLOADED_BYTES = 512 << 20
+"""No download starts while the deltas that wait to be inserted are larger than this."""
 MAX_BATCH_RECORDS = 64
-"""Maximum number of records per database transaction. Batching speeds up downloading a long history."""
+"""Maximum number of records that are taken from one source at a time. Batching speeds up downloading a long history."""
 MAX_OTHER_SOURCES = 3
 """Number of random peers to ask for a blob, in addition to those that are expected to have it."""
 MAX_REJECTED = 65_536
@@ -71,7 +74,7 @@ RejectedPart = Literal["record", "delta"]
 class BlobSource(Protocol):
     """A source of deltas other than a peer, such as a bucket."""
 
-    async def fetch_blob(self, digest: bytes, num_bytes: int) -> bytes:
+    async def fetch_blob(self, digest: bytes, num_bytes: int) -> Blob:
         """Download the blob with this hash and length, or raise `TransportError` if it is unavailable."""
 
 
@@ -82,9 +85,9 @@ class OverdueFetches:
     """Overdue downloads that are still running. The oldest is canceled when their total size exceeds `max_bytes`."""
 
     def __init__(self, max_bytes: int) -> None:
-        self._max_bytes, self._num_bytes = max_bytes, dict[asyncio.Future[bytes | None], int]()
+        self._max_bytes, self._num_bytes = max_bytes, dict[asyncio.Future[Blob | None], int]()
 
-    async def wait_for(self, fetch: asyncio.Future[bytes | None], num_bytes: int) -> bytes | None:
+    async def wait_for(self, fetch: asyncio.Future[Blob | None], num_bytes: int) -> Blob | None:
         """Return the result of `fetch`. Raise `PeerUnreachable` if it is canceled to make room for a newer download."""
         if fetch.done():
             return fetch.result()
@@ -145,7 +148,7 @@ class Admission:
         self._fetch_slots = FairSlots(MAX_FETCHES)
         self._sender_limits: WeakValueDictionary[tuple[bytes, bool], asyncio.Semaphore] = WeakValueDictionary()
         self._overdue = OverdueFetches(MAX_OVERDUE_BYTES)
-        self._claimed = set[bytes]()
+        self._claimed, self._downloaded = set[bytes](), deque[tuple[Record, Blob]]()
         self._rejected: OrderedDict[bytes, None] = OrderedDict()
         self._part_cache = MemoryPartCache()
         self.head_listeners: list[Callable[[Head, Head], None]] = []
@@ -186,7 +189,7 @@ class Admission:
         async with self._changed:
             await self._changed.wait_for(condition)
 
-    async def insert(self, records: Sequence[Record], deltas: dict[bytes, bytes]) -> list[Record]:
+    async def insert(self, records: Sequence[Record], deltas: Mapping[bytes, Blob]) -> list[Record]:
         """Insert those of `records` that count, and return them. `deltas` holds their validated deltas by hash."""
         if inserted := await self.change(self._ledger.insert, records, deltas):
             self._on_change(inserted)
@@ -207,7 +210,7 @@ class Admission:
 
     async def download(
         self, digest: bytes, num_bytes: int, sources: Sequence[Source], *, ask_others: bool = True
-    ) -> bytes:
+    ) -> Blob:
         """Download a blob and verify its hash.
 
         With `ask_others`, some random peers and all buckets are asked as well if `sources` do not deliver.
@@ -223,8 +226,15 @@ class Admission:
         if len(self.downlink.slow_peers) > MAX_SLOW_PEERS:
             self.downlink.slow_peers.clear()
         unique_peers = [*{peer.id: peer for peer in peers}.values()]
-        from_peers = partial(fetch_blob, self._transport, unique_peers, cache=self._part_cache, downlink=self.downlink)
-        fetchers: list[Callable[[bytes, int], Awaitable[bytes]]] = [store.fetch_blob for store in dict.fromkeys(stores)]
+        from_peers = partial(
+            fetch_blob,
+            self._transport,
+            unique_peers,
+            cache=self._part_cache,
+            downlink=self.downlink,
+            folder=self._ledger.store.folder,
+        )
+        fetchers: list[Callable[[bytes, int], Awaitable[Blob]]] = [store.fetch_blob for store in dict.fromkeys(stores)]
         fetchers.insert(0 if isinstance(sources[0], PeerAddress) else len(fetchers), from_peers)
         errors = []
         for fetch in fetchers:
@@ -286,13 +296,16 @@ class Admission:
                     done = await wait_for_batch(fetches)
                     results = [(fetches.pop(fetch), fetch.result()) for fetch in [*fetches] if fetch in done]
                     ready = [(record, blob) for record, blob in results if blob is not None]
-                    if ready and (inserted := await self.change(self._insert_within_budget, ready)):
+                    self._downloaded.extend(ready)
+                    if ready and (inserted := await self.change(self._insert_downloaded)):
                         self._on_change(inserted)
             finally:
                 for fetch in fetches:
                     fetch.cancel()
 
-    def _insert_within_budget(self, ready: list[tuple[Record, bytes]]) -> list[Record]:
+    def _insert_downloaded(self) -> list[Record]:
+        """Insert what all tasks have downloaded so far, because one pass over the accumulator can add many deltas."""
+        ready = [self._downloaded.popleft() for _ in range(len(self._downloaded))]
         free_bytes = self._ledger.budget_bytes - self._ledger.records.tail_bytes
         totals = accumulate(len(blob) for _, blob in ready)
         fitting = [record for (record, _), total in zip(ready, totals, strict=True) if total <= free_bytes]
@@ -300,7 +313,7 @@ class Admission:
 
     async def _fetch_in_slot(
         self, record: Record, source: Source, claims: _Claims, timed_out: set[bytes]
-    ) -> bytes | None:
+    ) -> Blob | None:
         """Get a validated delta, or None if it is invalid, unavailable or claimed by another task.
 
         A download needs one of `MAX_FETCHES` slots to start. This task claims the record only after it gets a slot.
@@ -320,7 +333,8 @@ class Admission:
                 return None
             async with self._fetch_slots.slot(is_contributor=self._ledger.is_contributor(contribution.author)):
                 is_needed = self._ledger.records.accepts(record) and not self._ledger.is_full
-                if not is_needed or not claims.try_claim(record_id):
+                is_backed_up = sum(len(blob) for _, blob in [*self._downloaded]) > MAX_DOWNLOADED_BYTES
+                if not is_needed or is_backed_up or not claims.try_claim(record_id):
                     return None
                 deadline_s = self.downlink.deadline_s(contribution.delta_bytes)
                 fetch = asyncio.ensure_future(self._load_checked_delta(record, source))
@@ -352,7 +366,7 @@ class Admission:
         author, slow = contribution.author, self.downlink.slow_peers
         return author if announcer in slow and author not in slow and self._peers.get(author) else announcer
 
-    async def _load_checked_delta(self, record: Record, source: Source) -> bytes | None:
+    async def _load_checked_delta(self, record: Record, source: Source) -> Blob | None:
         """Read or download a record's delta. If the delta is invalid, reject the record and return None."""
         body, author = record.body, self._peers.get(record.body.author)
         stored = await self._offload(self._ledger.read_blob, body.delta_hash)
@@ -377,7 +391,7 @@ class Admission:
             self._rejected.popitem(last=False)
 
 
-def _hash(blob: bytes) -> bytes:
+def _hash(blob: Blob) -> bytes:
     return blake3(blob).digest()
 
 

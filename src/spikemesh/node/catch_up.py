@@ -19,8 +19,9 @@ from functools import partial
 from itertools import chain
 from typing import TypeVar
 
-from spikemesh.codec import decode_manifest, decode_page
+from spikemesh.codec import PackedDelta, decode_manifest, decode_page
 from spikemesh.crdt import Head, Record, SignedManifest, Term, find_terms
+from spikemesh.crdt.accumulator import TERMS_PER_PASS
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportError
 from spikemesh.node.admission import Admission, Source, describe_source
 from spikemesh.node.clock import Clock, Offload
@@ -180,31 +181,33 @@ class CatchUp:
         """Return whether the deltas from `base` to `head` cost less to download than the chunks that they yield."""
         ledger = self._ledger
         needed, lacking = ledger.find_missing_chunks(head), ledger.find_missing_chunks(base)
-        pairs = zip(head.manifest.chunk_hashes, base.manifest.chunk_hashes, strict=True)
-        chunk_bytes = sum(needed.get(new, 0) for new, old in pairs if old not in lacking)
+        pairs = zip(head.manifest.chunks, base.manifest.chunks, strict=True)
+        chunk_bytes = sum(needed.get(new.hash, 0) for new, old in pairs if old.hash not in lacking)
         bodies = (body for body, _ in find_terms(base.sealed, head.sealed))
         return sum(body.delta_bytes for body in bodies if not ledger.store.blobs.has(body.delta_hash)) < chunk_bytes
 
     async def _try_deltas(self, base: Head, head: Head, sources: Sequence[Source]) -> bool:
         """Compute the chunks of `head` from those of `base`. Return False if a delta is unavailable."""
-        ledger, lock = self._ledger, asyncio.Lock()
+        ledger, terms, batch = self._ledger, find_terms(base.sealed, head.sealed), list[tuple[PackedDelta, int]]()
         total = await self._offload(ledger.start_sum, base)
 
-        async def add(term: Term) -> None:
+        async def load(term: Term) -> None:
             body, weight = term
             stored = await self._offload(ledger.read_blob, body.delta_hash)
             blob = stored or await self._admission.download(body.delta_hash, body.delta_bytes, sources)
-            async with lock:
-                await self._offload(lambda: total.add(ledger.check_delta(body, blob), weight))
+            batch.append((await self._offload(ledger.check_delta, body, blob), weight))
             if stored is None:
                 self._admission.num_deltas_fetched += 1
                 await self._admission.change(ledger.archive_delta, body.delta_hash, blob)
 
         try:
-            await _for_each(find_terms(base.sealed, head.sealed), add)
+            for start in range(0, len(terms), TERMS_PER_PASS):
+                await _for_each(terms[start : start + TERMS_PER_PASS], load)
+                total = await self._offload(total.accumulate, batch)
+                batch.clear()
         except (TransportError, InvalidData):
             return False
-        await self._offload(ledger.store_chunks, head, total.finish())
+        await self._offload(ledger.store_chunks, total, head)
         return True
 
     async def _download_chunks(self, sizes: dict[bytes, int], sources: Sequence[Source]) -> None:

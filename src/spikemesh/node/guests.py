@@ -171,8 +171,8 @@ class GuestValidator:
         after = before.accumulate([(delta, weight)])
         digest, loss_before = self._last_loss
         if digest != before.digest:
-            loss_before = evaluate(ledger.materialize(before))
-        loss_after = evaluate(ledger.materialize(after))
+            loss_before = evaluate(ledger.materialize(before)[:])
+        loss_after = evaluate(ledger.materialize(after)[:])
         self._last_loss = after.digest, loss_after
         return replace(
             body,

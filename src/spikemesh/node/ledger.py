@@ -3,8 +3,8 @@
 The state is a `Replica`. See docs/design/membership.md for its parts, and docs/design/store.md for crash safety.
 
 On disk, the database holds the head (the newest manifest) and the records of the tail. Everything large is a *blob*, a
-file named by its hash: the pages of the history, the chunks of the sealed accumulator, and the deltas. In memory, the
-ledger holds the sum of the sealed accumulator and the tail.
+file named by its hash: the pages of the history, the chunks of the sealed accumulator, and the deltas. The sum of the
+sealed accumulator and the tail is rebuilt at startup, and is kept in a `ChunkPool`.
 
 Blobs are written first, then the database, and the in-memory replica, which is what peers see, is updated last. A new
 head takes effect in one transaction, so a crash leaves either the old state or the new one.
@@ -17,28 +17,36 @@ from __future__ import annotations
 
 import contextlib
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import takewhile
 
-import numpy as np
-import numpy.typing as npt
 from blake3 import blake3
 
-from spikemesh.codec import PackedDelta, decode_stored_head, decode_stored_record, max_delta_bytes, read_delta
+from spikemesh.codec import (
+    PackedDelta,
+    decode_stored_head,
+    decode_stored_record,
+    max_delta_bytes,
+    open_delta,
+    read_delta,
+)
+from spikemesh.codec.chunks import encode_chunk
+from spikemesh.coordinates import Vector
 from spikemesh.crdt import (
     Accumulator,
+    BlobRef,
     Contribution,
     Genesis,
     Head,
     Record,
     RecordSet,
     Replica,
-    RunningSum,
-    Term,
     find_terms,
 )
 from spikemesh.crdt.manifest import pack_records
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
+from spikemesh.files.scratch import Blob
+from spikemesh.node.chunks import ChunkPool, WeightsView
 from spikemesh.node.storage import HEAD_KEY, NodeStorage
 
 BUDGET_BYTES = 4 << 30
@@ -79,7 +87,7 @@ class Ledger:
         store: NodeStorage,
         genesis: Genesis,
         run_id: bytes,
-        theta0: npt.NDArray[np.float32],
+        theta0: Vector,
         budget_bytes: int = BUDGET_BYTES,
     ) -> None:
         self.store, self.genesis, self.run_id, self.theta0 = store, genesis, run_id, theta0
@@ -95,8 +103,7 @@ class Ledger:
         """The head whose chunks are being downloaded. Its blobs survive a restart."""
         self.num_reversible = 0
         """How many of the newest sealed updates still have their deltas in the archive."""
-        self.zero_hashes = frozenset(Head.initial(genesis, run_id).manifest.chunk_hashes)
-        """The hashes of chunks of zeros, which are never stored."""
+        self._pool = ChunkPool(store.folder)
         self._archive: OrderedDict[bytes, int] = OrderedDict()  # Delta hash -> size, oldest first.
         self._archive_bytes = 0
         self._digests: OrderedDict[bytes, tuple[bytes, int]] = OrderedDict()
@@ -130,9 +137,9 @@ class Ledger:
         """Return whether `key` is a member that has a visible update, or is the admin's node."""
         return self.records.is_contributor(key)
 
-    def materialize(self, accumulator: Accumulator) -> npt.NDArray[np.float32]:
-        """Return the initial weights plus `accumulator`, as float32 with one entry per trainable parameter."""
-        return accumulator.materialize(self.theta0, self.genesis.fixed_point_exponent)
+    def materialize(self, accumulator: Accumulator) -> WeightsView:
+        """Return the initial weights plus `accumulator`. Each slice is computed when it is read."""
+        return WeightsView(accumulator, self.theta0, self.genesis.fixed_point_exponent)
 
     # --- Deltas and the tail
 
@@ -140,13 +147,13 @@ class Ledger:
         """Read and parse a contribution's delta. Raise `BlobMissing` or `StoreCorrupt` if that fails."""
         return read_delta(self.store.blobs.get(contribution.delta_hash), num_coordinates=self.num_coordinates)
 
-    def read_blob(self, digest: bytes) -> bytes | None:
+    def read_blob(self, digest: bytes) -> Blob | None:
         """Return a stored blob, or None if it is missing or corrupt."""
         with contextlib.suppress(BlobMissing, StoreCorrupt):
             return self.store.blobs.get(digest)
         return None
 
-    def check_delta(self, contribution: Contribution, blob: bytes) -> PackedDelta:
+    def check_delta(self, contribution: Contribution, blob: Blob) -> PackedDelta:
         """Parse `blob`. Raise `InvalidData` unless it matches the contribution and is a valid delta for this run."""
         if len(blob) != contribution.delta_bytes or blake3(blob).digest() != contribution.delta_hash:
             raise InvalidData(
@@ -154,7 +161,7 @@ class Ledger:
             )
         return read_delta(blob, num_coordinates=self.num_coordinates)
 
-    def insert(self, records: Sequence[Record], deltas: Mapping[bytes, bytes]) -> list[Record]:
+    def insert(self, records: Sequence[Record], deltas: Mapping[bytes, Blob]) -> list[Record]:
         """Add those of `records` that count to the tail, and return them. `deltas` holds their validated deltas."""
         new = [*{record.id: record for record in records if self.records.accepts(record)}.values()]
         if not new:
@@ -162,14 +169,14 @@ class Ledger:
         for record in new:
             self.store.blobs.put_verified(record.body.delta_hash, deltas[record.body.delta_hash])
         replica = self.replica.insert(
-            new, lambda body: read_delta(deltas[body.delta_hash], num_coordinates=self.num_coordinates)
+            new, lambda body: open_delta(deltas[body.delta_hash], num_coordinates=self.num_coordinates)
         )
         self.store.add_records(record.wire for record in new)
         self._set_replica(replica)
         self._trim_archive()
         return new
 
-    def set_submission(self, record: Record | None, delta: bytes = b"") -> None:
+    def set_submission(self, record: Record | None, delta: Blob = b"") -> None:
         """Store this guest's update and its delta until there is a verdict. None deletes them."""
         if record is not None:
             self.store.blobs.put_verified(record.body.delta_hash, delta)
@@ -178,7 +185,7 @@ class Ledger:
         if old is not None and self.records.find_by_delta(old.body.delta_hash) is None:
             self.store.blobs.delete(old.body.delta_hash)
 
-    def archive_delta(self, digest: bytes, blob: bytes) -> None:
+    def archive_delta(self, digest: bytes, blob: Blob) -> None:
         """Store a validated delta of the history, as far as the budget allows."""
         self.store.blobs.put_verified(digest, blob)
         self._archive_bytes += len(blob) - self._archive.pop(digest, 0)
@@ -186,13 +193,13 @@ class Ledger:
         self._trim_archive()
 
     def recompute(self) -> bool:
-        """Rebuild the in-memory accumulator from the disk. Return whether that changed it."""
+        """Rebuild the accumulator from the stored blobs. Return whether that changed it."""
         old = self.replica
         self._digests.clear()
         try:
             rebuilt = self._build_replica(old.records)
-        except (BlobMissing, StoreCorrupt):  # The disk is damaged, and the memory may still be right.
-            self.store_chunks(self.head, self.compute_sealed(self.head))
+        except (BlobMissing, StoreCorrupt):  # A blob is damaged, and the current sum may still be right.
+            self.seal(self.head)
             rebuilt = self._build_replica(old.records)
         self._set_replica(rebuilt)
         return self.replica.accumulator != old.accumulator
@@ -201,35 +208,42 @@ class Ledger:
 
     def find_missing_chunks(self, head: Head) -> dict[bytes, int]:
         """Return the size in bytes of each chunk of the head's sealed accumulator that is not stored, by hash."""
+        has = self.store.blobs.has
         return {
-            digest: chunk.values.nbytes
-            for digest, chunk in zip(head.manifest.chunk_hashes, self.replica.accumulator.chunks, strict=True)
-            if digest not in self.zero_hashes and not self.store.blobs.has(digest)
+            chunk.hash: chunk.num_bytes for chunk in head.manifest.chunks if chunk.num_bytes and not has(chunk.hash)
         }
 
-    def start_sum(self, head: Head) -> RunningSum:
-        """Load the head's sealed accumulator. A chunk that is not stored is zero, and so ends up with a wrong hash."""
-        return RunningSum(self.num_coordinates, map(self.read_blob, head.manifest.chunk_hashes))
+    def start_sum(self, head: Head) -> Accumulator:
+        """Open the head's sealed accumulator. A chunk that is not stored is zero, and so ends up with a wrong hash."""
+        return self._pool.open_sealed(
+            self.num_coordinates, head.manifest.chunks, lambda key: self.read_blob(key) or b""
+        )
 
-    def compute_sealed(self, head: Head) -> Accumulator:
-        """Return the sum of the updates that `head` seals, from this node's deltas.
+    def seal(self, head: Head) -> tuple[BlobRef, ...]:
+        """Compute the sum of the updates that `head` seals from this node's deltas. Store and return its chunks.
 
         Raises:
             BlobMissing: A delta that must be added or subtracted is not stored.
         """
-        try:
-            # Starting from the disk keeps a bit that has flipped in memory from being signed.
-            total, terms = self._load_sealed(self.head), find_terms(self.head.sealed, head.sealed)
-            return self._add_terms(total, terms)
-        except (BlobMissing, StoreCorrupt):
-            total = RunningSum(self.num_coordinates, (chunk.to_bytes() for chunk in self.replica.accumulator.chunks))
-            return self._add_terms(total, find_terms(self.records.visible, head.sealed))
 
-    def store_chunks(self, head: Head, accumulator: Accumulator) -> None:
-        """Store those chunks of `accumulator` that have the hash that `head` lists for them."""
-        for digest, chunk in zip(head.manifest.chunk_hashes, accumulator.chunks, strict=True):
-            if chunk.digest == digest and digest not in self.zero_hashes:
-                self.store.blobs.put_verified(digest, chunk.to_bytes())
+        def store_sum(start: Accumulator, summed: Mapping[bytes, Contribution]) -> tuple[BlobRef, ...]:
+            terms = ((self.load_delta(body), weight) for body, weight in find_terms(summed, head.sealed))
+            return self.store_chunks(start.accumulate(terms))
+
+        try:
+            # Starting from the blobs keeps a bit that has flipped in memory from being signed.
+            return store_sum(self._open_sealed(self.head), self.head.sealed)
+        except (BlobMissing, StoreCorrupt):
+            return store_sum(self.replica.accumulator, self.records.visible)
+
+    def store_chunks(self, accumulator: Accumulator, head: Head | None = None) -> tuple[BlobRef, ...]:
+        """Store and return the compressed chunks of `accumulator`. With `head`, store only those that it lists."""
+        refs = list[BlobRef]()
+        for index, chunk in enumerate(accumulator.chunks):
+            refs.append(ref := BlobRef.describe(data := encode_chunk(chunk.values)))
+            if data and (head is None or head.manifest.chunks[index] == ref):
+                self.store.blobs.put_verified(ref.hash, data)
+        return tuple(refs)
 
     def stage(self, head: Head) -> None:
         """Store the head's history, and keep its blobs until another head is staged or adopted."""
@@ -248,7 +262,7 @@ class Ledger:
             return False
         if missing := self.find_missing_chunks(head):
             raise BlobMissing(f"{len(missing)} chunks of the sealed accumulator are missing")
-        # A manifest that only seals leaves the sum as it is, so the node need not hold a second copy in memory.
+        # A manifest that only seals leaves the sum as it is, so the node need not compute it again.
         is_same_sum = records.visible.keys() == old.records.visible.keys() and all(
             record_id in old.records.tail for record_id in records.tail
         )
@@ -273,26 +287,25 @@ class Ledger:
     def _load_head(self, key: str) -> Head:
         return decode_stored_head(self.store.get_value(key) or b"", self.genesis, self.run_id, self.store.blobs.get)
 
-    def _load_sealed(self, head: Head) -> RunningSum:
-        hashes = head.manifest.chunk_hashes
-        chunks = (None if digest in self.zero_hashes else self.store.blobs.get(digest) for digest in hashes)
-        return RunningSum(self.num_coordinates, chunks)
-
-    def _add_terms(self, total: RunningSum, terms: Iterable[Term]) -> Accumulator:
-        for contribution, weight in terms:
-            total.add(self.load_delta(contribution), weight)
-        return total.finish()
+    def _open_sealed(self, head: Head) -> Accumulator:
+        return self._pool.open_sealed(self.num_coordinates, head.manifest.chunks, self.store.blobs.get)
 
     def _build_replica(self, records: RecordSet) -> Replica:
         """Add the tail to the stored sealed accumulator, dropping each record whose delta is unusable."""
-        total, usable = self._load_sealed(records.head), []
-        for record in records.tail.values():
-            try:
-                total.add(self.load_delta(record.body), record.body.weight)
-                usable.append(record)
-            except (BlobMissing, StoreCorrupt, InvalidData) as error:
-                self.load_errors.append(str(error))
-        return Replica(RecordSet(records.head).insert(usable), total.finish())
+        usable = list[Record]()
+
+        def load_tail() -> Iterator[tuple[PackedDelta, int]]:
+            for record in records.tail.values():
+                try:
+                    delta = self.load_delta(record.body)
+                except (BlobMissing, StoreCorrupt, InvalidData) as error:
+                    self.load_errors.append(str(error))
+                else:
+                    usable.append(record)
+                    yield delta, record.body.weight
+
+        total = self._pool.detach(self._open_sealed(records.head).accumulate(load_tail()))
+        return Replica(RecordSet(records.head).insert(usable), total)
 
     # --- Comparing with peers
 
@@ -323,7 +336,7 @@ class Ledger:
         self._archive_bytes = sum(self._archive.values())
         stored -= {self.genesis.init_hash, *self._archive, *self._find_required_deltas()}
         for head in heads:
-            stored -= {*head.manifest.chunk_hashes, *(page.hash for page in head.manifest.pages)}
+            stored -= {blob.hash for blob in (*head.manifest.chunks, *head.manifest.pages)}
         for digest in sorted(stored):
             self.store.blobs.delete(digest)
         self._trim_archive()

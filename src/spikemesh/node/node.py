@@ -24,6 +24,7 @@ from collections.abc import Sequence
 from spikemesh import __version__
 from spikemesh.codec import Hello, Verdict, sign_proof
 from spikemesh.crdt import Rank, Record
+from spikemesh.files.scratch import Blob
 from spikemesh.node.admin import Admin
 from spikemesh.node.admission import Admission
 from spikemesh.node.backends.base import NodeContext, SyncBackend
@@ -48,6 +49,9 @@ GREET_GRACE_S = 0.5
 
 EXCHANGE_TIMEOUT_S = 30.0
 """Longest time that a starting node exchanges records with its contacts. Gossip delivers any remaining records."""
+
+MIN_MERGED_PER_S = 5_000_000
+"""The fewest parameters per second at which a peer is expected to merge an update."""
 
 GONE_FAILURES = 4
 """A finished peer has left after this many failed requests in a row. Fewer may have been sent before it restarted."""
@@ -173,7 +177,7 @@ class Node:
         self.buckets.append(bucket)
         self.admission.buckets.append(bucket)
 
-    async def publish(self, record: Record, delta: bytes) -> bool:
+    async def publish(self, record: Record, delta: Blob) -> bool:
         """Store a record that this node signed and its delta, and send them to peers.
 
         Returns:
@@ -219,9 +223,9 @@ class Node:
             await self.catch_up.wait_until_idle()
 
     async def wait_until_fetched(self) -> None:
-        """Give a peer up to `EXCHANGE_TIMEOUT_S` to download what only this node has. Call this before exiting."""
+        """Give a peer a limited time to download and merge what only this node has. Call this before exiting."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
+            async with asyncio.timeout(EXCHANGE_TIMEOUT_S + self.ledger.num_coordinates // MIN_MERGED_PER_S):
                 while not any(bucket.error is None for bucket in self.buckets) and (members := self.find_members()):
                     if any(peer.set_digest == self.ledger.records.digest for peer in members):
                         return

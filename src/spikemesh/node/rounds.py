@@ -24,21 +24,21 @@ from pathlib import Path
 from typing import Any, Protocol
 from weakref import ref
 
-import numpy as np
-import numpy.typing as npt
 from blake3 import blake3
 
-from spikemesh.codec import Tensors, iter_tensor_file_parts, sign_record, view_weights
-from spikemesh.codec.tensors import is_finite
+from spikemesh.codec import Tensors, sign_record
+from spikemesh.codec.tensors import are_finite
+from spikemesh.coordinates import Vector
 from spikemesh.crdt import Contribution, Record, Replica
 from spikemesh.errors import DuplicateKey, InvalidData, UpdateWithheld
-from spikemesh.files import write_file_atomic
 from spikemesh.files.atomic import make_folder
 from spikemesh.files.os_errors import os_errors
+from spikemesh.files.scratch import Blob
 from spikemesh.node.clock import Offload, await_uninterrupted
 from spikemesh.node.events import ImportantFailure, OwnUpdateRefused, OwnUpdateWithheld, RolledBack
 from spikemesh.node.node import Node
 from spikemesh.node.participation import Activity, count_activity, estimate_completed_rounds, estimate_participation
+from spikemesh.node.saved_state import SavedStates, open_state
 from spikemesh.node.statistics import Role
 
 PAUSE_POLL_S = 1.0
@@ -65,7 +65,11 @@ FULL_PAUSE = (
     "when that node is back, or when you raise --keep-gb"
 )
 
-Theta = npt.NDArray[np.float32]
+REBASE_COORDINATES_PER_S = 5_000_000
+"""Within a round, new merged weights are picked up at most once per second for every this many parameters.
+
+A rebase reads the accumulator twice. In a large swarm, doing so after every update would leave no time for training.
+"""
 
 
 class Update(Protocol):
@@ -79,7 +83,7 @@ class Update(Protocol):
     """
 
     @property
-    def delta(self) -> bytes: ...
+    def delta(self) -> Blob: ...
     @property
     def weight(self) -> int: ...
     @property
@@ -95,7 +99,7 @@ class OuterOptimizer(Protocol):
     that it last received. Only one thread uses the optimizer at a time.
     """
 
-    def rebase(self, theta: Theta) -> None:
+    def rebase(self, theta: Vector) -> None:
         """Make `theta` the new base, and add `theta - old base` to the live weights to preserve local progress."""
 
     def compute_update(self, num_authors: int, staleness: float) -> Update:
@@ -107,14 +111,14 @@ class OuterOptimizer(Protocol):
             UpdateWithheld: The update failed the self-check. The caller must then call `reset`.
         """
 
-    def reset(self, theta: Theta) -> None:
+    def reset(self, theta: Vector) -> None:
         """Make `theta` both the base and the live weights, and forget all unpublished changes."""
 
     def state(self) -> Tensors:
-        """Return the tensors that `load_state` needs. They need not be copies: the caller saves them immediately."""
+        """Return the 1-D tensors that `load_state` needs. They are saved at once, and so need not be copies."""
 
-    def load_state(self, state: Mapping[str, npt.NDArray[Any]], /) -> None:
-        """Restore the result of `state`. The arrays are read-only views of one buffer, so copy them."""
+    def load_state(self, state: Mapping[str, Vector], /) -> None:
+        """Restore the result of `state` on top of the current base. The vectors are valid only during this call."""
 
 
 class TrainingInterrupted(BaseException):
@@ -124,15 +128,6 @@ class TrainingInterrupted(BaseException):
 def never_pause() -> str:
     """Return an empty pause reason, which means that training continues."""
     return ""
-
-
-def read_state(path: Path) -> Mapping[str, npt.NDArray[Any]]:
-    """Read a saved optimizer state. Raise `InvalidData` if it is damaged."""
-    with os_errors("reading", path):
-        state = view_weights(path.read_bytes())
-    if not is_finite(state):
-        raise InvalidData("it contains NaN or infinity")
-    return state
 
 
 class RoundManager:
@@ -165,7 +160,7 @@ class RoundManager:
         """How many updates were withheld or refused, and why the last one was."""
         self._last_replica: Callable[[], Replica | None] = lambda: None
         """The node's state when the optimizer last received it. The reference is weak, so old states are freed."""
-        self._stopping = False
+        self._stopping, self._next_rebase_s = False, 0.0
         self._seq = 0  # The sequence number of this node's last update.
         self._published: dict[bytes, int] = {}  # The sequence number of each record that this process has published.
         self._round_starts: tuple[Activity, Activity] = ({}, {})
@@ -199,16 +194,16 @@ class RoundManager:
         self._read_position()
         # The newest state may belong to an update that the run does not have, because it was refused or dropped.
         first_seq = max(self._seq, 0 if self._ledger.submission is None else self._ledger.submission.body.seq)
-        saved = (path.stem.partition("-")[2] for path in self._folder.glob(self._state_path("*").name))
-        self._seq = min((int(seq) for seq in saved if seq.isdecimal() and int(seq) >= first_seq), default=first_seq)
+        self._seq = self._states.find_first(first_seq)
+        self._optimizer.rebase(theta)
         try:
-            if (path := self._state_path(self._seq)).exists():
-                self._optimizer.load_state(read_state(path))
+            if (path := self._states.get_path(self._seq)).exists():
+                with open_state(path) as state:
+                    self._optimizer.load_state(state)
         except InvalidData as error:
             reason = f"{path} is damaged: {error}"
             self._node.events.emit(ImportantFailure(summary="starting with a fresh optimizer state", reason=reason))
             self._optimizer.reset(theta)
-        self._optimizer.rebase(theta)
 
     def _read_position(self) -> None:
         """Continue after this node's last update, or at the run's round if there is none."""
@@ -239,7 +234,7 @@ class RoundManager:
         self.pause_reason = ""
         return not self.is_finished
 
-    def poll(self) -> Theta | None:
+    def poll(self) -> Vector | None:
         """Return the merged weights if they changed since the last call, or else None. Call this between steps.
 
         Raises:
@@ -248,7 +243,8 @@ class RoundManager:
         replica = self._ledger.replica  # It is read first, so that the test below also covers it.
         if self._stopping or self.is_rolled_back or self.get_pause_reason():
             raise TrainingInterrupted
-        return None if replica is self._last_replica() else self._take_weights(replica)
+        is_due = replica is not self._last_replica() and self._node.clock.monotonic_s() >= self._next_rebase_s
+        return self._take_weights(replica) if is_due else None
 
     def rebase(self) -> None:
         """Pass the merged weights to the optimizer if they have changed. After a rollback, reset the optimizer.
@@ -266,8 +262,9 @@ class RoundManager:
         elif replica is not self._last_replica():
             self._optimizer.rebase(self._take_weights(replica))
 
-    def _take_weights(self, replica: Replica) -> Theta:
+    def _take_weights(self, replica: Replica) -> Vector:
         self._last_replica, self.records = ref(replica), replica.records
+        self._next_rebase_s = self._node.clock.monotonic_s() + self._ledger.num_coordinates // REBASE_COORDINATES_PER_S
         return self._ledger.materialize(replica.accumulator)
 
     async def train(self, offload: Offload, work: Callable[..., None], *args: Any) -> bool:
@@ -320,7 +317,7 @@ class RoundManager:
             elif await node.publish(record, update.delta):
                 self._published[record.id] = record.body.seq
             self._seq = record.body.seq
-            await node.offload(self._delete_stale_states)
+            await node.offload(self._states.delete_others, self._seq)
         self.num_completed += 1
         self._round_starts = (self._round_starts[1], activity)
 
@@ -392,24 +389,13 @@ class RoundManager:
 
     def _save_progress(self) -> None:
         """Save the unfinished round. If it has diverged, keep the state of the last published round instead."""
-        if is_finite(self._optimizer.state()):
+        if are_finite(self._optimizer.state()):
             self._save_state(self._seq)
 
     def _save_state(self, seq: int) -> None:
-        """Save the optimizer state under the sequence number `seq`.
+        # The state of the last published record stays on disk, because a restart needs it if `seq` is never published.
+        self._states.save(seq, self._optimizer.state(), keep=self._seq)
 
-        The state of the last published record stays on disk, because a restart needs it if `seq` is never published.
-        Any other state is deleted first, so that the folder never holds more than two.
-        """
-        self._delete_stale_states()
-        write_file_atomic(self._state_path(seq), iter_tensor_file_parts(self._optimizer.state()))
-
-    def _delete_stale_states(self) -> None:
-        """Delete all saved states except that of the last published record, which is the one that a restart loads."""
-        with os_errors("cleaning up", self._folder):
-            for path in set(self._folder.glob("*.safetensors")) - {self._state_path(self._seq)}:
-                path.unlink(missing_ok=True)
-
-    def _state_path(self, seq: int | str) -> Path:
-        """Return the state's path. It includes the epoch, so a state from before a rollback is never loaded."""
-        return self._folder / f"{self.records.head.manifest.epoch:x}-{seq}.safetensors"
+    @property
+    def _states(self) -> SavedStates:
+        return SavedStates(self._folder, self.records.head.manifest.epoch)

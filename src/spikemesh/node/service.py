@@ -6,6 +6,8 @@ large blob is served in *parts*, and a *part list* holds the hash of each part.
 
 from __future__ import annotations
 
+import asyncio
+
 from blake3 import blake3
 
 from spikemesh.codec import (
@@ -70,6 +72,8 @@ class Service:
         self._context, self._ledger, self._offload = context, context.ledger, context.offload
         self._gossip, self._peers = gossip, peers
         self._part_lists: dict[bytes, PartHashes] = {}
+        self._initial_weights_lock = asyncio.Lock()
+        self._initial_weights_parts: Message | None = None
 
     async def __call__(self, peer_id: bytes, request: bytes) -> bytes:
         """Decode a peer's request and return the encoded reply."""
@@ -86,6 +90,11 @@ class Service:
                 return await self._gossip.handle_sync(peer_id, message)
             case GetBlob():
                 return await self._offload(self._read_part, message)
+            case GetPartHashes() if message.hash == self._ledger.genesis.init_hash:
+                async with self._initial_weights_lock:  # Hash gigabytes only once, however many peers ask.
+                    if not isinstance(self._initial_weights_parts, PartHashes):
+                        self._initial_weights_parts = await self._offload(self._list_parts, message)
+                return self._initial_weights_parts
             case GetPartHashes():
                 return await self._offload(self._list_parts, message)
             case Hello():

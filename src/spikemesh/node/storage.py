@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
 from typing import Protocol
+
+from spikemesh.files.scratch import Blob
 
 HEAD_KEY = "head"
 """The key under which a node stores its head, as an encoded manifest."""
@@ -14,8 +17,8 @@ class BlobStorage(Protocol):
 
     @property
     def total_bytes(self) -> int: ...
-    def put_verified(self, digest: bytes, data: bytes) -> None: ...
-    def get(self, digest: bytes) -> bytes: ...
+    def put_verified(self, digest: bytes, data: Blob) -> None: ...
+    def get(self, digest: bytes) -> Blob: ...
     def has(self, digest: bytes) -> bool: ...
     def size(self, digest: bytes) -> int: ...
     def read_range(self, digest: bytes, offset: int, length: int) -> bytes: ...
@@ -29,6 +32,10 @@ class NodeStorage(Protocol):
     Every write is durable when the call returns. `pieces` holds the finished parts of a large download, such as the
     initial weights, so that the download can resume. See `spikemesh.store.Store` for the methods.
     """
+
+    @property
+    def folder(self) -> Path | None:
+        """Where large temporary files go. None stands for the system's default."""
 
     @property
     def blobs(self) -> BlobStorage: ...

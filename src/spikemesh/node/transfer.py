@@ -22,12 +22,14 @@ import asyncio
 import contextlib
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import Protocol, TypeVar
 
 from blake3 import blake3
 
 from spikemesh.codec import PART_BYTES, BlobPart, GetBlob, GetPartHashes, PartHashes
 from spikemesh.errors import BlobMissing, InvalidData, PeerUnreachable, SpikemeshError, StoreCorrupt
+from spikemesh.files.scratch import Blob, Scratch
 from spikemesh.node.clock import Offload
 from spikemesh.node.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S, call_peer
 from spikemesh.node.storage import BlobStorage
@@ -50,7 +52,10 @@ Concurrent downloads share the link, so each gets more time. Without this limit,
 indefinitely, by making this node request many blobs and never sending them.
 """
 
-MAX_CACHE_BYTES = 256 << 20
+MAX_CACHE_BYTES = 128 << 20
+
+MIN_DISK_BYTES_PER_S = 20_000_000
+"""The slowest rate at which a peer is expected to read a blob in order to list its parts."""
 
 
 class PartCache(Protocol):
@@ -89,7 +94,7 @@ class DiskPartCache:
     blob. Call `clear` to delete them after the blob is saved.
 
     `max_bytes` is the size of the expected download, so only parts from a forged part list can overfill the cache. If
-    that happens, the cache is cleared. The running download is unaffected, because it also holds its parts in memory.
+    that happens, the cache is cleared. The running download is unaffected, because it has its own copy of its parts.
     """
 
     def __init__(self, pieces: BlobStorage, offload: Offload, max_bytes: int) -> None:
@@ -97,7 +102,7 @@ class DiskPartCache:
 
     async def get(self, digest: bytes) -> bytes | None:
         try:
-            return await self._offload(self._pieces.get, digest)
+            return bytes(await self._offload(self._pieces.get, digest))
         except (BlobMissing, StoreCorrupt):
             return None
 
@@ -177,7 +182,8 @@ async def fetch_blob(
     num_bytes: int,
     cache: PartCache | None = None,
     downlink: Downlink | None = None,
-) -> bytes:
+    folder: Path | None = None,
+) -> Blob:
     """Download a blob from peers and verify its hash.
 
     Args:
@@ -187,13 +193,14 @@ async def fetch_blob(
         num_bytes: The blob's exact size.
         cache: Keeps the parts of a large blob, so that a later call can resume the download.
         downlink: The speed estimate and the list of slow peers, shared between downloads.
+        folder: Where a large blob is assembled (see `Scratch`).
 
     Raises:
         PeerUnreachable: No source delivered the blob.
     """
     errors: list[SpikemeshError] = []
     if num_bytes > PART_BYTES:
-        download = _MultipartDownload(transport, digest, num_bytes, cache or MemoryPartCache(num_bytes), errors)
+        download = _MultipartDownload(transport, digest, num_bytes, cache or MemoryPartCache(0), errors, folder)
         data = await download.fetch(sources)
     else:
         data = await _fetch_small(transport, digest, num_bytes, sources, errors, downlink or Downlink())
@@ -279,12 +286,18 @@ class _MultipartDownload:
     """The download of one blob that has several parts."""
 
     def __init__(
-        self, transport: Transport, digest: bytes, num_bytes: int, cache: PartCache, errors: list[SpikemeshError]
+        self,
+        transport: Transport,
+        digest: bytes,
+        num_bytes: int,
+        cache: PartCache,
+        errors: list[SpikemeshError],
+        folder: Path | None,
     ) -> None:
         self._transport, self._digest, self._num_bytes = transport, digest, num_bytes
-        self._cache, self._errors = cache, errors
+        self._cache, self._errors, self._buffer = cache, errors, Scratch(num_bytes, folder)
 
-    async def fetch(self, sources: Sequence[PeerAddress]) -> bytes | None:
+    async def fetch(self, sources: Sequence[PeerAddress]) -> Blob | None:
         """Return the blob, or return None after appending the reasons for the failure to `errors`.
 
         The download starts with the sources whose part lists arrive first, without waiting for slower sources.
@@ -298,21 +311,29 @@ class _MultipartDownload:
                     if (hashes := task.result()) is not None:
                         groups.setdefault(hashes, []).append(peer)
                 for hashes, peers in sorted(groups.items(), key=lambda group: -len(group[1])):
-                    if (data := await self._fetch_parts(hashes, peers)) is None:
+                    if not await self._fetch_parts(hashes, peers):
                         continue
-                    if blake3(data).digest() == self._digest:
+                    if await self._compute_digest() == self._digest:
                         for part_hash in hashes:
                             await self._cache.discard(part_hash)
-                        return data
+                        return self._buffer.view(0, self._num_bytes)
                     self._errors.append(InvalidData(f"{len(peers)} peers sent wrong part hashes for the blob"))
             return None
         finally:
             for task in pending:
                 task.cancel()
 
+    async def _compute_digest(self) -> bytes:
+        state = blake3()
+        for offset in range(0, self._num_bytes, PART_BYTES):
+            state.update(self._buffer.read(offset, PART_BYTES))
+            await asyncio.sleep(0)  # Hashing gigabytes at once would block the event loop.
+        return state.digest()
+
     async def _fetch_part_hashes(self, peer: PeerAddress) -> tuple[bytes, ...] | None:
+        timeout_s = REQUEST_TIMEOUT_S + self._num_bytes / MIN_DISK_BYTES_PER_S
         try:
-            reply = await call_peer(self._transport, peer, GetPartHashes(hash=self._digest), PartHashes)
+            reply = await call_peer(self._transport, peer, GetPartHashes(hash=self._digest), PartHashes, timeout_s)
             if reply.total_bytes != self._num_bytes or len(reply.hashes) != -(-self._num_bytes // PART_BYTES):
                 raise InvalidData(
                     f"peer {peer} sent a wrong part list: {len(reply.hashes)} parts, {reply.total_bytes} bytes"
@@ -322,16 +343,20 @@ class _MultipartDownload:
             return None
         return reply.hashes
 
-    async def _fetch_parts(self, hashes: tuple[bytes, ...], peers: list[PeerAddress]) -> bytes | None:
-        """Download and concatenate all parts. Return None if all `peers` fail while parts are still missing."""
-        parts = {
-            n: data for n, part_hash in enumerate(hashes) if (data := await self._cache.get(part_hash)) is not None
-        }
+    async def _fetch_parts(self, hashes: tuple[bytes, ...], peers: list[PeerAddress]) -> bool:
+        """Fill the buffer with all parts. Return False if all `peers` fail while parts are still missing."""
+        requested_from: dict[int, set[bytes]] = {}
+        for index, part_hash in enumerate(hashes):
+            data = await self._cache.get(part_hash)
+            if data is None or len(data) != self._get_part_bytes(index):
+                requested_from[index] = set()
+            else:
+                self._buffer.write(index * PART_BYTES, data)
         active = {peer.id: peer for peer in peers}
-        while active and len(parts) < len(hashes):
-            requested_from: dict[int, set[bytes]] = {n: set() for n in range(len(hashes)) if n not in parts}
+        while active and requested_from:
+            requested_from = {index: set() for index in requested_from}
             tasks = [
-                asyncio.ensure_future(self._run_worker(peer, active, hashes, requested_from, parts))
+                asyncio.ensure_future(self._run_worker(peer, active, hashes, requested_from))
                 for peer in [*active.values()]
                 for _ in range(REQUESTS_PER_PEER)
             ]
@@ -345,7 +370,10 @@ class _MultipartDownload:
                 for task in tasks:  # Slow peers may still be sending parts that others have already delivered.
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
-        return b"".join(parts[n] for n in range(len(hashes))) if len(parts) == len(hashes) else None
+        return not requested_from
+
+    def _get_part_bytes(self, index: int) -> int:
+        return min(PART_BYTES, self._num_bytes - index * PART_BYTES)
 
     async def _run_worker(
         self,
@@ -353,7 +381,6 @@ class _MultipartDownload:
         active: dict[bytes, PeerAddress],
         hashes: tuple[bytes, ...],
         requested_from: dict[int, set[bytes]],
-        parts: dict[int, bytes],
     ) -> None:
         """Download parts from `peer` until no part is missing or the peer fails.
 
@@ -365,13 +392,11 @@ class _MultipartDownload:
             active: The peers that have not failed, by id.
             hashes: The part list.
             requested_from: Maps the index of each missing part to the ids of the peers that were asked for it.
-            parts: The verified parts, by index.
         """
         while peer.id in active and (candidates := [n for n, peers in requested_from.items() if peer.id not in peers]):
             index = min(candidates, key=lambda n: (len(requested_from[n]), n))
             requested_from[index].add(peer.id)
-            offset = index * PART_BYTES
-            length = min(PART_BYTES, self._num_bytes - offset)
+            offset, length = index * PART_BYTES, self._get_part_bytes(index)
             try:
                 data = await _fetch_part(self._transport, peer, self._digest, offset, length, self._num_bytes)
                 if blake3(data).digest() != hashes[index]:
@@ -383,5 +408,5 @@ class _MultipartDownload:
                     requested_from[index].discard(peer.id)
                 return
             if requested_from.pop(index, None) is not None:
-                parts[index] = data
+                self._buffer.write(offset, data)
                 await self._cache.add(hashes[index], data)

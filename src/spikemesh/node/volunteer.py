@@ -16,10 +16,11 @@ from pathlib import Path
 from typing import Protocol
 
 from spikemesh.codec.records import MAX_ROUNDS
+from spikemesh.coordinates import Vector
 from spikemesh.node.clock import Clock, Offload
 from spikemesh.node.node import Node
 from spikemesh.node.regressions import RegressionDetector
-from spikemesh.node.rounds import OuterOptimizer, RoundManager, Theta, never_pause
+from spikemesh.node.rounds import OuterOptimizer, RoundManager, never_pause
 from spikemesh.node.statistics import (
     DatasetStatistics,
     LossPoint,
@@ -40,7 +41,7 @@ class Trainer(OuterOptimizer, Protocol):
         """Return the held-out loss in nats per byte, or None without held-out data. This is called between rounds."""
 
     def train(
-        self, num_steps: int, progress: float, poll: Callable[[], Theta | None], on_step: Callable[[StepReport], None]
+        self, num_steps: int, progress: float, poll: Callable[[], Vector | None], on_step: Callable[[StepReport], None]
     ) -> None:
         """Run `num_steps` inner steps. The round is complete when this method returns.
 
@@ -117,10 +118,10 @@ class Volunteer:
         """
         rounds = self._rounds
         if self._state == "starting":
-            rounds.start()
+            await self._training_offload(rounds.start)
         while await rounds.wait_until_ready():
             self._state = "training"
-            rounds.rebase()
+            await rounds.train(self._training_offload, rounds.rebase)
             if rounds.is_finished:  # A rollback has left all of this node's updates in place.
                 break
             await self._evaluate()

@@ -11,15 +11,17 @@ Shape letters: A is the number of trainable parameters.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from itertools import accumulate
 
 import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from spikemesh.coordinates import TensorSpec
+from spikemesh.coordinates import TensorSpec, Vector, iter_tiles
 from spikemesh.snn import AnyLinear, MaskedLinear, SparseLinear
 
 Floats = npt.NDArray[np.float32]
@@ -57,51 +59,53 @@ class Layout:
 
     def flatten_values(self, model: nn.Module, values: Mapping[str, Tensor]) -> Floats:
         """Flatten tensors that are named and shaped like the parameters, such as gradients, into [A]."""
-        return np.concatenate([*self.iter_flat_tensors(model, values)])
+        return ParameterVector(model, values)[:]
 
-    def iter_flat_tensors(self, model: nn.Module, values: Mapping[str, Tensor]) -> Iterator[Floats]:
-        """Yield the result of `flatten_values` one tensor at a time.
-
-        An array may be a view of its tensor instead of a copy.
-        """
-        for name, _, layer in iter_parameters(model):
-            tensor = values[name].detach()
-            tensor = tensor.flatten() if layer is None else layer.to_synapses(tensor)
-            yield tensor.cpu().numpy().astype(np.float32, copy=False)
-
-    def unflatten_(self, model: nn.Module, vector: Floats) -> None:
+    def unflatten_(self, model: nn.Module, vector: Vector) -> None:
         """Set the model's parameters to `vector` [A] in place. Masked-out weights become exactly zero."""
-        self.unflatten_values_(model, vector, dict(model.named_parameters()))
-
-    def update_(self, model: nn.Module, transform: Callable[[slice, Floats], Floats]) -> None:
-        """Transform the model's parameters in place, one tensor at a time.
-
-        Args:
-            model: A model with this layout.
-            transform: Called as `transform(span, values)` for each tensor. `span` is the tensor's slice of the flat
-                vector, and `values` are the tensor's current values in flat form. It returns the new values.
-        """
-        start = 0
-        with torch.no_grad():
-            for (_, weights, layer), values in zip(
-                iter_parameters(model), self.iter_flat_tensors(model, dict(model.named_parameters())), strict=True
-            ):
-                span = slice(start, start := start + len(values))
-                new_values = torch.from_numpy(transform(span, values)).to(weights)
-                weights.copy_(new_values.view(weights.shape) if layer is None else layer.from_synapses(new_values))
-
-    def _check_shape(self, vector: Floats) -> None:
         if vector.shape != (self.num_coordinates,):
             raise ValueError(f"expected {self.num_coordinates} coordinates, got shape {vector.shape}")
+        target = ParameterVector(model)
+        for span in iter_tiles(self.num_coordinates):
+            target[span] = vector[span]
 
-    def unflatten_values_(self, model: nn.Module, vector: Floats, values: Mapping[str, Tensor]) -> None:
-        """Copy `vector` [A] into `values`, which are named and shaped like the parameters. See `flatten_values`."""
-        self._check_shape(vector)
+
+class ParameterVector:
+    """A model's parameters as a float32 `Vector` [A] whose slices can also be assigned. Reading a slice copies it.
+
+    Args:
+        model: The model, on any device.
+        values: Tensors to access instead of the parameters, with the same names and shapes.
+    """
+
+    dtype = np.dtype(np.float32)
+
+    def __init__(self, model: nn.Module, values: Mapping[str, Tensor] | None = None) -> None:
+        self._tensors = [
+            ((parameter if values is None else values[name]).detach(), layer)
+            for name, parameter, layer in iter_parameters(model)
+        ]
+        sizes = (tensor.numel() if layer is None else layer.num_synapses for tensor, layer in self._tensors)
+        self._starts = [*accumulate(sizes, initial=0)]
+        self.shape = (self._starts[-1],)
+
+    def __getitem__(self, span: slice, /) -> Floats:
+        return torch.cat([flat[part].to("cpu", torch.float32) for *_, flat, part in self._iter_parts(span)]).numpy()
+
+    def __setitem__(self, span: slice, values: Floats, /) -> None:
         start = 0
-        with torch.no_grad():
-            for (name, _, layer), spec in zip(iter_parameters(model), self.tensors, strict=True):
-                part = torch.tensor(vector[start : (start := start + spec.num_coordinates)]).to(values[name])
-                values[name].copy_(part.view(values[name].shape) if layer is None else layer.from_synapses(part))
+        for tensor, layer, flat, part in self._iter_parts(span):
+            flat[part] = torch.tensor(values[start : (start := start + part.stop - part.start)]).to(flat)
+            if flat.data_ptr() != tensor.data_ptr():
+                tensor.copy_(flat.view(tensor.shape) if layer is None else layer.from_synapses(flat))
+
+    def _iter_parts(self, span: slice) -> Iterator[tuple[Tensor, AnyLinear | None, Tensor, slice]]:
+        """Yield each tensor that `span` overlaps, its layer, its flat form (a view or a copy) and the overlap."""
+        start, stop, _ = span.indices(self.shape[0])
+        for index in range(bisect_right(self._starts, start) - 1, bisect_left(self._starts, stop)):
+            (tensor, layer), offset = self._tensors[index], self._starts[index]
+            flat = tensor.flatten() if layer is None else layer.to_synapses(tensor)
+            yield tensor, layer, flat, slice(max(start - offset, 0), min(stop - offset, len(flat)))
 
 
 def iter_parameters(model: nn.Module) -> Iterator[tuple[str, Tensor, AnyLinear | None]]:

@@ -4,9 +4,11 @@ A worker trains locally for one *round* and then publishes the largest changes i
 is no synchronous all-reduce. Every node keeps the *merged weights*: the initial weights plus all updates that it has
 received. `spikemesh.outer.step` has the equations.
 
-The optimizer stores one parameter vector, the *base* weights, which are the latest merged weights. The *live* weights
-are those in the model, and equal the base plus the unpublished *local update*. Updates from other workers are added to
-both, so they never overwrite local progress.
+The *base* weights are the latest merged weights. The *live* weights are those in the model, and equal the base plus the
+unpublished *local update*. Updates from other workers are added to both, so they never overwrite local progress.
+
+The base can be a view of a node's accumulator on disk, and every operation works on one tile of the parameters at a
+time. The optimizer's own memory then does not grow with the model.
 
 Shape letters: A is the number of trainable parameters.
 """
@@ -17,17 +19,29 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
+from itertools import accumulate, pairwise
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from torch import Tensor, nn
+from torch import nn
 
-from spikemesh.codec import WEIGHT_ONE, LazyTensor, encode_delta
+from spikemesh.codec import (
+    WEIGHT_ONE,
+    LazyTensor,
+    PackedDelta,
+    QuantizedDelta,
+    StoredVector,
+    TiledTopK,
+    encode_tiles,
+    open_delta,
+)
+from spikemesh.coordinates import Vector, is_finite, iter_tiles
 from spikemesh.errors import InvalidData, UpdateOutOfScale, UpdateWithheld
+from spikemesh.files.scratch import Blob, Scratch
 from spikemesh.outer.config import OuterConfig
-from spikemesh.outer.layout import Layout
+from spikemesh.outer.layout import Layout, ParameterVector
 from spikemesh.outer.step import (
     MAX_SENT_VALUE,
     compress,
@@ -37,7 +51,7 @@ from spikemesh.outer.step import (
 )
 
 Floats = npt.NDArray[np.float32]
-State = Mapping[str, npt.NDArray[Any]]
+State = Mapping[str, Vector]
 StateSpec = Mapping[str, tuple[tuple[int, ...], type[np.generic]]]
 """The required shape and dtype of each array in a saved state."""
 
@@ -56,7 +70,7 @@ ROUNDING_TOLERANCE = 1e-6
 class Update:
     """The compressed result of one round, ready to be published."""
 
-    delta: bytes
+    delta: Blob
     """The sparse, quantized weight change, encoded as bytes (see `spikemesh.codec.delta`)."""
     weight: int
     """The factor by which every machine multiplies `delta` when merging it. The integer `WEIGHT_ONE` means 1.0."""
@@ -77,7 +91,7 @@ class OuterOptimizer:
     from the training thread.
 
     Args:
-        model: The model being trained. Its `Layout` must match the run's, and its current weights become the base.
+        model: The model being trained. Its `Layout` must match the run's.
         config: The fraction of the parameters that each update sends.
         fixed_point_exponent: Every value in an update is an integer multiple of `2 ** fixed_point_exponent`.
         lr_multipliers: The relative learning rate of each parameter tensor, by name. By default all are equal. Top-k
@@ -86,6 +100,8 @@ class OuterOptimizer:
         max_change: The largest plausible root-mean-square change of the parameters in one round, after dividing each
             by its learning-rate multiplier. A larger update is withheld.
         evaluate: Returns the model's current held-out loss. If given, a clearly harmful update is withheld.
+        base: The merged weights [A], as for `rebase`. By default, a copy of the model's current weights.
+        scratch_folder: Where large temporary files go (see `Scratch`).
 
     Example:
         outer = OuterOptimizer(model, OuterConfig())
@@ -103,44 +119,55 @@ class OuterOptimizer:
         lr_multipliers: Mapping[str, float] | None = None,
         max_change: float = math.inf,
         evaluate: Callable[[], float] | None = None,
+        base: Vector | None = None,
+        scratch_folder: Path | None = None,
     ) -> None:
         self.model, self.config, self.layout = model, config, Layout.from_model(model)
-        self._lr_multipliers = lr_multipliers or {}
-        self._exponent, self._evaluate = fixed_point_exponent, evaluate
+        bounds = pairwise(accumulate((tensor.num_coordinates for tensor in self.layout.tensors), initial=0))
+        # A multiplier of 0 means a frozen tensor, which has no changes to rescale.
+        multipliers = ((lr_multipliers or {}).get(tensor.name) or 1.0 for tensor in self.layout.tensors)
+        self._lr_multipliers = [*zip(bounds, multipliers, strict=True)]
+        self._exponent, self._evaluate, self._scratch_folder = fixed_point_exponent, evaluate, scratch_folder
         self.max_change = max_change
         """The limit of the scale check. Set it before `compute_update` to make it follow a learning-rate schedule."""
-        self._base = self.layout.flatten(model)
+        self._base: Vector = self.layout.flatten(model) if base is None else _keep(base)
         self._num_rounds = 0  # Since the last reset.
         self._kept_change = 0.0  # The size of the local update at the start of this round, in units of `max_change`.
         self.num_tokens = 0
         """Tokens trained on since the last `compute_update`. The training loop increments it."""
 
     @property
-    def base(self) -> Floats:
-        """The latest merged weights [A]. Treat this array as read-only, and use `rebase` to change it."""
+    def base(self) -> Vector:
+        """The latest merged weights [A]. Treat them as read-only, and use `rebase` to change them."""
         return self._base
 
-    def rebase(self, theta: Floats) -> None:
-        """Make the merged weights `theta` [A] the new base, preserving the local update `live - base`."""
-        base = self._base
-        self.layout.update_(self.model, lambda span, live: theta[span] + (live - base[span]))
-        np.copyto(base, theta)
+    def rebase(self, theta: Vector) -> None:
+        """Make the merged weights `theta` [A] the new base, preserving the local update `live - base`.
 
-    def reset(self, theta: Floats) -> None:
+        A NumPy array is copied. Any other `Vector` is read again later, and so must never change.
+        """
+        live = ParameterVector(self.model)
+        for span, local_update in self._iter_local_update():
+            live[span] = theta[span] + local_update
+        self._base = _keep(theta)
+
+    def reset(self, theta: Vector) -> None:
         """Make `theta` [A] both the base and the live weights, like a worker that has just joined."""
-        np.copyto(self._base, theta)
-        self.layout.unflatten_(self.model, self._base)
-        self.num_tokens, self._num_rounds, self._kept_change = 0, 0, 0.0
+        self.layout.unflatten_(self.model, theta)
+        self._base, self.num_tokens, self._num_rounds, self._kept_change = _keep(theta), 0, 0, 0.0
 
     @contextmanager
     def use_merged_weights(self) -> Iterator[None]:
         """Load the merged weights into the model for the duration of a `with` block, to evaluate or save them."""
-        live = self.layout.flatten(self.model)
+        live, size = ParameterVector(self.model), self.layout.num_coordinates
+        stash = Scratch(live.dtype.itemsize * size, self._scratch_folder)
+        for span in iter_tiles(size):
+            stash.write(live.dtype.itemsize * span.start, live[span].data)
         try:
             self.layout.unflatten_(self.model, self._base)
             yield
         finally:
-            self.layout.unflatten_(self.model, live)
+            self.layout.unflatten_(self.model, StoredVector(stash.read, 0, live.dtype, (size,)))
 
     def compute_update(self, num_authors: int, staleness: float = 0.0) -> Update:
         """End the round: move the largest changes out of the model and into an update for publishing.
@@ -157,38 +184,52 @@ class OuterOptimizer:
         Raises:
             UpdateWithheld: If the update is not finite, far out of scale or clearly harmful. Call `reset` afterward.
         """
-        weight = compute_contribution_weight(self.config.topk_fraction, num_authors, staleness)
-        local_update = self.layout.flatten(self.model)
-        local_update -= self._base
-        scores = self._divide_by_lr(local_update)
-        self._check_scale(_root_mean_square(scores) - self._kept_change)
-        delta = compress(local_update, scores, self.config.topk_fraction, self._exponent)
-        del scores
-        sent = delta.dequantize(self._exponent)
-        is_clipped = max(local_update.max(), -local_update.min()) > math.ldexp(MAX_SENT_VALUE, self._exponent)
-        loss_change = self._check_loss(delta.indices, sent * np.float32(weight / WEIGHT_ONE))
+        fraction, size = self.config.topk_fraction, self.layout.num_coordinates
+        weight = compute_contribution_weight(fraction, num_authors, staleness)
+        top_k, sum_of_squares, largest = TiledTopK(fraction), 0.0, 0.0
+        for span, local_update in self._iter_local_update():
+            top_k.count(scores := self._divide_by_lr(local_update, span))
+            sum_of_squares += _sum_squares(scores)
+            largest = max(largest, local_update.max(), -local_update.min())
+        self._check_scale(math.sqrt(sum_of_squares / size) - self._kept_change)
         self._num_rounds += 1
-        momentum = compute_momentum(self.config.topk_fraction, num_authors, self._num_rounds)
-        keep_remainder_(local_update, delta.indices, sent, momentum)
-        self._kept_change = _root_mean_square(self._divide_by_lr(local_update))
-        self.layout.update_(self.model, lambda span, _: self._base[span] + local_update[span])
+        momentum = compute_momentum(fraction, num_authors, self._num_rounds)
+        encoded = encode_tiles(self._extract_tiles(top_k, momentum), size, self._scratch_folder)
+        delta = open_delta(encoded, num_coordinates=size)
+        loss_change = self._check_loss(delta, weight)
         num_tokens, self.num_tokens = self.num_tokens, 0
         return Update(
-            delta=encode_delta(delta),
+            delta=encoded,
             weight=weight,
             num_tokens=num_tokens,
-            num_sent=len(delta.indices),
-            is_clipped=is_clipped,
+            num_sent=int(delta.num_sent.sum()),
+            is_clipped=bool(largest > math.ldexp(MAX_SENT_VALUE, self._exponent)),
             loss_change=loss_change,
         )
 
-    def _divide_by_lr(self, changes: Floats) -> Floats:
-        """Return a copy of `changes` [A] in which each tensor is divided by its learning-rate multiplier."""
-        result, start = changes.copy(), 0
-        for tensor in self.layout.tensors:
-            # A multiplier of 0 means a frozen tensor, which has no changes to rescale.
-            multiplier = self._lr_multipliers.get(tensor.name) or 1.0
-            result[start : (start := start + tensor.num_coordinates)] /= np.float32(multiplier)
+    def _iter_local_update(self) -> Iterator[tuple[slice, Floats]]:
+        """Yield each tile's slice, and a new array with `live - base` for it."""
+        live = ParameterVector(self.model)
+        return ((span, live[span] - self._base[span]) for span in iter_tiles(self.layout.num_coordinates))
+
+    def _extract_tiles(self, top_k: TiledTopK, momentum: float) -> Iterator[QuantizedDelta]:
+        """Yield what each tile sends, and leave the rest of its local update in the model."""
+        live, sum_of_squares = ParameterVector(self.model), 0.0
+        for span, local_update in self._iter_local_update():
+            indices = top_k.select(self._divide_by_lr(local_update, span))
+            sent = compress(local_update, indices, self.config.topk_fraction, self._exponent)
+            keep_remainder_(local_update, sent.indices, sent.dequantize(self._exponent), momentum)
+            sum_of_squares += _sum_squares(self._divide_by_lr(local_update, span))
+            live[span] = self._base[span] + local_update
+            yield sent
+        self._kept_change = math.sqrt(sum_of_squares / self.layout.num_coordinates)
+
+    def _divide_by_lr(self, changes: Floats, span: slice) -> Floats:
+        """Return a copy of the `changes` at the coordinates `span`, divided by their learning-rate multipliers."""
+        result = changes.copy()
+        for (start, stop), multiplier in self._lr_multipliers:
+            if start < span.stop and span.start < stop:
+                result[max(start - span.start, 0) : stop - span.start] /= np.float32(multiplier)
         return result
 
     def _check_scale(self, change: float) -> None:
@@ -204,17 +245,17 @@ class OuterOptimizer:
                 f"{self.max_change:.2g}. The likely cause is an optimizer with a higher learning rate than the run's"
             )
 
-    def _check_loss(self, indices: npt.NDArray[np.integer], values: Floats) -> float | None:
-        """Return how adding `values` at `indices` changes the merged model's loss. This overwrites the live weights."""
+    def _check_loss(self, delta: PackedDelta, weight: int) -> float | None:
+        """Return how adding the weighted `delta` changes the merged model's loss."""
         if self._evaluate is None:
             return None
-        updated = self._base.copy()
-        updated[indices] += values
-        self.layout.unflatten_(self.model, updated)
-        del updated
-        after = self._evaluate()
-        self.layout.unflatten_(self.model, self._base)
-        before = self._evaluate()
+        with self.use_merged_weights():
+            before, live = self._evaluate(), ParameterVector(self.model)
+            for span in iter_tiles(self.layout.num_coordinates):
+                sent, updated = delta.get_tile(span).unpack(), live[span]
+                updated[sent.indices] += sent.dequantize(self._exponent) * np.float32(weight / WEIGHT_ONE)
+                live[span] = updated
+            after = self._evaluate()
         if not math.isfinite(before):
             return None  # The merged model is broken already, so there is nothing to compare with.
         limit = max((MAX_LOSS_RATIO - 1) * abs(before), HARMLESS_LOSS_RISE)
@@ -226,43 +267,45 @@ class OuterOptimizer:
         return after - before
 
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
-        """Return the arrays that `load_state` needs to resume bit for bit.
+        """Return the local update and the counters. The base is not included, because the node stores it.
 
         The arrays are not copies, so the caller must save them before the next training step.
         """
+        dtype, shape = np.dtype(np.float32), (self.layout.num_coordinates,)
         return {
-            "live": self.to_lazy_vector(dict(self.model.named_parameters())),
-            "base": self._base,
+            "local_update": LazyTensor(dtype, shape, lambda: (tile for _, tile in self._iter_local_update())),
             "counters": np.array([self.num_tokens, self._num_rounds], np.int64),
             "kept_change": np.array([self._kept_change], np.float64),
         }
 
-    def to_lazy_vector(self, values: Mapping[str, Tensor]) -> LazyTensor:
-        """Present `values`, which are shaped like the parameters, as one flat vector [A] for saving.
-
-        The tensors are flattened one at a time while the file is written, so the whole vector is never in memory.
-        """
-        size = (self.layout.num_coordinates,)
-        return LazyTensor(np.dtype(np.float32), size, partial(self.layout.iter_flat_tensors, self.model, values))
-
     def load_state(self, state: State) -> None:
-        """Restore the optimizer and the model's weights from `state()`, ignoring unknown keys.
+        """Restore `state()` on top of the current base, ignoring unknown keys.
+
+        The live weights become exactly what `rebase` onto this base would have made them in the saved optimizer.
 
         Raises:
             InvalidData: If the state is damaged or belongs to a different model.
         """
-        vector = ((self.layout.num_coordinates,), np.float32)
-        check_state(
-            state, {"live": vector, "base": vector, "counters": ((2,), np.int64), "kept_change": ((1,), np.float64)}
-        )
-        self.layout.unflatten_(self.model, state["live"])
-        np.copyto(self._base, state["base"])
-        self.num_tokens, self._num_rounds = state["counters"].tolist()
-        self._kept_change = state["kept_change"].item()
+        live = ParameterVector(self.model)
+        spec: StateSpec = {
+            "local_update": (live.shape, np.float32),
+            "counters": ((2,), np.int64),
+            "kept_change": ((1,), np.float64),
+        }
+        check_state(state, spec)
+        for span in iter_tiles(self.layout.num_coordinates):
+            live[span] = self._base[span] + state["local_update"][span]
+        self.num_tokens, self._num_rounds = state["counters"][:].tolist()
+        self._kept_change = state["kept_change"][:].item()
 
 
-def _root_mean_square(values: Floats) -> float:
-    return math.sqrt(np.einsum("a,a", values, values, dtype=np.float64) / len(values))
+def _keep(theta: Vector) -> Vector:
+    """Return a version of `theta` that the caller cannot change."""
+    return theta.copy() if isinstance(theta, np.ndarray) else theta
+
+
+def _sum_squares(values: Floats) -> float:
+    return float(np.einsum("a,a", values, values, dtype=np.float64))
 
 
 def check_state(state: State, spec: StateSpec) -> None:
@@ -276,5 +319,5 @@ def check_state(state: State, spec: StateSpec) -> None:
         raise InvalidData(f"the saved training state may be from another run: expected {expected}, got {actual}")
     for name in expected:
         values = state[name]
-        if not np.isfinite(values).all() or (values.dtype == np.int64 and values.min() < 0):
+        if not is_finite(values) or (values.dtype == np.int64 and values[:].min() < 0):
             raise InvalidData(f"the saved training state is damaged: {name} has non-finite values or negative counters")

@@ -30,7 +30,7 @@ import math
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.codec import DENSE, TOP_K, WEIGHT_ONE, QuantizedDelta, select_top_k
+from spikemesh.codec import DENSE, TOP_K, WEIGHT_ONE, QuantizedDelta
 
 Floats = npt.NDArray[np.float32]
 
@@ -92,9 +92,11 @@ def compute_momentum(topk_fraction: float, num_authors: int, num_rounds: int) ->
     return min(1 - 1 / math.cbrt(estimate_senders(topk_fraction, num_authors)), warmup, MAX_MOMENTUM)
 
 
-def compress(values: Floats, scores: Floats, topk_fraction: float, fixed_point_exponent: int) -> QuantizedDelta:
-    """Compute `sent`: quantize those of the `values` [A] whose `scores` [A] have the largest magnitudes."""
-    indices, codebook = select_top_k(scores, topk_fraction), DENSE if topk_fraction == 1 else TOP_K
+def compress(
+    values: Floats, indices: npt.NDArray[np.int64], topk_fraction: float, fixed_point_exponent: int
+) -> QuantizedDelta:
+    """Compute `sent`: quantize `values` [A] at the `indices` [K] that top-k selection has chosen."""
+    codebook = DENSE if topk_fraction == 1 else TOP_K
     floor, limit = np.ldexp([MIN_SENT_VALUE, MAX_SENT_VALUE], fixed_point_exponent).astype(np.float32)
     selected = np.clip(values[indices], -limit, limit)
     if codebook is TOP_K and not (is_sent := np.abs(selected) >= floor).all():

@@ -20,7 +20,7 @@ from msgspec import Meta
 
 from spikemesh.codec import iter_tensor_file_parts, view_weights
 from spikemesh.config import BaseConfig
-from spikemesh.coordinates import MASK_PREFIX, TensorSpec
+from spikemesh.coordinates import MASK_PREFIX, TensorSpec, Vector
 from spikemesh.crdt import Genesis, LocalTensor
 from spikemesh.errors import InvalidData, ModelMismatch, StoreCorrupt
 from spikemesh.files import write_file_atomic
@@ -105,11 +105,11 @@ def _parse_json(value: object) -> object:
         raise InvalidData(f"the run's LoRA config has a value that is not JSON: {value!r:.100}") from error
 
 
-def unpack_masks(genesis: Genesis, initial_tensors: Mapping[str, npt.NDArray[Any]]) -> Arrays:
+def unpack_masks(genesis: Genesis, initial_tensors: Mapping[str, Vector]) -> Arrays:
     """Return the boolean mask of each pruned parameter. Raise `InvalidData` if one contradicts the genesis."""
     masks = {}
     for spec in (spec for spec in genesis.tensors if spec.masked):
-        bits = np.unpackbits(initial_tensors[MASK_PREFIX + spec.name], count=math.prod(spec.shape))
+        bits = np.unpackbits(initial_tensors[MASK_PREFIX + spec.name][:], count=math.prod(spec.shape))
         if bits.sum() != spec.num_coordinates:
             raise InvalidData(f"this run is invalid: the mask of {spec.name} has the wrong number of weights")
         masks[spec.name] = bits.view(np.bool_).reshape(spec.shape)

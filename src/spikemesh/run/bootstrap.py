@@ -14,14 +14,14 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from pathlib import Path
+from typing import NamedTuple, TypeVar
 
-import numpy.typing as npt
-
-from spikemesh.codec import Hello, TensorFileLayout, read_tensors
-from spikemesh.coordinates import get_initial_shapes
+from spikemesh.codec import Hello, TensorFileLayout, check_tensors, open_vectors
+from spikemesh.coordinates import Vector, get_initial_shapes
 from spikemesh.crdt import Genesis
 from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable, StoreCorrupt, TransportError
+from spikemesh.files.scratch import Blob
 from spikemesh.node import BucketClient, EventBus, Identity, to_peer_address, to_peer_info
 from spikemesh.node.clock import run_in_thread
 from spikemesh.node.rpc import fetch_genesis, greet
@@ -31,7 +31,7 @@ from spikemesh.run.monitor.events import DownloadingInitialWeights
 from spikemesh.store import Store
 from spikemesh.transport import PeerAddress, Transport
 
-Tensors = Mapping[str, npt.NDArray[Any]]
+Tensors = Mapping[str, Vector]
 
 
 class Contact(NamedTuple):
@@ -93,7 +93,7 @@ async def load_or_fetch_initial_weights(
     contact: Contact | None,
     events: EventBus,
 ) -> Tensors:
-    """Return the run's initial weights, first downloading them from a bucket or from peers if the store lacks them.
+    """Open the run's initial weights, first downloading them from a bucket or from peers if the store lacks them.
 
     Raises:
         InvalidData: If the genesis contradicts itself: its size for the weights does not match its tensor shapes.
@@ -111,7 +111,7 @@ async def load_or_fetch_initial_weights(
         blob_ref = genesis.init_hash, genesis.init_bytes
         sources = [partial(bucket.fetch_blob, *blob_ref) for bucket in buckets]
         if contact is not None:
-            sources.append(partial(_fetch_weights_from_peers, transport, contact, *blob_ref, parts))
+            sources.append(partial(_fetch_weights_from_peers, transport, contact, *blob_ref, parts, store.folder))
         if not sources:
             raise StoreCorrupt(
                 f"The initial weights are missing from {store.folder}. Join again with a ticket to download them."
@@ -119,13 +119,15 @@ async def load_or_fetch_initial_weights(
         events.emit(DownloadingInitialWeights(num_bytes=genesis.init_bytes))
         await run_in_thread(store.blobs.put_verified, genesis.init_hash, await _try_in_order(*sources))
     await parts.clear()
-    data = await run_in_thread(store.blobs.get, genesis.init_hash)
-    return read_tensors(data, expected=get_initial_shapes(genesis.tensors))
+    num_bytes = len(await run_in_thread(store.blobs.get, genesis.init_hash))  # This verifies the hash.
+    tensors = open_vectors(partial(store.blobs.read_range, genesis.init_hash), num_bytes)
+    check_tensors(tensors, get_initial_shapes(genesis.tensors))
+    return tensors
 
 
 async def _fetch_weights_from_peers(
-    transport: Transport, contact: Contact, digest: bytes, num_bytes: int, parts: DiskPartCache
-) -> bytes:
+    transport: Transport, contact: Contact, digest: bytes, num_bytes: int, parts: DiskPartCache, folder: Path
+) -> Blob:
     """Download the initial weights from the ticket's peer and the peers that it knows.
 
     `parts` caches each downloaded part on disk, so that an interrupted download can resume.
@@ -137,7 +139,7 @@ async def _fetch_weights_from_peers(
             break
     else:
         peer, others = contact.peers[0], ()
-    return await fetch_blob(transport, [peer, *map(to_peer_address, others)], digest, num_bytes, parts)
+    return await fetch_blob(transport, [peer, *map(to_peer_address, others)], digest, num_bytes, parts, folder=folder)
 
 
 async def _try_in_order(*sources: Callable[[], Awaitable[T]]) -> T:

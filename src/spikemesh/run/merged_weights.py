@@ -10,16 +10,14 @@ Reading never changes the folder. It needs neither torch nor the packages of the
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
-from blake3 import blake3
 
 from spikemesh.codec import (
     PackedDelta,
@@ -30,27 +28,24 @@ from spikemesh.codec import (
     read_delta,
 )
 from spikemesh.coordinates import (
-    CHUNK_COORDINATES,
     INITIAL_WEIGHTS_KEY,
-    compute_chunk_sizes,
-    compute_merkle_root,
     get_initial_shapes,
+    iter_tiles,
 )
-from spikemesh.crdt import Accumulator, Genesis, RecordSet, RunningSum
-from spikemesh.crdt.accumulator import hash_zero_chunk
+from spikemesh.crdt import Genesis, RecordSet
 from spikemesh.errors import BlobMissing, InvalidData, StoreBusy, StoreCorrupt
 from spikemesh.files.os_errors import os_errors
+from spikemesh.files.scratch import Blob
+from spikemesh.node.chunks import ChunkPool
 from spikemesh.node.storage import HEAD_KEY
 from spikemesh.run.folder import RunFolder, explain_foreign_records
 from spikemesh.store import get_blob_path, open_store_view
+from spikemesh.store.blobs import read_verified
 
 Result = TypeVar("Result")
 
 MAX_ATTEMPTS = 50
 """How often reading starts over because the node has overwritten its database's log or deleted a blob."""
-
-MAX_PACKED_BYTES_PER_COORDINATE = 2
-"""A tail whose deltas have up to this total size is held in memory. Beyond it, their int64 sum takes less memory."""
 
 Floats = npt.NDArray[np.float32]
 
@@ -81,8 +76,8 @@ def read_records(folder: Path) -> RecordSet:
 def read_merged_weights(folder: Path) -> MergedWeights:
     """Return weights that the node in `folder` had at some moment during this call, or when it stopped.
 
-    The accumulator is read one chunk at a time, so the call needs memory only for `theta` and the tail's deltas. Like a
-    node that starts, it leaves out an update of the tail whose delta is damaged, and logs a warning.
+    Only `theta` must fit in memory, because the sum of a large model's updates goes to a temporary file. Like a node
+    that starts, this leaves out an update of the tail whose delta is damaged, and logs a warning.
 
     Raises:
         TicketError: If `folder` does not hold a run.
@@ -129,11 +124,9 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
     if not path.is_file():
         raise StoreCorrupt(f"The initial weights are missing from {folder}. Join with a ticket to download them.")
     with os_errors("reading", path), path.open("rb") as file:
-        if hashlib.file_digest(file, blake3).digest() != genesis.init_hash:  # type: ignore[arg-type]
+        if (data := read_verified(path, genesis.init_hash)) is None:
             raise StoreCorrupt(f"The initial weights in {path} are damaged. Delete them and join again with a ticket.")
-        num_bytes = file.tell()
-        file.seek(0)
-        if num_bytes != layout.num_bytes or file.read(len(layout.header)) != layout.header:
+        if len(data) != layout.num_bytes or data[: len(layout.header)] != layout.header:
             raise InvalidData(f"the initial weights in {path} do not have the tensors that the run's genesis lists")
         arrays = {}
         for name in names:
@@ -144,32 +137,12 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
 
 def _compute_weights(folder: Path, genesis: Genesis, records: RecordSet) -> MergedWeights:
     theta = read_initial_tensors(folder, genesis, [INITIAL_WEIGHTS_KEY])[INITIAL_WEIGHTS_KEY]
-    hashes, tail_sums = [], _iter_tail_sums(folder, genesis.num_coordinates, records)
-    for number, (digest, values) in enumerate(zip(records.head.manifest.chunk_hashes, tail_sums, strict=True)):
-        is_zero = digest == hash_zero_chunk(len(values))
-        total = values if is_zero else values + np.frombuffer(_read_blob(folder, digest), "<i8")
-        accumulator = Accumulator.from_bytes(len(total), [total.astype("<i8", copy=False).tobytes()])
-        part = theta[number * CHUNK_COORDINATES : (number + 1) * CHUNK_COORDINATES]
-        part[:] = accumulator.materialize(part, genesis.fixed_point_exponent)
-        hashes.append(accumulator.chunks[0].digest)
-    return MergedWeights(genesis, theta, compute_merkle_root(hashes), records)
-
-
-def _iter_tail_sums(folder: Path, size: int, records: RecordSet) -> Iterator[npt.NDArray[np.int64]]:
-    """Yield the weighted sum of the tail's deltas, one chunk at a time."""
-    deltas = ((read_stored_delta(folder, r.body.delta_hash, size), r.body.weight) for r in records.tail.values())
-    chunk_sizes = compute_chunk_sizes(size).tolist()
-    if records.tail_bytes > MAX_PACKED_BYTES_PER_COORDINATE * size:
-        total = RunningSum(size, [None] * len(chunk_sizes))
-        for delta, weight in deltas:
-            total.add(delta, weight)
-        yield from (chunk.values for chunk in total.finish().chunks)
-        return
-    splits = [(delta.split_chunks(), weight) for delta, weight in deltas]
-    for chunk_size in chunk_sizes:
-        yield (
-            Accumulator.zero(chunk_size).accumulate((next(parts), weight) for parts, weight in splits).chunks[0].values
-        )
+    size, chunks = genesis.num_coordinates, records.head.manifest.chunks
+    tail = ((read_stored_delta(folder, r.body.delta_hash, size), r.body.weight) for r in records.tail.values())
+    total = ChunkPool(None).open_sealed(size, chunks, partial(_read_blob, folder)).accumulate(tail)
+    for span in iter_tiles(size):
+        theta[span] = total.materialize(theta, genesis.fixed_point_exponent, span)
+    return MergedWeights(genesis, theta, total.digest, records)
 
 
 def read_stored_delta(folder: Path, delta_hash: bytes, num_coordinates: int) -> PackedDelta:
@@ -183,11 +156,11 @@ class _UnusableBlob(BlobMissing):
         self.digest = digest
 
 
-def _read_blob(folder: Path, digest: bytes) -> bytes:
+def _read_blob(folder: Path, digest: bytes) -> Blob:
     path, data = _blob_path(folder, digest), None
     with os_errors("reading", path), contextlib.suppress(FileNotFoundError):
-        data = path.read_bytes()
-    if data is None or blake3(data).digest() != digest:
+        data = read_verified(path, digest)
+    if data is None:
         raise _UnusableBlob(folder, digest)
     return data
 

@@ -19,10 +19,12 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 import msgspec
 
 from spikemesh.codec import compute_run_id, is_portable_url
+from spikemesh.coordinates import Vector
 from spikemesh.crdt import Genesis
 from spikemesh.errors import DataError, PeerUnreachable
 from spikemesh.files import write_file_atomic
@@ -42,7 +44,6 @@ from spikemesh.node import (
     Volunteer,
 )
 from spikemesh.node.events import ImportantFailure
-from spikemesh.node.rounds import Theta
 from spikemesh.node.service import DeferredHandler
 from spikemesh.run.bootstrap import Contact, Tensors, load_or_fetch_genesis, load_or_fetch_initial_weights
 from spikemesh.run.config.node_config import NodeConfig
@@ -134,13 +135,15 @@ class NodeSession:
         return stats
 
 
-def open_bucket(url: str, run_id: bytes, rate_limiter: RateLimiter | None = None) -> BucketClient:
+def open_bucket(
+    url: str, run_id: bytes, rate_limiter: RateLimiter | None = None, scratch_folder: Path | None = None
+) -> BucketClient:
     """Return a client, with its own thread pool, for the run's folder inside the bucket at `url`."""
     from spikemesh.transport.bucket import Bucket
 
     threads = ThreadPoolExecutor(BUCKET_THREADS, thread_name_prefix="bucket")
     offload = partial(asyncio.get_running_loop().run_in_executor, threads)
-    return BucketClient(Bucket(f"{url.rstrip('/')}/{run_id.hex()}"), offload, rate_limiter)  # type: ignore[arg-type]
+    return BucketClient(Bucket(f"{url.rstrip('/')}/{run_id.hex()}"), offload, rate_limiter, scratch_folder)  # type: ignore[arg-type]
 
 
 @contextlib.asynccontextmanager
@@ -208,7 +211,7 @@ async def open_node(
         try:
             folder.write_port(transport.address)
             expected_run_id = folder.read_run_id() if contact is None else contact.run_id
-            buckets = [open_bucket(url, expected_run_id, rate_limiter) for url in config.bucket]
+            buckets = [open_bucket(url, expected_run_id, rate_limiter, folder.path) for url in config.bucket]
             genesis = await load_or_fetch_genesis(folder, transport, buckets, contact, accept)
             initial_weights = await load_or_fetch_initial_weights(store, transport, buckets, genesis, contact, events)
             theta0 = initial_weights["theta0"]
@@ -259,18 +262,20 @@ async def open_node(
                 folder.ticket_path.unlink(missing_ok=True)
 
 
-def load_ledger(store: Store, genesis: Genesis, theta0: Theta, config: NodeConfig) -> Ledger:
+def load_ledger(store: Store, genesis: Genesis, theta0: Vector, config: NodeConfig) -> Ledger:
     """Load the records and the merged model that a node has saved. Raise `StoreCorrupt` if they are damaged."""
     with explain_foreign_records(store.folder):
         return Ledger(store, genesis, compute_run_id(genesis), theta0, round(config.keep_gb * 1e9))
 
 
-def _make_evaluator(folder: RunFolder, genesis: Genesis, config: NodeConfig, theta: Theta, *, check: bool) -> Evaluator:
+def _make_evaluator(
+    folder: RunFolder, genesis: Genesis, config: NodeConfig, theta: Vector, *, check: bool
+) -> Evaluator:
     """Return the evaluator for the guests of a public run. With `check`, first try it on the weights `theta`."""
     evaluate = make_lazy_evaluator(folder, genesis, config)
     if check:
         try:
-            evaluate(theta)
+            evaluate(theta[:])
         except DataError as error:
             raise DataError(
                 f"this run is public, so this node needs text on which to validate guests' updates, but {error}. Pass "

@@ -166,6 +166,7 @@ def make_volunteer(session: NodeSession, training: TrainingSetup) -> Volunteer:
         fixed_point_exponent=genesis.fixed_point_exponent,
         plan=training.plan,
         ranks=training.ranks,
+        scratch_folder=session.folder.path,
         on_shrink=lambda plan: session.node.events.emit(RanOutOfMemory(plan=str(plan))),
     )
     return Volunteer(

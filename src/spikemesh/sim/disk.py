@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from blake3 import blake3
 
 from spikemesh.errors import BlobMissing, InvalidData
+from spikemesh.files.scratch import Blob
 
 
 class MemoryBlobs:
@@ -19,10 +20,10 @@ class MemoryBlobs:
     def total_bytes(self) -> int:
         return sum(map(len, self._blobs.values()))
 
-    def put_verified(self, digest: bytes, data: bytes) -> None:
+    def put_verified(self, digest: bytes, data: Blob) -> None:
         if blake3(data).digest() != digest:
             raise ValueError(f"the data ({len(data)} bytes) does not match the hash {digest.hex()}")
-        self._blobs[digest] = data
+        self._blobs[digest] = bytes(data)
 
     def get(self, digest: bytes) -> bytes:
         if digest not in self._blobs:
@@ -51,6 +52,8 @@ class MemoryStore:
     It holds a node's signed records (which announce weight updates) and its blobs (such as the updates themselves).
     `pieces` holds the parts of unfinished downloads.
     """
+
+    folder = None
 
     def __init__(self) -> None:
         self.blobs, self.pieces = MemoryBlobs(), MemoryBlobs()
@@ -93,8 +96,11 @@ class MemoryBucket:
             raise InvalidData(f"{name} in {self} exceeds the limit of {max_bytes} bytes")
         return data
 
-    def put(self, name: str, data: bytes) -> None:
-        self.objects[name] = data
+    def read_range(self, name: str, offset: int, length: int) -> bytes:
+        return self.objects.get(name, b"")[offset : offset + length]
+
+    def put(self, name: str, data: Blob) -> None:
+        self.objects[name] = bytes(data)
 
     def delete(self, name: str) -> None:
         self.objects.pop(name, None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 import threading
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ from blake3 import blake3
 from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.files.atomic import discard, fsync_path, make_folder, remove_temp_files, write_temp_file
 from spikemesh.files.os_errors import os_errors
+from spikemesh.files.scratch import MAX_HEAP_BYTES, Blob, map_file
 from spikemesh.store.writer import BlobWriter, open_temp_blob
 
 HASH_BYTES = 32
@@ -51,13 +53,13 @@ class BlobStore:
         """The combined size of all stored blobs."""
         return self._total_bytes
 
-    def put(self, data: bytes) -> bytes:
+    def put(self, data: Blob) -> bytes:
         """Store `data` durably and return its hash. If the disk is full, raise `StoreFull` and change nothing."""
         digest: bytes = blake3(data).digest()
         self._write(digest, data)
         return digest
 
-    def put_verified(self, digest: bytes, data: bytes) -> None:
+    def put_verified(self, digest: bytes, data: Blob) -> None:
         """Store `data` durably. Raise `ValueError` if its hash is not `digest`."""
         if blake3(data).digest() != digest:
             raise ValueError(f"{len(data)} bytes do not have the hash {digest.hex()}")
@@ -83,8 +85,8 @@ class BlobStore:
             raise
         writer.digest = digest
 
-    def get(self, digest: bytes) -> bytes:
-        """Read a blob and verify its hash.
+    def get(self, digest: bytes) -> Blob:
+        """Read a blob and verify its hash. A large blob is memory-mapped.
 
         Raises:
             BlobMissing: If the blob is not in the store.
@@ -93,8 +95,8 @@ class BlobStore:
         """
         path = self._path(digest)
         with _reading(path, digest):
-            data = path.read_bytes()
-        return data if blake3(data).digest() == digest else self._reread_or_quarantine(digest)
+            data = read_verified(path, digest)
+        return self._reread_or_quarantine(digest) if data is None else data
 
     def has(self, digest: bytes) -> bool:
         """Return whether the blob is stored durably. Its content is not verified."""
@@ -135,7 +137,7 @@ class BlobStore:
     def _path(self, digest: bytes) -> Path:
         return get_blob_path(self._folder, digest)
 
-    def _write(self, digest: bytes, data: bytes) -> None:
+    def _write(self, digest: bytes, data: Blob) -> None:
         path = self._path(digest)
         with os_errors("writing", path):
             with self._lock:
@@ -181,22 +183,31 @@ class BlobStore:
         self._unsynced.add(path.parent.name)
         self._sync_subfolder(path.parent)
 
-    def _reread_or_quarantine(self, digest: bytes) -> bytes:
+    def _reread_or_quarantine(self, digest: bytes) -> Blob:
         """Reread a blob that failed its hash check, because another thread may have repaired the file since.
 
         Return the data if the file is now intact. If not, move the file to `corrupt_folder` and raise `StoreCorrupt`.
         """
         path = self._path(digest)
         with self._lock, _reading(path, digest):
-            data = path.read_bytes()
-            if blake3(data).digest() == digest:
+            if (data := read_verified(path, digest)) is not None:
                 return data
             make_folder(self._corrupt_folder)
-            path.replace(self._corrupt_folder / path.name)
-            self._total_bytes -= len(data)
+            self._total_bytes -= path.replace(self._corrupt_folder / path.name).stat().st_size
         raise StoreCorrupt(
             f"The blob {digest.hex()} is damaged; it was moved to {self._corrupt_folder}. Fetch it from a peer again."
         )
+
+
+def read_verified(path: Path, digest: bytes) -> Blob | None:
+    """Return the content of a blob's file, or None if its hash is not `digest`. Raise `OSError` if it is unreadable."""
+    with path.open("rb") as file:
+        if os.fstat(file.fileno()).st_size <= MAX_HEAP_BYTES:
+            data = file.read()
+            return data if blake3(data).digest() == digest else None
+        # Hashing the memory map instead would make the whole file count as resident memory.
+        is_intact = hashlib.file_digest(file, blake3).digest() == digest  # type: ignore[arg-type]
+        return map_file(file.fileno()) if is_intact else None
 
 
 def get_blob_path(folder: Path, digest: bytes) -> Path:

@@ -8,7 +8,6 @@ consistent.
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 import sqlite3
 import tempfile
@@ -18,6 +17,7 @@ from typing import BinaryIO
 
 from spikemesh.errors import StoreBusy, StoreError
 from spikemesh.files.os_errors import os_errors, sqlite_errors
+from spikemesh.files.scratch import get_temp_folder
 from spikemesh.store.database import FILE_NAME, OPEN_DATABASES, check_format, read_records, read_value
 
 # See "The Write-Ahead Log" in https://www.sqlite.org/fileformat2.html.
@@ -78,10 +78,7 @@ def _open_in_place(path: Path) -> Iterator[sqlite3.Connection]:
 @contextlib.contextmanager
 def _open_copy(path: Path) -> Iterator[sqlite3.Connection]:
     """Open a temporary copy of a database that is in use, or whose node was killed."""
-    # Prefer /var/tmp, because /tmp is backed by memory on many systems.
-    scratch = Path(
-        os.environ.get("TMPDIR") or ("/var/tmp" if os.access("/var/tmp", os.W_OK) else tempfile.gettempdir())
-    )
+    scratch = get_temp_folder()
     with contextlib.ExitStack() as stack:
         with os_errors(f"copying {path} to TMPDIR,", scratch), tempfile.TemporaryDirectory(dir=scratch) as temp_folder:
             copy = Path(temp_folder, FILE_NAME)

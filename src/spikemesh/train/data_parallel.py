@@ -14,13 +14,12 @@ from typing import Any
 
 import msgspec
 import numpy as np
-import numpy.typing as npt
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
 from spikemesh.codec import read_tensor_file, write_tensors
-from spikemesh.coordinates import INITIAL_WEIGHTS_KEY
+from spikemesh.coordinates import INITIAL_WEIGHTS_KEY, Vector
 from spikemesh.errors import SpikemeshError
 from spikemesh.models import ModelConfig, SpikingLM, model_from_flat_tensors, parse_model_config
 from spikemesh.train.accumulation import Batch, GradientAccumulator
@@ -62,7 +61,7 @@ def send_setup(
     ranks: Ranks,
     config: ModelConfig,
     train_config: TrainConfig,
-    tensors: Mapping[str, npt.NDArray[Any]],
+    tensors: Mapping[str, Vector],
     plan: DevicePlan,
     *,
     sparse: bool,
@@ -73,7 +72,7 @@ def send_setup(
             f"the run's batches have {train_config.batch_size} sequences, which is too few for {ranks.size} processes. "
             "Start fewer processes, or start several volunteers."
         )
-    masks = write_tensors({name: values for name, values in tensors.items() if name != INITIAL_WEIGHTS_KEY})
+    masks = write_tensors({name: values[:] for name, values in tensors.items() if name != INITIAL_WEIGHTS_KEY})
     ranks.send(_Setup(config.family, config.to_dict(), train_config.to_dict(), masks, sparse, plan))
 
 

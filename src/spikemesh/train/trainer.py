@@ -13,16 +13,18 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from spikemesh.codec import LazyTensor
+from spikemesh.coordinates import INITIAL_WEIGHTS_KEY, Vector
 from spikemesh.models import ModelConfig, SpikeMeter, SpikingLM, model_from_flat_tensors
 from spikemesh.outer.config import OuterConfig
-from spikemesh.outer.optimizer import Floats, OuterOptimizer, State, Update, check_state
-from spikemesh.system import keep_freed_memory, trim_heap
+from spikemesh.outer.optimizer import OuterOptimizer, State, Update, check_state
+from spikemesh.system import keep_freed_memory
 from spikemesh.train.accumulation import GradientAccumulator, explain_out_of_memory
 from spikemesh.train.adamw import AdamW
 from spikemesh.train.config import TrainConfig
@@ -34,7 +36,7 @@ from spikemesh.train.evaluation import evaluate_loss
 from spikemesh.train.ranks import Ranks
 from spikemesh.train.tbptt import TBPTTRunner
 
-Poll = Callable[[], Floats | None]
+Poll = Callable[[], Vector | None]
 """Returns new merged weights [A], or None if they have not changed."""
 
 
@@ -77,6 +79,7 @@ class Trainer:
             float32.
         on_shrink: Called with the smaller plan that the trainer switches to after running out of memory.
         ranks: The processes that share each batch. This one must be rank 0, and the others run `data_parallel.follow`.
+        scratch_folder: Where large temporary files go (see `Scratch`).
 
     Raises:
         InvalidData: If `tensors` does not match `config`.
@@ -88,7 +91,7 @@ class Trainer:
         config: ModelConfig,
         train_config: TrainConfig,
         outer_config: OuterConfig,
-        tensors: Mapping[str, npt.NDArray[Any]],
+        tensors: Mapping[str, Vector],
         text: Text,
         *,
         seed: int,
@@ -98,6 +101,7 @@ class Trainer:
         plan: DevicePlan | None = None,
         on_shrink: Callable[[DevicePlan], None] | None = None,
         ranks: Ranks | None = None,
+        scratch_folder: Path | None = None,
     ) -> None:
         keep_freed_memory()
         plan = plan or DevicePlan(micro_batch=train_config.batch_size)
@@ -113,6 +117,8 @@ class Trainer:
             fixed_point_exponent=fixed_point_exponent,
             lr_multipliers=self._optimizer.lr_multipliers,
             evaluate=None if held_out is None else partial(self._compute_loss, held_out),
+            base=tensors[INITIAL_WEIGHTS_KEY],
+            scratch_folder=scratch_folder,
         )
         if ranks is not None:
             send_setup(ranks, config, train_config, tensors, plan, sparse=sparse)
@@ -157,14 +163,14 @@ class Trainer:
 
         return self._accumulator.run_within_memory(self.model, compute_loss)
 
-    def reset(self, theta: Floats) -> None:
+    def reset(self, theta: Vector) -> None:
         """Continue from the merged weights `theta` [A] like a worker that has just joined, but with new batches."""
         self.outer_optimizer.reset(theta)
         self._optimizer.reset()
         self._runner.reset()
         self._round_steps, self._round_lr = 0, 0.0
 
-    def rebase(self, theta: Floats) -> None:
+    def rebase(self, theta: Vector) -> None:
         """Switch to the merged weights `theta` [A], and keep this worker's unpublished changes on top of them."""
         self.outer_optimizer.rebase(theta)
 
@@ -225,7 +231,6 @@ class Trainer:
         """
         if self._round_steps == 0:
             raise ValueError("there is no update to publish: call train() first")
-        trim_heap()  # Publishing needs model-sized arrays, which do not fit in the gaps left by the activations.
         self.outer_optimizer.max_change = self.train_config.compute_max_change(self._round_lr)
         self._round_steps, self._round_lr, self._optimizer.in_swarm = 0, 0.0, num_authors > 1
         return self.outer_optimizer.compute_update(num_authors, staleness)
@@ -240,7 +245,7 @@ class Trainer:
         }
 
     def load_state(self, state: State) -> None:
-        """Resume from `state()`.
+        """Resume from `state()`, on top of the current merged weights.
 
         Raises:
             InvalidData: If the state is damaged or belongs to a different model.

@@ -28,6 +28,8 @@ from spikemesh.transport.folder import IS_SUPPORTED, FolderStore, is_object_name
 MAX_URL_CHARS = 512
 MAX_PAGE_SIZE = 1000
 """The maximum number of names in one page of a listing, which is also the limit of S3."""
+UPLOAD_PART_BYTES = 16 << 20
+"""A larger object is uploaded in parts, so that it is never copied into memory as a whole."""
 
 
 class Bucket:
@@ -79,14 +81,20 @@ class Bucket:
         """
         with self._translate_errors(f"read {name} from"):
             try:
-                data = self._store.get(name, max_bytes + 1)
+                data = self._store.get(name, 0, max_bytes + 1)
             except FileNotFoundError:
                 return None
         if len(data) > max_bytes:
             raise InvalidData(f"{name} in {self} exceeds the limit of {max_bytes} bytes")
         return data
 
-    def put(self, name: str, data: bytes) -> None:
+    def read_range(self, name: str, offset: int, length: int) -> bytes:
+        """Return up to `length` bytes of the object from `offset` on, or no bytes if it does not exist."""
+        with self._translate_errors(f"read {name} from"), contextlib.suppress(FileNotFoundError):
+            return self._store.get(name, offset, length)
+        return b""
+
+    def put(self, name: str, data: bytes | memoryview) -> None:
         """Write an object. On stores without atomic writes, readers may briefly see a partial object."""
         with self._translate_errors(f"write {name} to"):
             self._store.put(name, data)
@@ -129,17 +137,22 @@ class _FsspecStore:
         )
         yield from heapq.nsmallest(limit, (entry for entry in entries if entry[0] > after and is_object_name(entry[0])))
 
-    def get(self, name: str, max_bytes: int) -> bytes:
+    def get(self, name: str, offset: int, length: int) -> bytes:
         try:
-            data: bytes = self._fs.cat_file(f"{self._root}/{name}", start=0, end=max_bytes)
+            data: bytes = self._fs.cat_file(f"{self._root}/{name}", start=offset, end=offset + length)
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise
             return b""  # S3 rejects range requests on an empty object.
         return data
 
-    def put(self, name: str, data: bytes) -> None:
-        self._fs.pipe_file(f"{self._root}/{name}", data)
+    def put(self, name: str, data: bytes | memoryview) -> None:
+        if len(data) <= UPLOAD_PART_BYTES:
+            self._fs.pipe_file(f"{self._root}/{name}", bytes(data))
+            return
+        with self._fs.open(f"{self._root}/{name}", "wb", block_size=UPLOAD_PART_BYTES) as file:
+            for offset in range(0, len(data), UPLOAD_PART_BYTES):
+                file.write(data[offset : offset + UPLOAD_PART_BYTES])
 
     def delete(self, name: str) -> None:
         self._fs.rm_file(f"{self._root}/{name}")

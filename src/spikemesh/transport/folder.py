@@ -54,8 +54,8 @@ class FolderStore:
             if error.errno not in (errno.ENOTDIR, errno.ELOOP):
                 raise
 
-    def get(self, name: str, max_bytes: int) -> bytes:
-        """Return the first `max_bytes` of an object. Raise `InvalidData` if it is not a regular file."""
+    def get(self, name: str, offset: int, length: int) -> bytes:
+        """Return up to `length` bytes of an object. Raise `InvalidData` if it is not a regular file."""
         folder, _, file_name = name.rpartition("/")
         with self._open_folder(folder) as dir_fd:
             if not stat.S_ISREG(os.stat(file_name, dir_fd=dir_fd, follow_symlinks=False).st_mode):
@@ -63,9 +63,10 @@ class FolderStore:
                 raise InvalidData(f"{name} in {self._root} is not a regular file")
             flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
             with os.fdopen(os.open(file_name, flags, dir_fd=dir_fd), "rb") as file:
-                return file.read(max_bytes)
+                file.seek(offset)
+                return file.read(length)
 
-    def put(self, name: str, data: bytes) -> None:
+    def put(self, name: str, data: bytes | memoryview) -> None:
         """Write an object atomically, through a temporary file."""
         folder, _, file_name = name.rpartition("/")
         with self._open_folder(folder, create=True) as dir_fd:

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from spikemesh.codec import records
+from spikemesh.codec.chunks import MAX_CHUNK_BYTES
 from spikemesh.codec.manifests import DOMAIN, MAX_MANIFEST_BYTES, MAX_PAGE_BYTES
 from spikemesh.crdt.manifest import pack_records
 from tests.codec.examples import ADMIN_KEY, BODY, CONTRIBUTION, INVITE_KEY, KEY, MANIFEST, PAGE
@@ -32,7 +33,7 @@ INVALID_VALUES: dict[str, tuple[Any, ...]] = {
         [[0, 2, "retracted"], [1, 2, "rolled back"]],
         [[1, 2, "retracted"], [0, 1, "retracted"]],
     ),
-    "chunk_hashes": ([], [LOW] * 2, [LOW[1:]]),
+    "chunks": ([], [[LOW, 1]] * 2, [[LOW[1:], 1]], [[LOW, -1]], [[LOW, MAX_CHUNK_BYTES + 1]]),
 }
 
 

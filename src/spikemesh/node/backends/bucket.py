@@ -35,6 +35,7 @@ from spikemesh.crdt import Head, Manifest, Rank, Record, SignedManifest
 from spikemesh.crdt.manifest import PAGE_RECORDS, describe_page
 from spikemesh.crdt.records import MAX_COUNTER
 from spikemesh.errors import InvalidData, TransportError
+from spikemesh.files.scratch import Blob
 from spikemesh.node.backends.base import NodeContext
 from spikemesh.node.backends.bucket_client import BucketClient
 from spikemesh.node.backends.bucket_guests import BucketInbox
@@ -263,7 +264,7 @@ class BucketBackend:
         if len(self._retries) > MAX_RETRY_ENTRIES:
             del self._retries[next(iter(self._retries))]
 
-    async def fetch_blob(self, digest: bytes, num_bytes: int) -> bytes:
+    async def fetch_blob(self, digest: bytes, num_bytes: int) -> Blob:
         """Download a blob. If that fails, leave a request for it in `wanted/` and re-raise the error."""
         try:
             return await self._client.fetch_blob(digest, num_bytes)
@@ -327,12 +328,11 @@ class BucketBackend:
     async def _is_snapshot_due(self, head: Head) -> bool:
         snapshot = self._newest["snapshots"] = await self._find_newest("snapshots")
         since = head.history[0 if snapshot is None else snapshot.body.num_updates :]
-        return sum(record.body.delta_bytes for record in since) >= SNAPSHOT_RATIO * 8 * self._ledger.num_coordinates
+        chunk_bytes = sum(chunk.num_bytes for chunk in head.manifest.chunks)
+        return sum(record.body.delta_bytes for record in since) > SNAPSHOT_RATIO * chunk_bytes
 
     async def _upload_snapshot(self, head: Head) -> bool:
-        if not await self._upload_blobs(
-            key for key in head.manifest.chunk_hashes if key not in self._ledger.zero_hashes
-        ):
+        if not await self._upload_blobs(chunk.hash for chunk in head.manifest.chunks if chunk.num_bytes):
             return False
         await self._client.put(f"snapshots/{format_rank(head.rank)}", head.signed.wire)
         return True
@@ -349,7 +349,7 @@ class BucketBackend:
             await self._client.put(f"blobs/{digest.hex()}", blob)
         return blob is not None
 
-    async def _read_local_blob(self, digest: bytes) -> bytes | None:
+    async def _read_local_blob(self, digest: bytes) -> Blob | None:
         return await self._context.offload(self._ledger.read_blob, digest)
 
     async def _serve_blob_requests(self) -> None:

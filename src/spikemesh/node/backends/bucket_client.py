@@ -10,6 +10,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
+from pathlib import Path
 from typing import Protocol, TypeVar
 
 from blake3 import blake3
@@ -18,6 +19,7 @@ from spikemesh.codec import compute_run_id, decode_genesis, encode_genesis
 from spikemesh.codec.records import MAX_GENESIS_BYTES
 from spikemesh.crdt import Genesis
 from spikemesh.errors import InvalidData, TransportError
+from spikemesh.files.scratch import MAX_HEAP_BYTES, Blob, Scratch
 from spikemesh.node.clock import Offload
 from spikemesh.node.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S
 from spikemesh.transport import RateLimiter
@@ -26,6 +28,9 @@ Result = TypeVar("Result")
 
 PAGE_NAMES, MAX_PAGES = 1000, 256
 """A listing stops after `MAX_PAGES` pages, so that a folder full of junk cannot keep a poll from ending."""
+
+RANGE_BYTES = 16 << 20
+"""A larger blob is downloaded with several requests."""
 
 _HASH = re.compile(r"[0-9a-f]{64}")
 
@@ -39,14 +44,25 @@ class ObjectStore(Protocol):
 
     def list_page(self, folder: str, *, after: str = "", limit: int = 1000) -> list[tuple[str, int]]: ...
     def get(self, name: str, *, max_bytes: int) -> bytes | None: ...
-    def put(self, name: str, data: bytes) -> None: ...
+    def read_range(self, name: str, offset: int, length: int) -> bytes: ...
+    def put(self, name: str, data: Blob) -> None: ...
     def delete(self, name: str) -> None: ...
 
 
 class BucketClient:
-    """Runs each `ObjectStore` call in a worker thread with a timeout, so a hanging store cannot block the node."""
+    """Runs each `ObjectStore` call in a worker thread with a timeout, so a hanging store cannot block the node.
 
-    def __init__(self, objects: ObjectStore, offload: Offload, rate_limiter: RateLimiter | None = None) -> None:
+    Large downloads are buffered in `scratch_folder` (see `Scratch`).
+    """
+
+    def __init__(
+        self,
+        objects: ObjectStore,
+        offload: Offload,
+        rate_limiter: RateLimiter | None = None,
+        scratch_folder: Path | None = None,
+    ) -> None:
+        self._scratch_folder = scratch_folder
         self._objects, self._offload, self._rate_limiter = objects, offload, rate_limiter or RateLimiter()
 
     def __str__(self) -> str:
@@ -70,7 +86,7 @@ class BucketClient:
     async def get(self, name: str, max_bytes: int) -> bytes | None:
         return await self._call(max_bytes, lambda: self._objects.get(name, max_bytes=max_bytes))
 
-    async def put(self, name: str, data: bytes) -> None:
+    async def put(self, name: str, data: Blob) -> None:
         await self._rate_limiter.acquire_in_steps(len(data))
         await self._call(len(data), lambda: self._objects.put(name, data))
 
@@ -85,15 +101,26 @@ class BucketClient:
         except TimeoutError:
             raise TransportError(f"{self} did not respond within {limit_s:.0f} s") from None
 
-    async def fetch_blob(self, digest: bytes, num_bytes: int, folder: str = "blobs") -> bytes:
+    async def fetch_blob(self, digest: bytes, num_bytes: int, folder: str = "blobs") -> Blob:
         """Download the blob with this hash and length. Raise `TransportError` if it is missing or incomplete."""
+        name = f"{folder}/{digest.hex()}"
         try:
-            data = await self.get(f"{folder}/{digest.hex()}", num_bytes)
+            data = await (self.get if num_bytes <= MAX_HEAP_BYTES else self._get_in_ranges)(name, num_bytes)
         except InvalidData as error:
             raise TransportError(f"blob {digest.hex()[:8]} is corrupt: {error}") from error
-        if data is None or len(data) != num_bytes or blake3(data).digest() != digest:
+        if data is None or len(data) != num_bytes or await self._offload(lambda: blake3(data).digest()) != digest:
             raise TransportError(f"blob {digest.hex()[:8]} is missing or incomplete in {self}")
         return data
+
+    async def _get_in_ranges(self, name: str, num_bytes: int) -> Blob | None:
+        buffer = Scratch(num_bytes, self._scratch_folder)
+        for offset in range(0, num_bytes, RANGE_BYTES):
+            length = min(RANGE_BYTES, num_bytes - offset)
+            data = await self._call(length, partial(self._objects.read_range, name, offset, length))
+            if len(data) != length:
+                return None
+            await self._offload(buffer.write, offset, data)
+        return buffer.view(0, num_bytes)
 
     async def fetch_genesis(self, expected_run_id: bytes) -> Genesis:
         """Download the genesis and verify that it hashes to `expected_run_id`."""
@@ -106,7 +133,7 @@ class BucketClient:
         return genesis
 
     async def initialize_run(
-        self, genesis: Genesis, load_initial_weights: Callable[[], Awaitable[bytes | None]]
+        self, genesis: Genesis, load_initial_weights: Callable[[], Awaitable[Blob | None]]
     ) -> bool:
         """Upload the initial weights and then the genesis. Return False if the bucket already has a genesis."""
         if await self.get("genesis", MAX_GENESIS_BYTES) is not None:

@@ -18,6 +18,7 @@ from blake3 import blake3
 from spikemesh.codec import MAX_RECORD_BYTES, Verdict, decode_message, decode_stored_record, encode_message
 from spikemesh.crdt import Record
 from spikemesh.errors import InvalidData, TransportError
+from spikemesh.files.scratch import Blob
 from spikemesh.node.backends.base import NodeContext
 from spikemesh.node.backends.bucket_client import BucketClient
 
@@ -88,7 +89,7 @@ class BucketInbox:
             return decode_stored_record(wire, run_id=self._context.ledger.run_id).body.delta_hash
         return None
 
-    async def fetch_blob(self, digest: bytes, num_bytes: int) -> bytes:
+    async def fetch_blob(self, digest: bytes, num_bytes: int) -> Blob:
         """Download a submitted delta. Raise `TransportError` if it is missing or incomplete."""
         try:
             return await self._client.fetch_blob(digest, num_bytes, DELTAS)

@@ -78,7 +78,7 @@ def check_store(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
 def check_training_state(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Check the saved optimizer state, and the buffers and frozen parameters of an attached model."""
-    from spikemesh.node.rounds import read_state
+    from spikemesh.node.saved_state import open_state
     from spikemesh.run.attached_model import read_local_file
 
     if run.is_running:
@@ -87,7 +87,8 @@ def check_training_state(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     read_local_file(run.frozen_path)
     for path in run.path.glob("optimizer/*.safetensors"):
         try:
-            read_state(path)
+            with open_state(path):
+                pass
         except InvalidData as error:
             yield note("training", f"{path} is damaged: {error}", "Training will resume with a fresh optimizer state.")
 
