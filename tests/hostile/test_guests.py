@@ -110,7 +110,7 @@ def run_public(scenario: Callable[[Run], Awaitable[None]], backend: Backend) -> 
 
 def measure_loss(run: Run) -> float:
     ledger = run.nodes[1].ledger
-    return compute_loss(ledger.materialize(ledger.replica.accumulator))
+    return compute_loss(ledger.materialize(ledger.replica.accumulator)[:])
 
 
 def test_helpful_updates_count_and_credit_the_guest(backend: Backend, tmp_path: Path) -> None:

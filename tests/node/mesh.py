@@ -56,8 +56,11 @@ class MemoryBucket:
             raise InvalidData(f"{name} is too large")
         return data
 
-    def put(self, name: str, data: bytes) -> None:
-        self.objects[name] = data
+    def read_range(self, name: str, offset: int, length: int) -> bytes:
+        return self.objects.get(name, b"")[offset : offset + length]
+
+    def put(self, name: str, data: bytes | memoryview) -> None:
+        self.objects[name] = bytes(data)
 
     def delete(self, name: str) -> None:
         self.objects.pop(name, None)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import tracemalloc
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -13,8 +15,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from spikemesh.codec import WEIGHT_ONE, decode_delta, read_tensor_file, write_tensors
+from spikemesh.codec import WEIGHT_ONE, decode_delta, iter_tensor_file_parts, read_tensor_file, write_tensors
+from spikemesh.coordinates import CHUNK_COORDINATES, vector
 from spikemesh.errors import UpdateWithheld
+from spikemesh.files import scratch, write_file_atomic
+from spikemesh.node.saved_state import open_state
 from spikemesh.outer import OuterConfig, OuterOptimizer, Update
 from spikemesh.outer.step import UNSENT_DECAY, compute_momentum
 
@@ -130,7 +135,7 @@ def test_scale_check_counts_only_the_current_round(restarts: bool) -> None:
         run_round([optimizer], lambda _: 0.01)
     assert np.mean(get_live(optimizer) - optimizer.base) > 5 * optimizer.max_change
     if restarts:
-        state, optimizer = optimizer.state(), make_optimizer(1 / 64, max_change=0.011)
+        state, optimizer = optimizer.state(), make_optimizer(1 / 64, max_change=0.011, base=optimizer.base)
         optimizer.load_state(read_tensor_file(write_tensors(state)))
     run_round([optimizer], lambda _: 0.01)
     with pytest.raises(UpdateWithheld, match="learning rate explains at most"):
@@ -167,15 +172,53 @@ def test_merged_weights_are_loaded_temporarily_even_if_the_block_fails() -> None
     assert write_tensors(optimizer.state()) == before
 
 
-def test_optimizer_keeps_one_vector_of_the_models_size() -> None:
-    size = 1 << 20
-    tracemalloc.start()  # It traces NumPy's arrays, but not the model's tensors.
-    try:
-        optimizer = make_optimizer(size=size)
-        for _ in range(2):
-            move(optimizer, 0.01)
+@pytest.mark.parametrize("topk_fraction", [1 / 64, 1.0])
+def test_tiles_select_like_one_global_top_k(monkeypatch: pytest.MonkeyPatch, topk_fraction: float) -> None:
+    """The tensors meet inside a tile, and the changes grow along the vector, so a quota per tile would fail."""
+    size, results = 3 * CHUNK_COORDINATES + 10, []
+    change = np.random.default_rng(0).standard_normal(size) * np.linspace(0.01, 0.02, size)
+    for tile_size in (size, CHUNK_COORDINATES):
+        monkeypatch.setattr(vector, "TILE_COORDINATES", tile_size)
+        optimizer = make_optimizer(topk_fraction, size, lr_multipliers={"b": 1.5})
+        move(optimizer, change)
+        update = optimizer.compute_update(4)
+        results.append((decode_delta(update.delta, num_coordinates=size), get_live(optimizer)))
+    (whole, whole_live), (tiled, tiled_live) = results
+    assert len(tiled.indices) == len(whole.indices) == math.ceil(topk_fraction * size)
+    assert np.isin(tiled.indices, whole.indices).mean() > 0.97
+    if topk_fraction == 1:
+        assert tiled == whole and np.array_equal(tiled_live, whole_live)
+
+
+class Zeros:
+    """Merged weights that take no memory."""
+
+    dtype = np.dtype(np.float32)
+
+    def __init__(self, size: int) -> None:
+        self.shape = (size,)
+
+    def __getitem__(self, span: slice) -> np.ndarray:
+        return np.zeros(len(range(*span.indices(*self.shape))), np.float32)
+
+
+def test_memory_does_not_grow_with_the_model(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(vector, "TILE_COORDINATES", CHUNK_COORDINATES)
+    monkeypatch.setattr(scratch, "MAX_HEAP_BYTES", 1024)
+
+    def measure_peak_bytes(size: int) -> int:
+        optimizer = make_optimizer(1.0, size, base=Zeros(size), evaluate=lambda: 1.0, scratch_folder=tmp_path)
+        move(optimizer, 0.01)
+        tracemalloc.start()  # It traces NumPy's arrays, but not the model's tensors.
+        try:
             optimizer.compute_update(4)
-        kept_bytes, _ = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert kept_bytes / (4 * size) == pytest.approx(1, abs=0.25)
+            optimizer.rebase(Zeros(size))
+            write_file_atomic(tmp_path / "state", iter_tensor_file_parts(optimizer.state()))
+            with open_state(tmp_path / "state") as state:
+                optimizer.load_state(state)
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    small, large = 4 * CHUNK_COORDINATES, 36 * CHUNK_COORDINATES
+    assert measure_peak_bytes(large) - measure_peak_bytes(small) < 0.1 * (large - small)

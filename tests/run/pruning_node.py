@@ -70,7 +70,7 @@ def describe(digest: bytes, theta: np.ndarray) -> str:
 
 
 def describe_ledger(ledger: Ledger) -> str:
-    return describe(ledger.replica.accumulator.digest, ledger.materialize(ledger.replica.accumulator))
+    return describe(ledger.replica.accumulator.digest, ledger.materialize(ledger.replica.accumulator)[:])
 
 
 if __name__ == "__main__":

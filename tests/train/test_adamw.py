@@ -13,7 +13,7 @@ import torch
 from spikemesh.codec import read_tensor_file, write_tensors
 from spikemesh.errors import InvalidData, MissingPackage, SpikemeshError
 from spikemesh.models import SpikingLM
-from spikemesh.outer.layout import Layout
+from spikemesh.outer.layout import Layout, ParameterVector
 from spikemesh.train import AdamW, TrainConfig, device, plan_training, quantized_moments
 from spikemesh.train.memory import estimate_moment_bytes, select_quantized
 from tests.models.conftest import BLOCK_CONFIG
@@ -39,7 +39,7 @@ class Learner:
         """Take one step per seed, and return the weights."""
         for seed in seeds:
             gradients = {name: torch.zeros_like(values) for name, values in self.model.named_parameters()}
-            self.layout.unflatten_values_(self.model, self.draw(seed), gradients)
+            ParameterVector(self.model, gradients)[:] = self.draw(seed)
             for name, values in self.model.named_parameters():
                 values.grad = gradients[name]
             with torch.no_grad():

@@ -112,6 +112,8 @@ def test_resume_is_bit_exact(make_trainer: MakeTrainer, sparse: bool) -> None:
     first.train(2, 0.25)  # mid-round: live and base differ
     state = round_trip_state(first)
     resumed = make_trainer(sparse=sparse)
+    for trainer in (first, resumed):
+        trainer.rebase(first.outer_optimizer.base)  # A node that starts does this first.
     resumed.load_state(state)
     for trainer in (first, resumed):
         trainer.train(2, 0.4)

@@ -118,10 +118,10 @@ class Volunteer:
         """
         rounds = self._rounds
         if self._state == "starting":
-            await self._training_offload(rounds.start)
+            await self._node.offload(rounds.start)
         while await rounds.wait_until_ready():
             self._state = "training"
-            await rounds.train(self._training_offload, rounds.rebase)
+            await rounds.train(self._node.offload, rounds.rebase)
             if rounds.is_finished:  # A rollback has left all of this node's updates in place.
                 break
             await self._evaluate()
