@@ -82,7 +82,7 @@ LAYERS: Mapping[str, Layer] = {
         "coordinates crdt codec files store transport",
         "numpy msgspec blake3 cryptography",
     ),
-    "sim": _layer("the simulator runs real nodes", "coordinates node crdt codec store transport", "numpy blake3"),
+    "sim": _layer("the simulator runs real nodes", "coordinates node crdt codec files store transport", "numpy blake3"),
     "run": _layer(
         "run composes the lower layers and displays nothing",
         "config kernels coordinates crdt codec files store transport snn outer models inference train checkpoint node",

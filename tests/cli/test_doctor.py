@@ -111,9 +111,8 @@ def test_uncompiled_kernels() -> None:
 
 
 def test_too_little_memory(tmp_path: Path) -> None:
-    assert machine.check_memory(300_000_000, None).state == "error"
-    assert machine.check_memory(2_000_000_000, 10_000).state == "ok"
-    assert machine.check_memory(2_000_000_000, 1_000_000_000).state == "error"
+    assert machine.check_memory(300_000_000).state == "error"
+    assert machine.check_memory(2_000_000_000).state == "ok"
     (tmp_path / "proc").mkdir()
     (tmp_path / "proc/meminfo").write_text("MemTotal: 9000 kB\nMemAvailable:    8000 kB\n")
     assert available_memory_bytes(tmp_path) == 8000 * 1024
@@ -125,6 +124,14 @@ def test_too_little_memory(tmp_path: Path) -> None:
     assert available_memory_bytes(tmp_path) == 4_300_000
     (tmp_path / "sys/fs/cgroup/memory.max").write_text("max\n")
     assert available_memory_bytes(tmp_path) == 8000 * 1024
+
+
+def test_a_model_that_does_not_fit(
+    doctor: Callable[..., Report], node: RunFolder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("spikemesh.run.capacity.available_memory_bytes", lambda: 1)
+    code, findings = doctor(node.path, "--bind", "127.0.0.1:0")
+    assert code != 0 and "only 1 B" in findings["capacity"]["message"]
 
 
 def test_a_full_disk(doctor: Callable[..., Report], disk: Path) -> None:
@@ -150,9 +157,9 @@ def test_a_read_only_disk(doctor: Callable[..., Report], disk: Path, monkeypatch
 
 def test_a_slow_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "_measure_disk", lambda *_: (0.5, 1e9))
-    assert [finding.state for finding in machine.check_disk(tmp_path, None)] == ["ok", "note"]
+    assert [finding.state for finding in machine.check_disk(tmp_path)] == ["ok", "note"]
     monkeypatch.setattr(machine, "_measure_disk", lambda *_: (0.01, 1e6))
-    assert [finding.state for finding in machine.check_disk(tmp_path, None)] == ["ok", "note"]
+    assert [finding.state for finding in machine.check_disk(tmp_path)] == ["ok", "note"]
 
 
 def test_corrupt_folders(doctor: Callable[..., Report], node: RunFolder, tmp_path: Path) -> None:

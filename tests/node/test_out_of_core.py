@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import tracemalloc
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from spikemesh.crdt.accumulator import TERMS_PER_PASS
 from spikemesh.crdt.moderation import Retract, Seal
 from spikemesh.errors import StoreCorrupt
 from spikemesh.files import scratch
-from spikemesh.node import Ledger, chunks, transfer
+from spikemesh.node import Ledger, admission, chunks, transfer
 from spikemesh.node.backends import bucket_client
 from spikemesh.node.chunks import SLOT_BYTES, ChunkPool, WeightsView
 from spikemesh.sim.fixtures import GENESIS, make_contribution
@@ -97,6 +98,31 @@ def test_ledger_memory_does_not_grow_with_the_model(tmp_path: Path) -> None:
 
     small, large = 12 * CHUNK_COORDINATES, 60 * CHUNK_COORDINATES
     assert measure_peak_bytes(large) - measure_peak_bytes(small) < 0.1 * (large - small)
+
+
+@pytest.mark.parametrize("is_backed_up", [False, True])
+def test_updates_that_arrive_during_a_merge_share_the_next_pass(
+    monkeypatch: pytest.MonkeyPatch, is_backed_up: bool
+) -> None:
+    monkeypatch.setattr(admission, "MAX_DOWNLOADED_BYTES", 1 if is_backed_up else 1 << 20)
+
+    async def scenario(mesh: Mesh) -> None:
+        source, node = await mesh.join(0), await mesh.join(1, is_connected=False)
+        records, batch_sizes, insert = await mesh.publish(0, 3), [], node.ledger.insert
+        node.ledger.insert = lambda new, deltas: batch_sizes.append(len(new)) or insert(new, deltas)
+        for record in records:  # These need no download.
+            node.ledger.store.blobs.put_verified(
+                record.body.delta_hash, source.ledger.read_blob(record.body.delta_hash)
+            )
+        async with node.admission._changed:  # As during a long merge.
+            tasks = []
+            for record in records:
+                tasks.append(asyncio.ensure_future(node.admission.admit([record.wire], source.transport.address)))
+                await mesh.clock.sleep(1.0)
+        await asyncio.gather(*tasks)
+        assert max(batch_sizes) == sum(batch_sizes) == (1 if is_backed_up else 3)
+
+    run_in_mesh("gossip", scenario)
 
 
 def test_old_versions_stay_valid_and_unused_slots_are_reused(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 from blake3 import blake3
 
+from spikemesh.codec import LazyTensor
 from spikemesh.codec.records import MAX_ROUNDS
 from spikemesh.crdt import Head, RecordSet
 from spikemesh.crdt.moderation import BanKey
@@ -162,7 +163,12 @@ def test_folder_holds_two_optimizer_states_during_a_save_and_one_at_rest(tmp_pat
         folder, get_state, before_saves = tmp_path / "node-1" / "optimizer", trainer.state, []
         folder.mkdir()
         (folder / "7-1.safetensors").write_bytes(b"saved before a rollback")
-        trainer.state = lambda: before_saves.append([path.stem for path in folder.iterdir()]) or get_state()
+
+        def list_files() -> list[np.ndarray]:
+            before_saves.append([path.stem for path in folder.glob("*.safetensors")])
+            return [np.zeros(1, np.uint8)]
+
+        trainer.state = lambda: get_state() | {"probe": LazyTensor(np.dtype(np.uint8), (1,), list_files)}
         await worker.run()
         assert before_saves == [[], ["0-1"], ["0-2"]]
         assert [path.stem for path in folder.iterdir()] == ["0-3"]

@@ -86,7 +86,7 @@ class FakePeer:
 async def join(folder: Path, contact: PeerAddress) -> None:
     run_contact = Contact(compute_run_id(GENESIS), (contact,))
     async with open_node(RunFolder(folder), NodeConfig(bind="127.0.0.1:0"), contact=run_contact) as session:
-        assert session.initial_weights["theta0"].tobytes() == THETA0.tobytes()
+        assert session.initial_weights["theta0"][:].tobytes() == THETA0.tobytes()
 
 
 def count_pieces(folder: Path) -> int:

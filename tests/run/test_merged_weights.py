@@ -15,6 +15,7 @@ import pytest
 import spikemesh
 from spikemesh.crdt.moderation import Retract
 from spikemesh.errors import StoreCorrupt, StoreError
+from spikemesh.node import chunks
 from spikemesh.run import merged_weights
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.store import get_blob_path, view
@@ -47,9 +48,9 @@ def test_new_run_has_its_initial_weights_and_is_not_modified(folder: Path) -> No
     assert list_files(folder) == before
 
 
-@pytest.mark.parametrize("max_packed_bytes", [0, 2])
-def test_every_state_matches_the_ledger(folder: Path, monkeypatch: pytest.MonkeyPatch, max_packed_bytes: int) -> None:
-    monkeypatch.setattr(merged_weights, "MAX_PACKED_BYTES_PER_COORDINATE", max_packed_bytes)
+@pytest.mark.parametrize("num_resident", [0, chunks.MAX_RESIDENT_CHUNKS])
+def test_every_state_matches_the_ledger(folder: Path, monkeypatch: pytest.MonkeyPatch, num_resident: int) -> None:
+    monkeypatch.setattr(chunks, "MAX_RESIDENT_CHUNKS", num_resident)
     with open_ledger(folder) as ledger:
         first = contribute(ledger)
         for change in (contribute, seal, contribute, lambda _: sign(ledger, Retract((first.id,))), contribute):

@@ -38,7 +38,10 @@ def test_damaged_row_is_detected(closed: Path, damage: str) -> None:
     database.execute(damage)
     database.commit()
     database.close()
-    with Store.open(closed) as store, pytest.raises(StoreCorrupt, match="Move it elsewhere and restart this node"):
+    with (
+        Store.open(closed) as store,
+        pytest.raises(StoreCorrupt, match="move the file elsewhere and restart this node"),
+    ):
         read_contents(store)
 
 

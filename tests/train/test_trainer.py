@@ -161,10 +161,10 @@ def test_load_state_rejects_invalid_state(make_trainer: MakeTrainer) -> None:
     state = round_trip_state(trainer)
     for bad_state in (
         {},
-        state | {"live": state["live"][:-1]},
-        state | {"live": state["live"].astype(np.float64)},
+        state | {"local_update": state["local_update"][:-1]},
+        state | {"local_update": state["local_update"].astype(np.float64)},
         state | {"steps": np.array([-1, 0])},
-        state | {"base": np.full_like(state["base"], np.nan)},
+        state | {"local_update": np.full_like(state["local_update"], np.nan)},
     ):
         with pytest.raises(InvalidData):
             trainer.load_state(bad_state)

@@ -18,7 +18,10 @@ BAD_PATH_ERRNOS = frozenset(
 )
 PROBE_BYTES = 64 * 1024
 
-REBUILD_ADVICE = "Move it elsewhere and restart this node, which will download its records from a peer."
+REBUILD_ADVICE = (
+    "If another node or a bucket has this run, move the file elsewhere and restart this node, which will discard its "
+    "model and download it again. Otherwise restore the folder from a backup."
+)
 """Advice for a damaged node database. Other nodes have copies of the *records* (signed weight updates) in it."""
 
 

@@ -79,16 +79,14 @@ def _run_checks(run: str | None, folder: Path | None, bind: str | None) -> Itera
     run_folder, contacts = _resolve_target(run, folder)
     yield machine.check_version()
     yield machine.check_kernels(instruction_set)
-    num_coordinates = None
     if run_folder.has_genesis:
         genesis = load_genesis(run_folder)
         if isinstance(genesis, Genesis):
-            num_coordinates = genesis.num_coordinates
             yield from check_folder(run_folder, genesis)
         else:
             yield genesis
-    yield machine.check_memory(available_memory_bytes(), num_coordinates)
-    yield from machine.check_disk(run_folder.path, num_coordinates)
+    yield machine.check_memory(available_memory_bytes())
+    yield from machine.check_disk(run_folder.path)
     bind, last_port = bind or run_folder.read_config().bind, run_folder.read_port()
     yield from asyncio.run(check_network(bind, contacts, last_port=last_port, is_running=run_folder.is_running))
     jumped_s = (time.time() - wall_s) - (time.monotonic() - monotonic_s)

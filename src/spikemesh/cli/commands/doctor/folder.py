@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 
 from spikemesh.cli.commands.doctor.finding import Finding, note, ok, problem
@@ -20,6 +21,7 @@ def check_folder(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
         "folder": check_store,
         "training": check_training_state,
         "dataset": check_dataset,
+        "capacity": check_capacity,
     }
     for name, check in checks.items():
         try:
@@ -101,6 +103,21 @@ def check_dataset(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     if config.train and config.data and not genesis.is_attached:
         setup = load_dataset(TrainingSetup(config=config, fingerprint=run.read_fingerprint(), is_data_explicit=False))
         yield ok("dataset", f"{setup.data} is usable")
+
+
+def check_capacity(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
+    """Check that the run's model fits in this machine's memory and on its disk."""
+    from spikemesh.run.capacity import check_join
+    from spikemesh.run.volunteer import TrainingSetup
+
+    if run.is_running:  # Its own memory would count as unavailable.
+        return
+    config, training = run.read_config(), None
+    if config.train and not missing_packages("train"):
+        with contextlib.suppress(InvalidData):  # The built-in trainer does not know this model.
+            training = TrainingSetup(config=config).accept_run(genesis)
+    check_join(run.path, genesis, state_bytes=training.state_bytes if training else None, keep_gb=config.keep_gb)
+    yield ok("capacity", f"the memory and the disk suffice to {'train' if training else 'store'} this run's model")
 
 
 def load_genesis(run: RunFolder) -> Genesis | Finding:

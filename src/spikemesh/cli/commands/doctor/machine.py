@@ -1,7 +1,4 @@
-"""Local checks of `spikemesh doctor`: installation, memory, disk and clock. They use no network.
-
-`num_coordinates` is the model's number of trainable parameters, or None if the run is not known yet.
-"""
+"""Local checks of `spikemesh doctor`: installation, memory, disk and clock. They use no network."""
 
 from __future__ import annotations
 
@@ -26,18 +23,8 @@ from spikemesh.errors import (
 from spikemesh.files import write_file_atomic
 from spikemesh.units import format_bytes
 
-BASE_MEMORY_BYTES, MEMORY_PER_COORDINATE = 500_000_000, 64
-"""The estimated memory for training: a fixed amount for Python and torch, and bytes per trainable parameter.
-
-The bytes per parameter cover the weight, its gradient, the optimizer state and the exact sum of all updates.
-"""
-
-BASE_DISK_BYTES, DISK_PER_COORDINATE = 64 << 20, 64
-"""The estimated disk space for a node: a fixed amount, and bytes per trainable parameter.
-
-The bytes per parameter cover the initial weights, the sum of all updates, two training checkpoints and a few recent
-updates.
-"""
+BASE_MEMORY_BYTES, BASE_DISK_BYTES = 500_000_000, 64 << 20
+"""What a volunteer needs for the smallest model. `folder.check_capacity` checks the needs of a particular run."""
 
 SLOW_SYNC_S = 0.1
 SLOW_DISK_BYTES_PER_S = 5e6
@@ -65,21 +52,19 @@ def check_kernels(instruction_set: str) -> Finding:
     return ok("kernels", f"compiled for {instruction_set}")
 
 
-def check_memory(available_bytes: int, num_coordinates: int | None) -> Finding:
-    needed = BASE_MEMORY_BYTES + MEMORY_PER_COORDINATE * (num_coordinates or 0)
-    message = f"{format_bytes(available_bytes)} available; training needs about {format_bytes(needed)}"
-    if available_bytes < needed:
+def check_memory(available_bytes: int) -> Finding:
+    message = f"{format_bytes(available_bytes)} available; training needs at least {format_bytes(BASE_MEMORY_BYTES)}"
+    if available_bytes < BASE_MEMORY_BYTES:
         return problem("memory", SpikemeshError(message), "Close other programs, or use `join --no-train`.")
     return ok("memory", message)
 
 
-def check_disk(folder: Path, num_coordinates: int | None) -> Iterator[Finding]:
+def check_disk(folder: Path) -> Iterator[Finding]:
     """Check the free space and write speed of the disk that holds, or will hold, `folder`."""
     existing_folder = next(path for path in (folder.absolute(), *folder.absolute().parents) if path.is_dir())
-    needed = BASE_DISK_BYTES + DISK_PER_COORDINATE * (num_coordinates or 0)
     free = shutil.disk_usage(existing_folder).free
-    space = f"{format_bytes(free)} free at {existing_folder}; the node needs about {format_bytes(needed)}"
-    if free < needed:
+    space = f"{format_bytes(free)} free at {existing_folder}; a node needs at least {format_bytes(BASE_DISK_BYTES)}"
+    if free < BASE_DISK_BYTES:
         yield problem("disk space", StoreFull(space), "Free some space, or choose another --folder.")
     else:
         yield ok("disk space", space)
