@@ -42,7 +42,7 @@ def test_rollback_discards_the_unfinished_round_and_the_optimizer_state(
             await mesh.stop(1)
         await mesh.decide(Rollback(find_round(admin, 2)))
         await mesh.settle(1)
-        restored = admin.ledger.materialize(admin.ledger.replica.accumulator)
+        restored = admin.ledger.materialize(admin.ledger.replica.accumulator)[:]
         if restart != "never":
             if restart == "after the rollback arrives":
                 await mesh.stop(1)
@@ -55,6 +55,7 @@ def test_rollback_discards_the_unfinished_round_and_the_optimizer_state(
             await mesh.settle(1)
         is_held, num_steps = False, trainer.step
         await mesh.wait_until(lambda: volunteer.statistics().state == "training", timeout_s=ROUND_S)
+        await mesh.clock.sleep(0.1)
         assert (trainer.round_steps, volunteer.statistics().round) == (0, 1)
         assert trainer.num_resets == (restart != "after the rollback arrives")
         np.testing.assert_array_equal(trainer.live, restored)

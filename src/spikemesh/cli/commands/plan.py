@@ -92,8 +92,8 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     size = plan.size
     yield "device memory", f"{format_bytes(size.gpu_bytes)} on a GPU, one sequence at a time"
     with_gpu, on_cpu, following = map(format_bytes, (size.gpu_host_bytes, size.train_bytes, size.follower_bytes))
-    yield "host memory", f"{with_gpu} with a GPU, {on_cpu} on a CPU, {following} with --no-train"
-    yield "disk", f"{format_bytes(plan.disk_bytes)}, or {format_bytes(plan.follower_disk_bytes)} with --no-train"
+    yield "host memory", f"{with_gpu} with a GPU, {on_cpu} on a CPU, {following} without training"
+    yield "disk", f"{format_bytes(plan.disk_bytes)}, or {format_bytes(plan.follower_disk_bytes)} without training"
     update = format_bytes(size.contribution_bytes)
     yield (
         "traffic per round",
