@@ -104,7 +104,7 @@ def open_direct(path: Path) -> int | None:
         return None
 
 
-def keep_freed_memory() -> bool:
+def keep_freed_memory(max_block_bytes: int = 1 << 30) -> bool:
     """Make the allocator reuse the memory of freed tensors. Return False if the C library is not glibc.
 
     By default glibc returns every freed block above 32 MB to the OS. Each training step must then get the memory for
@@ -115,14 +115,15 @@ def keep_freed_memory() -> bool:
     The function also makes torch use huge pages, which speeds up access to large tensors. One neuron's activations at
     successive time steps lie kilobytes apart, so with 4 KiB pages each access would miss the CPU's address cache (TLB).
 
-    Call this before starting any thread and before torch allocates a large tensor.
+    Call this before starting any thread and before torch allocates a large tensor. A later call can lower
+    `max_block_bytes`, the size above which freed blocks still go back to the OS.
     """
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
     if (mallopt := _libc_function("mallopt")) is None:
         return False
     # If malloc gets a block through mmap, freeing the block returns it to the OS. So let malloc use mmap only for
-    # blocks above 1 GiB. If glibc rejects that threshold (versions before 2.35), stop malloc from using mmap at all.
-    avoids_mmap = mallopt(_M_MMAP_THRESHOLD, 1 << 30) or mallopt(_M_MMAP_MAX, 0)
+    # huge blocks. If glibc rejects the threshold (above 32 MiB before version 2.35), stop malloc from using mmap.
+    avoids_mmap = mallopt(_M_MMAP_THRESHOLD, max_block_bytes) or mallopt(_M_MMAP_MAX, 0)
     return bool(avoids_mmap and mallopt(_M_TRIM_THRESHOLD, -1) and mallopt(_M_ARENA_MAX, 1))
 
 

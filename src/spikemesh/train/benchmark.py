@@ -13,13 +13,14 @@ from torch import Tensor
 from spikemesh.models import ModelConfig, SpikingLM, initialize
 from spikemesh.progress import SILENT, Progress
 from spikemesh.snn.functional import find_fused_lif_problem
-from spikemesh.system import keep_freed_memory, peak_rss_bytes, usable_cores
+from spikemesh.system import peak_rss_bytes, usable_cores
 from spikemesh.train.accumulation import Batch, GradientAccumulator, explain_out_of_memory
 from spikemesh.train.adamw import AdamW
 from spikemesh.train.config import TrainConfig
 from spikemesh.train.data.corpus import sample_batch
 from spikemesh.train.data.documents import Text
 from spikemesh.train.device import DevicePlan
+from spikemesh.train.memory import tune_allocator
 from spikemesh.train.tbptt import TBPTTRunner
 from spikemesh.units import nats_to_bits
 
@@ -79,7 +80,7 @@ def measure_device(
     Raises:
         InsufficientMemory: The device ran out of memory even with the smallest plan.
     """
-    keep_freed_memory()
+    tune_allocator(config.graph)
     sample = sample_batch(text, seed=0, step=0, batch_size=SAMPLE_SEQUENCES, seq_len=SAMPLE_SEQ_LEN)
 
     def make_model(config: ModelConfig) -> SpikingLM:

@@ -10,6 +10,7 @@ import math
 
 from spikemesh.models.graph import VOCAB_SIZE, Graph
 from spikemesh.snn.connectivity import COPY_WINDOW
+from spikemesh.system import keep_freed_memory
 from spikemesh.train.config import TrainConfig
 
 PROCESS_BYTES = 330_000_000
@@ -30,6 +31,14 @@ MIN_QUANTIZED_SIZE = 4096
 """A matrix with fewer trainable weights keeps float32 moments."""
 PACKED_BYTES_PER_CURRENT = 35
 """The activations of a masked model under the compiled kernels, per token and per input of a neuron."""
+
+
+def tune_allocator(graph: Graph) -> None:
+    """Keep freed memory for the next step, except for the large tensors of a huge model.
+
+    Gradients fit badly into the gaps that activations leave, so keeping everything costs a huge model gigabytes.
+    """
+    keep_freed_memory(8 << 20 if graph.num_parameters > 1 << 28 else 1 << 30)
 
 
 def estimate_host_bytes(num_parameters: int, *, has_gpu: bool = False) -> int:

@@ -24,7 +24,6 @@ from spikemesh.coordinates import INITIAL_WEIGHTS_KEY, Vector
 from spikemesh.models import ModelConfig, SpikeMeter, SpikingLM, model_from_flat_tensors
 from spikemesh.outer.config import OuterConfig
 from spikemesh.outer.optimizer import OuterOptimizer, State, Update, check_state
-from spikemesh.system import keep_freed_memory
 from spikemesh.train.accumulation import GradientAccumulator, explain_out_of_memory
 from spikemesh.train.adamw import AdamW
 from spikemesh.train.config import TrainConfig
@@ -33,6 +32,7 @@ from spikemesh.train.data.documents import Text
 from spikemesh.train.data_parallel import DataParallelRunner, send_setup
 from spikemesh.train.device import DevicePlan
 from spikemesh.train.evaluation import evaluate_loss
+from spikemesh.train.memory import tune_allocator
 from spikemesh.train.ranks import Ranks
 from spikemesh.train.tbptt import TBPTTRunner
 
@@ -103,7 +103,7 @@ class Trainer:
         ranks: Ranks | None = None,
         scratch_folder: Path | None = None,
     ) -> None:
-        keep_freed_memory()
+        tune_allocator(config.graph)
         plan = plan or DevicePlan(micro_batch=train_config.batch_size)
         self.train_config, self._accumulator = train_config, GradientAccumulator(plan, on_shrink)
         sparse = plan.is_compiled if sparse is None else sparse
