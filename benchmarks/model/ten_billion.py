@@ -1,16 +1,17 @@
 """Create, train and run the `10b` preset on a CPU, and compare memory and disk with the planner's estimates.
 
-The benchmark has five parts, and saves each as its own result file:
+The benchmark has six parts, and saves each as its own result file:
 
     device      GPU memory for 512 bytes, from counting live tensors on the `meta` device.
     1b          `init`, `run` and all model files with the preset `1b`.
     init        The time and the memory of `spikemesh init`.
     run         A volunteer trains three rounds and is killed once. A second node follows it without training.
     model       The follower's model in 4 bits: its held-out loss, and `generate` on one core.
+    planner     The planner's estimates against the committed results of `1b`, `run` and `model`.
 
-The last three build on each other, in a temporary folder. To run or repeat them one at a time, pass the same `--folder`
-to each, and delete it afterward. The benchmark needs Linux, 16 GB of memory, the Debian package `anarchism`, and 45 GB
-of disk. With less disk, it halves the layers. With `--preset`, a smaller model can check that the benchmark works.
+`init`, `run` and `model` build on each other, in a temporary folder. To run them one at a time, pass the same
+`--folder` to each, and delete it afterward. The benchmark needs Linux, 16 GB of memory, the Debian package `anarchism`,
+and 45 GB of disk. With less disk, it halves the layers. With `--preset`, a smaller model can check that it works.
 """
 
 from __future__ import annotations
@@ -23,11 +24,12 @@ import shutil
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from benchmarks import ROOT
 from benchmarks.common.report import Report, Spread
 from benchmarks.model.support.meta_device import report_device_memory
 from benchmarks.model.support.processes import (
@@ -55,7 +57,7 @@ from spikemesh.run.model_file import read_model_config
 from spikemesh.run.planner import RunPlan, Scenario, plan_run
 from spikemesh.train import Corpus, TrainConfig
 
-PARTS = "device", "1b", "init", "run", "model"
+PARTS = "device", "1b", "init", "run", "model", "planner"
 NUM_ROUNDS, INNER_STEPS = 3, 4
 TRAIN = {"train.batch_size": 1, "train.seq_len": 256, "train.inner_steps": INNER_STEPS, "train.num_rounds": NUM_ROUNDS}
 HELD_OUT_BYTES, GENERATED_BYTES = 4000, 2000
@@ -119,16 +121,14 @@ class Experiment:
         self.report.at_most("digests", len(digests), "distinct", target=1, note="of the volunteer and the follower")
         sizes = [body.delta_bytes for body in read_records(follower.folder.path).visible.values()]
         self.report.at_least("updates", len(sizes), "updates", target=NUM_ROUNDS, note="that the follower has merged")
-        self._compare("update", max(sizes, default=1), plan.size.contribution_bytes, "the largest")
+        self._check("update", max(sizes, default=1), "bytes", "the largest")
 
         note = "peak private memory; micro-batch 1 x 256, with a restart and two manifests"
-        self._compare("memory", monitor.peak_memory["volunteer"], plan.size.train_bytes, note)
-        self._compare(
-            "follower.memory", monitor.peak_memory["follower"], plan.size.follower_bytes, "peak private memory"
-        )
+        self._check("memory", monitor.peak_memory["volunteer"], "bytes", note)
+        self._check("follower.memory", monitor.peak_memory["follower"], "bytes", "peak private memory")
         note = "peak, including unlinked scratch files and the three deltas"
-        self._compare("folder", monitor.peak_disk["volunteer"], plan.disk_bytes, note)
-        self._compare("follower.folder", monitor.peak_disk["follower"], plan.follower_disk_bytes, note)
+        self._check("folder", monitor.peak_disk["volunteer"], "bytes", note)
+        self._check("follower.folder", monitor.peak_disk["follower"], "bytes", note)
         self._check("folders", monitor.peak_total_disk, "bytes", "peak of both together")
 
     def _train(self, volunteer: VolunteerProcess, follower: VolunteerProcess) -> None:
@@ -167,12 +167,12 @@ class Experiment:
 
     def measure_file(self, weight_format: str) -> Path:
         """Export the follower's model, and measure `generate` with that file."""
-        size, name, self._lap_s = self._read_plan().size, f"generate.{weight_format}", time.monotonic()
+        name, self._lap_s = f"generate.{weight_format}", time.monotonic()
         path = export(self.root / "follower", weight_format)
         self._record_phase(f"export.{weight_format}", "`spikemesh export`")
-        self._compare(f"file.{weight_format}", path.stat().st_size, size.file_bytes[weight_format], "on disk")
+        self._check(f"file.{weight_format}", path.stat().st_size, "bytes", "on disk")
         seconds, peak_bytes = run_on_one_core("generate", path, "--length", 1 + GENERATED_BYTES)
-        self._compare(f"{name}.memory", peak_bytes, size.inference_bytes[weight_format], "including the mapped file")
+        self._check(f"{name}.memory", peak_bytes, "bytes", "including the mapped file")
         startup_s = Spread.from_values([run_on_one_core("generate", path, "--length", 1)[0] for _ in range(3)]).median
         self._check(
             f"{name}.startup", startup_s, "s", "a process that generates one byte; the file is in the page cache"
@@ -199,10 +199,6 @@ class Experiment:
     def _check(self, name: str, value: float, unit: str, note: str) -> None:
         self.report.at_most(name, value, unit, target=self.targets.get(name), note=note)
 
-    def _compare(self, name: str, num_bytes: int, estimate: int, note: str) -> None:
-        self._check(name, num_bytes, "bytes", note)
-        report_estimate(self.report, name, num_bytes, estimate)
-
     def _record_phase(self, name: str, note: str) -> None:
         start_s, self._lap_s = self._lap_s, time.monotonic()
         self.report.record(f"seconds.{name}", self._lap_s - start_s, "s", note=note)
@@ -222,6 +218,23 @@ def score(model: Path, text: Path) -> float:
     return float(json.loads(output)["bits_per_byte"])
 
 
+def compare_with_planner(report: Report, preset: str, parts: Sequence[str]) -> None:
+    plan = _plan(load_preset(preset, TRAIN))
+    estimates = {
+        "update": plan.size.contribution_bytes,
+        "memory": plan.size.train_bytes,
+        "follower.memory": plan.size.follower_bytes,
+        "folder": plan.disk_bytes,
+        "follower.folder": plan.follower_disk_bytes,
+        **{f"file.{kind}": num_bytes for kind, num_bytes in plan.size.file_bytes.items()},
+        **{f"generate.{kind}.memory": num_bytes for kind, num_bytes in plan.size.inference_bytes.items()},
+    }
+    for part in parts:
+        for line in json.loads((ROOT / f"benchmarks/results/ten_billion.{part}.json").read_text())["results"]:
+            if line["name"] in estimates:
+                report_estimate(report, f"{preset}.{line['name']}", line["value"], estimates[line["name"]])
+
+
 def run_part(report: Report, part: str, root: Path) -> None:
     preset, experiment = report.arguments.preset or "10b", Experiment(report, root, TARGETS_10B)
     if part == "device":
@@ -239,8 +252,11 @@ def run_part(report: Report, part: str, root: Path) -> None:
         experiment.measure_init(preset, {"model.num_layers": num_layers // 2} if is_short else {})
     elif part == "run":
         experiment.measure_run()
-    else:
+    elif part == "model":
         experiment.measure_loss(experiment.measure_file("int4"))
+    else:
+        compare_with_planner(report, "1b", ["1b"])
+        compare_with_planner(report, "10b", ["run", "model"])
 
 
 def main() -> int:
