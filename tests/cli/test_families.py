@@ -38,7 +38,7 @@ def test_all_subcommands_support_family(
             wait_for(lambda alone=volunteer: have_converged([alone.statistics()]), [volunteer])
         models.append(folder.with_suffix(".safetensors"))
         run_ok("export", folder, "-o", models[-1])
-        assert "training needs about" in run_ok("doctor", folder, "--bind", "127.0.0.1:0")
+        assert "suffice to train" in run_ok("doctor", folder, "--bind", "127.0.0.1:0")
         assert json.loads(run_ok("status", folder, "--json"))["volunteer"]["state"] == "done"
         assert run_ok("generate", folder, "--prompt", "def ", "--length", "9").startswith("def ")
 

@@ -91,7 +91,7 @@ def test_merge_of_different_masks_is_calibrated_but_not_made_compact(run: Run) -
     assert "would destroy the input" in run("merge", *inputs, "-o", inputs[0], "--force", "--calibrate", TEXT)[2]
     code, _, err = run("init", "run", "--from", "merged.safetensors")
     assert code == 10 and "different masks" in err and not Path("run").exists()
-    code, _, err = run("export", "merged.safetensors", "-o", "out")
+    code, _, err = run("export", "merged.safetensors", "-o", "out.safetensors")
     assert code == 11 and "--dense" in err
 
 
