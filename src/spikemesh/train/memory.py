@@ -34,11 +34,11 @@ PACKED_BYTES_PER_CURRENT = 35
 
 
 def tune_allocator(graph: Graph) -> None:
-    """Keep freed memory for the next step, except for the large tensors of a huge model.
+    """Keep freed memory for the next step, except for the large tensors of a model like `1b` or larger.
 
-    Gradients fit badly into the gaps that activations leave, so keeping everything costs a huge model gigabytes.
+    Gradients fit badly into the gaps that activations leave, so keeping everything costs such a model up to gigabytes.
     """
-    keep_freed_memory(8 << 20 if graph.num_parameters > 1 << 28 else 1 << 30)
+    keep_freed_memory(8 << 20 if graph.num_parameters > 1 << 26 else 1 << 30)
 
 
 def estimate_host_bytes(num_parameters: int, *, has_gpu: bool = False) -> int:
