@@ -171,6 +171,18 @@ def test_missing_files_are_reported(folder: Path) -> None:
         read_merged_weights(folder)
 
 
+def test_only_copy_of_a_model_is_not_discarded_when_its_database_is_lost(tmp_path: Path) -> None:
+    run = spikemesh.create(tmp_path / "a", preset="tiny", rounds=1)
+    with spikemesh.join(run, bind="127.0.0.1:0") as running:
+        running.wait()
+    text, database = spikemesh.generate(run), tmp_path / "a" / "node.sqlite"
+    backup = database.rename(tmp_path / "backup")
+    with pytest.raises(StoreCorrupt, match="would discard the trained model"):
+        spikemesh.join(run)
+    backup.rename(database)
+    assert spikemesh.generate(run) == text
+
+
 def test_node_that_does_not_train_has_a_model_without_optional_packages(tmp_path: Path) -> None:
     run = spikemesh.create(tmp_path / "a", preset="tiny", rounds=2)
     initial_text = spikemesh.generate(run)

@@ -26,7 +26,7 @@ from spikemesh.node import BucketClient, EventBus, Identity, to_peer_address, to
 from spikemesh.node.clock import run_in_thread
 from spikemesh.node.rpc import fetch_genesis, greet
 from spikemesh.node.transfer import DiskPartCache, fetch_blob
-from spikemesh.run.folder import RunFolder
+from spikemesh.run.folder import RunFolder, advise_download
 from spikemesh.run.monitor.events import DownloadingInitialWeights
 from spikemesh.store import Store
 from spikemesh.transport import PeerAddress, Transport
@@ -113,9 +113,7 @@ async def load_or_fetch_initial_weights(
         if contact is not None:
             sources.append(partial(_fetch_weights_from_peers, transport, contact, *blob_ref, parts, store.folder))
         if not sources:
-            raise StoreCorrupt(
-                f"The initial weights are missing from {store.folder}. Join again with a ticket to download them."
-            )
+            raise StoreCorrupt(f"The initial weights are missing from {store.folder}. {advise_download(store.folder)}")
         events.emit(DownloadingInitialWeights(num_bytes=genesis.init_bytes))
         await run_in_thread(store.blobs.put_verified, genesis.init_hash, await _try_in_order(*sources))
     await parts.clear()

@@ -258,3 +258,8 @@ class FolderCleanup:
                     shutil.rmtree(path) if path.is_dir() else path.unlink()
                 for folder in self._new_folders:
                     folder.rmdir()
+
+
+def advise_download(folder: Path) -> str:
+    """Return the advice for a folder that lacks data which other nodes have."""
+    return f"To download what is missing, run `spikemesh join TICKET --folder {quote_path(folder)}`."

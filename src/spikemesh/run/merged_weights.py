@@ -38,7 +38,7 @@ from spikemesh.files.os_errors import os_errors
 from spikemesh.files.scratch import Blob
 from spikemesh.node.chunks import ChunkPool
 from spikemesh.node.storage import HEAD_KEY
-from spikemesh.run.folder import RunFolder, explain_foreign_records
+from spikemesh.run.folder import RunFolder, advise_download, explain_foreign_records
 from spikemesh.store import get_blob_path, open_store_view
 from spikemesh.store.blobs import read_verified
 
@@ -122,10 +122,12 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
     path, shapes = _blob_path(folder, genesis.init_hash), get_initial_shapes(genesis.tensors)
     layout = TensorFileLayout.from_shapes(shapes)
     if not path.is_file():
-        raise StoreCorrupt(f"The initial weights are missing from {folder}. Join with a ticket to download them.")
+        raise StoreCorrupt(f"The initial weights are missing from {folder}. {advise_download(folder)}")
     with os_errors("reading", path), path.open("rb") as file:
         if (data := read_verified(path, genesis.init_hash)) is None:
-            raise StoreCorrupt(f"The initial weights in {path} are damaged. Delete them and join again with a ticket.")
+            raise StoreCorrupt(
+                f"The initial weights in {path} are damaged. Delete that file. {advise_download(folder)}"
+            )
         if len(data) != layout.num_bytes or data[: len(layout.header)] != layout.header:
             raise InvalidData(f"the initial weights in {path} do not have the tensors that the run's genesis lists")
         arrays = {}

@@ -95,7 +95,11 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     join_s: float
     admin_away_s: float
     """The time until volunteers pause, if the admin's node stops just before it would have sealed."""
+    budget_bytes: int
+    """The disk budget for updates. A node raises `keep_gb` to this if it is too small for the model."""
     num_rounds: int
+    text_bytes: int
+    """What all volunteers together train on."""
     duration_s: float
     inputs: tuple[Input, ...]
 
@@ -151,7 +155,9 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
         join_bytes=footprint.initial_bytes + backlog_bytes,
         join_s=footprint.initial_bytes / payload_bytes_per_s + catch_up_s,
         admin_away_s=spare_updates / num_volunteers * round_s,
+        budget_bytes=footprint.get_budget_bytes(keep_gb),
         num_rounds=num_rounds,
+        text_bytes=num_updates * round_tokens,
         duration_s=num_rounds * round_s,
         inputs=_list_inputs(scenario, footprint, tokens_per_s),
     )

@@ -26,7 +26,7 @@ import msgspec
 from spikemesh.codec import compute_run_id, is_portable_url
 from spikemesh.coordinates import Vector
 from spikemesh.crdt import Genesis
-from spikemesh.errors import DataError, PeerUnreachable
+from spikemesh.errors import DataError, PeerUnreachable, StoreCorrupt
 from spikemesh.files import write_file_atomic
 from spikemesh.files.lock import find_unsafe_filesystem
 from spikemesh.node import (
@@ -49,7 +49,7 @@ from spikemesh.run.bootstrap import Contact, Tensors, load_or_fetch_genesis, loa
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_duration
 from spikemesh.run.evaluator import Evaluator, make_lazy_evaluator
-from spikemesh.run.folder import FolderCleanup, RunFolder, explain_foreign_records
+from spikemesh.run.folder import FolderCleanup, RunFolder, advise_download, explain_foreign_records
 from spikemesh.run.keys import (
     describe_lost_identity,
     get_admin_key_path,
@@ -70,6 +70,7 @@ from spikemesh.run.monitor.events import (
 from spikemesh.run.monitor.relay import RelayMonitor
 from spikemesh.run.monitor.statistics import LifetimeTotals, collect_statistics
 from spikemesh.store import Store
+from spikemesh.store.database import FILE_NAME as DATABASE_NAME
 from spikemesh.transport import MeteredTransport, RateLimiter
 
 STATUS_PERIOD_S = 0.5
@@ -174,6 +175,8 @@ async def open_node(
     from spikemesh.transport.p2p import P2PTransport
 
     last_stats = folder.read_statistics()
+    if last_stats is not None and contact is None and not config.bucket:
+        _refuse_lost_database(folder)
     with cleanup or contextlib.nullcontext(), Store.open(folder.path) as store:
         clock = SystemClock()
         deadline_s = clock.boottime_s() + parse_duration(config.duration) if config.duration else None
@@ -260,6 +263,15 @@ async def open_node(
             await transport.close()
             with contextlib.suppress(OSError):  # Do not mask the original error if the disk is full or read-only.
                 folder.ticket_path.unlink(missing_ok=True)
+
+
+def _refuse_lost_database(folder: RunFolder) -> None:
+    """Without its database, a node deletes its updates as garbage. Refuse that if nobody else can have them."""
+    if not (path := folder.path / DATABASE_NAME).exists() and not folder.read_peers():
+        raise StoreCorrupt(
+            f"{path} is missing, and this node knows no peer that has the run. Starting it would discard the trained "
+            f"model, so restore the file from a backup. {advise_download(folder.path)}"
+        )
 
 
 def load_ledger(store: Store, genesis: Genesis, theta0: Vector, config: NodeConfig) -> Ledger:

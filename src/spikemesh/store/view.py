@@ -49,7 +49,7 @@ def open_store_view(folder: Path) -> Iterator[StoreView]:
     """
     path = folder.resolve() / FILE_NAME
     if not path.is_file():
-        raise StoreError(f"{path} is missing. Start the node, which will download its records from a peer.")
+        raise StoreError(f"{path} is missing. Restore it from a backup, or start the node if a peer has the run.")
     if (database := OPEN_DATABASES.get(path)) is not None:
         # Closing any descriptor of a file drops all of this process's POSIX locks on it, including the node's.
         opened = database.reading("reading")

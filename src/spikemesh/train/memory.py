@@ -17,7 +17,7 @@ PROCESS_BYTES = 330_000_000
 """The memory of a volunteer's process with torch loaded and no model."""
 FOLLOWER_PROCESS_BYTES = 80_000_000
 """The memory of a node that does not train, with no model."""
-HOST_BYTES_PER_PARAMETER, MAX_HOST_BYTES = 22, 350_000_000
+HOST_BYTES_PER_PARAMETER, MAX_HOST_BYTES = 22, 220_000_000
 """The memory for merging and publishing updates. It stops growing once the accumulator has to be kept on disk."""
 DEVICE_BYTES_PER_PARAMETER = 8
 """The float32 weight and its gradient."""

@@ -85,6 +85,16 @@ def test_rows_of_different_classes_are_not_merged(folder: Path, head: str, extra
             merge(inputs, out=folder / "out")
     for path, expected in ((a, "O PER LOC"), (b, labels)):
         assert read_labels(merge([a, b], take=[f"{head}.*={path}"], out=folder / "out", force=True).out) == expected
+    with pytest.raises(CheckpointError, match=r"row 1 of .* supplies the classifier"):
+        merge([a, b], take=[f"{head}.*={b}"], aux_from=a, out=folder / "mislabeled")
+
+
+def test_weight_and_bias_must_come_from_the_same_classes(folder: Path) -> None:
+    tensors = {"classifier.weight": floats(1, 2, 4), "classifier.bias": floats(1, 2)}
+    a = write_model(folder / "a", tensors, id2label={0: "no", 1: "yes"})
+    b = write_model(folder / "b", {name: 2 * values for name, values in tensors.items()}, id2label={0: "yes", 1: "no"})
+    with pytest.raises(CheckpointError, match="row 0 of 'classifier"):
+        merge([a, b], take=[f"classifier.weight={a}", f"classifier.bias={b}"], out=None)
 
 
 @pytest.mark.parametrize("labels", ["NO YES", "LABEL_0 LABEL_1"])

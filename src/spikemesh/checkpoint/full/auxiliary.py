@@ -7,12 +7,13 @@ match the rows of the output's embeddings.
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Iterable
 from fractions import Fraction
 from pathlib import Path
 
-from spikemesh.checkpoint.full.config_checks import has_class_rows, read_labels
+from spikemesh.checkpoint.full.config_checks import has_class_rows, parse_labels, read_labels, require_same_labels
 from spikemesh.checkpoint.full.plan import BASE_INDEX
 from spikemesh.checkpoint.full.sources import PreparedMerge, SourceCheckpoint
 from spikemesh.checkpoint.hf.auxiliary_files import (
@@ -22,7 +23,7 @@ from spikemesh.checkpoint.hf.auxiliary_files import (
     scan_folder,
     select_aux_files,
 )
-from spikemesh.checkpoint.hf.model_config import has_labels
+from spikemesh.checkpoint.hf.model_config import has_labels, read_config
 from spikemesh.checkpoint.hf.vocab_alignment import VocabAlignment
 from spikemesh.checkpoint.hf.vocabulary import read_vocabulary
 from spikemesh.checkpoint.io.destination import is_single_file
@@ -47,7 +48,19 @@ def choose_aux_files(prepared: PreparedMerge, spec: OutputSpec) -> AuxSelection:
         preferred = scan_folder(aux_from)
     if aux_from is not None and (preferred is None or not preferred.files):
         raise CheckpointError(f"{aux_from} has no config files to copy. --aux-from needs a model folder.")
+    if preferred is not None and (aux_from is not None or alignment is not None):
+        _require_matching_labels(prepared, preferred)
     return select_aux_files(candidates, preferred=preferred, base=base_files, single_file=is_single_file(spec.out))
+
+
+def _require_matching_labels(prepared: PreparedMerge, chosen: AuxFolder) -> None:
+    """Reject a config that lists the classes of the output's classifier in another order."""
+    labels = parse_labels(json.loads(read_config(chosen.files) or b"{}"))
+    inputs = [(source.checkpoint.path, read_labels(source.checkpoint)) for source in prepared.sources]
+    for tensor in prepared.plan.tensors:
+        operands = [inputs[index] for index, _ in tensor.sources if index != BASE_INDEX]
+        advice = "Copy the config from the model that supplies the classifier (--aux-from FOLDER)."
+        require_same_labels(tensor.result, [*operands, (chosen.folder, labels)], advice)
 
 
 def _list_candidates(sources: Iterable[SourceCheckpoint]) -> list[tuple[Fraction, AuxFolder]]:

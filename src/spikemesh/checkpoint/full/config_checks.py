@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import combinations
+from pathlib import Path
 
 from spikemesh.checkpoint.full.plan import BASE_INDEX, MergedTensor, Plan
 from spikemesh.checkpoint.hf.model_config import load_config
@@ -26,7 +27,11 @@ ACTIVATION_ALIASES = {"gelu_new": "gelu", "gelu_fast": "gelu", "gelu_pytorch_tan
 
 def read_labels(checkpoint: Checkpoint) -> tuple[str, ...]:
     """Return the label of each classifier row. The result is empty if the config does not name the classes."""
-    by_id = load_config(checkpoint).get("id2label")
+    return parse_labels(load_config(checkpoint))
+
+
+def parse_labels(config: Mapping[str, object]) -> tuple[str, ...]:
+    by_id = config.get("id2label")
     if not isinstance(by_id, dict):
         return ()
     labels = tuple(str(by_id.get(str(row))) for row in range(len(by_id)))
@@ -38,9 +43,11 @@ def has_class_rows(tensor: TensorInfo, labels: Sequence[str]) -> bool:
     return bool(labels and tensor.shape and CLASS_HEAD.search(tensor.name)) and tensor.shape[0] - len(labels) in (0, 1)
 
 
-def require_same_labels(tensor: TensorInfo, models: Iterable[tuple[Checkpoint, Sequence[str]]], advice: str) -> None:
-    """Raise `CheckpointError` if a row of `tensor` stands for different classes in the (model, labels) pairs."""
-    labeled = [(model.path, labels) for model, labels in models if has_class_rows(tensor, labels)]
+def require_same_labels(
+    tensor: TensorInfo, models: Iterable[tuple[Path, Sequence[str]]], advice: str
+) -> None:
+    """Raise `CheckpointError` if a row of `tensor` stands for different classes in the (path, labels) pairs."""
+    labeled = [(path, labels) for path, labels in models if has_class_rows(tensor, labels)]
     for (path, labels), (other_path, other_labels) in combinations(labeled, 2):
         for row, (label, other) in enumerate(zip(labels, other_labels, strict=False)):
             if label.casefold() != other.casefold():
@@ -53,13 +60,15 @@ def require_same_labels(tensor: TensorInfo, models: Iterable[tuple[Checkpoint, S
 
 def check_labels(plan: Plan) -> None:
     """Reject a merge that combines the classifier rows of different classes."""
-    models = {index: (model, read_labels(model)) for index, model in _list_models(plan).items()}
+    models = {index: (model.path, read_labels(model)) for index, model in _list_models(plan).items()}
+    by_layer: dict[str, list[tuple[Path, tuple[str, ...]]]] = {}  # A weight and its bias must agree too.
     for tensor in plan.tensors:
-        operands = [models[index] for index, _ in tensor.sources]
+        pattern = re.sub(r"(weight|bias)$", "*", tensor.name[:200])
+        operands = by_layer.setdefault(pattern, [])
+        operands += (models[index] for index, _ in tensor.sources)
         # Fine-tuning often reuses the base's classifier for new classes, so only a reordering counts for the base.
         if tensor.base is not None and any(sorted(labels) == sorted(models[BASE_INDEX][1]) for _, labels in operands):
             operands.append(models[BASE_INDEX])
-        pattern = re.sub(r"(weight|bias)$", "*", tensor.name[:200])
         require_same_labels(tensor.result, operands, f"Take the classifier from one input (--take '{pattern}=INPUT').")
 
 

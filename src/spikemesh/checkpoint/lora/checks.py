@@ -96,7 +96,7 @@ def _require_same_classes(adapters: Sequence[Adapter]) -> None:
     """Reject fully trained classifiers for different classes. Only an adapter with a config.json names its classes."""
     labeled = [(adapter, read_labels(adapter.checkpoint)) for adapter in adapters]
     for name, tensor in {name: t for adapter in adapters for name, t in adapter.fully_trained.items()}.items():
-        models = [(adapter.checkpoint, labels) for adapter, labels in labeled if name in adapter.fully_trained]
+        models = [(adapter.checkpoint.path, labels) for adapter, labels in labeled if name in adapter.fully_trained]
         require_same_labels(replace(tensor, name=name), models, "Merge only one of the two adapters.")
 
 

@@ -109,8 +109,16 @@ def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     yield "bottleneck", f"{plan.bottleneck} (busy: {shares})"
     for name, count in plan.max_volunteers.items():
         yield f"{name} saturates", f"above {count:,} volunteers"
-    yield "admin may be away", f"{format_duration(plan.admin_away_s)} (more with a larger --keep-gb on every node)"
-    yield "time to finish", f"{plan.duration_s / 86_400:,.1f} days (`init --rounds {plan.num_rounds}`)"
+    yield (
+        "admin may be away",
+        f"{format_duration(plan.admin_away_s)} (more if every node's --keep-gb is above {plan.budget_bytes / 1e9:.3g})",
+    )
+    days = plan.duration_s / 86_400
+    duration = f"{days:,.1f} days" if days >= 1 else format_duration(plan.duration_s)
+    yield (
+        "time to finish",
+        f"{duration} for {format_bytes(plan.text_bytes)} of text (`init --rounds {plan.num_rounds}`)",
+    )
 
 
 def _iter_input_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
