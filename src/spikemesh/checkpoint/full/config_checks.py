@@ -43,9 +43,7 @@ def has_class_rows(tensor: TensorInfo, labels: Sequence[str]) -> bool:
     return bool(labels and tensor.shape and CLASS_HEAD.search(tensor.name)) and tensor.shape[0] - len(labels) in (0, 1)
 
 
-def require_same_labels(
-    tensor: TensorInfo, models: Iterable[tuple[Path, Sequence[str]]], advice: str
-) -> None:
+def require_same_labels(tensor: TensorInfo, models: Iterable[tuple[Path, Sequence[str]]], advice: str) -> None:
     """Raise `CheckpointError` if a row of `tensor` stands for different classes in the (path, labels) pairs."""
     labeled = [(path, labels) for path, labels in models if has_class_rows(tensor, labels)]
     for (path, labels), (other_path, other_labels) in combinations(labeled, 2):
