@@ -146,3 +146,21 @@ def test_any_slice_of_the_weights_equals_the_formula(tmp_path: Path, span: slice
     values, theta0 = np.arange(SIZE, dtype=np.int32), np.random.default_rng(0).standard_normal(SIZE, np.float32)
     total = make_pooled_zero(tmp_path).accumulate([(Delta(SIZE, np.arange(SIZE), values), WEIGHT_ONE)])
     assert np.array_equal(WeightsView(total, theta0, -26)[span], (theta0 + values / 2**26).astype(np.float32)[span])
+
+
+def test_weights_stay_readable_after_a_newer_manifest_has_replaced_their_chunks(tmp_path: Path) -> None:
+    """A trainer keeps reading the version that it last rebased onto."""
+
+    async def scenario(mesh: Mesh) -> None:
+        await mesh.join(0)
+        await mesh.publish(0)
+        await mesh.decide(Seal())
+        await mesh.stop(0)
+        ledger = (await mesh.join(0)).ledger
+        old = ledger.replica.accumulator
+        expected = ledger.materialize(old)[:]
+        await mesh.publish(0)
+        await mesh.decide(Seal())
+        assert np.array_equal(ledger.materialize(old)[:], expected)
+
+    run_in_mesh("gossip", scenario, tmp_path)
