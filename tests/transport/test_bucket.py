@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from spikemesh.errors import InvalidData, TransportError
-from spikemesh.transport.bucket import Bucket
+from spikemesh.transport.bucket import UPLOAD_PART_BYTES, Bucket
 from tests.hang import HANG_S
 from tests.s3_server import make_bucket, s3_server, use_s3
 
@@ -47,6 +48,14 @@ def test_put_get_list_and_delete(url: str) -> None:
     bucket.delete("records/a/1")
     assert bucket.get("records/a/1", max_bytes=3) is None
     assert Bucket(url).list_page("records/b") == [("2", 0)]  # A second client sees the same objects.
+
+
+def test_large_object_is_written_in_parts_and_read_in_ranges(url: str) -> None:
+    bucket, data = Bucket(url), random.Random(0).randbytes(UPLOAD_PART_BYTES + 1000)
+    bucket.put("blobs/a", memoryview(data))
+    assert bucket.read_range("blobs/a", 0, UPLOAD_PART_BYTES) == data[:UPLOAD_PART_BYTES]
+    assert bucket.read_range("blobs/a", UPLOAD_PART_BYTES, 2000) == data[UPLOAD_PART_BYTES:]
+    assert bucket.read_range("blobs/missing", 0, 10) == b""
 
 
 def test_listing_is_paginated(url: str) -> None:
