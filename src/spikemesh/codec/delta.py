@@ -224,7 +224,7 @@ def encode_tiles(tiles: Iterable[QuantizedDelta], num_coordinates: int, folder: 
         folder: Where a large delta is buffered (see `Scratch`).
     """
     buffer, table = Scratch(max_delta_bytes(num_coordinates), folder), bytearray()
-    # The header and the chunk table come first, but depend on the sections. Leave room for them.
+    # The header and the chunk table come first, but depend on the sections. Reserve their maximum size.
     start = end = HEADER_LENGTH.size + MAX_HEADER_BYTES + count_chunks(num_coordinates) * CHUNK_ENTRY.itemsize
     for tile in tiles:
         entries, sections = _encode_body(tile)

@@ -286,12 +286,12 @@ class FullMergeJob:
 def _preview_tensor(tensor: MergedTensor, plan: Plan) -> PlannedTensor:
     is_base = tensor.sources[0][0] == BASE_INDEX
     tables = [plan.base if index == BASE_INDEX else plan.inputs[index] for index, _ in tensor.sources]
-    verb = "averaged as running statistics" if tensor.is_statistic else "merged"
+    action = "averaged as running statistics" if tensor.is_statistic else "merged"
     return PlannedTensor(
         name=tensor.name,
         dtype=tensor.result.dtype.name,
         shape=tensor.result.shape,
-        action="kept from the base" if is_base else "copied" if tensor.copied else verb,
+        action="kept from the base" if is_base else "copied" if tensor.copied else action,
         sources=tuple(str(table.checkpoint.path) for table in tables if table is not None),
     )
 

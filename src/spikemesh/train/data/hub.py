@@ -49,5 +49,5 @@ def read_split(name: str, rows: Iterable[object], column: str, skipped: dict[str
 def _iter_rows(rows: Iterable[object]) -> Iterator[object]:
     try:
         yield from rows
-    except Exception as error:
+    except Exception as error:  # As in opening a dataset, the library and its HTTP client raise unrelated types.
         raise DataError(f"streaming failed ({error}); try again, or download the dataset's files") from error
