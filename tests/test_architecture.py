@@ -87,7 +87,7 @@ LAYERS: Mapping[str, Layer] = {
         "run composes the lower layers and displays nothing",
         "config kernels coordinates crdt codec files store transport snn outer models inference train checkpoint node",
         "numpy msgspec blake3 tomli_w",
-        "torch",
+        "torch tensorboard",
     ),
     "integrations": _layer(
         "an attached model needs none of our own models",
@@ -95,15 +95,20 @@ LAYERS: Mapping[str, Layer] = {
         "numpy torch msgspec blake3 transformers",
     ),
     "report": _layer("reports only display results", "files inference node run", "msgspec matplotlib rich"),
+    "dashboard": _layer(
+        "the dashboard only displays a node's files",
+        "files node run report",
+        "msgspec starlette uvicorn prometheus_client",
+    ),
     "demo": _layer(
         "the demo orchestrates runs and parses no arguments",
-        "coordinates crdt codec files store snn outer models inference train node run report",
+        "coordinates crdt codec files store snn outer models inference train node run report dashboard",
         "torch numpy msgspec rich",
     ),
     "cli": _layer(
         "a subcommand only parses and prints",
         "kernels coordinates crdt codec files store transport snn models inference train checkpoint node sim run "
-        "report demo",
+        "report dashboard demo",
         "torch numpy msgspec typer rich",
         "nir",
     ),
@@ -131,7 +136,7 @@ PURE_STDLIB = frozenset(
 )
 """The standard modules that `crdt` may use. None of them exposes files, sockets, clocks, threads or randomness."""
 
-ASYNC_SUBPACKAGES = frozenset({"node", "transport", "sim", "run", "demo", "cli"})
+ASYNC_SUBPACKAGES = frozenset({"node", "transport", "sim", "run", "dashboard", "demo", "cli"})
 
 INJECTED = "a node receives its clock and rng as arguments, so that simulations are reproducible"
 UNSAFE = frozenset(["pickle", "cPickle", "_pickle", "dill", "cloudpickle", "joblib", "shelve", "marshal"])

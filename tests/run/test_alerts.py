@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -20,7 +19,7 @@ from spikemesh.run.monitor.alerts import (
 from spikemesh.run.monitor.relay import PERIOD_S, RelayMonitor
 from spikemesh.sim import VirtualClock, run_in_virtual_time
 
-AMPLE_FREE_BYTES, MISSING_FOLDER = 10**12, Path("nowhere")
+MISSING_FOLDER = Path("/nonexistent")
 
 
 def make_statistics(*, spike_rate: float = 0.2, **changes: object) -> Any:
@@ -44,22 +43,15 @@ def make_statistics(*, spike_rate: float = 0.2, **changes: object) -> Any:
 
 def test_alerts_fire_once_and_again_on_recurrence() -> None:
     healthy, monitor = make_statistics(), AlertMonitor(MISSING_FOLDER)
-    unhealthy = make_statistics(spike_rate=0.001, excluded_contributions=("ab" * 32,))
-    emitted = [
-        [type(event) for event in monitor.poll(*args)]
-        for args in ((healthy, AMPLE_FREE_BYTES), (unhealthy, 10), (unhealthy, 10))
-    ]
+    unhealthy = make_statistics(spike_rate=0.001, excluded_contributions=("ab" * 32,), free_bytes=10)
+    emitted = [[type(event) for event in monitor.poll(stats)] for stats in (healthy, unhealthy, unhealthy)]
     assert emitted == [[], [ContributionExcluded, LowSpikeRate, LowDiskSpace], []]
-    assert not [*monitor.poll(healthy, AMPLE_FREE_BYTES)] and len([*monitor.poll(unhealthy, 10)]) == 3
+    assert not [*monitor.poll(healthy)] and len([*monitor.poll(unhealthy)]) == 3
 
 
 def test_progress_update_once_a_minute() -> None:
     monitor = AlertMonitor(MISSING_FOLDER)
-    emitted = [
-        event
-        for _ in range(3 * POLLS_PER_PROGRESS_UPDATE)
-        for event in monitor.poll(make_statistics(), AMPLE_FREE_BYTES)
-    ]
+    emitted = [event for _ in range(3 * POLLS_PER_PROGRESS_UPDATE) for event in monitor.poll(make_statistics())]
     assert [type(event) for event in emitted] == [ProgressUpdate] * 3
     expected = (
         "round 12 of 60, 12 min 00 s left, loss 3.075 bpb (merged 2.963), 512 tokens/s, 3 peers, 120 contributions, "

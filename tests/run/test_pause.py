@@ -18,7 +18,7 @@ from spikemesh.run.pause import Pause, PausePolicy, read_pause, write_pause
 from spikemesh.sim import VirtualClock, run_in_virtual_time
 from tests import hang
 from tests.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
-from tests.run.test_alerts import AMPLE_FREE_BYTES, make_statistics
+from tests.run.test_alerts import make_statistics
 from tests.run.test_parsing import HOUR_S, MIDNIGHT_S, utc  # noqa: F401  this machine's time zone
 from tests.volunteers.join import create_fake_run
 
@@ -113,11 +113,11 @@ def test_pause_and_resume_emit_events(tmp_path: Path) -> None:
 
     monitor = AlertMonitor(tmp_path)
     write_pause(tmp_path, Pause(MIDNIGHT_S))
-    emitted = [[*monitor.poll(paused(reason), AMPLE_FREE_BYTES)] for reason in ("since 12:00", "since 12:00", "", "")]
+    emitted = [[*monitor.poll(paused(reason))] for reason in ("since 12:00", "since 12:00", "", "")]
     assert [[type(event) for event in events] for events in emitted] == [[TrainingPaused], [], [TrainingResumed], []]
     assert f"paused since 12:00; run `spikemesh resume {tmp_path}` to continue" in str(emitted[0][0])
     write_pause(tmp_path, None)
-    assert "resume" not in str(next(monitor.poll(paused("until 22:00"), AMPLE_FREE_BYTES)))
+    assert "resume" not in str(next(monitor.poll(paused("until 22:00"))))
 
 
 def test_node_stops_cleanly_at_its_time_limit(

@@ -27,7 +27,8 @@ from spikemesh.errors import first_expected_error
 SECTIONS = {
     "Train together": ("demo", "plan", "init", "join", "ticket"),
     "Moderate a run": ("invite", "members", "log", "ban", "retract", "rollback", "sync"),
-    "Manage a node": ("status", "pause", "resume", "config", "identity", "service"),
+    "Watch a run": ("status", "dashboard", "report"),
+    "Manage a node": ("pause", "resume", "config", "identity", "service"),
     "Use a model": ("generate", "eval", "watch", "export"),
     "Merge checkpoints": ("merge", "unmerge", "verify", "inspect"),
     "Diagnose": ("doctor", "bench", "simulate"),

@@ -11,7 +11,7 @@ from typing import Any, Literal, TypeVar
 import typer
 
 from spikemesh.cli.arguments import usage_errors
-from spikemesh.errors import CheckpointError
+from spikemesh.errors import CheckpointError, require_extras
 from spikemesh.run.config import parsing
 from spikemesh.run.config.presets import PRESET_NAMES
 
@@ -87,6 +87,25 @@ def require_new_file(out: Path, *, force: bool) -> None:
     """Raise `CheckpointError` if `out` exists. With `force`, an existing file is allowed, but a folder is not."""
     if out.is_dir() or (out.exists() and not force):
         raise CheckpointError(f"{out} already exists. Choose another name, or use --force to overwrite a file.")
+
+
+DASHBOARD_BIND_HELP = (
+    "Address of the dashboard. Default: 127.0.0.1 with the first free port from 8470. Any other IP address needs a "
+    "secret token in the environment variable SPIKEMESH_DASHBOARD_TOKEN."
+)
+
+
+def start_dashboard(context: typer.Context, folder: Path, bind: str | None) -> str:
+    """Serve the dashboard of the node in `folder` until the subcommand ends, and return its URL without the token."""
+    require_extras("dashboard", what="the dashboard")
+    from spikemesh.dashboard import serve_dashboard
+
+    token = os.environ.get("SPIKEMESH_DASHBOARD_TOKEN") or None
+    try:
+        url = context.with_resource(serve_dashboard(folder, bind, token))
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from error
+    return url if token is None else f"{url.partition('?')[0]}?token=$SPIKEMESH_DASHBOARD_TOKEN"
 
 
 PRESET_HELP = (

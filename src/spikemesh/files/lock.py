@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +14,8 @@ from spikemesh.files.os_errors import os_errors
 from spikemesh.system import lock_file, read_proc, unlock_file
 
 LOCKING_UNSUPPORTED = frozenset((errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP))
+
+PROBE_WAITS_S = (0.001, 0.01, 0.05)
 
 LOCAL_LOCK_OPTIONS = {
     "nfs": frozenset(("nolock", "local_lock=flock", "local_lock=all")),
@@ -48,7 +51,7 @@ def folder_lock(folder: Path) -> Iterator[None]:
     try:
         with os_errors("locking", path):
             try:
-                lock_file(fd)
+                _lock_despite_probes(fd)
             except OSError as error:
                 if error.errno in LOCKING_UNSUPPORTED:
                     raise StoreError(
@@ -65,6 +68,15 @@ def folder_lock(folder: Path) -> Iterator[None]:
         with contextlib.suppress(OSError):
             unlock_file(fd)
         os.close(fd)
+
+
+def _lock_despite_probes(fd: int) -> None:
+    """Lock `fd`, and retry briefly, because `is_locked` in another process holds the lock for a moment."""
+    for wait_s in PROBE_WAITS_S:
+        with contextlib.suppress(BlockingIOError):
+            return lock_file(fd)
+        time.sleep(wait_s)
+    lock_file(fd)
 
 
 def is_locked(folder: Path) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -34,6 +34,7 @@ MAX_QUEUED = 48
 
 MAX_DOWNLOADS = 6
 MAX_VERDICTS = 4096
+MAX_REFUSED_GUESTS = 256
 ACTIVE_UPDATES = 32
 """A member or a slot counts as active if it has one of the newest `ACTIVE_UPDATES` updates, or more in a large run."""
 
@@ -65,6 +66,8 @@ class GuestValidator:
         self._verdicts: OrderedDict[bytes, Verdict] = OrderedDict()
         self._helpful_guests = _find_helpful_guests(self._ledger.records)
         self._last_loss = (b"", 0.0)  # The digest and the loss of the accumulator that was evaluated last.
+        self.num_refused = Counter[bytes]()
+        """The refusals of each guest since this node started. Keys are free, so only the most refused are kept."""
 
     @property
     def is_active(self) -> bool:
@@ -109,9 +112,7 @@ class GuestValidator:
         try:
             async with self._download_slots.slot(is_contributor=is_helpful):
                 verdict = self._check(body) or await self._download_and_judge(body, source)
-            self._verdicts[record.id] = verdict
-            if len(self._verdicts) > MAX_VERDICTS:
-                self._verdicts.popitem(last=False)
+            self._remember(record, verdict)
             self._context.events.emit(
                 GuestUpdateJudged(peer=body.author.hex(), state=verdict.state, reason=verdict.reason)
             )
@@ -123,6 +124,14 @@ class GuestValidator:
             self._queued_guests.discard(body.author)
             self._queue_slots.release(is_contributor=is_helpful)
             self._queue.task_done()
+
+    def _remember(self, record: Record, verdict: Verdict) -> None:
+        self._verdicts[record.id] = verdict
+        if len(self._verdicts) > MAX_VERDICTS:
+            self._verdicts.popitem(last=False)
+        if verdict.state == "refused":
+            self.num_refused[record.body.author] += 1
+            self.num_refused = Counter(dict(self.num_refused.most_common(MAX_REFUSED_GUESTS)))
 
     def _check(self, body: Contribution) -> Verdict | None:
         """Return the verdict if it does not depend on the delta."""

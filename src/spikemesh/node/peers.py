@@ -53,6 +53,8 @@ class Peer:
     """When the peer last sent a request or a reply."""
     set_digest: bytes = b""
     """A hash of all records that the peer had when it last synced with this node."""
+    digest: bytes = b""
+    """The digest of the peer's accumulator at that time."""
     rank: Rank | None = None
     """The rank that the peer last reported for its head (its newest manifest)."""
     proof: Proof | None = None
@@ -151,6 +153,10 @@ class PeerTable:
     def reachable(self) -> Collection[Peer]:
         return self._reachable.values()
 
+    def confirmed(self) -> list[Peer]:
+        """Return the reachable and the lost peers."""
+        return [*self._reachable.values(), *(peer for peer in self._unreachable.values() if peer.confirmed_address)]
+
     def list_untried(self) -> list[Peer]:
         """Return the peers that other nodes have reported, but that this node has not contacted yet."""
         return [peer for peer in self._unreachable.values() if not (peer.confirmed_address or peer.failures)]
@@ -218,9 +224,7 @@ class PeerTable:
 
     def list_recent(self, limit: int) -> list[Peer]:
         """Return up to `limit` confirmed peers. Reachable peers come first, and then the most recently seen."""
-        lost = [peer for peer in self._unreachable.values() if peer.confirmed_address]
-        confirmed = [*self._reachable.values(), *lost]
-        return heapq.nsmallest(limit, confirmed, key=lambda peer: (not peer.is_reachable, -peer.last_seen_s))
+        return heapq.nsmallest(limit, self.confirmed(), key=lambda peer: (not peer.is_reachable, -peer.last_seen_s))
 
     def record_failure(self, peer_id: bytes) -> None:
         """Mark a peer as unreachable, and schedule a retry with exponential backoff and jitter."""

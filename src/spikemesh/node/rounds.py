@@ -156,8 +156,8 @@ class RoundManager:
         """The records whose deltas make up the weights that the optimizer last received."""
         self.num_completed = 0
         """Number of completed rounds, including those that the run had completed when this node joined."""
-        self.num_unpublished, self.unpublished_reason = 0, ""
-        """How many updates were withheld or refused, and why the last one was."""
+        self.num_unpublished, self.unpublished_reason, self.unpublished_round = 0, "", -1
+        """How many updates were withheld or refused, and the reason and the round (from 1) of the last one."""
         self._last_replica: Callable[[], Replica | None] = lambda: None
         """The node's state when the optimizer last received it. The reference is weak, so old states are freed."""
         self._stopping, self._next_rebase_s = False, 0.0
@@ -321,8 +321,11 @@ class RoundManager:
         self.num_completed += 1
         self._round_starts = (self._round_starts[1], activity)
 
+    def _count_unpublished(self, reason: str, round: int) -> None:
+        self.num_unpublished, self.unpublished_reason, self.unpublished_round = self.num_unpublished + 1, reason, round
+
     def _withhold(self, reason: str) -> None:
-        self.num_unpublished, self.unpublished_reason = self.num_unpublished + 1, f"withheld, because {reason}"
+        self._count_unpublished(f"withheld, because {reason}", self.num_completed + 1)
         self._node.events.emit(OwnUpdateWithheld(reason=reason))
         replica = self._ledger.replica
         if not self.is_rolled_back:  # Otherwise `rebase` resets the optimizer.
@@ -359,7 +362,7 @@ class RoundManager:
         while is_open():
             verdict = await node.submit(record)
             if verdict is not None and verdict.state == "refused":
-                self.num_unpublished, self.unpublished_reason = self.num_unpublished + 1, f"refused: {verdict.reason}"
+                self._count_unpublished(f"refused: {verdict.reason}", record.body.round)
                 node.events.emit(OwnUpdateRefused(reason=verdict.reason))
                 break
             num_accepted += verdict is not None and verdict.state == "accepted"

@@ -1,4 +1,4 @@
-"""The statistics that a node reports. `spikemesh status`, the progress display and the demo report read them.
+"""The statistics that a node reports. `spikemesh status`, the progress display and the dashboard read them.
 
 A *record* is a signed contribution of a weight update (a *delta*). Its *author* is the node that signed it. The
 *accumulator* is the exact sum of the deltas, and determines the merged model. A *bucket* is shared storage through
@@ -130,6 +130,8 @@ class VolunteerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """Number of this node's updates since it started that failed the self-check or that the admin's node refused."""
     unpublished_reason: str = ""
     """Why the latest of these updates was not published."""
+    is_last_unpublished: bool = False
+    """Whether the update of the latest round is one of them."""
 
 
 class ThroughputMeter:
@@ -180,6 +182,8 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """When the statistics were taken, as Unix time."""
     id: str
     run_id: str
+    name: str = ""
+    """The node's display name."""
     run_name: str = ""
     """The run's display name."""
     is_attached: bool = False
@@ -192,6 +196,8 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_records: int
     num_contributions: int
     num_own_contributions: int
+    num_tokens: int = 0
+    """Number of tokens that the authors of all contributions report having trained on."""
     num_authors: int
     num_peers: int
     peers: tuple[PeerStatistics, ...] = ()
@@ -206,6 +212,8 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     sent_bytes: int
     received_bytes: int
     stored_bytes: int
+    free_bytes: int | None = None
+    """Free space on the disk that holds the node's folder."""
     peak_rss_bytes: int
     num_starts: int
     """Number of times that this node has been started."""

@@ -157,6 +157,7 @@ class Volunteer:
             regressions=tuple(self._detector.regressions),
             num_unpublished=self._rounds.num_unpublished,
             unpublished_reason=self._rounds.unpublished_reason,
+            is_last_unpublished=self._rounds.unpublished_round == self._rounds.num_completed,
         )
 
     @property

@@ -35,6 +35,7 @@ from spikemesh.run.monitor.events import (
     TimeLimitReached,
     TrainingFinished,
 )
+from spikemesh.run.monitor.recorder import Recorder
 from spikemesh.run.session import NodeSession, connect_to_run, open_node
 from spikemesh.run.volunteer import TrainingSetup, load_dataset
 
@@ -121,6 +122,8 @@ def prepare_join(
     config = config.with_options(options)
     if config.eval_data and "eval-data" in options:
         make_eval_options(decode_path(config.eval_data), config.column)
+    if config.tensorboard:
+        require_extras("tensorboard", what="logging to TensorBoard")
     if contact is not None and not (contact.dialable_peers or config.relay or config.bucket):
         raise TicketError(
             "this ticket contains no address: its run is in a bucket whose path differs between machines, such as a "
@@ -208,6 +211,11 @@ async def _enforce_time_limit(session: NodeSession) -> None:
         raise _TimeLimit
 
 
+async def _record(session: NodeSession, volunteer: Volunteer | None) -> None:
+    tensorboard = decode_path(session.config.tensorboard) if session.config.tensorboard else None
+    await Recorder(session.folder.path, session.node, lambda: session.statistics(volunteer), tensorboard).run()
+
+
 async def _run_tasks(
     session: NodeSession, contact: Contact | None, training: Training | None, lifetime: _Lifetime
 ) -> None:
@@ -229,6 +237,7 @@ async def _run_tasks(
             elif training is not None:
                 volunteer = await asyncio.to_thread(training.make_volunteer, session)
             group.create_task(session.write_status_forever(volunteer))
+            group.create_task(_record(session, volunteer))
             while volunteer is not None:
                 await volunteer.run()
                 folder, num_own = str(session.folder.path), node.ledger.records.counts.get(node.id, 0)

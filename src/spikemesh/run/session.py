@@ -104,6 +104,7 @@ class NodeSession:
         return msgspec.structs.replace(
             collect_statistics(self.node, self.totals, volunteer),
             exit_in_s=self.exit_in_s,
+            free_bytes=shutil.disk_usage(self.folder.path).free,
             max_mbit=self.config.max_mbit,
             unreachable_relay=self.relay.unreachable_url,
         )
@@ -121,8 +122,7 @@ class NodeSession:
         alerts = AlertMonitor(self.folder.path)
         try:
             while True:
-                free_bytes = shutil.disk_usage(self.folder.path).free
-                for event in alerts.poll(self.write_status(volunteer), free_bytes):
+                for event in alerts.poll(self.write_status(volunteer)):
                     self.node.events.emit(event)
                 await asyncio.sleep(STATUS_PERIOD_S)
         finally:

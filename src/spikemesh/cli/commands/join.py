@@ -14,6 +14,7 @@ import typer
 from spikemesh.cli.options import (
     BUCKET_HELP,
     COLUMN_HELP,
+    DASHBOARD_BIND_HELP,
     DATA_HELP,
     DEVICE_HELP,
     EVAL_DATA_HELP,
@@ -25,6 +26,7 @@ from spikemesh.cli.options import (
     check_threads,
     parse_bucket_urls,
     parse_option,
+    start_dashboard,
 )
 from spikemesh.cli.render.node import print_events
 from spikemesh.cli.shutdown import STOP_SIGNALS, graceful_shutdown
@@ -172,6 +174,13 @@ def join(
             NODE, "Exit when stdin closes. Useful for subprocesses.", "--exit-on-eof", callback=_check_stdin_pollable
         ),
     ] = False,
+    dashboard: Annotated[bool, _option(OUTPUT, "Show this node in a web page while it runs.", "--dashboard")] = False,
+    dashboard_bind: Annotated[
+        str | None, _option(OUTPUT, f"{DASHBOARD_BIND_HELP} Implies --dashboard.", metavar="IP:PORT")
+    ] = None,
+    tensorboard: Annotated[
+        Path | None, _option(OUTPUT, "Write TensorBoard logs to this folder.", metavar="DIR", file_okay=False)
+    ] = None,
     verbose: Annotated[bool, _option(OUTPUT, "Print all events, not only the important ones.", "--verbose")] = False,
     quiet: Annotated[bool, _option(OUTPUT, "Print only errors.", "--quiet")] = False,
     json_lines: Annotated[bool, _option(OUTPUT, "Print every event as a line of JSON.", "--json-lines")] = False,
@@ -182,8 +191,8 @@ def join(
     its weight update to the other nodes (its peers) and merges their updates into its model. Press Ctrl-C to stop, and
     run `spikemesh join FOLDER` to resume.
 
-    Options for data, compute, schedule and network are saved in the node's folder and reused on later starts. Use
-    `spikemesh config FOLDER` to show or reset them.
+    Options for data, compute, schedule, network and TensorBoard are saved in the node's folder and reused on later
+    starts. Use `spikemesh config FOLDER` to show or reset them.
 
     Under `torchrun`, all processes form one volunteer and split each batch between them.
 
@@ -217,6 +226,7 @@ def join(
         "max-mbit": max_mbit and parse_option(check_max_mbit, max_mbit, "--max-mbit"),
         "name": name and parse_option(check_name, name, "--name"),
         "keep-gb": keep_gb,
+        "tensorboard": tensorboard and encode_path(tensorboard),
     }
     options = {name: value for name, value in options.items() if value is not None}
     ranks = _connect_ranks()
@@ -227,5 +237,8 @@ def join(
         setup = prepare_join(run, folder, options, ranks=ranks, progress=progress)
     if setup.training is not None:
         keep_freed_memory()  # This tunes malloc for training, which must be done before the network threads start.
+    if dashboard or dashboard_bind:
+        url = start_dashboard(context, setup.folder.path, dashboard_bind)
+        print(f"dashboard {url}", file=sys.stderr if json_lines else sys.stdout, flush=True)
     listener = context.with_resource(print_events(setup.folder, json_lines=json_lines, verbose=verbose, quiet=quiet))
     shutdown.run(run_node(setup, until=shutdown.run_until_signal, listeners=[listener]))

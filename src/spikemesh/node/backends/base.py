@@ -8,6 +8,7 @@ is transferred separately, as a *blob* that is identified by its hash.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -40,6 +41,8 @@ class SyncBackend(Protocol):
 
 class Validator(Protocol):
     """Validates guests' updates on the admin's node. See `node.guests.GuestValidator`."""
+
+    num_refused: Counter[bytes]
 
     @property
     def is_active(self) -> bool: ...

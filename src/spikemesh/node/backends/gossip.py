@@ -298,7 +298,8 @@ class GossipBackend:
 
     async def _read_state(self, peer: Peer, message: SyncMessage) -> None:
         """Note the state that a peer reports. If the message has a newer manifest, schedule its adoption."""
-        peer.last_seen_s, peer.set_digest, peer.rank = self._clock.monotonic_s(), message.set_digest, message.rank
+        peer.last_seen_s, peer.rank = self._clock.monotonic_s(), message.rank
+        peer.set_digest, peer.digest = message.set_digest, message.accumulator_digest
         self._compare_digests(peer, message)
         if message.manifest and message.rank > self._ledger.head.rank:
             try:

@@ -77,6 +77,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     max_mbit: Annotated[float, Meta(description="upload limit in Mbit/s; 0 is unlimited", ge=0)] = 0.0
     name: Annotated[str, Meta(description="name that other volunteers see")] = ""
     keep_gb: Annotated[float, Meta(description="disk budget for updates, in GB", ge=0, le=MAX_KEEP_GB)] = 4.0
+    tensorboard: Annotated[str, Meta(description="folder to write TensorBoard logs to")] = ""
 
     def with_options(self, options: Mapping[str, object]) -> NodeConfig:
         """Return a copy with `options` applied. New buckets are added to the existing ones.
@@ -152,6 +153,7 @@ _VALIDATORS: Mapping[str, Callable[[Any], object]] = {
     "relay": check_relay,
     "max-mbit": check_max_mbit,
     "name": check_name,
+    "tensorboard": _check_absolute,
 }
 """Checks that go beyond an option's type. They are skipped for empty values."""
 

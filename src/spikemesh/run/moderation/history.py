@@ -91,16 +91,22 @@ class Members(msgspec.Struct, frozen=True, kw_only=True):
 def read_members(folder: RunFolder) -> Members:
     """Return who contributes what, as far as the node in `folder` has received it."""
     records = read_records(folder.path)
+    invites = records.head.manifest.invites
+    return Members(
+        members=list_members(records),
+        open_invites=tuple(invite.name for invite in invites if invite.is_open),
+        closed_invites=tuple(invite.name for invite in invites if not invite.is_open),
+    )
+
+
+def list_members(records: RecordSet) -> tuple[Member, ...]:
+    """Return the members, those with the most updates first."""
     head = records.head
     by_key: dict[bytes, list[Record]] = {key: [] for key in (*head.manifest.admitted, *head.manifest.banned)}
     for record in records:
         by_key.setdefault(record.body.credited, []).append(record)
-    members = sorted((_describe_member(head, *item) for item in by_key.items()), key=lambda member: -member.num_updates)
-    return Members(
-        members=tuple(members),
-        open_invites=tuple(invite.name for invite in head.manifest.invites if invite.is_open),
-        closed_invites=tuple(invite.name for invite in head.manifest.invites if not invite.is_open),
-    )
+    members = (_describe_member(head, *item) for item in by_key.items())
+    return tuple(sorted(members, key=lambda member: -member.num_updates))
 
 
 def _describe_member(head: Head, key: bytes, records: list[Record]) -> Member:

@@ -104,8 +104,8 @@ class AlertMonitor:
         self._has_low_spike_rate = self._has_low_disk_space = False
         self._num_polls = 0
 
-    def poll(self, stats: NodeStatistics, free_bytes: int) -> Iterator[Event]:
-        """Yield an event for each change since the previous call. `free_bytes` is the free disk space."""
+    def poll(self, stats: NodeStatistics) -> Iterator[Event]:
+        """Yield an event for each change since the previous call."""
         yield from (
             ContributionExcluded(id=item) for item in stats.excluded_contributions if item not in self._excluded
         )
@@ -123,6 +123,7 @@ class AlertMonitor:
         self._has_low_spike_rate = rate is not None and rate < MIN_SPIKE_RATE
         if rate is not None and self._has_low_spike_rate and not had_low_spike_rate:
             yield LowSpikeRate(rate=rate)
+        free_bytes = MIN_FREE_BYTES if stats.free_bytes is None else stats.free_bytes
         had_low_disk_space, self._has_low_disk_space = self._has_low_disk_space, free_bytes < MIN_FREE_BYTES
         if self._has_low_disk_space and not had_low_disk_space:
             yield LowDiskSpace(free_bytes=free_bytes)

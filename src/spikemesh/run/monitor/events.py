@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 SMALL_DATASET_BYTES = 100_000
 MAX_LISTED = 5
 
+LOG_NAME, ROTATED_LOG_NAME = "events.jsonl", "events.older.jsonl"
 MAX_LOG_BYTES = 8 << 20
 """The size at which the event log is rotated."""
 
@@ -345,7 +346,7 @@ class EventLog:
     """
 
     def __init__(self, folder: Path, max_bytes: int = MAX_LOG_BYTES) -> None:
-        self._path, self._rotated_path = folder / "events.jsonl", folder / "events.older.jsonl"
+        self._path, self._rotated_path = folder / LOG_NAME, folder / ROTATED_LOG_NAME
         self._max_bytes = max_bytes
 
     def __call__(self, event: Event) -> None:
@@ -359,6 +360,7 @@ class EventLog:
 
 
 def encode_event(event: Event) -> bytes:
-    """Encode an event as one line of JSON, with the current time in UTC added."""
+    """Encode an event as one line of JSON, with the current time in UTC, its importance and its log line added."""
     now = datetime.datetime.now(datetime.UTC).isoformat(timespec="milliseconds")
-    return msgspec.json.encode({"time": now, **msgspec.to_builtins(event)}) + b"\n"
+    extra = {"is_important": event.is_important, "message": str(event)}
+    return msgspec.json.encode({"time": now, **msgspec.to_builtins(event), **extra}) + b"\n"

@@ -50,6 +50,7 @@ def collect_statistics(node: Node, totals: LifetimeTotals, volunteer: Volunteer 
         time_s=time.time(),
         id=node.id.hex(),
         run_id=node.ledger.run_id.hex(),
+        name=node.name,
         run_name=node.ledger.genesis.name,
         is_attached=node.ledger.genesis.is_attached,
         digest=replica.accumulator.digest.hex(),
@@ -58,6 +59,7 @@ def collect_statistics(node: Node, totals: LifetimeTotals, volunteer: Volunteer 
         num_records=len(replica.records),
         num_contributions=replica.records.num_visible,
         num_own_contributions=replica.records.counts.get(node.id, 0),
+        num_tokens=_count_sealed_tokens(head) + sum(record.body.num_tokens for record in replica.records.tail.values()),
         num_authors=len(replica.records.counts),
         num_peers=node.peers.num_reachable(),
         peers=tuple(_describe_peer(node, peer) for peer in node.peers.list_recent(MAX_LISTED)),
@@ -107,6 +109,11 @@ def _rank_authors(num_visible: Mapping[bytes, int]) -> tuple[AuthorStatistics, .
 def _find_retracted(head: Head, key: bytes) -> tuple[str, ...]:
     own = (record.id for record in head.history if record.body.credited == key)
     return tuple(record_id.hex() for record_id in own if head.removed.get(record_id) == "retracted")[-MAX_PROBLEMS:]
+
+
+@lru_cache(maxsize=1)
+def _count_sealed_tokens(head: Head) -> int:
+    return sum(body.num_tokens for body in head.sealed.values())
 
 
 def _find_reversible_since_s(ledger: Ledger) -> float | None:

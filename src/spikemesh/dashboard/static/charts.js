@@ -1,0 +1,128 @@
+// Line charts (uPlot), the bands that show agreement, and spike rasters.
+
+const CHART_HEIGHT = 200;
+const DIGEST_COLORS = ["orange", "purple", "teal", "pink"];
+
+/** A uPlot chart that follows the width of its container and the color scheme. */
+class LineChart {
+  constructor(id, { xLabel, isTime, series, formatY, formatTick }) {
+    const container = byId(id);
+    const line = { stroke: () => cssColor("line"), width: 1 };
+    const axis = { stroke: () => cssColor("muted"), grid: line, ticks: line, font: "12px system-ui, sans-serif" };
+    const ticks = (format) => (_, values) => values.map(format);
+    const formatX = isTime ? formatTime : formatCount;
+    // Away from the pointer, the legend shows the latest value.
+    const legend = (format) => (plot, value, index, point) =>
+      format(point == null ? plot.data[index]?.findLast((y) => y != null) : value);
+    const options = {
+      width: container.clientWidth,
+      height: CHART_HEIGHT,
+      padding: [8, 24, 0, 0],
+      scales: { x: { time: isTime } },
+      cursor: { drag: { x: false, y: false }, y: false },
+      legend: { markers: { width: 0, fill: (_, index) => (index ? cssColor(series[index - 1].color) : null) } },
+      axes: [
+        { ...axis, size: 30, space: isTime ? 110 : 70, values: ticks(formatX) },
+        { ...axis, size: 64, values: ticks(formatTick) },
+      ],
+      series: [
+        { label: xLabel, value: legend(formatX) },
+        ...series.map(({ label, color, width }) => ({
+          label,
+          width,
+          stroke: () => cssColor(color),
+          points: { show: false },
+          value: legend(formatY),
+        })),
+      ],
+    };
+    this.plot = new uPlot(options, [[], ...series.map(() => [])], container);
+    new ResizeObserver(() => this.plot.setSize({ width: container.clientWidth, height: CHART_HEIGHT })).observe(container);
+  }
+
+  /** Show rows of [x, ...y], where x ascends. `null` is a gap in a line, and `undefined` is skipped. */
+  show(rows) {
+    this.plot.setData(this.plot.series.map((_, column) => rows.map((row) => row[column])));
+  }
+}
+
+/** Drop the rows that a later row supersedes, because a rollback or a clock change has moved x backward. */
+function keepAscending(rows) {
+  const kept = [];
+  for (const row of rows) {
+    while (kept.length && kept.at(-1)[0] >= row[0]) kept.pop();
+    kept.push(row);
+  }
+  return kept;
+}
+
+/** Return the rows of a chart over time, with a gap wherever the node was stopped. */
+function rowsOverTime(samples, getValues) {
+  return keepAscending(
+    samples.flatMap((sample, index) => {
+      const previous = samples[index - 1];
+      const isRestart = previous && previous.num_starts !== sample.num_starts;
+      const row = [sample.time_s, ...getValues(sample, isRestart ? undefined : previous)];
+      return isRestart ? [[sample.time_s - 0.001, null, null], row] : [row];
+    }),
+  );
+}
+
+/**
+ * Turn the history into spans of {from, to, color, isReachable} for each node, by its id. "" is this node.
+ *
+ * Peers that are in sync have this node's color. Other peers share a color if they report the same digest, and keep it
+ * while their digests change.
+ */
+function findAgreementSpans(samples) {
+  const spans = new Map([["", []]]);
+  samples.forEach((sample, index) => {
+    const next = samples[index + 1];
+    const to = next?.num_starts === sample.num_starts ? next.time_s : sample.time_s + 1;
+    const colors = new Map();
+    for (const [id, digest, isReachable, isInSync] of [["", sample.digest, true, true], ...(sample.peers ?? [])]) {
+      if (!digest) continue;
+      if (!spans.has(id)) spans.set(id, []);
+      const last = spans.get(id).at(-1);
+      let color = isInSync ? "blue" : DIGEST_COLORS[0];
+      if (!isInSync && isReachable) {
+        const unused = DIGEST_COLORS.filter((name) => ![...colors.values()].includes(name));
+        color = colors.get(digest) ?? (unused.includes(last?.color) ? last.color : (unused[0] ?? color));
+        colors.set(digest, color);
+      }
+      if (last?.to >= sample.time_s && last.color === color && last.isReachable === isReachable) last.to = to;
+      else spans.get(id).push({ from: sample.time_s, to, color, isReachable });
+    }
+  });
+  return spans;
+}
+
+function drawBand(spans, start, end) {
+  const percent = (seconds) => `${(100 * seconds) / (end - start)}%`;
+  const describe = (span) => (!span.isReachable ? "unreachable" : span.color === "blue" ? "in sync" : "another digest");
+  const parts = spans.map((span) =>
+    element("i", {
+      className: span.isReachable ? "" : "hatched",
+      title: `${describe(span)} from ${formatTime(span.from)} to ${formatTime(span.to)}`,
+      style: { left: percent(span.from - start), width: percent(span.to - span.from), backgroundColor: `var(--${span.color})` },
+    }),
+  );
+  const ariaLabel = parts.slice(-3).map((part) => part.title).join("; ");
+  return element("div", { className: "band", role: "img", ariaLabel }, ...parts);
+}
+
+/** Draw one row per neuron and one column per byte. Stronger marks are bursts of several spikes. */
+function drawRaster({ name, raster }) {
+  const [width, height] = [8, 4];
+  const canvas = element("canvas", { role: "img", ariaLabel: `Spike raster of ${name}` });
+  Object.assign(canvas, { width: width * raster[0].length, height: height * raster.length });
+  const context = canvas.getContext("2d");
+  context.fillStyle = cssColor("blue");
+  raster.forEach((neuron, y) => {
+    [...neuron].forEach((count, x) => {
+      context.globalAlpha = count === "0" ? 0 : Math.min(1, 0.3 + 0.25 * count);
+      context.fillRect(x * width + 1, y * height, width - 2, height - 1);
+    });
+  });
+  return canvas;
+}

@@ -1,0 +1,264 @@
+// Displays the state that dashboard/state.py builds. It comes from the server's events, or is embedded in a report.
+
+const MEMBERS_SHOWN = 10;
+const RETRY_MS = 1000;
+const SILENCE_MS = 10000;
+
+const state = { history: [], roster: { members: [], peer_names: {} }, model: null, events: [] };
+const view = { rangeS: Infinity, showsAllMembers: false };
+
+const lossChart = {
+  series: [
+    { label: "training (this node)", color: "teal", width: 1.25 },
+    { label: "held-out (merged)", color: "blue", width: 2.5 },
+  ],
+  formatY: formatLoss,
+  formatTick: (value) => String(Number(value.toPrecision(4))),
+};
+const formatRate = (rate) => (rate == null ? NO_VALUE : `${formatBytes(rate)}/s`);
+const charts = {
+  byTime: new LineChart("loss-by-time", { ...lossChart, xLabel: "time", isTime: true }),
+  byTokens: new LineChart("loss-by-tokens", { ...lossChart, xLabel: "tokens", isTime: false }),
+  traffic: new LineChart("traffic", {
+    xLabel: "time",
+    isTime: true,
+    series: [
+      { label: "sent", color: "purple", width: 1.5 },
+      { label: "received", color: "teal", width: 1.5 },
+    ],
+    formatY: formatRate,
+    formatTick: formatRate,
+  }),
+};
+
+/** Replace a text only if it differs, because screen readers announce every change and a selection would be lost. */
+function setText(id, text, ...children) {
+  const node = byId(id);
+  if (node.textContent !== text) node.replaceChildren(...(children.length ? children : [text]));
+}
+
+/** Show rows of [label, value, detail]. Falsy rows are left out. */
+function showFacts(id, rows) {
+  const facts = rows.filter(Boolean).map(([label, value, detail]) => {
+    const details = detail ? [" ", element("small", {}, detail)] : [];
+    return element("div", {}, element("dt", {}, label), element("dd", {}, value, ...details));
+  });
+  setText(id, facts.map((fact) => fact.textContent).join(""), ...facts);
+}
+
+function labelNode(tag, id, name) {
+  const shown = id === state.node.id ? `${name || "this node"}${name && " (you)"}` : name;
+  return element(tag, { className: "node", title: `${name} ${id}` }, element("bdi", {}, shown), " ", element("code", {}, id));
+}
+
+function showNode() {
+  const { node } = state;
+  const { level, summary, advice } = node.health;
+  document.title = `${level === "ok" || level === "idle" ? "" : "⚠ "}${node.run_name || "run"} · spikemesh`;
+  setText("run-name", node.run_name);
+  setText("identity", node.id && `run ${node.run_id} · ${formatCount(node.num_parameters)} trainable parameters`);
+  byId("health").style.setProperty("--level", `var(--${level})`);
+  setText("summary", summary);
+  const parts = advice.split("`");
+  setText("advice", parts.join(""), ...parts.map((part, index) => (index % 2 ? element("code", {}, part) : part)));
+
+  const heldOut = state.history.findLast((sample) => sample.held_out_loss != null)?.held_out_loss;
+  const round = `${whole.format(node.round)}${node.num_rounds ? ` of ${whole.format(node.num_rounds)}` : ""}`;
+  showFacts("totals", [
+    heldOut != null && ["Held-out loss", formatLoss(heldOut * node.loss_scale), node.loss_unit && "bpb"],
+    node.round != null && ["Rounds", round, node.eta_s && `${formatDuration(node.eta_s)} left`],
+    ["Merged updates", whole.format(node.num_updates), `${whole.format(node.num_own_updates)} yours`],
+    node.num_tokens && ["Merged tokens", formatCount(node.num_tokens)],
+    node.tokens_per_s && ["Speed", formatCount(node.tokens_per_s), "tokens/s"],
+    node.is_running && ["Peers", whole.format(node.num_peers), node.has_bucket && "and a bucket"],
+    ["Digest", element("code", {}, node.digest || NO_VALUE)],
+  ]);
+  showFacts("resources", [
+    ["Sent", formatBytes(node.sent_bytes)],
+    ["Received", formatBytes(node.received_bytes)],
+    ["Stored", formatBytes(node.stored_bytes)],
+    ["Unsealed updates", formatBytes(node.unsealed_bytes), `of ${formatBytes(node.budget_bytes)}`],
+    ["Free disk", formatBytes(node.free_bytes)],
+    ["Peak memory", formatBytes(node.peak_rss_bytes)],
+  ]);
+  byId("model-section").hidden = node.is_attached || (state.frozen_s && !state.model);
+}
+
+function showHistory() {
+  const end = state.history.at(-1)?.time_s;
+  const samples = state.history.filter((sample) => end - sample.time_s <= view.rangeS);
+  showLoss(samples);
+  showAgreement(samples);
+  // Updates arrive in bursts, so the rate is averaged over a few samples.
+  const rate = (sample, key) => {
+    const index = samples.indexOf(sample);
+    const first = samples.slice(Math.max(0, index - 5), index).find((s) => s.num_starts === sample.num_starts);
+    return first && first.time_s < sample.time_s ? (sample[key] - first[key]) / (sample.time_s - first.time_s) : null;
+  };
+  charts.traffic.show(rowsOverTime(samples, (sample) => [rate(sample, "sent_bytes"), rate(sample, "received_bytes")]));
+}
+
+function showLoss(samples) {
+  const { node } = state;
+  const scale = (loss) => (loss == null ? null : loss * node.loss_scale);
+  // The held-out loss is repeated until it is measured again. Only the measurements are joined.
+  const getLosses = (sample, previous) => [
+    scale(sample.loss),
+    sample.held_out_loss === previous?.held_out_loss ? undefined : scale(sample.held_out_loss),
+  ];
+  const hasLoss = samples.some((sample) => (sample.loss ?? sample.held_out_loss) != null);
+  const why = node.is_attached
+    ? "To see it here, call swarm.log(loss=loss, num_tokens=n) in your loop, and pass evaluate= to attach."
+    : "A node measures the loss only while it trains.";
+  setText("loss-title", node.loss_unit ? `Loss in ${node.loss_unit}` : "Loss");
+  setText("loss-note", hasLoss ? "" : `No loss has been recorded. ${why}`);
+  byId("loss-charts").hidden = !hasLoss;
+  byId("loss-by-tokens").parentElement.hidden = !node.num_tokens;
+  charts.byTime.show(rowsOverTime(samples, getLosses));
+  const lastOfEach = keepAscending(samples.map((sample) => [sample.num_tokens, sample])).map(([, sample]) => sample);
+  charts.byTokens.show(lastOfEach.map((sample, index) => [sample.num_tokens, ...getLosses(sample, lastOfEach[index - 1])]));
+}
+
+function showAgreement(samples) {
+  const { node, roster } = state;
+  const last = samples.at(-1);
+  if (!last) {
+    setText("agreement-note", "Nothing has been recorded yet.");
+    return byId("agreement").replaceChildren();
+  }
+  const [start, end] = [samples[0].time_s, last.time_s + 1];
+  const peers = last.peers ?? [];
+  const digests = new Map([["", last.digest], ...peers.map(([id, digest]) => [id, digest])]);
+  const names = new Map([...roster.members.map(({ id, name }) => [id, name]), ...Object.entries(roster.peer_names)]);
+  const rows = [...findAgreementSpans(samples)]
+    .sort(([a], [b]) => digests.has(b) - digests.has(a))
+    .slice(0, 25)
+    .map(([id, spans]) => [
+      id ? labelNode("div", id, names.get(id) ?? "") : labelNode("div", node.id, node.name),
+      drawBand(spans, start, end),
+      element("code", {}, digests.get(id) ?? ""),
+    ]);
+  const ticks = [start, end].map((seconds) => element("time", {}, formatTime(seconds)));
+  rows.push([element("div"), element("div", { className: "ticks" }, ...ticks), element("code", {}, "digest")]);
+  byId("agreement").replaceChildren(...rows.map((cells) => element("div", { className: "replica" }, ...cells)));
+
+  const numInSync = peers.filter(([, , , isInSync]) => isInSync).length;
+  const count = `${numInSync} of ${peers.length} ${node.num_peers > peers.length ? "tracked " : ""}peers in sync`;
+  const bucket = node.has_bucket ? " Nodes that sync only through a bucket do not report digests." : "";
+  const note = peers.length ? `${count}, by their own reports. Equal digests mean bit-identical weights.` : "No peers.";
+  setText("agreement-note", note + bucket);
+}
+
+function showMembers() {
+  const { members } = state.roster;
+  const total = members.reduce((sum, member) => sum + member.num_updates, 0);
+  const isShown = (member, rank) => view.showsAllMembers || rank < MEMBERS_SHOWN || member.id === state.node.id;
+  const number = (text, className = "") => element("td", { className: `number ${className}` }, text);
+  const problems = (count) => number(whole.format(count), count ? "problem" : "");
+  const rows = members.filter(isShown).map((member) => {
+    const width = `${(100 * member.num_updates) / (members[0].num_updates || 1)}%`;
+    const bar = element("span", { className: "bar" }, element("i", { style: { width } }));
+    return element(
+      "tr",
+      {},
+      labelNode("td", member.id, member.name),
+      element("td", { className: member.role === "banned" ? "problem" : "" }, member.role),
+      element("td", {}, bar, formatPercent(member.num_updates / (total || 1))),
+      number(whole.format(member.num_updates)),
+      number(formatCount(member.num_tokens)),
+      problems(member.num_removed),
+      problems(member.num_refused),
+      number(formatTime(member.last_time_s)),
+    );
+  });
+  byId("members").replaceChildren(...rows);
+  byId("all-members").hidden = members.length <= MEMBERS_SHOWN;
+  setText("all-members", view.showsAllMembers ? `Show the top ${MEMBERS_SHOWN}` : `Show all ${whole.format(members.length)}`);
+}
+
+function showModel() {
+  const { model, node } = state;
+  byId("model").hidden = !model;
+  if (!model) {
+    const isLarge = node.num_parameters > node.max_sampled_parameters;
+    const note = isLarge ? "This model is too large to sample here. Use spikemesh generate and spikemesh watch." : "No sample yet.";
+    return setText("model-note", note);
+  }
+  setText("model-note", `Sampled after ${whole.format(model.num_contributions)} updates. In a raster, rows are neurons and columns are bytes of the text.`);
+  setText("sample", model.text);
+  const layers = model.layers.flatMap((layer) => [
+    element(
+      "div",
+      { className: "layer" },
+      element("span", {}, layer.name, " ", element("span", { className: "muted" }, `${whole.format(layer.num_neurons)} neurons`)),
+      layer.rate.toFixed(3),
+    ),
+    ...(layer.raster.length ? [drawRaster(layer)] : []),
+  ]);
+  byId("layers").replaceChildren(...layers);
+}
+
+function showEvents() {
+  const items = state.events.map(({ time, message }) =>
+    element("li", {}, element("time", { dateTime: time }, formatTime(Date.parse(time) / 1000)), element("bdi", {}, message)),
+  );
+  byId("events").replaceChildren(...items);
+}
+
+/** Merge `changes` into the state, and redraw the sections that depend on them. */
+function update({ new_samples: newSamples, ...changes }) {
+  const isFirst = changes.node && changes.node.id !== state.node?.id;
+  Object.assign(state, changes);
+  state.history.push(...(newSamples ?? []));
+  showNode();
+  if (isFirst || newSamples || changes.history || changes.roster) showHistory();
+  if (isFirst || changes.roster) showMembers();
+  if (isFirst || "model" in changes) showModel();
+  if (changes.events) showEvents();
+}
+
+function showConnection(className, text) {
+  byId("connection").className = `muted ${className}`;
+  setText("connection", text);
+}
+
+/** Follow the server's events. EventSource gives up after an HTTP error and misses a silent peer, so retry here. */
+function subscribe() {
+  const source = new EventSource(`events${location.search}`);
+  let timer;
+  const retry = () => {
+    clearTimeout(timer);
+    source.close();
+    showConnection("lost", "Disconnected: these values may be old. Reconnecting…");
+    setTimeout(subscribe, RETRY_MS);
+  };
+  source.onerror = retry;
+  source.onmessage = ({ data }) => {
+    clearTimeout(timer);
+    timer = setTimeout(retry, SILENCE_MS);
+    showConnection("live", "Live");
+    update(JSON.parse(data));
+  };
+}
+
+for (const input of document.getElementsByName("range")) {
+  input.onchange = () => {
+    view.rangeS = Number(input.value);
+    showHistory();
+  };
+}
+byId("all-members").onclick = () => {
+  view.showsAllMembers = !view.showsAllMembers;
+  showMembers();
+};
+matchMedia("(prefers-color-scheme: dark)").onchange = () => state.node && update(state);
+
+const frozen = JSON.parse(byId("state").textContent);
+if (frozen) {
+  update(frozen);
+  showConnection("", `Report of ${dateTime.format(1000 * frozen.frozen_s)}`);
+  showFacts("results", frozen.results);
+  byId("results-section").hidden = !frozen.results.length;
+} else {
+  subscribe();
+}

@@ -1,0 +1,118 @@
+"""A node's history: one sample of its statistics per second, kept in `history.jsonl` for the dashboard.
+
+The file has a bounded size. It holds all recent samples, and evenly spaced older ones back to the node's first start.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from spikemesh.files import write_file_atomic
+from spikemesh.node.statistics import NodeStatistics
+
+Line = TypeVar("Line")
+
+FILE_NAME = "history.jsonl"
+
+NUM_RECENT = NUM_OLDER = 300
+"""Thinning keeps the newest `NUM_RECENT` samples, and at most `NUM_OLDER` others."""
+
+MAX_SAMPLES = 900
+
+ID_DIGITS = 10
+"""Keys and digests are cut to this many hex digits, as in all other output."""
+
+
+class PeerSample(msgspec.Struct, frozen=True, array_like=True):
+    """What a peer last reported. `AgreementTracker` defines `is_in_sync`. The digest is empty before any report."""
+
+    id: str
+    digest: str
+    is_reachable: bool
+    is_in_sync: bool
+
+
+class Sample(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A node's state at one moment. The fields that `NodeStatistics` also has are documented there.
+
+    Attributes:
+        index: The number of samples that were ever taken before this one.
+        loss: The training loss, in nats per byte or in the unit of an attached model. None unless training.
+        held_out_loss: The merged model's held-out loss when it was last measured, in the same unit.
+    """
+
+    index: int
+    time_s: float
+    num_starts: int
+    digest: str
+    num_tokens: int
+    sent_bytes: int
+    received_bytes: int
+    stored_bytes: int
+    loss: float | None = None
+    held_out_loss: float | None = None
+    peers: tuple[PeerSample, ...] = ()
+
+
+class HistoryWriter:
+    """Appends samples to the history in `folder`. It raises `OSError` or `StoreError` if a write fails."""
+
+    def __init__(self, folder: Path) -> None:
+        self._path, self._samples = folder / FILE_NAME, read_history(folder)
+        self._is_intact = False  # A crash or a full disk can leave half a line, so the first write replaces the file.
+
+    def append(self, stats: NodeStatistics, peers: tuple[PeerSample, ...] = ()) -> None:
+        volunteer = stats.volunteer
+        sample = Sample(
+            index=self._samples[-1].index + 1 if self._samples else 0,
+            time_s=round(stats.time_s, 2),
+            num_starts=stats.num_starts,
+            digest=stats.digest[:ID_DIGITS],
+            num_tokens=stats.num_tokens,
+            sent_bytes=stats.sent_bytes,
+            received_bytes=stats.received_bytes,
+            stored_bytes=stats.stored_bytes,
+            loss=volunteer.loss_nats if volunteer and volunteer.state == "training" else None,
+            held_out_loss=volunteer.merged_loss_nats if volunteer else None,
+            peers=peers,
+        )
+        self._samples.append(sample)
+        can_append, self._is_intact = self._is_intact and len(self._samples) <= MAX_SAMPLES, False
+        if can_append:
+            with self._path.open("ab") as file:
+                file.write(msgspec.json.encode(sample) + b"\n")
+        else:
+            self._samples = thin_samples(self._samples)
+            write_file_atomic(self._path, msgspec.json.Encoder().encode_lines(self._samples))
+        self._is_intact = True
+
+
+def thin_samples(samples: Sequence[Sample]) -> list[Sample]:
+    """Return the recent samples, and those older ones whose index is a multiple of a power of two.
+
+    A sample that survives has survived all earlier calls too, so the older samples stay evenly spaced.
+    """
+    older, recent = samples[:-NUM_RECENT], samples[-NUM_RECENT:]
+    stride = 1 << (recent[0].index // NUM_OLDER).bit_length() if older else 1
+    return [*(sample for sample in older if sample.index % stride == 0), *recent]
+
+
+def read_history(folder: Path) -> list[Sample]:
+    """Return the samples in `folder`, oldest first. Damaged lines are skipped, and a missing file has no samples."""
+    try:
+        return [*decode_lines((folder / FILE_NAME).read_bytes(), Sample)]
+    except OSError:
+        return []
+
+
+def decode_lines(data: bytes, kind: type[Line]) -> Iterator[Line]:
+    """Yield the lines of JSON that are valid instances of `kind`."""
+    decoder = msgspec.json.Decoder(kind)
+    for line in data.splitlines():
+        with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):
+            yield decoder.decode(line)

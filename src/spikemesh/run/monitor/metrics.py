@@ -1,0 +1,82 @@
+"""The numbers that a node exports to Prometheus and TensorBoard, named by the Prometheus conventions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from spikemesh.files.os_errors import os_errors
+from spikemesh.node.statistics import NodeStatistics
+from spikemesh.units import nats_to_bits
+
+
+class Metric(NamedTuple):
+    """One number. A name that ends in `_total` is a counter, and any other is a gauge."""
+
+    name: str
+    value: float
+    help: str
+
+
+def list_metrics(stats: NodeStatistics) -> list[Metric]:
+    """Return the metrics that are known. A node that does not train has no loss, for example."""
+    return [Metric(name, value, text) for name, value, text in _iter_metrics(stats) if value is not None]
+
+
+def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, str]]:
+    yield "merged_updates", stats.num_contributions, "Updates in the merged model."
+    yield "merged_own_updates", stats.num_own_contributions, "Updates in the merged model that this node trained."
+    yield "merged_tokens", stats.num_tokens, "Tokens that the authors of the merged updates report."
+    yield "merged_authors", stats.num_authors, "Nodes with an update in the merged model."
+    yield "peers_reachable", stats.num_peers, "Peers that this node can reach."
+    yield "peers_diverged", stats.num_diverged, "Peers with the same updates as this node but other weights."
+    yield "rejected_records_total", stats.num_rejected, "Invalid records and deltas received."
+    yield "network_sent_bytes_total", stats.sent_bytes, "Bytes sent to peers."
+    yield "network_received_bytes_total", stats.received_bytes, "Bytes received from peers."
+    yield "disk_stored_bytes", stats.stored_bytes, "Size of the stored updates and weights."
+    yield "disk_unsealed_bytes", stats.unsealed_bytes, "Size of the updates that the admin has not sealed."
+    yield "disk_budget_bytes", stats.budget_bytes, "Limit for the unsealed updates, at which training pauses."
+    yield "disk_free_bytes", stats.free_bytes, "Free space on the disk of the node's folder."
+    yield "memory_peak_bytes", stats.peak_rss_bytes, "Peak resident memory."
+    yield "starts_total", stats.num_starts, "Times that the node has started."
+    if (volunteer := stats.volunteer) is None:
+        return
+    yield "train_active", int(volunteer.state == "training"), "1 while training, and 0 while paused or finished."
+    yield "train_rounds", volunteer.round, "Completed rounds."
+    yield "train_tokens_per_second", volunteer.tokens_per_s, "Training speed."
+    yield "train_spike_rate", volunteer.spike_rate, "Spikes per neuron and token."
+    yield "train_unpublished_updates_total", volunteer.num_unpublished, "Own updates that were withheld or refused."
+    unit, scale = ("", 1.0) if stats.is_attached else ("_bits_per_byte", nats_to_bits(1.0))
+    loss, held_out = volunteer.loss_nats, volunteer.merged_loss_nats
+    yield f"loss_train{unit}", loss and loss * scale, "Moving average of this node's training loss."
+    yield f"loss_held_out{unit}", held_out and held_out * scale, "The merged model's loss on this node's held-out data."
+
+
+class TensorBoardWriter:
+    """Writes the metrics as TensorBoard scalars.
+
+    The step is the run's number of updates, so that the curves of all nodes line up, also across restarts. It includes
+    retracted updates, because TensorBoard discards data if the step decreases.
+
+    Raises:
+        StoreError: If `folder` cannot be written.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        from tensorboard.summary import Writer
+
+        with os_errors("writing to", folder):
+            self._writer = Writer(str(folder))
+        self._step = -1
+
+    def write(self, stats: NodeStatistics) -> None:
+        """Write all metrics, unless the run has no new update since the last call."""
+        if stats.num_records > self._step:
+            self._step = stats.num_records
+            for name, value, _ in list_metrics(stats):
+                self._writer.add_scalar(name.replace("_", "/", 1), value, self._step, wall_time=stats.time_s)
+            self._writer.flush()
+
+    def close(self) -> None:
+        self._writer.close()

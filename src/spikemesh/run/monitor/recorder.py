@@ -1,0 +1,141 @@
+"""Save what the dashboard shows while a node runs: its history, the run's members and samples from the model.
+
+None of this is essential, so an error is logged and does not stop the node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from pathlib import Path
+
+import msgspec
+
+from spikemesh.crdt import RecordSet, Replica
+from spikemesh.errors import SpikemeshError
+from spikemesh.files import write_file_atomic
+from spikemesh.node import Node, NodeStatistics
+from spikemesh.node.events import Failure, ImportantFailure
+from spikemesh.node.guests import MAX_REFUSED_GUESTS
+from spikemesh.run.moderation.history import list_members
+from spikemesh.run.monitor import model_sample, roster
+from spikemesh.run.monitor.agreement import AgreementTracker
+from spikemesh.run.monitor.history import HistoryWriter
+from spikemesh.run.monitor.metrics import TensorBoardWriter
+from spikemesh.run.monitor.roster import Roster, read_json
+
+HISTORY_PERIOD_S, ROSTER_PERIOD_S, MODEL_PERIOD_S = 1.0, 2.0, 10.0
+
+MAX_CPU_FRACTION = 0.01
+"""The roster and the model samples are each saved less often if they would otherwise take more of one core."""
+
+
+class Recorder:
+    """Records the node in `folder`, and also logs to TensorBoard if that folder is given."""
+
+    def __init__(
+        self, folder: Path, node: Node, get_statistics: Callable[[], NodeStatistics], tensorboard: Path | None = None
+    ) -> None:
+        self._folder, self._node, self._get_statistics = folder, node, get_statistics
+        self._history, self._agreement = HistoryWriter(folder), AgreementTracker(node)
+        self._tensorboard: TensorBoardWriter | None = None
+        if tensorboard is not None:
+            with self._logging_errors("the TensorBoard log", ImportantFailure):
+                self._tensorboard = TensorBoardWriter(tensorboard)
+        self._roster = read_json(folder / roster.FILE_NAME, Roster) or Roster()
+        self._refused_before = Counter(self._roster.num_refused)
+        self._listed_digest = self._sampled_digest = b""
+
+    async def run(self) -> None:
+        """Record until canceled, and then save the final state."""
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(_repeat(self._refresh_roster, ROSTER_PERIOD_S))
+                if model_sample.can_sample(self._node.ledger.genesis):
+                    group.create_task(_repeat(self._refresh_model_sample, MODEL_PERIOD_S))
+                while True:
+                    self._save_sample()
+                    await asyncio.sleep(HISTORY_PERIOD_S)
+        finally:
+            self._save_sample()
+            self._save_roster(self._node.ledger.records, self._describe_peers())
+            if self._tensorboard is not None:
+                with self._logging_errors("the TensorBoard log"):
+                    self._tensorboard.close()
+
+    def _save_sample(self) -> None:
+        stats = self._get_statistics()
+        with self._logging_errors("the history"):
+            self._history.append(stats, self._agreement.sample())
+        if self._tensorboard is not None:
+            with self._logging_errors("the TensorBoard log"):
+                self._tensorboard.write(stats)
+
+    async def _refresh_roster(self) -> float:
+        records, peers = self._node.ledger.records, self._describe_peers()
+        return await _time_in_thread(lambda: self._save_roster(records, peers))
+
+    def _describe_peers(self) -> Roster:
+        """Return a roster without members. This reads state that only the event loop may touch."""
+        node, volunteer = self._node, self._get_statistics().volunteer
+        refused = Counter({node.id.hex(): volunteer.num_unpublished if volunteer else 0})
+        if node.context.validator is not None:
+            refused.update({key.hex(): count for key, count in node.context.validator.num_refused.items()})
+        return Roster(
+            num_refused=dict((self._refused_before + refused).most_common(MAX_REFUSED_GUESTS)),
+            peer_names={peer.address.id.hex(): peer.name for peer in node.peers.confirmed() if peer.name},
+        )
+
+    def _save_roster(self, records: RecordSet, peers: Roster) -> None:
+        members = self._roster.members if records.digest == self._listed_digest else list_members(records)
+        with self._logging_errors("the list of members"):
+            if (new := msgspec.structs.replace(peers, members=members)) != self._roster:
+                write_file_atomic(self._folder / roster.FILE_NAME, msgspec.json.encode(new))
+            self._roster, self._listed_digest = new, records.digest
+
+    async def _refresh_model_sample(self) -> float:
+        replica, volunteer = self._node.ledger.replica, self._get_statistics().volunteer
+        if replica.accumulator.digest == self._sampled_digest or (volunteer and volunteer.state == "paused"):
+            return 0.0
+        self._sampled_digest = replica.accumulator.digest
+        return await _time_in_thread(lambda: self._save_model_sample(replica))
+
+    def _save_model_sample(self, replica: Replica) -> None:
+        ledger, accumulator = self._node.ledger, replica.accumulator
+        with self._logging_errors("a sample of the model"):
+            theta, num_updates = ledger.materialize(accumulator)[:], replica.records.num_visible
+            sample = model_sample.sample_model(self._folder, ledger.genesis, theta, accumulator.digest, num_updates)
+            write_file_atomic(self._folder / model_sample.FILE_NAME, msgspec.json.encode(sample))
+
+    @contextlib.contextmanager
+    def _logging_errors(self, what: str, event: type[Failure] = Failure) -> Iterator[None]:
+        try:
+            yield
+        except (SpikemeshError, OSError, ValueError, MemoryError) as error:
+            self._node.events.emit(event(summary=f"cannot save {what}", reason=str(error)))
+
+
+async def _repeat(task: Callable[[], Awaitable[float]], min_period_s: float) -> None:
+    """Run `task` forever, starting after one period. It returns the CPU seconds that it has used."""
+    cpu_s = 0.0
+    while True:
+        await asyncio.sleep(max(min_period_s, cpu_s / MAX_CPU_FRACTION))
+        cpu_s = await task()
+
+
+async def _time_in_thread(work: Callable[[], None]) -> float:
+    """Run `work` in a thread and return its CPU seconds. If canceled, wait for it, because it uses the node's files."""
+
+    def measure() -> float:
+        start_s = time.thread_time()
+        work()
+        return time.thread_time() - start_s
+
+    future = asyncio.ensure_future(asyncio.to_thread(measure))
+    try:
+        return await asyncio.shield(future)
+    finally:
+        await asyncio.wait([future])

@@ -1,0 +1,38 @@
+"""The list of a run's members that a node saves in `members.json`, so that the dashboard need not read all updates."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from spikemesh.run.moderation.history import Member
+
+Value = TypeVar("Value")
+
+FILE_NAME = "members.json"
+
+
+class Roster(msgspec.Struct, frozen=True, kw_only=True):
+    """A run's members as one node knows them. All names are untrusted text.
+
+    Attributes:
+        members: Those with the most updates first.
+        num_refused: The number of refused or withheld updates, by key in hex. Only their author and the admin's node
+            know of such updates.
+        peer_names: The display names of this node's peers, which need not be members, by key in hex.
+    """
+
+    members: tuple[Member, ...] = ()
+    num_refused: Mapping[str, int] = {}
+    peer_names: Mapping[str, str] = {}
+
+
+def read_json(path: Path, kind: type[Value]) -> Value | None:
+    """Return the content of a file that is only displayed, or None if it is missing or damaged."""
+    with contextlib.suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
+        return msgspec.json.decode(path.read_bytes(), type=kind)
+    return None
