@@ -71,6 +71,7 @@ nav:
       - how-to/install.md
       - how-to/train-together.md
       - how-to/attach.md
+      - how-to/dashboard.md
       - how-to/moderate.md
       - how-to/large-models.md
       - how-to/datasets.md

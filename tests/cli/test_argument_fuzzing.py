@@ -250,6 +250,8 @@ def stub_networking_and_training(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Corpus, "standard_library", lambda: library)
     patch.setattr("spikemesh.cli.commands.join.run_node", nothing)
     patch.setattr("spikemesh.cli.commands.doctor.network.check_network", nothing)
+    patch.setattr("spikemesh.cli.commands.dashboard._wait_for_stop_signal", lambda: None)
+    patch.setattr("spikemesh.dashboard.serve_dashboard", lambda *_: contextlib.nullcontext("http://127.0.0.1/"))
     patch.setattr("spikemesh.train.benchmark.measure_device", refuse)
     patch.setattr("spikemesh.demo.runner._train_and_report", lambda *_, **__: None)
     patch.setattr(sys.modules["spikemesh.sim.simulate"], "run_in_virtual_time", fake_simulation)

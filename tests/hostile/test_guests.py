@@ -181,6 +181,7 @@ def test_banned_guest_is_refused_and_told(backend: Backend, tmp_path: Path) -> N
         attacker = Attacker(run, None)
         (verdict,) = await attacker.wait_for_verdicts([attacker.sign(0)])
         assert (verdict.state, verdict.reason) == ("refused", "the admin has banned this node")
+        assert run.admin.context.validator.num_refused == {peer_id(FIRST_KEY): 1}
         guest = Guest(run, tmp_path, [HELPFUL])
         with pytest.raises(TimeoutError):
             await guest.train(timeout_s=5)

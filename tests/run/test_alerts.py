@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -37,7 +38,7 @@ def make_statistics(*, spike_rate: float = 0.2, **changes: object) -> Any:
         spike_rate=spike_rate,
     )
     traffic = {"exit_in_s": None, "num_peers": 3, "num_contributions": 120, "sent_bytes": 2e6, "received_bytes": 1e6}
-    fields = {"volunteer": volunteer, "excluded_contributions": (), "is_attached": False}
+    fields = {"volunteer": volunteer, "excluded_contributions": (), "is_attached": False, "free_bytes": 10**12}
     return SimpleNamespace(**fields | traffic | changes)
 
 

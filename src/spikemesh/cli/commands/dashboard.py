@@ -31,7 +31,11 @@ def dashboard(
       spikemesh dashboard my-run --bind 127.0.0.1:9000
     """
     RunFolder.open_existing(folder)
+    print(f"dashboard {start_dashboard(context, folder, bind)}\nPress Ctrl-C to stop.", flush=True)
+    _wait_for_stop_signal()
+
+
+def _wait_for_stop_signal() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with contextlib.suppress(KeyboardInterrupt):
-        print(f"dashboard {start_dashboard(context, folder, bind)}\nPress Ctrl-C to stop.", flush=True)
         threading.Event().wait()

@@ -3,9 +3,16 @@
 const CHART_HEIGHT = 200;
 const DIGEST_COLORS = ["orange", "purple", "teal", "pink"];
 
+/** Return a y range that ignores the first tenth of the points, where a new model's loss would flatten the rest. */
+function rangeAfterStart(plot, min, max) {
+  const start = Math.floor(plot.data[0].length / 10);
+  const later = plot.data.slice(1).flatMap((series) => series.slice(start).filter((y) => y != null));
+  return uPlot.rangeNum(min ?? 0, later.length ? Math.max(...later) : (max ?? 1), 0.1, true);
+}
+
 /** A uPlot chart that follows the width of its container and the color scheme. */
 class LineChart {
-  constructor(id, { xLabel, isTime, series, formatY, formatTick }) {
+  constructor(id, { xLabel, isTime, series, formatY, formatTick, tickWidth, cropsStart }) {
     const container = byId(id);
     const line = { stroke: () => cssColor("line"), width: 1 };
     const axis = { stroke: () => cssColor("muted"), grid: line, ticks: line, font: "12px system-ui, sans-serif" };
@@ -18,12 +25,12 @@ class LineChart {
       width: container.clientWidth,
       height: CHART_HEIGHT,
       padding: [8, 24, 0, 0],
-      scales: { x: { time: isTime } },
+      scales: { x: { time: isTime }, y: cropsStart ? { range: rangeAfterStart } : {} },
       cursor: { drag: { x: false, y: false }, y: false },
       legend: { markers: { width: 0, fill: (_, index) => (index ? cssColor(series[index - 1].color) : null) } },
       axes: [
         { ...axis, size: 30, space: isTime ? 110 : 70, values: ticks(formatX) },
-        { ...axis, size: 64, values: ticks(formatTick) },
+        { ...axis, size: tickWidth, values: ticks(formatTick) },
       ],
       series: [
         { label: xLabel, value: legend(formatX) },

@@ -1,6 +1,7 @@
 // Displays the state that dashboard/state.py builds. It comes from the server's events, or is embedded in a report.
 
 const MEMBERS_SHOWN = 10;
+const MAX_REPLICAS = 25;
 const RETRY_MS = 1000;
 const SILENCE_MS = 10000;
 
@@ -9,10 +10,12 @@ const view = { rangeS: Infinity, showsAllMembers: false };
 
 const lossChart = {
   series: [
-    { label: "training (this node)", color: "teal", width: 1.25 },
-    { label: "held-out (merged)", color: "blue", width: 2.5 },
+    { label: "training", color: "teal", width: 1.25 },
+    { label: "held-out", color: "blue", width: 2.5 },
   ],
   formatY: formatLoss,
+  tickWidth: 52,
+  cropsStart: true,
   formatTick: (value) => String(Number(value.toPrecision(4))),
 };
 const formatRate = (rate) => (rate == null ? NO_VALUE : `${formatBytes(rate)}/s`);
@@ -28,6 +31,7 @@ const charts = {
     ],
     formatY: formatRate,
     formatTick: formatRate,
+    tickWidth: 76,
   }),
 };
 
@@ -110,8 +114,9 @@ function showLoss(samples) {
   const why = node.is_attached
     ? "To see it here, call swarm.log(loss=loss, num_tokens=n) in your loop, and pass evaluate= to attach."
     : "A node measures the loss only while it trains.";
+  const explanation = "Training loss of this node, and loss of the merged model on this node's held-out data.";
   setText("loss-title", node.loss_unit ? `Loss in ${node.loss_unit}` : "Loss");
-  setText("loss-note", hasLoss ? "" : `No loss has been recorded. ${why}`);
+  setText("loss-note", hasLoss ? explanation : `No loss has been recorded. ${why}`);
   byId("loss-charts").hidden = !hasLoss;
   byId("loss-by-tokens").parentElement.hidden = !node.num_tokens;
   charts.byTime.show(rowsOverTime(samples, getLosses));
@@ -132,7 +137,8 @@ function showAgreement(samples) {
   const names = new Map([...roster.members.map(({ id, name }) => [id, name]), ...Object.entries(roster.peer_names)]);
   const rows = [...findAgreementSpans(samples)]
     .sort(([a], [b]) => digests.has(b) - digests.has(a))
-    .slice(0, 25)
+    .slice(0, MAX_REPLICAS)
+    .sort(([a], [b]) => Boolean(a) - Boolean(b) || (names.get(a) || a).localeCompare(names.get(b) || b))
     .map(([id, spans]) => [
       id ? labelNode("div", id, names.get(id) ?? "") : labelNode("div", node.id, node.name),
       drawBand(spans, start, end),
