@@ -3,8 +3,10 @@ from .checkpoint import inspect, unmerge
 from .integrations.swarm import Swarm, attach
 from .integrations.transformers import SwarmCallback
 from .models.module import SpikingLM
-from .run.api import Run, create, generate, join, open
+from .run.api import create, join, open
 from .run.evaluation import evaluate
+from .run.generation import generate
+from .run.handle import Run
 from .run.merging import merge, verify
 
 __version__: str

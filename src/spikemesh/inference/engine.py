@@ -31,7 +31,8 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.inference.network import Tensors, build_network
-from spikemesh.kernels.spiking.events import NUM_LANES, EventRunner, EventState, TracingEventRunner, get_values
+from spikemesh.kernels.spiking.event_network import NUM_LANES, get_values
+from spikemesh.kernels.spiking.events import EventRunner, EventState, TracingEventRunner
 from spikemesh.models.config import ModelConfig
 from spikemesh.models.graph import VOCAB_SIZE
 from spikemesh.models.quantization import WeightFormat

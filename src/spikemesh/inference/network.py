@@ -14,7 +14,7 @@ import numpy.typing as npt
 
 from spikemesh.errors import InvalidData
 from spikemesh.kernels import sample_columns
-from spikemesh.kernels.spiking.events import (
+from spikemesh.kernels.spiking.event_network import (
     TO_READOUT,
     TO_STREAM,
     EventCopyHead,

@@ -16,8 +16,8 @@ from spikemesh import errors
 from spikemesh.integrations.hooks import Hooks, is_attached
 from spikemesh.integrations.model import AttachedModel
 from spikemesh.integrations.worker import Settings, Worker
-from spikemesh.run.api import Run
 from spikemesh.run.config.parsing import normalize_bucket_urls
+from spikemesh.run.handle import Run
 
 logger = logging.getLogger("spikemesh")
 

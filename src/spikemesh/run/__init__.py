@@ -4,7 +4,8 @@ A *run* is one model that several people train together. Each person starts a *n
 and exchanges weight updates with other nodes. The *merged model* combines the updates of all nodes.
 
 Creating and joining a run:
-    api: The functions that `import spikemesh` exports.
+    api: `spikemesh.create`, `spikemesh.open` and `spikemesh.join`.
+    handle: The `Run` that they return.
     create: Writes a new run's initial weights and its *genesis* (the run's immutable description).
     join: Runs a node, given its existing folder or a *ticket* (a string that says how to reach a run).
     session: Opens and closes the components of one running node.
@@ -32,6 +33,7 @@ Files and configuration:
 
 Reporting:
     monitor: Events, alerts and statistics of a running node.
+    generation: Samples text from a model.
     evaluation: Scores a model on a dataset.
     size: Estimates a model's size and cost without building it.
     hardware: Describes the machine that a result was measured on.

@@ -1,4 +1,4 @@
-"""The Python API for collaborative training and text generation, available as `import spikemesh`.
+"""The Python API for collaborative training, available as `import spikemesh`.
 
 A *run* is one model that several volunteers train together. Each volunteer runs a *node*, which trains locally and
 publishes its weight update (a *contribution*) after every *round* of steps. The *merged model* combines the updates of
@@ -10,149 +10,24 @@ or through a *bucket*, which is a shared folder or an object store such as S3. T
 - `create` starts a new run in a folder.
 - `join` starts a node, from a ticket or from a node's existing folder.
 - `open` inspects or moderates a run without starting a node.
-- `generate` samples text from the merged model.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
-from spikemesh.errors import StoreBusy, require_extras
+from spikemesh.errors import require_extras
 from spikemesh.run.config.node_config import encode_path, make_dataset_options, make_eval_options
 from spikemesh.run.config.parsing import check_run_name, normalize_bucket_urls
 from spikemesh.run.config.presets import DEFAULT_PRESET, with_rounds
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.moderation.api import Moderation
-from spikemesh.run.node_thread import NodeThread, find_node
-from spikemesh.run.pause import Pause
+from spikemesh.run.handle import Run
+from spikemesh.run.node_thread import NodeThread
 
 if TYPE_CHECKING:
-    from spikemesh.inference import Datastore
-    from spikemesh.models import SpikingLM
-    from spikemesh.node import Event, NodeStatistics
-
-
-class Run(Moderation):
-    """A handle to a run's folder on this machine, returned by `create`, `open` and `join`.
-
-    A handle from `join` also owns a node that runs in a background thread of this process. Stop that node with
-    `leave()`, or use the handle as a context manager. The properties and `statistics()` read the folder, so they can be
-    used before, while and after a node runs.
-
-    Example:
-        >>> import spikemesh
-        >>> run = spikemesh.open("runs/mine")
-        >>> run.name, run.statistics().num_contributions
-        ('mine', 0)
-    """
-
-    def __init__(self, folder: RunFolder, node: NodeThread | None = None) -> None:
-        self._folder, self._node = folder, node
-
-    def __repr__(self) -> str:
-        return f"Run({str(self.path)!r})"
-
-    @property
-    def path(self) -> Path:
-        """The node's folder, which holds its secret key, the initial weights and the run's updates."""
-        return self._folder.path
-
-    @property
-    def id(self) -> str:
-        """The run's unique ID: the hash of the run's immutable description, as 64 hex digits."""
-        return self._folder.read_run_id().hex()
-
-    @property
-    def name(self) -> str:
-        """The human-readable name that was passed to `create`. It need not be unique."""
-        return self._folder.read_genesis().name
-
-    @property
-    def ticket(self) -> str:
-        """The ticket that other volunteers pass to `join`.
-
-        It is a secret: it carries this node's invite, so whoever has it becomes a member and can change the model. In
-        a public run it carries no invite, and makes its holder a guest. See also `get_ticket` and `invite`.
-
-        Raises:
-            TicketError: If no node is running in this folder and the run has no bucket. A joining node would then have
-                nowhere to download the run from.
-        """
-        return self.get_ticket()
-
-    def statistics(self) -> NodeStatistics | None:
-        """Return the node's latest statistics, such as its peers, contributions, traffic and loss.
-
-        Returns:
-            The statistics, which are at most half a second old while the node runs, or None if it has never run.
-        """
-        return self._folder.read_statistics()
-
-    def load_model(self) -> SpikingLM:
-        """Return the run's current merged model as a new torch module. This also works while a node is training."""
-        from spikemesh.run.model_file import load_model_file
-
-        require_extras("train", what="load_model")
-        return load_model_file(self.path)
-
-    def wait(self, timeout_s: float | None = None) -> None:
-        """Block until this node has finished the run's training rounds.
-
-        The node keeps serving its peers afterward, until you call `leave()`. If an exception stopped the node, this
-        method raises that exception.
-
-        Args:
-            timeout_s: The longest time to wait, in seconds. None waits indefinitely.
-
-        Raises:
-            TimeoutError: If training has not finished within `timeout_s`.
-            ValueError: If this handle does not come from `join`.
-        """
-        if self._node is None:
-            raise ValueError(f"there is no node to wait for: {self.path} was opened, not joined. Call join() first")
-        self._node.done.result(timeout_s)
-
-    def pause(self, for_s: float | None = None) -> None:
-        """Pause training. The node keeps serving its peers, and the pause persists across restarts.
-
-        Args:
-            for_s: The length of the pause, in seconds. None pauses until `resume()` is called.
-
-        Raises:
-            ValueError: If `for_s` is not positive, or is more than 366 days.
-        """
-        self._folder.write_pause(Pause(since_s=time.time(), for_s=for_s))
-
-    def resume(self) -> None:
-        """Resume training after `pause()`."""
-        self._folder.write_pause(None)
-
-    def leave(self) -> None:
-        """Shut the node down cleanly and wait until it has stopped.
-
-        Progress is saved, and a later `join` on the same folder resumes from there. A second `leave()` has no effect.
-
-        A handle from `open` or `create` stops the node that `join` started in this process.
-
-        Raises:
-            StoreBusy: If the node runs in another process, or was started by `attach`.
-        """
-        if (node := self._node or find_node(self.path)) is not None:
-            if node.is_attached:
-                raise node.make_busy_error()
-            node.leave()
-        elif self._folder.is_running:
-            raise StoreBusy(f"another process is running the node in {self.path}. Stop it there, such as with Ctrl-C.")
-
-    def __enter__(self) -> Run:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        if self._node is not None:
-            self.leave()
+    from spikemesh.node import Event
 
 
 def create(
@@ -364,75 +239,6 @@ def join(
         keep_freed_memory()
     node = NodeThread(plan, on_event)
     return Run(node.folder, node)
-
-
-def generate(
-    source: str | Path | Run,
-    prompt: str | bytes = "def ",
-    *,
-    num_bytes: int = 200,
-    temperature: float | None = None,
-    top_k: int = 0,
-    top_p: float = 1.0,
-    stop: str | Sequence[str] = (),
-    seed: int = 0,
-    quantize: Literal["int8", "int4"] | None = None,
-    datastore: str | Path | Datastore | None = None,
-) -> str:
-    """Generate a continuation of `prompt` from a run's merged model or from a model file.
-
-    The model predicts one byte at a time. If spikemesh's C++ kernels are installed, generation does not import torch.
-
-    Args:
-        source: A `Run`, a run's folder, or a model file in safetensors format.
-        prompt: The text to continue.
-        num_bytes: The maximum number of bytes to generate.
-        temperature: The sampling temperature, where 0 is greedy decoding. The default is 0.7, or 0.2 with a datastore.
-        top_k: Sample only from the `top_k` most likely bytes. 0 allows all bytes.
-        top_p: Of those bytes, sample only from the smallest set whose total probability reaches `top_p`.
-        stop: One or more strings that end generation. The string that ended it is not included in the output.
-        seed: The random seed. The same seed gives the same text.
-        quantize: `"int8"` or `"int4"` to round the weights to 8 or 4 bits. None keeps them in float32.
-        datastore: A text file or a folder of text to retrieve from. At each step, the latest bytes of the text so far
-            are looked up in the datastore. Bytes that follow a match in the datastore become more likely. Indexing is
-            slow, so for repeated calls build a `spikemesh.inference.Datastore(text_bytes)` once and pass that.
-
-    Returns:
-        The generated text, without the prompt. Invalid UTF-8 is replaced with U+FFFD.
-
-    Raises:
-        TicketError: If `source` is neither a file nor a run's folder.
-        InvalidData: If the file does not contain a spikemesh model.
-
-    Example:
-        >>> import spikemesh
-        >>> text = spikemesh.generate("runs/mine", "def ", num_bytes=20)
-        >>> text == spikemesh.generate(spikemesh.open("runs/mine"), "def ", num_bytes=20)
-        True
-    """
-    from spikemesh.inference import sample
-    from spikemesh.run.model_file import build_datastore, get_default_temperature, make_inference_model, read_model
-    from spikemesh.train import Corpus
-
-    if quantize not in ("int8", "int4", None):
-        raise ValueError(f"quantize must be 'int8', 'int4' or None, got {quantize!r}")
-    path = source.path if isinstance(source, Run) else Path(source)
-    model = make_inference_model(*read_model(path, quantize or "float"), quantize or "float")
-    if temperature is None:
-        temperature = get_default_temperature(has_datastore=datastore is not None)
-    prompt_bytes = prompt.encode() if isinstance(prompt, str) else prompt
-    output = sample(
-        model,
-        prompt_bytes,
-        num_bytes=num_bytes,
-        temperature=temperature,
-        seed=seed,
-        top_k=top_k,
-        top_p=top_p,
-        stop=[text.encode() for text in ((stop,) if isinstance(stop, str) else stop)],
-        datastore=build_datastore(Corpus.load(datastore)) if isinstance(datastore, str | Path) else datastore,
-    )
-    return bytes(output).decode(errors="replace")
 
 
 def _to_path(path: str | Path | None) -> Path | None:

@@ -17,7 +17,7 @@ from spikemesh.train import DocumentStream
 from spikemesh.units import nats_to_bits
 
 if TYPE_CHECKING:
-    from spikemesh.run.api import Run
+    from spikemesh.run.handle import Run
 
 MAX_NATS_PER_WORD = math.log(sys.float_info.max)
 

@@ -10,7 +10,7 @@ import numpy.typing as npt
 from hypothesis import strategies as st
 
 from spikemesh.kernels import native
-from spikemesh.kernels.spiking.events import (
+from spikemesh.kernels.spiking.event_network import (
     NUM_LANES,
     NUM_READOUTS,
     TO_READOUT,
@@ -20,10 +20,10 @@ from spikemesh.kernels.spiking.events import (
     EventNetwork,
     EventNgrams,
     EventPopulation,
-    EventState,
     SparseRows,
     build_event_network,
 )
+from spikemesh.kernels.spiking.events import EventState
 from spikemesh.kernels.spiking.events_reference import EventRunner as ReferenceRunner
 from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS
 from spikemesh.kernels.spiking.ngrams import LINE, WORD

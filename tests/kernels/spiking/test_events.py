@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
 from spikemesh.kernels import native
-from spikemesh.kernels.spiking.events import NUM_LANES, TO_READOUT, TO_STREAM, EventNetwork, EventRunner, EventState
+from spikemesh.kernels.spiking.event_network import NUM_LANES, TO_READOUT, TO_STREAM, EventNetwork
+from spikemesh.kernels.spiking.events import EventRunner, EventState
 from spikemesh.kernels.spiking.events_reference import fused_multiply_add
 from spikemesh.kernels.spiking.quantization import QuantizedTensor, WeightDType, unpack_int4
 from spikemesh.kernels.spiking.synapses import SynapseLists, group_by_owner, group_by_target

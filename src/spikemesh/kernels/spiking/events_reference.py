@@ -6,7 +6,7 @@ A *population* is a layer of leaky integrate-and-fire neurons. A *projection* is
 entries are the *synapses*. A projection carries spikes to a later population, to the residual stream, or to the
 *readout* layer that produces the logits. A *lane* holds one sequence of a batch. There are 32 lanes if the `pull`
 argument of `EventRunner` is set, and otherwise one. A *bursting* neuron emits up to three spikes per token.
-`events.EventNetwork` and `events.EventState` describe the arrays.
+`event_network.EventNetwork` and `events.EventState` describe the arrays.
 
 Shapes: D residual stream width, N neurons, H heads of the associative memory in `fast_weights`.
 """
