@@ -80,6 +80,7 @@ nav:
       - how-to/merge-lora.md
       - how-to/run-a-model.md
       - how-to/python.md
+      - how-to/notebooks.md
       - how-to/troubleshoot.md
   - Concepts:
       - concepts/training.md

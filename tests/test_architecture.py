@@ -112,7 +112,7 @@ LAYERS: Mapping[str, Layer] = {
         "torch numpy msgspec typer rich",
         "nir",
     ),
-    "__init__": _layer("importing the package must be cheap", "checkpoint integrations models run"),
+    "__init__": _layer("importing the package must be cheap", "checkpoint integrations models report run"),
     "__main__": _layer("the entry point only starts the command line", "cli"),
 }
 

@@ -2,7 +2,7 @@
 
 - Train with others: `create`, `join`, `open` and `Run`.
 - Train your own PyTorch model with others: `attach`, and `SwarmCallback` for the Hugging Face `Trainer`.
-- Run a model: `generate` and `evaluate`.
+- Run a model: `generate` and `evaluate`. See its spikes: `watch` and `SpikeFigure`.
 - Load a model in PyTorch: `SpikingLM`.
 - Merge checkpoints of any model: `merge`, `unmerge`, `verify` and `inspect`.
 

@@ -3,9 +3,10 @@ from .checkpoint import inspect, unmerge
 from .integrations.swarm import Swarm, attach
 from .integrations.transformers import SwarmCallback
 from .models.module import SpikingLM
+from .report.spike_figure import SpikeFigure
 from .run.api import create, join, open
 from .run.evaluation import evaluate
-from .run.generation import generate
+from .run.generation import generate, watch
 from .run.handle import Run
 from .run.merging import merge, verify
 
@@ -13,6 +14,7 @@ __version__: str
 
 __all__ = [
     "Run",
+    "SpikeFigure",
     "SpikingLM",
     "Swarm",
     "SwarmCallback",
@@ -27,4 +29,5 @@ __all__ = [
     "open",
     "unmerge",
     "verify",
+    "watch",
 ]

@@ -10,7 +10,7 @@ import pytest
 
 from spikemesh.inference.watch import SpikeTrace
 from spikemesh.report.raster import ASCII, BLOCKS, render_raster
-from spikemesh.report.spike_figure import FORMATS, render_spike_figure
+from spikemesh.report.spike_figure import FORMATS, SpikeFigure
 
 TEXT = b"a\tb\n<b> & \xc3\xab\x1b[2J ab"
 
@@ -48,7 +48,7 @@ def test_raster_shows_exact_spikes_with_one_column_per_neuron(plain: bool, lette
 @pytest.mark.parametrize("recalls", [False, True])
 def test_figure_contains_the_text_and_each_population(recalls: bool) -> None:
     trace = make_trace({"blocks.0.stream": 30, "keys": 1000}, recalls=recalls)
-    svg = ElementTree.fromstring(render_spike_figure(trace, ".svg"))
+    svg = ElementTree.fromstring(SpikeFigure(trace).render(".svg"))
     labels = [element.text or "" for element in svg.iter("{http://www.w3.org/2000/svg}text")]
     assert "a·b↵<b>·&····[2J·ab" in "".join(labels)
     assert {"0.stream", "30 neurons", "keys", "40 of 1,000 neurons", f"{trace.rates['keys']:.2f}"} <= {*labels}
@@ -57,5 +57,5 @@ def test_figure_contains_the_text_and_each_population(recalls: bool) -> None:
 
 def test_figure_format_follows_the_suffix() -> None:
     trace = make_trace({"output": 30}, recalls=False)
-    magic_bytes = {suffix: render_spike_figure(trace, suffix)[:4] for suffix in FORMATS}
+    magic_bytes = {suffix: SpikeFigure(trace).render(suffix)[:4] for suffix in FORMATS}
     assert magic_bytes == {".svg": b"<svg", ".png": b"\x89PNG"}

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import doctest
 import multiprocessing
 import os
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +14,7 @@ import pytest
 
 import spikemesh
 from spikemesh.codec import decode_ticket
+from spikemesh.node import BucketClient
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from tests import hang
@@ -77,6 +80,40 @@ def test_wait_raises_the_error_that_stopped_the_node(tmp_path: Path, monkeypatch
         assert run.ticket
 
 
+def test_wait_reports_progress_in_the_calling_thread(tmp_path: Path) -> None:
+    lines: list[tuple[int, str]] = []
+    with spikemesh.join(spikemesh.create(tmp_path / "run", preset="tiny", rounds=2), **OPTIONS) as run:
+        run.wait(on_progress=lambda line: lines.append((threading.get_ident(), line)))
+    assert {thread for thread, _ in lines} == {threading.get_ident()}
+    assert lines[-1][1].startswith("done") and "2 contributions" in lines[-1][1]
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_updates_reach_a_slow_bucket_before_the_node_stops(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_finished: bool
+) -> None:
+    """A hosted notebook's disk may be wiped right after `wait` or `leave` has returned."""
+    bucket, put = tmp_path / "bucket", BucketClient.put
+    admin = spikemesh.create(tmp_path / "admin", preset="tiny", rounds=2 if is_finished else 1000, buckets=[bucket])
+    ticket = admin.ticket
+
+    async def put_slowly(*arguments: Any) -> None:
+        await asyncio.sleep(0.1)
+        await put(*arguments)
+
+    def are_all_uploaded() -> bool:
+        return {entry.id for entry in run.log()} == {path.name for path in bucket.glob("*/updates/*")}
+
+    monkeypatch.setattr(BucketClient, "put", put_slowly)
+    monkeypatch.setattr("spikemesh.run.join.LAST_UPLOAD_TIMEOUT_S", hang.HANG_S)
+    with spikemesh.join(ticket, tmp_path / "run", buckets=[bucket], **OPTIONS) as run:
+        if is_finished:
+            run.wait()
+            assert are_all_uploaded()
+        hang.wait_until(lambda: bool(run.log()), run.statistics)
+    assert are_all_uploaded()
+
+
 def test_single_value_is_rejected_where_a_list_is_expected(tmp_path: Path) -> None:
     """A string would otherwise be iterated by character, giving buckets such as ./a and ./b."""
     with pytest.raises(ValueError, match="list of buckets"):
@@ -99,7 +136,7 @@ def test_public_docstring_examples_run(tmp_path: Path) -> None:
     here, finder, runner = Path.cwd(), doctest.DocTestFinder(recurse=False), doctest.DocTestRunner()
     os.chdir(tmp_path)
     try:
-        for name in ("create", "open", "join", "Run", "generate", "merge", "verify", "inspect"):
+        for name in ("create", "open", "join", "Run", "generate", "watch", "SpikeFigure", "merge", "verify", "inspect"):
             member = getattr(spikemesh, name)
             assert member.__doc__, name
             for example in finder.find(member, name, globs={}):

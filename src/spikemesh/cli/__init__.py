@@ -57,7 +57,6 @@ def build_app(subcommand: str | None = None) -> typer.Typer:
         "Run `spikemesh COMMAND --help` for the options of a command.",
         epilog=EXIT_CODES_HELP,
         no_args_is_help=True,
-        add_completion=False,
         pretty_exceptions_enable=False,
         rich_markup_mode=None,  # Plain help prints four times as fast and can be piped.
     )
@@ -68,8 +67,8 @@ def build_app(subcommand: str | None = None) -> typer.Typer:
     return app
 
 
-def _print_version(requested: bool) -> None:
-    if requested:
+def _print_version(ctx: typer.Context, requested: bool) -> None:
+    if requested and not ctx.resilient_parsing:
         print(f"spikemesh {__version__}")
         raise typer.Exit
 
@@ -90,7 +89,7 @@ def main() -> None:
     """Run the command line. If an expected error occurs, print its message to stderr and exit with its exit code."""
     prepare_streams()
     atexit.register(gc.freeze)  # Skip the garbage collection at exit, which takes 0.5 s once torch is loaded.
-    subcommand = sys.argv[1] if len(sys.argv) > 1 else None
+    subcommand = _find_subcommand()
     if subcommand in NO_BLAS_SUBCOMMANDS:
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     try:
@@ -109,6 +108,14 @@ def main() -> None:
             with contextlib.suppress(OSError):  # If stderr cannot be written, the exit code still reports the error.
                 print(f"spikemesh: {text}", file=sys.stderr)
         sys.exit(get_exit_code(expected))
+
+
+def _find_subcommand() -> str | None:
+    """Return the first argument, from the command line or from the line that a shell asks to complete."""
+    words = sys.argv
+    if instruction := os.environ.get("_SPIKEMESH_COMPLETE"):
+        words = os.environ.get("COMP_WORDS" if instruction == "complete_bash" else "_TYPER_COMPLETE_ARGS", "").split()
+    return words[1] if len(words) > 1 else None
 
 
 def _check_environment() -> None:

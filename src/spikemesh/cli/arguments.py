@@ -8,6 +8,7 @@ import math
 import os
 import re
 import stat
+import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -70,9 +71,18 @@ class Subcommand(TyperCommand):
         ]
         _write_sections(formatter, rows)
 
+    def shell_complete(self, ctx: Any, incomplete: str) -> list[Any]:
+        """Shorten each option's description. Typer wraps a long one, and fish would offer each line as a candidate."""
+        items = super().shell_complete(ctx, incomplete)
+        for item in items:
+            item.help = textwrap.shorten((item.help or "").partition(". ")[0], 50, placeholder="...")
+        return items
+
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         original_args = [*args]  # Click consumes the list.
         remaining: list[str] = super().parse_args(ctx, args)
+        if ctx.resilient_parsing:  # A shell is completing an unfinished line.
+            return remaining
         raw_values, _, _ = self.make_parser(ctx).parse_args(args=original_args)
         for parameter in self.params:
             if parameter.type.name in PATH_TYPES and "" in _as_sequence(raw_values.get(parameter.name or "")):

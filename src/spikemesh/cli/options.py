@@ -115,6 +115,13 @@ PRESET_HELP = (
     "`618m`, `1b` and `10b` are named after their dense weight counts, and have 12, 51, 82 and 682 million trainable "
     "parameters. `spikemesh inspect --preset NAME` shows what a preset needs."
 )
+
+
+def complete_preset() -> list[str]:
+    """Return the preset names for shell completion. If none of them matches, the shell completes a file name."""
+    return [*PRESET_NAMES]
+
+
 SET_OPTION = typer.Option(
     "--set", metavar="NAME=VALUE", help="Override a preset value, such as model.d_model=256. Can be repeated."
 )

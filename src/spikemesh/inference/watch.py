@@ -10,7 +10,7 @@ Shapes: L bytes of text (time), N neurons in a population.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -42,9 +42,9 @@ class SpikeTrace:
     text: bytes
     prompt_length: int
     """The length of the prompt at the start of `text`. The model generated the rest."""
-    spikes: Mapping[str, npt.NDArray[np.uint8]]
+    spikes: Mapping[str, npt.NDArray[np.uint8]] = field(repr=False)
     """Spike counts [L, N] by population name, in execution order."""
-    copy_logits: npt.NDArray[np.float32] | None
+    copy_logits: npt.NDArray[np.float32] | None = field(repr=False)
     """The copy head's contributions [L, L], or None if the model has no copy head.
 
     Entry [t, s] is how much the copy head favored copying `text[s]` to position t. This amount was added to the logit

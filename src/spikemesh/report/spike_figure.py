@@ -11,9 +11,8 @@ All lengths are in points, measured from the top left corner.
 from __future__ import annotations
 
 import io
-import re
-from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
 
 import matplotlib
 from matplotlib.axes import Axes
@@ -22,8 +21,6 @@ from matplotlib.patches import PathPatch
 from matplotlib.path import Path
 
 from spikemesh.inference.watch import SpikeTrace
-from spikemesh.report.figures import COLORS, make_figure_style, render_inline_svg
-from spikemesh.report.style import THEME
 
 FORMATS = (".svg", ".png")
 """The supported file suffixes."""
@@ -46,7 +43,16 @@ SHADES = (0.35, 0.65, 1.0)
 TITLE = "The spikes of a spiking language model as it reads a prompt and continues it"
 WHITESPACE_GLYPHS = {" ": "·", "\n": "↵"}
 
-Colors = Mapping[str, str]
+LIGHT = {"paper": "#fbfaf7", "ink": "#1e1d1a", "muted": "#66645e", "accent": "#c2410c"}
+DARK = {"paper": "#161618", "ink": "#ecebe7", "muted": "#a3a19a", "accent": "#ff8a4c"}
+STYLE: Any = {  # A precise type would have to list matplotlib's 300 parameter names.
+    "svg.fonttype": "none",
+    "svg.hashsalt": "spikes",  # This makes the element IDs reproducible.
+    "text.parse_math": False,
+    "text.color": LIGHT["ink"],
+    "font.size": 11,
+}
+PNG_DPI = 200
 
 
 class Arc(NamedTuple):
@@ -58,39 +64,66 @@ class Arc(NamedTuple):
     height: float
 
 
-def render_spike_figure(trace: SpikeTrace, suffix: str) -> bytes:
-    """Return the contents of an image file. `suffix` is one of `FORMATS`.
+class SpikeFigure:
+    """A figure of a model's spikes on a piece of text. As the result of a notebook cell, it is shown inline.
 
-    An SVG follows the viewer's light or dark theme. A PNG always has the light theme.
+    Args:
+        trace: The result of `spikemesh.watch`.
+
+    Example:
+        >>> import spikemesh
+        >>> figure = spikemesh.SpikeFigure(spikemesh.watch("runs/mine", "def "))
+        >>> figure.render(".svg")[:4]
+        b'<svg'
     """
-    with matplotlib.rc_context(make_figure_style("spikes")):
-        if suffix == ".svg":
-            return _render_standalone_svg(_build_figure(trace, COLORS)).encode()
-        # THEME defines each color twice, first light and then dark. In reverse order, the light value wins in the dict.
-        light = dict(reversed(re.findall(r"--([\w-]+): (#\w+)", THEME)))
-        data = io.BytesIO()
-        _build_figure(trace, light).savefig(data, format="png", dpi=200, facecolor=light["paper"])
-        return data.getvalue()
+
+    def __init__(self, trace: SpikeTrace) -> None:
+        self._trace = trace
+
+    def __repr__(self) -> str:
+        return f"SpikeFigure({self._trace!r})"
+
+    def render(self, suffix: str) -> bytes:
+        """Return the contents of an image file.
+
+        Args:
+            suffix: `".svg"`, which follows the viewer's light or dark theme, or `".png"`, which is always light.
+
+        Raises:
+            ValueError: If `suffix` is neither.
+        """
+        if suffix not in FORMATS:
+            raise ValueError(f"suffix must be '.svg' or '.png', got {suffix!r}")
+        with matplotlib.rc_context(STYLE):
+            figure, data = _build_figure(self._trace), io.BytesIO()
+            if suffix == ".png":
+                figure.savefig(data, format="png", dpi=PNG_DPI, facecolor=LIGHT["paper"])
+                return data.getvalue()
+            metadata = {"Title": TITLE, **dict.fromkeys(("Date", "Creator", "Format", "Type"))}
+            figure.savefig(data, format="svg", facecolor=LIGHT["paper"], metadata=metadata)
+        return _add_dark_theme(data.getvalue().decode()).encode()
+
+    def _repr_png_(self) -> tuple[bytes, dict[str, int]]:
+        """Return the image for Jupyter, and its width on screen in CSS pixels."""
+        return self.render(".png"), {"width": round(_get_width(self._trace) * 96 / 72)}
 
 
-def _render_standalone_svg(figure: Figure) -> str:
-    """Render an SVG with its own theme and background, and a title for screen readers."""
-    width, height = (72 * inches for inches in figure.get_size_inches())
-    svg = render_inline_svg(figure, "spikes")
-    inside = svg[svg.index(">") + 1 :]
-    return (
-        f'<svg xmlns="http://www.w3.org/2000/svg" xmlns:xlink="http://www.w3.org/1999/xlink" role="img" '
-        f'width="{width:g}" height="{height:g}" viewBox="0 0 {width:g} {height:g}">\n<title>{TITLE}</title>\n'
-        f'<style>{THEME}</style>\n<rect width="100%" height="100%" rx="8" style="fill: var(--paper)"/>{inside}'
-    )
+def _add_dark_theme(svg: str) -> str:
+    """Replace the light colors with CSS variables, which matplotlib cannot draw with, and define both themes."""
+    svg = svg[svg.index("<svg") :].replace("<svg ", '<svg role="img" ', 1)
+    for name, color in LIGHT.items():
+        svg = svg.replace(f": {color}", f": var(--{name})")
+    light, dark = ("; ".join(f"--{name}: {color}" for name, color in theme.items()) for theme in (LIGHT, DARK))
+    css = f":root {{ {light} }} @media (prefers-color-scheme: dark) {{ :root {{ {dark} }} }}"
+    return svg.replace("</svg>", f"<style>{css}</style>\n</svg>")
 
 
-def _build_figure(trace: SpikeTrace, colors: Colors) -> Figure:
+def _build_figure(trace: SpikeTrace) -> Figure:
     steps = {name: -(-spikes.shape[1] // MAX_ROWS) for name, spikes in trace.spikes.items()}
     heights = {name: ROW_HEIGHT * len(range(0, trace.spikes[name].shape[1], step)) for name, step in steps.items()}
     arcs = [*_find_arcs(trace)]
     text_y = MARGIN + FONT_SIZE + (2 + max(MIN_ARC_AREA_HEIGHT, *(arc.height for arc in arcs)) if arcs else 0.0)
-    width = _get_column_x(len(trace.text)) + RATE_WIDTH
+    width = _get_width(trace)
     height = text_y + sum(GAP + raster_height for raster_height in heights.values()) + MARGIN
     figure = Figure(figsize=(width / 72, height / 72))
     axes = figure.add_axes((0, 0, 1, 1))
@@ -98,14 +131,18 @@ def _build_figure(trace: SpikeTrace, colors: Colors) -> Figure:
     axes.set_ylim(height, 0)
     axes.axis("off")
     if arcs:
-        _draw_arcs(axes, trace, arcs, text_y - FONT_SIZE - 2, colors)
-    _draw_text(axes, trace, text_y, colors)
+        _draw_arcs(axes, trace, arcs, text_y - FONT_SIZE - 2)
+    _draw_text(axes, trace, text_y)
     top = text_y + GAP
     for name, step in steps.items():
-        _draw_spikes(axes, trace, name, step, top, colors)
-        _draw_labels(axes, trace, name, step, top + heights[name] / 2, colors)
+        _draw_spikes(axes, trace, name, step, top)
+        _draw_labels(axes, trace, name, step, top + heights[name] / 2)
         top += heights[name] + GAP
     return figure
+
+
+def _get_width(trace: SpikeTrace) -> float:
+    return _get_column_x(len(trace.text)) + RATE_WIDTH
 
 
 def _get_column_x(position: int) -> float:
@@ -113,7 +150,7 @@ def _get_column_x(position: int) -> float:
     return MARGIN + LABEL_WIDTH + COLUMN_WIDTH * position
 
 
-def _draw_text(axes: Axes, trace: SpikeTrace, y: float, colors: Colors) -> None:
+def _draw_text(axes: Axes, trace: SpikeTrace, y: float) -> None:
     for position, byte in enumerate(trace.text):
         glyph = WHITESPACE_GLYPHS.get(chr(byte)) or (None if 32 < byte < 127 else "·")
         axes.text(
@@ -124,9 +161,9 @@ def _draw_text(axes: Axes, trace: SpikeTrace, y: float, colors: Colors) -> None:
             family="monospace",
             fontsize=FONT_SIZE,
             fontweight="normal" if position < trace.prompt_length else "bold",
-            color=colors["muted" if glyph else "ink"],
+            color=LIGHT["muted" if glyph else "ink"],
         )
-    axes.text(_get_column_x(len(trace.text)) + 10, y, "rate", color=colors["muted"], fontsize=9)
+    axes.text(_get_column_x(len(trace.text)) + 10, y, "rate", color=LIGHT["muted"], fontsize=9)
 
 
 def _find_arcs(trace: SpikeTrace) -> Iterator[Arc]:
@@ -137,19 +174,19 @@ def _find_arcs(trace: SpikeTrace) -> Iterator[Arc]:
                 yield Arc(source, position, weight, MAX_ARC_HEIGHT * ((position - source) / len(trace.text)) ** 0.6)
 
 
-def _draw_arcs(axes: Axes, trace: SpikeTrace, arcs: Sequence[Arc], y: float, colors: Colors) -> None:
+def _draw_arcs(axes: Axes, trace: SpikeTrace, arcs: Sequence[Arc], y: float) -> None:
     for arc in arcs:
         start, end = (_get_column_x(position) + COLUMN_WIDTH / 2 for position in (arc.start, arc.end))
         top = y - 4 / 3 * arc.height
         path = Path([(start, y), (start, top), (end, top), (end, y)], [Path.MOVETO, *[Path.CURVE4] * 3])
         is_correct = trace.text[arc.start] == trace.text[arc.end]
-        color, alpha = (colors["accent"], 0.9) if is_correct else (colors["muted"], 0.3)
+        color, alpha = (LIGHT["accent"], 0.9) if is_correct else (LIGHT["muted"], 0.3)
         width, zorder = 0.6 + 3 * arc.weight, 2 if is_correct else 1
         axes.add_patch(PathPatch(path, fill=False, edgecolor=color, alpha=alpha, linewidth=width, zorder=zorder))
-    _draw_label(axes, y - 14, "copy head", "orange: correct copy", colors)
+    _draw_label(axes, y - 14, "copy head", "orange: correct copy")
 
 
-def _draw_spikes(axes: Axes, trace: SpikeTrace, name: str, step: int, top: float, colors: Colors) -> None:
+def _draw_spikes(axes: Axes, trace: SpikeTrace, name: str, step: int, top: float) -> None:
     """Draw the raster of the population `name`, showing every `step`-th neuron, downward from the y position `top`."""
     spikes = trace.spikes[name][:, ::step]
     max_count = int(trace.spikes[name].max())
@@ -163,18 +200,18 @@ def _draw_spikes(axes: Axes, trace: SpikeTrace, name: str, step: int, top: float
             shade = SHADES[count - 1] if max_count > 1 else 1.0
             axes.add_patch(
                 PathPatch(
-                    path, fill=False, edgecolor=colors["ink"], linewidth=0.75 * ROW_HEIGHT, capstyle="butt", alpha=shade
+                    path, fill=False, edgecolor=LIGHT["ink"], linewidth=0.75 * ROW_HEIGHT, capstyle="butt", alpha=shade
                 )
             )
 
 
-def _draw_labels(axes: Axes, trace: SpikeTrace, name: str, step: int, y: float, colors: Colors) -> None:
+def _draw_labels(axes: Axes, trace: SpikeTrace, name: str, step: int, y: float) -> None:
     size = trace.spikes[name].shape[1]
     prefix = f"{len(range(0, size, step))} of " if step > 1 else ""
-    _draw_label(axes, y, name.removeprefix("blocks."), f"{prefix}{size:,} neurons", colors)
+    _draw_label(axes, y, name.removeprefix("blocks."), f"{prefix}{size:,} neurons")
     axes.text(_get_column_x(len(trace.text)) + 10, y, f"{trace.rates[name]:.2f}", va="center")
 
 
-def _draw_label(axes: Axes, y: float, title: str, subtitle: str, colors: Colors) -> None:
+def _draw_label(axes: Axes, y: float, title: str, subtitle: str) -> None:
     axes.text(_get_column_x(0) - 12, y - 1, title, ha="right", va="bottom")
-    axes.text(_get_column_x(0) - 12, y + 1, subtitle, ha="right", va="top", fontsize=9, color=colors["muted"])
+    axes.text(_get_column_x(0) - 12, y + 1, subtitle, ha="right", va="top", fontsize=9, color=LIGHT["muted"])

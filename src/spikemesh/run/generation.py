@@ -1,4 +1,4 @@
-"""Generate text from a run's merged model or from a model file. This is `spikemesh.generate`."""
+"""Generate text from a run's merged model or from a model file. This is `spikemesh.generate` and `watch`."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Literal
 
 if TYPE_CHECKING:
     from spikemesh.inference import Datastore
+    from spikemesh.inference.watch import SpikeTrace
     from spikemesh.run.handle import Run
 
 
@@ -61,8 +62,7 @@ def generate(
 
     if quantize not in ("int8", "int4", None):
         raise ValueError(f"quantize must be 'int8', 'int4' or None, got {quantize!r}")
-    path = Path(source) if isinstance(source, str | Path) else source.path
-    model = make_inference_model(*read_model(path, quantize or "float"), quantize or "float")
+    model = make_inference_model(*read_model(_get_path(source), quantize or "float"), quantize or "float")
     if temperature is None:
         temperature = get_default_temperature(has_datastore=datastore is not None)
     prompt_bytes = prompt.encode() if isinstance(prompt, str) else prompt
@@ -78,3 +78,45 @@ def generate(
         datastore=build_datastore(Corpus.load(datastore)) if isinstance(datastore, str | Path) else datastore,
     )
     return bytes(output).decode(errors="replace")
+
+
+def watch(
+    source: str | Path | Run,
+    prompt: str | bytes = "def ",
+    *,
+    num_bytes: int = 40,
+    temperature: float = 0.7,
+    seed: int = 0,
+) -> SpikeTrace:
+    """Record a model's spikes while it reads `prompt` and continues it. `SpikeFigure` draws the result.
+
+    Args:
+        source: A `Run`, a run's folder, or a model file in safetensors format.
+        prompt: The text to continue.
+        num_bytes: The number of bytes to generate. 0 records only the prompt.
+        temperature: The sampling temperature, where 0 is greedy decoding.
+        seed: The random seed. The text is the same as from `generate` with this seed and temperature.
+
+    Returns:
+        The text of L bytes, and the spike counts [L, N] of each layer of N neurons.
+
+    Raises:
+        ValueError: If the prompt and the generated text together exceed 1,000 bytes.
+        TicketError: If `source` is neither a file nor a run's folder.
+        InvalidData: If the file does not contain a spikemesh model.
+
+    Example:
+        >>> import spikemesh
+        >>> trace = spikemesh.watch("runs/mine", "def ", num_bytes=20)
+        >>> {len(spikes) for spikes in trace.spikes.values()}
+        {24}
+    """
+    from spikemesh.inference.watch import watch as record
+    from spikemesh.run.model_file import read_model
+
+    prompt_bytes = prompt.encode() if isinstance(prompt, str) else prompt
+    return record(*read_model(_get_path(source)), prompt_bytes, num_bytes=num_bytes, temperature=temperature, seed=seed)
+
+
+def _get_path(source: str | Path | Run) -> Path:
+    return Path(source) if isinstance(source, str | Path) else source.path

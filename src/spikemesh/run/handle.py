@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -80,14 +81,16 @@ class Run(Moderation):
         require_extras("train", what="load_model")
         return load_model_file(self.path)
 
-    def wait(self, timeout_s: float | None = None) -> None:
+    def wait(self, timeout_s: float | None = None, *, on_progress: Callable[[str], None] | None = None) -> None:
         """Block until this node has finished the run's training rounds.
 
         The node keeps serving its peers afterward, until you call `leave()`. If an exception stopped the node, this
-        method raises that exception.
+        method raises that exception. An interrupt, such as Ctrl-C, ends the wait but does not stop the node.
 
         Args:
             timeout_s: The longest time to wait, in seconds. None waits indefinitely.
+            on_progress: A function such as `print`, which is called in this thread with a one-line summary whenever
+                the round or the state of training has changed, at most twice a second.
 
         Raises:
             TimeoutError: If training has not finished within `timeout_s`.
@@ -95,7 +98,7 @@ class Run(Moderation):
         """
         if self._node is None:
             raise ValueError(f"there is no node to wait for: {self.path} was opened, not joined. Call join() first")
-        self._node.done.result(timeout_s)
+        self._node.wait(timeout_s, on_progress)
 
     def pause(self, for_s: float | None = None) -> None:
         """Pause training. The node keeps serving its peers, and the pause persists across restarts.

@@ -16,7 +16,8 @@ from spikemesh.codec import decode_ticket
 from spikemesh.crdt import Genesis
 from spikemesh.crdt.moderation import TakeOver
 from spikemesh.errors import DuplicateKey, TicketError, missing_packages, require_extras
-from spikemesh.node import Identity, Listener, Volunteer, to_peer_address
+from spikemesh.node import Identity, Listener, Node, Volunteer, to_peer_address
+from spikemesh.node.events import ImportantFailure
 from spikemesh.progress import SILENT, Progress
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.capacity import check_join
@@ -41,6 +42,9 @@ from spikemesh.run.volunteer import TrainingSetup, load_dataset
 
 if TYPE_CHECKING:
     from spikemesh.train.ranks import Ranks
+
+LAST_UPLOAD_TIMEOUT_S = 10.0
+"""How long a stopping node keeps uploading its updates to its buckets."""
 
 
 class Training(Protocol):
@@ -183,6 +187,7 @@ async def run_node(
                 session.node.is_training = False
                 session.node.events.emit(NeedsTrainingScript())
             await until(_run_tasks(session, contact, training, lifetime))
+            await _upload_last_updates(session.node)
             if not lifetime.needs_new_key:
                 replica = session.node.ledger.replica
                 session.node.events.emit(
@@ -191,6 +196,16 @@ async def run_node(
                 return
         session.node.events.emit(IdentityRenewed(old_key_file=renew_identity(plan.folder)[0].name))
         lifetime, contact = _Lifetime(was_admin=session.node.role == "admin"), None
+
+
+async def _upload_last_updates(node: Node) -> None:
+    """Finish the uploads that stopping has canceled. The machine's disk may not outlive the node."""
+    try:
+        async with asyncio.timeout(LAST_UPLOAD_TIMEOUT_S):
+            await asyncio.gather(*(bucket.upload_own() for bucket in node.buckets))
+    except TimeoutError:
+        reason = "the bucket is too slow. Start the node again to upload them"
+        node.events.emit(ImportantFailure(summary="the last updates may be only on this disk", reason=reason))
 
 
 @dataclass
@@ -240,6 +255,8 @@ async def _run_tasks(
             group.create_task(_record(session, volunteer))
             while volunteer is not None:
                 await volunteer.run()
+                await asyncio.gather(*(bucket.upload_own() for bucket in node.buckets))
+                session.write_status(volunteer)
                 folder, num_own = str(session.folder.path), node.ledger.records.counts.get(node.id, 0)
                 num_unpublished = volunteer.statistics().num_unpublished
                 node.events.emit(

@@ -4,21 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import threading
+import time
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from spikemesh.errors import SpikemeshError, StoreBusy, first_expected_error
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.monitor.alerts import ProgressUpdate
 from spikemesh.run.monitor.events import NeedsTrainingScript, NodeStarted, NotAdmitted, TrainingFinished
 
 if TYPE_CHECKING:
     from spikemesh.node import Event
     from spikemesh.run.join import JoinPlan
+
+PROGRESS_PERIOD_S = 0.5
 
 _RUNNING: dict[Path, NodeThread] = {}
 """The nodes of this process, by their resolved folder."""
@@ -44,6 +49,7 @@ class NodeThread:
         self._listeners = [self._handle_event] if on_event is None else [on_event, self._handle_event]
         self.folder, self.is_attached = RunFolder(plan.folder.path.absolute()), is_attached
         self._plan, self._key = replace(plan, folder=self.folder), self.folder.path.resolve()
+        self._start_s = time.time()
         self._started: Future[None] = Future()
         self.ended: Future[None] = Future()
         self._stop_requested = threading.Event()
@@ -68,6 +74,23 @@ class NodeThread:
         self._stop_requested.set()
         with contextlib.suppress(RuntimeError):  # The event loop has closed already.
             self._request_stop()
+
+    def wait(self, timeout_s: float | None, on_progress: Callable[[str], None] | None) -> None:
+        """Wait until training has finished. See `Run.wait`."""
+        end_s, reported = time.monotonic() + (math.inf if timeout_s is None else timeout_s), None
+        while True:
+            is_done = wait([self.done], min(PROGRESS_PERIOD_S, end_s - time.monotonic())).done
+            stats = None if on_progress is None else self.folder.read_statistics()
+            # Until the node has caught up with the run, the folder has the statistics of its previous start.
+            if on_progress and stats and stats.time_s >= self._start_s and (volunteer := stats.volunteer):
+                position = volunteer.round, volunteer.state, volunteer.pause_reason
+                if position != reported:
+                    on_progress(str(ProgressUpdate.from_statistics(stats)))
+                reported = position
+            if is_done:
+                return self.done.result()
+            if time.monotonic() >= end_s:
+                raise TimeoutError(f"training has not finished within {timeout_s:g} s. The node is still running")
 
     def leave(self) -> None:
         """Stop the node and wait for it. Re-raise the error that stopped it, if any."""

@@ -15,6 +15,7 @@ from spikemesh.cli.options import (
     PRESET_HELP,
     Device,
     Precision,
+    complete_preset,
     parse_option,
 )
 from spikemesh.cli.render.text import escape_name
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
 
 def bench(
-    preset: Annotated[str, typer.Option(help=PRESET_HELP)] = "base",
+    preset: Annotated[str, typer.Option(help=PRESET_HELP, autocompletion=complete_preset)] = "base",
     device: Annotated[Device, typer.Option(help=DEVICE_HELP)] = Device.AUTO,
     precision: Annotated[Precision, typer.Option(help=PRECISION_HELP)] = Precision.AUTO,
     micro_batch: Annotated[int, typer.Option(min=0, max=1 << 16, help=MICRO_BATCH_HELP)] = 0,

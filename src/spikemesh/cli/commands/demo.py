@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from spikemesh.cli.arguments import without_column_option
-from spikemesh.cli.options import DATA_HELP, MAX_SEED, PRESET_HELP, parse_option
+from spikemesh.cli.options import DATA_HELP, MAX_SEED, PRESET_HELP, complete_preset, parse_option
 from spikemesh.errors import require_extras
 from spikemesh.run.config.presets import DEFAULT_PRESET, load_preset
 
@@ -26,7 +26,7 @@ def demo(
     seed: Annotated[
         int, typer.Option(min=0, max=MAX_SEED // 1000 - 1, help="Seed for the initial weights and the batch order.")
     ] = 0,
-    preset: Annotated[str, typer.Option(help=PRESET_HELP)] = DEFAULT_PRESET,
+    preset: Annotated[str, typer.Option(help=PRESET_HELP, autocompletion=complete_preset)] = DEFAULT_PRESET,
     fresh: Annotated[bool, typer.Option("--fresh", help="Delete the demo in the folder and start over.")] = False,
     full: Annotated[
         bool, typer.Option("--full", help="Train for the preset's full length, even if that takes over 20 minutes.")

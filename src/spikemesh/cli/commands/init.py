@@ -17,6 +17,7 @@ from spikemesh.cli.options import (
     MAX_SEED,
     PRESET_HELP,
     SET_OPTION,
+    complete_preset,
     parse_bucket_urls,
     parse_option,
 )
@@ -56,11 +57,18 @@ def init(
             "--data and --preset replace these.",
         ),
     ] = None,
-    preset: Annotated[str | None, typer.Option(help=f"{PRESET_HELP} Default: {DEFAULT_PRESET}.")] = None,
+    preset: Annotated[
+        str | None, typer.Option(help=f"{PRESET_HELP} Default: {DEFAULT_PRESET}.", autocompletion=complete_preset)
+    ] = None,
     assignments: Annotated[list[str] | None, SET_OPTION] = None,
     show: Annotated[
         str | None,
-        typer.Option("--show", metavar="PRESET", help="Print all values of a preset as TOML and exit."),
+        typer.Option(
+            "--show",
+            metavar="PRESET",
+            help="Print all values of a preset as TOML and exit.",
+            autocompletion=complete_preset,
+        ),
     ] = None,
     seed: Annotated[
         int,

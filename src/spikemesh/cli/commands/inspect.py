@@ -43,7 +43,8 @@ def inspect(
         str | None,
         typer.Option(
             help="Instead of reading a checkpoint, estimate the model size and memory use of this `spikemesh init` "
-            f"preset: {', '.join(PRESET_NAMES)}, or a TOML file."
+            f"preset: {', '.join(PRESET_NAMES)}, or a TOML file.",
+            autocompletion=lambda: PRESET_NAMES,
         ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the report as JSON.")] = False,

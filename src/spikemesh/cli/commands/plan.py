@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
-from spikemesh.cli.options import JSON_OPTION, PRESET_HELP, SET_OPTION, parse_option
+from spikemesh.cli.options import JSON_OPTION, PRESET_HELP, SET_OPTION, complete_preset, parse_option
 from spikemesh.cli.render.text import escape_name, format_count, format_model_size
 from spikemesh.run.config.node_config import MAX_KEEP_GB, NodeConfig
 from spikemesh.run.config.presets import DEFAULT_PRESET, load_preset, parse_overrides
@@ -30,7 +30,7 @@ _number_option = partial(typer.Option, min=1e-6, max=1e9, callback=_reject_nan)
 
 
 def plan(
-    preset: Annotated[str, typer.Option(help=PRESET_HELP)] = DEFAULT_PRESET,
+    preset: Annotated[str, typer.Option(help=PRESET_HELP, autocompletion=complete_preset)] = DEFAULT_PRESET,
     assignments: Annotated[list[str] | None, SET_OPTION] = None,
     volunteers: Annotated[int, typer.Option(min=1, max=10**9, help="Number of volunteers.")] = 10,
     mbit: Annotated[

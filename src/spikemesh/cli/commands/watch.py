@@ -80,9 +80,9 @@ def watch(
             progress=progress,
         )
     if out is not None:
-        from spikemesh.report.spike_figure import render_spike_figure
+        from spikemesh.report.spike_figure import SpikeFigure
 
-        write_file_atomic(out, render_spike_figure(recording, out.suffix))
+        write_file_atomic(out, SpikeFigure(recording).render(out.suffix))
         print(f"{out}: {len(recording.text)} bytes of text, {len(recording.spikes)} layers of neurons.")
         return
     plain = not can_print(BLOCKS)

@@ -150,8 +150,12 @@ class BucketBackend:
         while True:
             await self._has_news.wait()
             self._has_news.clear()
-            if self._num_polls:  # Before the first poll, it is unknown what the bucket lacks.
-                await self._run_guarded(self._upload_lock, self._upload_own)
+            await self.upload_own()
+
+    async def upload_own(self) -> None:
+        """Upload this node's records that the bucket lacks, and on the admin's node also its manifest."""
+        if self._num_polls:  # Before the first poll, it is unknown what the bucket lacks.
+            await self._run_guarded(self._upload_lock, self._upload_own)
 
     async def sync(self, *, upload_all: bool = False) -> bool:
         """Poll the bucket once. Return False if the bucket is unavailable.
