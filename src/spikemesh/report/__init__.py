@@ -1,0 +1,1 @@
+"""Display results, such as the spikes of a model, in a terminal, a notebook or an image file."""
