@@ -3,14 +3,18 @@ from .checkpoint import inspect, unmerge
 from .integrations.swarm import Swarm, attach
 from .integrations.transformers import SwarmCallback
 from .models.module import SpikingLM
-from .run.api import Run, create, generate, join, open
+from .report.spike_figure import SpikeFigure
+from .run.api import create, join, open
 from .run.evaluation import evaluate
+from .run.generation import generate, watch
+from .run.handle import Run
 from .run.merging import merge, verify
 
 __version__: str
 
 __all__ = [
     "Run",
+    "SpikeFigure",
     "SpikingLM",
     "Swarm",
     "SwarmCallback",
@@ -25,4 +29,5 @@ __all__ = [
     "open",
     "unmerge",
     "verify",
+    "watch",
 ]
