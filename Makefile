@@ -28,8 +28,9 @@ $(VENV)/developed: $(VENV)/installed
 	@$(STEP) 2/2 5 'Installing SpikingJelly for its example' $(PIP) --no-deps spikingjelly
 	@touch $@
 
+# Pass options with ARGS, as in `make demo ARGS=--compare`.
 demo: install
-	$(BIN)/spikemesh demo
+	$(BIN)/spikemesh demo $(ARGS)
 
 # Builds a wheel in dist/ that installs without a compiler. Unlike `pip install .`, it fails if the kernels do not build.
 # From Python 3.12 on, the wheel uses the stable ABI and so also serves later versions.

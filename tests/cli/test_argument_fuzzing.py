@@ -70,6 +70,7 @@ UPDATE_PLACEHOLDER = "UPDATE"
 
 VALID_VALUES = {
     "bind": "127.0.0.1:0 [::1]:0",
+    "dashboard_bind": "127.0.0.1:0",
     "bucket": "folder s3://bucket/folder",
     "assignments": "model.d_model=32 train.num_rounds=2",
     "device": "auto cpu cuda mps",
@@ -253,7 +254,7 @@ def stub_networking_and_training(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("spikemesh.cli.commands.dashboard._wait_for_stop_signal", lambda: None)
     patch.setattr("spikemesh.dashboard.serve_dashboard", lambda *_: contextlib.nullcontext("http://127.0.0.1/"))
     patch.setattr("spikemesh.train.benchmark.measure_device", refuse)
-    patch.setattr("spikemesh.demo.runner._train_and_report", lambda *_, **__: None)
+    patch.setattr("spikemesh.demo.runner._create_run", refuse)
     patch.setattr(sys.modules["spikemesh.sim.simulate"], "run_in_virtual_time", fake_simulation)
     patch.setattr(spikemesh.inference, "sample", sample_one_byte)
     patch.setattr(spikemesh.run.create, "store_initial_weights", lambda store, *_, **__: store.blobs.put(b"start"))

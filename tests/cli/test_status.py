@@ -18,7 +18,7 @@ from spikemesh.node import DatasetStatistics, NodeStatistics, PeerStatistics
 from spikemesh.node.statistics import AuthorStatistics, BucketStatistics, LossPoint, Regression
 from spikemesh.run.folder import RunFolder
 from tests.cli.conftest import Run
-from tests.demo.test_live import make_statistics
+from tests.demo.statistics import make_statistics
 from tests.hang import HANG_S
 
 DAY_S = 86_400.0

@@ -23,7 +23,7 @@ from spikemesh.models import FAMILIES
 from spikemesh.node import Identity
 from spikemesh.node.storage import HEAD_KEY
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.merged_weights import read_merged_weights
+from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.run.model_file import read_model
 from spikemesh.store import Store
 from tests import hang
@@ -236,7 +236,7 @@ def test_corrupt_store_is_reported(
 
 @pytest.mark.long
 @pytest.mark.parametrize("family", FAMILIES)
-def test_demo_stops_cleanly_and_resumes(tmp_path: Path, text: Path, family: str) -> None:
+def test_demo_stops_cleanly_resumes_and_compares(tmp_path: Path, text: Path, family: str) -> None:
     preset = tmp_path / "preset.toml"
     preset.write_text(spikemesh("init", "--show", "tiny", "--set", f"model.family={family}").stdout)
     command = [sys.executable, "-m", "spikemesh", "demo", "--preset", str(preset), "--data", str(text), "--folder"]
@@ -249,15 +249,27 @@ def test_demo_stops_cleanly_and_resumes(tmp_path: Path, text: Path, family: str)
     out = process.communicate(timeout=HANG_S)[0]
     assert process.returncode == 130
     assert "Run the same command to resume" in out
-    again = subprocess.run([*command, str(tmp_path / "demo")], capture_output=True, text=True, timeout=HANG_S)
+    assert "Watch the run live at http://127.0.0.1:" in out
+    again = spikemesh(*command[3:], str(tmp_path / "demo"), "--no-dashboard")
     assert again.returncode == 0, again.stderr
+    assert "http://" not in again.stdout and f"spikemesh dashboard {first.path}" in again.stdout
     report = json.loads((tmp_path / "demo" / "report.json").read_text())
-    assert len(report["nodes"]) == 5 and first.read_genesis().family == family
-    assert len({node["digest"] for node in report["nodes"]}) == 1
-    assert {len(node["digest"]) for node in report["nodes"]} == {64}
-    for key in ("density", "spike_rate", "train_seconds", "peak_rss_bytes"):
-        assert report[key]
-    assert (tmp_path / "demo" / "report.html").stat().st_size > 10_000
+    volunteers = report["volunteers"]
+    assert len(volunteers) == 5 and first.read_genesis().family == family and report["baselines"] is None
+    assert {volunteer["digest"] for volunteer in volunteers} == {read_merged_weights(first.path).digest.hex()}
+    assert {record.body.name for record in read_records(first.path)} <= {volunteer["name"] for volunteer in volunteers}
+    assert "Held-out loss" in (tmp_path / "demo" / "report.html").read_text()
+
+    # The baselines need neither the options of the first command nor another start of the volunteers.
+    status = first.status_path.read_bytes()
+    compared = spikemesh("demo", "--folder", str(tmp_path / "demo"), "--compare")
+    assert compared.returncode == 0, compared.stderr
+    after = json.loads((tmp_path / "demo" / "report.json").read_text())
+    assert after | {"baselines": None} == report and first.status_path.read_bytes() == status
+    merged_tokens = sum(record.body.num_tokens for record in read_records(first.path))
+    assert after["baselines"]["centralized"]["num_tokens"] == merged_tokens
+    assert after["baselines"]["single_worker"]["num_tokens"] == max(volunteer["num_tokens"] for volunteer in volunteers)
+    assert "Centralized" in compared.stdout and "Centralized" in (tmp_path / "demo" / "report.html").read_text()
     assert not [path for path in (tmp_path / "demo").glob("*/events.jsonl") if "withheld" in path.read_text()]
     files = [path for path in (tmp_path / "demo").rglob("*") if path.is_file() and path.suffix != ".key"]
     assert_no_secrets(first, out, again.stdout, again.stderr, *files)
@@ -282,9 +294,6 @@ def test_volunteers_exit_when_demo_is_killed(tmp_path: Path, text: Path) -> None
     hang.wait_until(all_exited, lambda: locked)
 
 
-def test_help_works_and_baselines_import_no_torch() -> None:
-    """A baseline worker must also start without torch, so that it can set the OpenMP wait policy first."""
-    code = "import sys, spikemesh.demo.baselines; sys.exit(bool({'torch', 'matplotlib'} & set(sys.modules)))"
-    assert subprocess.run([sys.executable, "-c", code], timeout=HANG_S).returncode == 0
+def test_help_works() -> None:
     result = spikemesh("--help")
     assert result.returncode == 0 and "Exit codes" in result.stdout

@@ -8,54 +8,54 @@ import msgspec
 
 from spikemesh.errors import SpikemeshError, StoreCorrupt
 from spikemesh.files import write_file_atomic
-from spikemesh.report.schema import Event, HistoryPoint, RunLength
+from spikemesh.run.config.node_config import decode_path, encode_path
 
 
 class DemoState(msgspec.Struct, kw_only=True):
-    """The demo's progress. Times are in seconds, on a clock that runs only while the volunteers are running.
+    """The options that a demo was started with, and its progress.
 
     Attributes:
-        swarm_seconds: How long the volunteers have been running.
-        train_start_s: When the first training step finished.
-        train_end_s: When the last volunteer finished training.
-        killed: Whether the demo has already killed and restarted one volunteer, which it does once on purpose.
-        late: Whether the extra volunteer that joins partway through has been started.
-        trained: Whether all volunteers have finished and agree on the weights.
-        length: The number of rounds chosen for this machine, or None if it has not been chosen yet.
-        history: Periodic samples of the volunteers' statistics, for the report's plots.
+        data: The dataset's encoded path, or "" for Python's standard library.
+        num_rounds: The number of rounds chosen for this machine, or 0 if it has not been chosen yet.
+        full_rounds: The preset's number of rounds.
+        num_events: How many of the scheduled events (the kill, the restart and the late join) have happened.
+        wall_s: The running time before the demo was last interrupted.
     """
 
     seed: int
-    command: str
-    swarm_seconds: float = 0.0
-    train_start_s: float | None = None
-    train_end_s: float | None = None
-    killed: bool = False
-    late: bool = False
-    trained: bool = False
-    length: RunLength | None = None
-    events: list[Event] = []
-    history: list[HistoryPoint] = []
+    data: str = ""
+    num_rounds: int = 0
+    full_rounds: int = 0
+    num_events: int = 0
+    wall_s: float = 0.0
 
-    def add_event(self, text: str) -> None:
-        """Record an event at the current time."""
-        self.events.append(Event(t_s=self.swarm_seconds, text=text))
+    @property
+    def data_path(self) -> Path | None:
+        return decode_path(self.data) if self.data else None
 
     @classmethod
-    def load(cls, folder: Path, *, seed: int, command: str) -> DemoState:
-        """Load the state of the demo in `folder`, or return a fresh state if there is none."""
-        path = folder / "demo.json"
+    def load(cls, folder: Path, *, seed: int, data: Path | None, full: bool) -> DemoState:
+        """Load the state of the demo in `folder`, or return a fresh state if there is none.
+
+        Raises:
+            SpikemeshError: If the saved demo contradicts the options. If `data` is None, any saved dataset is accepted.
+        """
+        path, dataset = folder / "demo.json", encode_path(data) if data else ""
         if not path.exists():
-            return cls(seed=seed, command=command)
+            return cls(seed=seed, data=dataset)
         try:
             state = msgspec.json.decode(path.read_bytes(), type=cls)
         except msgspec.MsgspecError as error:
             raise StoreCorrupt(f"{path} is corrupt ({error}). Add --fresh to start over.") from error
         if state.seed != seed:
-            raise SpikemeshError(
-                f"{folder} holds a demo with seed {state.seed}, not {seed}. Use another --folder or --fresh."
-            )
-        return state
+            conflict = f"with seed {state.seed}, not {seed}"
+        elif dataset and state.data != dataset:
+            conflict = f"that trains on {state.data or 'the default dataset'}, not on {dataset}"
+        elif full and state.num_rounds < state.full_rounds:
+            conflict = f"shortened to {state.num_rounds} of {state.full_rounds} rounds, which cannot be extended"
+        else:
+            return state
+        raise SpikemeshError(f"{folder} holds a demo {conflict}. Add --fresh to start over, or use another --folder.")
 
     def save(self, folder: Path) -> None:
         write_file_atomic(folder / "demo.json", msgspec.json.encode(self))

@@ -1,16 +1,14 @@
-"""Format numbers, hashes and untrusted text for the terminal and the HTML report. See also `spikemesh.units`."""
+"""Format numbers and untrusted text for display. See also `spikemesh.units`."""
 
 from __future__ import annotations
 
 import math
 import unicodedata
-import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from spikemesh.units import nats_to_bits
 
 NO_VALUE = "–"
-NUM_COLORS = 12
 BARS = "▁▂▃▄▅▆▇█"
 REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
 
@@ -23,19 +21,10 @@ def format_count(count: float) -> str:
     return f"{format_three_digits(value) if suffixes[0] else round(value)}{suffixes[0]}"
 
 
-def format_minutes(seconds: float) -> str:
-    """Format seconds as minutes and seconds, such as `3:07`."""
-    whole = max(0, int(seconds))
-    return f"{whole // 60}:{whole % 60:02}"
-
-
 def format_log_time(seconds: float) -> str:
     """Format the elapsed time that starts a log line, such as `[  3:07]`."""
-    return f"[{format_minutes(seconds):>6}]"
-
-
-def format_decimal(value: float | None, decimals: int = 3) -> str:
-    return NO_VALUE if value is None else f"{value:.{decimals}f}"
+    minutes, rest = divmod(max(0, int(seconds)), 60)
+    return f"[{minutes:>3}:{rest:02}]"
 
 
 def format_bpb(loss_nats: float) -> str:
@@ -74,19 +63,3 @@ def sanitize_line(text: str, limit: int = 60) -> str:
 
 def _is_harmless(char: str) -> bool:
     return char in "\n\t" or unicodedata.category(char) not in ("Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp")
-
-
-def assign_digest_colors(digests: Iterable[str]) -> dict[str, int]:
-    """Assign a color index below `NUM_COLORS` to each digest (a hash of a node's weights).
-
-    The index is derived from the digest, so a digest normally keeps its color between calls. If two digests would get
-    the same index, one of them moves to the next free index. Colors repeat only if there are more digests than colors.
-    """
-    colors: dict[str, int] = {}
-    for digest in sorted(set(digests)):
-        taken = set(colors.values()) if len(colors) < NUM_COLORS else set()
-        color = zlib.crc32(digest.encode("utf-8", "replace")) % NUM_COLORS
-        while color in taken:
-            color = (color + 1) % NUM_COLORS
-        colors[digest] = color
-    return colors

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -11,6 +10,7 @@ import typer
 from spikemesh.cli.arguments import without_column_option
 from spikemesh.cli.options import DATA_HELP, MAX_SEED, PRESET_HELP, complete_preset, parse_option
 from spikemesh.errors import require_extras
+from spikemesh.run.config.parsing import check_bind
 from spikemesh.run.config.presets import DEFAULT_PRESET, load_preset
 
 
@@ -29,30 +29,43 @@ def demo(
     preset: Annotated[str, typer.Option(help=PRESET_HELP, autocompletion=complete_preset)] = DEFAULT_PRESET,
     fresh: Annotated[bool, typer.Option("--fresh", help="Delete the demo in the folder and start over.")] = False,
     full: Annotated[
-        bool, typer.Option("--full", help="Train for the preset's full length, even if that takes over 20 minutes.")
+        bool, typer.Option("--full", help="Train for the preset's full length, even if that takes over 4 minutes.")
     ] = False,
+    compare: Annotated[
+        bool, typer.Option("--compare", help="Also train two baselines. A finished demo is not trained again.")
+    ] = False,
+    dashboard: Annotated[bool, typer.Option(help="Serve a live dashboard while the volunteers train.")] = True,
+    dashboard_bind: Annotated[
+        str, typer.Option(metavar="IP:PORT", help="Address of the dashboard. Port 0 means any free port.")
+    ] = "127.0.0.1:0",
 ) -> None:
     """Train a model with four volunteers on this machine.
 
-    Each volunteer is a separate process that trains on a quarter of the dataset. Partway through, one volunteer is
-    killed and restarted, and a fifth joins. At the end, the demo checks that all volunteers have the same weights.
+    Each volunteer is a separate process that trains on a quarter of the dataset, and a dashboard shows the run live.
+    Partway through, one volunteer is killed and later restarted, and a fifth joins. At the end, the demo checks that
+    all volunteers have the same weights, evaluates the model, and writes report.html and report.json. On a slow
+    machine, it trains fewer rounds to finish in about 4 minutes.
 
-    The demo also compares the trained model with two baselines: one volunteer training alone, and one process training
-    on all the data. The results are written to report.html.
+    With --compare, the demo then trains two baselines. One trains on all data, for as many tokens as all volunteers
+    together. The other trains on a quarter of the data, for as many tokens as the busiest volunteer.
 
     Press Ctrl-C to stop. Run the same command again to resume.
 
     \b
     Examples:
       spikemesh demo
+      spikemesh demo --compare
       spikemesh demo --data ./books --folder runs/books
     """
-    require_extras("node", "train", "report")
-    from spikemesh.demo.runner import run_demo
-
+    require_extras("node", "train", "dashboard")
     folder = folder or Path("runs") / ("demo" if seed == 0 else f"demo-{seed}")
+    parse_option(check_bind, dashboard_bind, "--dashboard-bind")
     if fresh or not (folder / "report.json").exists():
         parse_option(load_preset, preset, "--preset")  # Reject a bad preset before anything is deleted or written.
-    command = " ".join(["spikemesh", *sys.argv[1:]])
+    from spikemesh.demo.runner import run_demo
+
+    bind = dashboard_bind if dashboard else None
     with without_column_option():
-        run_demo(folder, data=data, seed=seed, preset=preset, fresh=fresh, full=full, command=command)
+        run_demo(
+            folder, data=data, seed=seed, preset=preset, fresh=fresh, full=full, compare=compare, dashboard_bind=bind
+        )
