@@ -1,0 +1,54 @@
+"""Tests of the demo's final check and summary."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from spikemesh.demo.baselines import Baseline, Baselines
+from spikemesh.demo.results import Results, VolunteerResult, describe_results, evaluate_demo
+from spikemesh.demo.state import DemoState
+from spikemesh.demo.swarm import LATE, NAMES
+from spikemesh.errors import SpikemeshError
+from spikemesh.run.folder import RunFolder
+from spikemesh.train import Corpus
+from spikemesh.train.data.discovery import Document
+from tests.demo.statistics import EQUAL, OTHER, make_statistics
+
+RESULTS = Results(
+    seed=0,
+    num_rounds=9,
+    full_rounds=48,
+    num_parameters=1000,
+    density=0.25,
+    volunteers=[
+        VolunteerResult(name=name, digest=EQUAL, num_tokens=9, num_starts=1, peak_rss_bytes=1) for name in NAMES
+    ],
+    loss_nats=1.25,
+    bigram_loss_nats=2.5,
+    encoded_bytes_per_parameter=0.25,
+    transport_bytes_per_parameter=0.3,
+    sample="def f():\n\x1b[2J\u202e",
+)
+
+
+def test_sample_is_safe_to_print() -> None:
+    assert dict(describe_results(RESULTS))["Sample"] == "def f():\n\ufffd[2J\ufffd"
+
+
+@pytest.mark.parametrize(("centralized_nats", "closed"), [(1.0, "75 %"), (2.0, ""), (3.0, "")])
+def test_gap_is_shown_only_if_centralized_training_is_better(centralized_nats: float, closed: str) -> None:
+    single, centralized = (Baseline(loss_nats=loss, num_tokens=1) for loss in (2.0, centralized_nats))
+    results = msgspec.structs.replace(RESULTS, baselines=Baselines(single_worker=single, centralized=centralized))
+    rows = dict(describe_results(results))
+    assert "Centralized" in rows and rows.get("Gap closed", "")[:4] == closed
+
+
+def test_differing_final_digests_fail_the_demo(tmp_path: Path) -> None:
+    for name in NAMES:
+        (tmp_path / name).mkdir()
+        RunFolder(tmp_path / name).write_statistics(make_statistics(OTHER if name == LATE else EQUAL))
+    with pytest.raises(SpikemeshError, match="same digest"):
+        evaluate_demo(tmp_path, DemoState(seed=0), Corpus.from_documents([Document("a.py", b"import this\n" * 999)]))
