@@ -102,7 +102,7 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "demo": _layer(
         "the demo orchestrates runs and parses no arguments",
-        "coordinates crdt codec files store snn outer models inference train node run report dashboard",
+        "codec files store models inference train node run report dashboard",
         "torch numpy msgspec rich",
     ),
     "cli": _layer(

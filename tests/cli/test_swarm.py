@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -238,18 +239,22 @@ def test_corrupt_store_is_reported(
 @pytest.mark.parametrize("family", FAMILIES)
 def test_demo_stops_cleanly_resumes_and_compares(tmp_path: Path, text: Path, family: str) -> None:
     preset = tmp_path / "preset.toml"
-    preset.write_text(spikemesh("init", "--show", "tiny", "--set", f"model.family={family}").stdout)
+    overrides = ("--set", f"model.family={family}", "--set", "train.num_rounds=20")
+    preset.write_text(spikemesh("init", "--show", "tiny", *overrides).stdout)
     command = [sys.executable, "-m", "spikemesh", "demo", "--preset", str(preset), "--data", str(text), "--folder"]
     process = subprocess.Popen([*command, str(tmp_path / "demo")], stdout=subprocess.PIPE, text=True)
     first = RunFolder(tmp_path / "demo" / "volunteer-1")
     await_progress(
         process, lambda: (statistics := first.read_statistics()) is not None and statistics.num_own_contributions >= 2
     )
+    assert process.stdout is not None
+    url = next(line for line in process.stdout if "Watch the run live at" in line).split()[-1]
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{url}metrics", timeout=HANG_S) as response:
+        assert b"spikemesh_up 1.0" in response.read()
     process.send_signal(signal.SIGINT)
     out = process.communicate(timeout=HANG_S)[0]
     assert process.returncode == 130
     assert "Run the same command to resume" in out
-    assert "Watch the run live at http://127.0.0.1:" in out
     again = spikemesh(*command[3:], str(tmp_path / "demo"), "--no-dashboard")
     assert again.returncode == 0, again.stderr
     assert "http://" not in again.stdout and f"spikemesh dashboard {first.path}" in again.stdout

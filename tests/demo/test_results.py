@@ -15,6 +15,7 @@ from spikemesh.errors import SpikemeshError
 from spikemesh.run.folder import RunFolder
 from spikemesh.train import Corpus
 from spikemesh.train.data.discovery import Document
+from tests.cli.conftest import Run, run  # noqa: F401
 from tests.demo.statistics import EQUAL, OTHER, make_statistics
 
 RESULTS = Results(
@@ -34,8 +35,16 @@ RESULTS = Results(
 )
 
 
-def test_sample_is_safe_to_print() -> None:
-    assert dict(describe_results(RESULTS))["Sample"] == "def f():\n\ufffd[2J\ufffd"
+def test_finished_demo_prints_its_results_safely(tmp_path: Path, run: Run) -> None:  # noqa: F811
+    (tmp_path / "report.json").write_bytes(msgspec.json.encode(RESULTS))
+    code, out, _ = run("demo", "--folder", tmp_path)
+    assert code == 0 and "9 of 48 rounds" in out and "\ufffd[2J\ufffd" in out and "--compare" in out
+    assert [path.name for path in tmp_path.iterdir()] == ["report.json"]
+
+
+def test_public_dashboard_without_token_is_refused_before_writing(tmp_path: Path, run: Run) -> None:  # noqa: F811
+    code, _, err = run("demo", "--folder", tmp_path / "demo", "--preset", "tiny", "--dashboard-bind", "192.0.2.1:0")
+    assert code == 2 and "token" in err and not (tmp_path / "demo").exists()
 
 
 @pytest.mark.parametrize(("centralized_nats", "closed"), [(1.0, "75 %"), (2.0, ""), (3.0, "")])

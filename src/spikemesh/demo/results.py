@@ -14,7 +14,7 @@ from spikemesh.errors import SpikemeshError
 from spikemesh.inference import generate
 from spikemesh.models import compute_weight_densities
 from spikemesh.progress import SILENT, Progress
-from spikemesh.report.formatting import format_bpb, format_count, format_percent, sanitize_text
+from spikemesh.report.formatting import format_bpb, format_count, format_percent
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.run.model_file import load_model_file
@@ -105,7 +105,7 @@ def evaluate_demo(folder: Path, state: DemoState, corpus: Corpus, progress: Prog
 
 
 def describe_results(results: Results) -> list[tuple[str, str]]:
-    """Return (label, text) rows for the terminal and the HTML report. The text is safe to print."""
+    """Return (label, text) rows for the terminal and the HTML report."""
     tokens = format_count(sum(volunteer.num_tokens for volunteer in results.volunteers))
     digest, encoded = results.volunteers[0].digest[:12], results.encoded_bytes_per_parameter
     loss, bigram = format_bpb(results.loss_nats), format_bpb(results.bigram_loss_nats)
@@ -118,7 +118,6 @@ def describe_results(results: Results) -> list[tuple[str, str]]:
         ("Update size", f"{encoded:.2f} bytes per parameter, {FP32_BYTES / encoded:.0f} times smaller than fp32"),
         ("Held-out loss", f"{loss} bits per byte (bpb); a bigram model has {bigram}"),
         *(_describe_baselines(results.loss_nats, results.baselines) if results.baselines else []),
-        ("Sample", sanitize_text(results.sample).expandtabs(4).rstrip()),
     ]
 
 

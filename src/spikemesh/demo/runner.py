@@ -6,7 +6,6 @@ Progress is saved in the demo's folder, so an interrupted demo can resume.
 from __future__ import annotations
 
 import contextlib
-import shlex
 import shutil
 import signal
 import time
@@ -18,7 +17,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from spikemesh.dashboard import serve_dashboard, write_report
+from spikemesh.dashboard import write_report
 from spikemesh.demo.baselines import load_initial_model, train_baselines
 from spikemesh.demo.duration import Workload, measure_step_s
 from spikemesh.demo.results import Results, describe_results, evaluate_demo
@@ -26,8 +25,10 @@ from spikemesh.demo.state import DemoState
 from spikemesh.demo.swarm import FOUNDER, NUM_SHARDS, train_swarm
 from spikemesh.errors import SpikemeshError, StoreCorrupt
 from spikemesh.files import write_file_atomic
+from spikemesh.report.formatting import sanitize_text
 from spikemesh.report.progress import show_progress
 from spikemesh.run.config.node_config import NodeConfig, encode_path
+from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.config.presets import load_preset
 from spikemesh.run.create import create_run
 from spikemesh.run.folder import RunFolder
@@ -45,7 +46,7 @@ def run_demo(
     fresh: bool,
     full: bool,
     compare: bool,
-    dashboard_bind: str | None,
+    dashboard_url: str | None,
 ) -> None:
     """Run or resume the demo and print its results. The parts that are already complete are skipped.
 
@@ -57,7 +58,7 @@ def run_demo(
         fresh: Delete an existing demo in `folder` first.
         full: Train all rounds, even if that exceeds the time budget.
         compare: Also train the two baselines.
-        dashboard_bind: The `ip:port` address of the dashboard, or None for no dashboard.
+        dashboard_url: Where the caller serves the founder's dashboard, if it does. It is printed before training.
     """
     if fresh:
         if data is not None:  # Reject an unusable dataset before anything is deleted.
@@ -66,7 +67,7 @@ def run_demo(
     state, results = DemoState.load(folder, seed=seed, data=data, full=full), _read_results(folder)
     with _stop_cleanly(folder):
         if results is None:
-            results = _train(folder, state, preset, full=full, dashboard_bind=dashboard_bind)
+            results = _train(folder, state, preset, full=full, dashboard_url=dashboard_url)
             _write_results(folder, results)
         if compare and results.baselines is None:
             results = _compare(folder, state, results)
@@ -74,24 +75,22 @@ def run_demo(
     _print_results(folder, results)
 
 
-def _train(folder: Path, state: DemoState, preset: str, *, full: bool, dashboard_bind: str | None) -> Results:
+def _train(folder: Path, state: DemoState, preset: str, *, full: bool, dashboard_url: str | None) -> Results:
     start_s, corpus = time.monotonic() - state.wall_s, _load_corpus(state.data)
     folder.mkdir(parents=True, exist_ok=True)
     state.save(folder)
     if not state.num_rounds:
         _create_run(RunFolder(folder / FOUNDER), state, corpus, preset, full=full)
         state.save(folder)
-    with contextlib.ExitStack() as stack:
-        if dashboard_bind is not None:
-            url = stack.enter_context(serve_dashboard(folder / FOUNDER, dashboard_bind))
-            Console().print(Text.assemble("\n  Watch the run live at ", (url, "bold cyan"), "\n"), soft_wrap=True)
-        try:
-            train_swarm(folder, state)
-            with show_progress() as progress:
-                results = evaluate_demo(folder, state, corpus, progress)
-        finally:
-            state.wall_s = time.monotonic() - start_s
-            state.save(folder)
+    if dashboard_url is not None:
+        Console().print(Text.assemble("\n  Watch the run live at ", (dashboard_url, "bold cyan"), "\n"), soft_wrap=True)
+    try:
+        train_swarm(folder, state)
+        with show_progress() as progress:
+            results = evaluate_demo(folder, state, corpus, progress)
+    finally:
+        state.wall_s = time.monotonic() - start_s
+        state.save(folder)
     return msgspec.structs.replace(results, wall_s=state.wall_s)
 
 
@@ -148,9 +147,9 @@ def _write_results(folder: Path, results: Results) -> None:
 
 
 def _print_results(folder: Path, results: Results) -> None:
-    console, table, founder = Console(), Table.grid(padding=(0, 2)), shlex.quote(str(folder / FOUNDER))
-    for label, text in describe_results(results):
-        table.add_row(Text(label, "bold"), Text(text, overflow="fold"))
+    console, table, founder = Console(), Table.grid(padding=(0, 2)), quote_path(folder / FOUNDER)
+    for label, text in [*describe_results(results), ("Sample", results.sample.expandtabs(4).rstrip())]:
+        table.add_row(Text(label, "bold"), Text(sanitize_text(text), overflow="fold"))
     console.print("", table, "")
     lines = [
         f"The report is {folder / 'report.html'}. Next steps:",
@@ -165,14 +164,17 @@ def _print_results(folder: Path, results: Results) -> None:
 @contextlib.contextmanager
 def _stop_cleanly(folder: Path) -> Iterator[None]:
     """Treat SIGTERM and SIGHUP like Ctrl-C, so that the volunteers save their state, and explain how to resume."""
-    for signal_number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(signal_number) is signal.SIG_DFL:
-            signal.signal(signal_number, signal.default_int_handler)
+    numbers = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
+    for number in numbers:
+        signal.signal(number, signal.default_int_handler)
     try:
         yield
     except KeyboardInterrupt:
         print(f"Stopped cleanly. Run the same command to resume (the state is in {folder}).")
         raise
+    finally:
+        for number in numbers:
+            signal.signal(number, signal.SIG_DFL)
 
 
 def _delete_demo(folder: Path) -> None:

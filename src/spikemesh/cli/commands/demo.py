@@ -8,13 +8,21 @@ from typing import Annotated
 import typer
 
 from spikemesh.cli.arguments import without_column_option
-from spikemesh.cli.options import DATA_HELP, MAX_SEED, PRESET_HELP, complete_preset, parse_option
+from spikemesh.cli.options import (
+    DASHBOARD_BIND_HELP,
+    DATA_HELP,
+    MAX_SEED,
+    PRESET_HELP,
+    complete_preset,
+    parse_option,
+    start_dashboard,
+)
 from spikemesh.errors import require_extras
-from spikemesh.run.config.parsing import check_bind
 from spikemesh.run.config.presets import DEFAULT_PRESET, load_preset
 
 
 def demo(
+    context: typer.Context,
     folder: Annotated[
         Path | None,
         typer.Option(
@@ -35,9 +43,7 @@ def demo(
         bool, typer.Option("--compare", help="Also train two baselines. A finished demo is not trained again.")
     ] = False,
     dashboard: Annotated[bool, typer.Option(help="Serve a live dashboard while the volunteers train.")] = True,
-    dashboard_bind: Annotated[
-        str, typer.Option(metavar="IP:PORT", help="Address of the dashboard. Port 0 means any free port.")
-    ] = "127.0.0.1:0",
+    dashboard_bind: Annotated[str | None, typer.Option(help=DASHBOARD_BIND_HELP, metavar="IP:PORT")] = None,
 ) -> None:
     """Train a model with four volunteers on this machine.
 
@@ -58,14 +64,14 @@ def demo(
       spikemesh demo --data ./books --folder runs/books
     """
     require_extras("node", "train", "dashboard")
-    folder = folder or Path("runs") / ("demo" if seed == 0 else f"demo-{seed}")
-    parse_option(check_bind, dashboard_bind, "--dashboard-bind")
-    if fresh or not (folder / "report.json").exists():
-        parse_option(load_preset, preset, "--preset")  # Reject a bad preset before anything is deleted or written.
     from spikemesh.demo.runner import run_demo
+    from spikemesh.demo.swarm import FOUNDER
 
-    bind = dashboard_bind if dashboard else None
+    folder, url = folder or Path("runs") / ("demo" if seed == 0 else f"demo-{seed}"), None
+    if fresh or not (folder / "report.json").exists():  # Reject bad options before anything is deleted or written.
+        parse_option(load_preset, preset, "--preset")
+        url = start_dashboard(context, folder / FOUNDER, dashboard_bind) if dashboard else None
     with without_column_option():
         run_demo(
-            folder, data=data, seed=seed, preset=preset, fresh=fresh, full=full, compare=compare, dashboard_bind=bind
+            folder, data=data, seed=seed, preset=preset, fresh=fresh, full=full, compare=compare, dashboard_url=url
         )
