@@ -80,6 +80,7 @@ nav:
       - how-to/merge-checkpoints.md
       - how-to/merge-lora.md
       - how-to/run-a-model.md
+      - how-to/hugging-face.md
       - how-to/python.md
       - how-to/notebooks.md
       - how-to/troubleshoot.md

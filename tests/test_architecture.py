@@ -94,6 +94,11 @@ LAYERS: Mapping[str, Layer] = {
         "config coordinates crdt codec files outer train node run",
         "numpy torch msgspec blake3 transformers",
     ),
+    "huggingface": _layer(
+        "an export only reads a model and writes files",
+        "kernels codec files models train run",
+        "numpy torch transformers",
+    ),
     "report": _layer("reports only display results", "files inference node run", "msgspec matplotlib rich"),
     "dashboard": _layer(
         "the dashboard only displays a node's files",
@@ -108,11 +113,11 @@ LAYERS: Mapping[str, Layer] = {
     "cli": _layer(
         "a subcommand only parses and prints",
         "kernels coordinates crdt codec files store transport snn models inference train checkpoint node sim run "
-        "report dashboard demo",
+        "huggingface report dashboard demo",
         "torch numpy msgspec typer rich",
         "nir",
     ),
-    "__init__": _layer("importing the package must be cheap", "checkpoint integrations models report run"),
+    "__init__": _layer("importing the package must be cheap", "checkpoint huggingface integrations models report run"),
     "__main__": _layer("the entry point only starts the command line", "cli"),
 }
 

@@ -1,5 +1,6 @@
 from . import errors
 from .checkpoint import inspect, unmerge
+from .huggingface.export import export_hf
 from .integrations.swarm import Swarm, attach
 from .integrations.transformers import SwarmCallback
 from .models.module import SpikingLM
@@ -22,6 +23,7 @@ __all__ = [
     "create",
     "errors",
     "evaluate",
+    "export_hf",
     "generate",
     "inspect",
     "join",

@@ -7,11 +7,12 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from spikemesh.files.lock import is_unused
+from spikemesh.files.lock import is_unused, mark_in_use
 from spikemesh.files.os_errors import os_errors
+from spikemesh.system import swap_paths
 
 TEMP_SUFFIX = ".unfinished"
 """Suffix of a file that is still being written. It identifies leftovers after a crash."""
@@ -38,6 +39,32 @@ def write_file_atomic(path: Path, data: Data, *, mode: int = 0o644) -> None:
             discard(temp)
             raise
         fsync_path(path.parent)
+
+
+def write_folder_atomic(path: Path, files: Mapping[str, Data]) -> None:
+    """Write a folder of `files` durably, and delete any old folder at `path`. Readers never see a partial folder.
+
+    Raises:
+        StoreError: The write failed (`StoreFull` if the disk is full). The old folder is left in place.
+    """
+    remove_abandoned(path)
+    temp, old = temp_path(path), temp_path(path)
+    with os_errors("writing", path):
+        temp.mkdir()
+        try:
+            with mark_in_use(temp):
+                for name, data in files.items():
+                    write_file_atomic(temp / name, data)
+            if not (path.exists() and swap_paths(temp, path)):
+                if path.exists():
+                    path.rename(old)
+                temp.rename(path)
+            fsync_path(path.parent)
+        finally:
+            if old.exists() and not path.exists():
+                old.rename(path)
+            for leftover in (temp, old):
+                shutil.rmtree(leftover, ignore_errors=True)
 
 
 def write_temp_file(path: Path, data: Data, mode: int = 0o644) -> Path:

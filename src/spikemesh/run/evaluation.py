@@ -17,6 +17,8 @@ from spikemesh.train import DocumentStream
 from spikemesh.units import nats_to_bits
 
 if TYPE_CHECKING:
+    from spikemesh.models import ModelWeights
+    from spikemesh.models.quantization import WeightFormat
     from spikemesh.run.handle import Run
 
 MAX_NATS_PER_WORD = math.log(sys.float_info.max)
@@ -82,7 +84,14 @@ def evaluate(
     documents = DocumentStream.scan(data, column, progress)
     path = Path(source) if isinstance(source, str | Path) else source.path
     progress.begin(f"reading {path.name}", 0)
-    engine = EventEngine(*read_model(path, quantize or "float"), weight_format=quantize or "float")
+    return evaluate_weights(read_model(path, quantize or "float"), documents, quantize or "float", progress)
+
+
+def evaluate_weights(
+    weights: ModelWeights, documents: DocumentStream, weight_format: WeightFormat = "float", progress: Progress = SILENT
+) -> Evaluation:
+    """Measure the loss of a model that is already loaded. See `evaluate`."""
+    engine = EventEngine(*weights, weight_format=weight_format)
     progress.begin("scoring", documents.num_bytes)
     score = score_documents(engine, (document.text for document in documents), progress)
     nats_per_word = score.total_nats / score.num_words if score.num_words else math.inf

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from spikemesh.models import ModelConfig, ModelWeights, SpikingLM
     from spikemesh.models.quantization import WeightFormat
     from spikemesh.models.weights import ModelTensors
+    from spikemesh.run.merged_weights import MergedWeights
     from spikemesh.train import CalibrationReport, Corpus
 
 Tensors = Mapping[str, npt.NDArray[Any]]
@@ -87,6 +88,13 @@ def read_model(source: Path, weight_format: WeightFormat = "float") -> ModelWeig
         InvalidData: If the file does not contain a spikemesh model.
         CheckpointError: If the file is already quantized, and `weight_format` is the other quantized format.
     """
+    weights, _ = read_model_and_run(source)
+    weights.check_quantizable(weight_format)
+    return weights
+
+
+def read_model_and_run(source: Path) -> tuple[ModelWeights, MergedWeights | None]:
+    """Read a model as `read_model` does. For a run's folder, also return the digest and the updates of that model."""
     from spikemesh.models import read_model_file
 
     if not source.exists():
@@ -96,23 +104,18 @@ def read_model(source: Path, weight_format: WeightFormat = "float") -> ModelWeig
             f"this needs one of spikemesh's own spiking models, but {source} looks like a Hugging Face model. Load it "
             "with transformers."
         )
-    if not is_run_folder(source):
-        weights = read_model_file(source)
-        weights.check_quantizable(weight_format)
-        return weights
-    return read_run_model(source)[0]
+    return _read_run_model(source) if is_run_folder(source) else (read_model_file(source), None)
 
 
-def read_run_model(source: Path) -> tuple[ModelWeights, int]:
-    """Return the merged model in a node's folder, and the number of updates in it."""
+def _read_run_model(source: Path) -> tuple[ModelWeights, MergedWeights]:
     from spikemesh.models import ModelWeights
     from spikemesh.run.folder import RunFolder  # These are slow to import.
     from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights
 
     config = read_model_config(RunFolder.open_existing(source).read_genesis())
-    genesis, theta, _, records = read_merged_weights(source)
+    genesis, theta, _, _ = merged = read_merged_weights(source)
     masks = read_initial_tensors(source, genesis, [MASK_PREFIX + spec.name for spec in genesis.tensors if spec.masked])
-    return ModelWeights.from_flat(config, theta, masks), records.num_visible
+    return ModelWeights.from_flat(config, theta, masks), merged
 
 
 def make_inference_model(

@@ -1,4 +1,4 @@
-"""`spikemesh export`: save a model as safetensors or as a Neuromorphic Intermediate Representation (NIR) graph."""
+"""`spikemesh export`: save a model as safetensors, as a Hugging Face folder, or as a graph for SNN simulators."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from spikemesh.cli.options import FORCE_OPTION, MODEL_ARGUMENT, Quantization, require_new_file
+from spikemesh.cli.options import COLUMN_HELP, FORCE_OPTION, MODEL_ARGUMENT, Quantization, require_new_file
 from spikemesh.cli.render.text import format_count, format_model_size
 from spikemesh.files import write_file_atomic
 from spikemesh.files.lock import is_locked
 from spikemesh.report.progress import show_progress
-from spikemesh.run.model_file import is_run_folder, read_model, read_run_model
+from spikemesh.run.model_file import read_model_and_run
 from spikemesh.units import format_bytes
 
 if TYPE_CHECKING:
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 class Format(StrEnum):
     SAFETENSORS = "safetensors"
+    HF = "hf"
     NIR = "nir"
     NIR_CORE = "nir-core"
 
@@ -47,15 +48,17 @@ CONTENTS = {
 def export(
     source: Annotated[Path, MODEL_ARGUMENT],
     out: Annotated[
-        Path, typer.Option("--out", "-o", help="A .safetensors or .nir file, or a folder for a LoRA adapter.")
+        Path,
+        typer.Option("--out", "-o", help="A .safetensors or .nir file, or a folder for --format hf or a LoRA adapter."),
     ],
     file_format: Annotated[
         Format,
         typer.Option(
             "--format",
-            help="`safetensors`: a model file. `nir`: the whole model in the NIR format. `nir-core`: only the "
-            "spiking layers in the NIR format, without the embedding and the output layer. `nir-core` uses only basic "
-            "operations, so SpikingJelly and snnTorch can load it.",
+            help="`safetensors`: a model file. `hf`: a folder that Hugging Face transformers loads without spikemesh. "
+            "`nir`: the whole model in the NIR format. `nir-core`: only the spiking layers in the NIR format, "
+            "without the embedding and the output layer. `nir-core` uses only basic operations, so SpikingJelly and "
+            "snnTorch can load it.",
         ),
     ] = Format.SAFETENSORS,
     quantize: Annotated[
@@ -69,9 +72,13 @@ def export(
             "file holds only the trainable parameters.",
         ),
     ] = False,
+    data: Annotated[
+        Path | None, typer.Option(help="`hf` only: measure the loss for the model card on this text, as `eval` does.")
+    ] = None,
+    column: Annotated[str, typer.Option(help=COLUMN_HELP)] = "text",
     force: Annotated[bool, FORCE_OPTION] = False,
 ) -> None:
-    """Export a model as safetensors or for a spiking network simulator.
+    """Export a model as safetensors, for Hugging Face transformers, or for a spiking network simulator.
 
     Simulators load the Neuromorphic Intermediate Representation (NIR), a standard file format for spiking neural
     networks.
@@ -83,12 +90,17 @@ def export(
     Examples:
       spikemesh export my-run -o model.safetensors
       spikemesh export my-run -o model-int8.safetensors --quantize int8
+      spikemesh export my-run -o my-model --format hf --data test.txt
       spikemesh export my-run -o model.nir --format nir
     """
     if quantize is not Quantization.NONE and (dense or file_format is not Format.SAFETENSORS):
-        raise typer.BadParameter("dense files and NIR graphs are always float32", param_hint="--quantize")
+        raise typer.BadParameter(
+            "dense files, Hugging Face folders and NIR graphs are always float32", param_hint="--quantize"
+        )
     if dense and file_format is not Format.SAFETENSORS:
         raise typer.BadParameter("applies only to --format safetensors", param_hint="--dense")
+    if data is not None and file_format is not Format.HF:
+        raise typer.BadParameter("applies only to --format hf", param_hint="--data")
     if (source / "genesis.msgpack").exists():
         from spikemesh.run.folder import RunFolder
 
@@ -99,13 +111,15 @@ def export(
                     "Omit --format and --quantize"
                 )
             return _export_attached(folder, out, force=force)
+    if file_format is Format.HF:
+        return _export_hf(source, out, data, column, force=force)
     _check_suffix(out, file_format)
     require_new_file(out, force=force)
     from spikemesh.models import write_model_file
 
     with show_progress() as progress:
         progress.begin(f"reading {source.name}", 0)
-        weights, num_updates = read_run_model(source) if is_run_folder(source) else (read_model(source), None)
+        weights, run = read_model_and_run(source)
         size = format_model_size(weights.config.graph.num_weights, weights.num_parameters)
         progress.begin(f"writing {out.name}", 0)
         if file_format is Format.SAFETENSORS:
@@ -117,8 +131,21 @@ def export(
             contents = CONTENTS[file_format]
     print(f"{out}: {contents}.")
     print(f"{size}, {format_bytes(out.stat().st_size)}")
-    if num_updates is not None:
-        _print_updates(source, num_updates)
+    if run is not None:
+        _print_updates(source, run.records.num_visible)
+
+
+def _export_hf(source: Path, out: Path, data: Path | None, column: str, *, force: bool) -> None:
+    from spikemesh.huggingface.export import export_hf
+
+    with show_progress() as progress:
+        result = export_hf(source, out, data=data, column=column, force=force, progress=progress)
+    size = format_bytes(sum(path.stat().st_size for path in out.iterdir()))
+    print(f"{out}: a Hugging Face model, {size}. Load it with trust_remote_code=True.")
+    if result is None:
+        print("the model card has no loss. To measure one, pass --data with held-out text")
+    else:
+        print(f"the model card reports {result.bits_per_byte:.4f} bits per byte on {result.num_bytes:,} bytes")
 
 
 def _print_updates(folder: Path, num_updates: int) -> None:

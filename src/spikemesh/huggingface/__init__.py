@@ -1,0 +1,8 @@
+"""Export a model as a folder that Hugging Face transformers loads without spikemesh. Decision 047 has the reasons.
+
+Modules:
+    export: Writes the folder. It imports neither torch nor transformers.
+    card: The model card.
+    tokenizer: The files of the byte tokenizer.
+    modeling_spikemesh: The model code that is copied into the folder.
+"""
