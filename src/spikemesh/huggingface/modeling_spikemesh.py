@@ -68,6 +68,7 @@ class SpikemeshCache:
 class SpikemeshForCausalLM(PreTrainedModel, GenerationMixin):  # type: ignore[no-untyped-call]
     """Predicts the next byte. The model is for inference only, and always computes in float32."""
 
+    config: SpikemeshConfig
     config_class = SpikemeshConfig
     _is_stateful = True
 
@@ -136,14 +137,14 @@ class SpikemeshForCausalLM(PreTrainedModel, GenerationMixin):  # type: ignore[no
         output = CausalLMOutputWithPast(loss, logits, new_cache)
         return output if return_dict else output.to_tuple()
 
-    def prepare_inputs_for_generation(  # type: ignore[override]
+    def prepare_inputs_for_generation(
         self, input_ids: Tensor, cache: Any = None, past_key_values: Any = None, **kwargs: Any
     ) -> dict[str, Any]:
         """Return the arguments of `forward` for the tokens that the state has not read yet."""
         if cache := cache or past_key_values:
             num_new = kwargs.get("next_sequence_length", input_ids.shape[1] - cache.num_tokens)
             input_ids = input_ids if num_new is None else input_ids[:, input_ids.shape[1] - num_new :]
-        options = {name: kwargs[name] for name in ("attention_mask", "use_cache", "num_generated") if name in kwargs}
+        options = {name: kwargs[name] for name in kwargs if name in ("attention_mask", "use_cache", "num_generated")}
         return {"input_ids": input_ids, "cache": cache, **options}
 
     def _update_model_kwargs_for_generation(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
@@ -229,7 +230,7 @@ def _run_population(part: dict[str, Any], weights: Tensors, state: Tensors, x: T
     """Turn the current `x` into spike counts [B, N]. The spikes of the k-th group of neurons arrive k tokens late."""
     name = part["name"]
     if part["num_heads"]:
-        x = _run_fast_weights(name, state, x.unflatten(1, (part["num_heads"], -1)))
+        x = _run_fast_weights(name, state, x.reshape(len(x), part["num_heads"], -1))
     u = weights[f"{name}.leak_logit"].sigmoid() * state[f"{name}.potential"] + x
     threshold = weights[f"{name}.threshold"]
     state[f"{name}.potential"] = u.masked_fill(u >= threshold, 0)
@@ -245,7 +246,7 @@ def _run_fast_weights(name: str, state: Tensors, x: Tensor) -> Tensor:
     this token's value, and the rows of this token's winners are read.
     """
     scores, value, gate = torch.split(x, [NUM_KEYS, HEAD_DIM, 1], 2)
-    groups = scores.unflatten(2, (NUM_KEY_GROUPS, -1))
+    groups = scores.reshape(*x.shape[:2], NUM_KEY_GROUPS, -1)
     winners = F.one_hot(groups.argmax(3), groups.shape[3]).flatten(2)[..., None].float()
     rows, previous = state[f"{name}.rows"], state[f"{name}.winners"]
     update = (value - (previous * rows).sum(2) / NUM_KEY_GROUPS) / (1 + (1 + gate).square())
