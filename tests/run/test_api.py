@@ -136,7 +136,8 @@ def test_public_docstring_examples_run(tmp_path: Path) -> None:
     here, finder, runner = Path.cwd(), doctest.DocTestFinder(recurse=False), doctest.DocTestRunner()
     os.chdir(tmp_path)
     try:
-        for name in ("create", "open", "join", "Run", "generate", "watch", "SpikeFigure", "merge", "verify", "inspect"):
+        run_names = ("create", "open", "join", "Run", "generate", "export_hf", "watch", "SpikeFigure")
+        for name in (*run_names, "merge", "verify", "inspect"):
             member = getattr(spikemesh, name)
             assert member.__doc__, name
             for example in finder.find(member, name, globs={}):
