@@ -99,15 +99,15 @@ LAYERS: Mapping[str, Layer] = {
         "kernels codec files models train run",
         "numpy torch transformers",
     ),
-    "report": _layer("reports only display results", "files inference node run", "msgspec matplotlib rich"),
+    "display": _layer("display only formats results", "files inference node run", "msgspec matplotlib rich"),
     "dashboard": _layer(
         "the dashboard only displays a node's files",
-        "files node run report",
+        "files node run display",
         "msgspec starlette uvicorn prometheus_client",
     ),
     "demo": _layer(
         "the demo orchestrates runs and parses no arguments",
-        "codec files store models inference train node run report dashboard",
+        "codec files store models inference train node run display dashboard",
         "torch numpy msgspec rich",
     ),
     "cli": _layer(

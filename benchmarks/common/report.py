@@ -28,8 +28,8 @@ from pathlib import Path
 import msgspec
 
 from benchmarks import ROOT
+from spikemesh.display.progress import show_progress_lines
 from spikemesh.progress import SILENT, Progress
-from spikemesh.report.progress import show_progress_lines
 from spikemesh.run.hardware import detect_hardware
 
 RESULTS = ROOT / "benchmarks" / "results"

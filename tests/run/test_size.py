@@ -8,10 +8,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from spikemesh.display.formatting import format_count
 from spikemesh.inference import EventEngine
 from spikemesh.models import ModelWeights
 from spikemesh.models.file_format import save_weights
-from spikemesh.report.formatting import format_count
 from spikemesh.run.capacity import Footprint
 from spikemesh.run.config.presets import PRESET_NAMES, load_preset
 from spikemesh.run.size import estimate_size

@@ -16,9 +16,9 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from spikemesh.display.formatting import sanitize_line, sanitize_text
 from spikemesh.files.lock import is_locked
 from spikemesh.node.statistics import NodeStatistics
-from spikemesh.report.formatting import sanitize_line, sanitize_text
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.monitor import history, model_sample, roster
 from spikemesh.run.monitor.events import LOG_NAME, ROTATED_LOG_NAME

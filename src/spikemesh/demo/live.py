@@ -13,9 +13,9 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from spikemesh.display.formatting import NO_VALUE, format_bpb, format_count, format_log_time
+from spikemesh.display.progress import LINE_PERIOD_S
 from spikemesh.node import NodeStatistics
-from spikemesh.report.formatting import NO_VALUE, format_bpb, format_count, format_log_time
-from spikemesh.report.progress import LINE_PERIOD_S
 
 
 class Row(NamedTuple):

@@ -10,11 +10,11 @@ import msgspec
 from spikemesh.demo.baselines import Baselines
 from spikemesh.demo.state import DemoState
 from spikemesh.demo.swarm import FOUNDER, KILLED, LATE, NAMES
+from spikemesh.display.formatting import format_bpb, format_count, format_percent
 from spikemesh.errors import SpikemeshError
 from spikemesh.inference import generate
 from spikemesh.models import compute_weight_densities
 from spikemesh.progress import SILENT, Progress
-from spikemesh.report.formatting import format_bpb, format_count, format_percent
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.run.model_file import load_model_file

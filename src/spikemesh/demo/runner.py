@@ -23,10 +23,10 @@ from spikemesh.demo.duration import Workload, measure_step_s
 from spikemesh.demo.results import Results, describe_results, evaluate_demo
 from spikemesh.demo.state import DemoState
 from spikemesh.demo.swarm import FOUNDER, NUM_SHARDS, train_swarm
+from spikemesh.display.formatting import sanitize_text
+from spikemesh.display.progress import show_progress
 from spikemesh.errors import SpikemeshError, StoreCorrupt
 from spikemesh.files import write_file_atomic
-from spikemesh.report.formatting import sanitize_text
-from spikemesh.report.progress import show_progress
 from spikemesh.run.config.node_config import NodeConfig, encode_path
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.config.presets import load_preset

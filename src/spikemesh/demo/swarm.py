@@ -13,8 +13,8 @@ from pathlib import Path
 from spikemesh.demo.live import Row, show_swarm
 from spikemesh.demo.processes import POLL_S, LocalSwarm, VolunteerProcess, have_converged
 from spikemesh.demo.state import DemoState
+from spikemesh.display.progress import show_progress
 from spikemesh.errors import SpikemeshError
-from spikemesh.report.progress import show_progress
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.pause import Pause, write_pause
 

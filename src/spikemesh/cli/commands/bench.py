@@ -19,8 +19,8 @@ from spikemesh.cli.options import (
     parse_option,
 )
 from spikemesh.cli.render.text import escape_name
+from spikemesh.display.progress import show_progress
 from spikemesh.errors import SpikemeshError, require_extras
-from spikemesh.report.progress import show_progress
 from spikemesh.run.config.presets import load_preset
 from spikemesh.run.hardware import detect_hardware, get_device_name
 from spikemesh.units import format_bytes

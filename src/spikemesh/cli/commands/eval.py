@@ -19,7 +19,7 @@ from spikemesh.cli.options import (
     Quantization,
 )
 from spikemesh.cli.render.text import escape_name, format_count
-from spikemesh.report.progress import show_progress
+from spikemesh.display.progress import show_progress
 
 MAX_LISTED = 10
 """The number of skipped files that are named. `--json` lists all of them."""

@@ -11,9 +11,9 @@ import typer
 
 from spikemesh.cli.options import COLUMN_HELP, FORCE_OPTION, MODEL_ARGUMENT, Quantization, require_new_file
 from spikemesh.cli.render.text import format_count, format_model_size
+from spikemesh.display.progress import show_progress
 from spikemesh.files import write_file_atomic
 from spikemesh.files.lock import is_locked
-from spikemesh.report.progress import show_progress
 from spikemesh.run.model_file import read_model_and_run
 from spikemesh.units import format_bytes
 

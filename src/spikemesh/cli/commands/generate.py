@@ -24,9 +24,9 @@ from spikemesh.cli.options import (
     Quantization,
 )
 from spikemesh.cli.render.text import escape_name
+from spikemesh.display.formatting import sanitize_text
+from spikemesh.display.progress import show_progress
 from spikemesh.files.os_errors import os_errors
-from spikemesh.report.formatting import sanitize_text
-from spikemesh.report.progress import show_progress
 from spikemesh.run.model_file import build_datastore, get_default_temperature, make_inference_model, read_model
 
 if TYPE_CHECKING:

@@ -23,8 +23,8 @@ from spikemesh.cli.options import (
 )
 from spikemesh.cli.render.node import describe_ticket
 from spikemesh.cli.render.text import escape_name, format_model_size
+from spikemesh.display.progress import show_progress
 from spikemesh.errors import require_extras
-from spikemesh.report.progress import show_progress
 from spikemesh.run.config.node_config import make_dataset_options, make_eval_options
 from spikemesh.run.config.parsing import check_run_name, quote_path
 from spikemesh.run.config.presets import DEFAULT_PRESET, format_preset, load_preset, parse_overrides, with_rounds

@@ -11,9 +11,9 @@ import msgspec
 import typer
 
 from spikemesh.cli.render.text import encode_json_value, escape_name, format_count, format_model_size, select_fields
+from spikemesh.display.formatting import format_percent
+from spikemesh.display.progress import show_progress
 from spikemesh.errors import InvalidData
-from spikemesh.report.formatting import format_percent
-from spikemesh.report.progress import show_progress
 from spikemesh.run.config.presets import PRESET_NAMES, load_preset
 from spikemesh.units import format_bytes
 

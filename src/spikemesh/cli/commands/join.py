@@ -30,7 +30,7 @@ from spikemesh.cli.options import (
 )
 from spikemesh.cli.render.node import print_events
 from spikemesh.cli.shutdown import STOP_SIGNALS, graceful_shutdown
-from spikemesh.report.progress import show_progress
+from spikemesh.display.progress import show_progress
 from spikemesh.run.config.node_config import MAX_KEEP_GB, MAX_NICENESS, encode_path
 from spikemesh.run.config.parsing import (
     check_bind,

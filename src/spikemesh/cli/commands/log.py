@@ -11,7 +11,7 @@ import typer
 
 from spikemesh.cli.options import FOLDER_ARGUMENT, JSON_OPTION
 from spikemesh.cli.render.moderation import ID_DIGITS, print_json, print_table
-from spikemesh.report.progress import show_progress
+from spikemesh.display.progress import show_progress
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.moderation.history import LogEntry, read_log
 from spikemesh.run.pause import YEAR_3000_S

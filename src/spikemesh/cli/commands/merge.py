@@ -22,8 +22,8 @@ from spikemesh.cli.arguments import usage_errors, without_column_option
 from spikemesh.cli.render.dry_run import print_dry_run
 from spikemesh.cli.render.lora import are_adapters, print_adapter_report, print_stack_report, require_base_for
 from spikemesh.cli.render.merge import print_merge_report
+from spikemesh.display.progress import show_progress
 from spikemesh.errors import CheckpointError, require_extras
-from spikemesh.report.progress import show_progress
 from spikemesh.system import return_freed_memory
 
 if TYPE_CHECKING:

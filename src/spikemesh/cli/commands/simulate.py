@@ -15,7 +15,7 @@ from rich.table import Table
 
 from spikemesh.cli.arguments import usage_errors
 from spikemesh.cli.options import JSON_OPTION, MAX_SEED
-from spikemesh.report.progress import show_progress
+from spikemesh.display.progress import show_progress
 
 MAX_NODES = 100_000
 """The limit for `--nodes`. More nodes would take days or run out of memory."""

@@ -26,10 +26,10 @@ import msgspec
 from spikemesh.cli.options import FOLDER_ARGUMENT, JSON_OPTION
 from spikemesh.cli.render.text import escape_name, format_count, format_names
 from spikemesh.cli.streams import can_print
+from spikemesh.display.formatting import draw_sparkline, format_percent
 from spikemesh.errors import TicketError
 from spikemesh.files.lock import is_locked
 from spikemesh.node.statistics import DatasetStatistics, NodeStatistics, PeerStatistics, Regression
-from spikemesh.report.formatting import draw_sparkline, format_percent
 from spikemesh.run.config.parsing import quote_path
 from spikemesh.run.monitor.status import read_statistics
 from spikemesh.run.pause import read_pause

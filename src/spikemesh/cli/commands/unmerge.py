@@ -10,7 +10,7 @@ import typer
 from spikemesh.cli.arguments import usage_errors
 from spikemesh.cli.commands.merge import parse_size, treat_termination_as_interrupt
 from spikemesh.cli.render.lora import print_adapter_report
-from spikemesh.report.progress import show_progress
+from spikemesh.display.progress import show_progress
 from spikemesh.system import return_freed_memory
 
 

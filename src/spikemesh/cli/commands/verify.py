@@ -9,8 +9,8 @@ import msgspec
 import typer
 
 from spikemesh.cli.render.text import MAX_LISTED, escape_name, format_count
+from spikemesh.display.progress import show_progress
 from spikemesh.errors import Divergence
-from spikemesh.report.progress import show_progress
 from spikemesh.units import format_bytes
 
 

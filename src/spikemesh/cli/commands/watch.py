@@ -20,12 +20,12 @@ from spikemesh.cli.options import (
     require_new_file,
 )
 from spikemesh.cli.streams import can_print
+from spikemesh.display.formatting import sanitize_text
+from spikemesh.display.progress import show_progress
+from spikemesh.display.raster import BLOCKS, format_legend, render_raster
 from spikemesh.errors import require_extras
 from spikemesh.files import write_file_atomic
 from spikemesh.inference.watch import watch as run
-from spikemesh.report.formatting import sanitize_text
-from spikemesh.report.progress import show_progress
-from spikemesh.report.raster import BLOCKS, format_legend, render_raster
 from spikemesh.run.model_file import read_model
 
 IMAGE_SUFFIXES = (".svg", ".png")
@@ -80,7 +80,7 @@ def watch(
             progress=progress,
         )
     if out is not None:
-        from spikemesh.report.spike_figure import SpikeFigure
+        from spikemesh.display.spike_figure import SpikeFigure
 
         write_file_atomic(out, SpikeFigure(recording).render(out.suffix))
         print(f"{out}: {len(recording.text)} bytes of text, {len(recording.spikes)} layers of neurons.")

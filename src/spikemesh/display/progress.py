@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeAlias
 
+from spikemesh.display.formatting import format_count, format_log_time, sanitize_line
 from spikemesh.progress import SILENT, Progress
-from spikemesh.report.formatting import format_count, format_log_time, sanitize_line
 from spikemesh.units import format_bytes, format_duration
 
 if TYPE_CHECKING:

@@ -8,9 +8,9 @@ from xml.etree import ElementTree
 import numpy as np
 import pytest
 
+from spikemesh.display.raster import ASCII, BLOCKS, render_raster
+from spikemesh.display.spike_figure import FORMATS, SpikeFigure
 from spikemesh.inference.watch import SpikeTrace
-from spikemesh.report.raster import ASCII, BLOCKS, render_raster
-from spikemesh.report.spike_figure import FORMATS, SpikeFigure
 
 TEXT = b"a\tb\n<b> & \xc3\xab\x1b[2J ab"
 

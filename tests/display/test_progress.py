@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 import pytest
 from rich.console import Console
 
+from spikemesh.display import progress
+from spikemesh.display.progress import FIRST_LINE_DELAY_S, LINE_PERIOD_S, LineProgress, format_progress, show_progress
 from spikemesh.progress import SILENT
-from spikemesh.report import progress
-from spikemesh.report.progress import FIRST_LINE_DELAY_S, LINE_PERIOD_S, LineProgress, format_progress, show_progress
 
 
 @dataclass
