@@ -113,11 +113,11 @@ LAYERS: Mapping[str, Layer] = {
     "cli": _layer(
         "a subcommand only parses and prints",
         "kernels coordinates crdt codec files store transport snn models inference train checkpoint node sim run "
-        "huggingface report dashboard demo",
+        "huggingface display dashboard demo",
         "torch numpy msgspec typer rich",
         "nir",
     ),
-    "__init__": _layer("importing the package must be cheap", "checkpoint huggingface integrations models report run"),
+    "__init__": _layer("importing the package must be cheap", "checkpoint display huggingface integrations models run"),
     "__main__": _layer("the entry point only starts the command line", "cli"),
 }
 

@@ -65,7 +65,7 @@ def watch(
     """
     if out is not None:
         require_new_file(out, force=force)
-        require_extras("report", what="saving an image")
+        require_extras("plot", what="saving an image")
     config, tensors = read_model(source, quantize.weight_format)
     text, weight_format = prompt.encode(), quantize.weight_format
     with show_progress() as progress, usage_errors():
