@@ -92,6 +92,7 @@ nav:
       - concepts/scaling.md
       - design/merging.md
       - design/threat-model.md
+      - related-projects.md
   - Reference:
       - reference/cli.md
       - reference/config.md

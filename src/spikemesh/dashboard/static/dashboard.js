@@ -114,7 +114,7 @@ function showLoss(samples) {
   const why = node.is_attached
     ? "To see it here, call swarm.log(loss=loss, num_tokens=n) in your loop, and pass evaluate= to attach."
     : "A node measures the loss only while it trains.";
-  const explanation = "Training loss of this node, and loss of the merged model on this node's held-out data.";
+  const explanation = "Training loss of this node, and loss of the merged model on one held-out batch.";
   setText("loss-title", node.loss_unit ? `Loss in ${node.loss_unit}` : "Loss");
   setText("loss-note", hasLoss ? explanation : `No loss has been recorded. ${why}`);
   byId("loss-charts").hidden = !hasLoss;
